@@ -1,10 +1,9 @@
 """Actors in the simulator: a program that serves calls, and one that borrows a handle and calls.
 
 `ActorCode` is mixed into UserCode (programs.py). A call's program is one of "work", "die" (kills the actor's process in
-its first `times` incarnations), "hang", "exit", "stream" (items), "keep" (oids: takes refs out of its arguments, reads
-what they name, and lets go of them at the end or some time after, or `holds` seconds after; gives whether all could be
-read), "give" (count: puts
-objects and returns refs of them).
+its first `times` incarnations), "hang", "exit", "stream" (items), "keep" (oids) and "give" (count). "keep" borrows refs
+from its arguments, returns whether all could be read, and drops them when it finishes, after a random delay, or after
+`holds` seconds. "give" puts objects and returns refs to them.
 """
 
 from collections.abc import Callable
@@ -27,7 +26,7 @@ class ActorCode:
     def create(
         self, process: Any, init: bytes, *, restarts: int = 0, cpus: float = 1, places: int = 1, node: bytes = b""
     ) -> Handle:
-        """Make an actor, maybe on a certain node; `init` is a program of kind "actor"."""
+        """Create an actor, optionally on a given node. `init` is a program of kind "actor"."""
         job = process.peer if process.slot < 0 else process.core.thief.job
         shape = ({"CPU": int(cpus * m.UNIT)} if cpus else {}) | _on(node)
         options = {"max_calls": 1, "places": places}
@@ -48,12 +47,12 @@ class ActorCode:
         inputs: Inputs | None = None,
         node: bytes = b"",
     ) -> Task:
-        """Have a detached actor made, by an owner as _runtime/session/detached.py has it.
+        """Create a detached actor through an owner actor, as _runtime/session/detached.py does.
 
-        The call gives [whether it was made, its ActorID]. What it needs must be promoted.
+        The call returns [whether it was created, its ActorID]. Its inputs must already be promoted.
 
         Args:
-            node: where it is to live for choice.
+            node: the preferred node.
         """
         references, inputs = process.core.references, inputs or Inputs()
         owner = self.owners.get(process.peer)
@@ -136,7 +135,7 @@ class ActorCode:
         self.when(process, there, local, still)
 
     def when_here(self, process: Any, entries: list[Entry]) -> None:
-        """Have arguments that are made later copied when they come, and let go of them then."""
+        """Copy pending arguments to this host when they become ready, and then drop the refs to them."""
         core = process.core
 
         def stay(entry: Entry) -> None:
@@ -179,7 +178,7 @@ class ActorCode:
         return task
 
     def _live(self, process: Any, running: Any, code: dict[str, Any], end: Callable[..., None]) -> None:
-        """Be an actor: serve once `seconds` have passed, or fail."""
+        """Run an actor's constructor, which takes `seconds`, and then serve calls or fail."""
         self.lives[running.victim, running.seq] = True
 
         def made() -> None:
@@ -197,7 +196,7 @@ class ActorCode:
         self.at(code.get("seconds", 0.001), made)
 
     def _advance_actor(self, process: Any) -> bool:
-        """Let an actor take its next call, or end; returns whether it did."""
+        """Start an actor's next call, or let it exit. Returns whether anything happened."""
         core = process.core
         if self.now < process.stopped_until:
             return False
@@ -290,10 +289,10 @@ class ActorCode:
 
         def done() -> None:
             late = self.rng.random() < 0.5 or "holds" in code
-            found = all(entry.status in (m.INLINE, m.STORED) for entry in entries)
+            all_readable = all(entry.status in (m.INLINE, m.STORED) for entry in entries)
             if not late:
                 drop()
-            core.call_finished(call, m.INLINE, msgpack.packb([found, 0]), [], 10, self.now)
+            core.call_finished(call, m.INLINE, msgpack.packb([all_readable, 0]), [], 10, self.now)
             if late:
                 self.at(code.get("holds", self.rng.uniform(0.0, 0.3)), drop)
 
@@ -302,16 +301,16 @@ class ActorCode:
 
     def _give_refs(self, process: Any, call: Any, count: int) -> None:
         core = process.core
-        made = [core.references.put(m.STORED, self.write(process, i), []) for i in range(count)]
-        oids = [core.references.oid(entry) for entry in made]
+        entries = [core.references.put(m.STORED, self.write(process, i), []) for i in range(count)]
+        oids = [core.references.oid(entry) for entry in entries]
 
         def promoted() -> None:
-            core.give(call, made)
+            core.give(call, entries)
             core.call_finished(call, m.INLINE, msgpack.packb([oids, 0]), oids, 10, self.now)
-            for entry in made:
+            for entry in entries:
                 core.references.drop(entry)
 
-        ticket = core.nested.promote(made)
+        ticket = core.nested.promote(entries)
         self.carry_out_all(process)
         self.when(process, [ticket], promoted, lambda: self._under_way(process, call))
 
@@ -335,7 +334,7 @@ class ActorCode:
     def _use(
         self, process: Any, running: Any, code: dict[str, Any], still: Callable[[], bool], end: Callable[..., None]
     ) -> None:
-        """A task borrows a handle, calls, waits, and lets go of the handle now or some time after."""
+        """Run a task that borrows a handle, waits for its calls, and drops it at once or after a delay."""
         del running
         core = process.core
         handle = core.references.borrow(code["oid"])
@@ -376,7 +375,7 @@ class ActorCode:
         self.at(code.get("seconds", 0.001), begin)
 
     def check_order(self) -> None:
-        """Each caller's calls started in the order they were made, in each incarnation; none twice in one."""
+        """Check that in each incarnation, each caller's calls started in submission order and at most once."""
         last: dict[tuple[PeerID, PeerID], int] = {}
         for worker, caller, seq, _ in self.call_starts:
             assert last.get((worker, caller), 0) < seq, f"seed {self.seed}: call {seq} out of order\n{self.tail()}"
@@ -384,5 +383,5 @@ class ActorCode:
 
 
 def _on(node: bytes) -> dict[str, int]:
-    """Return what a shape needs to be for a certain node, if there is one."""
+    """Return the shape constraint that pins a task to `node`, or {} if no node is given."""
     return {f"node:{node.hex()}": 1} if node else {}

@@ -1,6 +1,6 @@
 """Pools of simulated hosts: the real autoscaler on each node, and a cloud that starts and stops hosts by command.
 
-Nodes hear of deaths after a while, and messages to those that a cut separates are lost, as with links that were reset.
+Nodes detect deaths after a delay. Messages across a partition are lost, as they are when a link is reset.
 """
 
 import heapq
@@ -24,7 +24,7 @@ SLOTS = 4
 
 @dataclass(slots=True)
 class Node:
-    """A node and what it knows."""
+    """A simulated node with its autoscaler."""
 
     id: NodeID
     name: str
@@ -33,7 +33,7 @@ class Node:
     timers: Timers
     slots: int
     alive: bool = True
-    left: bool = False  # it leaves, or has left
+    left: bool = False  # whether it is leaving or has left
 
 
 class Cloud:
@@ -43,12 +43,12 @@ class Cloud:
         self.rng = random.Random(seed)
         self.now = 0.0
         self.nodes: dict[NodeID, Node] = {}
-        self.views: dict[tuple[NodeID, NodeID], str] = {}  # {(node, another): what the first takes the other for}
-        self.tasks: list[float] = []  # seconds of each that is queued or runs
-        self.groups: list[Any] = []  # that wait, as gossip tells
-        self.started: list[str] = []  # hosts that were ordered, one a command
+        self.views: dict[tuple[NodeID, NodeID], str] = {}  # {(observer, node): the node's state in the observer's view}
+        self.tasks: list[float] = []  # the remaining seconds of each queued or running task
+        self.groups: list[Any] = []  # pending placement groups, as in a load report
+        self.started: list[str] = []  # the host name of each start command
         self.running: dict[str, bool] = {}  # {host that costs money: True}
-        self.most = 0  # of them at once
+        self.most = 0  # the peak number of running hosts
         self.replies: list[PoolReply] = []
         self._side: dict[NodeID, int] = {}
         self._boot_s, self._failing = boot_s, failing
@@ -64,11 +64,11 @@ class Cloud:
         heapq.heappush(self._events, (self.now + seconds, self._count, then))
 
     def join(self, name: str, slots: int = SLOTS) -> None:
-        """A node starts, and is known everywhere soon."""
+        """Start a node, and introduce it to all reachable nodes."""
         node, effects, timers = self.rng.randbytes(8), [], Timers()  # type: ignore[var-annotated]
         core = Autoscaler(
             node, effects, timers, members=lambda: self._rows(node), clock=lambda: WALL_S,
-            others=lambda: [one for (looks, one), state in self.views.items() if looks == node and state == "alive"],
+            others=lambda: [one for (viewer, one), state in self.views.items() if viewer == node and state == "alive"],
         )  # fmt: skip
         self.nodes[node] = Node(node, name, core, effects, timers, slots)
         for other in self.nodes.values():
@@ -76,14 +76,14 @@ class Cloud:
                 self.views[node, other.id] = self.views[other.id, node] = "alive"
 
     def _rows(self, node: NodeID) -> list[dict[str, Any]]:
-        others = [one for (looks, one) in self.views if looks == node and one != node]
+        others = [member for (observer, member) in self.views if observer == node and member != node]
         rows = []
-        for index, one in enumerate([node, *others]):
-            host = self.nodes[one]
+        for index, member in enumerate([node, *others]):
+            host = self.nodes[member]
             work = [({"CPU": UNIT}, len(self.tasks), sum(self.tasks))] if host.name == "seed0" and self.tasks else []
-            state = self.views[node, one] if index else "alive"
+            state = self.views[node, member] if index else "alive"
             rows.append({
-                "node": one.hex(), "name": host.name, "state": state,
+                "node": member.hex(), "name": host.name, "state": state,
                 "labels": {}, "total": {"CPU": host.slots} if host.slots else {}, "store": [0, 1], "work": work,
                 "available": {}, "kept": {}, "stalled": [], "groups": self.groups if host.name == "seed0" else [],
                 "busy": len(self.tasks) > 0 or not host.slots, "address": host.name,
@@ -91,38 +91,38 @@ class Cloud:
         return rows
 
     def _work(self) -> None:
-        """Every second: tasks run on what is there."""
+        """Advance as many tasks as there are CPUs by one second, and repeat every second."""
         for index in range(min(len(self.tasks), sum(node.slots for node in self.nodes.values() if node.alive))):
             self.tasks[index] -= 1.0
         self.tasks = [left for left in self.tasks if left > 0]
         self.at(1.0, self._work)
 
     def leave(self, node: Node) -> None:
-        """A node says that it leaves, and ends a second later, or once the hosts have gone that no other can stop."""
+        """Shut a node down gracefully. It exits a second after the hosts that only it can stop are gone."""
         node.left = True
         node.core.leave()
         hurry_s = self.now + 30.0
 
-        def look() -> None:
+        def poll() -> None:
             if node.alive and node.core.abandoned() and self.now < hurry_s + 30.0:
                 if self.now >= hurry_s:
                     node.core.hurry(self.now)
                     self._carry_out(node)
-                self.at(1.0, look)
+                self.at(1.0, poll)
             elif node.alive:
                 self.at(1.1, lambda: self.die(node, left=True))
 
-        look()
+        poll()
 
     def die(self, node: Node, *, left: bool = False) -> None:
-        """A node ends; the others notice."""
+        """Stop a node. The others notice after a delay."""
         node.alive, node.left = False, left
         for other in self.nodes.values():
             if (other.id, node.id) in self.views:
                 self.at(self.rng.uniform(0.1, 2.0), lambda other=other: self._lose(other.id, node.id, left=left))
 
-    def _lose(self, looks: NodeID, node: NodeID, *, left: bool = False) -> None:
-        self.views[looks, node] = "left" if left else "dead"
+    def _lose(self, observer: NodeID, node: NodeID, *, left: bool = False) -> None:
+        self.views[observer, node] = "left" if left else "dead"
 
     def cut(self, *names: str) -> None:
         """Cut these nodes off from all others, which both sides notice some seconds later."""
@@ -132,7 +132,7 @@ class Cloud:
                 self.at(self.rng.uniform(6.0, 9.0), lambda pair=pair: self._apart(*pair) and self._lose(*pair))
 
     def heal(self) -> None:
-        """End the cut."""
+        """End the partition."""
         self._side = {}
         living = [node.id for node in self.nodes.values() if node.alive]
         self.views |= {(one, other): "alive" for one in living for other in living}
@@ -141,7 +141,7 @@ class Cloud:
         return self._side.get(one, 0) != self._side.get(other, 0)
 
     def ask(self, node_name: str, /, **settings: Any) -> list[Pool]:
-        """Ask a node as a client does, which goes on to the one that decides; returns the pools that it tells."""
+        """Send a request as a client does, following redirects to the leader. Returns the pools in the reply."""
         node = next(one for one in self.nodes.values() if one.name == node_name)
         while True:
             self._receive(node, CLIENT, PoolRequest(1, **settings))
@@ -182,7 +182,7 @@ class Cloud:
         self.at(self._arrived[pair] - self.now, arrive)
 
     def _command(self, node: Node, effect: RunCommand) -> None:
-        """The cloud does what it is told, late, and may fail all the same."""
+        """Run a start or stop command, with a delay. A start that reports failure may still create the host."""
         what, name = effect.text.split()[:2]
         failed = self.rng.random() < self._failing
 
@@ -214,7 +214,7 @@ class Cloud:
         self.until(lambda: False, seconds)
 
     def until(self, condition: Callable[[], bool], seconds: float) -> bool:
-        """Let time pass until something holds; returns whether it does."""
+        """Run until the condition holds or the time is up. Returns whether it holds."""
         end = self.now + seconds
         while not condition():
             due = [(node.timers.next_deadline(), node) for node in self.nodes.values() if node.alive]

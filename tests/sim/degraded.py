@@ -27,7 +27,7 @@ PARTITIONS = ("one pair", "one direction")
 OUTAGES = ("drain", "restart", "closed port")  # a program on such a host could not finish
 CPUS = 2
 SLOWDOWN = 30
-CHECKED_SHARE = 0.02  # of the steps after which the invariants are checked, which takes time linear in the tasks
+CHECKED_SHARE = 0.02  # the fraction of steps that check the invariants, which takes time linear in the tasks
 
 
 def shrink_limits(seed, patch):
@@ -80,7 +80,7 @@ class Degraded(Members, Simulation):
         elif fault == "passing memory":
             self._set_memory(host, 0.95)
             self.at(self.choices.uniform(0.1, 5), lambda: self._set_memory(host, 0.2))
-        elif fault == "closed port":  # it still gossips and dials, but nobody can dial it
+        elif fault == "closed port":  # it still gossips and connects to others, but accepts no connections
             self.blocked |= {(other, host.id) for other in self.hosts if other != host.id}
         elif fault in ("drain", "restart"):
             (self.leave if fault == "drain" else self.kill_host)(host)
@@ -116,7 +116,7 @@ class Degraded(Members, Simulation):
     def _set_memory(self, host, used):
         self._on_node(host, lambda: host.core.job_workers.memory(used, lambda pid, slot: (1, "f", True), self.now))
 
-    # Their effects.
+    # The effects of the faults.
 
     def _execute(self, process, running, code, closings):
         defect = self.defects.get(process.peer[:8])
@@ -144,7 +144,7 @@ class Degraded(Members, Simulation):
         self.at(0.001, lambda: self._on_node(host, refuse))
 
     def _post(self, process, effect):
-        """Do what the sockets do without a connection: carry a direct link over the nodes, and take a detour."""
+        """Handle a blocked connection as the runtime does: direct links fall back to the nodes, which use a relay."""
         source, target = process.peer[:8], effect.node if len(effect.node) == 8 else self._dialler(effect.node)
         if (source, target) not in self.blocked:
             super()._post(process, effect)

@@ -1,8 +1,8 @@
-"""Faults at a chosen message: a scenario is run once to number its messages, then again with one fault at each.
+"""Fault injection: a scenario runs once to number its messages, and then again with one fault at a chosen message.
 
-The same seed gives the same run up to the fault. What dies is the sender or the receiver of that message, or a process
-with a role in the scenario; what is lost is a parcel between two hosts, its acknowledgement, or both, or gossip. Or a
-host joins or leaves in good order. In the end all that are left must be at rest, with nothing in any table.
+The same seed gives the same run up to the fault. A fault may kill the message's sender or receiver, or a process with a
+role in the scenario. It may drop a parcel between two hosts, its acknowledgement, both, or a gossip message. It may
+also make a host join or leave gracefully. At the end, all surviving processes must be idle, with empty tables.
 """
 
 import contextlib
@@ -20,19 +20,19 @@ from zmesh._core.records import Entry, Task
 from zmesh._wire import messages as m
 
 DEATHS = ("sender", "sender after", "receiver")
-LOSSES = ("parcel", "acknowledgement", "both", "gossip", "disk write", "disk read")  # of the last two: they fail
-REST_S = 200.0  # longer than anything is kept for processes that may come back
+LOSSES = ("parcel", "acknowledgement", "both", "gossip", "disk write", "disk read")  # disk operations fail
+REST_S = 200.0  # longer than any state is retained for processes that may return
 LIMIT_S = 300.0
-GOSSIP_MAX = 100  # of the losses of one kind: later ones are of hosts at rest
+GOSSIP_MAX = 100  # losses tried per kind; later ones would affect only idle hosts
 
 
 class EndedError(Exception):
-    """The program that plays the scenario is dead."""
+    """The driver that runs the scenario has died."""
 
 
 @dataclass(frozen=True)
 class Fault:
-    """What happens, as the message with this number is sent: parcels and gossip have numbers of their own."""
+    """The fault `what`, injected when message number `at` is sent. Parcels and gossip are numbered separately."""
 
     what: str
     at: int
@@ -40,18 +40,18 @@ class Fault:
 
 @dataclass
 class Part:
-    """What a scenario did that must come to a good end."""
+    """The entries and tasks that are checked when a scenario has finished."""
 
     held: list[tuple[Process, Entry]] = field(default_factory=list)
-    once: list[tuple[Process, Task]] = field(default_factory=list)  # may start once only
+    once: list[tuple[Process, Task]] = field(default_factory=list)  # tasks that may start at most once
 
 
 class Faulty(Members, StoreUsers):
     """A simulation with one fault.
 
     Attributes:
-        roles: processes that may be killed besides, by name; None: it is not there yet.
-        events: what else may happen at a message, by name.
+        roles: further kill targets, by name. Each function returns None if its target does not exist yet.
+        events: other events that can be triggered at a message, by name.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class Faulty(Members, StoreUsers):
         Stores.__init__(self, room)
         Simulation.__init__(self, seed, cpus, hosts=hosts, guest=guest)
         self.events: dict[str, Callable[[], None]] = {}
-        self.harmless = ["a host joins"]  # those of the events after which all must be as without any
+        self.harmless = ["a host joins"]  # the events that must not affect any outcome
         if hosts > 1:
             self.events["a host joins"] = self.join
         for index, host in enumerate(list(self.hosts.values())[1:], 1):
@@ -80,7 +80,7 @@ class Faulty(Members, StoreUsers):
 
     @property
     def again(self) -> int:
-        """How many tasks, but not actors, were started that had been before, under this number or another."""
+        """The number of task reruns, under the same sequence number or a new one. Excludes actor restarts."""
         return sum(attempt > 0 and (owner, seq) not in self.lives for _, owner, seq, attempt, _ in self.starts)
 
     # The fault.
@@ -90,7 +90,7 @@ class Faulty(Members, StoreUsers):
         return self.counts[what]
 
     def _carry_out(self, process: Process, effect: fx.Effect) -> None:
-        if process.alive:  # it may have died of what it did just before
+        if process.alive:  # the fault may have killed it during its previous effect
             super()._carry_out(process, effect)
 
     def _send(self, process: Process, to: bytes, message: Any) -> None:
@@ -110,7 +110,7 @@ class Faulty(Members, StoreUsers):
             self._strike(process if fault.what == "sender after" else self.processes.get(to))
 
     def _step(self, who: Process, to: Process, what: str) -> bool:
-        """A step that is no message, between a process and its node's store, or of a disk."""
+        """Treat a store request or disk operation as a fault point, like a message. Returns whether `who` survives."""
         number, fault = self._count("message"), self.fault
         if fault is not None and fault.what not in LOSSES and fault.at == number and who.alive:
             self._note(f"fault: {fault.what} at {what} of {who.name}")
@@ -164,7 +164,7 @@ class Faulty(Members, StoreUsers):
             self._swallow_next = fault.what == "both" and what == "parcel"
         return lost
 
-    # What scenarios do.
+    # Helpers for scenarios.
 
     def driver(self, name: str, node: bytes = NODE) -> Process:
         """Start a program; it is dead at once if its host is."""
@@ -173,7 +173,7 @@ class Faulty(Members, StoreUsers):
         return process
 
     def keep(self, entries: list[Any], process: Process | None = None) -> None:
-        """These must have a value or an error in the end, and are let go of then."""
+        """Require these entries to resolve by the end of the scenario, when they are dropped."""
         self.part.held += [(process or self.main, entry) for entry in entries]
 
     def once(self, tasks: list[Any], process: Process | None = None) -> None:
@@ -187,7 +187,7 @@ class Faulty(Members, StoreUsers):
         self.await_true(lambda: all(entry.status != m.PENDING for entry in entries), process)
 
     def await_true(self, condition: Callable[[], bool], process: Process | None = None) -> None:
-        """Wait for something that comes to pass as long as that program lives."""
+        """Wait until the condition holds. Ends the scenario if the program dies."""
         process = process or self.main
         self.run_until(lambda: not process.alive or condition(), LIMIT_S)
         self.alive(process)
@@ -203,7 +203,7 @@ class Faulty(Members, StoreUsers):
         self.alive()
 
     def promote(self, entries: list[Any], process: Process | None = None) -> list[bytes]:
-        """Have the node count these; returns their IDs."""
+        """Register these entries with their home node, and return their IDs."""
         process = process or self.main
         self.alive(process)
         ticket = process.core.nested.promote(entries)
@@ -213,32 +213,32 @@ class Faulty(Members, StoreUsers):
         return [process.core.references.oid(entry) for entry in entries]
 
     def promote_of(self, process: Process, entries: list[Any]) -> None:
-        """As `promote` of a program whose end is not that of the scenario."""
+        """Like `promote`, but the scenario continues if that program dies."""
         with contextlib.suppress(EndedError):
             self.promote(entries, process)
 
 
 @dataclass(frozen=True)
 class Scenario:
-    """`play` does something; `errors` are what its results may come to if something dies, `planned` in any case."""
+    """A scenario. `play` runs it. Its results may fail with `errors` after a fault, and with `planned` in any run."""
 
     play: Callable[[Faulty], None]
     hosts: int = 3
     cpus: int = 1
-    room: int = 0  # segments that fit into each store; 0: no limit
-    guest: bool = False  # the host of the program offers nothing
+    room: int = 0  # the capacity of each store in segments; 0 for unlimited
+    guest: bool = False  # whether the driver's host is a guest, without resources
     errors: tuple[str, ...] = ()
     planned: tuple[str, ...] = ()
 
 
 def run(scenario: Scenario, seed: int, fault: Fault | None) -> Faulty:
-    """Play a scenario with a fault, and see that all is well in the end."""
+    """Run a scenario with a fault, and check its outcomes and that nothing has leaked."""
     sim = Faulty(seed, fault, hosts=scenario.hosts, cpus=scenario.cpus, room=scenario.room, guest=scenario.guest)
     try:
         scenario.play(sim)
     except EndedError:
         assert fault is not None
-    told = {id(entry): finish(sim, process, entry, scenario) for process, entry in sim.part.held}
+    outcomes = {id(entry): finish(sim, process, entry, scenario) for process, entry in sim.part.held}
     for process, task in sim.part.once:
         starts = sim.started.get((process.peer, task.seq), 0)
         starts += sum((caller, seq) == (process.peer, task.seq) for _, caller, seq, _ in sim.call_starts)
@@ -247,7 +247,7 @@ def run(scenario: Scenario, seed: int, fault: Fault | None) -> Faulty:
     assert not sim.mapped_by_the_dead(), f"{sim.mapped_by_the_dead()}\n{sim.tail()}"
     for process, entry in sim.part.held:
         if process.alive:
-            assert told[id(entry)] in (None, outcome(entry)), f"it had another outcome before\n{sim.tail()}"
+            assert outcomes[id(entry)] in (None, outcome(entry)), f"it had another outcome before\n{sim.tail()}"
             sim.drop(process, entry)
     sim.run(sim.now + REST_S)
     sim.check_order()
@@ -256,12 +256,12 @@ def run(scenario: Scenario, seed: int, fault: Fault | None) -> Faulty:
 
 
 def outcome(entry: Entry) -> Any:
-    """Return what a program saw of an entry, which does not change. Bytes may move, or be lost."""
+    """Return an entry's outcome, which must never change; None for stored data, which may move or be lost."""
     return None if entry.status == m.STORED else (entry.status, entry.value)
 
 
 def faults_of(sim: Faulty) -> list[Fault]:
-    """Return every fault that could have happened in a run without any: once the scenario has begun."""
+    """Return every fault that can be injected after the scenario's start, given a run without faults."""
     deaths = [Fault(what, at) for what in (*DEATHS, *sim.roles) for at in range(1, sim.counts["message"] + 1)]
     counted = {"both": "parcel"}
     losses = [
@@ -271,12 +271,12 @@ def faults_of(sim: Faulty) -> list[Fault]:
 
 
 def events_of(sim: Faulty) -> list[Fault]:
-    """Return every host that could have come or gone in a run without any fault, at each message."""
+    """Return every join or departure of a host at every message, given a run without faults."""
     return [Fault(what, at) for what in sim.events for at in range(1, sim.counts["message"] + 1)]
 
 
 def finish(sim: Faulty, process: Process, entry: Entry, scenario: Scenario) -> Any:
-    """Let an entry come to its end; returns what it came to."""
+    """Wait for an entry to resolve, check that any error is allowed, and return its outcome."""
     if process.alive:
         process.core.fetch(entry)
         sim.carry_out_all(process)
@@ -306,7 +306,7 @@ def at_rest(sim: Simulation) -> None:
 
 
 def client_tables(core: Any) -> dict[str, Any]:
-    """Return what a client that has nothing to do must not have, by name."""
+    """Return the tables that must be empty in an idle client, by name."""
     tasks, references, actors = core.tasks, core.references, core.actors
     return {
         "open": tasks.open, "retried": tasks.retried, "parents": tasks.parents, "many": tasks.many,
@@ -323,7 +323,7 @@ def client_tables(core: Any) -> dict[str, Any]:
 
 
 def node_tables(core: Any) -> dict[str, Any]:
-    """Return what a node with no clients but idle ones must not have, by name."""
+    """Return the tables that must be empty in a node whose clients are all idle, by name."""
     names: Names = core.actors.names
     placement = core.groups.coordinator
     return {
@@ -333,7 +333,7 @@ def node_tables(core: Any) -> dict[str, Any]:
         "places": core.actors.directory._places, "names": names._entries, "asked": names._asked, "ours": names._ours,
         "waiting": names._waiting,
         "workers": core.matchmaking.workers, "demands": core.matchmaking.demands,
-        "groups": [one for one in placement.describe().values() if one["state"] != "REMOVED"],
+        "groups": [group for group in placement.describe().values() if group["state"] != "REMOVED"],
         "bundles": core.resources.bundles, "leases": core.node_leases._leases, "replicas": core.replicas._replicated,
         "searches": core.replicas._searches, "parts": core.groups.participant._reservations,
     }  # fmt: skip

@@ -1,4 +1,4 @@
-"""What scenarios with placement groups need: make and remove them, tasks in them, and books that must balance."""
+"""Helpers for placement group scenarios: creation, removal, task submission and accounting checks."""
 
 from typing import Any
 
@@ -9,7 +9,7 @@ from zmesh._wire import messages as m
 
 
 class Group:
-    """A placement group as the program that made it sees it."""
+    """A placement group, as seen by the program that created it."""
 
     def __init__(
         self, sim: Simulation, driver: Process, cpus: list[float], strategy: str = "PACK", name: str = ""
@@ -17,20 +17,20 @@ class Group:
         self.sim = sim
         self.driver = driver
         self.id = driver.peer[:8] + sim.rng.randbytes(8)
-        self.bundles = [{"CPU": int(one * m.UNIT)} for one in cpus]
+        self.bundles = [{"CPU": int(amount * m.UNIT)} for amount in cpus]
         self.made: Entry = driver.core.groups.create(self.id, driver.peer, name, strategy, self.bundles)
         self.entry = self.ready(driver)
         self._specs: dict[Any, Spec] = {}
 
     def ready(self, process: Process) -> Entry:
-        """Return an entry that has a value once the group is there."""
+        """Return an entry that resolves once the group is placed."""
         entry: Entry = process.core.references.put(m.PENDING, None, [])
         process.core.groups.await_ready(self.id, entry, b"\x01", self.sim.now)
         self.sim.carry_out_all(process)
         return entry
 
     def remove(self, process: Process | None = None) -> Entry:
-        """Have it removed."""
+        """Request the group's removal."""
         process = process or self.driver
         ticket: Entry = process.core.groups.remove(self.id)
         self.sim.carry_out_all(process)
@@ -50,32 +50,32 @@ class Group:
 
     @property
     def table(self) -> dict[str, Any]:
-        """What the coordinator tells of it."""
-        told: dict[str, Any] = self.sim.hosts[self.id[:8]].core.groups.coordinator.describe()[self.id.hex()]
-        return told
+        """The coordinator's description of the group."""
+        description: dict[str, Any] = self.sim.hosts[self.id[:8]].core.groups.coordinator.describe()[self.id.hex()]
+        return description
 
     @property
     def nodes(self) -> list[bytes]:
-        """The node of each bundle, b"" of one that has none."""
+        """The node of each bundle, or b"" for a bundle that is not placed."""
         return [bytes.fromhex(node) for node in self.table["bundles_to_node_id"].values()]
 
 
 def balance(sim: Simulation) -> None:
-    """Verify that no amount is booked twice: what is free, held by bundles and booked by workers is all there is."""
+    """Check that no CPU is allocated twice: the free, reserved and workers' amounts add up to the total."""
     for host in sim.hosts.values():
         if not host.process.alive:
             continue
-        books = host.core.resources
+        resources = host.core.resources
         bookings = [w.booking for w in host.core.matchmaking.workers.values() if w.booking is not None]
         booked = [booking for booking in bookings if not booking.blocked]
         plain = sum(booking.shape.get("CPU", 0) for booking in booked if booking.bundle is None)
-        free = books.available["CPU"] + books.held.get("CPU", 0) + plain
-        assert free == books.total["CPU"], f"seed {sim.seed}: {free} of {books.total}\n{sim.tail()}"
-        assert books.held.get("CPU", 0) <= books.total["CPU"], f"seed {sim.seed}\n{sim.tail()}"
-        for bundle in books.bundles.values():
+        free = resources.available["CPU"] + resources.held.get("CPU", 0) + plain
+        assert free == resources.total["CPU"], f"seed {sim.seed}: {free} of {resources.total}\n{sim.tail()}"
+        assert resources.held.get("CPU", 0) <= resources.total["CPU"], f"seed {sim.seed}\n{sim.tail()}"
+        for bundle in resources.bundles.values():
             inside = sum(b.shape.get(bundle.names("CPU")[0], 0) for b in booked if b.bundle is bundle)
             if bundle.open:
-                assert books.available[bundle.names("CPU")[0]] + inside == bundle.held.shape["CPU"], sim.tail()
+                assert resources.available[bundle.names("CPU")[0]] + inside == bundle.held.shape["CPU"], sim.tail()
 
 
 def idle(sim: Simulation) -> bool:

@@ -18,13 +18,13 @@ decode = functools.lru_cache(1024)(GOSSIP_CODEC.decode)  # all subscribers get t
 
 
 class Gossip(Mesh):
-    """The membership of the nodes of a simulation, on its clock."""
+    """The membership protocol of a simulation's nodes, driven by the simulation's clock."""
 
     def __init__(self, sim, loss):
         self.sim = sim
         super().__init__(sim.seed, loss)
-        self.rumours = 0  # sent, to each subscriber
-        self.frames = 0  # likewise
+        self.rumours = 0  # rumours sent, counted once per subscriber
+        self.frames = 0  # frames sent, counted once per subscriber
 
     now = property(lambda self: self.sim.now, lambda self, now: None)
 
@@ -51,7 +51,7 @@ class LargeMesh(Simulation):
 
     Args:
         loss: the fraction of gossip messages that is lost. Links between nodes lose a hundredth of that.
-        delay_s: between two hosts, one way.
+        delay_s: the one-way latency between two hosts.
     """
 
     poll_s = 0.02
@@ -95,7 +95,7 @@ class LargeMesh(Simulation):
         if type(message) is not m.MembersChanged:
             super()._send(process, to, message)
             return
-        self.messages += 1  # it lists all members, and every worker gets one: spare the encoding
+        self.messages += 1  # skip encoding, which is slow: it lists all members, and every worker gets one
         target = self.processes[to]
         self._carry(process, target, lambda: target.core.receive(process.peer, message, self.now))
 
@@ -105,7 +105,7 @@ class LargeMesh(Simulation):
     def _note_sent(self, process, to, message):
         pass
 
-    # Programs, and what they got.
+    # Starting programs and measuring them.
 
     def start(self, index, count, code, name="d", **options):
         """Start a program on a host that submits `count` tasks. Return its driver and the tasks."""
@@ -141,5 +141,5 @@ class LargeMesh(Simulation):
         return Counter(half.job for half in halves if half.running is not None and not half.blocked)
 
     def messages_per_node(self):
-        """Return the messages so far, of gossip and of all processes, for each node. Each rumour counts as one."""
+        """Return the average number of messages per node so far, including gossip. Each rumour counts as one."""
         return (self.gossip.rumours + self.messages) / len(self.hosts)

@@ -1,8 +1,8 @@
-"""A life of objects: programs that put, nest, pass, share, take apart and drop at random, and what must hold.
+"""Random object lifecycles: programs put, nest, pass, share, unpack and drop refs, while invariants are checked.
 
-`Life` drives the drivers of one Simulation by its fate, one `step` at a time. It sees to two things throughout. No
-object is freed while a living process holds it, unless a partition came between. And when all is dropped (`rest`),
-every table of every core has the size it had before anything was made.
+`Life` performs one random operation per `step` on the drivers of a Simulation, and checks two invariants. No object is
+freed while a live process holds it, unless there has been a partition. After everything has been dropped (`rest`), no
+table of any core is larger than it was at the start.
 """
 
 from collections.abc import Callable
@@ -19,7 +19,7 @@ from zmesh._core.store import copies
 from zmesh._runtime.node.table_sizes import table_sizes
 from zmesh._wire import messages as m
 
-# What may differ at the end: {table: why}.
+# The tables that may have grown at the end: {table: reason}.
 KEPT = {
     "foreign_work._announced": "what was told urgently last",
     "submission._times._seqs": "a time for every few tasks, and a few thousand at most",
@@ -61,8 +61,8 @@ class Life:
     """Random programs on drivers.
 
     Args:
-        drivers: processes that act; they may be killed meanwhile.
-        hasty: whether they let go of most of what they put into values, or gave to others, as soon as that is done.
+        drivers: the processes that perform the operations. They may be killed at any time.
+        hasty: whether drivers usually drop a ref right after nesting it in a value or passing it on.
     """
 
     def __init__(self, sim: Simulation, drivers: list[Process], *, hasty: bool = False) -> None:
@@ -71,10 +71,10 @@ class Life:
         self.rng = sim.rng
         self.drivers = drivers
         self.held: list[tuple[Process, Entry]] = []
-        self.boxes: list[tuple[Process, Entry]] = []  # those of them that are known to contain references
+        self.boxes: list[tuple[Process, Entry]] = []  # the held entries that are known to contain references
         self.actors: list[tuple[Process, Any]] = []
         self.calls: list[tuple[Process, Any]] = []
-        self.waiting: dict[int, str] = {}  # {number: what was begun and is not done}
+        self.waiting: dict[int, str] = {}  # {number: description of an unfinished operation}
         self._numbers = count()
         self.freed = 0
         self.early: list[str] = []  # objects freed while a process held them
@@ -100,7 +100,7 @@ class Life:
                 if not process.alive or references is None or self._orphan(process):
                     continue
                 if oid in process.core.nested._finding.values():
-                    continue  # it hears that the object is gone: the process that told it may be dead
+                    continue  # its claim will fail: the process that gave it the ID may be dead
                 entry = references._borrowed.get(oid)
                 if entry is not None and (entry.refs or entry.share.pins):
                     self.early.append(f"{oid.hex()} was freed, and {process.name} holds it")
@@ -118,7 +118,7 @@ class Life:
     # Steps.
 
     def step(self) -> None:
-        """Do one thing."""
+        """Perform one random operation on a random live driver."""
         alive = [driver for driver in self.drivers if driver.alive]
         driver = self.rng.choice(alive)
         mine = [entry for process, entry in self.held if process is driver]
@@ -137,12 +137,12 @@ class Life:
             self.drop(self.rng.randrange(len(self.held)))
 
     def _of_others(self, entries: list[Entry]) -> list[Entry]:
-        """Return those of these that others own, if a hasty life has such: they go round among hosts."""
+        """If `hasty`, return only the borrowed entries, if there are any, so that refs circulate among hosts."""
         theirs = [entry for entry in entries if entry.share is not None and entry.share.oid is not None]
         return theirs if self.hasty and theirs else entries
 
     def _used(self, process: Process, entries: list[Entry]) -> None:
-        """A process has done something with these; if it is hasty, it lets go of them."""
+        """If `hasty`, usually drop these entries, which the process has just used."""
         if self.hasty and self.rng.random() < 0.8:
             used = {id(entry): True for entry in entries}
             for index in reversed(range(len(self.held))):
@@ -150,7 +150,7 @@ class Life:
                     self.drop(index)
 
     def drop(self, index: int) -> None:
-        """Let go of one."""
+        """Drop the held ref at this index."""
         process, entry = self.held.pop(index)
         self.boxes = [box for box in self.boxes if box != (process, entry)]
         if process.alive:
@@ -162,7 +162,7 @@ class Life:
     def _after(
         self, process: Process, entries: list[Any], then: Callable[[], None], whose: Process | None = None
     ) -> None:
-        """Do something when these have values, or `whose` they are is dead; not if the process is dead by then."""
+        """Call `then` once the entries have resolved or their holder `whose` has died, unless `process` has died."""
         number = next(self._numbers)
         self.waiting[number] = f"{process.name} {then.__qualname__}"
 
@@ -194,64 +194,64 @@ class Life:
             self._hold(driver, driver.core.references.put(m.STORED, self.sim.write(driver, 0), []))
 
     def _make(self, driver: Process, mine: list[Entry]) -> None:
-        """A task on any host makes a large result, which lies there."""
+        """Submit a task whose large result is stored on the host that runs it."""
         code = program("big", seconds=self.rng.choice([0.002, 0.02, 0.1]))
         self._hold(driver, self.sim.submit(driver, self._spec(driver), code))
 
     def _wrap(self, driver: Process, mine: list[Entry]) -> None:
-        """Put a value that contains some."""
-        some = self._promoted(driver, self._of_others(mine))
+        """Put a value that contains some of the driver's refs."""
+        chosen = self._promoted(driver, self._of_others(mine))
 
         def wrap() -> None:
-            oids = [driver.core.references.oid(entry) for entry in some]
-            box = driver.core.references.put(m.INLINE, msgpack.packb(oids), some)
+            oids = [driver.core.references.oid(entry) for entry in chosen]
+            box = driver.core.references.put(m.INLINE, msgpack.packb(oids), chosen)
             self._hold(driver, box)
             self.boxes.append((driver, box))
-            for entry in some:
+            for entry in chosen:
                 driver.core.references.drop(entry)
-            self._used(driver, some)
+            self._used(driver, chosen)
 
-        self._promote(driver, some, wrap)
+        self._promote(driver, chosen, wrap)
 
     def _promoted(self, driver: Process, mine: list[Entry]) -> list[Entry]:
-        some = self.rng.sample(mine, min(len(mine), self.rng.choice([1, 1, 2, 3])))
-        for entry in some:
-            entry.refs += 1  # for as long as it takes
-        return some
+        chosen = self.rng.sample(mine, min(len(mine), self.rng.choice([1, 1, 2, 3])))
+        for entry in chosen:
+            entry.refs += 1  # held until the operation completes
+        return chosen
 
-    def _promote(self, driver: Process, some: list[Entry], then: Callable[[], None]) -> None:
-        ticket = driver.core.nested.promote(some)
+    def _promote(self, driver: Process, chosen: list[Entry], then: Callable[[], None]) -> None:
+        ticket = driver.core.nested.promote(chosen)
         self.sim.carry_out_all(driver)
         self._after(driver, [ticket], then)
 
     def _pass(self, driver: Process, mine: list[Entry]) -> None:
-        """A task gets references, reads what they name, and may keep them for a while."""
-        some = self._promoted(driver, mine)
+        """Submit a task that receives nested refs, reads their objects, and may keep them for a while."""
+        chosen = self._promoted(driver, mine)
 
         def submit() -> None:
-            oids = [driver.core.references.oid(entry) for entry in some]
+            oids = [driver.core.references.oid(entry) for entry in chosen]
             code = program("borrow", oids=oids, seconds=0.002)
-            self._hold(driver, self.sim.submit(driver, self._spec(driver), code, Inputs(held=list(some))))
-            for entry in some:
+            self._hold(driver, self.sim.submit(driver, self._spec(driver), code, Inputs(held=list(chosen))))
+            for entry in chosen:
                 driver.core.references.drop(entry)
 
-        self._promote(driver, some, submit)
+        self._promote(driver, chosen, submit)
 
     def _need(self, driver: Process, mine: list[Entry]) -> None:
-        """A task reads some itself."""
-        some = self.rng.sample(mine, min(len(mine), 2))
-        task = self.sim.submit(driver, self._spec(driver), program("work", seconds=0.02), Inputs(some))
+        """Submit a task that takes some of the driver's objects as direct arguments."""
+        chosen = self.rng.sample(mine, min(len(mine), 2))
+        task = self.sim.submit(driver, self._spec(driver), program("work", seconds=0.02), Inputs(chosen))
         self._hold(driver, task)
 
     def _give(self, driver: Process, mine: list[Entry]) -> None:
-        """A task puts some and returns references of them."""
+        """Submit a task that puts objects and returns refs to them."""
         code = program("give", count=2, stored=self.rng.random() < 0.5)
         task = self.sim.submit(driver, self._spec(driver), code)
         self._hold(driver, task)
         self.boxes.append((driver, task))
 
     def _share(self, driver: Process, mine: list[Entry]) -> None:
-        """Another driver hears of one, and has itself counted."""
+        """Give an object's ID to another driver, which registers itself as a holder."""
         boxes = [box for _, box in self.boxes]
         entry = self.rng.choice(([entry for entry in mine if entry in boxes] if self.hasty else []) or mine)
         entry.refs += 1
@@ -297,17 +297,17 @@ class Life:
     def _take_out(self, driver: Process, box: Entry) -> None:
         references = driver.core.references
         oids = msgpack.unpackb(box.value) if box.status == m.INLINE else []
-        found = []
+        new_entries = []
         for oid in oids:
             if box.share is not None and box.share.oid is not None:
                 entry, new = driver.core.nested.borrow_inside(oid)
                 if new:
-                    found.append(entry)
+                    new_entries.append(entry)
             else:
                 entry = references.borrow(oid)
             self._hold(driver, entry)
-        if found:
-            driver.core.nested.claim_inside(box, found)
+        if new_entries:
+            driver.core.nested.claim_inside(box, new_entries)
         references.drop(box)
 
     def _hand_on(self, driver: Process, mine: list[Entry]) -> None:
@@ -322,7 +322,7 @@ class Life:
         self.actors.append((driver, handle))
 
     def _call(self, driver: Process, mine: list[Entry]) -> None:
-        """Its owner calls an actor, which keeps what it gets for a while, or gives references."""
+        """Call an actor from its owner. The actor either keeps the passed refs for a while, or returns new ones."""
         owner, handle = self.rng.choice(self.actors)
         theirs = [entry for process, entry in self.held if process is owner]
         if not owner.alive:
@@ -331,21 +331,21 @@ class Life:
             call = self.sim.call(owner, handle, program("give", count=2), retries=-1)
             self.calls.append((owner, call))
             return
-        some = self._promoted(owner, theirs)
+        chosen = self._promoted(owner, theirs)
 
         def submit() -> None:
-            oids = [owner.core.references.oid(entry) for entry in some]
-            inputs = Inputs(held=list(some))
+            oids = [owner.core.references.oid(entry) for entry in chosen]
+            inputs = Inputs(held=list(chosen))
             self.calls.append((owner, self.sim.call(owner, handle, program("keep", oids=oids), inputs=inputs)))
-            for entry in some:
+            for entry in chosen:
                 owner.core.references.drop(entry)
 
-        self._promote(owner, some, submit)
+        self._promote(owner, chosen, submit)
 
-    # The end.
+    # Final checks.
 
     def ends(self, errors: tuple[str, ...] = ()) -> None:
-        """Every ref has a value, or one of these errors; then all are dropped."""
+        """Check that every ref resolves to a value or one of these errors, and that nothing was freed early."""
         sim = self.sim
         sim.run_until(lambda: not self.waiting, 60.0)
         for process, entry in self.held:
@@ -361,13 +361,13 @@ class Life:
         assert not self.early, f"seed {sim.seed}: {self.early[0]}\n{sim.tail()}"
 
     def rest(self, looks: int = 1) -> None:
-        """Drop everything, and see that nothing is left."""
+        """Drop everything, wait for `looks` more rounds of reconciliation, and check that nothing has leaked."""
         while self.held:
             self.drop(0)
         for process, entry in [*self.calls, *self.actors]:
             if process.alive:
                 self.sim.drop(process, entry)
-        # Copies stay for a while, workers too, and looks repair what can be repaired.
+        # Wait until unused copies and idle workers have expired, and reconciliation has repaired the counts.
         self.sim.run(self.sim.now + 2 * copies.UNUSED_S + 5 + looks * LOOK_S)
         for process in self._alive():
             sizes = table_sizes(process.core)

@@ -1,8 +1,8 @@
-"""Hosts that come and go in the fault simulator: one that joins, and one that leaves as `zmesh down` makes it.
+"""Membership changes in the fault simulator: hosts that join, and hosts that leave as with `zmesh down`.
 
-`Members` is the part of Faulty (faults.py) for that. A node that joins knows all others at once, from its seed; they
-hear of it at different times, the seed first. A node that leaves does what _runtime/node/main.py does: it takes no more
-work, has what lies there copied, says that it leaves, and ends.
+`Members` is a mixin of Faulty (faults.py). A joining node learns of all others at once, from its seed. They learn of it
+at different times, the seed first. A leaving node behaves as in _runtime/node/main.py: it stops accepting work,
+evacuates its objects, announces its departure, and exits.
 """
 
 from collections.abc import Callable
@@ -14,7 +14,7 @@ from zmesh._core.records import Limits
 DRAIN_S = 30.0
 EVACUATE_S = 30.0
 GOODBYE_S = 1.1
-NEWS_S = 0.5  # gossip has told all members after this time
+NEWS_S = 0.5  # gossip reaches all members within this time
 LOOK_S = 0.005
 
 
@@ -34,14 +34,14 @@ class Members:
 
     def __init__(self, cpus: int) -> None:
         self._cpus = cpus
-        self._buried: dict[tuple[bytes, bytes], bool] = {}  # {(node, dead node): True} as the first was told
+        self._buried: dict[tuple[bytes, bytes], bool] = {}  # {(observer, dead node): True}, once the observer knows
         self.leaving: dict[bytes, bool] = {}
         self.newcomer: Host | None = None
 
-    # One that joins.
+    # Joining.
 
     def join(self) -> None:
-        """Another host joins, of which the first living one hears first."""
+        """Add a host, with the first live host as its seed."""
         seeds = [host for host in self.hosts.values() if host.process.alive and host.id not in self.leaving]
         if not seeds:
             return
@@ -59,17 +59,17 @@ class Members:
                 self.at(self.rng.uniform(0.001, NEWS_S), lambda other=other: self._meets(other, host))
         self._beat(host)
 
-    def _meets(self, one: Host, *others: Host) -> None:
-        """A node hears of members, unless it heard of their end before."""
-        if not one.process.alive:
+    def _meets(self, observer: Host, *others: Host) -> None:
+        """Introduce members to a node, except those that it already knows to be dead."""
+        if not observer.process.alive:
             return
         for other in others:
-            if (one.id, other.id) in self._buried:
+            if (observer.id, other.id) in self._buried:
                 continue
-            one.core.member_up(other.id, dict(other.core.resources.total), self.now)
+            observer.core.member_up(other.id, dict(other.core.resources.total), self.now)
             if not other.process.alive:
-                self.at(1.0, lambda other=other: self._declare_dead(one, other))
-        self.carry_out_all(one.process)
+                self.at(1.0, lambda other=other: self._declare_dead(observer, other))
+        self.carry_out_all(observer.process)
 
     def _declare_dead(self, other: Host, dead: Host) -> None:
         self._buried[other.id, dead.id] = True
@@ -78,10 +78,10 @@ class Members:
             other.core.member_down(dead.id, why, self.now)
             self.carry_out_all(other.process)
 
-    # One that leaves.
+    # Leaving.
 
     def leave(self, host: Host) -> None:
-        """A host is told to stop."""
+        """Shut a host down gracefully."""
         if not host.process.alive or host.id in self.leaving:
             return
         self._note(f"{host.process.name} leaves")
@@ -108,7 +108,7 @@ class Members:
         self._once(host, lambda: core.foreign_work.drained, self.now + DRAIN_S, evacuate)
 
     def _once(self, host: Host, condition: Callable[[], bool], end: float, then: Callable[[], None]) -> None:
-        """Do something once a condition holds on a living host, or at some time."""
+        """Call `then` once the condition holds or the deadline `end` has passed, unless the host has died."""
         if host.process.alive:
             if condition() or self.now >= end:
                 then()

@@ -1,7 +1,7 @@
-"""Many nodes' membership in one thread: the real cores, a heap for a network, a seed for fate.
+"""Simulates the membership protocol of many nodes in one thread, with the real cores and a seeded event queue.
 
-What is simulated: publications to subscribers and straight words, each with delay and loss; one-way partitions; pauses
-(nothing is taken in, then all at once); crashes, with or without a closed port to be noticed; restarts at an address.
+It models published and unicast messages, each with delay and loss; one-way partitions; pauses, after which all queued
+messages arrive at once; crashes, with or without a detectable closed port; and restarts at the same address.
 """
 
 import heapq
@@ -37,11 +37,11 @@ class Node:
         self.wake = -1.0
         self.joined: bool | None = None
         self.refused = ""
-        self.up: dict[bytes, bool] = {}  # {member: True} by MemberUp and MemberDown
+        self.up: dict[bytes, bool] = {}  # {member: True}, maintained from MemberUp and MemberDown
         self.downs: list[tuple[float, bytes, str]] = []
         self.sent_bytes = 0
         self.subscribed = 0  # subscriptions that it has opened
-        self.sent_s, self.jitter_s = -1.0, 0.0  # of the last frame
+        self.sent_s, self.jitter_s = -1.0, 0.0  # the send time and jitter of the last frame
 
     @property
     def address(self) -> tuple[str, int]:
@@ -94,7 +94,7 @@ class Mesh:
         self, seeds: list[Node] | None = None, *, at: Node | None = None, base: BaseTable | None = None,
         address: tuple[str, int] | None = None, **meta: Any,
     ) -> Node:  # fmt: skip
-        """Start a node; `at`: under the address of one that is dead."""
+        """Start a node. With `at`, it reuses the address of that dead node."""
         index = at.index if at is not None else len(self.nodes)
         own = at.address if at is not None else (f"10.{index >> 16}.{index >> 8 & 255}.{index & 255}", 27700)
         name = self.rng.randbytes(8)
@@ -110,14 +110,14 @@ class Mesh:
         return node
 
     def guest(self, relay: Node) -> Node:
-        """Start a node that others cannot dial."""
+        """Start a node that accepts no connections."""
         node = self.add([relay], address=GUEST_ADDRESS, relay=bytes(8))
         node.core.set_relay(relay.name, self.now)
         self.carry_out_all(node)
         return node
 
     def _passes(self, node: Node, target: Node) -> bool:
-        """Whether relays lead from one node to another."""
+        """Whether the relays that are needed between these two nodes are alive."""
         relays = [one.core.me.relay for one in (node, target) if one.core.me.relay]
         return all(relay in self.by_id and self.by_id[relay].alive for relay in relays)
 
@@ -128,7 +128,7 @@ class Mesh:
             self.carry_out_all(guest)
 
     def full(self, size: int, names: list[bytes] | None = None) -> list[Node]:
-        """Start that many nodes that know each other from the beginning."""
+        """Start `size` nodes that know each other from the beginning."""
         rows = []
         names = names or [self.rng.randbytes(8) for _ in range(size)]
         for index, name in enumerate(names):
@@ -150,7 +150,7 @@ class Mesh:
         return self.nodes
 
     def crash(self, node: Node, *, closed_port: bool = False) -> None:
-        """End a node; if its host lives on, its port is closed, which those connected to it see within 200 ms."""
+        """Kill a node. With `closed_port` its host stays up, so subscribers see the port close within 200 ms."""
         node.alive = False
         subscribers = self.subscribers.pop(node.name, {})
         for subscriber in subscribers:
@@ -177,18 +177,18 @@ class Mesh:
             self.carry_out_all(node)
 
     def block(self, sources: list[Node], targets: list[Node], *, both: bool = True) -> None:
-        """Let nothing pass from the ones to the others, and back unless one way is meant."""
-        for one in sources:
-            for other in targets:
-                self.blocked[one.index, other.index] = True
+        """Block traffic from `sources` to `targets`, and with `both` also in the other direction."""
+        for source in sources:
+            for target in targets:
+                self.blocked[source.index, target.index] = True
                 if both:
-                    self.blocked[other.index, one.index] = True
+                    self.blocked[target.index, source.index] = True
 
     def heal(self) -> None:
-        """Let everything pass."""
+        """Remove all partitions."""
         self.blocked.clear()
 
-    # The shell.
+    # The simulated runtime.
 
     def carry_out_all(self, node: Node) -> None:
         while node.alive and node.effects:
@@ -196,7 +196,7 @@ class Mesh:
             for effect in effects:
                 self._carry_out(node, effect)
         self.checked += 1
-        # A check reads a whole table: in a large mesh they are as rare as tables are long, or nothing else got done.
+        # A check scans the whole member table, so larger meshes are checked less often to keep the cost bounded.
         if node.alive and self.checked % max(64, len(self.nodes)) == 0:
             node.core.check()
         deadline = node.timers.next_deadline()
@@ -267,19 +267,19 @@ class Mesh:
         target.core.receive(sender, GOSSIP_CODEC.decode(frame), self.now)
         self.carry_out_all(target)
 
-    # Looking.
+    # Inspection.
 
     def living(self) -> list[Node]:
         return [node for node in self.nodes if node.alive]
 
     def agree(self, nodes: list[Node] | None = None) -> bool:
-        """Whether these nodes, all the living by default, take exactly each other for alive."""
+        """Whether each of these nodes (by default, all live ones) considers exactly this set to be alive."""
         nodes = self.living() if nodes is None else nodes
         names = sorted(node.name for node in nodes)
         return all(sorted(row.node for row in node.core.living()) == names for node in nodes)
 
     def false_deaths(self) -> list[str]:
-        """Verdicts about nodes that live."""
+        """Describe each time that a node that is still alive was declared dead."""
         return [
             f"{when:.1f} s: n{node.index} of n{self.by_id[name].index}: {why}"
             for node in self.nodes

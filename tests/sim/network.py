@@ -1,7 +1,7 @@
-"""The network between simulated hosts: what nodes and direct links post, what is copied, and partitions.
+"""The network between simulated hosts: node links, direct links, object transfers and partitions.
 
-`Network` is the part of the Simulation (simulator.py) for that. A partition lets nothing pass, then each side takes the
-other for dead; when it heals each is told that the other is there. Either may happen on one side only at first.
+`Network` is a mixin of Simulation (simulator.py). A partition blocks all traffic, and each side then declares the other
+dead. When it heals, each side learns that the other is alive. One side may notice either change before the other.
 """
 
 from collections.abc import Callable
@@ -36,47 +36,52 @@ class Network:
     _transmit: Callable[[Any, bytes, bytes, bytes], None]
 
     def partition(self, first: Any, second: Any, seconds: float, *, noticed: tuple[bool, bool] = (True, True)) -> None:
-        """Let nothing pass between two hosts for a while.
+        """Block all traffic between two hosts for `seconds`.
 
         Args:
-            noticed: whether the first, the second takes the other for dead; else it only waits.
+            noticed: for each of the two hosts, whether it declares the other dead. Otherwise it just waits.
         """
         self.partitioned = True
         pairs = [(first.id, second.id), (second.id, first.id)]
         self.apart |= dict.fromkeys(pairs, True)
         self._note(f"{first.process.name} and {second.process.name} are cut off from each other")
-        for one, other, notices in ((first, second, noticed[0]), (second, first, noticed[1])):
+        for observer, other, notices in ((first, second, noticed[0]), (second, first, noticed[1])):
             if notices:
-                self.at(self.rng.uniform(0.0, seconds), lambda one=one, other=other: self._take_for_dead(one, other))
+                self.at(
+                    self.rng.uniform(0.0, seconds),
+                    lambda observer=observer, other=other: self._take_for_dead(observer, other),
+                )
 
         def heal() -> None:
             for pair in pairs:
                 self.apart.pop(pair, None)
             self._note(f"{first.process.name} and {second.process.name} reach each other again")
-            for one, other in ((first, second), (second, first)):
-                self.at(self.rng.uniform(0.0, 0.5), lambda one=one, other=other: self._find_alive(one, other))
+            for observer, other in ((first, second), (second, first)):
+                self.at(
+                    self.rng.uniform(0.0, 0.5), lambda observer=observer, other=other: self._find_alive(observer, other)
+                )
 
         self.at(seconds, heal)
 
-    def _take_for_dead(self, one: Any, other: Any) -> None:
-        if one.process.alive and (one.id, other.id) in self.apart:
-            one.core.member_down(other.id, "a partition", self.now)
-            self.carry_out_all(one.process)
+    def _take_for_dead(self, observer: Any, other: Any) -> None:
+        if observer.process.alive and (observer.id, other.id) in self.apart:
+            observer.core.member_down(other.id, "a partition", self.now)
+            self.carry_out_all(observer.process)
 
-    def _find_alive(self, one: Any, other: Any) -> None:
-        if one.process.alive and other.process.alive and (one.id, other.id) not in self.apart:
-            one.core.member_up(other.id, dict(other.core.resources.total), self.now)
-            self.carry_out_all(one.process)
+    def _find_alive(self, observer: Any, other: Any) -> None:
+        if observer.process.alive and other.process.alive and (observer.id, other.id) not in self.apart:
+            observer.core.member_up(other.id, dict(other.core.resources.total), self.now)
+            self.carry_out_all(observer.process)
 
     def _passes(self, process: Any, to: bytes) -> bool:
-        """Whether anything passes between the host of a process and another now."""
+        """Whether the host of a process can currently reach the host `to`."""
         return (process.peer[:8], to) not in self.apart
 
     def _post(self, process: Any, effect: fx.Post | fx.PostAck) -> None:
-        """Nodes, and drivers over direct links, talk over a network that may lose what it likes."""
+        """Send a parcel or acknowledgement over a node link or direct link. The network may drop it."""
         to = effect.node if len(effect.node) == 8 else self._dialler(effect.node)
         if not self._passes(process, to) or (self.cuts and self.rng.random() < self.cuts):
-            if self.rng.random() < 0.5:  # it was known that there was no connection
+            if self.rng.random() < 0.5:  # the sender knew that it had no connection
                 self._unsent(process, effect)
             return
         if not self._is_node(process) or len(effect.node) != 8:
@@ -95,7 +100,7 @@ class Network:
         self._carry(process, target.process, arrive)
 
     def _dialler(self, name: bytes) -> bytes:
-        """Return the host of the driver that dialled this direct link."""
+        """Return the host of the driver that opened this direct link."""
         driver = self.dialled.get(name)
         return b"" if driver is None else driver.peer[:8]
 
@@ -109,7 +114,7 @@ class Network:
         self.message_counts["posts over direct links"] = self.message_counts.get("posts over direct links", 0) + 1
         half: Any
         if self._is_node(process):
-            if effect.node not in self.dialled:  # the driver did not get through yet
+            if effect.node not in self.dialled:  # the driver has not connected yet
                 process.core.offered_links.unsent(effect, self.now)
                 return
             target, name = self.dialled[effect.node], (process.peer[:8], effect.node[1:])
@@ -128,7 +133,7 @@ class Network:
         self._carry(process, target, arrive)
 
     def _relayed(self, process: Any, effect: fx.Relay) -> None:
-        """A frame from another host is for this node, or for a process of this host."""
+        """Deliver a frame from another host to this node, or to a process on its host."""
         if effect.to == process.peer:
             message = decode(effect.frame)
             self._note(f"{self.processes[effect.source].name} => {process.name} {message}")
@@ -140,10 +145,10 @@ class Network:
         if not host.process.alive:
             return
         source, home = self.hosts[effect.producer[:8]], self.hosts[effect.oid[:8]]
-        apart = [(host.id, one.id) in self.apart for one in (source, home)]
-        made = source.process.alive and not apart[0] and effect.segment in self.written
-        kept = home.process.alive and not apart[1] and home is not host and effect.oid in home.copies
-        if not made and not kept:
+        apart = [(host.id, candidate.id) in self.apart for candidate in (source, home)]
+        at_producer = source.process.alive and not apart[0] and effect.segment in self.written
+        at_home = home.process.alive and not apart[1] and home is not host and effect.oid in home.copies
+        if not at_producer and not at_home:
             host.core.copies.fetched(effect.oid, None, "its host is gone", self.now)
         elif host in self.full:
             host.core.copies.fetched(effect.oid, None, "there is no room", self.now, full=True)

@@ -1,6 +1,6 @@
 """User code in the simulator: a little language of programs, and what each does to the process that runs it.
 
-`UserCode` is the part of the Simulation (simulator.py) that runs them; time, fate and messages are the Simulation's.
+`UserCode` is the mixin of Simulation (simulator.py) that runs them. Simulation provides time, randomness and messaging.
 """
 
 from collections.abc import Callable
@@ -18,9 +18,9 @@ def program(kind: str, **fields: Any) -> bytes:
 
     Kinds: "work" (seconds, value), "die" (seconds, times: attempts that kill the worker), "raise", "retry" (times),
     "big" (value: stored), "nest" (children: programs it submits, waits for and returns the values of),
-    "stream" (items, stored), "many" (values), "parts" (count: all but the last are stored), "borrow" (oids), "unpack",
-    (`keeps` them for a while, if not by chance), "hand_back" (oid), "give" (count, stored), "hang"; "actor" and
-    "use": see actors.py.
+    "stream" (items, stored), "many" (values), "parts" (count: all but the last are stored), "borrow" (oids), "unpack"
+    (keeps: always retain the refs for a while, instead of at random), "hand_back" (oid), "give" (count, stored) and
+    "hang". For "actor" and "use", see actors.py.
     """
     packed: bytes = msgpack.packb({"kind": kind, **fields})
     return packed
@@ -30,14 +30,14 @@ SIGKILL = 9
 
 
 def describe_status(status: int) -> tuple[int | None, str | None, str]:
-    """Return what _runtime/worker/forkserver.py says of a status."""
+    """Describe a wait status, as _runtime/worker/forkserver.py does."""
     if status == SIGKILL:
         return None, "SIGKILL", "was killed by SIGKILL"
     return status >> 8, None, f"exited with code {status >> 8}"
 
 
 class Reader:
-    """Reads a stream as a for loop does: takes each item, says so, lets go of it; until the end, or `drop`."""
+    """Reads a stream like a for loop: takes, acknowledges and drops each item, until the stream ends or `drop`."""
 
     def __init__(self, sim: Any, process: Any, task: Any, seconds: float = 0.001) -> None:
         self.sim = sim
@@ -51,7 +51,7 @@ class Reader:
         sim.at(seconds, self._step)
 
     def drop(self) -> None:
-        """Let go of the generator."""
+        """Drop the generator, abandoning the stream."""
         self.ended = True
         if self.process.alive:
             self.process.core.tasks.streams.abandon(self.task, self.taken)
@@ -88,7 +88,7 @@ class Reader:
 class UserCode(ActorCode):
     """Runs programs; mixed into Simulation."""
 
-    poll_s = 0.0005  # how often a task looks at its children
+    poll_s = 0.0005  # the interval at which a task polls its children
 
     def _execute(self, process: Any, running: Any, code: dict[str, Any], closings: list[Callable[[], None]]) -> None:
         seconds = code.get("seconds", 0.001)
@@ -155,11 +155,11 @@ class UserCode(ActorCode):
         tasks = [core.submission.submit(process.spec, child, None, running.depth + 1, self.now) for child in children]
         core.blocking.begin(self.now)
 
-        def look() -> None:
+        def poll() -> None:
             if not process.alive or core.thief.running is not running:
                 return
             if any(task.status == m.PENDING for task in tasks):
-                self.at(self.poll_s, look)
+                self.at(self.poll_s, poll)
                 return
             core.blocking.end()
             failed = [task for task in tasks if task.status in (m.FAILED, m.ERROR)]
@@ -172,7 +172,7 @@ class UserCode(ActorCode):
                 end(m.INLINE, msgpack.packb(values), [])
             self.carry_out_all(process)
 
-        self.at(self.poll_s, look)
+        self.at(self.poll_s, poll)
 
     def _stream(self, process: Any, running: Any, code: dict[str, Any], end: Callable[..., None]) -> None:
         items, seconds = code["items"], code.get("seconds", 0.001)
@@ -195,7 +195,7 @@ class UserCode(ActorCode):
         self.at(seconds, step)
 
     def when(self, process: Any, entries: list[Entry], then: Callable[[], None], still: Callable[[], bool]) -> None:
-        """Call `then` once all entries have a value, if the process still cares."""
+        """Call `then` once all entries have resolved, provided that `still()` remains true."""
         if still():
             if any(entry.status == m.PENDING for entry in entries):
                 self.at(0.0003, lambda: self.when(process, entries, then, still))
@@ -213,7 +213,7 @@ class UserCode(ActorCode):
         *,
         keeps: bool = False,
     ) -> None:
-        """Take refs out of the arguments, read what they name, and let go of them at the end or some time after."""
+        """Borrow refs from the arguments, read their objects, and drop them when the task finishes or later."""
         references = process.core.references
         entries = [references.borrow(oid) for oid in oids]
         for entry in entries:
@@ -246,13 +246,13 @@ class UserCode(ActorCode):
     def _unpack(
         self, process: Any, running: Any, code: dict[str, Any], still: Callable[[], bool], end: Callable[..., None]
     ) -> None:
-        """Take refs out of values that came as arguments, and do with them as `_borrow`."""
+        """Extract the refs nested in argument values, and use them as `_borrow` does."""
         values = [msgpack.unpackb(value) for status, value, _ in running.deps if status == m.INLINE]
         oids = [oid for value in values for oid in value]
         self._borrow(process, oids, code.get("seconds", 0.001), still, end, keeps=code.get("keeps", False))
 
     def _hand_back(self, process: Any, running: Any, oid: bytes, end: Callable[..., None]) -> None:
-        """Return a ref that this process kept from a task before."""
+        """Return a ref that this process has kept from an earlier task."""
         references = process.core.references
         entry = references._borrowed[oid]
         process.core.give(running, [entry])
@@ -261,24 +261,24 @@ class UserCode(ActorCode):
     def _give(
         self, process: Any, running: Any, code: dict[str, Any], still: Callable[[], bool], end: Callable[..., None]
     ) -> None:
-        """Put objects and return refs of them: the worker holds them until the victim does."""
+        """Put objects and return refs to them. The worker holds them until the victim's references are counted."""
         references = process.core.references
-        made = []
+        entries = []
         for index in range(code["count"]):
             stored = code["stored"] and index % 2 == 0
             status = m.STORED if stored else m.INLINE
-            made.append(
+            entries.append(
                 process.core.references.put(status, self.write(process, index) if stored else msgpack.packb(index), [])
             )
-        oids = [references.oid(entry) for entry in made]
+        oids = [references.oid(entry) for entry in entries]
 
         def promoted() -> None:
-            process.core.give(running, made)
+            process.core.give(running, entries)
             end(m.INLINE, msgpack.packb(oids), oids)
-            for entry in made:
+            for entry in entries:
                 references.drop(entry)
 
-        ticket = process.core.nested.promote(made)
+        ticket = process.core.nested.promote(entries)
         assert ticket is not None
         self.carry_out_all(process)
         self.when(process, [ticket], promoted, still)

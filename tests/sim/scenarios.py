@@ -1,4 +1,4 @@
-"""Scenarios for tests/sim/faults.py: each protocol in all its phases, in brief."""
+"""Short scenarios for tests/sim/faults.py, each of which takes one protocol through all its phases."""
 
 from dataclasses import replace
 from typing import Any
@@ -24,9 +24,9 @@ def other(index: int) -> bytes:
 
 
 def on(driver: Process, node: bytes, **options: Any) -> Spec:
-    """A function whose tasks run there for choice, elsewhere if that host is gone."""
-    wish = {"CPU": m.UNIT, f"node:{node.hex()}": 1}
-    spec: Spec = driver.core.new_spec(driver.peer, "f", wish, fallbacks=[{"CPU": m.UNIT}], **options)
+    """Return a spec whose tasks prefer that node, and run elsewhere if it is gone."""
+    preferred = {"CPU": m.UNIT, f"node:{node.hex()}": 1}
+    spec: Spec = driver.core.new_spec(driver.peer, "f", preferred, fallbacks=[{"CPU": m.UNIT}], **options)
     return spec
 
 
@@ -47,14 +47,14 @@ def _worker(sim: Faulty, kind: str) -> Process | Host | None:
 
 
 def roles(sim: Faulty, *kinds: str) -> None:
-    """Have hosts, the program and workers of these kinds be killed."""
+    """Register the hosts, the driver and workers of these kinds as kill targets."""
     _hosts(sim)
     for kind in kinds:
         sim.roles[kind] = lambda kind=kind: _worker(sim, kind)
 
 
 def tasks(sim: Faulty) -> None:
-    """Tasks of all kinds, served by all hosts: round trips, leases, children, results that lie elsewhere."""
+    """Tasks of all kinds on all hosts: round trips, leases, nested tasks and remotely stored results."""
     roles(sim, "owner", "worker")
     driver = sim.main
     often, once = sim.spec(driver, max_retries=-1), sim.spec(driver, max_retries=0)
@@ -68,7 +68,7 @@ def tasks(sim: Faulty) -> None:
 
 
 def detach(sim: Faulty) -> None:
-    """Two programs want the workers of one host, with other shapes and priorities: unsteal, give-back, claims."""
+    """Two programs with different shapes and priorities compete for one host's workers: unsteal, give-back, claims."""
     roles(sim, "worker")
     driver, rival = sim.main, sim.driver("r")
     mine, theirs = sim.spec(driver, max_retries=-1), sim.spec(rival, max_retries=-1, priority=1)
@@ -88,7 +88,7 @@ def _share(sim: Faulty, handle: Handle) -> bytes:
 
 
 def actors(sim: Faulty) -> None:
-    """An actor that dies once, with calls of its owner and of tasks on other hosts; then its last handle goes."""
+    """An actor restarts once while its owner and remote tasks call it. Then its last handle is dropped."""
     roles(sim, "actor", "owner", "worker")
     driver = sim.main
     handle = sim.create(driver, program("actor", seconds=0.01), restarts=2)
@@ -108,7 +108,7 @@ def actors(sim: Faulty) -> None:
 
 
 def killing(sim: Faulty) -> None:
-    """Actors that are killed: while they are made, while they serve, by a borrower of the handle, with a restart."""
+    """Actors are killed: during creation, while serving, by a borrower of the handle, and with a restart."""
     roles(sim, "actor")
     driver, reader = sim.main, sim.driver("r", other(1))
     handles = [sim.create(driver, program("actor", seconds=0.01), restarts=1) for _ in range(3)]
@@ -135,7 +135,7 @@ def killing(sim: Faulty) -> None:
 
 
 def borrow(sim: Faulty, entry: Entry, borrower: Process, owner: Process | None = None) -> Entry | None:
-    """Have a program of another host hold what the driver, or its owner, promoted; None if one of them is dead."""
+    """Make `borrower` hold an object that `owner` (by default the driver) promoted. Returns None if either died."""
     sim.alive()
     held = None
     if borrower.alive:
@@ -155,13 +155,13 @@ def entry_id(process: Process, entry: Entry) -> bytes:
 
 
 def names(sim: Faulty) -> None:
-    """Two programs take a name, a third finds it and calls; it is free when the actor is gone, and taken again."""
+    """Two programs race for an actor name, and a third looks it up. After the actor exits, the name is reused."""
     roles(sim, "actor")
     programs = [sim.main, sim.driver("e", other(1)), sim.driver("f", other(2))]
     home = sim.node.actors.names.home(("", "n"))
     sim.roles["home"] = lambda: sim.hosts[home]
-    handles = [_take(sim, one) for one in programs[:2]]
-    owners = [one for one, handle in zip(programs, handles, strict=False) if handle is not None and one.alive]
+    handles = [_take(sim, driver) for driver in programs[:2]]
+    owners = [driver for driver, handle in zip(programs, handles, strict=False) if handle is not None and driver.alive]
     assert len(owners) <= 1 or sim.struck, "a name has one owner"
     for process in programs:
         if process.alive:
@@ -185,7 +185,7 @@ def _ask(sim: Faulty, process: Process, ticket: Any) -> Any:
 
 
 def _take(sim: Faulty, process: Process) -> Handle | None:
-    """As a program does that makes an actor with a name; None if another has it."""
+    """Create a named actor as a program does. Returns None if the name is taken."""
     if not process.alive:
         return None
     core = process.core
@@ -258,7 +258,7 @@ def groups(sim: Faulty) -> None:
 
 
 def groups_moved(sim: Faulty) -> None:
-    """A host with a bundle dies, and then there is the fault: reserved anew, with tasks that run again."""
+    """A host with a bundle dies, in addition to the fault. The bundle is reserved elsewhere and its tasks rerun."""
     _hosts(sim)
     driver = sim.main
     group = Group(sim, driver, [1, 1], "STRICT_SPREAD")
@@ -282,10 +282,10 @@ def references(sim: Faulty) -> None:
     driver = sim.main
     spec = sim.spec(driver, max_retries=-1)
     inline = driver.core.references.put(m.INLINE, b"value", [])
-    made = sim.submit(driver, spec, program("big", seconds=0.02))
-    sim.keep([inline, made])
-    oids = sim.promote([inline, made])
-    users = [sim.submit(driver, spec, program("borrow", oids=oids), Inputs(held=[inline, made])) for _ in range(3)]
+    produced = sim.submit(driver, spec, program("big", seconds=0.02))
+    sim.keep([inline, produced])
+    oids = sim.promote([inline, produced])
+    users = [sim.submit(driver, spec, program("borrow", oids=oids), Inputs(held=[inline, produced])) for _ in range(3)]
     sim.keep(users)
     givers = [sim.submit(driver, spec, program("give", count=2, stored=i % 2 == 0)) for i in range(3)]
     sim.keep(givers)
@@ -300,7 +300,7 @@ def references(sim: Faulty) -> None:
 
 
 def rebuilt(sim: Faulty) -> None:
-    """Results lay on a host that died: made again for a reader, a task and a call, while something else goes wrong."""
+    """Results on a dead host are reconstructed for a borrower, a task and an actor call, despite a second fault."""
     roles(sim, "worker", "actor")
     driver, reader = sim.main, sim.driver("r", other(2))
     spec = on(driver, other(1), max_retries=-1)
@@ -315,7 +315,9 @@ def rebuilt(sim: Faulty) -> None:
     borrowed = borrow(sim, chain[2], reader)
     if sim.hosts[other(1)].process.alive:
         sim.kill_host(sim.hosts[other(1)], 0.2)
-    users = [sim.submit(driver, sim.spec(driver, max_retries=-1), program("work"), Inputs([one])) for one in chain[1:]]
+    users = [
+        sim.submit(driver, sim.spec(driver, max_retries=-1), program("work"), Inputs([result])) for result in chain[1:]
+    ]
     calls = [sim.call(driver, handle, program("work", value=i), retries=-1) for i in range(2)]
     calls.append(sim.call(driver, handle, program("work", value=2), retries=-1, inputs=Inputs([chain[1]])))
     calls.append(sim.call(driver, handle, program("work", value=3), retries=-1))
@@ -327,15 +329,15 @@ def rebuilt(sim: Faulty) -> None:
 
 
 def leaving(sim: Faulty) -> None:
-    """A host leaves in good order, with results on it that are read elsewhere."""
+    """A host leaves gracefully while it stores results that other hosts read."""
     _hosts(sim)
     driver, reader = sim.main, sim.driver("r", other(2))
     spec = on(driver, other(1), max_retries=-1)
-    made = [sim.submit(driver, spec, program("big", seconds=0.01)) for _ in range(4)]
-    sim.keep(made)
-    sim.await_all(made)
-    sim.promote(made[:2])
-    borrow(sim, made[0], reader)
+    produced = [sim.submit(driver, spec, program("big", seconds=0.01)) for _ in range(4)]
+    sim.keep(produced)
+    sim.await_all(produced)
+    sim.promote(produced[:2])
+    borrow(sim, produced[0], reader)
     host = sim.hosts[other(1)]
     if host.process.alive:
         host.core.foreign_work.drain(sim.now)
@@ -348,25 +350,27 @@ def leaving(sim: Faulty) -> None:
     sim.kill_host(host, 0.0)
     sim.alive()
     sim.pause(1.0)
-    users = [sim.submit(driver, sim.spec(driver, max_retries=-1), program("work"), Inputs([one])) for one in made]
+    users = [
+        sim.submit(driver, sim.spec(driver, max_retries=-1), program("work"), Inputs([result])) for result in produced
+    ]
     sim.keep(users)
     sim.await_all(users)
 
 
 def handed_on(sim: Faulty) -> None:
-    """A program dies that gave an actor of another one what only it held, with a call and a value."""
+    """A program passes refs that only it holds to another program's actor, and then dies."""
     roles(sim, "actor")
     driver, caller = sim.main, sim.driver("e", other(1))
     handle = sim.create(driver, program("actor", seconds=0.01), restarts=1, cpus=0)
     sim.keep([handle])
     held = _borrow_by(sim, caller, handle)
     if held is not None:
-        made = caller.core.references.put(m.INLINE, msgpack.packb([]), [])
+        produced = caller.core.references.put(m.INLINE, msgpack.packb([]), [])
         box = caller.core.references.put(m.INLINE, msgpack.packb([]), [])
         try:
-            oids = sim.promote([made, box], caller)
+            oids = sim.promote([produced, box], caller)
             code = program("keep", oids=oids, holds=1.0, unpacks=0.002)
-            call = sim.call(caller, held, code, inputs=Inputs(held=[made, box]))
+            call = sim.call(caller, held, code, inputs=Inputs(held=[produced, box]))
             sim.await_true(lambda: bool(sim.call_starts) or call.status != m.PENDING, caller)
         except EndedError:
             pass
@@ -389,7 +393,7 @@ def _borrow_by(sim: Faulty, caller: Process, handle: Handle) -> Entry | None:
 
 
 def joining(sim: Faulty) -> None:
-    """A host joins in the midst of work, makes what others read and an actor; then another leaves."""
+    """A host joins during work, produces results that others read, and may run an actor. Then another host leaves."""
     roles(sim, "actor", "worker")
     sim.roles["newcomer"] = lambda: sim.newcomer
     driver, reader = sim.main, sim.driver("r", other(1))
@@ -398,23 +402,23 @@ def joining(sim: Faulty) -> None:
     sim.keep(first)
     sim.join()
     there = on(driver, other(2), max_retries=-1)
-    made = [sim.submit(driver, there, program("big", seconds=0.01)) for _ in range(2)]
-    sim.keep(made)
+    produced = [sim.submit(driver, there, program("big", seconds=0.01)) for _ in range(2)]
+    sim.keep(produced)
     handle = sim.create(driver, program("actor"), restarts=-1)
     sim.keep([handle])
-    sim.await_all([*first, *made])
-    sim.promote([made[0]])
-    borrow(sim, made[0], reader)
+    sim.await_all([*first, *produced])
+    sim.promote([produced[0]])
+    borrow(sim, produced[0], reader)
     calls = [sim.call(driver, handle, program("work", value=i), retries=-1) for i in range(3)]
-    users = [sim.submit(driver, spec, program("work"), Inputs([one])) for one in made]
+    users = [sim.submit(driver, spec, program("work"), Inputs([result])) for result in produced]
     sim.keep([*calls, *users])
     sim.leave(sim.hosts[other(1)])
     sim.await_all([*calls, *users])
 
 
 def joined(sim: Faulty) -> None:
-    """Programs use at once what one on a host that joined just now owns, before their nodes have heard of that host."""
-    sim.harmless.remove("host 1 leaves")  # one of them is there
+    """Programs use an object and an actor owned on a new host, before their own nodes have learned of that host."""
+    sim.harmless.remove("host 1 leaves")  # one of the programs runs there
     roles(sim, "actor")
     sim.join()
     host = sim.newcomer
@@ -439,7 +443,7 @@ def joined(sim: Faulty) -> None:
 
 
 def streams(sim: Faulty) -> None:
-    """Streams of a task and of an actor's call, with back-pressure, on other hosts; then those that are not read on."""
+    """Remote streams of a task and an actor call, with back-pressure: first read fully, then abandoned halfway."""
     roles(sim, "actor", "worker")
     driver = sim.main
     options = {"backpressure": 2}
@@ -480,7 +484,7 @@ SCENARIOS = {
     "leaving": Scenario(leaving, errors=(*DIED, *GONE)),
 }
 SCENARIOS |= {
-    # An actor may live on a host that leaves: here all do on others than their program.
+    # With a guest driver, every actor runs on another host, which may leave. Actor errors are therefore always allowed.
     f"{name} of a guest": replace(SCENARIOS[name], hosts=4, guest=True, planned=ACTOR)
     for name in ("streams", "tasks", "actors", "names", "references", "rebuilt")
 }

@@ -1,9 +1,9 @@
-"""Hosts in one thread: the real cores of nodes, workers and drivers, with a heap for a network and a seed for fate.
+"""Simulates hosts in one thread, with the real cores of nodes, workers and drivers, and a seeded event queue.
 
-The shell around each core is the same five lines as in _runtime/: tick, receive, take effects, carry them out, sleep
-until the next deadline. What is simulated: links (FIFO each, any order between them, delays, loss of what a dying
-process had just sent), processes (fork, death, SIGSTOP), shared memory (which process maps what), and user code, as a
-little language of programs. Every step runs check() on the cores it touched; a broken invariant names the seed.
+Each core is driven by the same loop as in _runtime/: run timers, receive, collect effects, perform them, and sleep
+until the next deadline. The simulator models links (each FIFO, but unordered between links, with delays and the loss of
+a dying process's last messages), processes (fork, death, SIGSTOP), shared memory (which process maps which segment) and
+user code (see programs.py). Every step runs check() on the cores that it touched. A broken invariant reports the seed.
 """
 
 import heapq
@@ -49,12 +49,12 @@ class Process:
     core: Any
     alive: bool = True
     stopped_until: float = 0.0
-    inbox: list[tuple[bytes, Any]] = field(default_factory=list)  # what came while it was stopped
-    sent: list[Any] = field(default_factory=list)  # deliveries under way, for loss at death
+    inbox: list[tuple[bytes, Any]] = field(default_factory=list)  # messages that arrived while it was suspended
+    sent: list[Any] = field(default_factory=list)  # messages in flight, which may be lost if it dies
     views: dict[int, int] = field(default_factory=dict)  # {segment: live views in this process}
-    free: list[int] = field(default_factory=list)  # own segments it may write again
-    maps: dict[int, bool] = field(default_factory=dict)  # {segment it maps: whether to write it}; if stores are limited
-    opening: dict[int, int] = field(default_factory=dict)  # {segment: times it is about to be mapped}
+    free: list[int] = field(default_factory=list)  # its own segments that it may reuse
+    maps: dict[int, bool] = field(default_factory=dict)  # {mapped segment: writable}; only with limited stores
+    opening: dict[int, int] = field(default_factory=dict)  # {segment: pending requests to map it}
     wake: float = -1.0
     slot: int = -1
     exited: bool = False  # it exited normally
@@ -78,12 +78,12 @@ class Simulation(UserCode, Network):
     """Hosts with their nodes, which know each other from the start.
 
     Args:
-        seed: fate; the same seed gives the same trace.
-        cpus: of each node.
-        hosts: how many.
+        seed: the random seed. The same seed gives the same trace.
+        cpus: the number of CPUs per node.
+        hosts: the number of hosts.
         lossy: whether a dying process loses what it had just sent.
-        direct links: whether drivers can reach far nodes.
-        guest: whether the first host is a guest, which has nothing to offer.
+        direct_links: whether drivers can connect to remote nodes.
+        guest: whether the first host is a guest, which has no resources.
     """
 
     def __init__(
@@ -112,17 +112,17 @@ class Simulation(UserCode, Network):
         self._segments = count(1)
         self._pids = count(1000)
         self.workers_max = 0
-        self.partitioned = False  # it ever was: then bytes may be gone that a process still expects
+        self.partitioned = False  # whether there was ever a partition, after which referenced data may be gone
         self.unreadable = 0  # arguments that were gone when a call was about to read them
-        self.makers: dict[int, bytes] = {}  # {segment: its maker}
+        self.makers: dict[int, bytes] = {}  # {segment: its producer}
         self.dialled: dict[bytes, Process] = {}  # {link name of a direct link: its driver}
         self.link_names: dict[tuple[bytes, bytes], bytes] = {}  # {(driver, node): link name}
-        self.full: list[Host] = []  # whose stores have no room for copies
-        self.warnings: list[str] | None = None  # a list: warnings are noted there; None: they are faults
-        self.cuts = 0.0  # which part of what nodes send each other is lost
-        self.apart: dict[tuple[bytes, bytes], bool] = {}  # {(node, node): True} between which nothing passes
-        self.lags: dict[tuple[bytes, bytes], float] = {}  # {(from node, to node): what passes takes up to so much more}
-        self.delay_s = 0.0  # of everything between two hosts, one way
+        self.full: list[Host] = []  # hosts whose stores have no space for copies
+        self.warnings: list[str] | None = None  # collects warnings; if None, a warning fails the test
+        self.cuts = 0.0  # the fraction of traffic between hosts that is dropped
+        self.apart: dict[tuple[bytes, bytes], bool] = {}  # {(node, node): True} for partitioned pairs
+        self.lags: dict[tuple[bytes, bytes], float] = {}  # {(from node, to node): maximum extra delay}
+        self.delay_s = 0.0  # the one-way latency between hosts
         self.hosts: dict[bytes, Host] = {}
         for index in range(hosts):
             has = 0 if guest and not index else cpus
@@ -134,7 +134,7 @@ class Simulation(UserCode, Network):
         self._introduce()
 
     def _introduce(self) -> None:
-        """Make the nodes members. Each hears all others, as in a small mesh; see large.py for a large one."""
+        """Introduce the nodes to each other. Gossip is all-to-all, as in a small mesh; see large.py for a large one."""
         for host in self.hosts.values():
             for other in self.hosts.values():
                 host.core.member_up(other.id, dict(other.core.resources.total), -SURE_S)
@@ -143,7 +143,7 @@ class Simulation(UserCode, Network):
                 self._beat(host)
 
     def _beat(self, host: Host) -> None:
-        """Gossip: every second a node tells all others its load."""
+        """Send a node's load report to all other nodes, once per second."""
         if host.process.alive:
             self._hear(host.id, host.core.status.load())
             self.at(1.0, lambda: self._beat(host))
@@ -174,7 +174,7 @@ class Simulation(UserCode, Network):
                 host.core.load_changed(node, load, self.now)
                 if host.effects:
                     self.carry_out_all(host.process)
-                else:  # what the next message brings is checked with this: most of what nodes hear are loads
+                else:  # load reports are most of the traffic, so defer the invariant check to the next message
                     self._alarm(host.process)
 
     def host_of(self, process: Process) -> Host:
@@ -182,7 +182,7 @@ class Simulation(UserCode, Network):
         return self.hosts[process.peer[:8]]
 
     def kill_host(self, host: Host, seconds: float = 1.0) -> None:
-        """A host dies with all it runs; the others hear of it after a while."""
+        """Kill a host and all its processes. The other hosts detect it after about `seconds`."""
         for process in self.processes.values():
             if process.peer[:8] == host.id and process.alive:
                 self._note(f"{process.name} dies with its host")
@@ -202,18 +202,18 @@ class Simulation(UserCode, Network):
     # Time.
 
     def at(self, delay: float, action: Callable[[], None]) -> None:
-        """Do something after `delay` seconds."""
+        """Schedule an action to run after `delay` seconds."""
         heapq.heappush(self._heap, (self.now + delay, next(self._order), action))
 
     def run(self, until: float) -> None:
-        """Let events happen up to that time, or until nothing is left to happen."""
+        """Process events up to the time `until`, or until none is left."""
         while self._heap and self._heap[0][0] <= until:
             self.now, _, action = heapq.heappop(self._heap)
             action()
         self.now = max(self.now, until)
 
     def run_until(self, condition: Callable[[], bool], limit: float) -> None:
-        """Let events happen until the condition holds; fails with the seed if it does not in `limit` seconds."""
+        """Process events until the condition holds. Fails, reporting the seed, after `limit` seconds."""
         end = self.now + limit
         while not condition():
             assert self._heap, f"seed {self.seed}: nothing left to happen at {self.now:.3f}\n{self.tail()}"
@@ -237,7 +237,7 @@ class Simulation(UserCode, Network):
         return process
 
     def spec(self, process: Process, **options: Any) -> Spec:
-        """Register a function; `cpus` (1) makes its shape, `environment` adds the mark of a runtime environment."""
+        """Register a function. Its shape has `cpus` (default 1), and a constraint for the runtime `environment`."""
         cpus = options.pop("cpus", 1)
         shape = {"CPU": int(cpus * UNIT)} if cpus else {}
         environment = options.pop("environment", "")
@@ -254,7 +254,7 @@ class Simulation(UserCode, Network):
         return task
 
     def kill(self, process: Process, status: int = SIGKILL) -> None:
-        """End a process at once; part of what it had just sent is lost."""
+        """Kill a process. Some of its messages in flight may be lost."""
         if not process.alive:
             return
         self._note(f"{process.name} dies with {status}")
@@ -288,7 +288,7 @@ class Simulation(UserCode, Network):
                 process.core.receive(peer, message, self.now)
             self.carry_out_all(process)
 
-    # The shell.
+    # The simulated runtime.
 
     def _on_node(self, host: Host, action: Callable[[], None]) -> None:
         if host.process.alive:
@@ -299,7 +299,7 @@ class Simulation(UserCode, Network):
         return self.host_of(process).process is process
 
     def carry_out_all(self, process: Process) -> None:
-        """Carry out what a core asked for, see what a worker runs next, and set its alarm."""
+        """Perform a core's effects, start a worker's next task, and schedule the process's next timer."""
         effects = self.host_of(process).effects if self._is_node(process) else process.core.effects
         while process.alive:
             if not effects:
@@ -325,7 +325,7 @@ class Simulation(UserCode, Network):
 
         def ring() -> None:
             if process.wake == deadline:
-                process.wake = -1.0  # it may ring an ulp too early, and must ring again then
+                process.wake = -1.0  # rounding may fire the alarm slightly early, so allow it to be set again
             if process.alive and self.now >= process.stopped_until:
                 timers.tick(self.now)
                 self.carry_out_all(process)
@@ -380,7 +380,7 @@ class Simulation(UserCode, Network):
                         self.written.pop(segment, None)
                         del self.makers[segment]
             case fx.UnhandledError():
-                pass  # programs let go of refs as they like
+                pass  # simulated programs may drop refs without reading their errors
             case fx.Warn() if NO_TRAFFIC in effect.text and (self.cuts or self.partitioned):
                 self._note(effect.text)  # the network really has stalled
             case fx.Warn() if self.warnings is not None:
@@ -392,9 +392,9 @@ class Simulation(UserCode, Network):
         """A running task is interrupted: its program ends as cancelled."""
         running = process.core.thief.running
         if (effect.owner, effect.seq) in process.core.server.running:
-            return  # a plain actor's call goes on
+            return  # a synchronous actor's call is not interrupted
         if running is not None and (running.seq, running.attempt) == (effect.seq, effect.attempt):
-            process.core.blocking.end()  # the interrupt flies out of a get(), too
+            process.core.blocking.end()  # the interrupt also aborts a blocking get()
             self._finish(process, running, m.CANCELLED, None, [])
 
     def _count_sent(self, process: Process, to: bytes, message: Any) -> None:
@@ -414,7 +414,7 @@ class Simulation(UserCode, Network):
             self._by_node(process, to, message)
 
     def _by_node(self, process: Process, to: bytes, message: Any) -> None:
-        """Have the process's own node pass a message on."""
+        """Forward a message through the process's own node."""
         core, frame = self.host_of(process).core, encode(message)
         if self._is_node(process):
             core.forward(process.peer, to, frame, self.now)
@@ -435,7 +435,7 @@ class Simulation(UserCode, Network):
             self._note(f"{process.name} ~> {target.name} {message}")
 
     def _transmit(self, process: Process, to: bytes, source: bytes, frame: bytes) -> None:
-        """Let a frame arrive at a process of the same host."""
+        """Deliver a frame to a process on the same host."""
         target = self.processes.get(to)
         if target is None:
             return
@@ -448,7 +448,7 @@ class Simulation(UserCode, Network):
         self._carry(process, target, receive, (source, frame))
 
     def _carry(self, process: Process, target: Process, receive: Callable[[], None], late: Any = None) -> None:
-        """Do something at `target` after a while; what one process sends another stays in order."""
+        """Run `receive` at `target` after a delay. Deliveries from one process to another stay in order."""
         link = (process.peer, target.peer)
         hosts = (process.peer[:8], target.peer[:8])
         delay = self.rng.uniform(0.00002, 0.0003 + self.lags.get(hosts, 0.0)) + self.delay_s * (hosts[0] != hosts[1])
@@ -458,7 +458,7 @@ class Simulation(UserCode, Network):
         process.sent.append(delivery)
 
         def deliver() -> None:
-            process.sent = [other for other in process.sent if other is not delivery]  # equal ones are many
+            process.sent = [other for other in process.sent if other is not delivery]  # by identity: many are equal
             if delivery or not target.alive:
                 return
             if self.now < target.stopped_until and late is not None:
@@ -518,7 +518,7 @@ class Simulation(UserCode, Network):
         self._execute(process, running, msgpack.unpackb(running.args), closings)
 
     def _is_gone(self, process: Process, segment: int) -> bool:
-        """Whether what a call is about to read is not there any more: only after a partition."""
+        """Whether a segment that a call is about to read is gone, which is allowed only after a partition."""
         gone = segment not in self.written
         assert not gone or self.partitioned, f"seed {self.seed}: {process.name} maps segment {segment}, which is gone"
         self.unreadable += gone
@@ -562,18 +562,18 @@ class Simulation(UserCode, Network):
         process.core.finished(status, value, inside, 10, self.now)
         self.carry_out_all(process)
 
-    # Looking.
+    # Inspection.
 
     def live_workers(self) -> list[Process]:
-        """Return the workers that are alive, in the order they were born."""
+        """Return the live workers, in the order in which they were started."""
         return [process for process in self.processes.values() if process.slot >= 0 and process.alive]
 
     def ready_workers(self) -> list[Process]:
-        """Return those of them that the node has greeted."""
+        """Return the live workers that have received the node's Welcome."""
         return [process for process in self.live_workers() if process.core.welcome is not None]
 
     def drop(self, process: Process, entry: Entry) -> None:
-        """The program lets go of a ref."""
+        """Drop a ref, as user code would."""
         process.core.references.drop(entry)
         self.carry_out_all(process)
 

@@ -1,4 +1,4 @@
-"""Scenarios with small stores for tests/sim/faults.py: segments go to disk and come back in the midst of all else."""
+"""Scenarios with small stores for tests/sim/faults.py: segments are spilled and restored during other work."""
 
 from tests.sim.faults import Faulty, Scenario
 from tests.sim.programs import program
@@ -25,58 +25,58 @@ def _look(sim: Faulty, entry: Entry, seconds: float) -> None:
 
 
 def spilled(sim: Faulty) -> None:
-    """A program and its tasks make more than fits, and read all of it again: some with views, some twice."""
+    """A driver and its tasks produce more than fits in the store, and read it all: some through views, some twice."""
     roles(sim, "worker")
     driver = sim.main
-    puts = [one for one in (_put(sim) for _ in range(3)) if one is not None]
+    puts = [item for item in (_put(sim) for _ in range(3)) if item is not None]
     spec = sim.spec(driver, max_retries=-1)
-    made = [sim.submit(driver, spec, program("big", seconds=0.005)) for _ in range(4)]
-    sim.keep(made)
-    sim.await_all(made)
-    users = [sim.submit(driver, spec, program("work", seconds=0.01), Inputs([one])) for one in (*puts, *made)]
+    produced = [sim.submit(driver, spec, program("big", seconds=0.005)) for _ in range(4)]
+    sim.keep(produced)
+    sim.await_all(produced)
+    users = [sim.submit(driver, spec, program("work", seconds=0.01), Inputs([item])) for item in (*puts, *produced)]
     sim.keep(users)
-    for entry in (*puts, *made[:2]):
+    for entry in (*puts, *produced[:2]):
         _look(sim, entry, 0.05)
     sim.await_all(users)
-    pairs = [sim.submit(driver, spec, program("big", seconds=0.005), Inputs([one])) for one in made[:2]]
+    pairs = [sim.submit(driver, spec, program("big", seconds=0.005), Inputs([item])) for item in produced[:2]]
     sim.keep(pairs)
     sim.await_all(pairs)
 
 
 def spilled_elsewhere(sim: Faulty) -> None:
-    """Results that lie on another host's disk are read here, there and on a third, and shared."""
+    """Results spilled on a remote host are shared, and read on that host, the driver's and a third."""
     roles(sim, "worker")
     driver, reader = sim.main, sim.driver("r", other(2))
-    far = on(driver, other(1), max_retries=-1)
-    made = [sim.submit(driver, far, program("big", seconds=0.005)) for _ in range(6)]
-    sim.keep(made)
-    sim.await_all(made)
-    sim.promote(made[:2])
-    borrowed = [borrow(sim, one, reader) for one in made[:2]]
+    remote = on(driver, other(1), max_retries=-1)
+    produced = [sim.submit(driver, remote, program("big", seconds=0.005)) for _ in range(6)]
+    sim.keep(produced)
+    sim.await_all(produced)
+    sim.promote(produced[:2])
+    borrowed = [borrow(sim, item, reader) for item in produced[:2]]
     spec = sim.spec(driver, max_retries=-1)
-    users = [sim.submit(driver, spec, program("work", seconds=0.01), Inputs([one])) for one in made]
-    users += [sim.submit(driver, far, program("work", seconds=0.01), Inputs([one])) for one in made[:3]]
+    users = [sim.submit(driver, spec, program("work", seconds=0.01), Inputs([item])) for item in produced]
+    users += [sim.submit(driver, remote, program("work", seconds=0.01), Inputs([item])) for item in produced[:3]]
     sim.keep(users)
     for entry in borrowed:
         if entry is not None and reader.alive:
             reader.core.fetch(entry)
             theirs = sim.submit(reader, sim.spec(reader, max_retries=-1), program("work"), Inputs([entry]))
             sim.keep([theirs], reader)
-    for entry in made[:2]:
+    for entry in produced[:2]:
         _look(sim, entry, 0.05)
     sim.await_all(users)
 
 
 def spilled_dropped(sim: Faulty) -> None:
-    """What is on disk, on its way there or back is let go of, given to tasks, or wanted by two at once."""
+    """Objects that are on disk, being spilled or being restored are dropped, passed to tasks or read concurrently."""
     roles(sim, "worker")
     driver = sim.main
     spec = sim.spec(driver, max_retries=-1)
     users: list[Entry] = []
     for round_ in range(3):
-        puts = [one for one in (_put(sim) for _ in range(3)) if one is not None]
-        made = [sim.submit(driver, spec, program("big", seconds=0.002)) for _ in range(2)]
-        for index, entry in enumerate((*puts, *made)):
+        puts = [item for item in (_put(sim) for _ in range(3)) if item is not None]
+        produced = [sim.submit(driver, spec, program("big", seconds=0.002)) for _ in range(2)]
+        for index, entry in enumerate((*puts, *produced)):
             if index != round_:
                 users.append(sim.submit(driver, spec, program("work", seconds=0.005), Inputs([entry])))
             if index % 2:
@@ -88,18 +88,18 @@ def spilled_dropped(sim: Faulty) -> None:
 
 
 def crowded(sim: Faulty) -> None:
-    """Another host wants what lies on disk where all of the store is in use: that is an error, until there is room."""
+    """Reading a spilled object from a host whose store is fully pinned fails until space is freed there."""
     roles(sim)
-    sim.harmless.remove("host 1 leaves")  # what its programs own ends with it
+    sim.harmless.remove("host 1 leaves")  # objects owned by its programs are lost with it
     owner, driver = sim.driver("r", other(1)), sim.main
-    made = [one for one in (sim.put_stored(owner) for _ in range(6)) if one is not None] if owner.alive else []
-    sim.keep(made, owner)
-    sim.promote_of(owner, made)
-    for entry in made[-4:]:
+    produced = [item for item in (sim.put_stored(owner) for _ in range(6)) if item is not None] if owner.alive else []
+    sim.keep(produced, owner)
+    sim.promote_of(owner, produced)
+    for entry in produced[-4:]:
         if owner.alive and entry.status == m.STORED:
             sim.look_at(owner, entry, 5.0)
     sim.alive()
-    borrowed = [one for one in (borrow(sim, entry, driver, owner) for entry in made[:2]) if one is not None]
+    borrowed = [item for item in (borrow(sim, entry, driver, owner) for entry in produced[:2]) if item is not None]
     for entry in borrowed:
         driver.core.fetch(entry)
     sim.carry_out_all(driver)

@@ -1,6 +1,6 @@
-"""Users of stores with a limit in the simulator: copies between hosts, tasks and programs.
+"""The users of size-limited stores in the simulator: transfers between hosts, tasks and drivers.
 
-`StoreUsers` is the part of Faulty (faults.py) for that; the stores themselves are in stores.py.
+`StoreUsers` is a base class of Faulty (faults.py). The stores themselves are in stores.py.
 """
 
 from collections.abc import Callable
@@ -17,12 +17,12 @@ from zmesh._wire import messages as m
 
 
 class StoreUsers(Stores):
-    """A simulation in which limited stores are used; without a limit all is as before."""
+    """A simulation that uses size-limited stores. Without a limit, it behaves like Simulation."""
 
     # Other hosts.
 
     def _fetch_copy(self, host: Host, effect: fx.FetchCopy) -> None:
-        """Copy an object here: room for it first, then its bytes from where they lie, or from its home."""
+        """Copy an object to this host: reserve space, then fetch the data from its producer's host or its home."""
         if not self.room:
             super()._fetch_copy(host, effect)
             return
@@ -44,7 +44,7 @@ class StoreUsers(Stores):
     def _from_source(
         self, host: Host, effect: fx.FetchCopy, segment: int, sources: list[bytes], full: bool = False
     ) -> None:
-        """Ask the next that may have it; `full`: one has, on disk, and no room for it."""
+        """Try the next source. `full` means that an earlier one had the object on disk, but no space to restore it."""
         if not sources:
             self._drop_all(host, [segment])
             host.core.copies.fetched(effect.oid, None, "nobody has it", self.now, full=full)
@@ -52,22 +52,22 @@ class StoreUsers(Stores):
         source = self.hosts[sources[0]]
         place = source.copies.get(effect.oid, effect.segment if sources[0] == effect.producer[:8] else 0)
 
-        def go_on(no_room: bool = False) -> None:
+        def proceed(no_room: bool = False) -> None:
             self._soon(host, lambda: self._from_source(host, effect, segment, sources[1:], full or no_room))
 
         answered = False
 
-        def look() -> None:
+        def poll() -> None:
             if not answered and source.process.alive:
-                self.at(1.0, look)
+                self.at(1.0, poll)
             elif not answered:
-                go_on()
+                proceed()
 
         def served(store: Store, why: str) -> None:
             nonlocal answered
             answered = True
             if why:
-                go_on(why != GONE)
+                proceed(why != GONE)
                 return
             content = store.memory[place]
             assert content == self.written[place], f"{content} is served of {place}\n{self.tail()}"
@@ -79,7 +79,7 @@ class StoreUsers(Stores):
             if source.process.alive:
                 self._on_store(host, lambda mine: written(mine, content))
             else:
-                go_on()
+                proceed()
 
         def written(mine: Store, content: int) -> None:
             mine.memory[segment] = self.written[segment] = content
@@ -91,10 +91,10 @@ class StoreUsers(Stores):
             store.ledger.open(place, source.process.peer, self.now, lambda why, text: served(store, why))
 
         if not source.process.alive or not place or source is host:
-            go_on()
+            proceed()
         else:
             self._on_store(source, ask)
-            look()
+            poll()
 
     def _soon(self, host: Host, action: Callable[[], None]) -> None:
         self.at(self.rng.uniform(0.001, 0.05), lambda: self._on_store(host, lambda store: action()))
@@ -108,7 +108,7 @@ class StoreUsers(Stores):
         closings: list[Callable[[], None]] = []
         gone: list[Any] = []
 
-        def go_on(left: list[Any]) -> None:
+        def proceed(left: list[Any]) -> None:
             if not process.alive or process.core.thief.running is not running:
                 return
             if left:
@@ -131,9 +131,9 @@ class StoreUsers(Stores):
                     close()
                 self._finish(process, running, *FULL_ERROR, [])
                 return
-            go_on(left[1:])
+            proceed(left[1:])
 
-        go_on(stored)
+        proceed(stored)
 
     def _execute(self, process: Any, running: Any, code: dict[str, Any], closings: list[Callable[[], None]]) -> None:
         if not self.room or code["kind"] != "big":
@@ -158,18 +158,18 @@ class StoreUsers(Stores):
         self.at(code.get("seconds", 0.001), lambda: self.allocate(process, write) if still() else None)
 
     def put_stored(self, process: Process) -> Entry | None:
-        """Put something large, as `zmesh.put` does; None if there was no room, or the program died."""
-        found: list[int] = []
+        """Put a large object, as `zmesh.put` does. Returns None if the store is full or the program has died."""
+        replies: list[int] = []
         self.run_until(lambda: not process.alive or process.core.welcome is not None, 300.0)
-        self.allocate(process, found.append)
-        self.run_until(lambda: bool(found) or not process.alive, 300.0)
-        if not process.alive or not found[0]:
+        self.allocate(process, replies.append)
+        self.run_until(lambda: bool(replies) or not process.alive, 300.0)
+        if not process.alive or not replies[0]:
             return None
-        entry: Entry = process.core.references.put(m.STORED, self.fill(process, found[0]), [])
+        entry: Entry = process.core.references.put(m.STORED, self.fill(process, replies[0]), [])
         return entry
 
     def look_at(self, process: Process, entry: Entry, seconds: float) -> str:
-        """Read a resolved entry and keep a view of it for so long; returns "" or the error."""
+        """Read a resolved entry, and keep a view of it for `seconds`. Returns "" or the name of the error."""
         references = process.core.references
         ticket = process.core.places.localize([entry])
         self.carry_out_all(process)
@@ -178,10 +178,10 @@ class StoreUsers(Stores):
         status, place = process.core.places.location(entry)
         if not process.alive or status != m.STORED:
             return str(place[0]) if process.alive and status == m.ERROR else ""
-        found: list[str] = []
+        replies: list[str] = []
         references.pin(entry)
-        self.map_segment(process, place[0], found.append)
-        self.run_until(lambda: not process.alive or bool(found), 300.0)
+        self.map_segment(process, place[0], replies.append)
+        self.run_until(lambda: not process.alive or bool(replies), 300.0)
         if not process.alive:
             return ""
         process.views[place[0]] = process.views.get(place[0], 0) + 1
@@ -192,5 +192,5 @@ class StoreUsers(Stores):
                 references.unpin(entry)
                 self.carry_out_all(process)
 
-        self.at(0.0 if found[0] else seconds, close)
-        return {"": "", GONE: "ObjectLostError"}.get(found[0], "StoreFullError")
+        self.at(0.0 if replies[0] else seconds, close)
+        return {"": "", GONE: "ObjectLostError"}.get(replies[0], "StoreFullError")

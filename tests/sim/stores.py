@@ -1,10 +1,10 @@
-"""Stores with a limit in the simulator: the real ledger of each host, a disk that answers later, and what is mapped.
+"""Size-limited stores in the simulator: each host's real spilling logic, an asynchronous disk, and memory mappings.
 
-`Stores` is the part of Faulty (faults.py) for that, used only by scenarios that give the stores a size. It does what
-_runtime/store/server.py, spill_files.py and bulk.py do at the node, and _runtime/store/client.py in its clients. Every
-segment has one size. Its content is the number of times it was written: a process that maps a segment must find there
-what was written last, and no process may write into pages that the node has let go of. Each word to a store and each
-deed of its disk is numbered like a message, so that faults fall between them.
+`Stores` is a base class of Faulty (faults.py), active only in scenarios that set a store size. It models
+_runtime/store/server.py, spill_files.py and bulk.py on the node, and _runtime/store/client.py in clients. All segments
+have the same size, and a segment's content is the serial number of its last write. A process that maps a segment must
+see that last write, and no process may write to pages that the node has released. Each store request and disk operation
+is numbered like a message, so that faults can be injected between them.
 """
 
 from collections.abc import Callable
@@ -19,23 +19,23 @@ from zmesh._wire import messages as m
 from zmesh._wire.messages.store import Unmap
 
 NBYTES = 100_000  # of each segment
-FULL_WAIT_S = 1.0  # a producer asks again for so long
+FULL_WAIT_S = 1.0  # how long a producer retries while the store is full
 AGAIN_S = 0.05
 TRIM_S = 0.05
 FULL_ERROR = m.ERROR, ("StoreFullError", "simulated", {})
 
-Then = Callable[[str], None]  # called with "" or why not
+Then = Callable[[str], None]  # called with "" on success, or the reason for the failure
 
 
 @dataclass(eq=False)
 class Store:
-    """What one node knows of its shared memory, and its disk."""
+    """The state of one node's shared memory and disk."""
 
     ledger: Spilling
     orders: list[Order]
     memory: dict[int, int] = field(default_factory=dict)  # {segment in memory: its content}
     files: dict[int, int] = field(default_factory=dict)  # {segment with a file: its content}
-    serving: dict[int, int] = field(default_factory=dict)  # {segment: transfers from it under way}
+    serving: dict[int, int] = field(default_factory=dict)  # {segment: outgoing transfers in progress}
     over: dict[bytes, bool] = field(default_factory=dict)  # {client that is gone: True}
     hung_up: dict[bytes, bool] = field(default_factory=dict)  # {client whose channel is closed: True}
     wake: float = -1.0
@@ -46,38 +46,38 @@ class Stores(Simulation):
     """A simulation whose hosts may have stores of a limited size.
 
     Args:
-        room: segments that fit into each; 0: no limit, and nothing of what is here takes part.
+        room: the capacity of each store in segments. 0 means unlimited, and disables this class's behaviour.
     """
 
     def __init__(self, room: int) -> None:
         self.room = room
         self._contents = count(1)
-        self._channels: dict[bytes, float] = {}  # {client: when its last word to the store arrives}
-        self._parked: dict[int, tuple[bytes, int]] = {}  # {segment that waits for room: (client, request)}
+        self._channels: dict[bytes, float] = {}  # {client: arrival time of its latest request to the store}
+        self._parked: dict[int, tuple[bytes, int]] = {}  # {segment waiting for space: (client, request)}
         self.stores: dict[bytes, Store] = {}
 
     def store_of(self, host: Host) -> Store:
         """Return the store of a host."""
-        found = self.stores.get(host.id)
-        if found is None:
+        store = self.stores.get(host.id)
+        if store is None:
             orders: list[Order] = []
-            found = self.stores[host.id] = Store(Spilling(self.room * NBYTES, 100 * NBYTES, orders), orders)
-        return found
+            store = self.stores[host.id] = Store(Spilling(self.room * NBYTES, 100 * NBYTES, orders), orders)
+        return store
 
-    # Faults at what is no message; see Faulty.
+    # Fault points other than messages; see Faulty.
 
     def _step(self, who: Process, to: Process, what: str) -> bool:
-        """Number a step; returns whether the first process lives after it."""
+        """Count a fault point, and return whether `who` survives it."""
         raise NotImplementedError
 
     def _disk_fails(self, what: str) -> bool:
-        """Whether this deed of a disk, a "write" or a "read", is to fail; counts it."""
+        """Count a disk "write" or "read", and return whether it should fail."""
         raise NotImplementedError
 
     # The node's side.
 
     def _on_store(self, host: Host, action: Callable[[Store], Any], *, carry_out_all: bool = True) -> None:
-        """Do something at a node's store. `settle` unless the node's effects are being carried out anyway."""
+        """Run an action on a node's store. Pass `carry_out_all=False` if its effects are already being performed."""
         if not host.process.alive:
             return
         store = self.store_of(host)
@@ -124,12 +124,12 @@ class Stores(Simulation):
                 del store.files[order.segment]
 
     def _bulk_unmaps(self, host: Host, segment: int) -> None:
-        """The thread that serves other hosts lets go of what it does not serve now."""
+        """Simulate the transfer thread, which unmaps a segment unless it is sending it to another host."""
         busy = self.store_of(host).serving.get(segment, 0)
-        word = "busy" if busy else "closed"
+        reply = "busy" if busy else "closed"
 
         def tell(store: Store) -> None:
-            if word == "busy":
+            if reply == "busy":
                 store.ledger.busy(host.process.peer, segment, self.now)
             else:
                 store.ledger.closed(host.process.peer, segment, 0, self.now)
@@ -137,7 +137,7 @@ class Stores(Simulation):
         self._on_store(host, tell)
 
     def _disk(self, host: Host, what: str, segment: int) -> None:
-        """The disk begins something, and ends some time later."""
+        """Start a disk operation, which completes after a delay."""
         self._note(f"the disk of {host.process.name} begins to {what} {segment}")
         if not self._step(host.process, host.process, f"{what} {segment}"):
             return
@@ -169,21 +169,21 @@ class Stores(Simulation):
             store.files.pop(segment, None)
 
     def _drop(self, store: Store, segment: int) -> None:
-        """A segment is gone. Unknown ones are no error."""
+        """Remove a segment. Unknown segments are ignored."""
         if store.ledger.state(segment):
             self.written.pop(segment, None)
             if store.ledger.drop(segment, self.now):
                 self._forget_if_gone(store, segment)
 
     def _drop_all(self, host: Host, segments: list[int]) -> None:
-        """Carry out what the node wants dropped."""
+        """Remove the segments that the node has dropped."""
         for segment in segments:
             self._on_store(host, lambda store, s=segment: self._drop(store, s), carry_out_all=False)
 
-    # The channel of a client: what it asks, and the answer.
+    # A client's channel to the store: requests and replies.
 
     def _ask(self, process: Process, what: str, action: Callable[[Store], None]) -> None:
-        """Tell the node's store something over the channel, which is FIFO and knows nothing of other links."""
+        """Send a request to the node's store. The channel is FIFO, but unordered relative to other links."""
         host = self.host_of(process)
         if not process.alive or not self._step(process, host.process, what):
             return
@@ -201,7 +201,7 @@ class Stores(Simulation):
             self.at(self.rng.uniform(0.00002, 0.0003), arrive)
 
     def allocate(self, process: Process, then: Callable[[int], None]) -> None:
-        """Have a segment to write; `then` gets it, or 0 if there is no room."""
+        """Allocate a writable segment. `then` receives it, or 0 if the store is full."""
         if process.free:
             then(process.free.pop())
             return
@@ -238,7 +238,7 @@ class Stores(Simulation):
         register()
 
     def fill(self, process: Process, segment: int) -> tuple[int, int, bytes]:
-        """Write a segment that the process has; returns its place."""
+        """Write to a segment that the process has allocated, and return its location."""
         store = self.store_of(self.host_of(process))
         assert process.maps.get(segment), f"{process.name} writes {segment}, which it does not keep\n{self.tail()}"
         assert segment in store.memory, f"{process.name} writes {segment}, which is not in memory\n{self.tail()}"
@@ -247,7 +247,7 @@ class Stores(Simulation):
         return (segment, NBYTES, process.peer)
 
     def map_segment(self, process: Process, segment: int, then: Then) -> None:
-        """Have a segment mapped; `then` hears "" or why not."""
+        """Map a segment. `then` receives "" on success, or the reason for the failure."""
         if segment in process.maps:
             then("")
             return
@@ -271,7 +271,7 @@ class Stores(Simulation):
         self._ask(process, f"open {segment}", ask)
 
     def _unmap(self, process: Process, segments: list[int]) -> None:
-        """The node wants to spill these."""
+        """Handle the node's request to unmap these segments for spilling."""
         for segment in segments:
             own = process.maps.get(segment, False)
             if segment in process.free:
@@ -309,7 +309,7 @@ class Stores(Simulation):
             self._unregister(process, segment)
 
     def _channel_closed(self, host: Host, peer: bytes, *, carry_out_all: bool = True) -> None:
-        """A process is gone, and with it all it maps and waits for."""
+        """Release the mappings and pending requests of a process that has exited."""
 
         def gone(store: Store) -> None:
             for segment in [one for one, (who, _) in self._parked.items() if who == peer]:
@@ -362,7 +362,7 @@ class Stores(Simulation):
                 super()._carry_out(process, effect)
 
     def mapped_by_the_dead(self) -> list[Any]:
-        """Return what ledgers take to be mapped by processes whose channel is closed: it could never be spilled."""
+        """Return the mappings still recorded for processes whose channel is closed. They would prevent spilling."""
         return [
             (host.process.name, segment, self.processes[peer].name)
             for host in self.hosts.values()
@@ -373,9 +373,10 @@ class Stores(Simulation):
         ]
 
     def left_in_stores(self) -> list[Any]:
-        """Return what is in any store and not needed.
+        """Return everything that has leaked in any store.
 
-        Not what living programs keep to write again, and what a killed worker kept, which goes with its program.
+        Excludes segments that live programs cache for reuse, and those of killed workers, which are freed with their
+        job.
         """
         left: list[Any] = []
         free = [segment for process in self.processes.values() if process.alive for segment in process.free]

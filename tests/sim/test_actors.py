@@ -20,7 +20,7 @@ def finish(sim: Simulation, tasks: list[Task], limit: float = 120.0) -> None:
 
 
 def rest(sim: Simulation, driver: Process, entries: list[Any]) -> None:
-    """Drop all refs and handles, let the host come to rest, and see that nothing is left."""
+    """Drop all refs and handles, wait until the hosts are idle, and check that nothing has leaked."""
     for entry in entries:
         if entry.refs and driver.alive:
             sim.drop(driver, entry)
@@ -43,7 +43,7 @@ def values(tasks: list[Task]) -> list[Any]:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_calls_run_in_order_and_the_actor_ends_with_its_last_handle(seed: int) -> None:
+def test_calls_run_in_order_and_the_actor_exits_when_its_last_handle_is_dropped(seed: int) -> None:
     sim = Simulation(seed)
     driver = sim.driver("d")
     handle = sim.create(driver, ACTOR)
@@ -63,11 +63,11 @@ def test_a_warm_call_is_two_messages_and_none_to_the_node() -> None:
     for _ in range(100):
         before = dict(sim.message_counts)
         finish(sim, [sim.call(driver, handle, program("work"))])
-        told = {name: count - before.get(name, 0) for name, count in sim.message_counts.items()}
-        assert {name: count for name, count in told.items() if count} == {"Call": 1, "Done": 1}
+        sent = {name: count - before.get(name, 0) for name, count in sim.message_counts.items()}
+        assert {name: count for name, count in sent.items() if count} == {"Call": 1, "Done": 1}
 
 
-def test_many_actors_need_no_cpu_once_they_are_made() -> None:
+def test_default_actors_need_no_cpu_after_creation() -> None:
     sim = Simulation(2)
     driver = sim.driver("d")
     handles = [sim.create(driver, ACTOR) for _ in range(100)]
@@ -80,7 +80,7 @@ def test_many_actors_need_no_cpu_once_they_are_made() -> None:
     rest(sim, driver, [*handles, *calls, *tasks])
 
 
-def test_an_actor_with_cpus_of_its_own_keeps_them() -> None:
+def test_actor_that_requests_cpus_keeps_them() -> None:
     sim = Simulation(3)
     driver = sim.driver("d")
     handles = [sim.create(driver, program("actor", lends=False)) for _ in range(3)]
@@ -111,15 +111,15 @@ def test_restarts_keep_the_order_and_resend_what_may_be_resent(seed: int, lossy:
 def test_without_retries_no_call_starts_twice_whatever_dies(seed: int) -> None:
     sim = Simulation(seed)
     driver = sim.driver("d")
-    fate = random.Random(seed)
+    rng = random.Random(seed)
     handle = sim.create(driver, ACTOR, restarts=3)
     calls: list[Task] = []
     for _ in range(8):
         calls += [sim.call(driver, handle, program("work", value=0)) for _ in range(10)]
-        sim.run(sim.now + fate.uniform(0.0, 0.02))
+        sim.run(sim.now + rng.uniform(0.0, 0.02))
         workers = sim.ready_workers()
-        if workers and fate.random() < 0.7:
-            sim.kill(fate.choice(workers))
+        if workers and rng.random() < 0.7:
+            sim.kill(rng.choice(workers))
     finish(sim, calls)
     starts = [(caller, seq) for _, caller, seq, _ in sim.call_starts]
     assert len(starts) == len(dict.fromkeys(starts)), f"seed {seed}"
@@ -129,8 +129,8 @@ def test_without_retries_no_call_starts_twice_whatever_dies(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_call_that_is_said_not_to_have_run_has_not_run(seed: int) -> None:
-    """So it may be made anew elsewhere. All but those whose results were under way are known."""
+def test_call_reported_as_not_run_never_started(seed: int) -> None:
+    """Such a call is safe to retry elsewhere. Only calls whose results were in flight are uncertain."""
     sim = Simulation(seed)
     driver = sim.driver("d")
     handle = sim.create(driver, ACTOR)
@@ -171,10 +171,10 @@ def test_borrowed_handles_call_and_keep_the_actor_alive(seed: int, hosts: int) -
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("hosts", [1, 2])
-def test_random_kills_stops_and_borrowers_lose_and_double_nothing(seed: int, hosts: int) -> None:
+def test_random_kills_and_suspensions_with_borrowers_lose_and_duplicate_no_result(seed: int, hosts: int) -> None:
     sim = Simulation(seed, hosts=hosts)
     driver = sim.driver("d")
-    fate = random.Random(seed)
+    rng = random.Random(seed)
     handles = [sim.create(driver, ACTOR, restarts=-1) for _ in range(3)]
     ticket = driver.core.nested.promote(handles)
     sim.carry_out_all(driver)
@@ -189,12 +189,12 @@ def test_random_kills_stops_and_borrowers_lose_and_double_nothing(seed: int, hos
             calls += [sim.call(driver, handle, program("work", value=step), retries=-1) for _ in range(3)]
             code = program("use", oid=oid, calls=[program("work", value=step)] * 3, retries=-1)
             users.append(sim.submit(driver, spec, code, Inputs(held=[handle])))
-        sim.run(sim.now + fate.uniform(0.002, 0.05))
+        sim.run(sim.now + rng.uniform(0.002, 0.05))
         workers = sim.live_workers()
-        if workers and fate.random() < 0.6:
-            sim.kill(fate.choice(workers))
+        if workers and rng.random() < 0.6:
+            sim.kill(rng.choice(workers))
         elif workers:
-            sim.stop(fate.choice([*workers, driver]), fate.uniform(0.01, 0.3))
+            sim.stop(rng.choice([*workers, driver]), rng.uniform(0.01, 0.3))
     finish(sim, [*calls, *users])
     assert [value_of(call)[0] for call in calls] == [step for step in range(12) for _ in range(9)]
     assert [value_of(user) for user in users] == [[step] * 3 for step in range(12) for _ in range(3)]
@@ -202,7 +202,7 @@ def test_random_kills_stops_and_borrowers_lose_and_double_nothing(seed: int, hos
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_killed_actor_fails_what_it_had_and_what_comes(seed: int) -> None:
+def test_killed_actor_fails_pending_and_later_calls(seed: int) -> None:
     sim = Simulation(seed)
     driver = sim.driver("d")
     handle = sim.create(driver, ACTOR, restarts=-1)
@@ -217,7 +217,7 @@ def test_a_killed_actor_fails_what_it_had_and_what_comes(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_killed_actor_that_may_restart_is_made_anew(seed: int) -> None:
+def test_killed_actor_restarts_if_allowed(seed: int) -> None:
     sim = Simulation(seed)
     driver = sim.driver("d")
     handle = sim.create(driver, ACTOR, restarts=1)
@@ -233,7 +233,7 @@ def test_a_killed_actor_that_may_restart_is_made_anew(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_an_actor_that_cannot_be_made_says_why_at_each_call(seed: int) -> None:
+def test_constructor_failure_is_reported_by_every_call(seed: int) -> None:
     sim = Simulation(seed)
     driver = sim.driver("d")
     handle = sim.create(driver, program("actor", fails=True), restarts=5)
@@ -245,7 +245,7 @@ def test_an_actor_that_cannot_be_made_says_why_at_each_call(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_an_actor_that_exits_answers_those_behind(seed: int) -> None:
+def test_actor_exit_fails_the_queued_calls(seed: int) -> None:
     sim = Simulation(seed)
     driver = sim.driver("d")
     handle = sim.create(driver, ACTOR, restarts=5)
@@ -258,7 +258,7 @@ def test_an_actor_that_exits_answers_those_behind(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_call_that_waits_for_its_argument_holds_up_those_behind_it(seed: int) -> None:
+def test_call_waiting_for_its_argument_blocks_later_calls(seed: int) -> None:
     sim = Simulation(seed)
     driver = sim.driver("d")
     spec = sim.spec(driver)
@@ -292,7 +292,7 @@ def test_streams_of_calls_survive_restarts(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("hosts", [1, 2])
-def test_refs_that_several_callers_pass_are_there_as_long_as_the_actor_has_them(seed: int, hosts: int) -> None:
+def test_refs_passed_by_several_callers_stay_valid_while_the_actor_holds_them(seed: int, hosts: int) -> None:
     sim = Simulation(seed, hosts=hosts)
     driver = sim.driver("d")
     handle = sim.create(driver, ACTOR, restarts=-1)
@@ -327,22 +327,22 @@ def test_refs_that_an_actor_returns_outlive_it(seed: int, hosts: int) -> None:
     sim = Simulation(seed, hosts=hosts)
     driver = sim.driver("d")
     handle = sim.create(driver, program("actor"))
-    given = [sim.call(driver, handle, program("give", count=3)) for _ in range(4)]
-    finish(sim, given)
+    giving = [sim.call(driver, handle, program("give", count=3)) for _ in range(4)]
+    finish(sim, giving)
     sim.run(sim.now + sim.rng.uniform(0.0, 0.01))
     driver.core.unresolved.kill(handle.actor, sim.now, no_restart=True)
     sim.carry_out_all(driver)
-    entries = [driver.core.references.borrow(oid) for one in given for oid in value_of(one)[0]]
+    entries = [driver.core.references.borrow(oid) for one in giving for oid in value_of(one)[0]]
     for entry in entries:
         driver.core.fetch(entry)
     sim.carry_out_all(driver)
     sim.run_until(lambda: all(entry.status != m.PENDING for entry in entries), 10.0)
     assert all(entry.status == m.STORED for entry in entries)
-    rest(sim, driver, [handle, *given, *entries])
+    rest(sim, driver, [handle, *giving, *entries])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_actors_go_with_their_driver(seed: int) -> None:
+def test_actors_die_with_their_driver(seed: int) -> None:
     sim = Simulation(seed, hosts=1 + seed % 2)
     driver = sim.driver("d")
     handles = [sim.create(driver, ACTOR, restarts=-1) for _ in range(3)]
@@ -353,7 +353,7 @@ def test_actors_go_with_their_driver(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_cancelled_call_does_not_start_or_goes_on(seed: int) -> None:
+def test_cancelled_call_is_either_skipped_or_completed(seed: int) -> None:
     sim = Simulation(seed)
     driver = sim.driver("d")
     handle = sim.create(driver, ACTOR)
@@ -371,7 +371,7 @@ def test_a_cancelled_call_does_not_start_or_goes_on(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_host_that_dies_takes_its_actors_and_they_are_made_elsewhere(seed: int) -> None:
+def test_actors_of_a_dead_host_restart_elsewhere(seed: int) -> None:
     sim = Simulation(seed, cpus=1, hosts=3)
     driver = sim.driver("d")
     handles = [sim.create(driver, program("actor", lends=False), restarts=-1) for _ in range(3)]
@@ -380,7 +380,7 @@ def test_a_host_that_dies_takes_its_actors_and_they_are_made_elsewhere(seed: int
     homes = {handle.actor.peer[:8] for handle in handles}
     assert len(homes) == 3
     sim.kill_host(list(sim.hosts.values())[1 + seed % 2])
-    sim.drop(driver, handles[0])  # makes room for the one that must move, wherever it was
+    sim.drop(driver, handles[0])  # frees a CPU for the actor that has to move
     sim.run(sim.now + 3.0)
     second = [sim.call(driver, handle, program("work", value=i), retries=-1) for i, handle in enumerate(handles[1:])]
     finish(sim, second)
@@ -389,7 +389,7 @@ def test_a_host_that_dies_takes_its_actors_and_they_are_made_elsewhere(seed: int
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_network_that_loses_much_costs_time_and_nothing_else(seed: int) -> None:
+def test_all_calls_succeed_over_a_lossy_network(seed: int) -> None:
     sim = Simulation(seed, cpus=1, hosts=2)
     sim.cuts = 0.3
     driver = sim.driver("d")
@@ -424,25 +424,25 @@ def test_an_actor_that_does_not_retire_in_time_is_killed() -> None:
 def test_a_caller_that_was_cut_off_from_an_actor_and_not_from_its_maker_reaches_it_again(
     seed: int, noticed: tuple[bool, bool]
 ) -> None:
-    """The home of the actor has nothing new to say of it, as it never went."""
+    """The actor's home node has no new state to report, because the actor never died."""
     there, beyond = (NODE[:7] + bytes([NODE[7] + index]) for index in (1, 2))
     sim = Simulation(seed, hosts=3)
     sim.warnings = []
-    maker, caller = sim.driver("d"), sim.driver("c", beyond)
-    handle = sim.create(maker, ACTOR, node=there)
-    ticket = maker.core.nested.promote([handle])
-    sim.carry_out_all(maker)
+    creator, caller = sim.driver("d"), sim.driver("c", beyond)
+    handle = sim.create(creator, ACTOR, node=there)
+    ticket = creator.core.nested.promote([handle])
+    sim.carry_out_all(creator)
     finish(sim, [ticket])
-    theirs, claimed = caller.core.nested.claim_found(maker.core.references.oid(handle))
+    borrowed, claimed = caller.core.nested.claim_found(creator.core.references.oid(handle))
     sim.carry_out_all(caller)
-    calls = [sim.call(caller, theirs, program("work", value=1))]
+    calls = [sim.call(caller, borrowed, program("work", value=1))]
     finish(sim, [claimed, *calls])
     sim.partition(sim.hosts[there], sim.hosts[beyond], 2.0, noticed=noticed)
     for value in (2, 3, 4):
         sim.run(sim.now + sim.rng.uniform(0.0, 2.0))
-        calls.append(sim.call(caller, theirs, program("work", value=value), retries=-1))
+        calls.append(sim.call(caller, borrowed, program("work", value=value), retries=-1))
     finish(sim, calls, 10.0)
     assert values(calls) == [1, 2, 3, 4]
-    for entry in (*calls, theirs):
+    for entry in (*calls, borrowed):
         sim.drop(caller, entry)
-    rest(sim, maker, [handle])
+    rest(sim, creator, [handle])

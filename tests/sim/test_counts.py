@@ -1,4 +1,4 @@
-"""Objects that programs nest, pass and drop at random: none goes too early, none stays, whatever dies or is cut off."""
+"""Programs nest, pass and drop refs at random. No object is freed early or leaked, despite deaths and partitions."""
 
 import msgpack
 import pytest
@@ -21,7 +21,7 @@ def live(sim: Simulation, life: Life, steps: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_on_one_host_nothing_goes_early_and_nothing_stays(seed: int) -> None:
+def test_no_early_free_or_leak_on_one_host(seed: int) -> None:
     sim = Simulation(seed)
     life = Life(sim, [sim.driver("d"), sim.driver("e")])
     live(sim, life, 120)
@@ -32,7 +32,7 @@ def test_on_one_host_nothing_goes_early_and_nothing_stays(seed: int) -> None:
 
 @pytest.mark.parametrize("cuts", [0.0, 0.2])
 @pytest.mark.parametrize("seed", range(12))
-def test_across_hosts_nothing_goes_early_and_nothing_stays(seed: int, cuts: float) -> None:
+def test_no_early_free_or_leak_across_hosts(seed: int, cuts: float) -> None:
     sim = Simulation(seed, hosts=3)
     sim.cuts = cuts
     life = Life(sim, [sim.driver("d"), sim.driver("e", other(1)), sim.driver("f", other(2))])
@@ -42,11 +42,16 @@ def test_across_hosts_nothing_goes_early_and_nothing_stays(seed: int, cuts: floa
 
 
 @pytest.mark.parametrize("seed", [0, 1, 2, 12, 22, 23, 34])
-def test_however_slow_a_link_is_nothing_goes_early(seed: int) -> None:
-    """A word by way of a third host overtakes one that went straight."""
+def test_slow_links_cause_no_early_free(seed: int) -> None:
+    """A message that goes through a third host can overtake one that was sent directly."""
     sim = Simulation(seed, hosts=3)
     life = Life(sim, [sim.driver("d"), sim.driver("e", other(1)), sim.driver("f", other(2))], hasty=True)
-    sim.lags = {(one, two): sim.rng.choice([0.0, 0.005, 0.05]) for one in sim.hosts for two in sim.hosts if one != two}
+    sim.lags = {
+        (source, target): sim.rng.choice([0.0, 0.005, 0.05])
+        for source in sim.hosts
+        for target in sim.hosts
+        if source != target
+    }
     live(sim, life, 200)
     life.ends()
     life.rest()
@@ -58,7 +63,7 @@ LOSSES = (*DEATHS, "ObjectLostError", "NodeDiedError")
 
 @pytest.mark.parametrize("hosts", [1, 3])
 @pytest.mark.parametrize("seed", range(12))
-def test_whichever_process_is_killed_nothing_goes_early_and_nothing_stays(seed: int, hosts: int) -> None:
+def test_killed_processes_cause_no_early_free_or_leak(seed: int, hosts: int) -> None:
     sim = Simulation(seed, hosts=hosts)
     life = Life(sim, [sim.driver(name, other(index % hosts)) for index, name in enumerate("def")])
     for _ in range(4):
@@ -72,8 +77,8 @@ def test_whichever_process_is_killed_nothing_goes_early_and_nothing_stays(seed: 
 
 
 @pytest.mark.parametrize("seed", range(24))
-def test_after_partitions_every_ref_has_its_value_or_a_reason_and_nothing_stays(seed: int) -> None:
-    """Either side, or both, took the other for dead: what it counted for it then is counted again, or is gone."""
+def test_after_partitions_every_ref_resolves_and_nothing_leaks(seed: int) -> None:
+    """One or both sides declared the other dead. The references dropped then are counted again, or reported lost."""
     sim = Simulation(seed, hosts=3)
     sim.warnings = []
     life = Life(sim, [sim.driver(name, other(index)) for index, name in enumerate("def")])
@@ -91,7 +96,7 @@ def test_after_partitions_every_ref_has_its_value_or_a_reason_and_nothing_stays(
 
 
 @pytest.mark.parametrize("seed", range(16))
-def test_readers_of_what_a_partition_took_away_get_it_made_again_or_hear_why(seed: int) -> None:
+def test_objects_lost_in_a_partition_are_reconstructed_or_reported_to_readers(seed: int) -> None:
     sim = Simulation(seed, hosts=3, cpus=1)
     sim.warnings = []
     driver, reader = sim.driver("d"), sim.driver("r", other(2))
@@ -99,13 +104,13 @@ def test_readers_of_what_a_partition_took_away_get_it_made_again_or_hear_why(see
     there = driver.core.new_spec(
         driver.peer, "f", {"CPU": m.UNIT, f"node:{other(1).hex()}": 1}, fallbacks=[{"CPU": m.UNIT}], max_retries=-1
     )
-    made = [sim.submit(driver, there, program("big", seconds=0.01)) for _ in range(6)]
-    sim.run_until(lambda: all(task.status != m.PENDING for task in made), 30.0)
-    tickets = [driver.core.nested.promote([task]) for task in made]
+    results = [sim.submit(driver, there, program("big", seconds=0.01)) for _ in range(6)]
+    sim.run_until(lambda: all(task.status != m.PENDING for task in results), 30.0)
+    tickets = [driver.core.nested.promote([task]) for task in results]
     sim.carry_out_all(driver)
     sim.run_until(lambda: all(ticket.status != m.PENDING for ticket in tickets if ticket is not None), 5.0)
-    held = [(driver, task) for task in made]
-    for task in made[::2]:
+    held = [(driver, task) for task in results]
+    for task in results[::2]:
         entry, ticket = reader.core.nested.claim_found(driver.core.references.oid(task))
         held.append((reader, entry))
         sim.carry_out_all(reader)
@@ -126,7 +131,7 @@ def test_readers_of_what_a_partition_took_away_get_it_made_again_or_hear_why(see
 
 
 def claimed(sim: Simulation, process: Process, oid: bytes) -> Entry:
-    """Have a process counted for an object; returns its entry."""
+    """Register a process as a holder of an object, and return its entry."""
     entry, ticket = process.core.nested.claim_found(oid)
     sim.carry_out_all(process)
     sim.run_until(lambda: ticket.status == m.INLINE, 5.0)
@@ -134,7 +139,7 @@ def claimed(sim: Simulation, process: Process, oid: bytes) -> Entry:
 
 
 def boxed(sim: Simulation, process: Process, inner: Entry) -> tuple[Entry, bytes]:
-    """Put and promote a value that contains a reference; returns its entry and name."""
+    """Put and promote a value that contains a reference. Returns its entry and ID."""
     box = process.core.references.put(m.INLINE, msgpack.packb([process.core.references.oid(inner)]), [inner])
     ticket = process.core.nested.promote([box])
     sim.carry_out_all(process)
@@ -143,29 +148,29 @@ def boxed(sim: Simulation, process: Process, inner: Entry) -> tuple[Entry, bytes
 
 
 def three_hosts(seed: int) -> tuple[Simulation, Life, Process, Entry]:
-    """Return a driver of the third host with a borrowed value of the second, all that holds an object of the first."""
+    """Set up a driver on host 3 that borrows a value of host 2, which has the only ref to an object of host 1."""
     sim = Simulation(seed, hosts=3, cpus=1)
     first, second, third = sim.driver("d"), sim.driver("e", other(1)), sim.driver("f", other(2))
     life = Life(sim, [first, second, third])
-    made = first.core.references.put(m.INLINE, msgpack.packb(None), [])
-    ticket = first.core.nested.promote([made])
+    original = first.core.references.put(m.INLINE, msgpack.packb(None), [])
+    ticket = first.core.nested.promote([original])
     sim.carry_out_all(first)
     sim.run_until(lambda: ticket.status == m.INLINE, 5.0)
-    oid = first.core.references.oid(made)
+    oid = first.core.references.oid(original)
     inner = claimed(sim, second, oid)
     box, name = boxed(sim, second, inner)
-    theirs = claimed(sim, third, name)
-    for process, entry in ((first, made), (second, inner), (second, box)):
+    borrowed = claimed(sim, third, name)
+    for process, entry in ((first, original), (second, inner), (second, box)):
         sim.drop(process, entry)
-    third.core.fetch(theirs)
+    third.core.fetch(borrowed)
     sim.carry_out_all(third)
-    sim.run_until(lambda: theirs.status == m.INLINE, 5.0)
-    return sim, life, third, theirs
+    sim.run_until(lambda: borrowed.status == m.INLINE, 5.0)
+    return sim, life, third, borrowed
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_what_a_task_takes_out_of_a_borrowed_argument_is_held_until_its_home_knows(seed: int) -> None:
-    """The caller lets go of the argument at a second host, which lets go of what it contains at a third."""
+def test_ref_extracted_from_a_borrowed_argument_is_held_until_its_home_counts_it(seed: int) -> None:
+    """The caller releases the argument on a second host, which releases the nested ref on a third."""
     sim, life, driver, box = three_hosts(seed)
     sim.lags = {(other(2), NODE): 0.1}
     task = sim.submit(driver, life._spec(driver), program("unpack", keeps=True), Inputs([box]))
@@ -178,8 +183,8 @@ def test_what_a_task_takes_out_of_a_borrowed_argument_is_held_until_its_home_kno
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_what_a_worker_gives_before_it_dies_is_held_by_its_receivers(seed: int) -> None:
-    """The home hears of the death from the worker's node, long before it hears from the worker's program."""
+def test_ref_returned_by_a_worker_that_dies_is_held_by_the_receiver(seed: int) -> None:
+    """The home node learns of the death from the worker's node, long before the driver's message arrives."""
     sim, life, driver, box = three_hosts(seed)
     (oid,) = msgpack.unpackb(box.value)
     there = driver.core.new_spec(driver.peer, "f", {"CPU": m.UNIT, f"node:{other(1).hex()}": 1})
@@ -194,11 +199,11 @@ def test_what_a_worker_gives_before_it_dies_is_held_by_its_receivers(seed: int) 
     sim.kill(worker)
     sim.run(sim.now + 10.0)
     assert second.share is not None
-    (found,) = second.share.inside
-    driver.core.fetch(found)
+    (returned,) = second.share.inside
+    driver.core.fetch(returned)
     sim.carry_out_all(driver)
-    sim.run_until(lambda: found.status != m.PENDING, 5.0 + 5.0)
-    assert found.status == m.INLINE
+    sim.run_until(lambda: returned.status != m.PENDING, 5.0 + 5.0)
+    assert returned.status == m.INLINE
     life.held += [(driver, first), (driver, second)]
     life.ends()
     life.rest()

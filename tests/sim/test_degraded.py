@@ -19,7 +19,7 @@ SEEDS_PER_TEST = 20
 
 def finish(sim, programs, when):
     deadline = sim.now + BOUND_S
-    while unfinished := [(one.driver.name, one.unfinished()) for one in programs if one.unfinished()]:
+    while unfinished := [(program.driver.name, program.unfinished()) for program in programs if program.unfinished()]:
         assert sim.now < deadline, f"no progress {when}: {unfinished}"
         sim.run(sim.now + 1)
 
@@ -67,7 +67,7 @@ def test_work_that_a_healthy_host_can_do_finishes(seed):
 
 
 @pytest.mark.parametrize("number", [2298, 3027])
-def test_a_last_retry_waits_for_a_busy_host_if_its_own_is_known_to_be_broken(number):
+def test_last_retry_waits_for_a_busy_host_if_its_own_is_known_to_be_broken(number):
     run_seed(number)
 
 

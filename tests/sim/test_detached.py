@@ -1,4 +1,4 @@
-"""Detached actors on simulated hosts: whole or not at all, found by all, and nothing is left when they are dead."""
+"""Detached actors on simulated hosts: created atomically, visible from every host, and cleaned up when they die."""
 
 import random
 from typing import Any
@@ -22,24 +22,24 @@ def resolved(sim: Simulation, entries: list[Any], limit: float = 60.0) -> None:
 
 def find(sim: Simulation, process: Process, name: str) -> Entry | None:
     """Return a handle of the actor of that name, None if there is none."""
-    told = process.core.actors.ask_name(NAME_FIND, "ns", name)
+    reply = process.core.actors.ask_name(NAME_FIND, "ns", name)
     sim.carry_out_all(process)
-    resolved(sim, [told])
-    if not told.value:
+    resolved(sim, [reply])
+    if not reply.value:
         return None
-    handle, ticket = process.core.nested.claim_found(told.value[2])
+    handle, ticket = process.core.nested.claim_found(reply.value[2])
     sim.carry_out_all(process)
     resolved(sim, [ticket])
     found: Entry = handle
     if ticket.status == m.INLINE:
-        process.core.actors.found(told.value[2])
+        process.core.actors.found(reply.value[2])
         return found
     process.core.nested.unclaim(handle)
     return None
 
 
 def take(sim: Simulation, process: Process, ticket: Entry) -> Entry:
-    """Return the handle that its owner gave."""
+    """Return the handle in the reply from the actor's owner."""
     handle: Entry = process.core.references.borrow(value_of(ticket)[1])
     process.core.actors.found(value_of(ticket)[1])
     sim.drop(process, ticket)
@@ -64,12 +64,12 @@ def end(sim: Simulation, process: Process, handle: Entry) -> None:
 
 
 def rest(sim: Simulation, process: Process, entries: list[Any]) -> None:
-    """Let go of everything: then nothing is left, and no owner."""
+    """Drop all references, and check that nothing has leaked and that the owner processes have exited."""
     for entry in entries:
         if entry.refs:
             sim.drop(process, entry)
-    for maker in [sim.processes[peer] for peer in sim.owners if sim.processes[peer].alive]:
-        sim.drop(maker, sim.owners[maker.peer])
+    for creator in [sim.processes[peer] for peer in sim.owners if sim.processes[peer].alive]:
+        sim.drop(creator, sim.owners[creator.peer])
     sim.run(sim.now + 60.0)
     for host in sim.hosts.values():
         if host.process.alive:
@@ -91,15 +91,15 @@ def promoted(sim: Simulation, process: Process, entries: list[Entry]) -> None:
 @pytest.mark.parametrize("seed", SEEDS)
 def test_an_actor_outlives_its_program_and_is_called_from_every_host(seed: int) -> None:
     sim = Simulation(seed, hosts=1 + seed % 3)
-    maker = sim.driver("maker")
-    held = maker.core.references.put(m.STORED, sim.write(maker, 1), [])
-    promoted(sim, maker, [held])
-    ticket = sim.keep(maker, ACTOR, "x", restarts=1, inputs=Inputs([held], [held]))
+    creator = sim.driver("maker")
+    held = creator.core.references.put(m.STORED, sim.write(creator, 1), [])
+    promoted(sim, creator, [held])
+    ticket = sim.keep(creator, ACTOR, "x", restarts=1, inputs=Inputs([held], [held]))
     resolved(sim, [ticket])
     assert value_of(ticket)[0]
-    first = call(sim, maker, take(sim, maker, ticket), 1)
+    first = call(sim, creator, take(sim, creator, ticket), 1)
     assert value_of(first) == [1, 0]
-    sim.kill(maker)
+    sim.kill(creator)
     sim.run(sim.now + 60.0)
     assert sum(host.core.reconciliation.repaired for host in sim.hosts.values()) == 0, "all is counted as it is held"
     sim.kill(workers(sim)[0])
@@ -109,8 +109,8 @@ def test_an_actor_outlives_its_program_and_is_called_from_every_host(seed: int) 
         handle = find(sim, user, "x")
         assert handle is not None
         assert value_of(call(sim, user, handle, index)) == [index, 1]
-    (told,) = sim.node.status.detached()
-    assert (told["name"], told["state"], told["node"]) == ("x", "alive", sim.node.node.hex())
+    (reply,) = sim.node.status.detached()
+    assert (reply["name"], reply["state"], reply["node"]) == ("x", "alive", sim.node.node.hex())
     end(sim, user, handle)
     for process in list(sim.processes.values()):
         if process.name.startswith("user") and process is not user:
@@ -119,16 +119,16 @@ def test_an_actor_outlives_its_program_and_is_called_from_every_host(seed: int) 
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_a_program_killed_at_any_time_leaves_a_whole_actor_or_none(seed: int) -> None:
-    fate = random.Random(seed)
+def test_creator_killed_at_any_time_leaves_a_working_actor_or_none(seed: int) -> None:
+    rng = random.Random(seed)
     sim = Simulation(seed, hosts=1 + seed % 2)
-    maker = sim.driver("maker")
-    held = maker.core.references.put(m.STORED, sim.write(maker, 1), [])
-    first = maker.core.references.put(m.INLINE, msgpack.packb(1), [])
-    promoted(sim, maker, [held, first])
-    sim.keep(maker, ACTOR, "x", inputs=Inputs([first], [held]))
-    sim.run(sim.now + fate.uniform(0.0, 0.0012))
-    sim.kill(maker)
+    creator = sim.driver("maker")
+    held = creator.core.references.put(m.STORED, sim.write(creator, 1), [])
+    first = creator.core.references.put(m.INLINE, msgpack.packb(1), [])
+    promoted(sim, creator, [held, first])
+    sim.keep(creator, ACTOR, "x", inputs=Inputs([first], [held]))
+    sim.run(sim.now + rng.uniform(0.0, 0.0012))
+    sim.kill(creator)
     sim.run(sim.now + 5.0)
     user = sim.driver("user", list(sim.hosts)[-1])
     handle = find(sim, user, "x")
@@ -140,74 +140,74 @@ def test_a_program_killed_at_any_time_leaves_a_whole_actor_or_none(seed: int) ->
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_an_argument_that_never_comes_is_the_error_of_the_actor(seed: int) -> None:
+def test_actor_fails_if_its_argument_is_never_produced(seed: int) -> None:
     sim = Simulation(seed)
-    maker, user = sim.driver("maker"), sim.driver("user")
-    slow = sim.submit(maker, sim.spec(maker), program("work", seconds=3.0))
-    promoted(sim, maker, [slow])
-    ticket = sim.keep(maker, ACTOR, "x", inputs=Inputs([slow], []))
+    creator, user = sim.driver("maker"), sim.driver("user")
+    slow = sim.submit(creator, sim.spec(creator), program("work", seconds=3.0))
+    promoted(sim, creator, [slow])
+    ticket = sim.keep(creator, ACTOR, "x", inputs=Inputs([slow], []))
     resolved(sim, [ticket])
     handle = find(sim, user, "x")
     assert handle is not None
-    sim.kill(maker)
+    sim.kill(creator)
     task = call(sim, user, handle)
     assert task.value[0] in ("ActorDiedError", "OwnerDiedError"), task.value
     rest(sim, user, [handle, task])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_of_all_programs_that_make_it_at_once_one_does(seed: int) -> None:
+def test_exactly_one_concurrent_creation_of_a_name_succeeds(seed: int) -> None:
     sim = Simulation(seed, hosts=3)
-    makers = [sim.driver(f"d{index}", host) for index, host in enumerate(sim.hosts)]
-    tickets = [sim.keep(maker, ACTOR, "x") for maker in makers]
+    creators = [sim.driver(f"d{index}", host) for index, host in enumerate(sim.hosts)]
+    tickets = [sim.keep(creator, ACTOR, "x") for creator in creators]
     resolved(sim, tickets)
     assert [value_of(ticket)[0] for ticket in tickets].count(True) == 1
     assert len({value_of(ticket)[1] for ticket in tickets}) == 1
     sim.run(sim.now + 5.0)
     assert sum(len(host.core.status.detached()) for host in sim.hosts.values()) == 1
-    maker = makers[[value_of(ticket)[0] for ticket in tickets].index(True)]
-    handles = [take(sim, one, ticket) for one, ticket in zip(makers, tickets, strict=True)]
-    handle = handles[makers.index(maker)]
-    end(sim, maker, handle)
-    for one, theirs in zip(makers, handles, strict=True):
+    creator = creators[[value_of(ticket)[0] for ticket in tickets].index(True)]
+    handles = [take(sim, one, ticket) for one, ticket in zip(creators, tickets, strict=True)]
+    handle = handles[creators.index(creator)]
+    end(sim, creator, handle)
+    for one, theirs in zip(creators, handles, strict=True):
         sim.drop(one, theirs)
-    rest(sim, maker, [])
+    rest(sim, creator, [])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_what_it_needs_must_be_there_when_it_is_asked_for(seed: int) -> None:
+def test_constructor_arguments_must_be_available_at_creation(seed: int) -> None:
     sim = Simulation(seed, hosts=2)
-    far, maker = list(sim.hosts.values())[1], sim.driver("maker")
-    other = sim.driver("other", far.id)
+    remote, creator = list(sim.hosts.values())[1], sim.driver("maker")
+    other = sim.driver("other", remote.id)
     there = other.core.references.put(m.INLINE, msgpack.packb(1), [])
     promoted(sim, other, [there])
-    handle, claimed = maker.core.nested.claim_found(other.core.references.oid(there))
-    sim.carry_out_all(maker)
+    handle, claimed = creator.core.nested.claim_found(other.core.references.oid(there))
+    sim.carry_out_all(creator)
     resolved(sim, [claimed])
     lost = seed % 2
     if lost:
-        sim.kill_host(far)
-    ticket = sim.keep(maker, ACTOR, "x", inputs=Inputs([handle], []))
+        sim.kill_host(remote)
+    ticket = sim.keep(creator, ACTOR, "x", inputs=Inputs([handle], []))
     resolved(sim, [ticket])
-    made = take(sim, maker, ticket)
+    created = take(sim, creator, ticket)
     if lost:
-        task = call(sim, maker, made)
+        task = call(sim, creator, created)
         assert task.status == m.ERROR
         assert "no host has a replica" in task.value[1]
-        rest(sim, maker, [handle, made, task])
+        rest(sim, creator, [handle, created, task])
     else:
         sim.kill(other)
-        assert value_of(call(sim, maker, made)) == [7, 0]
-        end(sim, maker, made)
-        rest(sim, maker, [handle, made])
+        assert value_of(call(sim, creator, created)) == [7, 0]
+        end(sim, creator, created)
+        rest(sim, creator, [handle, created])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_only_the_death_of_its_own_node_ends_it(seed: int) -> None:
+def test_actor_survives_the_death_of_any_node_but_its_own(seed: int) -> None:
     sim = Simulation(seed, hosts=3)
     _, second, third = sim.hosts.values()
-    maker, user = sim.driver("maker", second.id), sim.driver("user")
-    ticket = sim.keep(maker, ACTOR, "x", restarts=seed % 2)
+    creator, user = sim.driver("maker", second.id), sim.driver("user")
+    ticket = sim.keep(creator, ACTOR, "x", restarts=seed % 2)
     resolved(sim, [ticket])
     handle = find(sim, user, "x")
     assert handle is not None
@@ -221,28 +221,28 @@ def test_only_the_death_of_its_own_node_ends_it(seed: int) -> None:
     again = sim.keep(user, ACTOR, "x")
     resolved(sim, [again])
     assert value_of(again)[0], "the name is free"
-    made = take(sim, user, again)
-    end(sim, user, made)
-    rest(sim, user, [handle, task, made])
+    created = take(sim, user, again)
+    end(sim, user, created)
+    rest(sim, user, [handle, task, created])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_it_is_made_anew_whatever_dies_as_often_as_it_may(seed: int) -> None:
-    fate = random.Random(seed)
+def test_actor_with_unlimited_restarts_survives_random_kills(seed: int) -> None:
+    rng = random.Random(seed)
     sim = Simulation(seed, hosts=1 + seed % 2)
-    maker, user = sim.driver("maker"), sim.driver("user", list(sim.hosts)[-1])
-    ticket = sim.keep(maker, ACTOR, "x", restarts=-1, here=bool(seed % 3))
+    creator, user = sim.driver("maker"), sim.driver("user", list(sim.hosts)[-1])
+    ticket = sim.keep(creator, ACTOR, "x", restarts=-1, here=bool(seed % 3))
     resolved(sim, [ticket])
-    sim.kill(maker)
+    sim.kill(creator)
     handle = find(sim, user, "x")
     assert handle is not None
     calls: list[Task] = []
     for _ in range(6):
         calls += [sim.call(user, handle, program("work", value=1), retries=-1) for _ in range(5)]
-        sim.run(sim.now + fate.uniform(0.0, 0.05))
+        sim.run(sim.now + rng.uniform(0.0, 0.05))
         living = workers(sim)
-        if living and fate.random() < 0.7:
-            sim.kill(fate.choice(living))
+        if living and rng.random() < 0.7:
+            sim.kill(rng.choice(living))
     resolved(sim, calls)
     assert all(value_of(one)[0] == 1 for one in calls)
     end(sim, user, handle)
@@ -250,55 +250,55 @@ def test_it_is_made_anew_whatever_dies_as_often_as_it_may(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_one_that_ends_itself_or_fails_frees_its_name(seed: int) -> None:
+def test_actor_that_exits_or_fails_releases_its_name(seed: int) -> None:
     sim = Simulation(seed)
-    maker = sim.driver("maker")
+    creator = sim.driver("maker")
     for how in (program("actor", fails=True), ACTOR, ACTOR):
-        ticket = sim.keep(maker, how, "x")
+        ticket = sim.keep(creator, how, "x")
         resolved(sim, [ticket])
         assert value_of(ticket)[0]
-        handle = take(sim, maker, ticket)
-        task = sim.call(maker, handle, program("exit"))
+        handle = take(sim, creator, ticket)
+        task = sim.call(creator, handle, program("exit"))
         resolved(sim, [task])
         assert task.value[0] == "ActorDiedError"
         sim.run(sim.now + 0.2)
-        sim.drop(maker, handle)
-        sim.drop(maker, task)
-    rest(sim, maker, [])
+        sim.drop(creator, handle)
+        sim.drop(creator, task)
+    rest(sim, creator, [])
 
 
 def other(index: int) -> bytes:
     return NODE[:7] + bytes([NODE[7] + index])
 
 
-def far_argument(sim: Simulation, maker: Process, seed: int, seconds: float = 0.01) -> Entry:
-    """Return an argument that lies on the second host: a task made it there for the maker, or a program put it."""
+def far_argument(sim: Simulation, creator: Process, seed: int, seconds: float = 0.01) -> Entry:
+    """Return an argument stored on the second host: a task's result or another program's `put`, by seed."""
     if seed % 2:
-        there = maker.core.new_spec(maker.peer, "f", {"CPU": m.UNIT, f"node:{other(1).hex()}": 1}, max_retries=0)
-        made: Entry = sim.submit(maker, there, program("big", seconds=seconds))
-        promoted(sim, maker, [made])
-        return made
+        there = creator.core.new_spec(creator.peer, "f", {"CPU": m.UNIT, f"node:{other(1).hex()}": 1}, max_retries=0)
+        created: Entry = sim.submit(creator, there, program("big", seconds=seconds))
+        promoted(sim, creator, [created])
+        return created
     putter = sim.driver("putter", other(1))
     put = putter.core.references.put(m.STORED, sim.write(putter, 1), [])
     promoted(sim, putter, [put])
-    handle, claim = maker.core.nested.claim_found(putter.core.references.oid(put))
-    maker.core.fetch(handle)
-    sim.carry_out_all(maker)
+    handle, claim = creator.core.nested.claim_found(putter.core.references.oid(put))
+    creator.core.fetch(handle)
+    sim.carry_out_all(creator)
     resolved(sim, [handle, claim])
     return handle
 
 
 @pytest.mark.parametrize("here", [True, False])
 @pytest.mark.parametrize("seed", range(20))
-def test_it_is_made_anew_when_the_host_is_gone_where_its_argument_lay(seed: int, here: bool) -> None:
+def test_actor_restarts_after_the_host_that_stored_its_argument_dies(seed: int, here: bool) -> None:
     sim = Simulation(seed, hosts=3)
-    maker, user = sim.driver("maker"), sim.driver("user", other(2))
-    argument = far_argument(sim, maker, seed)
+    creator, user = sim.driver("maker"), sim.driver("user", other(2))
+    argument = far_argument(sim, creator, seed)
     resolved(sim, [argument])
-    ticket = sim.keep(maker, ACTOR, "x", restarts=-1, inputs=Inputs([argument], []), here=here)
+    ticket = sim.keep(creator, ACTOR, "x", restarts=-1, inputs=Inputs([argument], []), here=here)
     resolved(sim, [ticket])
     assert value_of(ticket)[0]
-    sim.kill(maker)
+    sim.kill(creator)
     sim.kill_host(sim.hosts[other(1)], seconds=0.1)
     sim.run(sim.now + 2.0)
     handle = find(sim, user, "x")
@@ -317,18 +317,18 @@ def test_it_is_made_anew_when_the_host_is_gone_where_its_argument_lay(seed: int,
 
 
 @pytest.mark.parametrize("seed", range(1, 20, 2))
-def test_an_argument_that_is_made_after_the_actor_is_copied_as_it_comes(seed: int) -> None:
+def test_argument_that_is_pending_at_creation_is_copied_once_ready(seed: int) -> None:
     sim = Simulation(seed, hosts=3)
-    maker, user = sim.driver("maker"), sim.driver("user", other(2))
-    argument = far_argument(sim, maker, seed, seconds=1.0)
-    ticket = sim.keep(maker, ACTOR, "x", restarts=-1, inputs=Inputs([argument], []))
+    creator, user = sim.driver("maker"), sim.driver("user", other(2))
+    argument = far_argument(sim, creator, seed, seconds=1.0)
+    ticket = sim.keep(creator, ACTOR, "x", restarts=-1, inputs=Inputs([argument], []))
     resolved(sim, [ticket], 0.5)
     handle = find(sim, user, "x")
     assert handle is not None
     first = sim.call(user, handle, program("work", value=1), retries=-1)
     resolved(sim, [first])
     assert value_of(first) == [1, 0]
-    sim.kill(maker)
+    sim.kill(creator)
     sim.kill_host(sim.hosts[other(1)], seconds=0.1)
     sim.run(sim.now + 2.0)
     sim.kill(next(worker for worker in workers(sim) if worker.core.server.groups))
@@ -340,30 +340,30 @@ def test_an_argument_that_is_made_after_the_actor_is_copied_as_it_comes(seed: in
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_an_argument_that_finds_no_room_is_said_to_the_program_that_makes_the_actor(seed: int) -> None:
+def test_creation_fails_if_an_argument_does_not_fit_in_the_store(seed: int) -> None:
     sim = Simulation(seed, hosts=2)
-    maker = sim.driver("maker")
-    argument = far_argument(sim, maker, seed)
+    creator = sim.driver("maker")
+    argument = far_argument(sim, creator, seed)
     resolved(sim, [argument])
     sim.full = [sim.hosts[NODE]]
-    ticket = sim.keep(maker, ACTOR, "x", inputs=Inputs([argument], []))
+    ticket = sim.keep(creator, ACTOR, "x", inputs=Inputs([argument], []))
     resolved(sim, [ticket])
     assert ticket.value[0] == "StoreFullError"
     assert "the actor 'x' cannot be made" in ticket.value[1]
-    assert find(sim, maker, "x") is None
+    assert find(sim, creator, "x") is None
     for process in sim.processes.values():
         if process.name == "putter":
             sim.kill(process)
-    rest(sim, maker, [argument])
+    rest(sim, creator, [argument])
 
 
 @pytest.mark.parametrize("seed", range(1, 8, 2))
-def test_an_argument_that_comes_late_and_finds_no_room_is_warned_of(seed: int) -> None:
+def test_late_argument_that_does_not_fit_in_the_store_causes_a_warning(seed: int) -> None:
     sim = Simulation(seed, hosts=2)
     sim.warnings = []
-    maker = sim.driver("maker")
-    argument = far_argument(sim, maker, seed, seconds=1.0)
-    ticket = sim.keep(maker, ACTOR, "x", inputs=Inputs([argument], []))
+    creator = sim.driver("maker")
+    argument = far_argument(sim, creator, seed, seconds=1.0)
+    ticket = sim.keep(creator, ACTOR, "x", inputs=Inputs([argument], []))
     resolved(sim, [ticket])
     sim.full = [sim.hosts[NODE]]
     resolved(sim, [argument])
@@ -372,7 +372,7 @@ def test_an_argument_that_comes_late_and_finds_no_room_is_warned_of(seed: int) -
 
 
 def use(sim: Simulation, user: Process, node: bytes) -> Task | None:
-    """Find or make an actor as programs do, and call it; None if there was an error before that."""
+    """Get or create the named actor and call it. Returns None if that fails before the call."""
     ticket = sim.keep(user, ACTOR, "x", restarts=-1, here=False, node=node)
     resolved(sim, [ticket])
     if ticket.status == m.ERROR:
@@ -384,12 +384,12 @@ def use(sim: Simulation, user: Process, node: bytes) -> Task | None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_an_actor_taken_for_dead_with_its_node_answers_again_once_it_is_found_by_name(seed: int) -> None:
-    """As programs do that keep their old handle until they have the new one."""
+def test_actor_on_a_node_wrongly_declared_dead_responds_after_a_lookup_by_name(seed: int) -> None:
+    """The caller keeps its old handle until it has the new one, as real programs do."""
     sim = Simulation(seed, hosts=2)
     sim.warnings = []
-    maker, user = sim.driver("maker"), sim.driver("user", other(1))
-    ticket = sim.keep(maker, ACTOR, "x")
+    creator, user = sim.driver("maker"), sim.driver("user", other(1))
+    ticket = sim.keep(creator, ACTOR, "x")
     resolved(sim, [ticket])
     handle = find(sim, user, "x")
     assert handle is not None
@@ -407,17 +407,17 @@ def test_an_actor_taken_for_dead_with_its_node_answers_again_once_it_is_found_by
 
 @pytest.mark.parametrize("seed", range(40))
 def test_an_actor_is_found_or_made_and_answers_whichever_nodes_lose_each_other(seed: int) -> None:
-    fate = random.Random(seed)
+    rng = random.Random(seed)
     sim = Simulation(seed, hosts=4)
     sim.warnings = []
     users = [sim.driver(f"user{index}", host) for index, host in enumerate(sim.hosts)]
     answered = 0
     for _ in range(20):
-        if fate.random() < 0.6:
-            first, second = fate.sample(list(sim.hosts.values()), 2)
-            noticed = fate.choice([(True, True), (True, False), (False, True)])
-            sim.partition(first, second, fate.uniform(0.1, 3.0), noticed=noticed)
-        sim.run(sim.now + fate.uniform(0.0, 1.0))
-        task = use(sim, fate.choice(users), fate.choice(list(sim.hosts)))
+        if rng.random() < 0.6:
+            first, second = rng.sample(list(sim.hosts.values()), 2)
+            noticed = rng.choice([(True, True), (True, False), (False, True)])
+            sim.partition(first, second, rng.uniform(0.1, 3.0), noticed=noticed)
+        sim.run(sim.now + rng.uniform(0.0, 1.0))
+        task = use(sim, rng.choice(users), rng.choice(list(sim.hosts)))
         answered += task is not None and task.status == m.INLINE
     assert answered > 5

@@ -68,7 +68,7 @@ def test_few_tasks_without_retries_are_lost_and_none_runs_twice(seed):
 @pytest.mark.parametrize(("count", "hosts"), [(1, 2), (30, 2), (1, 6), (30, 6)])
 @pytest.mark.parametrize("defect", ["crashes", "raises", "cannot load"])
 @pytest.mark.parametrize("seed", SEEDS)
-def test_what_fails_everywhere_fails_promptly_and_no_host_is_blamed(seed, defect, count, hosts):
+def test_tasks_that_fail_everywhere_fail_promptly_and_no_host_is_blamed(seed, defect, count, hosts):
     mesh = Mesh(seed, {node_id(index): defect for index in range(hosts)}, hosts)
     assert m.INLINE not in mesh.statuses(count, program("work"), 5)
     assert len(mesh.starts) <= 4 * count
@@ -123,7 +123,7 @@ def test_work_moves_away_from_a_live_member_that_no_route_reaches(seed, blocked)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_the_one_member_that_reaches_both_is_found(seed):
+def test_traffic_is_routed_through_the_only_member_that_reaches_both_sides(seed):
     mesh = Mesh(seed, {}, hosts=4)
     cuts = {pair for host in (NODE, node_id(2)) for pair in ((host, OTHER), (OTHER, host))}
     mesh.at(1.0, lambda: mesh.blocked.update(cuts))
@@ -150,7 +150,7 @@ def test_an_idle_worker_that_was_stopped_for_memory_can_be_replaced():
     assert mesh.statuses(4, program("work"), 5) == [m.INLINE] * 4
 
 
-def test_a_name_for_each_call_does_not_hide_a_broken_host():
+def test_distinct_task_names_do_not_hide_a_broken_host():
     mesh, siblings, tasks = Mesh(0, {OTHER: "crashes"}), Siblings("f"), []
     for number in range(40):
         spec = mesh.program.core.new_spec(mesh.program.peer, f"f {number}", {"CPU": m.UNIT})

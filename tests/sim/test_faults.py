@@ -1,6 +1,6 @@
-"""One fault at one message of a scenario, for some of all messages; `ZMESH_FAULTS=all` tries each.
+"""Injects one fault at one message of a scenario, for a sample of messages. `ZMESH_FAULTS=all` tries every one.
 
-`ZMESH_FAULTS=300` tries so many with each seed. A failure names what to hand to `run` to see it again.
+`ZMESH_FAULTS=300` tries 300 faults per seed. A failure shows the call of `run` that reproduces it.
 """
 
 import os
@@ -24,7 +24,7 @@ def chosen(name: str, seed: int, kinds: Callable[[Faulty], list[Fault]]) -> list
 
 
 def tried(name: str, seed: int, fault: Fault) -> Faulty:
-    """Return what came of a scenario with a fault."""
+    """Run a scenario with a fault, and return the finished simulation."""
     try:
         return run(SCENARIOS[name], seed, fault)
     except Exception as error:
@@ -40,8 +40,8 @@ def test_whatever_goes_wrong_once_every_result_comes_and_nothing_is_left(name: s
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("name", [name for name, scenario in SCENARIOS.items() if scenario.hosts > 1])
-def test_every_result_comes_and_nothing_is_left_while_hosts_come_and_go_at_any_moment(name: str, seed: int) -> None:
-    """Nor does anything run again because a host left: what lay there is elsewhere."""
+def test_results_arrive_and_nothing_leaks_when_hosts_join_or_leave_at_any_moment(name: str, seed: int) -> None:
+    """No task reruns because a host left either: its objects were copied to other hosts."""
     again = run(SCENARIOS[name], seed, None).again
     for fault in chosen(name, seed, events_of):
         sim = tried(name, seed, fault)

@@ -14,7 +14,7 @@ SEEDS = range(12)
 
 
 def until(sim: Simulation, condition: Callable[[], bool], limit: float) -> None:
-    """Let events happen, a millisecond at a time with a look at the books, until the condition holds."""
+    """Run until the condition holds, checking the resource accounting after every millisecond."""
     end = sim.now + limit
     while not condition():
         assert sim.now < end, f"seed {sim.seed}: not in {limit} s\n{sim.tail()}"
@@ -27,7 +27,7 @@ def there(*groups: Group) -> bool:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_tasks_run_where_their_bundle_is_and_only_as_many_at_once_as_it_holds(seed: int) -> None:
+def test_tasks_run_on_the_node_of_their_bundle_within_its_capacity(seed: int) -> None:
     sim = Simulation(seed, cpus=2, hosts=3)
     group = Group(sim, sim.driver("d"), [1, 1, 2], "SPREAD")
     until(sim, lambda: there(group), 1.0)
@@ -49,7 +49,7 @@ def test_tasks_run_where_their_bundle_is_and_only_as_many_at_once_as_it_holds(se
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_two_groups_that_want_the_same_get_it_one_after_the_other(seed: int) -> None:
+def test_groups_competing_for_the_same_resources_are_placed_in_turn(seed: int) -> None:
     sim = Simulation(seed, cpus=2, hosts=3)
     drivers = [sim.driver("d"), sim.driver("e", other(1))]
     groups = [Group(sim, driver, [2, 2], "STRICT_SPREAD") for driver in drivers]
@@ -67,7 +67,7 @@ def test_two_groups_that_want_the_same_get_it_one_after_the_other(seed: int) -> 
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_groups_that_fit_side_by_side_are_all_made(seed: int) -> None:
+def test_groups_that_fit_together_are_all_created(seed: int) -> None:
     sim = Simulation(seed, cpus=2, hosts=3)
     drivers = [sim.driver(name, node) for name, node in zip("def", sim.hosts, strict=True)]
     groups = [Group(sim, driver, [1, 1], strategy) for driver in drivers for strategy in ("PACK",)]
@@ -80,7 +80,7 @@ def test_groups_that_fit_side_by_side_are_all_made(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(24))
-def test_a_network_that_loses_a_third_makes_and_removes_groups(seed: int) -> None:
+def test_groups_are_created_and_removed_over_a_lossy_network(seed: int) -> None:
     sim = Simulation(seed, cpus=2, hosts=3)
     sim.cuts = 0.3
     drivers = [sim.driver("d"), sim.driver("e", other(1))]
@@ -145,7 +145,7 @@ def test_the_program_may_die_in_any_phase_and_its_groups_end_with_it(seed: int) 
 
 
 @pytest.mark.parametrize("seed", range(24))
-def test_removal_ends_what_runs_and_fails_what_waits_at_once(seed: int) -> None:
+def test_removal_promptly_fails_running_and_queued_tasks(seed: int) -> None:
     sim = Simulation(seed, cpus=2, hosts=3)
     driver, stranger = sim.driver("d"), sim.driver("e", other(2))
     group = Group(sim, driver, [1, 1, 1], "SPREAD")
@@ -168,7 +168,7 @@ def test_removal_ends_what_runs_and_fails_what_waits_at_once(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_tasks_make_way_for_a_group(seed: int) -> None:
+def test_pending_group_takes_precedence_over_queued_tasks(seed: int) -> None:
     sim = Simulation(seed, cpus=2, hosts=2)
     driver = sim.driver("d")
     spec = sim.spec(driver)
@@ -190,7 +190,7 @@ def test_bundles_of_a_dead_node_move_and_their_tasks_run_again(seed: int) -> Non
     sim = Simulation(seed, cpus=1, hosts=4)
     group = Group(sim, sim.driver("d"), [1, 1], "STRICT_SPREAD")
     until(sim, lambda: there(group), 1.0)
-    index = max(range(2), key=lambda index: group.nodes[index])  # not that of the driver
+    index = max(range(2), key=lambda index: group.nodes[index])  # a bundle that is not on the driver's node
     kept, lost = group.nodes[1 - index], group.nodes[index]
     tasks = [group.submit(program("work", seconds=0.5, value=index), index) for _ in range(3)]
     stays = group.submit(program("work", seconds=3.0, value="stays"), 1 - index)
@@ -205,7 +205,7 @@ def test_bundles_of_a_dead_node_move_and_their_tasks_run_again(seed: int) -> Non
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_group_that_no_node_could_hold_says_so_and_is_made_when_one_can(seed: int) -> None:
+def test_infeasible_group_reports_the_reason(seed: int) -> None:
     sim = Simulation(seed, cpus=2, hosts=2)
     driver = sim.driver("d")
     group = Group(sim, driver, [1, 2, 1], "STRICT_SPREAD")
@@ -226,7 +226,7 @@ def test_a_group_that_no_node_could_hold_says_so_and_is_made_when_one_can(seed: 
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_node_that_joins_makes_possible_what_was_not(seed: int) -> None:
+def test_infeasible_group_is_placed_when_a_node_joins(seed: int) -> None:
     sim = Simulation(seed, cpus=2, hosts=3)
     late = other(2)
     for host in sim.hosts.values():
@@ -265,7 +265,7 @@ def test_a_name_is_taken_until_its_group_is_removed(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_parents_and_children_share_a_bundle_of_one_cpu(seed: int) -> None:
-    """A parent that waits lends what it has in the bundle to its children, as anywhere else."""
+    """A blocked parent lends its share of the bundle to its children, as it does outside a group."""
     sim = Simulation(seed, cpus=2)
     group = Group(sim, sim.driver("d"), [1])
     until(sim, lambda: there(group), 1.0)
@@ -290,7 +290,7 @@ def test_tasks_without_resources_run_in_their_group_too(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_workers_parked_in_a_far_bundle_leave_for_clients_that_need_it(seed: int) -> None:
+def test_idle_workers_in_a_remote_bundle_yield_to_tasks_that_need_it(seed: int) -> None:
     sim = Simulation(seed, cpus=1, hosts=3)
     group = Group(sim, sim.driver("d"), [1, 1, 1], "STRICT_SPREAD")
     until(sim, lambda: there(group), 1.0)
@@ -302,8 +302,8 @@ def test_workers_parked_in_a_far_bundle_leave_for_clients_that_need_it(seed: int
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("blind", [NODE, other(1)])
-def test_a_member_taken_for_dead_that_is_back_holds_nothing_of_before(seed: int, blind: bytes) -> None:
-    """Whichever of the two takes the other for dead, both forget what they agreed on, and begin anew."""
+def test_member_wrongly_declared_dead_returns_without_stale_reservations(seed: int, blind: bytes) -> None:
+    """Whichever node declares the other dead, both discard their reservations and negotiate again."""
     sim = Simulation(seed, cpus=1, hosts=2)
     group = Group(sim, sim.driver("d"), [1, 1], "STRICT_SPREAD")
     until(sim, lambda: there(group), 1.0)

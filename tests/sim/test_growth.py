@@ -1,4 +1,4 @@
-"""The work of the core at n and at 10 n, counted in executed lines. More than n log n is a fault.
+"""The core's cost at sizes n and 10 n, in executed lines. Growth beyond n log n is a bug.
 
 What a built-in does in one line, such as copying a dict, is not counted.
 """
@@ -19,7 +19,7 @@ N = 20
 
 
 class Counted(Simulation):
-    """A simulation without the checks of tables, which read all of them at each step."""
+    """A simulation without consistency checks, which would scan every table at each step."""
 
     def _check(self, process):
         pass
@@ -85,11 +85,11 @@ def objects_of_another_host(n):
 
     def run():
         spec = pinned(driver, 1)
-        made = sim.finish([sim.submit(driver, spec, program("big")) for _ in range(n)])
-        ticket = driver.core.places.localize(made)
+        results = sim.finish([sim.submit(driver, spec, program("big")) for _ in range(n)])
+        ticket = driver.core.places.localize(results)
         sim.carry_out_all(driver)
         sim.finish([ticket])
-        sim.release(driver, made)
+        sim.release(driver, results)
 
     return run
 
@@ -150,9 +150,9 @@ def groups(n):
     sim, driver, _ = start()
 
     def run():
-        made = [Group(sim, driver, [0.01, 0.01]) for _ in range(n)]
-        sim.finish([group.entry for group in made])
-        sim.finish([group.remove() for group in made])
+        created = [Group(sim, driver, [0.01, 0.01]) for _ in range(n)]
+        sim.finish([group.entry for group in created])
+        sim.finish([group.remove() for group in created])
         sim.run(sim.now + 0.5)
 
     return run
@@ -160,7 +160,7 @@ def groups(n):
 
 def tasks_on_as_many_hosts(n):
     sim, driver, spec = start(hosts=n // 2)
-    sim._beat = lambda host: None  # all hear all here; see test_scale.py for the traffic of gossip
+    sim._beat = lambda host: None  # heartbeats are all-to-all here; test_scale.py measures gossip traffic
     sim.run(1.1)
     return lambda: sim.finish([sim.submit(driver, spec, program("work", seconds=0.3)) for _ in range(2 * n)])
 
@@ -181,6 +181,6 @@ def tasks_on_as_many_hosts(n):
         tasks_on_as_many_hosts,
     ],
 )
-def test_ten_times_as_many_cost_at_most_n_log_n(path):
+def test_cost_grows_at_most_like_n_log_n(path):
     small, large = count_lines(path(N)), count_lines(path(10 * N))
     assert large / small <= 10 * math.log(10 * N) / math.log(N), (small, large)

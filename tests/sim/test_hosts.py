@@ -1,4 +1,4 @@
-"""Several hosts in the simulator: stealing between nodes, far objects, hosts that die, a network that loses."""
+"""Several simulated hosts: work stealing between nodes, remote objects, host failures and packet loss."""
 
 import msgpack
 import pytest
@@ -44,7 +44,7 @@ def test_a_backlog_is_served_by_other_hosts_too(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_network_that_loses_a_third_loses_no_task(seed: int) -> None:
+def test_lossy_network_loses_no_task(seed: int) -> None:
     sim = Simulation(seed, hosts=2, cpus=1)
     sim.cuts = 0.3
     driver = sim.driver("d")
@@ -57,7 +57,7 @@ def test_a_network_that_loses_a_third_loses_no_task(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_far_workers_leave_when_there_is_nothing_left_to_do(seed: int) -> None:
+def test_remote_workers_detach_when_the_queue_is_empty(seed: int) -> None:
     sim = Simulation(seed, hosts=2)
     driver = sim.driver("d")
     spec = sim.spec(driver)
@@ -113,7 +113,7 @@ def test_without_retries_nothing_starts_twice_though_its_host_dies(seed: int) ->
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_the_host_of_the_driver_dies_and_the_others_are_free_again(seed: int) -> None:
+def test_death_of_the_driver_host_frees_resources_on_other_hosts(seed: int) -> None:
     sim = Simulation(seed, hosts=2)
     driver = sim.driver("d")
     spec = sim.spec(driver)
@@ -140,12 +140,12 @@ def test_large_arguments_and_results_cross_hosts(seed: int) -> None:
     sim.run_until(lambda: all(task.status != m.PENDING for task in tasks), 10.0)
     assert all(task.status == m.STORED for task in tasks)
     assert len(started_on(sim)) == 2
-    far = [task for task in tasks if task.value[2][:8] != NODE]
-    assert far
+    remote = [task for task in tasks if task.value[2][:8] != NODE]
+    assert remote
     second = [sim.submit(driver, spec, program("work", seconds=0.01), Inputs([task])) for task in tasks]
     sim.run_until(lambda: all(task.status != m.PENDING for task in second), 10.0)
     assert all(task.status == m.INLINE for task in second)
-    _localize(sim, driver, far)
+    _localize(sim, driver, remote)
     for entry in [*tasks, shared, *second]:
         sim.drop(driver, entry)
     quiet(sim, 2 * copies.UNUSED_S + 5)
@@ -193,7 +193,7 @@ def test_refs_inside_values_are_counted_at_their_home_from_any_host(seed: int) -
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_task_for_one_node_runs_there_or_fails_where_there_is_none(seed: int) -> None:
+def test_task_pinned_to_a_node_runs_there_or_fails_if_it_does_not_exist(seed: int) -> None:
     sim = Simulation(seed, hosts=3)
     driver = sim.driver("d")
     there = driver.core.new_spec(driver.peer, "f", {"CPU": m.UNIT, f"node:{other(2).hex()}": 1})
@@ -216,7 +216,7 @@ def test_spread_tasks_run_on_every_host_though_one_would_do() -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_node_steals_only_what_it_has_room_for(seed: int) -> None:
+def test_node_steals_only_up_to_its_capacity(seed: int) -> None:
     sim = Simulation(seed, hosts=3, cpus=2)
     drivers = [sim.driver("d", node) for node in sim.hosts]
     tasks = []
@@ -234,7 +234,7 @@ def test_a_node_steals_only_what_it_has_room_for(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_link_that_begins_anew_is_a_death_and_a_new_peer(seed: int) -> None:
+def test_link_reset_is_handled_as_a_death_and_a_new_peer(seed: int) -> None:
     sim = Simulation(seed, hosts=2, cpus=1)
     driver = sim.driver("d")
     spec = sim.spec(driver)
@@ -256,7 +256,7 @@ def test_a_link_that_begins_anew_is_a_death_and_a_new_peer(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(6))
 def test_a_lease_that_a_busy_node_cannot_use_goes_to_another(seed: int) -> None:
-    """Two nodes offer the same free CPU of a third... and a local program takes it first: nothing is lost."""
+    """Two nodes lease the same free CPU of a third, but a local program takes it first. No task is lost."""
     sim = Simulation(seed, hosts=3, cpus=1)
     first, second = sim.driver("d"), sim.driver("e", other(1))
     tasks = []
@@ -276,7 +276,7 @@ def test_a_lease_that_a_busy_node_cannot_use_goes_to_another(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_node_that_drains_gives_back_what_did_not_start_and_finishes_the_rest(seed: int) -> None:
+def test_draining_node_returns_unstarted_tasks_and_finishes_the_rest(seed: int) -> None:
     sim = Simulation(seed, hosts=2, cpus=1)
     driver = sim.driver("d")
     spec = sim.spec(driver, max_retries=0)
@@ -294,7 +294,7 @@ def test_a_node_that_drains_gives_back_what_did_not_start_and_finishes_the_rest(
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_wish_for_a_node_that_is_not_there_is_given_up(seed: int) -> None:
+def test_soft_affinity_to_a_missing_node_falls_back(seed: int) -> None:
     sim = Simulation(seed, hosts=2)
     driver = sim.driver("d")
     shape = {"CPU": m.UNIT}
@@ -321,7 +321,7 @@ def test_work_that_no_node_could_do_waits_a_moment_for_one_that_can(seed: int) -
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_borrowers_and_readers_on_a_host_that_dies_hold_nothing_any_more(seed: int) -> None:
+def test_references_held_on_a_dead_host_are_released(seed: int) -> None:
     sim = Simulation(seed, hosts=2, cpus=2)
     driver = sim.driver("d")
     spec = sim.spec(driver)
@@ -348,7 +348,7 @@ def test_borrowers_and_readers_on_a_host_that_dies_hold_nothing_any_more(seed: i
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_warm_far_workers_are_talked_to_past_the_own_node(seed: int) -> None:
+def test_driver_reaches_warm_remote_workers_over_a_direct_link(seed: int) -> None:
     sim = Simulation(seed, hosts=2, cpus=1)
     driver = sim.driver("d")
     spec = sim.spec(driver)
@@ -360,12 +360,12 @@ def test_warm_far_workers_are_talked_to_past_the_own_node(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_direct_link_that_loses_half_of_what_it_is_told_loses_no_task(seed: int) -> None:
+def test_direct_link_that_drops_half_its_messages_loses_no_task(seed: int) -> None:
     sim = Simulation(seed, hosts=3, cpus=1)
     driver = sim.driver("d")
     spec = sim.spec(driver, max_retries=0)
     tasks = []
-    for index in range(150):  # one after the other, so that every loss is waited for
+    for index in range(150):  # one at a time, so that every loss needs a retransmission
         if index == 30:
             sim.cuts = 0.5
         tasks.append(sim.submit(driver, spec, program("work", seconds=0.03, value=index)))
@@ -376,7 +376,7 @@ def test_a_direct_link_that_loses_half_of_what_it_is_told_loses_no_task(seed: in
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_direct_link_ends_with_the_node_it_leads_to(seed: int) -> None:
+def test_direct_link_closes_when_the_remote_node_dies(seed: int) -> None:
     sim = Simulation(seed, hosts=2, cpus=1)
     driver = sim.driver("d")
     spec = sim.spec(driver)
@@ -389,7 +389,7 @@ def test_a_direct_link_ends_with_the_node_it_leads_to(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_driver_that_cannot_dial_other_hosts_goes_by_way_of_its_node(seed: int) -> None:
+def test_driver_without_direct_links_routes_through_its_node(seed: int) -> None:
     sim = Simulation(seed, hosts=2, cpus=1, direct_links=False)
     driver = sim.driver("d")
     spec = sim.spec(driver)
@@ -415,7 +415,7 @@ def test_a_direct_link_of_a_dead_driver_is_forgotten(seed: int) -> None:
 
 
 def _leave(sim: Simulation, index: int) -> bytes:
-    """Have a host leave in good order, as _runtime/node/main.py does; returns its ID."""
+    """Shut a host down gracefully, as _runtime/node/main.py does, and return its ID."""
     host = sim.hosts[other(index)]
     host.core.foreign_work.drain(sim.now)
     sim.carry_out_all(host.process)
@@ -430,7 +430,7 @@ def _leave(sim: Simulation, index: int) -> bytes:
 
 @pytest.mark.parametrize("cuts", [0.0, 0.2])
 @pytest.mark.parametrize("seed", SEEDS)
-def test_results_that_lay_on_a_host_that_left_are_there_for_all(seed: int, cuts: float) -> None:
+def test_results_stored_on_a_host_that_left_remain_readable_everywhere(seed: int, cuts: float) -> None:
     sim = Simulation(seed, hosts=3, cpus=1)
     sim.cuts = cuts
     driver, third = sim.driver("d"), sim.driver("e", other(2))
@@ -438,7 +438,7 @@ def test_results_that_lay_on_a_host_that_left_are_there_for_all(seed: int, cuts:
     tasks = [sim.submit(driver, spec, program("big", seconds=0.05, value=index)) for index in range(12)]
     sim.run_until(lambda: all(task.status == m.STORED for task in tasks[:6]), 30.0)
     oids = [driver.core.references.oid(task) for task in tasks]
-    ticket = driver.core.nested.promote(tasks[:8:2])  # of those after the sixth some have no value yet
+    ticket = driver.core.nested.promote(tasks[:8:2])  # tasks after the sixth may still be pending
     sim.carry_out_all(driver)
     sim.run_until(lambda: ticket.status != m.PENDING, 1.0)
     driver.core.effects.append(Send(sim.node_process.peer, m.Hold(0, [(oid, third.peer) for oid in oids[:8:2]])))
@@ -471,7 +471,7 @@ def test_results_that_lay_on_a_host_that_left_are_there_for_all(seed: int, cuts:
 
 @pytest.mark.parametrize("cuts", [0.0, 0.2])
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_host_that_leaves_in_the_midst_of_work_costs_nothing(seed: int, cuts: float) -> None:
+def test_host_that_leaves_during_work_causes_no_loss_or_rerun(seed: int, cuts: float) -> None:
     sim = Simulation(seed, hosts=3, cpus=1)
     sim.cuts = cuts
     driver = sim.driver("d")
@@ -497,7 +497,7 @@ def test_a_host_that_leaves_in_the_midst_of_work_costs_nothing(seed: int, cuts: 
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_host_that_dies_while_it_leaves_loses_only_what_lay_there(seed: int) -> None:
+def test_host_that_dies_while_leaving_loses_only_the_objects_stored_on_it(seed: int) -> None:
     sim = Simulation(seed, hosts=3, cpus=1)
     sim.warnings = []
     driver = sim.driver("d")
@@ -524,8 +524,8 @@ def test_a_host_that_dies_while_it_leaves_loses_only_what_lay_there(seed: int) -
 
 @pytest.mark.parametrize("cuts", [0.0, 0.3, 0.6])
 @pytest.mark.parametrize("seed", [1, 15, 36, 62])
-def test_programs_on_every_host_with_tasks_for_each_get_all_of_them(seed: int, cuts: float) -> None:
-    """Workers go from shape to shape and from client to client all the time, so every pair of words crosses."""
+def test_programs_on_several_hosts_complete_tasks_pinned_to_every_host(seed: int, cuts: float) -> None:
+    """Workers constantly switch shapes and clients, so all kinds of messages cross in flight."""
     sim = Simulation(seed, hosts=3)
     drivers = [sim.driver("d"), sim.driver("e", other(1)), sim.driver("f")]
     shapes = [{"CPU": m.UNIT}, *({"CPU": m.UNIT, f"node:{other(index).hex()}": 1} for index in range(3))]

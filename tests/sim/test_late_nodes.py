@@ -12,16 +12,16 @@ RARE = {"rare": m.UNIT}
 
 
 def join(sim, total):
-    """Add a node. Each side hears of the other at a time of its own."""
+    """Add a node. The two sides discover each other at independent times."""
     first, host = sim.hosts[NODE], sim._host(node_id(1), 1, 1, Limits())
     host.core.resources.total |= total
     host.core.resources.available |= total
     sim.hosts[host.id], sim.processes[host.process.peer] = host, host.process
 
-    def meet(one, other):
-        one.core.member_up(other.id, dict(other.core.resources.total), sim.now)
-        sim.carry_out_all(one.process)
-        sim._beat(one)
+    def meet(observer, other):
+        observer.core.member_up(other.id, dict(other.core.resources.total), sim.now)
+        sim.carry_out_all(observer.process)
+        sim._beat(observer)
 
     sim.at(sim.rng.uniform(0, 0.05), lambda: meet(first, host))
     sim.at(sim.rng.uniform(0, 0.05), lambda: meet(host, first))

@@ -1,4 +1,4 @@
-"""What the dead lent lives on with those they lent it to: actors they called, and values that were passed on."""
+"""References that a process passed to an actor, or inside a value, stay valid after that process dies."""
 
 import random
 from typing import Any
@@ -28,7 +28,7 @@ def promoted(sim: Simulation, process: Process, entries: list[Entry]) -> list[by
 
 
 def claimed(sim: Simulation, process: Process, oid: bytes) -> Entry:
-    """Have a process hold an object that it heard of."""
+    """Register a process as a holder of an object whose ID it knows."""
     entry, ticket = process.core.nested.claim_found(oid)
     sim.carry_out_all(process)
     resolved(sim, [ticket])
@@ -67,34 +67,34 @@ def rest(sim: Simulation, held: list[tuple[Process, Any]]) -> None:
 
 
 def with_an_actor(seed: int, hosts: int, *, fresh: bool) -> tuple[Simulation, Any, Process, Entry]:
-    """Return a simulation, (the driver that made an actor, its handle), one that calls it, and that one's handle."""
-    fate = random.Random(seed)
+    """Return (simulation, (the actor's creator, its handle), a caller, the caller's handle)."""
+    rng = random.Random(seed)
     sim = Simulation(seed, hosts=hosts)
-    owner = sim.driver("owner", other(fate.randrange(hosts)))
+    owner = sim.driver("owner", other(rng.randrange(hosts)))
     handle = sim.create(owner, program("actor"), cpus=1)
     [oid] = promoted(sim, owner, [handle])
-    caller = sim.driver("caller", other(fate.randrange(hosts)))
-    theirs = claimed(sim, caller, oid)
-    if not fresh:  # it was called before, so that it is known
-        first = sim.call(caller, theirs, program("work"))
+    caller = sim.driver("caller", other(rng.randrange(hosts)))
+    borrowed = claimed(sim, caller, oid)
+    if not fresh:  # an earlier call introduces the caller to the actor
+        first = sim.call(caller, borrowed, program("work"))
         resolved(sim, [first])
         sim.drop(caller, first)
-    return sim, (owner, handle), caller, theirs
+    return sim, (owner, handle), caller, borrowed
 
 
 @pytest.mark.parametrize("hosts", [1, 3])
 @pytest.mark.parametrize("fresh", [False, True])
 @pytest.mark.parametrize("seed", range(20))
-def test_what_a_caller_gave_an_actor_outlives_the_caller(seed: int, fresh: bool, hosts: int) -> None:
-    """Whenever the caller dies after its call was delivered; it alone held the object."""
+def test_ref_passed_to_an_actor_outlives_the_caller(seed: int, fresh: bool, hosts: int) -> None:
+    """The caller is the only holder, and dies at a random time after its call was delivered."""
     sim, made_by, caller, handle = with_an_actor(seed, hosts, fresh=fresh)
-    maker = sim.rng.choice([caller, sim.driver("maker", other(sim.rng.randrange(hosts)))])
-    made = put(sim, maker)
-    [oid] = promoted(sim, maker, [made])
-    lent = made
-    if maker is not caller:
+    producer = sim.rng.choice([caller, sim.driver("maker", other(sim.rng.randrange(hosts)))])
+    original = put(sim, producer)
+    [oid] = promoted(sim, producer, [original])
+    lent = original
+    if producer is not caller:
         lent = claimed(sim, caller, oid)
-        sim.drop(maker, made)
+        sim.drop(producer, original)
     sim.run(sim.now + 0.1)
     sim.lags = {(one, two): sim.rng.choice([0.0, 0.003]) for one in sim.hosts for two in sim.hosts if one != two}
     sim.call_starts.clear()
@@ -110,7 +110,7 @@ def test_what_a_caller_gave_an_actor_outlives_the_caller(seed: int, fresh: bool,
 
 
 def kept_by_the_actor(sim: Simulation, oid: bytes) -> None:
-    """The actor can read it, and is counted for it."""
+    """Check that the actor can read the object, and is counted as a holder."""
     sim.run(sim.now + 10.0)
     actor = actor_of(sim)
     read(sim, actor, actor.core.references._borrowed[oid])
@@ -120,20 +120,22 @@ def kept_by_the_actor(sim: Simulation, oid: bytes) -> None:
 
 @pytest.mark.parametrize("seed", range(40))
 def test_what_a_caller_gave_an_actor_outlives_the_host_of_the_caller(seed: int) -> None:
-    """Others miss that host one after the other; the object is counted on a third."""
+    """The other nodes detect the failure at different times. The object's home is a third host."""
     sim = Simulation(seed, hosts=3)
-    owner, maker, caller = (sim.driver(name, other(index)) for index, name in enumerate(["owner", "maker", "caller"]))
+    owner, producer, caller = (
+        sim.driver(name, other(index)) for index, name in enumerate(["owner", "maker", "caller"])
+    )
     handle = sim.create(owner, program("actor"), cpus=1)
     [actor] = promoted(sim, owner, [handle])
-    theirs = claimed(sim, caller, actor)
+    borrowed = claimed(sim, caller, actor)
     sim.run_until(lambda: any(worker.core.server.groups for worker in sim.ready_workers()), 10.0)
-    made = put(sim, maker)
-    [oid] = promoted(sim, maker, [made])
+    original = put(sim, producer)
+    [oid] = promoted(sim, producer, [original])
     lent = claimed(sim, caller, oid)
-    sim.drop(maker, made)
+    sim.drop(producer, original)
     sim.run(sim.now + 0.1)
     assert actor_of(sim).peer[:8] == owner.peer[:8]
-    sim.call(caller, theirs, program("keep", oids=[oid], holds=20.0), inputs=Inputs(held=[lent]))
+    sim.call(caller, borrowed, program("keep", oids=[oid], holds=20.0), inputs=Inputs(held=[lent]))
     sim.run_until(lambda: bool(sim.call_starts), 10.0)
     sim.run(sim.now + sim.rng.choice([0.0, 0.0001, 0.001, 0.005]))
     sim.kill_host(sim.hosts[other(2)], seconds=sim.rng.choice([0.01, 0.5]))
@@ -143,47 +145,47 @@ def test_what_a_caller_gave_an_actor_outlives_the_host_of_the_caller(seed: int) 
 
 @pytest.mark.parametrize("hosts", [1, 3])
 @pytest.mark.parametrize("seed", range(20))
-def test_what_a_task_of_a_dead_program_gave_an_actor_of_another_lives_on(seed: int, hosts: int) -> None:
-    """The task held it only through its program; both are dead, and the actor is not."""
-    fate = random.Random(seed)
+def test_ref_passed_by_a_task_to_an_actor_of_another_program_outlives_its_own_program(seed: int, hosts: int) -> None:
+    """The task held the object only through its driver. Both die, while the actor survives."""
+    rng = random.Random(seed)
     sim = Simulation(seed, hosts=hosts, cpus=3)
     owner, caller = (
-        sim.driver("owner", other(fate.randrange(hosts))),
-        sim.driver("caller", other(fate.randrange(hosts))),
+        sim.driver("owner", other(rng.randrange(hosts))),
+        sim.driver("caller", other(rng.randrange(hosts))),
     )
     handle = sim.create(owner, program("actor"), cpus=1)
     [actor] = promoted(sim, owner, [handle])
-    theirs = claimed(sim, caller, actor)
-    made = put(sim, caller)
-    [oid] = promoted(sim, caller, [made])
+    borrowed = claimed(sim, caller, actor)
+    original = put(sim, caller)
+    [oid] = promoted(sim, caller, [original])
     inner = program("keep", oids=[oid], holds=20.0)
     code = program("use", oid=actor, calls=[inner], passes=[oid])
-    sim.submit(caller, sim.spec(caller), code, Inputs(held=[theirs, made]))
+    sim.submit(caller, sim.spec(caller), code, Inputs(held=[borrowed, original]))
     sim.run_until(lambda: bool(sim.call_starts), 10.0)
     sim.run(sim.now + sim.rng.choice([0.0, 0.0001, 0.001, 0.005]))
     user = sim.processes[sim.call_starts[0][1]]
-    for one in fate.sample([caller, user], 2) if seed % 2 else [caller]:
+    for one in rng.sample([caller, user], 2) if seed % 2 else [caller]:
         sim.kill(one)
     kept_by_the_actor(sim, oid)
     rest(sim, [(owner, handle)])
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_what_a_value_contains_outlives_the_process_that_passed_the_value_on(seed: int) -> None:
-    """A driver with a direct link: its word that its node holds what is inside may be lost with it."""
+def test_nested_ref_outlives_the_process_that_passed_on_the_containing_value(seed: int) -> None:
+    """The driver uses a direct link, so its report that its node holds the nested ref may be lost when it dies."""
     sim = Simulation(seed, hosts=2, cpus=1)
-    driver, reader, maker = sim.driver("d"), sim.driver("r"), sim.driver("m", other(1))
+    driver, reader, producer = sim.driver("d"), sim.driver("r"), sim.driver("m", other(1))
     spec = sim.spec(driver)
     tasks = [sim.submit(driver, spec, program("work", seconds=0.02)) for _ in range(60)]
     sim.run_until(lambda: other(1) in driver.core.direct_links.open, 10.0)
     resolved(sim, tasks)
-    made = put(sim, maker)
-    [oid] = promoted(sim, maker, [made])
-    theirs = claimed(sim, driver, oid)
-    sim.drop(maker, made)
+    original = put(sim, producer)
+    [oid] = promoted(sim, producer, [original])
+    borrowed = claimed(sim, driver, oid)
+    sim.drop(producer, original)
     sim.run(sim.now + 0.1)
     sim.lags = {(NODE, other(1)): 0.05}
-    box = put(sim, driver, [theirs])
+    box = put(sim, driver, [borrowed])
     [box_id] = promoted(sim, driver, [box])
     found = claimed(sim, reader, box_id)
     sim.run(sim.now + sim.rng.uniform(0.0, 0.01))
@@ -199,7 +201,7 @@ def test_what_a_value_contains_outlives_the_process_that_passed_the_value_on(see
 
 
 class Givers:
-    """Programs that give actors of another program what they hold, and die at any time, with their host or alone."""
+    """Programs that pass refs to another program's actors, and die at any time, alone or with their host."""
 
     def __init__(self, seed: int) -> None:
         self.sim = sim = Simulation(seed, hosts=3, cpus=4)
@@ -212,37 +214,37 @@ class Givers:
         sim.lags = {(one, two): sim.rng.choice([0.0, 0.002, 0.02]) for one in sim.hosts for two in sim.hosts}
 
     def step(self) -> None:
-        """Have a living program do something."""
-        sim, living = self.sim, [one for one in self.programs if one.alive]
-        one = sim.rng.choice(living)
-        mine = [entry for process, entry in self.held if process is one]
-        mine = [entry for entry in mine if sim.hosts[one.core.references.oid(entry)[:8]].process.alive]
+        """Perform a random operation in a live program."""
+        sim, living = self.sim, [driver for driver in self.programs if driver.alive]
+        driver = sim.rng.choice(living)
+        mine = [entry for process, entry in self.held if process is driver]
+        mine = [entry for entry in mine if sim.hosts[driver.core.references.oid(entry)[:8]].process.alive]
         if not mine or sim.rng.random() < 0.3:
             inside = mine[:1] if sim.rng.random() < 0.5 else []
-            made = put(sim, one, inside)
-            promoted(sim, one, [made])
-            self.held.append((one, made))
+            original = put(sim, driver, inside)
+            promoted(sim, driver, [original])
+            self.held.append((driver, original))
         elif sim.rng.random() < 0.3:
-            two = sim.rng.choice(living)
-            self.held.append((two, claimed(sim, two, one.core.references.oid(sim.rng.choice(mine)))))
+            borrower = sim.rng.choice(living)
+            self.held.append((borrower, claimed(sim, borrower, driver.core.references.oid(sim.rng.choice(mine)))))
         elif sim.rng.random() < 0.3:
-            index = next(i for i, (process, _) in enumerate(self.held) if process is one)
+            index = next(i for i, (process, _) in enumerate(self.held) if process is driver)
             sim.drop(*self.held.pop(index))
         else:
-            some = sim.rng.sample(mine, min(2, len(mine)))
-            oids = [one.core.references.oid(entry) for entry in some]
+            passed = sim.rng.sample(mine, min(2, len(mine)))
+            oids = [driver.core.references.oid(entry) for entry in passed]
             slowly = {"unpacks": sim.rng.uniform(0.0, 0.01)} if sim.rng.random() < 0.3 else {}
             code = program("keep", oids=oids, holds=sim.rng.uniform(0.0, 20.0), **slowly)
-            sim.call(one, sim.rng.choice(self.theirs[one.peer]), code, inputs=Inputs(held=some))
+            sim.call(driver, sim.rng.choice(self.theirs[driver.peer]), code, inputs=Inputs(held=passed))
         sim.run(sim.now + sim.rng.choice([0.0, 0.0005, 0.005]))
 
-    def die(self, one: Process) -> None:
-        """A program ends in the midst of what it does."""
-        self.sim.kill(one)
-        self.held = [(process, entry) for process, entry in self.held if process is not one]
+    def die(self, driver: Process) -> None:
+        """Kill a program in the middle of its work."""
+        self.sim.kill(driver)
+        self.held = [(process, entry) for process, entry in self.held if process is not driver]
 
     def verify(self) -> None:
-        """What actors have is there, unless it was counted on a host that is dead."""
+        """Check that every object that an actor holds still exists, unless its home node has died."""
         for actor in [worker for worker in self.sim.live_workers() if worker.core.server.groups]:
             for oid, entry in actor.core.references._borrowed.items():
                 home = self.sim.hosts[oid[:8]]
@@ -252,25 +254,25 @@ class Givers:
 
 
 @pytest.mark.parametrize("seed", range(16))
-def test_actors_keep_what_dead_callers_gave_them_and_nothing_else_stays(seed: int) -> None:
+def test_actors_keep_the_refs_of_dead_callers_and_nothing_leaks(seed: int) -> None:
     givers = Givers(seed)
     sim = givers.sim
     for index in range(5):
         for _ in range(12):
             givers.step()
-        givers.die(sim.rng.choice([one for one in givers.programs if one.alive]))
+        givers.die(sim.rng.choice([driver for driver in givers.programs if driver.alive]))
         sim.run(sim.now + sim.rng.choice([0.0, 0.01, 1.0]))
         givers.verify()
         if index == 3 and seed % 2:
-            gone = [one for one in givers.programs if one.peer[:8] == other(2)]
+            gone = [driver for driver in givers.programs if driver.peer[:8] == other(2)]
             sim.kill_host(sim.hosts[other(2)], seconds=sim.rng.choice([0.01, 0.5]))
-            givers.held = [(one, entry) for one, entry in givers.held if one not in gone]
-            if all(not one.alive for one in givers.programs):
+            givers.held = [(driver, entry) for driver, entry in givers.held if driver not in gone]
+            if all(not driver.alive for driver in givers.programs):
                 break
     for _ in range(10):
         sim.run(sim.now + 1.0)
         givers.verify()
-    for one in givers.programs:
-        if one.alive:
-            givers.die(one)
+    for driver in givers.programs:
+        if driver.alive:
+            givers.die(driver)
     rest(sim, [(givers.owner, handle) for handle in givers.handles])

@@ -1,4 +1,4 @@
-"""Hosts that die with results on them, in the simulator: what can be made again is, what cannot says why."""
+"""Simulated hosts die with stored results. Each result is reconstructed, or fails with the reason."""
 
 from typing import Any
 
@@ -19,9 +19,9 @@ def other(index: int) -> bytes:
 
 
 def on(driver: Process, node: bytes, **options: Any) -> Spec:
-    """A function whose tasks run there for choice, elsewhere if that host is gone."""
-    wish = {"CPU": m.UNIT, f"node:{node.hex()}": 1}
-    spec: Spec = driver.core.new_spec(driver.peer, "f", wish, fallbacks=[{"CPU": m.UNIT}], **options)
+    """Return a spec whose tasks prefer that node, and run elsewhere if it is gone."""
+    preferred = {"CPU": m.UNIT, f"node:{node.hex()}": 1}
+    spec: Spec = driver.core.new_spec(driver.peer, "f", preferred, fallbacks=[{"CPU": m.UNIT}], **options)
     return spec
 
 
@@ -34,7 +34,7 @@ def resolve(sim: Simulation, entries: list[Any], seconds: float = 60.0) -> None:
 
 
 def get(sim: Simulation, process: Process, entries: list[Any]) -> list[Any]:
-    """As get() does: (status, place or failure) of each."""
+    """Fetch entries as get() does, and return (status, location or failure) for each."""
     for entry in entries:
         process.core.fetch(entry)
     sim.carry_out_all(process)
@@ -58,7 +58,7 @@ def borrow(sim: Simulation, owner: Process, entry: Entry, borrower: Process) -> 
 
 
 def ends_clean(sim: Simulation, held: list[tuple[Process, Entry]]) -> None:
-    """When all refs are gone, nothing is left anywhere."""
+    """Drop all refs, and check that nothing has leaked on any host."""
     for process, entry in held:
         sim.drop(process, entry)
     sim.run(sim.now + 2 * copies.UNUSED_S + 5)
@@ -71,14 +71,14 @@ def ends_clean(sim: Simulation, held: list[tuple[Process, Entry]]) -> None:
             assert not host.core.copies
             assert not host.copies
     free = [segment for process in sim.processes.values() for segment in process.free]
-    # What a worker had written when it was killed goes with its job.
+    # The segments of a killed worker are freed only when its job exits.
     kept = [segment for segment, maker in sim.makers.items() if segment in sim.written and sim.processes[maker].alive]
     assert not [segment for segment in kept if segment not in free]
 
 
 @pytest.mark.parametrize("cuts", [0.0, 0.2])
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_chain_of_results_is_made_again_from_its_beginning(seed: int, cuts: float) -> None:
+def test_chain_of_results_is_reconstructed_from_its_start(seed: int, cuts: float) -> None:
     sim = Simulation(seed, hosts=3, cpus=1)
     sim.cuts = cuts
     driver = sim.driver("d")
@@ -102,7 +102,7 @@ def test_a_chain_of_results_is_made_again_from_its_beginning(seed: int, cuts: fl
 
 @pytest.mark.parametrize("cuts", [0.0, 0.2])
 @pytest.mark.parametrize("seed", SEEDS)
-def test_tasks_whose_arguments_are_lost_wait_until_they_are_made_again(seed: int, cuts: float) -> None:
+def test_tasks_with_lost_arguments_wait_for_reconstruction(seed: int, cuts: float) -> None:
     sim = Simulation(seed, hosts=3, cpus=1)
     sim.cuts = cuts
     driver = sim.driver("d")
@@ -123,41 +123,41 @@ def test_tasks_whose_arguments_are_lost_wait_until_they_are_made_again(seed: int
 
 @pytest.mark.parametrize("places", [1, 2])
 @pytest.mark.parametrize("seed", range(20))
-def test_calls_whose_arguments_are_lost_wait_for_them_and_those_behind_keep_their_order(seed: int, places: int) -> None:
+def test_calls_with_lost_arguments_wait_for_reconstruction_and_keep_their_order(seed: int, places: int) -> None:
     sim = Simulation(seed, hosts=3, cpus=1)
     sim.cuts = 0.1 * (seed % 3)
     driver, second = sim.driver("d"), sim.driver("e", other(2))
     handle = sim.create(driver, program("actor"), restarts=-1, places=places)
-    made = {one.name: [big(sim, one, on(one, other(1))) for _ in range(3)] for one in (driver, second)}
-    resolve(sim, [*made["d"], *made["e"]])
+    arguments = {one.name: [big(sim, one, on(one, other(1))) for _ in range(3)] for one in (driver, second)}
+    resolve(sim, [*arguments["d"], *arguments["e"]])
     handles = {"d": handle, "e": borrow(sim, driver, handle, second)}
     calls: dict[str, list[Task]] = {"d": [], "e": []}
     sim.at(sim.rng.uniform(0.0, 0.05), lambda: sim.kill_host(sim.hosts[other(1)], sim.rng.uniform(0.1, 0.5)))
     for step in range(20):
         for caller in (driver, second):
-            argument = made[caller.name][step % 3] if step % 5 < 2 else None
+            argument = arguments[caller.name][step % 3] if step % 5 < 2 else None
             inputs = Inputs([argument]) if argument is not None else None
-            code, of = program("work", value=step, seconds=0.003), handles[caller.name]
-            calls[caller.name].append(sim.call(caller, of, code, inputs=inputs, retries=-1, ordered=places == 1))
+            code, target = program("work", value=step, seconds=0.003), handles[caller.name]
+            calls[caller.name].append(sim.call(caller, target, code, inputs=inputs, retries=-1, ordered=places == 1))
         sim.run(sim.now + sim.rng.uniform(0.0, 0.01))
     cancelled = calls["d"][13]
     driver.core.unresolved.cancel(cancelled, sim.now)
     sim.carry_out_all(driver)
     resolve(sim, [*calls["d"], *calls["e"]])
-    told = [value_of(call)[0] for one in calls.values() for call in one if call is not cancelled]
-    assert told == [step for step in range(20) if step != 13] + list(range(20))
+    results = [value_of(call)[0] for one in calls.values() for call in one if call is not cancelled]
+    assert results == [step for step in range(20) if step != 13] + list(range(20))
     assert cancelled.status == m.INLINE or cancelled.value[0] == "TaskCancelledError"
     starts = [(worker, caller, seq) for worker, caller, seq, _ in sim.call_starts]
     assert len(starts) == len(dict.fromkeys(starts)), "none started twice in one incarnation"
     if places == 1:
         sim.check_order()
     for caller in (driver, second):
-        for entry in (handles[caller.name], *made[caller.name], *calls[caller.name]):
+        for entry in (handles[caller.name], *arguments[caller.name], *calls[caller.name]):
             sim.drop(caller, entry)
     ends_clean(sim, [])
 
 
-def test_a_call_whose_argument_cannot_be_made_again_fails_and_those_behind_it_go_on() -> None:
+def test_call_with_an_unrecoverable_argument_fails_and_later_calls_proceed() -> None:
     sim = Simulation(3, hosts=2, cpus=1)
     driver = sim.driver("d")
     handle = sim.create(driver, program("actor"))
@@ -176,7 +176,7 @@ def test_a_call_whose_argument_cannot_be_made_again_fails_and_those_behind_it_go
 
 @pytest.mark.parametrize("cuts", [0.0, 0.2])
 @pytest.mark.parametrize("seed", SEEDS)
-def test_borrowers_on_any_host_get_what_was_made_again(seed: int, cuts: float) -> None:
+def test_borrowers_on_any_host_get_the_reconstructed_object(seed: int, cuts: float) -> None:
     sim = Simulation(seed, hosts=4, cpus=1)
     sim.cuts = cuts
     driver = sim.driver("d")
@@ -187,7 +187,7 @@ def test_borrowers_on_any_host_get_what_was_made_again(seed: int, cuts: float) -
     resolve(sim, [task])
     sim.drop(driver, parent)
     entries = [borrow(sim, driver, task, reader) for reader in readers]
-    if seed % 3 == 0:  # one knows the old place, one has a copy
+    if seed % 3 == 0:  # one reader knows the old location, and another has a copy
         assert get(sim, readers[1], entries[1:2])[0][0] == m.STORED
         readers[2].core.fetch(entries[2])
         sim.carry_out_all(readers[2])
@@ -210,7 +210,7 @@ def test_borrowers_on_any_host_get_what_was_made_again(seed: int, cuts: float) -
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_all_hosts_but_one_die_one_after_the_other_and_the_results_are_there(seed: int) -> None:
+def test_results_survive_the_successive_death_of_all_hosts_but_one(seed: int) -> None:
     sim = Simulation(seed, hosts=4, cpus=1)
     sim.cuts = 0.1
     driver = sim.driver("d")
@@ -229,7 +229,7 @@ def test_all_hosts_but_one_die_one_after_the_other_and_the_results_are_there(see
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_what_cannot_be_made_again_says_why_and_for_what(seed: int) -> None:
+def test_reconstruction_error_names_the_cause_and_the_affected_objects(seed: int) -> None:
     sim = Simulation(seed, hosts=2, cpus=1)
     driver = sim.driver("d")
     once, often = on(driver, other(1), max_retries=0), on(driver, other(1))
@@ -255,7 +255,7 @@ def test_what_cannot_be_made_again_says_why_and_for_what(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_whatever_dies_every_ref_ends_with_its_value_or_the_reason(seed: int) -> None:
+def test_every_ref_resolves_to_a_value_or_an_error_under_random_deaths(seed: int) -> None:
     """Tasks of all kinds on hosts and workers that die at any time: nothing hangs, and nothing is left."""
     sim = Simulation(seed, hosts=4, cpus=2)
     sim.warnings = []
@@ -301,7 +301,7 @@ def test_whatever_dies_every_ref_ends_with_its_value_or_the_reason(seed: int) ->
 
 
 def replicate(sim: Simulation, owner: Process, copies_wanted: int) -> tuple[Entry, Any]:
-    """As put(replicas=...) does; returns the entry and what ReplicaCount said."""
+    """Store an object as put(replicas=...) does. Returns the entry and the contents of ReplicaCount."""
     entry = owner.core.references.put(m.STORED, sim.write(owner, 0), [])
     tickets = [owner.core.nested.promote([entry]), owner.core.places.replicate(entry, copies_wanted)]
     sim.carry_out_all(owner)
@@ -322,7 +322,7 @@ def test_a_replica_is_read_when_the_host_of_the_owner_is_gone(seed: int, cuts: f
     lonely, (count, _) = replicate(sim, owner, 1)
     assert count == 1
     lost = borrow(sim, owner, lonely, readers[0])
-    if seed % 2:  # one knows the value already
+    if seed % 2:  # one reader has already fetched the location
         readers[1].core.fetch(entries[1])
         sim.carry_out_all(readers[1])
         resolve(sim, entries[1:2])
@@ -347,7 +347,7 @@ def test_a_replica_is_read_when_the_host_of_the_owner_is_gone(seed: int, cuts: f
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_replicas_are_made_anew_elsewhere_and_go_with_the_object(seed: int) -> None:
+def test_lost_replicas_are_recreated_and_all_are_freed_with_the_object(seed: int) -> None:
     sim = Simulation(seed, hosts=4, cpus=1)
     sim.cuts = 0.1 * (seed % 3)
     owner = sim.driver("o")

@@ -54,7 +54,7 @@ def test_nodes_that_join_know_each_other(size: int) -> None:
 
 
 @pytest.mark.parametrize("size", [10, 100])
-def test_one_more_is_known_to_all_within_a_second(size: int) -> None:
+def test_new_node_is_known_to_all_within_a_second_and_a_half(size: int) -> None:
     mesh = ready(2, size)
     newcomer = mesh.add([mesh.nodes[3]])
     assert mesh.until(mesh.agree, 5) <= 1.5
@@ -126,7 +126,7 @@ def test_a_guest_that_is_silent_is_dead_after_half_a_minute(with_relay: bool) ->
 
 
 @pytest.mark.parametrize(("size", "most"), [(2, 8), (3, 8), (10, 9), (100, 13)])
-def test_a_silent_host_is_dead_after_the_time_of_the_table(size: int, most: float) -> None:
+def test_silent_host_is_declared_dead_within_the_bound_for_the_mesh_size(size: int, most: float) -> None:
     mesh = ready(3, size)
     victim = mesh.nodes[size // 2]
     mesh.crash(victim)
@@ -183,7 +183,7 @@ def test_both_halves_of_a_partition_go_on_and_merge(size: int) -> None:
     mesh.until(mesh.agree, 45)
 
 
-def test_a_node_that_hears_no_member_does_not_bring_down_the_others() -> None:
+def test_node_that_receives_nothing_causes_no_false_death_of_others() -> None:
     mesh = ready(8, 10)
     deaf = mesh.nodes[4]
     others = [node for node in mesh.nodes if node is not deaf]
@@ -208,7 +208,7 @@ def test_a_closed_gossip_port_causes_no_false_death_and_hides_no_real_one(seed):
     assert mesh.false_deaths() == []
 
 
-def test_the_dead_at_whose_address_another_one_was_are_replaced() -> None:
+def test_dead_member_counts_as_replaced_once_its_address_is_reused() -> None:
     mesh = Mesh(5)
     first, old = mesh.full(2)
     mesh.crash(old, closed_port=True)
@@ -224,7 +224,7 @@ def test_the_dead_at_whose_address_another_one_was_are_replaced() -> None:
     assert first.core.members.replaced(first.core.members[old.name].row)
 
 
-def test_a_node_restarts_under_its_address_as_often_as_it_likes() -> None:
+def test_node_restarts_repeatedly_at_the_same_address() -> None:
     mesh = joined(9, 5)
     node = mesh.nodes[-1]
     for turn in range(20):
@@ -241,7 +241,7 @@ def test_others_join_after_the_seed_died() -> None:
     mesh.until(mesh.agree, 10)
 
 
-def test_all_restart_within_a_second() -> None:
+def test_mesh_converges_after_all_nodes_restart_within_a_second() -> None:
     mesh = joined(11, 20)
     old = list(mesh.nodes)
     first = None
@@ -262,7 +262,7 @@ def test_ten_minutes_at_five_percent_loss_kill_no_member(size: int) -> None:
     mesh.until(mesh.agree, 30)
 
 
-def test_a_mesh_of_one_says_nothing() -> None:
+def test_single_node_sends_no_gossip() -> None:
     mesh = Mesh(13)
     node = mesh.add()
     mesh.run(120)
@@ -270,7 +270,7 @@ def test_a_mesh_of_one_says_nothing() -> None:
     assert node.sent_bytes == 0
 
 
-def test_an_idle_node_says_less_than_three_kilobytes_a_second() -> None:
+def test_idle_node_sends_less_than_three_kilobytes_a_second() -> None:
     mesh = ready(14, 8)
     before = [node.sent_bytes for node in mesh.nodes]
     mesh.run(100)
@@ -278,7 +278,7 @@ def test_an_idle_node_says_less_than_three_kilobytes_a_second() -> None:
     assert max(rates) < 3000, rates
 
 
-def test_loads_are_heard_and_urgent_ones_at_once() -> None:
+def test_urgent_load_report_reaches_all_members_promptly() -> None:
     mesh = ready(15, 100)
     heard: dict[int, float] = {}
     for node in mesh.nodes[1:]:
@@ -384,7 +384,7 @@ def test_a_newcomer_learns_the_loads_of_idle_members_and_then_the_floods_end():
     assert all(node.core._sender.seq - seq <= 12 for node, seq in zip(mesh.nodes, before, strict=True))
 
 
-def test_a_node_that_leaves_is_gone_at_once_and_for_good() -> None:
+def test_node_that_leaves_is_removed_promptly_and_permanently() -> None:
     mesh = ready(16, 5)
     leaver = mesh.nodes[2]
     leaver.core.leave(mesh.now)
@@ -397,7 +397,7 @@ def test_a_node_that_leaves_is_gone_at_once_and_for_good() -> None:
     assert mesh.agree()
 
 
-def test_the_same_seed_gives_the_same_story() -> None:
+def test_same_seed_gives_the_same_trace() -> None:
     def story() -> list[str]:
         mesh = joined(17, 12, loss=0.1)
         mesh.crash(mesh.nodes[3])
@@ -407,22 +407,22 @@ def test_the_same_seed_gives_the_same_story() -> None:
     assert story() == story() != []
 
 
-# Words of strangers and of broken members.
+# Messages from unknown nodes and faulty members.
 
 
 def received(message: object) -> Any:
-    """Return a word as it comes off the wire."""
+    """Return a message after encoding and decoding it."""
     return GOSSIP_CODEC.decode(GOSSIP_CODEC.encode(message))
 
 
 def strange(mesh: Mesh, message: object, sender: bytes | None = None) -> None:
-    """Let every node receive a word."""
+    """Deliver a message to every live node."""
     for node in mesh.living():
         node.core.receive(sender or message.node, received(message), mesh.now)  # type: ignore[attr-defined]
         mesh.carry_out_all(node)
 
 
-def test_lies_about_ourselves_are_refuted() -> None:
+def test_member_refutes_false_rumours_about_itself() -> None:
     mesh = ready(18, 4)
     victim = mesh.nodes[1]
     liar = mesh.nodes[2].name
@@ -437,7 +437,7 @@ def test_lies_about_ourselves_are_refuted() -> None:
     assert victim.core.me.inc == INC_MAX
 
 
-def test_a_million_invented_members_do_not_fill_the_table() -> None:
+def test_member_table_is_bounded_under_a_flood_of_fake_members() -> None:
     mesh = ready(19, 3)
     node = mesh.nodes[0]
     rng = random.Random(1)
@@ -454,7 +454,7 @@ def test_a_million_invented_members_do_not_fill_the_table() -> None:
 @pytest.mark.parametrize(
     "host", ["tcp://169.254.169.254", "ipc:///etc/passwd", "inproc://x", "a" * 300, "", "a b", "x/y"]
 )
-def test_addresses_that_are_none_are_not_dialled(host: str) -> None:
+def test_invalid_addresses_are_never_connected_to(host: str) -> None:
     mesh = ready(20, 3)
     row = Row(b"stranger", 0, ALIVE, "x", host, 80, {})
     strange(mesh, News(CLUSTER, mesh.nodes[1].name, 0, [[ROW, row.packed(), b"", 0, False]]))
@@ -464,7 +464,7 @@ def test_addresses_that_are_none_are_not_dialled(host: str) -> None:
     assert all(b"stranger" not in mesh.subscribers for node in mesh.nodes)
 
 
-def test_nonsense_is_dropped() -> None:
+def test_malformed_gossip_is_dropped() -> None:
     mesh = ready(21, 3)
     name = mesh.nodes[1].name
     for message in (
@@ -485,7 +485,7 @@ def test_nonsense_is_dropped() -> None:
     assert not mesh.false_deaths()
 
 
-def test_another_major_is_refused_with_a_line_and_another_minor_joins() -> None:
+def test_other_major_version_is_rejected_with_a_reason_and_other_minor_version_joins() -> None:
     mesh = ready(22, 2)
     newer = mesh.add([mesh.nodes[0]])
     assert newer.joined is None
@@ -513,7 +513,7 @@ def test_a_thousand_nodes_hear_of_a_join_and_a_death() -> None:
     assert not mesh.false_deaths()
 
 
-def test_a_mesh_that_is_busy_names_others_to_ask() -> None:
+def test_busy_seed_redirects_a_joining_node() -> None:
     mesh = ready(24, 4)
     mesh.limits.push_pulls_max = 0
     asked = mesh.nodes[0]
@@ -525,7 +525,7 @@ def test_a_mesh_that_is_busy_names_others_to_ask() -> None:
     mesh.until(mesh.agree, 5)
 
 
-def test_a_changed_row_is_known_to_all_and_a_load_that_is_too_large_is_cut() -> None:
+def test_metadata_change_reaches_all_members_and_oversized_load_report_is_truncated() -> None:
     mesh = ready(25, 5)
     node = mesh.nodes[1]
     node.core.set_meta(node.core.me.meta | {"key": "new"}, mesh.now)
@@ -538,16 +538,16 @@ def test_a_changed_row_is_known_to_all_and_a_load_that_is_too_large_is_cut() -> 
     node.core.set_load({"backlog": [({"x" * 100: 1}, 1, b"")] * 9, "workers": 1}, mesh.now, urgent=False)
     mesh.run(2)
     assert all(0 < len(o.core.members[node.name].load["backlog"]) < 9 for o in others)
-    for load, told in (
+    for load, expected in (
         ({"backlog": [({"x" * 900: 1}, 1, b"")], "workers": 1}, {"backlog": (), "workers": 1}),
         ({"available": {"x" * 900: 1}}, {}),
     ):
         node.core.set_load(load, mesh.now, urgent=False)
         mesh.run(2)
-        assert all(o.core.members[node.name].load == told for o in others)
+        assert all(o.core.members[node.name].load == expected for o in others)
 
 
-def test_a_late_loop_makes_a_node_patient_and_time_makes_it_sound_again() -> None:
+def test_event_loop_lag_degrades_local_health_which_recovers_over_time() -> None:
     mesh = ready(26, 3)
     node = mesh.nodes[0].core
     for _ in range(20):
@@ -559,8 +559,8 @@ def test_a_late_loop_makes_a_node_patient_and_time_makes_it_sound_again() -> Non
     assert not node.is_suspect(mesh.nodes[1].name)
 
 
-def test_an_accusation_is_answered_by_members_that_hear_the_accused() -> None:
-    """One node does not hear another, which does not hear of it either: the third vouches."""
+def test_members_that_can_reach_a_suspect_vouch_for_it() -> None:
+    """Two nodes cannot reach each other in either direction, and a third vouches for them."""
     mesh = ready(27, 6)
     blind, victim = mesh.nodes[0], mesh.nodes[1]
     mesh.block([victim], [blind])
@@ -570,7 +570,7 @@ def test_an_accusation_is_answered_by_members_that_hear_the_accused() -> None:
     mesh.until(mesh.agree, 20)
 
 
-def test_the_gone_are_forgotten_in_time() -> None:
+def test_dead_and_departed_members_expire_from_the_table() -> None:
     mesh = ready(28, 4)
     mesh.limits.dead_s = mesh.limits.tombstone_s = 20.0
     leaver, dead = mesh.nodes[2], mesh.nodes[3]
@@ -644,7 +644,7 @@ def test_a_late_copy_of_an_accusation_does_not_renew_it_but_a_newer_one_does():
     assert hear(accusation(5))
 
 
-def test_requests_to_join_that_have_piled_up_get_one_table():
+def test_duplicate_join_requests_get_the_member_table_once():
     mesh = ready(32, 4)
     seed, new = mesh.nodes[0], mesh.add()
     for _ in range(4):

@@ -1,4 +1,4 @@
-"""Pools grow with the work and shrink after it, whatever dies: no host is ordered twice, and never more than `max`."""
+"""Pools scale up and down with the work despite failures. No host is started twice, and `max` is never exceeded."""
 
 import pytest
 
@@ -25,7 +25,7 @@ def all_is_well(cloud: Cloud, most: int = 10) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_hosts_come_for_work_that_lasts_and_go_when_they_idle(seed: int) -> None:
+def test_pool_scales_up_for_long_work_and_down_when_idle(seed: int) -> None:
     cloud = Cloud(seed)
     cloud.ask("seed1", **POOL)
     cloud.run(5.0)
@@ -38,7 +38,7 @@ def test_hosts_come_for_work_that_lasts_and_go_when_they_idle(seed: int) -> None
     all_is_well(cloud)
 
 
-def test_short_work_costs_no_more_than_the_host_it_needs() -> None:
+def test_short_work_starts_no_host() -> None:
     cloud = Cloud(1)
     cloud.join("worker", 4)
     cloud.ask("seed0", **POOL)
@@ -55,10 +55,10 @@ def test_the_deciding_node_may_die_or_leave_at_any_moment(seed: int) -> None:
     cloud.tasks = [200.0] * 60
     cloud.run(cloud.rng.uniform(0.0, 40.0))
     for _ in range(2):
-        decider = cloud.nodes[cloud.ask("seed0")[0].keepers[0]]
-        if decider.name == "seed0":
-            break  # which has the tasks
-        cloud.rng.choice([cloud.die, cloud.leave])(decider)
+        leader = cloud.nodes[cloud.ask("seed0")[0].keepers[0]]
+        if leader.name == "seed0":
+            break  # that node owns the tasks
+        cloud.rng.choice([cloud.die, cloud.leave])(leader)
         cloud.run(cloud.rng.uniform(3.0, 20.0))
     assert cloud.until(lambda: not cloud.tasks, 3000.0)
     assert cloud.until(lambda: not cloud.running, 900.0)
@@ -80,7 +80,7 @@ def test_of_two_halves_one_decides(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_commands_may_fail_and_start_a_host_all_the_same(seed: int) -> None:
+def test_hosts_started_by_failing_commands_are_not_leaked(seed: int) -> None:
     cloud = Cloud(seed, failing=0.3)
     cloud.ask("seed0", **POOL)
     cloud.tasks = [100.0] * 60
@@ -114,10 +114,10 @@ def test_the_last_node_may_leave() -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_the_last_node_that_can_stop_hosts_has_them_leave_first(seed: int) -> None:
+def test_last_node_that_can_stop_hosts_stops_them_before_it_leaves(seed: int) -> None:
     cloud = Cloud(seed, 2)
     cloud.ask("seed0", **POOL, least=3)
-    cloud.run(cloud.rng.uniform(1.0, 60.0))  # they may still be on their way
+    cloud.run(cloud.rng.uniform(1.0, 60.0))  # the hosts may still be booting
     first, second = list(cloud.nodes.values())[:2]
     cloud.die(second)
     cloud.run(3.0)
@@ -140,8 +140,8 @@ def test_hosts_leave_by_themselves_when_no_node_can_stop_them() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_all_nodes_that_know_the_hosts_may_die_at_once(seed: int) -> None:
-    """Another goes on, also one that has just come."""
+def test_pool_survives_the_simultaneous_death_of_its_leader_and_followers(seed: int) -> None:
+    """Another node takes over, even one that has just joined."""
     cloud = Cloud(seed, cloud_seeds := 3 + seed % 3)
     cloud.ask("seed1", **POOL | {"least": 2})
     cloud.tasks = [200.0] * 60
@@ -160,15 +160,15 @@ def test_all_nodes_that_know_the_hosts_may_die_at_once(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_in_10_rounds_no_host_that_leaves_costs_a_task(seed: int) -> None:
-    """Each round a host comes, and another leaves in good order while it works and has results that others need."""
+def test_ten_rounds_of_host_turnover_rerun_no_task(seed: int) -> None:
+    """In each round a host joins, and another leaves gracefully while it has running tasks and needed results."""
     sim = Faulty(seed, None, hosts=3, cpus=1)
     driver, spec, tasks = sim.main, sim.spec(sim.main, max_retries=0), []
     for index in range(10):
         sim.join()
-        made = [sim.submit(driver, spec, program("big", seconds=sim.rng.uniform(0.0, 0.1))) for _ in range(3)]
-        used = [sim.submit(driver, spec, program("work", value=index), Inputs([one])) for one in made]
-        tasks += [*made, *used]
+        results = [sim.submit(driver, spec, program("big", seconds=sim.rng.uniform(0.0, 0.1))) for _ in range(3)]
+        used = [sim.submit(driver, spec, program("work", value=index), Inputs([one])) for one in results]
+        tasks += [*results, *used]
         sim.pause(sim.rng.uniform(0.0, 0.2))
         staying = [host for host in sim.hosts.values() if host.process.alive and host.id not in (NODE, *sim.leaving)]
         sim.leave(sim.rng.choice(staying))
@@ -182,17 +182,17 @@ def test_in_10_rounds_no_host_that_leaves_costs_a_task(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_two_that_make_one_pool_at_once_get_one(seed: int) -> None:
+def test_concurrent_creation_on_two_nodes_yields_one_pool(seed: int) -> None:
     cloud = Cloud(seed)
     cloud.ask("seed0", **POOL | {"least": 2})
-    cloud.ask("seed1", **POOL | {"least": 2})  # which has not heard of the first
+    cloud.ask("seed1", **POOL | {"least": 2})  # this node has not learned of the first request yet
     cloud.run(120.0)
     assert len(cloud.running) == 2
     assert len({cloud.ask(f"seed{index}")[0].keepers[0] for index in range(3)}) == 1
     all_is_well(cloud)
 
 
-def test_a_part_that_may_be_cut_off_says_why_nothing_happens() -> None:
+def test_minority_partition_reports_why_the_pool_is_inactive() -> None:
     cloud = Cloud(1, 5)
     assert cloud.ask("seed0", **POOL)[0].why == ""
     cloud.run(15.0)
@@ -201,14 +201,14 @@ def test_a_part_that_may_be_cut_off_says_why_nothing_happens() -> None:
     assert [bool(cloud.ask(f"seed{index}")[0].why) for index in range(5)] == [True, True, False, False, False]
 
 
-def test_a_pool_whose_hosts_do_not_come_says_why_none_is_ordered() -> None:
+def test_pool_reports_that_its_hosts_failed_to_join() -> None:
     cloud = Cloud(1, boot_s=1e9)
     cloud.ask("seed0", **POOL)
     cloud.tasks = [1000.0] * 60
     assert cloud.until(lambda: "did not join" in cloud.ask("seed0")[0].why, 500.0)
 
 
-def test_one_that_joins_hears_of_pools_also_after_most_have_died() -> None:
+def test_joining_node_learns_of_pools_after_most_members_have_died() -> None:
     cloud = Cloud(1, 5)
     keeper = cloud.ask("seed0", **POOL)[0].keepers[1]
     cloud.run(15.0)
@@ -240,7 +240,7 @@ def test_a_host_whose_stop_command_fails_stays_listed_until_it_is_stopped(remove
 
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("case", ["stop fails", "removed", "dead"])
-def test_hosts_without_a_node_are_stopped_though_all_keepers_die(case, seed):
+def test_hosts_without_a_node_are_stopped_after_the_leader_and_followers_die(case, seed):
     cloud = Cloud(seed, 7 if seed % 2 else 3)
     cloud.ask("seed0", **POOL | {"least": 1})
     cloud.run(100.0)
@@ -260,9 +260,9 @@ def test_hosts_without_a_node_are_stopped_though_all_keepers_die(case, seed):
 
 
 def hosts_for_stalls(sim):
-    """Return how many hosts of one CPU a pool orders for the stalls that the node reports."""
+    """Return how many one-CPU hosts a pool starts for the stalled queues that the node reports."""
     load = parse_load(sim.node.status.load(), 600)
-    stalls = [Stall(*one) for one in load.get("stalled", ())]
+    stalls = [Stall(*fields) for fields in load.get("stalled", ())]
     pool = Pool("p", "", "", {"CPU": UNIT}, 10, boot_s=20.0, number=1)
     return len(review(pool, [Member(NODE, "seed", True, {"CPU": UNIT})], [], 1000, stalls=stalls).hosts)
 

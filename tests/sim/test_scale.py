@@ -1,6 +1,6 @@
 """Scheduling in large meshes: every host is reached, shares are fair, and traffic per node grows like log n.
 
-python -m tests.sim.test_scale 1000      runs the scenarios with so many nodes, which takes minutes
+python -m tests.sim.test_scale 1000      runs the scenarios with 1000 nodes, which takes minutes
 """
 
 import functools
@@ -20,7 +20,7 @@ SMALL, SEEDS = 40, range(6)
 
 def successive_programs(seed, hosts):
     sim = LargeMesh(seed, hosts, cpus=1)
-    for index in range(5):  # more than a node has offers
+    for index in range(5):  # more programs than a node makes offers to
         driver, tasks = sim.start(index, 2 * hosts, 0.6)
         assert sim.finish(tasks, 5.0) < 2.0
         assert sim.hosts_used() == hosts
@@ -66,7 +66,7 @@ SCENARIOS = [successive_programs, ten_programs, nested_fan_out, changes_of_stage
 
 @functools.cache
 def messages_per_node(scenario, seed, hosts):
-    gc.disable()  # collections of so many objects are slow
+    gc.disable()  # garbage collection is slow with this many objects
     try:
         return scenario(seed, hosts).messages_per_node()
     finally:
@@ -75,7 +75,7 @@ def messages_per_node(scenario, seed, hosts):
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_mesh_of_forty(scenario, seed):
+def test_scenario_passes_with_forty_nodes(scenario, seed):
     assert messages_per_node(scenario, seed, SMALL) > 0
 
 
@@ -83,13 +83,13 @@ def test_a_mesh_of_forty(scenario, seed):
 @pytest.mark.parametrize("scenario", SCENARIOS)
 @pytest.mark.parametrize("hosts", [200])
 def test_messages_per_node_grow_like_the_logarithm_of_the_mesh(scenario, hosts):
-    # Several seeds, because one resend over a link adds half a second of gossip to a run of three, at any size.
+    # Use several seeds: at any size, one retransmission adds half a second of gossip to a three-second run.
     small, large = (sum(messages_per_node(scenario, seed, size) for seed in range(3)) for size in (SMALL, hosts))
     assert large / small <= math.log(hosts) / math.log(SMALL)
 
 
 @pytest.mark.slow
-def test_a_backlog_expires_if_its_end_is_lost(monkeypatch):
+def test_backlog_announcement_expires_if_its_withdrawal_is_lost(monkeypatch):
     news = Loads.news
     monkeypatch.setattr(Loads, "news", lambda self, *rumour: rumour[2]["backlog"] and news(self, *rumour))
     monkeypatch.setattr(Loads, "catch_up", lambda *_: None)
@@ -178,12 +178,12 @@ def test_distant_workers_stay_busy(round_trip_s, task_s):
     sim.wait(1.0)
     sim.starts.clear()
     sim.wait(2.0)
-    far = sum(worker[:8] != sim.node.node for *_, worker in sim.starts)
-    assert far * task_s / (4 * 2.0) > 0.95
+    remote_starts = sum(worker[:8] != sim.node.node for *_, worker in sim.starts)
+    assert remote_starts * task_s / (4 * 2.0) > 0.95
 
 
 def stream(sim, driver, spec, count, seconds):
-    """Submit a task every 30 us, and look at messages and timers every millisecond, as a driver in a loop does."""
+    """Submit a task every 30 us, and handle messages and timers every millisecond, like a driver in a loop."""
     tasks = []
     for index in range(count):
         tasks.append(driver.core.submission.submit(spec, program("work", seconds=seconds), None, 0, sim.now))
@@ -208,7 +208,7 @@ def test_short_tasks_travel_in_batches_and_long_ones_after_them_do_not():
     assert sim.finish(stream(sim, driver, spec, 32, 1.0), 40.0) < 1.1
 
 
-def test_short_calls_one_by_one_are_not_held_back_beside_a_long_task():
+def test_sequential_short_tasks_are_not_delayed_while_a_long_task_runs():
     sim = LargeMesh(0, 1, cpus=4, loss=0.0)
     driver, _ = sim.start(0, 1, 100.0)
     spec = sim.spec(driver)

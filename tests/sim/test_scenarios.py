@@ -22,7 +22,7 @@ def finish(sim: Simulation, driver: Process, tasks: list[Task], limit: float = 1
 
 
 def settle_down(sim: Simulation, driver: Process, tasks: list[Task]) -> None:
-    """Drop all refs, let the host come to rest, and see that nothing is left."""
+    """Drop all refs, wait until the host is idle, and check that nothing has leaked."""
     for task in tasks:
         if task.refs:
             sim.drop(driver, task)
@@ -56,20 +56,20 @@ def test_a_warm_call_is_two_messages_and_none_to_the_node() -> None:
     for _ in range(100):
         before = dict(sim.message_counts)
         finish(sim, driver, [sim.submit(driver, spec, program("work", seconds=0.0001))])
-        told = {name: count - before.get(name, 0) for name, count in sim.message_counts.items()}
-        assert {name: count for name, count in told.items() if count} == {"Work": 1, "Done": 1}
+        sent = {name: count - before.get(name, 0) for name, count in sim.message_counts.items()}
+        assert {name: count for name, count in sent.items() if count} == {"Work": 1, "Done": 1}
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("lossy", [False, True])
-def test_workers_that_die_cost_only_the_task_they_executed(seed: int, lossy: bool) -> None:
+def test_worker_death_charges_a_retry_only_to_the_running_task(seed: int, lossy: bool) -> None:
     sim = Simulation(seed, lossy=lossy)
     driver = sim.driver("d")
     spec = sim.spec(driver)
-    fate = random.Random(seed)
+    rng = random.Random(seed)
     codes = []
     for i in range(200):
-        times = fate.choice((0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 2, 5))
+        times = rng.choice((0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 2, 5))
         codes.append((times, program("die", value=i, times=times, seconds=0.0002)))
     tasks = [sim.submit(driver, spec, code) for _, code in codes]
     finish(sim, driver, tasks)
@@ -89,32 +89,32 @@ def test_without_retries_no_task_starts_twice_whatever_dies(seed: int) -> None:
     sim = Simulation(seed)
     driver = sim.driver("d")
     spec = sim.spec(driver, max_retries=0)
-    fate = random.Random(seed)
-    tasks = [sim.submit(driver, spec, program("die", times=fate.choice((0, 0, 0, 9)))) for _ in range(60)]
+    rng = random.Random(seed)
+    tasks = [sim.submit(driver, spec, program("die", times=rng.choice((0, 0, 0, 9)))) for _ in range(60)]
     for _ in range(5):
         sim.run(sim.now + 0.02)
         workers = sim.live_workers()
         if workers:
-            sim.kill(fate.choice(workers))
+            sim.kill(rng.choice(workers))
     finish(sim, driver, tasks)
     assert all(count <= 1 for count in sim.started.values()), f"seed {seed}"
     settle_down(sim, driver, tasks)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_random_kills_and_stops_lose_and_double_nothing(seed: int) -> None:
+def test_random_kills_and_suspensions_lose_and_duplicate_no_result(seed: int) -> None:
     sim = Simulation(seed)
     driver = sim.driver("d")
     spec = sim.spec(driver, max_retries=-1)
-    fate = random.Random(seed)
+    rng = random.Random(seed)
     tasks = [sim.submit(driver, spec, program("work", value=i, seconds=0.002)) for i in range(150)]
     for _ in range(12):
-        sim.run(sim.now + fate.uniform(0.005, 0.05))
+        sim.run(sim.now + rng.uniform(0.005, 0.05))
         workers = [worker for worker in sim.live_workers() if worker.core.thief is not None]
-        if workers and fate.random() < 0.6:
-            sim.kill(fate.choice(workers))
+        if workers and rng.random() < 0.6:
+            sim.kill(rng.choice(workers))
         elif workers:
-            sim.stop(fate.choice([*workers, driver]), fate.uniform(0.01, 0.3))
+            sim.stop(rng.choice([*workers, driver]), rng.uniform(0.01, 0.3))
     finish(sim, driver, tasks)
     assert [value_of(task) for task in tasks] == list(range(150))
     settle_down(sim, driver, tasks)
@@ -129,15 +129,15 @@ def test_nested_tasks_never_deadlock_on_one_cpu(depth: int) -> None:
         code = program("nest", children=[code])
     task = sim.submit(driver, sim.spec(driver), code)
     finish(sim, driver, [task], limit=60)
-    found = value_of(task)
+    result = value_of(task)
     for _ in range(depth):
-        (found,) = found
-    assert found == "leaf"
+        (result,) = result
+    assert result == "leaf"
     settle_down(sim, driver, [task])
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_thousand_blocked_parents_stay_few_processes(seed: int) -> None:
+def test_a_thousand_blocking_parent_tasks_need_few_processes(seed: int) -> None:
     sim = Simulation(seed, cpus=2)
     driver = sim.driver("d")
     spec = sim.spec(driver)
@@ -153,13 +153,13 @@ def test_nested_tasks_survive_the_death_of_parents_and_children(seed: int) -> No
     sim = Simulation(seed)
     driver = sim.driver("d")
     spec = sim.spec(driver, max_retries=-1)
-    fate = random.Random(seed)
+    rng = random.Random(seed)
     leaf = [program("work", value=i, seconds=0.003) for i in range(4)]
     tasks = [sim.submit(driver, spec, program("nest", children=leaf)) for _ in range(10)]
     for _ in range(6):
-        sim.run(sim.now + fate.uniform(0.005, 0.05))
+        sim.run(sim.now + rng.uniform(0.005, 0.05))
         if sim.live_workers():
-            sim.kill(fate.choice(sim.live_workers()))
+            sim.kill(rng.choice(sim.live_workers()))
     # A child whose worker dies too often fails its parent's get: with the default of 3 retries that needs 4 kills.
     finish(sim, driver, tasks)
     for task in tasks:
@@ -168,21 +168,21 @@ def test_nested_tasks_survive_the_death_of_parents_and_children(seed: int) -> No
 
 
 @pytest.mark.parametrize("position", [0, 500, 1000])
-def test_a_long_task_holds_up_no_other(position: int) -> None:
-    """One call of 10 s and 1,000 of 1 ms, of the same function, on 2 workers: 10.8 s wherever the long one stands."""
+def test_long_task_does_not_delay_short_ones(position: int) -> None:
+    """One call of 10 s and 1,000 of 1 ms, of one function on 2 workers, take under 10.8 s in any order."""
     sim = Simulation(7)
     driver = sim.driver("d")
     spec = sim.spec(driver)
     tasks = [sim.submit(driver, spec, program("work", seconds=10.0 if i == position else 0.001)) for i in range(1001)]
-    looks = 0
+    polls = 0
 
     def look() -> None:
-        nonlocal looks
-        looks += 1
+        nonlocal polls
+        polls += 1
         for worker in sim.live_workers():
             worker.core.thief.stalled(sim.now)  # what the background thread does every 20 ms
             sim.carry_out_all(worker)
-        if looks < 600:
+        if polls < 600:
             sim.at(0.02, look)
 
     sim.at(0.02, look)
@@ -231,25 +231,26 @@ def test_higher_priority_goes_first(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_no_segment_is_written_while_a_process_reads_it(seed: int) -> None:
-    """Producers recycle; readers keep views beyond their tasks, are stopped, are killed."""
+    """Producers reuse segments while readers keep views beyond their tasks, are suspended, or are killed."""
     sim = Simulation(seed)
     driver = sim.driver("d")
-    fate = random.Random(seed)
+    rng = random.Random(seed)
     make, read = sim.spec(driver, max_retries=-1), sim.spec(driver, max_retries=-1)
     kept: list[Task] = []
     for _ in range(25):
-        made = sim.submit(driver, make, program("big", value=1, seconds=0.001))
+        produced = sim.submit(driver, make, program("big", value=1, seconds=0.001))
         readers = [
-            sim.submit(driver, read, program("work", seconds=0.002), Inputs([made])) for _ in range(fate.randrange(4))
+            sim.submit(driver, read, program("work", seconds=0.002), Inputs([produced]))
+            for _ in range(rng.randrange(4))
         ]
         kept += readers
-        sim.drop(driver, made)
-        sim.run(sim.now + fate.uniform(0.0, 0.02))
+        sim.drop(driver, produced)
+        sim.run(sim.now + rng.uniform(0.0, 0.02))
         workers = sim.live_workers()
-        if workers and fate.random() < 0.15:
-            sim.kill(fate.choice(workers))
-        elif workers and fate.random() < 0.2:
-            sim.stop(fate.choice(workers), fate.uniform(0.05, 0.5))
+        if workers and rng.random() < 0.15:
+            sim.kill(rng.choice(workers))
+        elif workers and rng.random() < 0.2:
+            sim.stop(rng.choice(workers), rng.uniform(0.05, 0.5))
     finish(sim, driver, kept)
     assert all(task.status == m.INLINE for task in kept)
     assert max(sim.written.values(), default=0) > 1, "nothing was recycled: the test shows nothing"
@@ -273,17 +274,17 @@ def test_a_dead_driver_leaves_nothing_running(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_cancelled_tasks_end_and_their_neighbours_do_not(seed: int) -> None:
+def test_cancellation_affects_only_the_cancelled_tasks(seed: int) -> None:
     sim = Simulation(seed)
     driver = sim.driver("d")
     spec = sim.spec(driver)
-    fate = random.Random(seed)
-    codes = [program(fate.choice(("work", "work", "hang")), value=i, seconds=0.002) for i in range(60)]
+    rng = random.Random(seed)
+    codes = [program(rng.choice(("work", "work", "hang")), value=i, seconds=0.002) for i in range(60)]
     tasks = [sim.submit(driver, spec, code) for code in codes]
-    doomed = [task for task, code in zip(tasks, codes, strict=True) if b"hang" in code or fate.random() < 0.2]
+    doomed = [task for task, code in zip(tasks, codes, strict=True) if b"hang" in code or rng.random() < 0.2]
     for task in doomed:
         sim.at(
-            fate.uniform(0, 0.2),
+            rng.uniform(0, 0.2),
             lambda task=task: (driver.core.unresolved.cancel(task, sim.now), sim.carry_out_all(driver)),
         )
     finish(sim, driver, tasks)
@@ -295,7 +296,7 @@ def test_cancelled_tasks_end_and_their_neighbours_do_not(seed: int) -> None:
     settle_down(sim, driver, tasks)
 
 
-def test_a_task_past_its_time_is_killed_and_retried_then_fails() -> None:
+def test_timed_out_task_is_killed_and_retried_then_fails() -> None:
     sim = Simulation(1)
     driver = sim.driver("d")
     task = sim.submit(driver, sim.spec(driver, timeout_s=0.5, max_retries=1), program("hang"))
@@ -311,9 +312,9 @@ def test_streams_give_each_item_once_in_order_though_workers_die(seed: int) -> N
     driver = sim.driver("d")
     spec = sim.spec(driver, num_returns=-1, max_retries=-1)
     task = sim.submit(driver, spec, program("stream", items=30, seconds=0.002))
-    fate = random.Random(seed)
+    rng = random.Random(seed)
     for _ in range(2):
-        sim.run(sim.now + fate.uniform(0.01, 0.05))
+        sim.run(sim.now + rng.uniform(0.01, 0.05))
         for worker in sim.live_workers():
             if worker.core.thief.running is not None:
                 sim.kill(worker)
@@ -322,7 +323,7 @@ def test_streams_give_each_item_once_in_order_though_workers_die(seed: int) -> N
     assert [value_of(item) for item in task.outputs] == list(range(30))
 
 
-def test_a_shape_that_does_not_fit_is_not_starved_by_small_ones() -> None:
+def test_large_resource_request_is_not_starved_by_small_ones() -> None:
     sim = Simulation(4, cpus=4)
     driver = sim.driver("d")
     small = sim.spec(driver)
@@ -333,7 +334,7 @@ def test_a_shape_that_does_not_fit_is_not_starved_by_small_ones() -> None:
     finish(sim, driver, [wide], limit=1.0)
 
 
-def test_work_no_node_can_run_fails_with_what_is_missing() -> None:
+def test_infeasible_task_fails_and_names_the_missing_resource() -> None:
     sim = Simulation(1, cpus=2)
     driver = sim.driver("d")
     task = sim.submit(driver, sim.spec(driver, cpus=3), program("work"))
@@ -342,7 +343,7 @@ def test_work_no_node_can_run_fails_with_what_is_missing() -> None:
     assert "CPU 3" in task.value[1]
 
 
-def test_an_idle_worker_ends_and_a_busy_one_does_not() -> None:
+def test_idle_worker_exits_and_a_busy_one_does_not() -> None:
     sim = Simulation(1, limits=Limits(worker_idle_s=1.0, surplus_s=0.5))
     driver = sim.driver("d")
     task = sim.submit(driver, sim.spec(driver), program("work", seconds=5.0))
@@ -353,7 +354,7 @@ def test_an_idle_worker_ends_and_a_busy_one_does_not() -> None:
 
 
 def promote(sim: Simulation, process: Process, entries: list[Any]) -> None:
-    """Hand entries to the node and wait for its answer, as a call with nested refs does."""
+    """Register entries with the node and wait for its reply, as a call with nested refs does."""
     ticket = process.core.nested.promote(entries)
     sim.carry_out_all(process)
     if ticket is not None:
@@ -362,24 +363,24 @@ def promote(sim: Simulation, process: Process, entries: list[Any]) -> None:
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("deadly", [False, True])
-def test_refs_inside_arguments_hold_their_objects_and_let_go(seed: int, deadly: bool) -> None:
+def test_refs_inside_arguments_keep_their_objects_alive_until_the_task_finishes(seed: int, deadly: bool) -> None:
     sim = Simulation(seed)
     driver = sim.driver("d")
-    fate = random.Random(seed)
+    rng = random.Random(seed)
     spec = sim.spec(driver, max_retries=-1)
     tasks: list[Task] = []
     for i in range(20):
         inline = driver.core.references.put(m.INLINE, b"value", [])
-        pending = sim.submit(driver, spec, program("big", value=i, seconds=fate.uniform(0.0, 0.01)))
+        pending = sim.submit(driver, spec, program("big", value=i, seconds=rng.uniform(0.0, 0.01)))
         promote(sim, driver, [inline, pending])
         oids = [driver.core.references.oid(inline), driver.core.references.oid(pending)]
         code = program("borrow", oids=oids, seconds=0.001)
-        tasks += [sim.submit(driver, spec, code, Inputs(held=[inline, pending])) for _ in range(fate.randrange(1, 3))]
+        tasks += [sim.submit(driver, spec, code, Inputs(held=[inline, pending])) for _ in range(rng.randrange(1, 3))]
         sim.drop(driver, inline)
         sim.drop(driver, pending)
-        sim.run(sim.now + fate.uniform(0.0, 0.01))
-        if deadly and sim.ready_workers() and fate.random() < 0.3:
-            sim.kill(fate.choice(sim.ready_workers()))
+        sim.run(sim.now + rng.uniform(0.0, 0.01))
+        if deadly and sim.ready_workers() and rng.random() < 0.3:
+            sim.kill(rng.choice(sim.ready_workers()))
     finish(sim, driver, tasks)
     for task in tasks:
         assert value_of(task) == [True, True], "nothing is freed while a task that names it is unfinished"
@@ -391,13 +392,13 @@ def test_refs_inside_arguments_hold_their_objects_and_let_go(seed: int, deadly: 
 def test_refs_inside_results_outlive_the_worker_that_made_them(seed: int, deadly: bool) -> None:
     sim = Simulation(seed)
     driver = sim.driver("d")
-    fate = random.Random(seed)
+    rng = random.Random(seed)
     spec = sim.spec(driver, max_retries=-1)
-    tasks = [sim.submit(driver, spec, program("give", count=3, stored=fate.random() < 0.5)) for _ in range(15)]
+    tasks = [sim.submit(driver, spec, program("give", count=3, stored=rng.random() < 0.5)) for _ in range(15)]
     for _ in range(6 if deadly else 0):
-        sim.run(sim.now + fate.uniform(0.0, 0.01))
+        sim.run(sim.now + rng.uniform(0.0, 0.01))
         if sim.ready_workers():
-            sim.kill(fate.choice(sim.ready_workers()))
+            sim.kill(rng.choice(sim.ready_workers()))
     finish(sim, driver, tasks)
     sim.run(sim.now + 0.1)
     for worker in sim.live_workers() if deadly else []:

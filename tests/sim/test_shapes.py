@@ -60,16 +60,16 @@ def test_every_minimal_shape_gets_its_turn(seed, monkeypatch):
     rng, timers, shown = random.Random(seed), Timers(), set()
     waiting = waiting_shapes.WaitingShapes(timers, lambda queue, now: None)
     amounts = {tuple(rng.randint(1, 30) for _ in range(3)) for _ in range(100)}
-    specs = {one: Spec(0, b"", "f", dict(zip("abc", one, strict=True))) for one in amounts}
-    queues = {one: TaskQueue(spec.shape_key, spec.shape) for one, spec in specs.items()}
-    for seq, one in enumerate(amounts):
-        waiting.add(queues[one], Task(seq, specs[one], b"", 0))
+    specs = {request: Spec(0, b"", "f", dict(zip("abc", request, strict=True))) for request in amounts}
+    queues = {request: TaskQueue(spec.shape_key, spec.shape) for request, spec in specs.items()}
+    for seq, request in enumerate(amounts):
+        waiting.add(queues[request], Task(seq, specs[request], b"", 0))
     for second in range(30):
         timers.tick(second)
-        visible = [one for one, queue in queues.items() if not queue.is_hidden]
+        visible = [request for request, queue in queues.items() if not queue.is_hidden]
         assert len(visible) <= 10
         shown.update(visible)
-    assert all(any(all(map(int.__le__, other, one)) for other in shown) for one in amounts)
+    assert all(any(all(map(int.__le__, other, request)) for other in shown) for request in amounts)
 
 
 def test_two_ready_tasks_go_to_two_idle_workers():

@@ -1,4 +1,4 @@
-"""Work to be spread: the hosts take turns, whatever else speaks for one of them, and none of them can hold it up."""
+"""SPREAD scheduling: hosts are used in turn regardless of locality, and no single host can block the work."""
 
 from collections import Counter
 from typing import Any
@@ -19,7 +19,7 @@ def other(index: int) -> bytes:
 
 
 def mesh(seed: int, hosts: int, cpus: int = 2) -> tuple[Simulation, Process]:
-    """Hosts, and a driver that has heard of them."""
+    """Return a simulation, and a driver that knows all its hosts."""
     sim = Simulation(seed, hosts=hosts, cpus=cpus)
     driver = sim.driver("d")
     sim.run_until(lambda: len(driver.core.victim.totals) == hosts, 1.0)
@@ -32,7 +32,7 @@ def spread(driver: Process, **options: Any) -> Spec:
 
 
 def shares(sim: Simulation, kind: type[Task] = Task) -> list[int]:
-    """How many tasks, or actors, each host has started: the most first."""
+    """Return the number of tasks or actors that each host has started, in descending order."""
     of_actors = sim.lives if kind is Creation else {}
     hosts = [worker[:8] for _, owner, seq, _, worker in sim.starts if ((owner, seq) in of_actors) == bool(of_actors)]
     counts = Counter(hosts)
@@ -49,7 +49,7 @@ def done(sim: Simulation, tasks: list[Task], limit: float = 20.0) -> None:
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize(("hosts", "count"), HOSTS_AND_COUNTS)
-def test_tasks_submitted_together(hosts: int, count: int, seed: int) -> None:
+def test_tasks_submitted_together_are_spread_evenly(hosts: int, count: int, seed: int) -> None:
     sim, driver = mesh(seed, hosts)
     spec = spread(driver)
     done(sim, [sim.submit(driver, spec, program("work", seconds=0.2)) for _ in range(count)])
@@ -58,7 +58,7 @@ def test_tasks_submitted_together(hosts: int, count: int, seed: int) -> None:
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize(("hosts", "count"), HOSTS_AND_COUNTS)
-def test_tasks_one_after_the_other(hosts: int, count: int, seed: int) -> None:
+def test_sequential_tasks_are_spread_evenly(hosts: int, count: int, seed: int) -> None:
     sim, driver = mesh(seed, hosts)
     spec = spread(driver)
     for _ in range(count):
@@ -68,7 +68,7 @@ def test_tasks_one_after_the_other(hosts: int, count: int, seed: int) -> None:
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("maker", [0, 2])
-def test_tasks_whose_argument_lies_on_one_host(maker: int, seed: int) -> None:
+def test_tasks_are_spread_regardless_of_where_their_argument_is_stored(maker: int, seed: int) -> None:
     sim, driver = mesh(seed, 3)
     there = driver.core.new_spec(driver.peer, "big", {"CPU": m.UNIT, f"node:{other(maker).hex()}": 1})
     big = sim.submit(driver, there, program("big"))
@@ -93,8 +93,8 @@ def actors(sim: Simulation, driver: Process, count: int, *, lends: bool = True) 
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize(("hosts", "count"), [*HOSTS_AND_COUNTS, (3, 40)])
-def test_actors(hosts: int, count: int, seed: int) -> None:
-    """Those that need no CPU once they are made may be more than there are CPUs."""
+def test_actors_are_spread_evenly(hosts: int, count: int, seed: int) -> None:
+    """Actors that need no CPU after creation may outnumber the CPUs."""
     sim, driver = mesh(seed, hosts)
     handles = actors(sim, driver, count)
     sim.run_until(lambda: all(handle.actor.peer for handle in handles), 20.0)
@@ -102,7 +102,7 @@ def test_actors(hosts: int, count: int, seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_actors_where_workers_of_this_program_are_still_attached(seed: int) -> None:
+def test_actors_are_spread_while_workers_of_the_program_are_still_attached(seed: int) -> None:
     sim, driver = mesh(seed, 3)
     plain = sim.spec(driver)
     done(sim, [sim.submit(driver, plain, program("work", seconds=0.1)) for _ in range(30)])
@@ -112,7 +112,7 @@ def test_actors_where_workers_of_this_program_are_still_attached(seed: int) -> N
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_host_that_is_full_is_passed_over(seed: int) -> None:
+def test_full_host_is_skipped(seed: int) -> None:
     sim, driver = mesh(seed, 3)
     full = driver.core.new_spec(driver.peer, "g", {"CPU": m.UNIT, f"node:{other(1).hex()}": 1})
     held = [sim.submit(driver, full, program("hang")) for _ in range(2)]
@@ -129,7 +129,7 @@ def test_a_host_that_is_full_is_passed_over(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_where_all_hosts_are_full_the_first_that_has_room_takes_it(seed: int) -> None:
+def test_task_goes_to_the_first_host_with_capacity_if_all_are_full(seed: int) -> None:
     sim, driver = mesh(seed, 3)
     plain = sim.spec(driver)
     busy = [sim.submit(driver, plain, program("work", seconds=2.0 + index)) for index in range(6)]
@@ -141,7 +141,7 @@ def test_where_all_hosts_are_full_the_first_that_has_room_takes_it(seed: int) ->
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_hosts_that_die_fall_silent_or_join_hold_nothing_up(seed: int) -> None:
+def test_dead_or_unresponsive_hosts_do_not_block_tasks(seed: int) -> None:
     sim, driver = mesh(seed, 4)
     spec = spread(driver)
     tasks = [sim.submit(driver, spec, program("work", seconds=0.1)) for _ in range(60)]
@@ -163,8 +163,8 @@ def test_tasks_behind_a_long_one_go_to_hosts_that_have_nothing_to_do(seed: int) 
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_where_actors_have_filled_all_hosts_the_first_that_ends_makes_room(seed: int) -> None:
-    """Tasks of that shape ran there before: what was told of their demands does not count for the next."""
+def test_task_runs_where_an_actor_exits_if_actors_fill_all_hosts(seed: int) -> None:
+    """Tasks of the same shape ran there before. Replies to their demands must not affect the next task."""
     sim, driver = mesh(seed, 3)
     spec = spread(driver)
     for _ in range(6):
@@ -183,7 +183,7 @@ def test_where_actors_have_filled_all_hosts_the_first_that_ends_makes_room(seed:
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("cpus", [2, 4])
-def test_actors_behind_tasks_of_the_same_shape(cpus: int, seed: int) -> None:
+def test_actors_are_spread_after_tasks_of_the_same_shape(cpus: int, seed: int) -> None:
     sim, driver = mesh(seed, 3, cpus)
     spec = spread(driver)
     for _ in range(6):

@@ -1,4 +1,4 @@
-"""Hypothesis in the place of fate: it chooses what is submitted, killed, stopped, cancelled, and shrinks what fails."""
+"""Hypothesis chooses what to submit, kill, suspend and cancel, and shrinks failing sequences."""
 
 import random
 

@@ -1,4 +1,4 @@
-"""Streams across hosts: every item once and in order, whichever process dies; what is not read ends."""
+"""Streams across hosts deliver every item once and in order despite process deaths. Abandoned streams stop."""
 
 import pytest
 
@@ -34,7 +34,7 @@ def test_a_reader_gets_each_item_once_though_workers_and_hosts_die(seed: int, cu
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_consumer_on_another_host_than_owner_and_producer_reads_what_the_owner_passes_on(seed: int) -> None:
+def test_consumer_on_a_third_host_reads_items_that_the_owner_passes_on(seed: int) -> None:
     """The generator belongs to a program; a task on a third host reads its items by reference."""
     sim = Simulation(seed, hosts=3, cpus=1)
     driver = sim.driver("d")
@@ -45,7 +45,7 @@ def test_a_consumer_on_another_host_than_owner_and_producer_reads_what_the_owner
     ticket = driver.core.nested.promote(items)
     sim.carry_out_all(driver)
     sim.run_until(lambda: ticket is None or ticket.status != m.PENDING, 10.0)
-    oids = [driver.core.references.oid(one) for one in items]
+    oids = [driver.core.references.oid(item) for item in items]
     use = sim.submit(driver, on(driver, other(2)), program("borrow", oids=oids))
     sim.kill(next(worker for worker in sim.live_workers() if worker.core.thief.running is not None))
     reader = Reader(sim, driver, task)
@@ -110,7 +110,7 @@ def test_a_stream_that_is_dropped_or_cancelled_half_read_stops(seed: int, how: s
 
 @pytest.mark.parametrize("cuts", [0.0, 0.2])
 @pytest.mark.parametrize("seed", SEEDS)
-def test_items_lost_with_their_host_come_again_with_the_retry(seed: int, cuts: float) -> None:
+def test_items_lost_with_their_host_are_restored_by_the_retry(seed: int, cuts: float) -> None:
     sim = Simulation(seed, hosts=3, cpus=1)
     sim.cuts = cuts
     driver, borrower = sim.driver("d"), sim.driver("b", other(2))
@@ -121,16 +121,16 @@ def test_items_lost_with_their_host_come_again_with_the_retry(seed: int, cuts: f
     lent = borrow(sim, driver, (task.outputs or [])[5], borrower)
     sim.run(sim.now + sim.rng.uniform(0.0, 0.01))
     sim.kill_host(sim.hosts[other(1)], sim.rng.choice([0.01, 0.5]))
-    over = task.status != m.PENDING
+    finished = task.status != m.PENDING
     sim.run_until(lambda: reader.ended, 60.0)
-    if over:
-        return  # news of all items came at once, and late: nothing is made again of a stream that is over
+    if finished:
+        return  # all items were reported late, in one batch: the stream had finished, so there is no retry to test
     assert (reader.seen, reader.failure) == (["stored"] * 20, None)
     assert get(sim, borrower, [lent])[0][0] == m.STORED
     ends_clean(sim, [(driver, task), (borrower, lent)])
 
 
-def test_an_item_that_was_lost_after_its_stream_was_retried_or_over_is_lost() -> None:
+def test_lost_items_of_a_stream_without_retries_fail() -> None:
     sim = Simulation(1, hosts=2, cpus=1)
     driver = sim.driver("d")
     spec = on(driver, other(1), num_returns=-1, max_retries=0)

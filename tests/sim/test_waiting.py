@@ -1,4 +1,4 @@
-"""A long wait is told what holds it up: once, with names and the way out. A wait for work is not."""
+"""A long wait gets one warning that names its cause and a remedy. A wait for running work gets none."""
 
 from typing import Any
 
@@ -18,17 +18,17 @@ LONG_S = (LOOKS + 1) * LOOK_S
 
 @pytest.fixture(params=SEEDS)
 def sim(request: pytest.FixtureRequest) -> Simulation:
-    made = Simulation(request.param, hosts=2, cpus=1)
-    made.warnings = []
-    for host in made.hosts.values():
+    simulation = Simulation(request.param, hosts=2, cpus=1)
+    simulation.warnings = []
+    for host in simulation.hosts.values():
         host.core.host.label = lambda slot, boxes=host.boxes: (
-            "A" if (boxes[slot].owner, boxes[slot].seq) in made.lives else "f"
+            "A" if (boxes[slot].owner, boxes[slot].seq) in simulation.lives else "f"
         )
-    return made
+    return simulation
 
 
 def wait(sim: Simulation, process: Process, *entries: Entry) -> None:
-    """Wait for these as a thread does."""
+    """Register a wait for these entries, as a blocked thread does."""
     waiter = object()
     for entry in entries:
         entry.waiter = [waiter]
@@ -41,7 +41,7 @@ def named(process: Process, name: str, shape: dict[str, int], **options: Any) ->
     return process.core.new_spec(process.peer, name, shape, **options)
 
 
-def test_actors_that_hold_all_cpus_are_named_with_the_way_out(sim: Simulation) -> None:
+def test_warning_names_the_actors_that_hold_all_cpus_and_a_remedy(sim: Simulation) -> None:
     driver = sim.driver("d")
     actors = [sim.create(driver, program("actor", lends=False)) for _ in range(2)]
     sim.run_until(lambda: all(handle.actor.peer for handle in actors), 5.0)
@@ -50,9 +50,9 @@ def test_actors_that_hold_all_cpus_are_named_with_the_way_out(sim: Simulation) -
     wait(sim, driver, *tasks)
     wait(sim, driver, tasks[0])
     sim.run(sim.now + 5 * LONG_S)
-    (told,) = sim.warnings or []
-    assert "short waits for CPU 1: 2 of 2 CPUs are held by actors A (2)" in told
-    assert "num_cpus=0" in told
+    (reported,) = sim.warnings or []
+    assert "short waits for CPU 1: 2 of 2 CPUs are held by actors A (2)" in reported
+    assert "num_cpus=0" in reported
 
 
 def test_in_a_large_mesh_the_explanation_says_that_it_counts_only_some_nodes():
@@ -63,15 +63,15 @@ def test_in_a_large_mesh_the_explanation_says_that_it_counts_only_some_nodes():
     sim.run_until(lambda: all(handle.actor.peer for handle in actors), 15.0)
     wait(sim, driver, sim.submit(driver, named(driver, "short", {"CPU": m.UNIT}), program("work")))
     sim.run(sim.now + 2 * LONG_S)
-    (told,) = sim.warnings
-    assert "short waits for CPU 1: on 8 of 10 nodes, 8 of 8 CPUs are held by actors" in told
+    (reported,) = sim.warnings
+    assert "short waits for CPU 1: on 8 of 10 nodes, 8 of 8 CPUs are held by actors" in reported
 
 
-def test_a_task_behind_a_long_one_is_told_of_it_but_not_one_of_many_alike(sim: Simulation) -> None:
+def test_task_queued_behind_long_tasks_warns_unless_they_run_the_same_function(sim: Simulation) -> None:
     driver = sim.driver("d")
     long = [sim.submit(driver, sim.spec(driver), program("work", seconds=200.0)) for _ in range(4)]
     sim.run_until(lambda: len(sim.starts) == 2, 5.0)
-    wait(sim, driver, long[3])  # the third and fourth are behind those that run, as they were meant to be
+    wait(sim, driver, long[3])  # the third and fourth tasks are queued behind their own function, which is normal
     wait(sim, driver, long[0])
     sim.run(sim.now + 2 * LONG_S)
     assert sim.warnings == []
@@ -81,11 +81,11 @@ def test_a_task_behind_a_long_one_is_told_of_it_but_not_one_of_many_alike(sim: S
     assert sim.warnings == [], "some of it runs"
     wait(sim, driver, short)
     sim.run(sim.now + 2 * LONG_S)
-    (told,) = sim.warnings or []
-    assert "short waits for CPU 0.5: 2 of 2 CPUs are held by tasks f (2, for " in told
+    (reported,) = sim.warnings or []
+    assert "short waits for CPU 0.5: 2 of 2 CPUs are held by tasks f (2, for " in reported
 
 
-def test_what_runs_or_is_made_of_what_runs_is_no_stall(sim: Simulation) -> None:
+def test_waiting_for_a_running_task_or_its_dependents_causes_no_warning(sim: Simulation) -> None:
     driver = sim.driver("d")
     spec = sim.spec(driver)
     first = sim.submit(driver, spec, program("work", seconds=100.0))
@@ -100,14 +100,14 @@ def test_what_runs_or_is_made_of_what_runs_is_no_stall(sim: Simulation) -> None:
 
 
 def explained(sim: Simulation, process: Process, entry: Entry) -> str:
-    found: list[str] = []
-    process.core.reasons.explain(entry, lambda reason, _: found.append(reason.text), sim.now)
+    texts: list[str] = []
+    process.core.reasons.explain(entry, lambda reason, _: texts.append(reason.text), sim.now)
     sim.carry_out_all(process)
-    sim.run_until(lambda: bool(found), 5.0)
-    return found[0]
+    sim.run_until(lambda: bool(texts), 5.0)
+    return texts[0]
 
 
-def test_an_actor_says_what_it_runs(sim: Simulation) -> None:
+def test_actor_reports_its_running_call(sim: Simulation) -> None:
     driver = sim.driver("d")
     handle = sim.create(driver, program("actor"))
     sim.run_until(lambda: bool(handle.actor.peer), 5.0)
@@ -121,19 +121,19 @@ def test_an_actor_says_what_it_runs(sim: Simulation) -> None:
     assert "has not responded" in explained(sim, driver, busy)
 
 
-def test_a_call_does_not_wait_for_others_while_its_actor_has_places(sim: Simulation) -> None:
+def test_call_is_not_reported_as_blocked_while_its_actor_has_spare_concurrency(sim: Simulation) -> None:
     driver = sim.driver("d")
     handle = sim.create(driver, program("actor"), places=2)
     sim.run_until(lambda: bool(handle.actor.peer), 5.0)
     sim.call(driver, handle, program("work", seconds=50.0))
     sim.run(sim.now + 10.0)
     actor = sim.processes[handle.actor.peer].core
-    actor.receive(driver.peer, AskWhy(1, b"", 99, []), sim.now)  # of a call that is on its way, or was just answered
-    told = [effect.message.text for effect in actor.effects if isinstance(effect, Send)]
-    assert told == ["is about to start"]
+    actor.receive(driver.peer, AskWhy(1, b"", 99, []), sim.now)  # a call that is in flight or has just finished
+    reported = [effect.message.text for effect in actor.effects if isinstance(effect, Send)]
+    assert reported == ["is about to start"]
 
 
-def test_an_actor_that_calls_itself_and_actors_that_call_each_other_are_told_once(sim: Simulation) -> None:
+def test_deadlock_between_two_actors_is_reported_once(sim: Simulation) -> None:
     driver = sim.driver("d")
     first, second = (sim.create(driver, program("actor")) for _ in range(2))
     sim.run_until(lambda: bool(first.actor.peer and second.actor.peer), 5.0)
@@ -157,25 +157,25 @@ def test_an_actor_that_calls_itself_and_actors_that_call_each_other_are_told_onc
     calls(a, b, second)
     calls(b, a, first)
     sim.run(sim.now + 5 * LONG_S)
-    (told,) = sim.warnings or []
-    assert "an actor that waits for this one: they are deadlocked" in told
+    (reported,) = sim.warnings or []
+    assert "an actor that waits for this one: they are deadlocked" in reported
     assert held[0].status == m.PENDING
 
 
-def test_a_host_that_does_not_answer_is_named_to_the_program_that_waits_for_bytes_on_it(sim: Simulation) -> None:
+def test_warning_names_the_unresponsive_host_of_a_pending_transfer(sim: Simulation) -> None:
     driver = sim.driver("d")
     spec = sim.spec(driver)
     tasks = [sim.submit(driver, spec, program("big", seconds=0.2)) for _ in range(8)]
     sim.run_until(lambda: all(task.status != m.PENDING for task in tasks), 10.0)
-    (far, *_) = (task for task in tasks if driver.core.places.is_away(task))
-    ticket = driver.core.places.localize([far])
+    (remote, *_) = (task for task in tasks if driver.core.places.is_away(task))
+    ticket = driver.core.places.localize([remote])
     assert ticket is not None
-    driver.core.effects.clear()  # the bytes take for ever
+    driver.core.effects.clear()  # the transfer never finishes
     wait(sim, driver, ticket)
     sim.run(sim.now + 2 * LONG_S)
     assert sim.warnings == [], "its node answers: they are only slow"
-    here, there = (sim.hosts[peer[:8]] for peer in (driver.peer, far.value[2]))
+    here, there = (sim.hosts[peer[:8]] for peer in (driver.peer, remote.value[2]))
     sim.partition(here, there, 9 * LONG_S, noticed=(False, False))
     sim.run(sim.now + 8 * LONG_S)
-    (told,) = sim.warnings or []
-    assert f"bytes of an object are stored on node {there.id.hex()}, which has not responded" in told
+    (reported,) = sim.warnings or []
+    assert f"bytes of an object are stored on node {there.id.hex()}, which has not responded" in reported

@@ -1,4 +1,4 @@
-"""What a program answers to those that watch it: each row is one that the wire takes, and says what is so."""
+"""A driver's replies to monitoring queries: every row can be encoded, and is accurate."""
 
 from collections import Counter
 from typing import Any
@@ -17,7 +17,7 @@ DAY_S = 86_400.0
 
 
 class Watched(Simulation):
-    """Keeps the answers, instead of taking them to a node that has asked nothing."""
+    """Collects monitoring replies instead of delivering them to the node, which sent no query."""
 
     def __init__(self, seed: int) -> None:
         self.seen: list[Seen] = []
@@ -30,7 +30,7 @@ class Watched(Simulation):
             super()._send(process, to, message)
 
     def look(self, process: Process, *what: str, limit: int = 100, **filters: Any) -> Seen:
-        """Ask a process, and wait for its answer."""
+        """Query a process, and wait for its reply."""
         self.seen.clear()
         process.core.looks.looked(node_peer(NODE), Look(1, list(what), filters, 0.0, limit, 0.0, []), self.now)
         self.carry_out_all(process)
@@ -45,13 +45,13 @@ def sim(request: pytest.FixtureRequest) -> Watched:
 
 def states(seen: Seen, function: str) -> Counter[str]:
     """Return {state: tasks} of a function in rows of the kind "open"."""
-    found: Counter[str] = Counter()
+    counts: Counter[str] = Counter()
     for _, name, state, count, *_ in (row for row in seen.rows if row[0] == "open"):
-        found[state] += count * (name == function)
-    return +found
+        counts[state] += count * (name == function)
+    return +counts
 
 
-def test_what_waits_is_counted_with_its_reason(sim: Watched) -> None:
+def test_pending_tasks_are_counted_with_their_reason(sim: Watched) -> None:
     driver = sim.driver("d")
     spec = sim.spec(driver)
     long = [sim.submit(driver, spec, program("work", seconds=DAY_S)) for _ in range(20)]
@@ -63,10 +63,10 @@ def test_what_waits_is_counted_with_its_reason(sim: Watched) -> None:
     (queued,) = (row for row in seen.rows if row[2] == "QUEUED")
     assert "CPU" in queued[4]
     assert queued[5]
-    assert sim.look(driver, "open").rows  # a reason that is known is not asked for again
+    assert sim.look(driver, "open").rows  # uses the cached reason
 
 
-def test_a_long_queue_is_estimated_by_its_ends(sim: Watched, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_counts_of_a_long_queue_are_estimated_from_its_two_ends(sim: Watched, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_reports, "COUNTED_MAX", 10)
     driver = sim.driver("d")
     spec = sim.spec(driver)
@@ -76,7 +76,7 @@ def test_a_long_queue_is_estimated_by_its_ends(sim: Watched, monkeypatch: pytest
     assert 90 <= sum(states(sim.look(driver, "open"), "f").values()) <= 110
 
 
-def test_tasks_are_listed_one_by_one_and_may_be_chosen(sim: Watched) -> None:
+def test_tasks_are_listed_individually_and_can_be_filtered(sim: Watched) -> None:
     driver = sim.driver("d")
     spec = sim.spec(driver)
     tasks = [sim.submit(driver, spec, program("work", seconds=DAY_S)) for _ in range(6)]
@@ -89,14 +89,14 @@ def test_tasks_are_listed_one_by_one_and_may_be_chosen(sim: Watched) -> None:
     (waiting,) = sim.look(driver, "task", state="WAITING").rows
     assert waiting[3:5] == ("f", "WAITING")
     wanted = driver.peer + tasks[4].seq.to_bytes(8, "big")
-    (one,) = sim.look(driver, "task", task=wanted).rows
-    assert one[1] == (driver.peer, tasks[4].seq)
+    (match,) = sim.look(driver, "task", task=wanted).rows
+    assert match[1] == (driver.peer, tasks[4].seq)
     origin = sim.look(driver, "origin", tasks=wanted + bytes(24)).rows
     assert [row[:2] for row in origin if row[0] == "origin"] == [("origin", (driver.peer, tasks[4].seq))]
 
 
-def test_who_asks_for_one_task_hears_of_no_other(sim: Watched) -> None:
-    """An actor that runs a call and a program with a failure of its own were once in each answer."""
+def test_filtering_by_task_id_returns_no_other_task(sim: Watched) -> None:
+    """The filters must also apply to an actor's running calls and to tasks that failed without running."""
     driver = sim.driver("d")
     handle = sim.create(driver, program("actor", lends=False))
     call = sim.call(driver, handle, program("work", seconds=DAY_S))
@@ -109,7 +109,7 @@ def test_who_asks_for_one_task_hears_of_no_other(sim: Watched) -> None:
     assert sim.look(actor, "task", function="g").rows == ()
 
 
-def test_why_an_object_or_an_actor_is_not_there(sim: Watched) -> None:
+def test_query_explains_why_an_object_or_actor_is_not_ready(sim: Watched) -> None:
     driver = sim.driver("d")
     tasks = [sim.submit(driver, sim.spec(driver), program("work", seconds=DAY_S)) for _ in range(3)]
     handle = sim.create(driver, program("actor"))
@@ -128,8 +128,8 @@ def test_actors_and_their_calls_have_a_state(sim: Watched) -> None:
     for _ in range(3):
         sim.call(driver, alive, program("work", seconds=DAY_S))
     sim.run(sim.now + 1.0)
-    found = {row[1]: row[4] for row in sim.look(driver, "actor").rows}
-    assert Counter(found.values()) == {"ALIVE": 2, "PENDING_CREATION": 2}
+    actor_states = {row[1]: row[4] for row in sim.look(driver, "actor").rows}
+    assert Counter(actor_states.values()) == {"ALIVE": 2, "PENDING_CREATION": 2}
     seen = sim.look(driver, "open")
     assert sum(states(seen, "A.m").values()) == 3
     process = sim.processes[alive.actor.peer]
@@ -138,13 +138,13 @@ def test_actors_and_their_calls_have_a_state(sim: Watched) -> None:
     assert states(sim.look(process, "open"), "A.m") == {"RUNNING": 1}
     sim.kill(process)
     sim.run(sim.now + 2.0)
-    assert found[alive.actor.oid] == "ALIVE"
+    assert actor_states[alive.actor.oid] == "ALIVE"
     assert {row[1]: row[4] for row in sim.look(driver, "actor").rows}[alive.actor.oid] == "DEAD"
     failed = sim.look(driver, "failure", "task").rows
     assert {row[0] for row in failed if "ActorDiedError" in row} == {"failure", "failed"}
 
 
-def test_a_process_that_shows_nothing_says_so(sim: Watched) -> None:
+def test_process_without_runtime_callbacks_returns_no_rows(sim: Watched) -> None:
     driver = sim.driver("d")
     assert sim.look(driver, "metric", "debug").rows == ()
     assert sim.look(driver, "profile").rows == ()
