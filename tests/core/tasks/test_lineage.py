@@ -1,4 +1,4 @@
-"""One owner whose results lie on hosts that die: what is kept, what runs again, and what says why it does not."""
+"""Lineage reconstruction in one owner: what is recorded, what is rerun, and the errors when that is impossible."""
 
 from typing import Any
 
@@ -47,10 +47,10 @@ class Owner:
         self.core.check()
 
     def said(self, to: bytes, kind: type[Any] = object) -> list[Any]:
-        """Return and forget what one peer was told; of the node, without demands."""
-        found = [e.message for e in self.core.effects if isinstance(e, Send) and e.to == to]
+        """Return and clear the messages sent to a peer, except demands."""
+        messages = [e.message for e in self.core.effects if isinstance(e, Send) and e.to == to]
         self.core.effects[:] = [e for e in self.core.effects if not (isinstance(e, Send) and e.to == to)]
-        return [message for message in found if isinstance(message, kind) and not isinstance(message, m.Demand)]
+        return [message for message in messages if isinstance(message, kind) and not isinstance(message, m.Demand)]
 
     def steal(self, peer: bytes = MAKER) -> None:
         self.epoch += 1
@@ -71,7 +71,7 @@ class Owner:
         self.hear(peer, m.Done([(seq, attempt, status, value, *([list(inside)] if inside else []))], [], []))
 
     def result(self, *deps: Entry, **call: Any) -> Task:
-        """A task whose result lies on the other host."""
+        """Return a task whose result is stored on the remote host."""
         if MAKER not in self.core.victim.thieves:
             self.steal()
         task = self.submit(*deps, **call)
@@ -91,15 +91,15 @@ class Owner:
         return ticket
 
     def pulls_fail(self) -> list[bytes]:
-        """Every pull finds nothing; returns the objects."""
-        asked = [one for pull in self.said(NODE, m.Pull) for one in pull.objects]
+        """Fail every pending pull, and return the IDs of the objects."""
+        asked = [request for pull in self.said(NODE, m.Pull) for request in pull.objects]
         for oid, *_ in asked:
             self.hear(NODE, m.Pulled([(oid, m.ERROR, LOST)]))
         self.tick()
         return [oid for oid, *_ in asked]
 
-    def made_again(self, *wanted: Entry) -> tuple[int, int]:
-        """The other host is lost, and what lay there wanted: returns (seq, attempt) of the run that makes it again."""
+    def start_reconstruction(self, *wanted: Entry) -> tuple[int, int]:
+        """Kill the remote host and request these objects. Return (seq, attempt) of the rerun."""
         self.lose()
         self.localize(*wanted)
         self.pulls_fail()
@@ -126,7 +126,7 @@ def owner() -> Owner:
     return Owner()
 
 
-def test_a_lost_result_is_made_again_when_it_is_wanted_and_keeps_its_id(owner: Owner) -> None:
+def test_lost_result_is_reconstructed_on_demand_with_the_same_id(owner: Owner) -> None:
     task = owner.result()
     oid = owner.oid(task)
     owner.lose()
@@ -146,7 +146,7 @@ def test_a_lost_result_is_made_again_when_it_is_wanted_and_keeps_its_id(owner: O
     assert not owner.core.lineage
 
 
-def test_a_copy_on_this_host_is_better_than_a_second_run(owner: Owner) -> None:
+def test_local_copy_avoids_reconstruction(owner: Owner) -> None:
     task = owner.result()
     owner.lose()
     ticket = owner.localize(task)
@@ -157,7 +157,7 @@ def test_a_copy_on_this_host_is_better_than_a_second_run(owner: Owner) -> None:
     assert not owner.core.tasks.open
 
 
-def test_inputs_that_were_let_go_of_are_made_again_first(owner: Owner) -> None:
+def test_freed_inputs_are_reconstructed_first(owner: Owner) -> None:
     first = owner.result()
     second = owner.result(first)
     third = owner.result(second, first)
@@ -178,7 +178,7 @@ def test_inputs_that_were_let_go_of_are_made_again_first(owner: Owner) -> None:
     assert len(freed) == 3, "and their bytes with them"
 
 
-def test_small_inputs_are_kept_with_what_needs_them(owner: Owner) -> None:
+def test_inline_inputs_are_kept_in_the_lineage(owner: Owner) -> None:
     owner.steal()
     small = owner.submit()
     owner.done(small, m.INLINE, b"small")
@@ -192,7 +192,7 @@ def test_small_inputs_are_kept_with_what_needs_them(owner: Owner) -> None:
     assert deps == [[(m.INLINE, b"small", None)]]
 
 
-def test_several_results_are_made_by_one_run_and_only_those_lost_are_replaced(owner: Owner) -> None:
+def test_rerun_with_multiple_returns_replaces_only_lost_results(owner: Owner) -> None:
     spec = owner.core.new_spec(D, "many", CPU, num_returns=3)
     owner.steal()
     task = owner.submit(spec=spec)
@@ -200,7 +200,7 @@ def test_several_results_are_made_by_one_run_and_only_those_lost_are_replaced(ow
     owner.done(task, m.MANY, [(m.STORED, places[0], []), (m.STORED, places[1], []), (m.INLINE, b"x", [])])
     outputs = task.outputs
     assert outputs is not None
-    seq, attempt = owner.made_again(*outputs)
+    seq, attempt = owner.start_reconstruction(*outputs)
     again = [(m.STORED, (3, 10, NEAR), []), (m.STORED, (4, 10, NEAR), []), (m.INLINE, b"x", [])]
     owner.done((seq, attempt), m.MANY, again, peer=NEAR)
     assert [output.value for output in outputs] == [(3, 10, NEAR), (2, 10, NEAR), b"x"]
@@ -219,10 +219,10 @@ def pair(owner: Owner, *, spec: Any = None) -> tuple[Task, list[Entry]]:
 AGAIN = [(m.STORED, (3, 10, NEAR), []), (m.STORED, (4, 10, NEAR), [])]
 
 
-def test_what_was_lost_with_a_result_is_made_by_the_same_run(owner: Owner) -> None:
-    """One run for each would cost a retry for each: with max_retries=1 all but the first were lost."""
+def test_one_rerun_restores_all_results_lost_with_the_same_node(owner: Owner) -> None:
+    """A rerun per result would use a retry each, so max_retries=1 would recover only the first."""
     _, outputs = pair(owner)
-    seq, attempt = owner.made_again(outputs[0])
+    seq, attempt = owner.start_reconstruction(outputs[0])
     owner.done((seq, attempt), m.MANY, AGAIN, peer=NEAR)
     assert [output.value for output in outputs] == [(3, 10, NEAR), (4, 10, NEAR)]
     assert owner.localize(*outputs) is None
@@ -232,29 +232,29 @@ def test_what_was_lost_with_a_result_is_made_by_the_same_run(owner: Owner) -> No
     assert not owner.core.lineage
 
 
-def test_what_was_lost_with_it_and_only_others_need_is_told_to_its_home(owner: Owner) -> None:
+def test_restored_sibling_held_only_by_borrowers_is_reported_to_the_home_node(owner: Owner) -> None:
     _, outputs = pair(owner)
     first, second = outputs
     oid = owner.oid(second)
     owner.core.nested.promote([second])
     owner.core.references.drop(second)
-    seq, attempt = owner.made_again(first)
+    seq, attempt = owner.start_reconstruction(first)
     owner.said(NODE)
     owner.done((seq, attempt), m.MANY, AGAIN, peer=NEAR)
     assert m.Resolve([(oid, m.STORED, (4, 10, NEAR), [])]) in owner.said(NODE)
-    owner.hear(NODE, Missing([(oid, 2, MAKER)]))  # asked before that was told
+    owner.hear(NODE, Missing([(oid, 2, MAKER)]))  # this request crossed the Resolve
     assert not owner.work()
     owner.hear(NODE, Forget([oid]))
     owner.core.references.drop(first)
     assert not owner.core.lineage
 
 
-def test_what_lay_with_it_and_has_a_copy_here_stays_where_it_is(owner: Owner) -> None:
+def test_sibling_result_with_a_local_copy_is_not_replaced(owner: Owner) -> None:
     _, outputs = pair(owner)
     owner.localize(outputs[1])
     [pull] = owner.said(NODE, m.Pull)
     owner.hear(NODE, m.Pulled([(pull.objects[0][0], m.STORED, (9, 10, NODE))]))
-    seq, attempt = owner.made_again(outputs[0])
+    seq, attempt = owner.start_reconstruction(outputs[0])
     owner.done((seq, attempt), m.MANY, AGAIN, peer=NEAR)
     assert [output.value for output in outputs] == [(3, 10, NEAR), (2, 10, MAKER)]
     assert m.FreeSegments([(NEAR, 4, True)]) in owner.said(NODE)
@@ -262,16 +262,16 @@ def test_what_lay_with_it_and_has_a_copy_here_stays_where_it_is(owner: Owner) ->
 
 def test_a_result_that_is_small_the_second_time_is_inline(owner: Owner) -> None:
     task = owner.result()
-    seq, attempt = owner.made_again(task)
+    seq, attempt = owner.start_reconstruction(task)
     owner.done((seq, attempt), m.INLINE, b"small", peer=NEAR)
     assert owner.core.places.location(task) == (m.INLINE, b"small")
     assert not owner.core.lineage
 
 
-def test_references_inside_are_those_of_the_run_that_counts(owner: Owner) -> None:
+def test_nested_references_come_from_the_rerun(owner: Owner) -> None:
     task = owner.result()
     owner.core.nested.promote([task])
-    seq, attempt = owner.made_again(task)
+    seq, attempt = owner.start_reconstruction(task)
     inner = object_id(NEAR, 5)
     owner.done((seq, attempt), peer=NEAR, value=(7, 1000, NEAR), inside=[inner])
     told = owner.said(NODE)
@@ -280,10 +280,10 @@ def test_references_inside_are_those_of_the_run_that_counts(owner: Owner) -> Non
     assert m.Release([(inner, 1, True)]) in owner.said(NODE)
 
 
-# Who asks.
+# Requests for lost objects.
 
 
-def test_a_task_that_could_not_have_its_argument_waits_and_is_charged_nothing(owner: Owner) -> None:
+def test_task_with_a_lost_argument_waits_without_using_a_retry(owner: Owner) -> None:
     task = owner.result()
     place = task.value
     owner.lose()
@@ -300,7 +300,7 @@ def test_a_task_that_could_not_have_its_argument_waits_and_is_charged_nothing(ow
     assert (user.status, user.attempt) == (m.INLINE, 0)
 
 
-def test_a_task_that_missed_what_was_made_again_meanwhile_goes_out_at_once(owner: Owner) -> None:
+def test_task_is_resent_at_once_if_its_argument_was_already_reconstructed(owner: Owner) -> None:
     task = owner.result()
     user = owner.submit(task)
     owner.core.places.moved_to(task, m.STORED, (7, 1000, NEAR))
@@ -308,7 +308,7 @@ def test_a_task_that_missed_what_was_made_again_meanwhile_goes_out_at_once(owner
     assert [work[0] for work in owner.work(MAKER)][-1] == user.seq
 
 
-def test_a_task_that_is_starved_for_ever_fails(owner: Owner) -> None:
+def test_task_fails_after_losing_its_arguments_too_often(owner: Owner) -> None:
     task = owner.result()
     user = owner.submit(task)
     for _ in range(STARVED_MAX):
@@ -318,7 +318,7 @@ def test_a_task_that_is_starved_for_ever_fails(owner: Owner) -> None:
     assert user.value[0] == "ObjectLostError"
 
 
-def test_a_starved_task_that_was_cancelled_is_over(owner: Owner) -> None:
+def test_cancelled_task_with_a_lost_argument_resolves_as_cancelled(owner: Owner) -> None:
     task = owner.result()
     user = owner.submit(task)
     owner.core.unresolved.cancel(user, 0.0)
@@ -326,7 +326,7 @@ def test_a_starved_task_that_was_cancelled_is_over(owner: Owner) -> None:
     assert user.value[0] == "TaskCancelledError"
 
 
-def test_a_starved_task_with_a_time_limit_is_not_timed_while_it_waits(owner: Owner) -> None:
+def test_timeout_is_suspended_while_a_lost_argument_is_recovered(owner: Owner) -> None:
     task = owner.result()
     user = owner.submit(task, spec=owner.core.new_spec(D, "g", CPU, timeout_s=1.0))
     assert user.timer
@@ -334,7 +334,7 @@ def test_a_starved_task_with_a_time_limit_is_not_timed_while_it_waits(owner: Own
     assert not user.timer
 
 
-def test_what_others_could_not_get_is_read_from_this_host_if_it_can_be(owner: Owner) -> None:
+def test_owner_tries_to_copy_a_missing_object_before_reconstructing_it(owner: Owner) -> None:
     task = owner.result()
     owner.core.nested.promote([task])
     owner.said(NODE)
@@ -345,7 +345,7 @@ def test_what_others_could_not_get_is_read_from_this_host_if_it_can_be(owner: Ow
     assert owner.said(NODE) == [m.Resolve([(owner.oid(task), m.STORED, task.value, [])])]
 
 
-def test_the_home_may_ask_for_what_the_owner_let_go_of_until_no_holder_is_left(owner: Owner) -> None:
+def test_released_result_can_be_reconstructed_while_borrowers_hold_it(owner: Owner) -> None:
     task = owner.result()
     oid = owner.oid(task)
     owner.core.nested.promote([task])
@@ -361,7 +361,7 @@ def test_the_home_may_ask_for_what_the_owner_let_go_of_until_no_holder_is_left(o
     assert not owner.core.lineage
 
 
-def test_an_input_that_only_others_have_is_borrowed_from_them(owner: Owner) -> None:
+def test_rerun_borrows_an_input_that_only_borrowers_still_hold(owner: Owner) -> None:
     first = owner.result()
     oid = owner.oid(first)
     second = owner.result(first)
@@ -382,7 +382,7 @@ def test_an_input_that_only_others_have_is_borrowed_from_them(owner: Owner) -> N
     assert second.value[2] == NEAR
 
 
-def test_an_owner_asked_for_what_is_elsewhere_by_now_says_where(owner: Owner) -> None:
+def test_owner_replies_to_a_stale_missing_report_with_the_current_location(owner: Owner) -> None:
     task = owner.result()
     owner.core.nested.promote([task])
     owner.said(NODE)
@@ -417,7 +417,7 @@ def test_a_borrower_asks_the_home_where_a_lost_object_is_now(owner: Owner) -> No
 
 
 @pytest.mark.parametrize("end", ["home", "node", "answer"])
-def test_a_borrower_hears_that_an_object_is_lost_for_good(owner: Owner, end: str) -> None:
+def test_borrower_gets_an_error_for_an_unrecoverable_object(owner: Owner, end: str) -> None:
     oid = object_id(STRANGER, 3)
     entry = owner.core.references.borrow(oid, counted=True)
     owner.core.fetch(entry)
@@ -437,7 +437,7 @@ def test_a_borrower_hears_that_an_object_is_lost_for_good(owner: Owner, end: str
     assert (entry.status, entry.value[0]) == (m.ERROR, name)
 
 
-# What cannot be made again.
+# Objects that cannot be reconstructed.
 
 
 def lost(owner: Owner, task: Entry) -> str:
@@ -457,7 +457,7 @@ def test_a_task_without_retries_is_not_run_again(owner: Owner) -> None:
     assert f"f needs object {oid.hex()} to recompute it, and once has max_retries=0" in text
 
 
-def test_retries_and_second_runs_come_out_of_one_budget(owner: Owner) -> None:
+def test_reconstruction_counts_against_max_retries(owner: Owner) -> None:
     spec = owner.core.new_spec(D, "twice", CPU, max_retries=1)
     task = owner.result(spec=spec)
     owner.lose()
@@ -470,7 +470,7 @@ def test_retries_and_second_runs_come_out_of_one_budget(owner: Owner) -> None:
     assert "twice was started 2 times, the most that max_retries=1 allows" in owner.failure(task)
 
 
-def test_runs_that_memory_cost_do_not_count_against_second_runs(owner: Owner) -> None:
+def test_oom_retries_do_not_count_against_reconstruction(owner: Owner) -> None:
     spec = owner.core.new_spec(D, "h", CPU, max_retries=1, oom_retries=2)
     owner.steal()
     task = owner.submit(spec=spec)
@@ -480,7 +480,7 @@ def test_runs_that_memory_cost_do_not_count_against_second_runs(owner: Owner) ->
     owner.steal(OTHER_MAKER)
     owner.done(task, peer=OTHER_MAKER)
     assert (task.status, task.attempt) == (m.STORED, 1)
-    seq, attempt = owner.made_again(task)
+    seq, attempt = owner.start_reconstruction(task)
     owner.hear(NODE, m.WorkerDied(NEAR, 1, 9, D, seq, attempt, "oom", ""))
     owner.now += 1.0
     owner.tick()
@@ -499,7 +499,7 @@ def test_a_replay_with_another_number_of_items_is_not_used(owner: Owner, items: 
     owner.done(task, m.ITEM, (0, m.STORED, owner.place(), []))
     owner.done(task, m.ITEM, (1, m.INLINE, b"x", []))
     owner.done(task, m.END, 2)
-    replay = owner.made_again(task.outputs[0])
+    replay = owner.start_reconstruction(task.outputs[0])
     for index in range(items):
         owner.done(replay, m.ITEM, (index, m.INLINE, b"y", []), peer=NEAR)
     owner.done(replay, m.END, items, peer=NEAR)
@@ -517,15 +517,15 @@ def test_a_stream_that_was_closed_early_is_not_replayed(owner: Owner) -> None:
     assert not owner.core.lineage
 
 
-def test_a_run_that_fails_this_time_is_told(owner: Owner) -> None:
+def test_failed_rerun_is_reported_once_as_object_lost(owner: Owner) -> None:
     task = owner.result()
-    seq, attempt = owner.made_again(task)
+    seq, attempt = owner.start_reconstruction(task)
     owner.done((seq, attempt), m.FAILED, b"error", peer=NEAR)
     assert "f was run again to recompute it, and failed: it raised an exception this time" in owner.failure(task)
     assert not [effect for effect in owner.core.effects if isinstance(effect, UnhandledError)], "it is told once"
 
 
-def test_an_input_that_was_put_and_let_go_of_is_told(owner: Owner) -> None:
+def test_error_names_a_freed_put_input(owner: Owner) -> None:
     put = owner.core.references.put(m.STORED, (3, 10, D), [])
     nested = owner.core.references.put(m.INLINE, b"x", [])
     task, other = owner.result(put), owner.result(held=[nested])
@@ -538,14 +538,14 @@ def test_an_input_that_was_put_and_let_go_of_is_told(owner: Owner) -> None:
     assert f"f needs object {owner.oid(nested).hex()}" in owner.failure(other)
 
 
-def test_a_result_from_the_time_before_there_were_other_hosts_is_told(owner: Owner) -> None:
+def test_error_explains_that_a_single_host_keeps_no_lineage(owner: Owner) -> None:
     owner.hear(NODE, m.MembersChanged([CPU]))
     task = owner.result()
     assert not owner.core.lineage
     assert "when the mesh had one host" in lost(owner, task)
 
 
-def test_what_an_actor_gave_is_not_made_again(owner: Owner) -> None:
+def test_actor_results_are_not_reconstructed(owner: Owner) -> None:
     actor = owner.core.new_spec(D, "A", CPU, num_returns=-1, options={"max_calls": 1})
     handle = owner.core.submission.new_actor(actor, b"x", None, 0, name="A", ordered=True)
     owner.core.submission.start_actor(handle, owner.now)
@@ -560,7 +560,7 @@ def test_what_an_actor_gave_is_not_made_again(owner: Owner) -> None:
     assert "it was put, came from an actor" in lost(owner, call)
 
 
-def test_an_actor_whose_argument_is_lost_before_it_is_made_waits_for_it(owner: Owner) -> None:
+def test_actor_creation_waits_for_reconstruction_of_a_lost_argument(owner: Owner) -> None:
     argument = owner.result()
     spec = owner.core.new_spec(D, "A", CPU, num_returns=-1, max_retries=0, options={"max_calls": 1})
     owner.steal(NEAR)
@@ -580,10 +580,10 @@ def test_an_actor_whose_argument_is_lost_before_it_is_made_waits_for_it(owner: O
     assert handle.actor.peer == NEAR
 
 
-def test_what_was_made_again_is_listed_with_the_function_that_made_it(owner: Owner) -> None:
+def test_reconstructed_object_is_listed_with_its_function(owner: Owner) -> None:
     task = owner.result()
     assert [row[:4] for row in owner.core.references.listed()] == [(owner.oid(task), m.STORED, 1000, task.value[0])]
-    seq, attempt = owner.made_again(task)
+    seq, attempt = owner.start_reconstruction(task)
     owner.done((seq, attempt), peer=NEAR, value=(7, 2000, NEAR))
     [row] = owner.core.references.listed()
     assert row[:4] == (owner.oid(task), m.STORED, 2000, 7)
@@ -592,7 +592,7 @@ def test_what_was_made_again_is_listed_with_the_function_that_made_it(owner: Own
     assert owner.core.references.listed() == []
 
 
-def test_no_room_for_a_copy_is_no_loss(owner: Owner) -> None:
+def test_full_store_does_not_trigger_reconstruction(owner: Owner) -> None:
     task = owner.result()
     ticket = owner.localize(task)
     owner.hear(NODE, m.Pulled([(owner.oid(task), m.ERROR, ("StoreFullError", "no room", {}))]))
@@ -611,7 +611,7 @@ def test_a_run_whose_input_failed_meanwhile_ends_at_once(owner: Owner) -> None:
     assert owner.core.tasks.open == 0
 
 
-def test_two_that_need_the_same_input_have_it_made_once(owner: Owner) -> None:
+def test_shared_input_is_reconstructed_once(owner: Owner) -> None:
     first = owner.result()
     children = [owner.result(first), owner.result(first)]
     owner.core.references.drop(first)
@@ -628,7 +628,7 @@ def test_two_that_need_the_same_input_have_it_made_once(owner: Owner) -> None:
     assert [child.value[2] for child in children] == [NEAR, NEAR]
 
 
-# The budget.
+# The lineage size limit.
 
 
 def test_the_largest_of_the_oldest_goes_first_and_says_so(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -649,7 +649,7 @@ def test_the_largest_of_the_oldest_goes_first_and_says_so(owner: Owner, monkeypa
     assert not owner.core.lineage
 
 
-def test_stored_arguments_are_held_and_go_when_the_store_is_full(owner: Owner) -> None:
+def test_stored_arguments_are_held_until_the_store_is_full(owner: Owner) -> None:
     owner.steal()
     args = owner.core.references.put(m.STORED, (3, 1000, D), [])
     args.refs = 0
@@ -661,7 +661,7 @@ def test_stored_arguments_are_held_and_go_when_the_store_is_full(owner: Owner) -
     assert "the store needed the space" in lost(owner, task)
 
 
-def test_stored_arguments_serve_a_second_run(owner: Owner) -> None:
+def test_rerun_reuses_stored_arguments(owner: Owner) -> None:
     owner.steal()
     args = owner.core.references.put(m.STORED, (3, 1000, D), [])
     args.refs = 0
@@ -678,10 +678,10 @@ def test_stored_arguments_serve_a_second_run(owner: Owner) -> None:
     assert Recycle([3]) in owner.core.effects
 
 
-# The thief.
+# The worker's side.
 
 
-def test_a_thief_says_which_arguments_it_could_not_have_and_runs_what_it_can() -> None:
+def test_worker_reports_lost_arguments_and_runs_other_tasks() -> None:
     effects: list[Effect] = []
     core = WorkerCore(NEAR, effects, Timers(), lambda status: (None, None, ""), lambda message: None)
     core.receive(NODE, m.Attach(D, 1, D, CPU, [], {}), 0.0)

@@ -1,4 +1,4 @@
-"""Streams: what a new attempt is told, what is accepted once, how a generator stops that nobody reads."""
+"""Streaming generators: retries, duplicate and lost items, and generators without a reader."""
 
 from typing import Any
 
@@ -19,7 +19,7 @@ def begin(driver: Driver, **options: Any) -> Task:  # noqa: F811
 
 
 def item(driver: Driver, task: Task, index: int, peer: bytes = W) -> list[Any]:  # noqa: F811
-    """An item comes; returns what the worker is told."""
+    """Deliver an item, and return the messages sent to the worker."""
     driver.hear(peer, m.Done([(task.seq, task.attempt, m.ITEM, (index, m.INLINE, b"i", []))], [], []))
     return driver.said(peer)
 
@@ -32,7 +32,7 @@ def again(driver: Driver, task: Task, peer: bytes) -> None:  # noqa: F811
     driver.said()
 
 
-def test_a_second_attempt_is_told_how_far_the_reader_is(driver: Driver) -> None:  # noqa: F811
+def test_retry_receives_the_readers_position(driver: Driver) -> None:  # noqa: F811
     task = begin(driver, options={"backpressure": 1})
     for index in range(3):
         assert item(driver, task, index) == []
@@ -52,7 +52,7 @@ def test_a_second_attempt_is_told_how_far_the_reader_is(driver: Driver) -> None:
     assert driver.core.tasks.streams._taken == {}
 
 
-def test_a_stream_without_backpressure_is_told_nothing(driver: Driver) -> None:  # noqa: F811
+def test_stream_without_backpressure_sends_no_acknowledgements(driver: Driver) -> None:  # noqa: F811
     task = begin(driver)
     driver.core.tasks.streams.consumed(task, 0)
     assert item(driver, task, 0) == []
@@ -60,7 +60,7 @@ def test_a_stream_without_backpressure_is_told_nothing(driver: Driver) -> None: 
     assert driver.said(W) == []
 
 
-def test_an_abandoned_generator_is_stopped_and_its_count_is_of_no_interest(driver: Driver) -> None:  # noqa: F811
+def test_abandoned_generator_is_stopped_without_an_item_count_check(driver: Driver) -> None:  # noqa: F811
     task = begin(driver)
     item(driver, task, 0)
     driver.core.tasks.streams.abandon(task, 0)
@@ -70,7 +70,7 @@ def test_an_abandoned_generator_is_stopped_and_its_count_is_of_no_interest(drive
     assert task.status == m.INLINE
 
 
-def test_one_that_was_abandoned_before_it_began_stops_at_its_first_item(driver: Driver) -> None:  # noqa: F811
+def test_stream_abandoned_before_it_starts_stops_at_its_first_item(driver: Driver) -> None:  # noqa: F811
     task = driver.submit(driver.core.new_spec(D, "g", CPU, num_returns=-1))
     driver.core.tasks.streams.abandon(task, 0)
     assert driver.said(W) == []
@@ -96,7 +96,7 @@ THERE = FAR + b"worker.."
 
 
 def far_stream(driver: Driver, **options: Any) -> Task:  # noqa: F811
-    """A stream of another host, with two items whose bytes lie there."""
+    """Return a stream that runs on another host and has stored two items there."""
     task = driver.submit(driver.core.new_spec(D, "g", CPU, num_returns=-1, **options))
     driver.steal(THERE)
     for index in range(2):
@@ -111,7 +111,7 @@ def stored(driver: Driver, task: Task, index: int, peer: bytes, *inside: bytes) 
 
 
 def await_items(driver: Driver, task: Task) -> list[tuple[int, bool]]:  # noqa: F811
-    """Wait for both items, whose bytes cannot be had; returns what becomes of them, as it does."""
+    """Wait for both lost items. Return a list that receives (index, whether it was replayed) for each."""
     heard: list[tuple[int, bool]] = []
     assert task.outputs is not None
     for item in task.outputs[:2]:
@@ -123,7 +123,7 @@ def await_items(driver: Driver, task: Task) -> list[tuple[int, bool]]:  # noqa: 
     return heard
 
 
-def test_items_lost_with_their_node_are_had_from_the_next_attempt(driver: Driver) -> None:  # noqa: F811
+def test_items_lost_with_their_node_are_recovered_from_the_retry(driver: Driver) -> None:  # noqa: F811
     task = far_stream(driver, max_retries=1)
     heard = await_items(driver, task)
     driver.hear(NODE, m.NodeGone(FAR, "killed"))
@@ -145,7 +145,7 @@ def test_items_lost_with_their_node_are_had_from_the_next_attempt(driver: Driver
     assert await_items(driver, task) == [(0, False), (1, False)]
 
 
-def test_an_item_that_cannot_be_had_though_its_node_lives_is_lost_after_a_while(driver: Driver) -> None:  # noqa: F811
+def test_unavailable_item_on_a_live_node_times_out(driver: Driver) -> None:  # noqa: F811
     task = far_stream(driver)
     heard = await_items(driver, task)
     assert heard == []
@@ -155,11 +155,11 @@ def test_an_item_that_cannot_be_had_though_its_node_lives_is_lost_after_a_while(
     assert driver.core.tasks.streams._missed == {}
 
 
-def test_what_is_no_stream_is_not_waited_for(driver: Driver) -> None:  # noqa: F811
+def test_result_of_an_ordinary_task_is_not_awaited_as_a_stream_item(driver: Driver) -> None:  # noqa: F811
     assert not driver.core.tasks.streams.await_item(driver.submit(), (1, 1, THERE), 0.0, lambda made, now: None)
 
 
-def test_an_actor_is_no_stream_with_a_reader() -> None:
+def test_actor_creation_is_not_treated_as_an_abandoned_stream() -> None:
     caller = Caller()
     handle = caller.create(restarts=1)
     caller.made(handle)
@@ -177,7 +177,7 @@ def test_a_worker_ends_a_stream_without_a_reader(worker: Worker) -> None:  # noq
     assert (running.stopped, running.may_yield()) == (m.END, True)
 
 
-def test_a_worker_ends_a_stream_whose_victim_is_dead(worker: Worker) -> None:  # noqa: F811
+def test_worker_stops_a_stream_whose_owner_is_dead(worker: Worker) -> None:  # noqa: F811
     worker.work(1, options={"backpressure": 1}, returns=-1)
     running = worker.core.next(0.0)
     worker.core.item(running, m.INLINE, b"i", [], 0.0)

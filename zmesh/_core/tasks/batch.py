@@ -10,11 +10,11 @@ BATCH_TASKS_MAX = 256
 BATCH_BYTES_MAX = 256 * 1024
 SEARCHED_PER_SPEC, SMALL_BYTES_MAX = 32, 16 * 1024
 
-Known = dict[int, ref[Spec]]  # {spec index: function} that a worker has, as long as this process has it
+Known = dict[int, ref[Spec]]  # {spec index: function} sent to a worker; weak, so unused ones can be dropped
 
 
 class Batch:
-    """One message in the making. `specs` and `tasks` are as Work and Call carry them, `size` is about their bytes."""
+    """A message being built. `specs` and `tasks` are the fields of Work and Call; `size` estimates their bytes."""
 
     __slots__ = ("size", "specs", "tasks")
 
@@ -27,7 +27,7 @@ class Batch:
         """Add a task. Its worker has the functions in `known`."""
         spec, args = task.spec, task.args
         if spec.index not in known:
-            self._tell(spec, known)
+            self._add_spec(spec, known)
         if task.inputs is None and type(args) is bytes:
             self.tasks.append((task.seq, task.attempt, spec.index, task.depth, args))
             self.size += len(args) + 16
@@ -36,12 +36,12 @@ class Batch:
             self.tasks.append((task.seq, task.attempt, spec.index, task.depth, args, deps))
             self.size += sum(len(dep[1]) for dep in deps if type(dep[1]) is bytes) + len(args) + 64
 
-    def _tell(self, spec: Spec, known: Known) -> None:
-        """Add a function. The worker is to forget functions without a task or caller here."""
+    def _add_spec(self, spec: Spec, known: Known) -> None:
+        """Add a function, and make the worker drop those that this process no longer references."""
         # Searching for them with each of thousands of small functions would take quadratic time.
         is_due = len(spec.blob) > SMALL_BYTES_MAX or not spec.index % (len(known) // SEARCHED_PER_SPEC + 1)
-        gone = [index for index, one in known.items() if one() is None] if is_due else []
-        for index in gone:
+        unused = [index for index, spec_ref in known.items() if spec_ref() is None] if is_due else []
+        for index in unused:
             del known[index]
             self.specs.append((index,))
         known[spec.index] = ref(spec)

@@ -1,7 +1,7 @@
 """A worker's records of a received function, the call in progress, and its arguments on other hosts.
 
-Shared by the two halves that take work: the thief's, and the actor's. Plain data but for `Arguments`, which has what
-lies on other hosts copied here before a call that needs it starts.
+Both task workers and actors use these records. They are plain data, except for `Arguments`, which copies remote
+arguments to this host before the call that needs them starts.
 """
 
 from collections import deque
@@ -13,7 +13,7 @@ from zmesh._core.store.pulls import Pulls
 from zmesh._wire.ids import PeerID, object_id
 from zmesh._wire.messages import ABANDONED, END, ERROR, PENDING, STORED
 
-RUN_DECAY = 0.9  # of a function's longest run, per run
+RUN_DECAY = 0.9  # the factor by which a function's peak run time decays with each run
 # The ERROR of a task that was cancelled in a worker's queue. The status CANCELLED is for tasks that had started.
 NOT_STARTED: tuple[str, str, dict[str, Any]] = ("TaskCancelledError", "it was cancelled before it started", {})
 
@@ -26,11 +26,11 @@ class WorkSpec:
     def __init__(self, record: Any) -> None:
         self.index, self.job, self.name, self.num_returns, self.options, self.digest, self.blob = record
         self.peak_s: float | None = None  # decayed maximum of its run time here
-        self.longest_s = -1.0  # since the last Done; negative: it did not run
+        self.longest_s = -1.0  # the longest run since the last Done; negative if there was none
         self.calls = 0
 
     def ran(self, seconds: float) -> None:
-        """It ran once, for so long."""
+        """Record the duration of one run."""
         self.calls += 1
         peak_s = self.peak_s
         self.peak_s = seconds if peak_s is None or seconds > peak_s else max(seconds, peak_s * RUN_DECAY)
@@ -39,7 +39,7 @@ class WorkSpec:
 
 
 class Running:
-    """The task under way."""
+    """The task or actor call that is being executed."""
 
     __slots__ = (
         "args",
@@ -64,44 +64,44 @@ class Running:
         self.seq: int = record[0]
         self.attempt: int = record[1]
         self.depth: int = record[3]
-        # INLINE bytes, or (segment, nbytes, producer, key): on this host. The same holds for the places of `deps`.
+        # Inline bytes, or a location (segment, nbytes, producer, key) on this host. Those in `deps` are local too.
         self.args = record[4]
         self.deps = record[5] if len(record) > 5 else ()
-        self.copies: list[Copy] = []  # of far arguments, held while it runs
+        self.copies: list[Copy] = []  # local copies of remote arguments, held while the task runs
         self.started = started
-        self.cancelled = False  # its owner wants it ended
-        self.items = 0  # sent of a stream
-        self.taken = 0  # of those, taken by the reader
-        self.unpacked = False  # its arguments are; only calls of actors say so
-        self.stopped: int | None = None  # how a stream is to end where it yields next: END or CANCELLED
+        self.cancelled = False  # its owner has requested cancellation
+        self.items = 0  # the number of stream items sent
+        self.taken = 0  # the number of stream items that the reader has consumed
+        self.unpacked = False  # whether the arguments have been deserialized; set only for actor calls
+        self.stopped: int | None = None  # END or CANCELLED if the stream must stop at its next yield
 
     def consumed(self, count: int) -> None:
-        """The reader took so many items in all, or is gone."""
+        """Record the total number of items that the reader has consumed, or ABANDONED if it is gone."""
         if count == ABANDONED:
             self.stopped = END
         else:
             self.taken = max(self.taken, count)
 
     def may_yield(self) -> bool:
-        """Whether a stream may go on. One that is to end may: it ends where it yields."""
+        """Return whether back-pressure lets the stream continue. A stopped stream may, so that it can exit."""
         ahead_max = self.spec.options.get("backpressure", 0)
         return self.stopped is not None or not ahead_max or self.items - self.taken < ahead_max
 
 
 class Arguments:
-    """Far arguments of calls that have not started.
+    """Prefetches the remote arguments of calls that have not started.
 
     Args:
-        pulls: copies of what lies on other hosts.
+        pulls: Manages local copies of remote objects.
     """
 
     def __init__(self, pulls: Pulls) -> None:
         self._pulls = pulls
-        # {(sender, seq) not started: {key of its far argument: copy}}
+        # {(sender, seq) of a queued call: {key of a remote argument: its local copy}}
         self.awaited: dict[tuple[PeerID, int], dict[Any, Copy]] = {}
 
     def fetch(self, sender: PeerID, records: Iterable[Any]) -> None:
-        """Have what lies on other hosts copied here, while other calls run."""
+        """Start copying the remote arguments of these calls to this host, while other calls run."""
         for record in records:
             if len(record) > 5 or type(record[4]) is not bytes:
                 self._fetch(sender, record)
@@ -119,31 +119,32 @@ class Arguments:
                     copies[key] = self._pulls.want(oid, place)
 
     def forget(self, sender: PeerID, records: Iterable[Any]) -> None:
-        """These will not run here: let go of what was fetched for them."""
+        """Release the prefetched arguments of calls that will not run here."""
         if self.awaited:
             for record in records:
                 for copy in self.awaited.pop((sender, record[0]), {}).values():
                     self._pulls.drop(copy)
 
     def awaits(self, sender: PeerID, record: Any) -> bool:
-        """Whether arguments of that call were not here when it came."""
+        """Return whether the call had remote arguments when it arrived."""
         return (sender, record[0]) in self.awaited
 
     def ready(self, sender: PeerID, record: Any) -> bool:
-        """Whether all of its arguments are here, or lost."""
+        """Return whether all argument transfers of the call have finished or failed."""
         return all(copy.status != PENDING for copy in self.awaited.get((sender, record[0]), {}).values())
 
     def lost(self, sender: PeerID, record: Any) -> list[Any]:
-        """Return [key, segment, producer] of each argument that could not be had, once it is known of all of them."""
+        """Return (key, segment, producer) of each lost argument, or nothing while transfers are pending."""
         copies = self.awaited.get((sender, record[0]), {})
-        gone = [key for key, one in copies.items() if one.status == ERROR and one.value[0] == "ObjectLostError"]
-        if not gone or not self.ready(sender, record):
+        lost_keys = [key for key, copy in copies.items() if copy.status == ERROR and copy.value[0] == "ObjectLostError"]
+        if not lost_keys or not self.ready(sender, record):
             return []
-        # Where they were looked for: another call may have asked, and this one names where they were made again.
-        return [(key, copies[key].place[0], copies[key].place[2]) for key in gone]
+        # Report the location that was actually tried. An earlier call may have started the transfer from the old
+        # location, while this call already carries the location of the reconstructed object.
+        return [(key, copies[key].place[0], copies[key].place[2]) for key in lost_keys]
 
     def next_ready(self, sender: PeerID, queue: "deque[Any]") -> Any:
-        """Take the first of these whose arguments are here; None if each waits for some."""
+        """Remove and return the first call whose arguments are ready, or None if there is none."""
         if not self.awaited:
             return queue.popleft()
         for record in queue:
@@ -153,7 +154,7 @@ class Arguments:
         return None
 
     def place(self, running: Running) -> None:
-        """Name the places on this host, or the failures, instead of those on others."""
+        """Replace the locations of remote arguments with those of their local copies, or with the errors."""
         copies = self.awaited.pop((running.victim, running.seq), None)
         if copies is None:
             return
@@ -169,7 +170,7 @@ class Arguments:
             running.args = (*copy.value, copy) if copy.status == STORED else (ERROR, copy.value)
 
     def drop(self, running: Running) -> None:
-        """The call is over: its copies may go."""
+        """Release the argument copies of a finished call."""
         for copy in running.copies:
             self._pulls.drop(copy)
 

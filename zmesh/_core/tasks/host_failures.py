@@ -197,7 +197,9 @@ class HostFailures:
 
     def _is_broken(self, host: NodeID) -> bool:
         """Return whether any function has lately kept failing on a host, but succeeded elsewhere."""
-        return any(host in one.streaks and one.streaks[host].is_reported for one in self._histories.values())
+        return any(
+            host in history.streaks and history.streaks[host].is_reported for history in self._histories.values()
+        )
 
     def _runs_elsewhere(self, spec: Spec, history: History, now: float) -> bool:
         """Return whether a host without recent failures is running the function."""

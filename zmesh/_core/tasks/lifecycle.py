@@ -1,10 +1,11 @@
 """The states of the tasks that this process owns, with retries, time limits and cancellation, up to one outcome.
 
-    WAITING --inputs there--> QUEUED --sent--> LEASED --result, error, cancel--> RESOLVED
+    WAITING --inputs ready--> QUEUED --sent--> LEASED --result, error, cancel--> RESOLVED
                                  ^------------- given back, retried ----'
 
-A success of any attempt resolves an unresolved task. A failure counts only from the current attempt. A give-back is no
-attempt. _core/tasks/victim.py decides which worker runs what, _core/objects/references.py how long results are kept.
+A success of any attempt resolves an unresolved task, but a failure counts only if it comes from the current attempt. A
+task that a worker gives back unstarted has not used an attempt. _core/tasks/victim.py assigns tasks to workers, and
+_core/objects/references.py decides how long results are kept.
 """
 
 from collections import deque
@@ -24,7 +25,7 @@ from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
 from zmesh._wire.messages import CANCELLED, END, ERROR, FAILED, INLINE, MANY, PENDING, RETRYABLE, STORED, Cancel, Kill
 from zmesh._wire.messages.nodes import IT_LEFT
 
-STARVED_MAX = 16  # a task that loses its inputs so often before it starts fails: its hosts have a problem
+STARVED_MAX = 16  # a task fails after losing its inputs this many times before starting: its hosts are faulty
 
 Failure = tuple[str, str, dict[str, Any]]  # (class in zmesh.exceptions, text, attributes): an ERROR value
 
@@ -41,10 +42,10 @@ class OwnedTasks:
     """Tasks of one client.
 
     Args:
-        push: queues a task once its inputs are there: (task, now, front).
-        forget: a queued task was cancelled.
-        ended: a task that concerns an actor was resolved.
-        note: results of a task are stored: called before its arguments are let go of.
+        push: Called with (task, now, front) to queue a task whose inputs are ready.
+        forget: Removes a cancelled task from its queue.
+        ended: Called when an actor's creation task or method call is resolved.
+        note: Called with a task and its stored results before its arguments are released, to record lineage.
     """
 
     def __init__(
@@ -69,26 +70,26 @@ class OwnedTasks:
         self._ended = ended
         self._note = note
         self.streams = OwnedStreams(effects, timers, references, nested, places)
-        # {id() of a pending entry: tasks that wait for it, and others to call}
+        # {id() of a pending entry: the tasks and callbacks that wait for it}
         self.dependents: dict[int, list[Task | Callable[[float], None]]] = {}
         self._propagating: deque[Entry] = deque()  # resolved entries whose dependents are being notified
-        self.retried: dict[int, Task] = {}  # {seq: task} charged at least once and unresolved
+        self.retried: dict[int, Task] = {}  # unresolved tasks that have been retried, by seq
         self.parents: dict[Any, list[Task]] = {}  # {parent task: its unresolved children}, in a worker
-        self._oom_kills: dict[int, int] = {}  # {seq of one in `retried`: how often memory ran out while it ran}
-        self._moves: dict[int, int] = {}  # {seq of one in `retried`: how often its host was stopped while it ran}
+        self._oom_kills: dict[int, int] = {}  # {seq of a retried task: its number of out-of-memory kills}
+        self._moves: dict[int, int] = {}  # {seq of a retried task: how often its host left while it ran}
         self.many: dict[int, Task] = {}  # {seq: unresolved task with other than one result}
         self.open = 0  # unresolved tasks
         self.unseen = UnhandledErrors(effects, timers)
-        self._failed_here: Callable[[Task], None] = lambda task: None
+        self._failure_callback: Callable[[Task], None] = lambda task: None
 
-    def tell_failures(self, told: Callable[[Task], None]) -> None:
-        """Call `told` with each task that fails, unless user code has raised the error."""
-        self._failed_here = told
+    def tell_failures(self, callback: Callable[[Task], None]) -> None:
+        """Set the callback for each task that fails with a system error, as opposed to one raised by user code."""
+        self._failure_callback = callback
 
     # Submission.
 
     def add(self) -> None:
-        """Count an unresolved task that `submit` does not see: one without inputs, or refused."""
+        """Count an unresolved task that bypasses `submit`, because it has no inputs or was rejected."""
         self.open += 1
 
     def submit(self, task: Task, now: float) -> None:
@@ -128,7 +129,7 @@ class OwnedTasks:
                 return
 
     def entry_resolved(self, entry: Entry, now: float) -> None:
-        """An entry got its value or error: tasks that waited for it go on.
+        """Notify the dependents of an entry that has received its value or error.
 
         A failure resolves the dependent tasks and actors, which calls this method again. Such calls only add to a
         queue, so the depth of the stack does not depend on the length of the chain.
@@ -159,12 +160,12 @@ class OwnedTasks:
                 self._push(task, now, False)
 
     def give_value(self, entry: Entry, status: int, value: Any, now: float) -> None:
-        """Give an own entry that no task makes its value or error."""
+        """Resolve an owned entry that is not the result of a task."""
         self._references.give_value(entry, status, value)
         self.entry_resolved(entry, now)
 
-    def _wait_no_more(self, task: Task, entry: Entry) -> None:
-        """The task failed or was cancelled before this input of it had a value, which may never come."""
+    def _remove_dependent(self, task: Task, entry: Entry) -> None:
+        """Unregister a failed or cancelled task from a pending input, which may never resolve."""
         waiting = self.dependents.get(id(entry), [])
         if task in waiting:
             waiting.remove(task)
@@ -176,10 +177,10 @@ class OwnedTasks:
         self.dependents.setdefault(id(entry), []).append(then)
 
     def starved(self, task: Task, tickets: list[Entry], now: float) -> None:
-        """A task that was sent could not have all its inputs, and was not started: it waits for them again.
+        """Make a task wait for its inputs again, because its worker could not fetch them and did not start it.
 
         Args:
-            tickets: one for each of these inputs; they resolve when they can be had, or with why they cannot.
+            tickets: One for each lost input. It resolves when the input is available again, or with an error.
         """
         inputs = task.inputs
         if task.timer:
@@ -206,7 +207,7 @@ class OwnedTasks:
         self.announce(task, now)
 
     def announce(self, task: Task, now: float) -> None:
-        """The task was resolved: those that waited for any of its results go on."""
+        """Notify the dependents of all results of a resolved task."""
         self.entry_resolved(task, now)
         for output in task.outputs or ():
             self.entry_resolved(output, now)
@@ -219,7 +220,7 @@ class OwnedTasks:
     # Outcomes.
 
     def outcome(self, task: Task, result: Any, now: float) -> None:
-        """Take the result that ended a lease of a task, or the late success of an earlier one."""
+        """Handle the result of a leased task, or the late success of an earlier attempt."""
         attempt, status, value = result[1], result[2], result[3]
         if status in (INLINE, STORED):
             if len(result) > 4:
@@ -243,13 +244,13 @@ class OwnedTasks:
         self.announce(task, now)
 
     def late(self, peer: PeerID, result: Any, now: float) -> None:
-        """Take a result that no lease is for: the success of an earlier attempt still counts, all else is dropped."""
+        """Handle a result without a matching lease. Only the success of an earlier attempt is accepted."""
         task = self.retried.get(result[0])
         if task is not None and result[2] in (INLINE, STORED):
             if task.state == QUEUED:
                 self._forget(task)
             elif task.state == LEASED:
-                return  # the attempt under way will resolve it; both give the same
+                return  # the current attempt will resolve it with the same value
             self.outcome(task, result, now)
         elif result[2] == STORED:
             self._references.free_segment(result[3])
@@ -257,7 +258,7 @@ class OwnedTasks:
 
     def _many(self, task: Task, values: list[Any]) -> None:
         assert task.outputs is not None
-        stored = [output for output, one in zip(task.outputs, values, strict=True) if one[0] == STORED]
+        stored = [output for output, result in zip(task.outputs, values, strict=True) if result[0] == STORED]
         if stored:
             self._note(task, stored)
         for output, (status, value, inside) in zip(task.outputs, values, strict=True):
@@ -267,7 +268,7 @@ class OwnedTasks:
         self.resolve(task, INLINE, None)
 
     def _end(self, task: Task, count: int) -> None:
-        """The generator has ended. The items of one that was closed are not counted."""
+        """Finish a stream, and check its item count unless the reader closed it early."""
         assert task.outputs is not None
         if count != len(task.outputs) and not is_abandoned(task):
             text = f"{task.spec.name} gave {len(task.outputs)} items, but {count} when it was retried"
@@ -305,9 +306,9 @@ class OwnedTasks:
         if task.waiter is not None:
             Resolved.add(self._effects, task)
         if status > STORED:
-            self.unseen.failed(task)  # before the value may go, with its last reference
+            self.unseen.failed(task)  # must come first: an unreferenced value is freed below
             if status == ERROR:
-                self._failed_here(task)
+                self._failure_callback(task)
         if task.share is not None or status == STORED:
             self._references.resolved(task, task.spec)
         inputs = task.inputs
@@ -315,7 +316,7 @@ class OwnedTasks:
             task.inputs = None
             for entry in inputs.deps:
                 if entry.status == PENDING and inputs.missing:
-                    self._wait_no_more(task, entry)
+                    self._remove_dependent(task, entry)
                 self._references.drop(entry)
             for entry in inputs.held:
                 self._references.drop(entry)
@@ -334,7 +335,7 @@ class OwnedTasks:
 
     def charged(self, task: Task) -> int:
         """Return how many attempts of an unresolved task count against max_retries, besides the first."""
-        # What memory cost has a count of its own. That hosts come and go is not the fault of a task.
+        # Out-of-memory kills have their own limit, and a host that leaves is not the task's fault.
         return task.attempt - self._oom_kills.get(task.seq, 0) - self._moves.get(task.seq, 0)
 
     def retries_left(self, task: Task) -> float:
@@ -354,7 +355,7 @@ class OwnedTasks:
         return True
 
     def _may_move(self, task: Task) -> bool:
-        """Whether a task whose host was stopped may run elsewhere: any but one that must not run twice."""
+        """Return whether a task whose host has left may run elsewhere. If so, the retry is not charged."""
         if is_abandoned(task) or not task.spec.max_retries:
             return False
         self._moves[task.seq] = self._moves.get(task.seq, 0) + 1
@@ -380,12 +381,12 @@ class OwnedTasks:
         *,
         detail: str = "",
     ) -> None:
-        """The worker died while it executed this task: charge it, and retry or fail it.
+        """Retry or fail a task whose worker died while executing it. This counts as an attempt.
 
         Args:
             how: (exit code, signal name, text).
             reason: why the node killed it, "" if it did not.
-            detail: the same at length.
+            detail: A longer description of `reason`.
         """
         if task.cancelled:
             self._cancelled(task)
@@ -417,7 +418,7 @@ class OwnedTasks:
         self.announce(task, now)
 
     def node_died(self, task: Task, node: NodeID, why: str, now: float) -> None:
-        """The node that may have been running this task is gone: retry or fail it. Only a death is charged."""
+        """Retry or fail a task whose node is gone. This uses up a retry unless the node left gracefully."""
         if task.cancelled:
             self._cancelled(task)
         elif self._may_move(task) if why == IT_LEFT else self._may_retry(task):
@@ -429,7 +430,7 @@ class OwnedTasks:
         self.announce(task, now)
 
     def interrupted(self, task: Task, failure: Any, now: float, *, final: bool) -> None:
-        """The actor died while it may have been running this call: charge it, and retry it or fail it with `failure`.
+        """Retry a call that may have been running when its actor died, or fail it with `failure`.
 
         Args:
             final: the actor will not come back, so there is nothing to retry.
@@ -448,7 +449,7 @@ class OwnedTasks:
         self._effects.append(Send(node_peer(worker[:NODE_ID_BYTES]), Kill(worker, seq, attempt, reason)))
 
     def limit_time(self, task: Task, now: float) -> None:
-        """A task with timeout= was sent, alone: it starts now."""
+        """Start the timeout of a task that was just sent. Such tasks are never batched, so it starts at once."""
         timeout_s = task.spec.timeout_s
         assert timeout_s is not None
         attempt = task.attempt
@@ -457,7 +458,7 @@ class OwnedTasks:
             task.timer = 0
             if task.state == LEASED and task.attempt == attempt and task.thief is not None:
                 self._kill(task.thief.peer, task.seq, attempt, "timeout")
-                # The worker may not have entered the task yet when the node looks: ask again.
+                # Repeat the request: the node ignores it if the worker has not entered the task yet.
                 task.timer = self._timers.set(then + max(0.05, timeout_s / 10), expire)
 
         task.timer = self._timers.set(now + timeout_s, expire)
@@ -465,7 +466,7 @@ class OwnedTasks:
     # Cancellation.
 
     def cancel(self, task: Task, now: float, *, force: bool, recursive: bool) -> None:
-        """Ask that a task end without a result; one that is resolved keeps it, and its error needs no reader."""
+        """Cancel a task. A resolved task keeps its outcome, but its error is no longer reported as unhandled."""
         if task.state == RESOLVED:
             self.unseen.looked(task)
             return
@@ -490,10 +491,10 @@ class OwnedTasks:
         for task in list(self.parents.get(parent, ())):
             self.cancel(task, now, force=False, recursive=True)
 
-    # Looking.
+    # Queries.
 
     def maker_of(self, entry: Entry) -> Task | None:
-        """Return the unresolved task of this process that makes the entry, if there is one."""
+        """Return the unresolved task of this process that produces the entry, if any."""
         if isinstance(entry, Task):
             return entry
         task = self.many.get(entry.seq)

@@ -3,10 +3,11 @@
     bytes lost --Missing--> home --Missing--> owner: runs the task again, and what it needs first
                 <--Fetched--     <--Resolve--
 
-Nothing is made again before a process asks for it, as a copy may be known. A recipe lives as long as the result, or
-what was made from it. It does not hold its inputs: an input that was freed is made again too, under a new ID. An input
-that cannot be made again, as it was put or came out of another process, must still be held by some process. A task may
-run as often as its max_retries allow, whatever the reason. _core/objects/locations.py asks for lost bytes.
+Reconstruction starts only when a process requests the object, because a copy may still exist. The owner keeps a
+*recipe* (the function and its arguments) as long as the result, or any result derived from it, is needed. A recipe does
+not keep its inputs alive: a freed input is recomputed too, under a new ID. An input that cannot be recomputed, because
+it was put or is borrowed, must still be held. Reruns and ordinary retries share the limit max_retries.
+_core/objects/locations.py requests the reconstruction.
 
 Source: ownership and lineage reconstruction, Wang et al., NSDI 2021.
 """
@@ -28,20 +29,20 @@ from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID, node_peer, split_ob
 from zmesh._wire.messages import ERROR, FAILED, INLINE, PENDING, STORED, Resolve
 from zmesh._wire.messages.objects import Forget, Missing, Remember, Seek
 
-LINEAGE_BYTES_MAX = 64 * 1024 * 1024  # of one owner
-RECIPE_BYTES = 512  # of a recipe without its arguments
-EVICT_AMONG = 16  # the largest of so many of the oldest goes first
+LINEAGE_BYTES_MAX = 64 * 1024 * 1024  # per owner
+RECIPE_BYTES = 512  # the estimated size of a recipe without its arguments
+EVICT_AMONG = 16  # eviction picks the largest among this many of the oldest recipes
 _GONE_FROM = "its data is no longer on the node that stored it"
 NOT_MADE_BY_A_TASK = "it was put, came from an actor, or is an item of a stream that cannot be replayed"
 
 Failure = tuple[str, str, dict[str, Any]]  # an ERROR value
-Then = Callable[[Failure | None, float], None]  # called with why it could not be made, and the time
+Then = Callable[[Failure | None, float], None]  # called with the error (None on success) and the time
 Source = Entry | tuple[int, int]  # an input: an entry, or (seq, index) of another recipe
 
 
 @dataclass(slots=True)
 class LineageRecord:
-    """One task with stored results. `why` is "" or why it can never run again; then there is nothing else."""
+    """The recipe for rerunning a task. If it can never rerun, `why` gives the reason and no arguments are kept."""
 
     seq: int
     spec: Spec
@@ -51,20 +52,20 @@ class LineageRecord:
     args: Any = None
     deps: list[Source] = field(default_factory=list)
     nested: list[Entry] = field(default_factory=list)  # refs inside arguments: others must hold them
-    large: Entry | None = None  # of stored arguments, held
+    large: Entry | None = None  # holds the serialized arguments, if they are in the object store
     nbytes: int = 0
     entries: dict[int, Entry] = field(default_factory=dict)  # {index: stored result that this process needs}
-    remembered: dict[int, NodeID] = field(default_factory=dict)  # {index: where it lies} that only others need now
+    remembered: dict[int, NodeID] = field(default_factory=dict)  # {index: node} of results that only borrowers hold
     items: int = 0  # of a stream: how many it yielded
     kept_items: Sequence[int] = ()  # the indexes that a replay must keep; it frees the others as they arrive
-    children: int = 0  # inputs of other recipes
-    again: Task | None = None  # its run under way
+    children: int = 0  # the number of inputs of other recipes that refer to this one
+    again: Task | None = None  # the rerun in progress
     wanted: dict[int, list[Then]] = field(default_factory=dict)  # {index: callbacks that wait for it}
-    gone: dict[NodeID, bool] = field(default_factory=dict)  # {node: True} on which those lay
+    gone: dict[NodeID, bool] = field(default_factory=dict)  # the nodes that stored the results in `wanted`
 
 
 class Lineage:
-    """The recipes of one client, and what is being made again.
+    """The lineage of one client's results, and the reconstructions in progress.
 
     Args:
         needed: whether results may be lost while this process lives: there are other hosts.
@@ -87,21 +88,21 @@ class Lineage:
         self._tasks = tasks
         self._needed = needed
         self._recipes: dict[int, LineageRecord] = {}  # {seq of the task: recipe}
-        self._whole: dict[int, LineageRecord] = {}  # those that can run, oldest first
-        self._nbytes = 0  # of these
-        self._over: list[tuple[LineageRecord, float]] = []  # runs that ended and were not dealt with
-        self._busy = False  # dealing with them
-        self._sought: dict[ObjectID, tuple[Entry, list[Then]]] = {}  # borrowed ones, asked for at their homes
+        self._runnable: dict[int, LineageRecord] = {}  # the recipes that can be rerun, oldest first
+        self._nbytes = 0  # their total size
+        self._finished_runs: list[tuple[LineageRecord, float]] = []  # finished reruns that await `_finish`
+        self._is_finishing = False  # guards `_ended` against recursion
+        self._sought: dict[ObjectID, tuple[Entry, list[Then]]] = {}  # lost borrowed objects, requested from their homes
 
     def __len__(self) -> int:
         return len(self._recipes)
 
-    # What is kept.
+    # Recording and evicting lineage.
 
     def note(self, task: Task, results: list[Entry]) -> None:
-        """A task is about to be resolved, and these results are stored: keep what it takes to make them again.
+        """Record the lineage of a task's stored results, just before the task is resolved.
 
-        What an actor gives is never made again: it comes of the state that the actor had then.
+        Results of actor calls are never reconstructed, because they depend on the actor's state at the time.
         """
         if type(task) is not Task or not self._needed():
             return
@@ -118,7 +119,7 @@ class Lineage:
         else:
             self._keep(recipe, task)
             if recipe.nbytes > LINEAGE_BYTES_MAX:
-                self._evict(recipe)  # alone: it would take all others with it
+                self._evict(recipe)  # otherwise `_trim` would evict the older recipes before it reached this one
             self._trim()
 
     def _keep(self, recipe: LineageRecord, task: Task) -> None:
@@ -142,12 +143,12 @@ class Lineage:
                 parent.children += 1
             else:
                 recipe.deps.append(entry)
-        self._whole[recipe.seq] = recipe
+        self._runnable[recipe.seq] = recipe
         self._nbytes += recipe.nbytes
 
     def _trim(self) -> None:
         while self._nbytes > LINEAGE_BYTES_MAX:
-            oldest = islice(self._whole.values(), EVICT_AMONG)
+            oldest = islice(self._runnable.values(), EVICT_AMONG)
             self._evict(max(oldest, key=lambda recipe: recipe.nbytes))
 
     def _evict(self, recipe: LineageRecord) -> None:
@@ -158,13 +159,13 @@ class Lineage:
         self._drop_unused(self._empty(recipe))
 
     def make_room(self) -> None:
-        """The store is full: what holds arguments there goes."""
-        for recipe in [recipe for recipe in self._whole.values() if recipe.large is not None]:
+        """Evict the recipes whose arguments are in the object store, because it is full."""
+        for recipe in [recipe for recipe in self._runnable.values() if recipe.large is not None]:
             self._evict(recipe)
 
     def _empty(self, recipe: LineageRecord) -> list[LineageRecord]:
-        """Let go of what a recipe has; returns the recipes it needed."""
-        if self._whole.pop(recipe.seq, None) is None:
+        """Release a recipe's arguments, and return the recipes that it depended on."""
+        if self._runnable.pop(recipe.seq, None) is None:
             return []
         self._nbytes -= recipe.nbytes
         parents = [self._recipes[source[0]] for source in recipe.deps if isinstance(source, tuple)]
@@ -185,7 +186,7 @@ class Lineage:
                 del self._recipes[recipe.seq]
 
     def freed(self, entry: Entry, place: Any) -> None:
-        """This process does not need a stored result any longer. If its home counts it, ask when that ends."""
+        """Handle the local release of a stored result. If it is shared, keep the recipe until its home sends Forget."""
         recipe = self._recipes.get(entry.seq)
         if recipe is None or recipe.entries.get(entry.index) is not entry:
             return
@@ -203,28 +204,28 @@ class Lineage:
             if recipe is not None and recipe.remembered.pop(index, None) is not None:
                 self._drop_unused([recipe])
 
-    # What is lost.
+    # Lost objects.
 
     def remake(self, entry: Entry, place: Any, why: str, then: Then) -> None:
-        """Have the bytes of a stored entry made again, which cannot be had at that place; `then` hears of the end.
+        """Reconstruct a stored entry whose data is no longer at `place`, and call `then` with the outcome.
 
-        The entry has its new place, or value, by then. Nothing happens before the next tick.
+        By then, the entry has its new location or value. Nothing happens before the next tick.
         """
         entry.refs += 1
 
-        def over(failure: Failure | None, now: float) -> None:
+        def on_done(failure: Failure | None, now: float) -> None:
             then(failure, now)
             self._references.drop(entry)
 
         if _is_borrowed(entry):
-            self._seek(entry, place, over)
+            self._seek(entry, place, on_done)
         else:
-            self._timers.set(0.0, lambda now: self._remake(entry, place, why, over, now))
+            self._timers.set(0.0, lambda now: self._remake(entry, place, why, on_done, now))
 
     def _remake(self, entry: Entry, place: Any, why: str, then: Then, now: float) -> None:
         recipe = self._recipes.get(entry.seq)
-        if entry.status != STORED or _spot(entry.value) != _spot(place):
-            then(None, now)  # it was made again already
+        if entry.status != STORED or _segment_key(entry.value) != _segment_key(place):
+            then(None, now)  # it has already been reconstructed
         elif recipe is None or recipe.entries.get(entry.index) is not entry:
             failure = self._lost(self._references.oid(entry), why, self._maker_unknown(entry))
             streams = self._tasks.streams
@@ -240,14 +241,14 @@ class Lineage:
         return NOT_MADE_BY_A_TASK
 
     def recover(self, entry: Entry, then: Then) -> None:
-        """As `remake`, of an entry that another process could not get: a copy that this host can have will do."""
+        """Recover an entry that another process could not fetch: try to copy it here, and otherwise reconstruct it."""
         place = entry.value
         if _is_borrowed(entry) or not self._places.is_away(entry):
             self.remake(entry, place, _GONE_FROM, then)
             return
         entry.refs += 1
 
-        def looked() -> None:
+        def on_copied() -> None:
             status, value = self._places.location(entry)
             if status == ERROR and value[0] == "ObjectLostError":
                 self.remake(entry, place, value[1], then)
@@ -255,17 +256,17 @@ class Lineage:
                 self._timers.set(0.0, lambda now: then(value if status == ERROR else None, now))
             self._references.drop(entry)
 
-        self._places.when_local([entry], looked)
+        self._places.when_local([entry], on_copied)
 
-    def _want(self, recipe: LineageRecord, index: int, lay_on: NodeID, why: str, then: Then, now: float) -> None:
+    def _want(self, recipe: LineageRecord, index: int, stored_on: NodeID, why: str, then: Then, now: float) -> None:
         """Run the task of a recipe for one of its results, and for all results that were lost with it."""
         if recipe.again is None:
-            chain = self._why_never(recipe)
+            chain = self._find_obstacle(recipe)
             if chain:
                 then(self._lost(self._references.own_id(recipe.seq, index), why, chain), now)
                 return
         recipe.wanted.setdefault(index, []).append(then)
-        recipe.gone[lay_on] = True
+        recipe.gone[stored_on] = True
         if recipe.again is None:
             self._start(recipe, now)
 
@@ -277,30 +278,30 @@ class Lineage:
 
     def _freed_inputs(self, recipe: LineageRecord) -> list[tuple[LineageRecord, int]]:
         """Return what must run first: (recipe, index) of inputs that were freed."""
-        found = []
+        freed = []
         for source in recipe.deps:
             if isinstance(source, tuple):
                 parent, index = self._recipes[source[0]], source[1]
                 if index not in parent.entries and index not in parent.remembered:
-                    found.append((parent, index))
-        return found
+                    freed.append((parent, index))
+        return freed
 
-    def _why_never(self, recipe: LineageRecord) -> str:
-        """Return "" if the task can run again and so can all it needs; else the chain to the one that cannot."""
+    def _find_obstacle(self, recipe: LineageRecord) -> str:
+        """Return why the task cannot be rerun, with the chain of dependencies to the cause, or "" if it can."""
         seen = {recipe.seq: True}
         todo = [(recipe, "")]
         while todo:
-            one, chain = todo.pop()
-            if one.again is not None:
+            current, chain = todo.pop()
+            if current.again is not None:
                 continue
-            reason = self._reason(one)
+            reason = self._reason(current)
             if reason:
                 return f"{chain}{reason}"
-            for parent, index in self._freed_inputs(one):
+            for parent, index in self._freed_inputs(current):
                 if parent.seq not in seen:
                     seen[parent.seq] = True
                     oid = self._references.own_id(parent.seq, index).hex()
-                    todo.append((parent, f"{chain}{one.spec.name} needs object {oid} to recompute it, and "))
+                    todo.append((parent, f"{chain}{current.spec.name} needs object {oid} to recompute it, and "))
         return ""
 
     def _reason(self, recipe: LineageRecord) -> str:
@@ -317,23 +318,23 @@ class Lineage:
         return ""
 
     def _start(self, recipe: LineageRecord, now: float) -> None:
-        """Run it again, and before it the tasks that make its freed inputs."""
+        """Rerun a task, after the tasks that produce its freed inputs."""
         todo = [recipe]
         started = []
         while todo:
-            one = todo[-1]
-            first = [parent for parent, _ in self._freed_inputs(one) if parent.again is None]
-            if one.again is not None or not first:
+            current = todo[-1]
+            prerequisites = [parent for parent, _ in self._freed_inputs(current) if parent.again is None]
+            if current.again is not None or not prerequisites:
                 todo.pop()
-                if one.again is None:
-                    self._run(one, now)
-                    started.append(one)
+                if current.again is None:
+                    self._run(current, now)
+                    started.append(current)
             else:
-                todo += first
-        for one in started:
-            assert one.again is not None
-            if one.again.status != PENDING:  # an input had failed
-                self._ended(one, now)
+                todo += prerequisites
+        for current in started:
+            assert current.again is not None
+            if current.again.status != PENDING:  # an input had failed
+                self._ended(current, now)
 
     def _run(self, recipe: LineageRecord, now: float) -> None:
         deps, borrowed = [], []
@@ -368,15 +369,15 @@ class Lineage:
             self._references.drop(entry)
 
     def _ended(self, recipe: LineageRecord, now: float) -> None:
-        """A run is over. If it fails others that wait for it, they are dealt with here, however long the chain."""
-        self._over.append((recipe, now))
-        if self._busy:
+        """Process a finished rerun. Failures of dependent reruns are queued, so that long chains do not recurse."""
+        self._finished_runs.append((recipe, now))
+        if self._is_finishing:
             return
-        self._busy = True
-        for one in self._over:  # which grows meanwhile
-            self._finish(*one)
-        self._over.clear()
-        self._busy = False
+        self._is_finishing = True
+        for run in self._finished_runs:  # which grows meanwhile
+            self._finish(*run)
+        self._finished_runs.clear()
+        self._is_finishing = False
 
     def _finish(self, recipe: LineageRecord, now: float) -> None:
         task, recipe.again = recipe.again, None
@@ -386,55 +387,55 @@ class Lineage:
         wanted, recipe.wanted = recipe.wanted, {}
         results = _results(task)
         if task.status not in (FAILED, ERROR):
-            for index in self._lost_besides(recipe, wanted):
+            for index in self._also_lost(recipe, wanted):
                 self._adopt(recipe, index, results[index])
         recipe.gone.clear()
-        for index, thens in wanted.items():
+        for index, waiters in wanted.items():
             failure = self._failure(recipe, index, task)
             if failure is None:
                 self._adopt(recipe, index, results[index])
-            for then in thens:
+            for then in waiters:
                 then(failure, now)
         self._tasks.unseen.looked(task)  # callers that wanted the value get its error
         for entry in [results[index] for index in recipe.kept_items] if recipe.items else results:
             self._references.drop(entry)
         self._drop_unused([recipe])
 
-    def _lost_besides(self, recipe: LineageRecord, wanted: dict[int, list[Then]]) -> list[int]:
-        """Return the other results that lay on the same nodes. Restoring them in this run saves retries."""
+    def _also_lost(self, recipe: LineageRecord, wanted: dict[int, list[Then]]) -> list[int]:
+        """Return the other results that were stored on the same nodes. Restoring them in this run saves retries."""
         entries = {index: entry for index, entry in recipe.entries.items() if entry.status == STORED}
-        found = [index for index, entry in entries.items() if self._places.is_away(entry)]
-        places = {index: _node(entries[index].value) for index in found} | recipe.remembered
+        remote = [index for index, entry in entries.items() if self._places.is_away(entry)]
+        places = {index: _node(entries[index].value) for index in remote} | recipe.remembered
         return [index for index, node in places.items() if node in recipe.gone and index not in wanted]
 
     def _failure(self, recipe: LineageRecord, index: int, task: Task) -> Failure | None:
         if task.status not in (FAILED, ERROR):
             return None
-        told = task.value[1] if task.status == ERROR else "it raised an exception this time"
+        reason = task.value[1] if task.status == ERROR else "it raised an exception this time"
         oid = self._references.own_id(recipe.seq, index)
         return self._lost(
-            oid, "its data is lost", f"{recipe.spec.name} was run again to recompute it, and failed: {told}"
+            oid, "its data is lost", f"{recipe.spec.name} was run again to recompute it, and failed: {reason}"
         )
 
-    def _adopt(self, recipe: LineageRecord, index: int, made: Entry) -> None:
-        """Give a result that was made again to the processes that have the old one."""
-        copy = self._recipes.get(made.seq)  # of the run itself
-        if copy is not None and copy.entries.pop(made.index, None) is not None:
-            self._drop_unused([copy])
+    def _adopt(self, recipe: LineageRecord, index: int, recomputed: Entry) -> None:
+        """Make a recomputed result the value of the original object, for all its holders."""
+        rerun_recipe = self._recipes.get(recomputed.seq)  # the rerun has recorded its own, redundant lineage
+        if rerun_recipe is not None and rerun_recipe.entries.pop(recomputed.index, None) is not None:
+            self._drop_unused([rerun_recipe])
         entry = recipe.entries.get(index)
         if entry is not None:
-            self._places.replace(entry, made)
+            self._places.replace(entry, recomputed)
             if entry.status != STORED:
                 recipe.entries.pop(index, None)
         else:
             if index in recipe.remembered:
-                recipe.remembered[index] = _node(made.value) if made.status == STORED else b""
-            self._places.hand_over(self._references.own_id(recipe.seq, index), made)
+                recipe.remembered[index] = _node(recomputed.value) if recomputed.status == STORED else b""
+            self._places.hand_over(self._references.own_id(recipe.seq, index), recomputed)
 
     # Requests.
 
     def starved(self, task: Task, lost: list[Any], now: float) -> None:
-        """A thief could not have these arguments: [[key, segment, producer], ...]. The task waits for them again."""
+        """Recover the arguments that a worker could not fetch, each (key, segment, producer), and requeue the task."""
         tried = {key if isinstance(key, bytes) else tuple(key): (segment, by) for key, segment, by in lost}
         inputs = task.inputs
         tickets = []
@@ -448,26 +449,26 @@ class Lineage:
     def _ticket(self, entry: Entry) -> Entry:
         ticket = Entry(0)
 
-        def over(failure: Failure | None, now: float) -> None:
+        def on_done(failure: Failure | None, now: float) -> None:
             ticket.status, ticket.value = (INLINE, None) if failure is None else (ERROR, failure)
             self._tasks.entry_resolved(ticket, now)
 
-        self.recover(entry, over)
+        self.recover(entry, on_done)
         return ticket
 
     def missing(self, objects: list[Any], now: float) -> None:
-        """The home asks for own objects that a borrower could not get: [[ObjectID, segment, producer], ...]."""
+        """Recover owned objects that a borrower could not fetch, each (ObjectID, segment, producer)."""
         for oid, segment, producer in objects:
             _, seq, index = split_object_id(oid)
             recipe = self._recipes.get(seq)
             entry = self._references.own(seq, index)
             answer = self._answer(oid, entry)
-            if entry is not None and entry.status == STORED and _spot(entry.value) == (segment, producer):
+            if entry is not None and entry.status == STORED and _segment_key(entry.value) == (segment, producer):
                 self.recover(entry, answer)
             elif entry is not None:
                 answer(None, now)
             elif recipe is not None and index in recipe.remembered:
-                if recipe.remembered[index] == producer[:NODE_ID_BYTES]:  # else the home was told meanwhile
+                if recipe.remembered[index] == producer[:NODE_ID_BYTES]:  # otherwise the new location was sent
                     self._want(recipe, index, producer[:NODE_ID_BYTES], _GONE_FROM, answer, now)
             else:
                 answer(self._lost(oid, _GONE_FROM, NOT_MADE_BY_A_TASK), now)
@@ -482,7 +483,7 @@ class Lineage:
 
         return answer
 
-    # Borrowed ones.
+    # Borrowed objects.
 
     def _seek(self, entry: Entry, place: Any, then: Then) -> None:
         oid = entry.share.oid if entry.share is not None else None
@@ -496,22 +497,22 @@ class Lineage:
         self._effects.append(Send(node_peer(oid[:NODE_ID_BYTES]), Missing([(oid, segment, producer)])))
 
     def fetched(self, objects: list[Any], now: float) -> None:
-        """Homes say where objects lie now, or why they are lost."""
+        """Handle a home node's reply with the new locations of lost objects, or their errors."""
         for oid, status, value in objects:
-            entry, thens = self._sought.pop(oid, (None, []))
+            entry, waiters = self._sought.pop(oid, (None, []))
             if entry is not None:
                 self._places.moved_to(entry, status, value)
-            for then in thens:
+            for then in waiters:
                 then(value if status == ERROR else None, now)
 
     def home_gone(self, node: NodeID) -> None:
-        """A home is gone: there may be replicas."""
+        """Search for replicas of the lost objects whose home node is gone."""
         gone = [oid for oid in self._sought if oid[:NODE_ID_BYTES] == node]
         if gone:
             self._effects.append(Send(self._references.node, Seek(gone)))
 
     def lose_node(self, failure: Any, now: float) -> None:
-        """The node of this process is gone, with every answer that is due, and all that others have of this process."""
+        """Handle the loss of the local node: fail pending requests, and drop lineage kept only for borrowers."""
         self.fetched([(oid, ERROR, failure) for oid in list(self._sought)], now)
         for recipe in list(self._recipes.values()):
             recipe.remembered.clear()
@@ -519,18 +520,18 @@ class Lineage:
 
     def check(self) -> None:
         """Verify the tables; for tests and the simulator."""
-        assert self._nbytes == sum(recipe.nbytes for recipe in self._whole.values())
+        assert self._nbytes == sum(recipe.nbytes for recipe in self._runnable.values())
         assert self._nbytes <= LINEAGE_BYTES_MAX
-        assert not self._over
+        assert not self._finished_runs
         needed: dict[int, int] = {}
-        for recipe in self._whole.values():
+        for recipe in self._runnable.values():
             for source in recipe.deps:
                 if isinstance(source, tuple):
                     needed[source[0]] = needed.get(source[0], 0) + 1
         for seq, recipe in self._recipes.items():
             assert recipe.children == needed.get(seq, 0), (recipe.children, needed.get(seq, 0))
             assert recipe.entries or recipe.remembered or recipe.children or recipe.again is not None
-            assert bool(recipe.why) != (seq in self._whole)
+            assert bool(recipe.why) != (seq in self._runnable)
             assert not recipe.wanted or recipe.again is not None
             assert bool(recipe.wanted) == bool(recipe.gone)
             assert all(entry.refs or (entry.share is not None) for entry in recipe.entries.values())
@@ -545,7 +546,7 @@ def _is_borrowed(entry: Entry) -> bool:
     return entry.share is not None and entry.share.oid is not None
 
 
-def _spot(place: Any) -> tuple[int, bytes]:
+def _segment_key(place: Any) -> tuple[int, bytes]:
     return place[0], place[2]
 
 

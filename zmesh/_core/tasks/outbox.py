@@ -7,10 +7,10 @@ from zmesh._core.effects import Effect, Send
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages import Done
 
-FLUSH_AGE_S = 0.002  # results wait no longer than this for others
+FLUSH_AGE_S = 0.002  # the longest that a result is buffered
 FLUSH_RESULTS_MAX = 128  # half a batch: the next one is on its way while the other half runs
 FLUSH_BYTES_MAX = 256 * 1024
-STALL_S = 0.02  # what has run for so long is no short task: results wait for it no longer
+STALL_S = 0.02  # a task that runs longer than this no longer holds back buffered results
 
 
 class Outbox:
@@ -32,7 +32,7 @@ class Outbox:
         self._bytes = 0
 
     def add(self, peer: PeerID, result: Any, size: int, now: float) -> None:
-        """Keep a result. `size` is what it takes in a message, in bytes."""
+        """Buffer a result. `size` is its encoded size in bytes."""
         due = self.due
         if not due:
             self._oldest_s = now
@@ -45,7 +45,7 @@ class Outbox:
         self._bytes += size
 
     def cannot_wait(self, peak_s: float | None, now: float) -> bool:
-        """Whether the results must leave before something starts that takes so many seconds; None: not known."""
+        """Return whether to flush before starting a task that may take `peak_s` seconds (None if unknown)."""
         return (
             peak_s is None
             or now - self._oldest_s + peak_s >= FLUSH_AGE_S
@@ -54,11 +54,11 @@ class Outbox:
         )
 
     def flush(self, timings: list[tuple[int, float]]) -> None:
-        """Send the results there are, with how long functions ran: see Done."""
+        """Send the buffered results in Done messages, with the run times of their functions."""
         due, self.due = self.due, {}
         for peer, results in due.items():
             self._effects.append(Send(peer, Done(results, timings, self._keeps(peer))))
 
     def forget(self, peer: PeerID) -> None:
-        """A receiver is dead."""
+        """Discard the results for a dead receiver."""
         self.due.pop(peer, None)

@@ -1,9 +1,9 @@
 """Distributes work with scheduling_strategy="SPREAD" over the hosts in round-robin order.
 
-Each such task gets a host when it is queued, and a queue that only that host's workers serve. So neither the place of
-its arguments nor the fastest worker decides. The host is a wish: tasks that it has no room for, or that wait there
-while other hosts have nothing to do, are dealt again. An actor never moves later, so a host that makes one after the
-other keeps them.
+Each such task is assigned a host when it is queued, and goes into a queue that only that host's workers serve. Neither
+data locality nor the speed of a worker therefore affects placement. The assignment is only a preference: tasks are
+reassigned if their host has no capacity, or if they wait while other hosts are idle. Actors cannot move later, so those
+queued for a host stay there while it keeps creating them.
 """
 
 from bisect import bisect_right
@@ -19,18 +19,18 @@ from zmesh._wire.constraints import NODE
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages.waiting import NoRoom
 
-NO_ROOM_S = 0.05  # so long a host that has no room may still find some, before its tasks go to others
-FULL_S = 5.0  # so long it is then passed over
-LOOK_S = 1.0  # tasks that wait for longer than this are dealt anew if other hosts have nothing to do
+NO_ROOM_S = 0.05  # the grace period for a host without capacity, before its tasks are reassigned
+FULL_S = 5.0  # how long that host is then skipped
+LOOK_S = 1.0  # tasks that wait longer than this are reassigned if other hosts are idle
 
 
 class Spreading:
-    """The turns of one client.
+    """The round-robin state of one client.
 
     Args:
-        me: its PeerID; those of several clients begin with different hosts.
-        specs: of the client; one for each host and function is added.
-        victim: of the client, with its queues and the resources of all members.
+        me: The client's PeerID. It selects the first host, so that clients start on different ones.
+        specs: The client's function specs. One is added for each host and function.
+        victim: The client's task queues, and the resources of all members.
         push: queues a task: (task, now, front).
     """
 
@@ -42,19 +42,19 @@ class Spreading:
         self._specs = specs
         self._victim = victim
         self._push = push
-        self._last = ""  # the host that had the last turn of all
-        self._full: dict[str, float] = {}  # {host without room: until when it is passed over}
-        self._seen: dict[ShapeKey, int] = {}  # {queue of one host: seq of the youngest task at the last look}
+        self._last = ""  # the host chosen most recently, for any function
+        self._full: dict[str, float] = {}  # {host without capacity: the time until which it is skipped}
+        self._seen: dict[ShapeKey, int] = {}  # {per-host queue: seq of its newest task at the last check}
         self._timer = 0
 
     def place(self, task: Task, now: float) -> None:
-        """A task is about to be queued: give it a host, unless it has one that lives."""
+        """Assign a host to a task that is about to be queued, unless it already has a live one."""
         turns = task.spec.turns
         assert turns is not None
         if task.spec.host not in self._hosts(turns):
             task.spec = self._next(turns, now)
         if task.spec.host and not self._timer:
-            self._timer = self._timers.set(now + LOOK_S, self._look)
+            self._timer = self._timers.set(now + LOOK_S, self._rebalance)
 
     def _hosts(self, turns: Turns) -> list[str]:
         """Return the members that could run a function, as constraints, sorted."""
@@ -67,7 +67,7 @@ class Spreading:
         return turns.hosts
 
     def _next(self, turns: Turns, now: float) -> Spec:
-        """Return the spec for the next host; that for any host if there is no choice, or no room."""
+        """Return the spec bound to the next host, or the unbound spec if there is only one host or all are full."""
         hosts = self._hosts(turns)
         free = [host for host in hosts if self._full.get(host, now) <= now] if self._full else hosts
         if len(hosts) < 2 or not free:
@@ -85,7 +85,7 @@ class Spreading:
         return spec
 
     def no_room(self, peer: PeerID, message: NoRoom, now: float) -> None:
-        """A host has none now for what is queued for it."""
+        """Handle a host's report that it has no capacity for the tasks queued for it."""
         del peer
         key = shape_key(message.shape)
         self._timers.set(now + NO_ROOM_S, lambda then: self._leave(key, then))
@@ -106,7 +106,7 @@ class Spreading:
         self._full = {host: until for host, until in self._full.items() if until > now}
 
     def members_changed(self, now: float) -> None:
-        """Members came or went: tasks for a host that is gone, or for any host, go to the next one."""
+        """Reassign the tasks that have no host, or whose host is gone, after a membership change."""
         for queue in list(self._victim.queues.values()):
             spec = queue.spec
             if queue.count and spec is not None and spec.turns is not None and spec.host not in self._hosts(spec.turns):
@@ -117,31 +117,31 @@ class Spreading:
         """Return those queues of single hosts that hold tasks."""
         return [queue for queue in self._victim.queues.values() if queue.count and queue.spec and queue.spec.host]
 
-    def _look(self, now: float) -> None:
-        """Give tasks that have waited since the last look to hosts that have nothing to do, if there are any."""
+    def _rebalance(self, now: float) -> None:
+        """Move the tasks that have waited since the last check to idle hosts, if there are any."""
         self._timer = 0
         seen, self._seen = self._seen, {}
         for queue in self._queues():
             self._seen[queue.key] = max(level[-1].seq for level in queue.levels.values() if level)
             since = seen.get(queue.key, 0)
-            idle = [host for host in self._hosts(queue.spec.turns) if self._idles(queue.spec.turns, host, now)]
+            idle = [host for host in self._hosts(queue.spec.turns) if self._is_idle(queue.spec.turns, host, now)]
             if since and idle:
-                self._deal(queue, idle, since, now)
+                self._reassign(queue, idle, since, now)
         if self._seen:
-            self._timer = self._timers.set(now + LOOK_S, self._look)
+            self._timer = self._timers.set(now + LOOK_S, self._rebalance)
 
-    def _deal(self, queue: TaskQueue, hosts: list[str], since: int, now: float) -> None:
-        dealt = 0
+    def _reassign(self, queue: TaskQueue, hosts: list[str], since: int, now: float) -> None:
+        moved = 0
         for task in self._victim.take_all(queue):
             if task.seq <= since and not (type(task) is Creation and queue.thieves):
                 assert task.spec.turns is not None
-                task.spec = self._spec(task.spec.turns, hosts[dealt % len(hosts)])
-                dealt += 1
+                task.spec = self._spec(task.spec.turns, hosts[moved % len(hosts)])
+                moved += 1
             self._push(task, now, False)
         self._victim.serve(now)
 
-    def _idles(self, turns: Turns, host: str, now: float) -> bool:
-        """Whether a host has room, as far as is known, and nothing to do of what this client would have spread."""
+    def _is_idle(self, turns: Turns, host: str, now: float) -> bool:
+        """Return whether a host is not known to be full, and has no spread tasks of this shape from this client."""
         spec = turns.specs.get(host)
         queue = None if spec is None else self._victim.queues.get(spec.shape_key)
         if self._full.get(host, now) > now:

@@ -1,7 +1,7 @@
 """The owner's side of streams: which items are accepted, the reader's position, and when the generator may stop.
 
     worker --ITEM 0, 1, ...--> owner: accepts each index once, whichever attempt it comes from
-           <--Consumed(n)----- the reader took n: the generator may be so many items ahead of that
+           <--Consumed(n)----- the reader has consumed n items; back-pressure counts from there
            <--Consumed(-1)---- there is no reader left: the generator is closed where it yields next
 
 A retry starts at item 0. It learns at once how far the reader is; otherwise back-pressure would block both. Items whose
@@ -20,9 +20,9 @@ from zmesh._core.timers import Timers
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID
 from zmesh._wire.messages import ABANDONED, COUNT_MAX, PENDING, STORED, Consumed
 
-REPLAY_WAIT_S = 10.0  # for the news that a node is gone after its bytes cannot be had: longer than its suspicion lasts
+REPLAY_WAIT_S = 10.0  # the wait for a node to be declared dead after a failed fetch; exceeds the suspicion timeout
 
-Over = Callable[[bool, float], None]  # called with whether an item has another place now, and the time
+ReplayCallback = Callable[[bool, float], None]  # called with whether the item was yielded again, and the time
 
 
 class OwnedStreams:
@@ -40,9 +40,9 @@ class OwnedStreams:
         self._replays: dict[int, bool] = {}  # {seq of an unresolved stream that repeats a finished one: True}
         self._taken: dict[int, int] = {}  # {seq of an unresolved stream with back-pressure: items its reader took}
         self._seen: dict[int, int] = {}  # {seq of an unresolved stream that was retried: items of this attempt}
-        # {seq of an unresolved stream: {member that is gone, with the bytes of some items: True}}
+        # {seq of an unresolved stream: the lost nodes that stored some of its items}
         self._gone: dict[int, dict[NodeID, bool]] = {}
-        self._missed: dict[tuple[int, int], list[Over]] = {}  # {(seq, index) of a lost item: callbacks}
+        self._missed: dict[tuple[int, int], list[ReplayCallback]] = {}  # {(seq, index) of a lost item: callbacks}
 
     def begin(self, task: Task) -> None:
         """A streaming task was submitted."""
@@ -61,7 +61,7 @@ class OwnedStreams:
         self._seen.pop(task.seq, None)
 
     def item(self, task: Task, item: Any) -> None:
-        """A running stream yielded: [index, status, value, references inside]. The task goes on."""
+        """Accept an item of a running stream: (index, status, value, nested references)."""
         index, status, value, inside = item
         assert task.outputs is not None
         if not index:
@@ -86,25 +86,25 @@ class OwnedStreams:
             Resolved.add(self._effects, task)
 
     def _replayed(self, task: Task, item: Any) -> None:
-        """An item comes once more, by a retry: it is of use if the bytes of the first went with a node."""
+        """Handle an item that a retry has yielded again. It replaces the original only if that was on a lost node."""
         index, status, value, inside = item
         assert task.outputs is not None
         output = task.outputs[index]
         if _node_of(output) in self._gone.get(task.seq, ()):
-            made = Entry(task.seq, index, status, value)
+            replacement = Entry(task.seq, index, status, value)
             if inside:
-                self._nested.inside(made, inside)
-            self._places.replace(output, made)
+                self._nested.inside(replacement, inside)
+            self._places.replace(output, replacement)
         elif status == STORED:
             self._references.free_segment(value)
-        self._tell_missed(task.seq, index, made=True)
+        self._notify_waiters(task.seq, index, made=True)
 
-    def _tell_missed(self, seq: int, index: int, *, made: bool) -> None:
+    def _notify_waiters(self, seq: int, index: int, *, made: bool) -> None:
         for over in self._missed.pop((seq, index), ()):
             self._timers.set(0.0, lambda now, over=over: over(made, now))  # type: ignore[misc]  # `over` is bound
 
-    def await_item(self, item: Entry, place: Any, now: float, over: Over) -> bool:
-        """Wait until a lost item is yielded again; False, and nothing else, if it will not be."""
+    def await_item(self, item: Entry, place: Any, now: float, over: ReplayCallback) -> bool:
+        """Register a callback for when a lost item is yielded again. Return False instead if that cannot happen."""
         task = self._open.get(item.seq)
         if task is None:
             return False
@@ -117,36 +117,36 @@ class OwnedStreams:
             def expire(then: float) -> None:
                 del then
                 if task.state == LEASED and task.attempt == attempt:
-                    self._tell_missed(item.seq, item.index, made=False)
+                    self._notify_waiters(item.seq, item.index, made=False)
 
             self._timers.set(now + REPLAY_WAIT_S, expire)
         self._missed.setdefault((item.seq, item.index), []).append(over)
         return True
 
     def over(self, task: Task) -> None:
-        """A task, which may be a stream, is resolved: lost items that it has not yielded again never come."""
+        """Drop the stream state of a resolved task, and fail the waiters for lost items that were not replayed."""
         self._open.pop(task.seq, None)
         self._replays.pop(task.seq, None)
         self._taken.pop(task.seq, None)
         self._seen.pop(task.seq, None)
         self._gone.pop(task.seq, None)
         for seq, index in [key for key in self._missed if key[0] == task.seq]:
-            self._tell_missed(seq, index, made=False)
+            self._notify_waiters(seq, index, made=False)
 
     def node_gone(self, node: NodeID) -> None:
-        """A member is gone, with the bytes that lay there. Call this before its tasks are retried."""
+        """Record which streams had items on a lost node. Call this before the node's tasks are retried."""
         for task in self._open.values():
             if any(_node_of(output) == node for output in task.outputs or ()):
                 self._gone.setdefault(task.seq, {})[node] = True
 
     def _begun(self, task: Task) -> None:
-        """An attempt has yielded for the first time: tell it how far the reader is, as earlier ones were."""
+        """Send the reader's position to an attempt that has just yielded its first item."""
         if is_abandoned(task):
-            self._tell(task, ABANDONED)
+            self._send_consumed(task, ABANDONED)
         elif task.seq in self._taken:
-            self._tell(task, self._taken[task.seq])
+            self._send_consumed(task, self._taken[task.seq])
 
-    def _tell(self, task: Task, count: int) -> None:
+    def _send_consumed(self, task: Task, count: int) -> None:
         # An actor has no peer between its death and the news of it.
         if task.state == LEASED and task.thief is not None and task.thief.peer:
             self._effects.append(Send(task.thief.peer, Consumed(task.seq, count)))
@@ -155,7 +155,7 @@ class OwnedStreams:
         """The reader took `count` items of a stream in all; the generator may run ahead of that again."""
         if task.status == PENDING and task.spec.options.get("backpressure"):
             self._taken[task.seq] = count
-            self._tell(task, count)
+            self._send_consumed(task, count)
 
     def abandon(self, task: Task, taken: int) -> None:
         """The reader of a stream is gone: free the items it did not take, and have the generator stop."""
@@ -163,11 +163,11 @@ class OwnedStreams:
         assert task.outputs is not None
         for output in task.outputs[taken:]:
             self._references.drop(output)
-        self._tell(task, ABANDONED)
+        self._send_consumed(task, ABANDONED)
 
 
 def _node_of(output: Entry) -> NodeID | None:
-    """Return the node on which the bytes of an item lie, None if it has none."""
+    """Return the node that stores an item, or None if the item is not in the object store."""
     node: NodeID | None = output.value[2][:NODE_ID_BYTES] if output.status == STORED and output.value else None
     return node
 

@@ -1,7 +1,8 @@
 """The thief's side of work stealing: what this worker runs next, and when it sends its results.
 
-One attachment at a time: FREE -> ATTACHED -> CLOSING -> FREE. Work that cannot start soon is given back, so that no
-task waits behind a long one. Knows task records as they came over the wire; never runs or unpickles one.
+A worker is attached to one task owner, its *victim*, at a time: FREE -> ATTACHED -> CLOSING -> FREE. Tasks that cannot
+start soon are given back, so that none waits behind a long one. This module handles task records in their wire format,
+and never runs or unpickles them.
 """
 
 from collections import deque
@@ -35,9 +36,9 @@ from zmesh._wire.messages import (
 )
 from zmesh._wire.messages.actors import BecomeActor
 
-CREDIT_S = 0.005  # of work ahead: two round trips of a busy host, yet short enough that a give-back hardly matters
-FAR_CREDIT_S = 0.05  # from a victim on another host: round trips of a LAN, and of a busy relay
-FAR_STALL_MAX_S = 5.0  # tasks of such a victim wait behind one that takes its usual time, but no longer than this
+CREDIT_S = 0.005  # seconds of work to prefetch: two round trips on a busy host, yet cheap to give back
+FAR_CREDIT_S = 0.05  # the same for a remote victim; covers the round trips of a LAN and a busy relay
+FAR_STALL_MAX_S = 5.0  # the longest that a remote victim's tasks wait behind a task that takes its usual time
 LINKS_MAX = 64  # open links to victims; a worker meets few in its life
 
 FREE, ATTACHED, CLOSING = "free", "attached", "closing"
@@ -49,7 +50,7 @@ class ThiefHalf:
     Args:
         node: PeerID of this host's node.
         keeps: returns what Done.kept must list for a victim.
-        pulls: copies of what lies on other hosts.
+        pulls: Manages local copies of remote objects.
         watched: returns victims to which the link must stay open.
     """
 
@@ -72,12 +73,12 @@ class ThiefHalf:
         self.job: PeerID = b""
         self.running: Running | None = None
         self.blocked = False
-        self._stalled = False  # the running task is a long one: what comes now goes straight back
+        self._stalled = False  # the running task is slow, so new tasks are given back at once
         self._withdrawn = False  # the victim confirmed that no work will follow
         self.victim_dead = False  # its results are not needed
         self._specs: dict[int, WorkSpec] = {}
-        self._digests: dict[bytes, int] = {}  # how many of these have each function
-        self._ran: dict[int, WorkSpec] = {}  # those that have run since the last Done
+        self._digests: dict[bytes, int] = {}  # {function digest: the number of specs that use it}
+        self._ran: dict[int, WorkSpec] = {}  # the specs that have run since the last Done
         self._forgotten: list[WorkSpec] = []  # functions that the victim does not have any more
         self._queue: deque[Any] = deque()  # task records not started, in the order they came
         self._outbox = Outbox(effects, keeps)
@@ -114,7 +115,7 @@ class ThiefHalf:
             self._effects.append(Disconnect(victim))
 
     def detach(self, message: Detach, now: float) -> None:
-        """Leave the victim as soon as nothing of it runs here."""
+        """Detach from the victim as soon as none of its tasks is running here."""
         if message.dead:
             self._unlink(message.victim)
         if self.state == FREE or message.epoch != self.epoch:
@@ -125,7 +126,7 @@ class ThiefHalf:
             self._outbox.forget(self.victim)
             self._withdrawn = self.victim_dead = True
             if self.running is not None:
-                self.running.stopped = CANCELLED  # a stream would wait for its reader without end
+                self.running.stopped = CANCELLED  # otherwise a stream would wait for its reader forever
             self.state = CLOSING
         elif self.state == ATTACHED:
             self.state = CLOSING
@@ -147,7 +148,7 @@ class ThiefHalf:
     # From the victim.
 
     def work(self, peer: PeerID, message: Work) -> None:
-        """TaskQueue what the victim sent, or give it straight back."""
+        """Queue the tasks that the victim sent, or give them back if they cannot start soon."""
         if peer != self.victim:
             return
         for record in message.specs:
@@ -161,7 +162,7 @@ class ThiefHalf:
         if self.state == CLOSING or self.blocked:
             self.give_back()
         elif self._stalled:
-            self._spare_neighbours()
+            self._give_back_stalled()
 
     def _forget(self, index: int) -> None:
         """Forget a function, unless a task is queued here that its victim has given up."""
@@ -188,7 +189,7 @@ class ThiefHalf:
             self._leave()
 
     def cancel(self, peer: PeerID, message: Cancel, now: float) -> bool:
-        """Drop a task, or interrupt it; returns whether it runs."""
+        """Drop a queued task or interrupt a running one. Return whether it was running."""
         if peer != self.victim:
             return False
         running = self.running
@@ -207,7 +208,7 @@ class ThiefHalf:
     # From the worker's own loop.
 
     def next(self, now: float) -> Running | None:
-        """Return the task to run now, or None; results that can wait no longer go out first."""
+        """Return the next task to run, or None. Flush the buffered results first if they cannot wait for it."""
         record = self._arguments.next_ready(self.victim, self._queue) if self._queue else None
         if record is None:
             if self._outbox.due:
@@ -225,7 +226,7 @@ class ThiefHalf:
         return running
 
     def pulled(self, now: float) -> None:
-        """Copies are here, or cannot be had: then the victim hears of it, and what needs them does not start."""
+        """Handle finished transfers: dequeue the tasks that have lost arguments, and report them as LOST."""
         for record in list(self._queue):
             lost = self._arguments.lost(self.victim, record)
             if lost:
@@ -235,7 +236,7 @@ class ThiefHalf:
                 self.flush()
 
     def finished(self, status: int, value: Any, inside: list[bytes], size: int, now: float) -> None:
-        """The running task is over. `size` is what its result takes in a message, in bytes."""
+        """Record the result of the running task. `size` is its encoded size in bytes."""
         running = self.running
         assert running is not None
         self.running = None
@@ -268,7 +269,7 @@ class ThiefHalf:
         self.flush()
 
     def flush(self) -> None:
-        """Send the results there are."""
+        """Send the buffered results."""
         if not self._outbox.due:
             return
         timings = []
@@ -294,49 +295,49 @@ class ThiefHalf:
         self._effects.append(Send(self.victim, GiveBack([(record[0], record[1]) for record in reversed(records)])))
 
     def block(self) -> None:
-        """The running task waits for others: give back what is booked for it, and all that is queued behind it."""
+        """Release the resources of a task that waits for other tasks, and give back those queued behind it."""
         self.flush()
         self.give_back()
-        self.blocked = True  # what still comes goes straight back
-        self._tell_both(Blocked())
+        self.blocked = True  # tasks that arrive from now on are given back at once
+        self._notify_node_and_victim(Blocked())
 
     def unblock(self) -> None:
-        """The task goes on."""
+        """Report that the blocked task has resumed."""
         if self.blocked:
             self.blocked = False
-            self._tell_both(Unblocked())
+            self._notify_node_and_victim(Unblocked())
 
-    def _tell_both(self, message: Blocked | Unblocked) -> None:
+    def _notify_node_and_victim(self, message: Blocked | Unblocked) -> None:
         self._effects.append(Send(self._node, message))
         if self.running is not None and "actor" not in self.running.spec.options and not self.victim_dead:
             self._effects.append(Send(self.victim, message))
 
     def keep_less(self, lent: Shape) -> None:
-        """The running task needs this no longer, and its node has it back."""
+        """Return to the node the resources that an actor needed only for its creation."""
         shape = {name: amount - lent.get(name, 0) for name, amount in self.shape.items()}
         self.shape = {name: amount for name, amount in shape.items() if amount > 0}
         self._effects.append(Send(self._node, BecomeActor(lent)))
 
     def stalled(self, now: float) -> float | None:
-        """A task may be a long one: then its results do not wait, and the tasks behind it go to other workers.
+        """If the running task is slow, flush the buffered results and give back the tasks queued behind it.
 
-        Returns when to look again, if it may become one.
+        Returns the time of the next check if the task has not yet run long enough to count as slow.
         """
         if self.running is None:
             return None
-        patience_s = STALL_S
+        timeout_s = STALL_S
         if self.victim[:NODE_ID_BYTES] != self._node[:NODE_ID_BYTES]:  # it sends tasks ahead on purpose
-            patience_s = min(max(STALL_S, 2 * (self.running.spec.peak_s or 0.0)), FAR_STALL_MAX_S)
-        due = self.running.started + patience_s
+            timeout_s = min(max(STALL_S, 2 * (self.running.spec.peak_s or 0.0)), FAR_STALL_MAX_S)
+        due = self.running.started + timeout_s
         if now < due:
             return due
         self._stalled = True
         self.flush()
-        self._spare_neighbours()
+        self._give_back_stalled()
         return None
 
-    def _spare_neighbours(self) -> None:
-        # One that waits for arguments from another host stays, so that they travel meanwhile.
+    def _give_back_stalled(self) -> None:
+        # Tasks with remote arguments stay, so that their transfers overlap with the running task.
         self._return([record for record in self._queue if not self._arguments.awaits(self.victim, record)])
 
     def check(self) -> None:

@@ -1,6 +1,6 @@
 """Task errors that the program never retrieved. They are shown once it no longer can, or when it exits.
 
-What succeeds costs nothing here. As asyncio says of a future: "exception was never retrieved".
+This is the equivalent of asyncio's "exception was never retrieved". Successful tasks cost nothing here.
 """
 
 from typing import Any
@@ -10,8 +10,8 @@ from zmesh._core.records import WAITED, Creation, Entry, MethodCall, Task
 from zmesh._core.timers import Timers
 from zmesh._wire.messages import ERROR
 
-ACTOR_S = 1.0  # a call that was made on an actor's last handle may still be looked at
-# What was asked for, or ends the program anyhow.
+ACTOR_S = 1.0  # the time to retrieve a call's error after the actor's last handle is dropped
+# Errors that are not reported, because the user requested them or they end the program anyway.
 EXPECTED = (
     "TaskCancelledError",
     "TaskPlacementGroupRemovedError",
@@ -22,7 +22,7 @@ EXPECTED = (
 
 
 class UnhandledErrors:
-    """The failed tasks of one client, as long as the program may look at their errors."""
+    """The failed tasks of one client whose errors the program may still retrieve."""
 
     def __init__(self, effects: list[Effect], timers: Timers) -> None:
         self._effects = effects
@@ -31,7 +31,7 @@ class UnhandledErrors:
         self._tasks: dict[Any, Task] = {}  # {seq, or ID of an actor with a failed `__init__`: failed task}
 
     def tell_at_once(self) -> None:
-        """This process makes actors for others, so no program here looks at why they failed."""
+        """Report failed actor creations immediately. For processes that create actors on behalf of others."""
         self._at_once = True
 
     def failed(self, task: Task) -> None:
@@ -39,51 +39,51 @@ class UnhandledErrors:
         actor = _dead_actor(task)
         if actor and type(task) is not Creation:
             if not held(task):
-                self._tell(actor)
+                self._report(actor)
         elif actor:
             self._tasks[actor] = task
             if self._at_once or not task.actor.own.refs:  # type: ignore[attr-defined]  # a Creation
-                self._tell(actor)
+                self._report(actor)
         elif task.waiter is WAITED or (task.status == ERROR and task.value[0] in EXPECTED):
             return
         else:
             self._tasks[task.seq] = task
             if task.waiter is None and not held(task):
-                self._tell(task.seq)
+                self._report(task.seq)
 
     def dropped(self, entry: Entry) -> None:
         """The last reference of a failed entry is gone."""
         task = self._task_of(entry)
         if task is not None and not held(task):
-            if task.share is not None and task.share.promoted:  # others had it, and may have looked
+            if task.share is not None and task.share.promoted:  # a borrower may have retrieved the error
                 self._tasks.pop(task.seq, None)
-            self._tell(_dead_actor(task) or task.seq)
+            self._report(_dead_actor(task) or task.seq)
 
     def actor_dropped(self, actor: str, now: float) -> None:
         """The last handle of a dead actor is gone."""
         if actor in self._tasks:
-            self._timers.set(now + ACTOR_S, lambda then: self._tell(actor))
+            self._timers.set(now + ACTOR_S, lambda then: self._report(actor))
 
     def looked(self, entry: Entry) -> None:
-        """The program has this error, or a task that needs the value has. Any thread."""
+        """Mark an error as retrieved, by the program or by a dependent task. Thread-safe."""
         task = self._task_of(entry)
         if task is not None:
             self._tasks.pop(_dead_actor(task) or task.seq, None)
 
     def tell_all(self) -> None:
-        """The program ends."""
+        """Report the remaining errors when the program exits."""
         for key, task in list(self._tasks.items()):
             if task.share is None or not task.share.promoted:
-                self._tell(key)
+                self._report(key)
 
     def _task_of(self, entry: Entry) -> Task | None:
-        """Return the failed task that an entry is a result of, if that is of interest."""
+        """Return the task that produced an entry, or None if it is not tracked."""
         if isinstance(entry, Task):
             return entry
         task = self._tasks.get(entry.seq)
         return task if any(output is entry for output in (task and task.outputs) or ()) else None
 
-    def _tell(self, key: Any) -> None:
+    def _report(self, key: Any) -> None:
         task = self._tasks.pop(key, None)
         if task is not None:
             self._effects.append(UnhandledError(task.spec.name, task.status, task.value))

@@ -54,7 +54,7 @@ class Unschedulable:
         self._explained: dict[ShapeKey, bool] = {}  # shapes whose tasks stay pending, once the user has been told
 
     def add(self, key: ShapeKey, failure: tuple[str, str]) -> None:
-        """Tasks of this shape will fail with that."""
+        """Record the error with which tasks of this shape will fail."""
         self.shapes[key] = failure
 
     def queued(self, task: Task, now: float) -> None:
@@ -80,7 +80,7 @@ class Unschedulable:
         self._timers.set(now + INFEASIBLE_GRACE_S, lambda then: self._fail(key, then))
 
     def members_changed(self, before: list[Shape]) -> None:
-        """Other nodes may have what was missing. The fate of a group does not change with them.
+        """Reconsider infeasible shapes after a membership change, except those of placement groups.
 
         Args:
             before: the resources of each member before the change.
@@ -96,7 +96,7 @@ class Unschedulable:
             self._explained.pop(key, None)
 
     def group_changed(self, key: ShapeKey, failure: tuple[str, str] | None, now: float) -> None:
-        """Tasks of this shape are for a group that they cannot run in, or, without a failure, can."""
+        """Fail the tasks of a placement group's shape, or request workers for them if `failure` is None."""
         self.shapes.pop(key, None)
         queue = self._victim.queues.get(key)
         if failure is not None:
@@ -106,7 +106,7 @@ class Unschedulable:
             self._victim.ask(queue, now)  # only now is it known how many workers could be of use
 
     def _fail(self, key: ShapeKey, now: float) -> None:
-        """Fail what is queued for a shape, if it still can run nowhere."""
+        """Fail the queued tasks of a shape that is still infeasible."""
         failure, queue = self.shapes.get(key), self._victim.queues.get(key)
         if failure is None or queue is None:
             return
@@ -145,7 +145,7 @@ def _is_replaced(total: Shape, others: Iterable[Shape]) -> bool:
 
 
 def _has_fallback(spec: Spec, key: ShapeKey) -> bool:
-    """Give up what was only preferred; returns whether the function's tasks have another shape than `key` then."""
+    """Switch to the next fallback shape, if any. Return whether the function's shape now differs from `key`."""
     if spec.fallbacks and spec.shape_key == key:
         spec.shape = spec.fallbacks.pop(0)
         spec.shape_key = shape_key(spec.shape)

@@ -32,20 +32,20 @@ from zmesh._wire.messages import STORED, Demand, Done, Shape, Work
 from zmesh._wire.schema import COUNT_MAX, SECONDS_MAX
 
 LEASED_TASKS_MAX = 512  # a batch running and a batch waiting: the thief never runs dry between two messages
-LOOK_AHEAD_MAX = 16  # tasks looked at for one that suits the thief's host
+LOOK_AHEAD_MAX = 16  # queued tasks that are searched for one that suits the thief's host
 DEMAND_WINDOW_S = 0.1  # a lower demand is sent after this time, so that a loop of single calls sends none
-WORK_LOOK_S = 1.0  # so often the node hears how much is queued, while anything is
+WORK_LOOK_S = 1.0  # the interval between reports of a non-empty queue's length to the node
 RUN_EXPECTED_S = 60.0  # a queue is not stalled while its own running tasks are younger than this, or than their peak
 ACTORS_COUNTED_MAX = 1000  # queued tasks that are searched for actors
 BURST_S = 0.01  # a queue that wants its workers back within this time does not release them early again
 MESSAGE_S = 0.0001  # about what it costs this process to send a batch and to receive its results
-BATCH_MIN_S = 0.005  # of work: less is not worth a message of its own
+BATCH_MIN_S = 0.005  # a batch with less work than this is not worth its own message
 HOLD_S = 0.005  # the longest that a smaller batch waits while a worker is idle
 STREAK_SHARE = 4  # a minimum batch is at most this fraction of the results so far: the next tasks may be long ones
 ROUND_TRIP_MAX_S = 0.25  # a longer one is more likely a stalled process than a network
 ROUND_TRIPS_PER_TASK = 10  # a longer task is not worth sending ahead: it might wait while another worker is idle
-LEAST_GROWTH, RUN_MIN_S = 1.1, 1e-6  # of a function's shortest run, per Done
-PEAK_DECAY = 0.7  # of a function's longest run, per Done: a one-off slow call is forgotten after a dozen messages
+LEAST_GROWTH, RUN_MIN_S = 1.1, 1e-6  # growth per Done, and floor, of a function's estimated shortest run
+PEAK_DECAY = 0.7  # applied to a function's peak run time per Done, so an outlier fades after a dozen messages
 
 
 class HostFilter(Protocol):
@@ -59,7 +59,7 @@ class HostFilter(Protocol):
 
 
 class Victim:
-    """Queues by shape, thieves with their credit, and the demand told to the node.
+    """An owner's task queues by resource shape, its attached workers, and the demand reported to the node.
 
     Args:
         node: PeerID of this host's node.
@@ -80,23 +80,23 @@ class Victim:
         self._timers = timers
         self._references = references
         self._leased = leased
-        self.totals: list[Shape] = []  # of each member of the mesh, once our node said so
-        self.groups: dict[bytes, Shape] = {}  # {placement group: what its bundles have, by their names}
+        self.totals: list[Shape] = []  # the total resources of each member, as reported by the local node
+        self.groups: dict[bytes, Shape] = {}  # {placement group: the resources of its bundles}
         self.queues: dict[ShapeKey, TaskQueue] = {}
         self.thieves: dict[PeerID, Thief] = {}
         self.host_filter: HostFilter | None = None
         self._waiting = WaitingShapes(timers, self._visibility_changed)
         self._lingering: dict[ShapeKey, TaskQueue] = {}  # queues whose demand may be too high until their next review
 
-    # Inputs from above.
+    # Inputs from the owner.
 
     def know(self, totals: Iterable[Shape]) -> None:
-        """Take over what each member of the mesh has in all."""
+        """Update the total resources of each member of the mesh."""
         self.totals = [dict(total) for total in totals]
         self._waiting.resize(sum(total.get("CPU", 0) for total in self.totals) // UNIT)
 
     def push(self, task: Task, now: float, *, front: bool = False) -> None:
-        """Queue a task with all its dependencies there; it goes out at once if a thief is parked."""
+        """Queue a task whose dependencies are ready. It is sent at once if a worker is idle."""
         spec = task.spec
         queue = self.queues.get(spec.shape_key)
         if queue is None:
@@ -116,7 +116,7 @@ class Victim:
         idlers = queue.idle or queue.far
         if self.host_filter is not None and (front or queue.count <= LOOK_AHEAD_MAX):
             self._serve(queue, now)
-        elif idlers and not self._gathers(queue, spec, now):
+        elif idlers and not self._defer_for_batch(queue, spec, now):
             self.fill(next(reversed(idlers.values())), now)
             if queue.count:
                 self._serve(queue, now)
@@ -125,10 +125,10 @@ class Victim:
         ):
             self.ask(queue, now)
         if queue.count and not (queue.work_timer or queue.is_hidden):  # a pool may be able to start more workers
-            self._tell_work_later(queue, now)
+            self._schedule_queue_report(queue, now)
 
-    def _gathers(self, queue: TaskQueue, spec: Spec, now: float) -> bool:
-        """Whether the task just queued waits for the next look at the timers, to leave in a batch."""
+    def _defer_for_batch(self, queue: TaskQueue, spec: Spec, now: float) -> bool:
+        """Return whether the task just queued is held until the next timer tick, to be sent in a batch."""
         if queue.count == 1 and len(queue.idle) + len(queue.far) == len(queue.thieves):
             queue.streak = 0
         if queue.count >= _batch_min(queue, spec):
@@ -194,12 +194,12 @@ class Victim:
         thief.queue = TaskQueue(queue.key, queue.shape)
         thief.queue.thieves[thief.peer] = thief
         queue.peak = self._wanted(queue)  # else the next review asks for a worker in its place
-        self._tell(queue, queue.peak, now)  # at once: the node is about to look for another worker
-        self._watch(queue, now)
+        self._send_demand(queue, queue.peak, now)  # at once: the node is about to look for another worker
+        self._schedule_review(queue, now)
 
     @property
     def has_actors(self) -> bool:
-        """Whether a worker that became an actor is there, though it may have ended that already."""
+        """Whether any attached worker has become an actor, even one that has since exited."""
         return any(self.queues.get(thief.queue.key) is not thief.queue for thief in self.thieves.values())
 
     def returned(self, thief: Thief, task: Task) -> None:
@@ -214,7 +214,7 @@ class Victim:
             thief.queue.blocked.pop(thief.peer, None)
 
     def blocked(self, peer: PeerID, waits: bool, now: float) -> None:
-        """The task of a thief waits for others, or goes on. If it counted, an idle worker would take its CPU."""
+        """Mark a worker as blocked or resumed. It is left out of the demand, or an idle worker would take its CPU."""
         thief = self.thieves.get(peer)
         if thief is None or not thief.leased or self.queues.get(thief.queue.key) is not thief.queue:
             return
@@ -225,7 +225,7 @@ class Victim:
         self._renew(thief.queue, now)
 
     def timed(self, specs: Mapping[int, Spec], timings: list[Any]) -> None:
-        """Take over how long functions ran: [[spec index, longest run in seconds], ...]."""
+        """Update the run time estimates from [(spec index, longest run in seconds), ...]."""
         for index, longest_s in timings:
             spec = specs.get(index)
             if spec is not None:  # else it will not be called again
@@ -263,7 +263,7 @@ class Victim:
             elif queue.told:
                 self._lingering[queue.key] = queue
         if queue.told:
-            self._watch(queue, now)
+            self._schedule_review(queue, now)
 
     def release_idle(self, now: float) -> None:
         """Tell the node at once of all idle workers, because the next tasks are probably for other queues."""
@@ -277,7 +277,7 @@ class Victim:
         wanted = self._wanted(queue)
         if wanted < queue.told:
             queue.peak, queue.released_s = wanted, now
-            self._tell(queue, wanted, now)
+            self._send_demand(queue, wanted, now)
 
     def thief_gone(self, thief: Thief, now: float) -> None:
         """The thief has left and leases nothing: forget it."""
@@ -295,7 +295,7 @@ class Victim:
         if queue.count:
             self.ask(queue, now)
         elif queue.told:
-            self._watch(queue, now)
+            self._schedule_review(queue, now)
         else:
             self._discard_unused(queue)
 
@@ -321,7 +321,8 @@ class Victim:
         batch = Batch()
         tasks = batch.tasks
         load_s, credit_s = thief.load_s, thief.credit_s
-        # No more than its share of what is left: the last call may have been short by chance, and others come.
+        # Limit the thief to its share of the queue: the last call may have been short by chance, and more workers may
+        # attach.
         share = -(-queue.count // max(1, queue.told, len(queue.thieves)))
         was_idle = not leased
         if queue.count:
@@ -337,24 +338,24 @@ class Victim:
         while queue.count and len(tasks) < tasks_max:
             if not level or level[0].state != QUEUED:
                 level = self._level(queue)
-            place = self._nearest(level, thief) if len(self.totals) > 1 else 0
+            position = self._nearest(level, thief) if len(self.totals) > 1 else 0
             is_failing = False
             if host_filter is not None:
                 host = thief.peer[:NODE_ID_BYTES]
-                if host in host_filter.excluded(level[place]):
-                    place = next((at for at, other in _front(level) if host not in host_filter.excluded(other)), -1)
-                if place < 0:
+                if host in host_filter.excluded(level[position]):
+                    position = next((at for at, other in _front(level) if host not in host_filter.excluded(other)), -1)
+                if position < 0:
                     break
-                is_failing = host_filter.is_failing(level[place].spec, host)
-            task = level[place]
+                is_failing = host_filter.is_failing(level[position].spec, host)
+            task = level[position]
             spec = task.spec
             alone = spec.alone or task.attempt or is_failing
             peak_s = spec.peak_s
             if peak_s is None:
                 peak_s = spec.inherit_times()
-            if leased and (alone or peak_s is None or (load_s + peak_s > credit_s and not self._ahead(thief))):
+            if leased and (alone or peak_s is None or (load_s + peak_s > credit_s and not self._may_prefetch(thief))):
                 break
-            del level[place]
+            del level[position]
             queue.count -= 1
             task.state = LEASED
             task.thief = thief
@@ -384,7 +385,7 @@ class Victim:
 
     @staticmethod
     def _level(queue: TaskQueue) -> deque[Task]:
-        """The highest level with a live task in front; there is one, as queue.count is not 0."""
+        """Return the highest priority level with a queued task, dropping cancelled ones. `queue.count` must be > 0."""
         for priority in queue.order:
             level = queue.levels[priority]
             while level and level[0].state != QUEUED:
@@ -395,22 +396,22 @@ class Victim:
 
     @staticmethod
     def _nearest(level: deque[Task], thief: Thief) -> int:
-        """Return which of the first tasks has most of its arguments' bytes on the thief's host: mostly the first."""
-        best, most = 0, 0
-        for place in range(min(len(level), LOOK_AHEAD_MAX)):
-            task = level[place]
+        """Return the position of the task near the front with the most argument bytes on the thief's host, or 0."""
+        best, most_bytes = 0, 0
+        for position in range(min(len(level), LOOK_AHEAD_MAX)):
+            task = level[position]
             if task.state != QUEUED or (task.inputs is None and type(task.args) is bytes):
-                if not place:
+                if not position:
                     return 0  # tasks of one queue are mostly alike
                 continue
-            held = _bytes_on(task, thief.peer[:NODE_ID_BYTES])
-            if held > most:
-                best, most = place, held
+            local_bytes = _bytes_on(task, thief.peer[:NODE_ID_BYTES])
+            if local_bytes > most_bytes:
+                best, most_bytes = position, local_bytes
         return best
 
     @staticmethod
-    def _ahead(thief: Thief) -> bool:
-        """Whether a thief on another host may have one task more than its credit: its arguments travel meanwhile."""
+    def _may_prefetch(thief: Thief) -> bool:
+        """Return whether a remote thief may exceed its credit by one task, to prefetch that task's arguments."""
         if not thief.far or len(thief.leased) > 1:
             return False
         task = next(iter(thief.leased.values()))
@@ -449,7 +450,7 @@ class Victim:
         if queue.avoid != sorted(avoid) and (queue.count or self.host_filter is None):
             queue.avoid = sorted(avoid)
             if queue.told:
-                self._tell(queue, queue.told, now)
+                self._send_demand(queue, queue.told, now)
 
     # Demand.
 
@@ -464,22 +465,23 @@ class Victim:
         wanted = self._wanted(queue)
         if wanted > queue.peak:
             queue.peak = wanted
-        # A long loop of submissions tells at 1, 2, ... 8, 12, 18, ...: the review after DEMAND_WINDOW_S tells the rest.
+        # In a long submission loop, report at 1, 2, ... 8, 12, 18, ... workers. The review after DEMAND_WINDOW_S
+        # reports the exact number.
         more = wanted > queue.told and (queue.told < 8 or wanted >= min(queue.told + queue.told // 2, queue.most))
         if more or head.depth > queue.told_depth or head.spec.priority > queue.told_priority:
             queue.is_bursty, queue.is_nested = now - queue.released_s < BURST_S, head.depth > 0
-            self._tell(queue, wanted, now)
-        self._watch(queue, now)
+            self._send_demand(queue, wanted, now)
+        self._schedule_review(queue, now)
 
     def _visibility_changed(self, queue: TaskQueue, now: float) -> None:
         if queue.is_hidden:
             queue.peak = 0
-            self._tell(queue, 0, now)
+            self._send_demand(queue, 0, now)
         else:
             self.ask(queue, now)
 
     def ask_anew(self, now: float) -> None:
-        """Members came or went: the node looks for workers again when it is asked again."""
+        """Resend all demands after a membership change, so that the node searches for workers again."""
         for queue in self.queues.values():
             if queue.is_hidden:
                 continue
@@ -491,7 +493,7 @@ class Victim:
                 if queue.is_hidden:
                     self._visibility_changed(queue, now)
             elif queue.told:
-                self._tell(queue, self._wanted(queue), now)
+                self._send_demand(queue, self._wanted(queue), now)
 
     def _head(self, queue: TaskQueue) -> Task:
         return self._level(queue)[0]
@@ -511,13 +513,13 @@ class Victim:
         queue.most_of = None if group else self.totals
         return max(1, sum(min(amount_of(name, total) // amount for name, amount in needs.items()) for total in totals))
 
-    def _tell(self, queue: TaskQueue, workers: int, now: float) -> None:
+    def _send_demand(self, queue: TaskQueue, workers: int, now: float) -> None:
         queue.told = workers
         queue.told_tasks = tasks = (
             0 if queue.is_hidden else min(queue.count + self._waiting.hidden_behind(queue), COUNT_MAX)
         )
         if tasks and not queue.work_timer:
-            self._tell_work_later(queue, now)
+            self._schedule_queue_report(queue, now)
         depth, priority, stalled_s = 0, 0, 0.0
         if queue.count:
             head = self._head(queue)
@@ -529,7 +531,7 @@ class Victim:
         spec = queue.spec
         assert spec is not None
         each_s = spec.siblings.peak_s if spec.peak_s is None and spec.siblings else spec.peak_s
-        if each_s is None:  # as long as the first has run by now
+        if each_s is None:  # no call has finished, so use the elapsed time of the first
             each_s = now - queue.first_s if queue.first_s is not None and queue.thieves else 0.0
         seconds = min(tasks * each_s, SECONDS_MAX)
         demand = Demand(spec.job, queue.shape, workers, depth, priority, spec.modules, tasks, seconds)
@@ -538,32 +540,32 @@ class Victim:
             demand.stalled_s, demand.actors = stalled_s, _actors_in(queue)
         self._effects.append(Send(self._node, demand))
 
-    def _tell_work_later(self, queue: TaskQueue, now: float) -> None:
-        queue.work_timer = self._timers.set(now + WORK_LOOK_S, lambda then: self._tell_work(queue, then))
+    def _schedule_queue_report(self, queue: TaskQueue, now: float) -> None:
+        queue.work_timer = self._timers.set(now + WORK_LOOK_S, lambda then: self._report_queue(queue, then))
 
-    def _tell_work(self, queue: TaskQueue, now: float) -> None:
-        """Tell how much is queued, however many workers there are: hosts may be started for it."""
+    def _report_queue(self, queue: TaskQueue, now: float) -> None:
+        """Report the amount of queued work even if the demand is unchanged, because autoscaling uses it."""
         queue.work_timer = 0
         head = self._head(queue).seq if queue.count else 0
         if head != queue.head:
             queue.head, queue.head_s = head, now
         if queue.told and (queue.count or queue.told_tasks):
-            self._tell(queue, queue.told, now)
+            self._send_demand(queue, queue.told, now)
 
-    def _watch(self, queue: TaskQueue, now: float) -> None:
+    def _schedule_review(self, queue: TaskQueue, now: float) -> None:
         if not queue.timer:
             queue.timer = self._timers.set(now + DEMAND_WINDOW_S, lambda then: self._review(queue, then))
 
     def _review(self, queue: TaskQueue, now: float) -> None:
-        """Lower the demand, but only to the most workers that were of use since the last look."""
+        """Adjust the demand to the peak number of workers that were useful since the last review."""
         queue.timer = 0
         wanted = self._wanted(queue)
         useful = max(queue.peak, wanted)
         queue.peak = wanted
         if useful != queue.told:
-            self._tell(queue, useful, now)
+            self._send_demand(queue, useful, now)
         if queue.told > wanted:
-            self._watch(queue, now)
+            self._schedule_review(queue, now)
         self._discard_unused(queue)
 
     def check(self) -> None:
@@ -639,7 +641,7 @@ def _credit_for_round_trip(round_trip_s: float, spec: Spec) -> float:
 
 
 def _bytes_on(task: Task, node: NodeID | None) -> int:
-    """Return how many bytes of the task's stored arguments lie on that host, or, for None, anywhere."""
+    """Return the size of the task's stored arguments on a node, or on all nodes if `node` is None."""
     places = [entry.value for entry in task.inputs.deps if entry.status == STORED] if task.inputs is not None else []
     if type(task.args) is not bytes:
         places.append(task.args)

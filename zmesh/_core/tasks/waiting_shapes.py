@@ -16,7 +16,7 @@ from zmesh._core.records import Task, TaskQueue
 from zmesh._core.shapes import ShapeKey
 from zmesh._core.timers import Timers
 
-WINDOW_MIN, WINDOW_MAX = 4, 64  # urgent queues of a family; between these, one for each CPU of the mesh
+WINDOW_MIN, WINDOW_MAX = 4, 64  # bounds on a family's visible urgent queues, which is otherwise one per CPU of the mesh
 TURN_S = 1.0
 
 
@@ -117,7 +117,7 @@ class WaitingShapes:
 
     def _next_turn(self, family: Family, now: float) -> None:
         family.turn_timer = 0
-        minimal: list[ShapeKey] = []  # exactly these if two amounts vary, and otherwise some more
+        minimal: list[ShapeKey] = []  # the minimal shapes; a superset of them if more than two amounts vary
         for key in family.by_size:
             if not (minimal and all(map(tuple.__le__, minimal[-1], key)) and not family.queues[minimal[-1]].avoid):
                 minimal.append(key)
