@@ -1,4 +1,4 @@
-"""Whose death is known, and when what they held may go."""
+"""When the references of a dead client may be released."""
 
 from typing import Any
 
@@ -19,7 +19,7 @@ FAR_CLIENT, FAR_WORKER = F + b"driver..", F + b"worker.."
 
 
 class Node:
-    """The burials of one node with all that comes of them in view."""
+    """One node's DeadHolders, with its messages and releases recorded."""
 
     def __init__(self) -> None:
         self.effects: list[Effect] = []
@@ -29,11 +29,11 @@ class Node:
         self.all = DeadHolders(N, self.effects, self.timers, members=self.members, release=self.released.append)
 
     def said(self) -> list[tuple[bytes, Any]]:
-        """Return and forget what was said: (node, message)."""
+        """Return and clear the sent (node, message) pairs."""
         self.all.check()
-        found = [(e.to[:8], e.message) for e in self.effects if isinstance(e, Send)]
+        messages = [(e.to[:8], e.message) for e in self.effects if isinstance(e, Send)]
         self.effects.clear()
-        return found
+        return messages
 
     def lose(self, node: bytes, borrowers: dict[bytes, dict[bytes, int]], *holders: bytes) -> None:
         del self.members[node]
@@ -51,7 +51,7 @@ def test_a_client_without_borrowers_is_released_at_once(node: Node) -> None:
     assert node.said() == []
 
 
-def test_a_client_is_released_when_each_borrower_has_answered_as_often_as_it_should(node: Node) -> None:
+def test_dead_client_is_released_after_all_acknowledgements(node: Node) -> None:
     node.all.sent_to(D, F)
     node.all.sent_to(D, b"z" * 8)  # it is not a member any more
     node.all.client_died(D, {W: 2}, [F, G])
@@ -78,7 +78,7 @@ def test_a_borrower_that_dies_is_waited_for_until_it_is_released(node: Node) -> 
 
 
 def test_a_program_that_dies_right_after_its_worker_is_released_with_it(node: Node) -> None:
-    """What the program held, the worker may have lent on: to an actor elsewhere that has itself counted just now."""
+    """The worker may have passed the program's references to a remote actor that is still registering them."""
     node.all.client_died(W, {D: 1}, [F])
     node.all.client_died(D, {W2: 1})
     node.all.handled(W2, D)
@@ -87,7 +87,7 @@ def test_a_program_that_dies_right_after_its_worker_is_released_with_it(node: No
     assert sorted(node.released) == [D, W]
 
 
-def test_a_dead_client_does_not_wait_for_ever_for_one_that_waits_for_it(node: Node) -> None:
+def test_circular_wait_between_dead_clients_times_out(node: Node) -> None:
     node.all.client_died(W, {D: 1}, [F])
     node.all.client_died(D, {})
     node.timers.tick(0.0)
@@ -158,7 +158,7 @@ def test_two_homes_that_ask_each_other_do_not_wait_for_each_other(node: Node) ->
     assert node.released == []
 
 
-def test_a_node_that_is_asked_before_it_takes_the_other_for_dead_answers_then(node: Node) -> None:
+def test_early_request_is_answered_once_the_node_is_declared_dead(node: Node) -> None:
     node.all.request(FAR_CLIENT, G, back=False)
     assert node.said() == []
     node.lose(F, {FAR_CLIENT: {W: 1}})
@@ -182,14 +182,14 @@ def test_a_dead_client_is_still_waited_for_when_its_node_dies_too(node: Node) ->
     assert node.released == [FAR_CLIENT]
 
 
-def test_a_node_that_is_there_again_need_not_be_missed_by_others(node: Node) -> None:
+def test_returning_node_withdraws_requests_to_confirm_its_death(node: Node) -> None:
     node.all.far_client_died(G + b"client..", {W: 1})
     node.lose(F, {FAR_CLIENT: {W: 1}}, FAR_CLIENT, FAR_WORKER)
     node.said()
     node.all.request(FAR_CLIENT, G, back=False)
     node.members[F] = True
     node.all.node_came_back(F)
-    node.all.node_came_back(G)  # of that it never was said
+    node.all.node_came_back(G)  # never declared dead
     assert node.released == [FAR_CLIENT, FAR_WORKER]
     back = PeersDied([FAR_CLIENT, FAR_WORKER], back=True)
     assert node.said() == [(G, back), (F, back), (G, DeathHandled(FAR_CLIENT))]
@@ -200,7 +200,7 @@ def test_a_node_that_is_there_again_need_not_be_missed_by_others(node: Node) -> 
     assert node.said() == []
 
 
-def test_calls_of_the_dead_are_told_from_what_else_they_said_last() -> None:
-    assert [lends(encode(word)) for word in (Call([], []), Follow(W), Work([], []))] == [True] * 3
-    assert [lends(encode(word)) for word in (Done([], [], []), Hold(0, []))] == [False] * 2
+def test_only_messages_that_may_pass_references_count_as_lending() -> None:
+    assert [lends(encode(sample)) for sample in (Call([], []), Follow(W), Work([], []))] == [True] * 3
+    assert [lends(encode(sample)) for sample in (Done([], [], []), Hold(0, []))] == [False] * 2
     assert not lends(b"no message")

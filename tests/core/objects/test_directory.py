@@ -1,4 +1,4 @@
-"""Shared objects: nothing is freed while anybody holds it, and everything is in the end."""
+"""The object directory frees every shared object eventually, and none while it is held."""
 
 import random
 from typing import Any
@@ -32,8 +32,8 @@ DEAD = NODE + b"d" * 8
 FAR = b"f" * 8
 
 
-class Desk:
-    """A directory with its effects and its store in view."""
+class Harness:
+    """A directory with recorded effects and a fake store."""
 
     def __init__(self, capacity: int = 1000) -> None:
         self.effects: list[Effect] = []
@@ -71,183 +71,183 @@ class Desk:
         self.free += nbytes
 
     def said(self) -> list[Any]:
-        found = [(e.to, e.message) if isinstance(e, Send) else e for e in self.effects]
+        effects = [(e.to, e.message) if isinstance(e, Send) else e for e in self.effects]
         self.effects.clear()
         self.directory.check()
-        return found
+        return effects
 
 
-def test_what_was_not_booked_is_not_given_back() -> None:
-    desk = Desk(capacity=5)
-    desk.directory.promote(A, 7, [(OID, PENDING, None, [])])
-    desk.directory.resolve([(OID, INLINE, b"too long", [])])
-    desk.directory.release(A, [(OID, 1, True)])
-    assert desk.free == 5
+def test_unreserved_bytes_are_not_released() -> None:
+    harness = Harness(capacity=5)
+    harness.directory.promote(A, 7, [(OID, PENDING, None, [])])
+    harness.directory.resolve([(OID, INLINE, b"too long", [])])
+    harness.directory.release(A, [(OID, 1, True)])
+    assert harness.free == 5
 
 
 @pytest.fixture
-def desk() -> Desk:
-    return Desk()
+def harness() -> Harness:
+    return Harness()
 
 
 OID = object_id(A, 1)
 
 
-def test_the_value_of_a_promoted_object_is_sent_to_each_client_that_asks(desk: Desk) -> None:
-    desk.directory.promote(A, 7, [(OID, INLINE, b"v", [])])
-    desk.directory.fetch(B, [OID])
-    assert desk.said() == [(A, Ack(7)), (B, Fetched([(OID, INLINE, b"v")]))]
+def test_the_value_of_a_promoted_object_is_sent_to_each_client_that_asks(harness: Harness) -> None:
+    harness.directory.promote(A, 7, [(OID, INLINE, b"v", [])])
+    harness.directory.fetch(B, [OID])
+    assert harness.said() == [(A, Ack(7)), (B, Fetched([(OID, INLINE, b"v")]))]
 
 
-def test_small_values_are_told_to_holders_elsewhere_before_the_node_ends(desk: Desk) -> None:
+def test_inline_values_are_sent_to_remote_holders_before_the_node_exits(harness: Harness) -> None:
     far, small, large, alone = FAR + b"client..", OID, object_id(A, 2), object_id(A, 3)
-    desk.living[far] = True
-    desk.directory.promote(
+    harness.living[far] = True
+    harness.directory.promote(
         A, 7, [(small, INLINE, b"v", []), (large, STORED, (5, 1000, A), []), (alone, INLINE, b"", [])]
     )
-    desk.directory.hold(A, 0, [(small, far), (large, far), (alone, B)])
-    desk.said()
-    desk.directory.tell_small()
-    assert desk.said() == [(far, Fetched([(small, INLINE, b"v")]))]
+    harness.directory.hold(A, 0, [(small, far), (large, far), (alone, B)])
+    harness.said()
+    harness.directory.tell_small()
+    assert harness.said() == [(far, Fetched([(small, INLINE, b"v")]))]
 
 
-def test_a_pending_one_is_told_when_it_resolves(desk: Desk) -> None:
-    desk.directory.promote(A, 7, [(OID, PENDING, None, [])])
-    desk.directory.fetch(B, [OID])
-    assert desk.said() == [(A, Ack(7))]
-    desk.directory.resolve([(OID, INLINE, b"v", [])])
-    assert desk.said() == [(B, Fetched([(OID, INLINE, b"v")]))]
-    assert desk.free == 999
+def test_pending_object_is_sent_when_it_resolves(harness: Harness) -> None:
+    harness.directory.promote(A, 7, [(OID, PENDING, None, [])])
+    harness.directory.fetch(B, [OID])
+    assert harness.said() == [(A, Ack(7))]
+    harness.directory.resolve([(OID, INLINE, b"v", [])])
+    assert harness.said() == [(B, Fetched([(OID, INLINE, b"v")]))]
+    assert harness.free == 999
 
 
-def test_an_unknown_object_is_answered_too(desk: Desk) -> None:
-    desk.directory.fetch(B, [OID])
-    ((to, message),) = desk.said()
+def test_fetching_an_unknown_object_returns_an_error(harness: Harness) -> None:
+    harness.directory.fetch(B, [OID])
+    ((to, message),) = harness.said()
     assert to == B
     assert message.objects[0][1] == ERROR
     assert message.objects[0][2][0] == "ObjectLostError"
 
 
-def test_a_value_that_does_not_fit_is_refused_and_nothing_is_kept(desk: Desk) -> None:
-    desk.directory.promote(A, 7, [(OID, INLINE, b"v" * 1001, [])])
-    ((_, ack),) = desk.said()
+def test_a_value_that_does_not_fit_is_refused_and_nothing_is_kept(harness: Harness) -> None:
+    harness.directory.promote(A, 7, [(OID, INLINE, b"v" * 1001, [])])
+    ((_, ack),) = harness.said()
     assert "1,001 bytes" in ack.error
-    assert len(desk.directory) == 0
+    assert len(harness.directory) == 0
 
 
-def test_the_last_release_frees_and_recycles_a_clean_segment(desk: Desk) -> None:
-    desk.directory.promote(A, 0, [(OID, STORED, (5, 100, B), [])])
-    desk.directory.hold(A, 0, [(OID, C)])
-    desk.directory.release(A, [(OID, 1, True)])
-    assert desk.said() == [(A, Ack(0))]
-    assert desk.directory.segments_in_use() == [5]
-    desk.directory.release(C, [(OID, 1, True)])
-    assert desk.said() == [(B, RecycleSegments([5]))]
+def test_the_last_release_frees_and_recycles_a_clean_segment(harness: Harness) -> None:
+    harness.directory.promote(A, 0, [(OID, STORED, (5, 100, B), [])])
+    harness.directory.hold(A, 0, [(OID, C)])
+    harness.directory.release(A, [(OID, 1, True)])
+    assert harness.said() == [(A, Ack(0))]
+    assert harness.directory.segments_in_use() == [5]
+    harness.directory.release(C, [(OID, 1, True)])
+    assert harness.said() == [(B, RecycleSegments([5]))]
 
 
 @pytest.mark.parametrize("why", ["unclean", "producer dead", "holder died"])
-def test_a_segment_that_a_dead_process_may_have_read_is_dropped(desk: Desk, why: str) -> None:
-    desk.directory.promote(A, 0, [(OID, STORED, (5, 100, B), [])])
-    desk.directory.hold(A, 9, [(OID, C)])
-    desk.said()
+def test_a_segment_that_a_dead_process_may_have_read_is_dropped(harness: Harness, why: str) -> None:
+    harness.directory.promote(A, 0, [(OID, STORED, (5, 100, B), [])])
+    harness.directory.hold(A, 9, [(OID, C)])
+    harness.said()
     if why == "producer dead":
-        del desk.living[B]
-    desk.directory.release(A, [(OID, 1, why != "unclean")])
+        del harness.living[B]
+    harness.directory.release(A, [(OID, 1, why != "unclean")])
     if why == "holder died":
-        desk.directory.holder_died(C)
+        harness.directory.holder_died(C)
     else:
-        desk.directory.release(C, [(OID, 1, True)])
-    assert desk.said() == [DropSegments([5])]
+        harness.directory.release(C, [(OID, 1, True)])
+    assert harness.said() == [DropSegments([5])]
 
 
-def test_a_release_may_overtake_the_hold_it_belongs_to(desk: Desk) -> None:
-    desk.directory.promote(A, 0, [(OID, INLINE, b"v", [])])
-    desk.directory.release(C, [(OID, 1, True)])
-    desk.directory.release(A, [(OID, 1, True)])
-    assert len(desk.directory) == 1, "a hold for C is on its way"
-    desk.directory.hold(B, 0, [(OID, C)])
-    assert len(desk.directory) == 0
-    assert desk.free == 1000
+def test_a_release_may_overtake_the_hold_it_belongs_to(harness: Harness) -> None:
+    harness.directory.promote(A, 0, [(OID, INLINE, b"v", [])])
+    harness.directory.release(C, [(OID, 1, True)])
+    harness.directory.release(A, [(OID, 1, True)])
+    assert len(harness.directory) == 1, "a hold for C is on its way"
+    harness.directory.hold(B, 0, [(OID, C)])
+    assert len(harness.directory) == 0
+    assert harness.free == 1000
 
 
-def test_a_count_below_zero_ends_with_the_death_of_the_client_that_owed_the_hold(desk: Desk) -> None:
-    desk.directory.promote(A, 0, [(OID, INLINE, b"v", [])])
-    desk.directory.release(C, [(OID, 1, True)])
-    desk.directory.release(A, [(OID, 1, True)])
-    desk.directory.holder_died(B)
-    assert len(desk.directory) == 0
+def test_negative_count_is_cleared_when_a_client_dies(harness: Harness) -> None:
+    harness.directory.promote(A, 0, [(OID, INLINE, b"v", [])])
+    harness.directory.release(C, [(OID, 1, True)])
+    harness.directory.release(A, [(OID, 1, True)])
+    harness.directory.holder_died(B)
+    assert len(harness.directory) == 0
 
 
-def test_what_a_value_contains_lives_as_long_as_the_value(desk: Desk) -> None:
+def test_nested_object_lives_as_long_as_its_container(harness: Harness) -> None:
     inner, outer = object_id(A, 2), object_id(A, 3)
-    desk.directory.promote(A, 0, [(inner, INLINE, b"i", [])])
-    desk.directory.promote(A, 0, [(outer, INLINE, b"o", [inner])])
-    desk.directory.release(A, [(inner, 1, True)])
-    assert len(desk.directory) == 2
-    desk.directory.release(A, [(outer, 1, True)])
-    assert len(desk.directory) == 0
+    harness.directory.promote(A, 0, [(inner, INLINE, b"i", [])])
+    harness.directory.promote(A, 0, [(outer, INLINE, b"o", [inner])])
+    harness.directory.release(A, [(inner, 1, True)])
+    assert len(harness.directory) == 2
+    harness.directory.release(A, [(outer, 1, True)])
+    assert len(harness.directory) == 0
 
 
-def test_a_chain_of_ten_thousand_values_is_freed_without_recursion(desk: Desk) -> None:
+def test_a_chain_of_ten_thousand_values_is_freed_without_recursion(harness: Harness) -> None:
     below: list[bytes] = []
     for seq in range(10_000):
         oid = object_id(A, seq + 1)
-        desk.directory.promote(A, 0, [(oid, PENDING, None, below)])
+        harness.directory.promote(A, 0, [(oid, PENDING, None, below)])
         for inner in below:
-            desk.directory.release(A, [(inner, 1, True)])
+            harness.directory.release(A, [(inner, 1, True)])
         below = [oid]
-    desk.directory.release(A, [(below[0], 1, True)])
-    assert len(desk.directory) == 0
+    harness.directory.release(A, [(below[0], 1, True)])
+    assert len(harness.directory) == 0
 
 
-def test_the_owners_death_fails_what_was_pending_and_keeps_what_was_there(desk: Desk) -> None:
+def test_owner_death_fails_pending_objects_and_keeps_resolved_ones(harness: Harness) -> None:
     ready = object_id(A, 2)
-    desk.directory.promote(A, 0, [(OID, PENDING, None, []), (ready, INLINE, b"v", [])])
-    desk.directory.hold(A, 0, [(OID, B), (ready, B)])
-    desk.directory.fetch(B, [OID])
-    desk.said()
-    del desk.living[A]
-    desk.directory.owner_died(A)
-    desk.directory.holder_died(A)
-    ((to, told),) = desk.said()
+    harness.directory.promote(A, 0, [(OID, PENDING, None, []), (ready, INLINE, b"v", [])])
+    harness.directory.hold(A, 0, [(OID, B), (ready, B)])
+    harness.directory.fetch(B, [OID])
+    harness.said()
+    del harness.living[A]
+    harness.directory.owner_died(A)
+    harness.directory.holder_died(A)
+    ((to, told),) = harness.said()
     assert to == B
     assert told.objects[0][2][0] == "OwnerDiedError"
-    desk.directory.fetch(B, [ready])
-    assert desk.said() == [(B, Fetched([(ready, INLINE, b"v")]))]
+    harness.directory.fetch(B, [ready])
+    assert harness.said() == [(B, Fetched([(ready, INLINE, b"v")]))]
 
 
-def test_a_hold_for_the_dead_is_not_recorded_and_one_on_nothing_is_refused(desk: Desk) -> None:
-    desk.directory.promote(A, 0, [(OID, INLINE, b"v", [])])
-    desk.directory.hold(A, 3, [(OID, DEAD)])
-    desk.directory.release(A, [(OID, 1, True)])
-    assert len(desk.directory) == 0
-    desk.said()
-    desk.directory.hold(A, 4, [(OID, B)])
-    ((_, ack),) = desk.said()
+def test_hold_is_ignored_for_a_dead_holder_and_refused_for_a_freed_object(harness: Harness) -> None:
+    harness.directory.promote(A, 0, [(OID, INLINE, b"v", [])])
+    harness.directory.hold(A, 3, [(OID, DEAD)])
+    harness.directory.release(A, [(OID, 1, True)])
+    assert len(harness.directory) == 0
+    harness.said()
+    harness.directory.hold(A, 4, [(OID, B)])
+    ((_, ack),) = harness.said()
     assert "freed" in ack.error
 
 
-def test_a_result_for_an_object_without_holders_frees_its_segment(desk: Desk) -> None:
-    desk.directory.resolve([(OID, STORED, (5, 100, B), [])])
-    assert desk.said() == [(B, RecycleSegments([5]))]
+def test_a_result_for_an_object_without_holders_frees_its_segment(harness: Harness) -> None:
+    harness.directory.resolve([(OID, STORED, (5, 100, B), [])])
+    assert harness.said() == [(B, RecycleSegments([5]))]
 
 
-def test_a_client_that_waits_for_an_object_is_told_when_it_is_freed(desk: Desk) -> None:
-    desk.directory.promote(A, 0, [(OID, PENDING, None, [])])
-    desk.directory.fetch(B, [OID])
-    desk.directory.release(A, [(OID, 1, True)])
-    assert desk.said()[-1][1].objects[0][1] == ERROR
+def test_a_client_that_waits_for_an_object_is_told_when_it_is_freed(harness: Harness) -> None:
+    harness.directory.promote(A, 0, [(OID, PENDING, None, [])])
+    harness.directory.fetch(B, [OID])
+    harness.directory.release(A, [(OID, 1, True)])
+    assert harness.said()[-1][1].objects[0][1] == ERROR
 
 
 @pytest.mark.parametrize("seed", range(30))
 def test_holds_and_releases_in_any_order_free_everything_and_nothing_early(seed: int) -> None:
     """Each peer's own messages keep their order; those of different peers mix as they like."""
     rng = random.Random(seed)
-    desk = Desk()
+    harness = Harness()
     oids = [object_id(A, seq) for seq in range(1, 6)]
-    desk.directory.promote(A, 0, [(oid, STORED, (n, 10, A), []) for n, oid in enumerate(oids)])
+    harness.directory.promote(A, 0, [(oid, STORED, (n, 10, A), []) for n, oid in enumerate(oids)])
     queues: dict[bytes, list[Any]] = {peer: [] for peer in (A, B, C)}
-    expected = dict.fromkeys(oids, 1)  # holds told, less releases told, over all messages sent or not
+    expected = dict.fromkeys(oids, 1)  # holds minus releases
     for _ in range(40):
         oid, giver, taker = rng.choice(oids), *rng.sample([A, B, C], 2)
         queues[giver].append(("hold", oid, taker))
@@ -259,128 +259,128 @@ def test_holds_and_releases_in_any_order_free_everything_and_nothing_early(seed:
         verb, oid, who = queues[peer].pop(0)
         if verb == "hold":
             expected[oid] += 1
-            desk.directory.hold(peer, 0, [(oid, who)])
+            harness.directory.hold(peer, 0, [(oid, who)])
         else:
             expected[oid] -= 1
-            desk.directory.release(who, [(oid, 1, True)])
-        desk.directory.check()
-    assert len(desk.directory) == 0
+            harness.directory.release(who, [(oid, 1, True)])
+        harness.directory.check()
+    assert len(harness.directory) == 0
     assert set(expected.values()) == {0}
 
 
-# Bytes that are lost.
+# Lost data.
 
 AWAY = (7, 1000, FAR + b"worker..")
 ELSEWHERE = (8, 1000, FAR + b"other...")
 
 
-def lose(desk: Desk) -> bytes:
-    """B could not have an object of A's where it lay."""
+def lose(harness: Harness) -> bytes:
+    """Make B report an object of A as missing from its location."""
     oid = object_id(A, 1)
-    desk.directory.promote(A, 1, [(oid, STORED, AWAY, [])])
-    desk.directory.hold(A, 0, [(oid, B)])
-    desk.said()
-    desk.directory.missing(B, [(oid, 7, AWAY[2])])
+    harness.directory.promote(A, 1, [(oid, STORED, AWAY, [])])
+    harness.directory.hold(A, 0, [(oid, B)])
+    harness.said()
+    harness.directory.missing(B, [(oid, 7, AWAY[2])])
     return oid
 
 
-def test_a_segment_is_in_use_until_the_owner_says_that_its_bytes_lie_elsewhere(desk: Desk) -> None:
-    oid = lose(desk)
-    assert desk.directory.segments_in_use() == [7], "somebody may still read it there"
-    desk.directory.resolve([(oid, INLINE, b"small", [])])
-    assert desk.directory.segments_in_use() == []
-    assert desk.free == 995
-    desk.directory.release(A, [(oid, 1, True)])
-    desk.directory.release(B, [(oid, 1, True)])
-    assert desk.free == 1000
+def test_missing_segment_stays_in_use_until_the_owner_replaces_it(harness: Harness) -> None:
+    oid = lose(harness)
+    assert harness.directory.segments_in_use() == [7], "somebody may still read it there"
+    harness.directory.resolve([(oid, INLINE, b"small", [])])
+    assert harness.directory.segments_in_use() == []
+    assert harness.free == 995
+    harness.directory.release(A, [(oid, 1, True)])
+    harness.directory.release(B, [(oid, 1, True)])
+    assert harness.free == 1000
 
 
-def test_the_owner_is_asked_once_for_lost_bytes_and_all_hear_its_answer(desk: Desk) -> None:
-    oid = lose(desk)
-    desk.directory.missing(C, [(oid, 7, AWAY[2])])
-    desk.directory.fetch(B, [oid])
-    assert desk.said() == [(A, Missing([(oid, 7, AWAY[2])]))]
-    desk.directory.resolve([(oid, STORED, ELSEWHERE, [])])
-    told = desk.said()
+def test_owner_is_asked_once_for_lost_data_and_all_waiters_get_the_reply(harness: Harness) -> None:
+    oid = lose(harness)
+    harness.directory.missing(C, [(oid, 7, AWAY[2])])
+    harness.directory.fetch(B, [oid])
+    assert harness.said() == [(A, Missing([(oid, 7, AWAY[2])]))]
+    harness.directory.resolve([(oid, STORED, ELSEWHERE, [])])
+    told = harness.said()
     assert told[0] == (node_peer(FAR), FreeSegments([(AWAY[2], 7, False)])), "somebody may still read it there"
     assert [(peer, message.objects[0][2]) for peer, message in told[-2:]] == [(B, ELSEWHERE), (C, ELSEWHERE)]
-    desk.directory.missing(C, [(oid, 7, AWAY[2])])
-    assert desk.said() == [(C, Fetched([(oid, STORED, ELSEWHERE)]))], "it asked for the old place"
+    harness.directory.missing(C, [(oid, 7, AWAY[2])])
+    assert harness.said() == [(C, Fetched([(oid, STORED, ELSEWHERE)]))], "it asked for the old place"
 
 
-def test_bytes_that_were_there_after_all_are_not_freed(desk: Desk) -> None:
-    oid = lose(desk)
-    desk.said()
-    desk.directory.resolve([(oid, STORED, AWAY, [])])
-    assert desk.said() == [
+def test_data_wrongly_reported_missing_is_not_freed(harness: Harness) -> None:
+    oid = lose(harness)
+    harness.said()
+    harness.directory.resolve([(oid, STORED, AWAY, [])])
+    assert harness.said() == [
         (node_peer(FAR), KeepSegments([7])),
         (B, Fetched([(oid, STORED, AWAY)])),
     ]
 
 
 @pytest.mark.parametrize("when", ["before", "after"])
-def test_lost_bytes_of_a_dead_owner_are_lost_for_good(desk: Desk, when: str) -> None:
+def test_lost_bytes_of_a_dead_owner_are_lost_for_good(harness: Harness, when: str) -> None:
     if when == "before":
         oid = object_id(A, 1)
-        desk.directory.promote(A, 1, [(oid, STORED, AWAY, [])])
-        desk.directory.hold(A, 0, [(oid, B)])
-        del desk.living[A]
-        desk.said()
-        desk.directory.missing(B, [(oid, 7, AWAY[2])])
+        harness.directory.promote(A, 1, [(oid, STORED, AWAY, [])])
+        harness.directory.hold(A, 0, [(oid, B)])
+        del harness.living[A]
+        harness.said()
+        harness.directory.missing(B, [(oid, 7, AWAY[2])])
     else:
-        oid = lose(desk)
-        desk.said()
-        del desk.living[A]
-        desk.directory.owner_died(A)
-    freed, (peer, answer) = desk.said()
+        oid = lose(harness)
+        harness.said()
+        del harness.living[A]
+        harness.directory.owner_died(A)
+    freed, (peer, answer) = harness.said()
     assert freed == (node_peer(FAR), FreeSegments([(AWAY[2], 7, False)]))
     assert (peer, answer.objects[0][1], answer.objects[0][2][0]) == (B, ERROR, "ObjectLostError")
 
 
-def test_a_home_that_loses_a_node_leaves_what_its_living_clients_can_make_again(desk: Desk) -> None:
+def test_node_loss_fails_only_objects_whose_owner_is_dead(harness: Harness) -> None:
     mine, orphan = object_id(A, 1), object_id(DEAD, 1)
     for oid in (mine, orphan):
-        desk.directory.promote(A, 1, [(oid, STORED, AWAY, [])])
-    desk.directory.node_died(FAR)
-    desk.said()
-    desk.directory.fetch(A, [mine, orphan])
-    assert [message.objects[0][1] for _, message in desk.said()] == [STORED, ERROR]
+        harness.directory.promote(A, 1, [(oid, STORED, AWAY, [])])
+    harness.directory.node_died(FAR)
+    harness.said()
+    harness.directory.fetch(A, [mine, orphan])
+    assert [message.objects[0][1] for _, message in harness.said()] == [STORED, ERROR]
 
 
-def test_an_object_that_is_freed_while_it_is_made_again_leaves_nothing(desk: Desk) -> None:
-    oid = lose(desk)
-    desk.said()
+def test_object_freed_during_reconstruction_leaks_no_segment(harness: Harness) -> None:
+    oid = lose(harness)
+    harness.said()
     for peer in (A, B):
-        desk.directory.release(peer, [(oid, 1, True)])
-    assert (node_peer(FAR), FreeSegments([(AWAY[2], 7, False)])) in desk.said()
-    desk.directory.resolve([(oid, STORED, ELSEWHERE, [])])
-    assert desk.said() == [(node_peer(FAR), FreeSegments([(ELSEWHERE[2], 8, True)]))]
+        harness.directory.release(peer, [(oid, 1, True)])
+    assert (node_peer(FAR), FreeSegments([(AWAY[2], 7, False)])) in harness.said()
+    harness.directory.resolve([(oid, STORED, ELSEWHERE, [])])
+    assert harness.said() == [(node_peer(FAR), FreeSegments([(ELSEWHERE[2], 8, True)]))]
 
 
-def test_a_value_that_was_made_again_contains_what_the_new_one_does(desk: Desk) -> None:
+def test_reconstruction_replaces_nested_references(harness: Harness) -> None:
     old, new, outer = object_id(B, 1), object_id(B, 2), object_id(A, 1)
-    desk.directory.promote(B, 1, [(old, INLINE, b"old", []), (new, INLINE, b"new", [])])
-    desk.directory.promote(A, 1, [(outer, STORED, AWAY, [old])])
-    desk.directory.release(B, [(old, 1, True)])
-    desk.directory.resolve([(outer, STORED, ELSEWHERE, [new])])
-    desk.directory.release(B, [(new, 1, True)])
-    assert len(desk.directory) == 2, "the old one went with the old value"
-    desk.said()
-    desk.directory.resolve([(outer, ERROR, ("ObjectLostError", "late", {}), [])])
-    desk.directory.resolve([(outer, INLINE, b"small", [])])
-    assert len(desk.directory) == 1
-    desk.directory.fetch(A, [outer])
-    assert desk.said()[-1] == (A, Fetched([(outer, INLINE, b"small")]))
+    harness.directory.promote(B, 1, [(old, INLINE, b"old", []), (new, INLINE, b"new", [])])
+    harness.directory.promote(A, 1, [(outer, STORED, AWAY, [old])])
+    harness.directory.release(B, [(old, 1, True)])
+    harness.directory.resolve([(outer, STORED, ELSEWHERE, [new])])
+    harness.directory.release(B, [(new, 1, True)])
+    assert len(harness.directory) == 2, "the old one went with the old value"
+    harness.said()
+    harness.directory.resolve([(outer, ERROR, ("ObjectLostError", "late", {}), [])])
+    harness.directory.resolve([(outer, INLINE, b"small", [])])
+    assert len(harness.directory) == 1
+    harness.directory.fetch(A, [outer])
+    assert harness.said()[-1] == (A, Fetched([(outer, INLINE, b"small")]))
 
 
-def test_an_owner_that_let_go_hears_when_its_result_has_no_holder(desk: Desk) -> None:
+def test_owner_is_notified_when_the_last_borrower_releases_its_result(harness: Harness) -> None:
     oid, gone = object_id(A, 1), object_id(A, 2)
-    desk.directory.promote(A, 1, [(oid, STORED, AWAY, [])])
-    desk.directory.hold(A, 0, [(oid, B)])
-    desk.said()
-    desk.directory.remember(A, [oid, gone])
-    assert desk.said() == [(A, Forget([gone]))]
-    desk.directory.release(A, [(oid, 1, True)])
-    assert desk.said() == []
-    desk.directory.release(B, [(oid, 1, True)])
-    assert (A, Forget([oid])) in desk.said()
+    harness.directory.promote(A, 1, [(oid, STORED, AWAY, [])])
+    harness.directory.hold(A, 0, [(oid, B)])
+    harness.said()
+    harness.directory.remember(A, [oid, gone])
+    assert harness.said() == [(A, Forget([gone]))]
+    harness.directory.release(A, [(oid, 1, True)])
+    assert harness.said() == []
+    harness.directory.release(B, [(oid, 1, True)])
+    assert (A, Forget([oid])) in harness.said()

@@ -1,4 +1,4 @@
-"""The list of objects: who is asked, who is waited for, and what the node adds."""
+"""Listing objects: how a node queries its clients, and what it adds to their replies."""
 
 from typing import Any
 
@@ -54,7 +54,7 @@ def test_the_node_asks_all_clients_and_answers_when_all_have() -> None:
     assert host.said() == [], "an answer that comes too late is ignored"
 
 
-def test_a_client_that_does_not_answer_is_not_waited_for_and_what_it_shares_is_listed() -> None:
+def test_shared_objects_of_an_unresponsive_client_are_listed_after_a_timeout() -> None:
     host = host_with(DRIVER)
     inner = object_id(DRIVER, 8, 0)
     host.core.receive(DRIVER, m.Promote(1, [(OID, m.STORED, (5, 1000, DRIVER), []), (inner, m.INLINE, b"xx", [])]), 0.0)
@@ -95,7 +95,7 @@ def rows_of(driver: Driver) -> list[Any]:
     return list(answer.objects)
 
 
-def test_a_client_lists_what_is_stored_while_it_is() -> None:
+def test_client_lists_stored_objects_until_they_are_freed() -> None:
     driver = Driver()
     entry = driver.core.references.put(m.STORED, (5, 1000, D), [], "/x.py:3")
     driver.core.references.put(m.INLINE, b"small", [])
@@ -132,7 +132,7 @@ def test_each_result_of_a_task_is_listed() -> None:
     ]
 
 
-def test_a_list_has_an_end() -> None:
+def test_listing_is_limited_to_the_largest_objects() -> None:
     driver = Driver()
     for number in range(ROWS_MAX + 10):
         driver.core.references.put(m.STORED, (number, number, D), [])

@@ -1,4 +1,4 @@
-"""References inside values that a process borrowed, made or lost count of, message by message."""
+"""Reference counting of references nested in values, message by message."""
 
 import pytest
 
@@ -26,7 +26,7 @@ def borrowed(driver: Driver, oid: bytes = BOX) -> Entry:
     return entry
 
 
-def test_a_borrowed_value_is_held_until_what_was_taken_out_of_it_is_counted(driver: Driver) -> None:
+def test_borrowed_value_is_held_until_extracted_references_are_registered(driver: Driver) -> None:
     references = driver.core.references
     box = borrowed(driver)
     inner, new = driver.core.nested.borrow_inside(INNER)
@@ -46,7 +46,7 @@ def test_a_borrowed_value_is_held_until_what_was_taken_out_of_it_is_counted(driv
     assert driver.core.borrowed.nothing
 
 
-def test_an_own_object_found_in_a_borrowed_value_is_claimed_if_only_others_held_it(driver: Driver) -> None:
+def test_owner_registers_again_for_a_released_object_found_in_a_borrowed_value(driver: Driver) -> None:
     references = driver.core.references
     own = driver.core.references.put(m.INLINE, b"v", [])
     driver.core.nested.promote([own])
@@ -62,7 +62,7 @@ def test_an_own_object_found_in_a_borrowed_value_is_claimed_if_only_others_held_
     assert driver.said(NODE)[0].holders == [(oid, D)]
 
 
-def test_a_home_that_is_gone_or_a_node_that_is_lost_ends_claims(driver: Driver) -> None:
+def test_node_loss_ends_pending_registrations(driver: Driver) -> None:
     box = borrowed(driver)
     driver.core.nested.claim_inside(box, [driver.core.nested.borrow_inside(INNER)[0]])
     found, ticket = driver.core.nested.claim_found(object_id(FAR + b"driver..", 3))
@@ -79,7 +79,7 @@ def test_a_home_that_is_gone_or_a_node_that_is_lost_ends_claims(driver: Driver) 
     assert waiting.status == m.ERROR
 
 
-def test_the_node_is_counted_at_far_homes_for_values_that_it_counts(driver: Driver) -> None:
+def test_node_is_registered_as_holder_of_remote_nested_references(driver: Driver) -> None:
     inner = borrowed(driver, INNER)
     box = driver.core.references.put(m.INLINE, b"box", [inner])
     driver.core.nested.promote([box])
@@ -96,7 +96,7 @@ def test_the_node_is_counted_at_far_homes_for_values_that_it_counts(driver: Driv
     assert said[1].holders == [(INNER, D)]
 
 
-def test_a_look_tells_each_home_what_is_held_and_a_recount_all_of_it(driver: Driver) -> None:
+def test_holder_sends_checksums_periodically_and_all_holds_on_recount(driver: Driver) -> None:
     references = driver.core.references
     own = driver.core.references.put(m.INLINE, b"v", [])
     driver.core.nested.promote([own])
@@ -110,7 +110,7 @@ def test_a_look_tells_each_home_what_is_held_and_a_recount_all_of_it(driver: Dri
     assert driver.said(HOME) == [AllHolds([(BOX, 1)])]
 
 
-def test_what_a_home_does_not_count_fails_if_it_has_no_value_and_is_not_released(driver: Driver) -> None:
+def test_object_freed_by_its_home_fails_if_pending_and_needs_no_release(driver: Driver) -> None:
     references = driver.core.references
     pending, known = borrowed(driver), borrowed(driver, INNER)
     references.fetched([(INNER, m.INLINE, b"v")])
@@ -130,7 +130,7 @@ def test_what_a_home_does_not_count_fails_if_it_has_no_value_and_is_not_released
     assert driver.core.nested.promote([own]) is not None, "it is told anew before it leaves"
 
 
-def test_arguments_are_held_until_what_a_thief_took_out_of_them_is_counted_for_it(driver: Driver) -> None:
+def test_arguments_are_held_until_references_kept_by_the_worker_are_registered(driver: Driver) -> None:
     references = driver.core.references
     box, known = borrowed(driver), borrowed(driver, object_id(FAR + b"driver..", 3))
     box.status, box.value = m.INLINE, b"box"
@@ -151,7 +151,7 @@ def test_arguments_are_held_until_what_a_thief_took_out_of_them_is_counted_for_i
     ]
 
 
-def test_arguments_are_let_go_of_when_the_home_of_what_they_contained_is_gone(driver: Driver) -> None:
+def test_arguments_are_released_when_the_home_of_a_nested_reference_dies(driver: Driver) -> None:
     box = borrowed(driver)
     box.status, box.value = m.INLINE, b"box"
     task = driver.submit(inputs=Inputs([box]))
@@ -162,8 +162,8 @@ def test_arguments_are_let_go_of_when_the_home_of_what_they_contained_is_gone(dr
     assert box.refs == 1
 
 
-def test_the_death_of_a_worker_is_handled_when_all_homes_count_what_it_gave(driver: Driver) -> None:
-    """What it held goes then, at homes that its node reaches faster than we do."""
+def test_worker_death_is_acknowledged_after_its_returned_references_are_registered(driver: Driver) -> None:
+    """The acknowledgement releases the worker's references, and that release could overtake this process's Hold."""
     tasks = [driver.submit(), driver.submit()]
     driver.steal()
     driver.hear(W, m.Done([(tasks[0].seq, 0, m.INLINE, b"r", [INNER])], [], []))
@@ -175,7 +175,7 @@ def test_the_death_of_a_worker_is_handled_when_all_homes_count_what_it_gave(driv
     assert m.DeathHandled(W) in driver.said(NODE)
 
 
-def test_the_death_of_a_worker_is_handled_though_the_home_of_what_it_gave_is_gone(driver: Driver) -> None:
+def test_worker_death_is_acknowledged_if_the_home_of_a_returned_reference_dies(driver: Driver) -> None:
     task = driver.submit()
     driver.steal()
     driver.done(task, inside=[INNER])
@@ -186,8 +186,8 @@ def test_the_death_of_a_worker_is_handled_though_the_home_of_what_it_gave_is_gon
     assert m.DeathHandled(W) in driver.said(NODE)
 
 
-def test_what_came_with_calls_is_counted_when_all_its_callers_are_dead() -> None:
-    """Else nobody would say that the actor keeps it, and it would be freed under its eyes."""
+def test_actor_registers_a_reference_once_all_callers_that_lent_it_are_dead() -> None:
+    """Otherwise no process would register the actor as a holder, and the object would be freed while in use."""
     actor, other = Worker(), FAR + b"other..."
     entry = actor.core.references.borrow(INNER, caller=D)
     actor.core.references.borrow(INNER, caller=other)
@@ -202,7 +202,7 @@ def test_what_came_with_calls_is_counted_when_all_its_callers_are_dead() -> None
     assert actor.said() == [m.Release([(INNER, 1, True)])]
 
 
-def test_the_first_call_that_ends_tells_what_others_brought_too() -> None:
+def test_reference_lent_by_two_callers_is_reported_to_only_one() -> None:
     actor, other = Worker(), FAR + b"other..."
     actor.core.references.borrow(INNER, caller=D)
     actor.core.references.borrow(INNER, caller=other)
@@ -210,7 +210,7 @@ def test_the_first_call_that_ends_tells_what_others_brought_too() -> None:
     assert actor.core.borrowed.keys_for(D) == []
 
 
-def test_what_came_with_the_task_of_a_dead_victim_is_claimed() -> None:
+def test_worker_registers_references_from_the_task_of_a_dead_owner() -> None:
     worker = Worker()
     worker.attach()
     worker.said()
@@ -221,8 +221,8 @@ def test_what_came_with_the_task_of_a_dead_victim_is_claimed() -> None:
     assert worker.said(HOME) == [HoldAtLeast(1, [(INNER, 1)])]
 
 
-def test_what_a_caller_was_to_have_counted_is_counted_when_the_caller_is_dead() -> None:
-    """It may have died before it had the actor counted."""
+def test_actor_registers_a_reported_reference_itself_when_the_caller_dies() -> None:
+    """The caller may have died before it registered the actor as a holder."""
     actor = Worker()
     entry = actor.core.references.borrow(INNER, caller=D)
     assert actor.core.borrowed.keys_for(D) == [INNER]
@@ -234,7 +234,7 @@ def test_what_a_caller_was_to_have_counted_is_counted_when_the_caller_is_dead() 
     assert actor.core.borrowed._told == {}
 
 
-def test_the_death_of_a_caller_is_handled_when_its_calls_have_unpacked_what_it_gave() -> None:
+def test_caller_death_is_acknowledged_after_its_arguments_are_unpacked() -> None:
     actor = Worker()
     actor.core.server.open({"": 1})
     actor.hear(D, Call([[0, D, "A.m", 1, {}, b"", b""]], [[1, 0, 0, 0, b"x"]]))

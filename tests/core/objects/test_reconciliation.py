@@ -1,4 +1,4 @@
-"""Counts that differ between a home and a holder: what heals, when, and what never happens."""
+"""Detection and repair of reference counts on which a home node and a holder disagree."""
 
 from typing import Any
 
@@ -20,8 +20,8 @@ X, Y, Z = (object_id(N + b"o" * 8, seq) for seq in (1, 2, 3))
 FAR = object_id(M + b"o" * 8, 1)
 
 
-class Books:
-    """A home's tallies over plain counts."""
+class Harness:
+    """A home node's Reconciliation over a plain table of counts."""
 
     def __init__(self) -> None:
         self.effects: list[Effect] = []
@@ -49,22 +49,22 @@ class Books:
         self.reconciliation.changed(oid, holder, change)
 
     def say(self, holder: bytes, **holds: int) -> list[Any]:
-        """A holder's look: its tally, and all of it if it is asked; returns what it is told."""
+        """Send a holder's checksum, and its full list if requested. Return the home's further replies."""
         objects = [({"x": X, "y": Y, "z": Z, "far": FAR}[name], count) for name, count in holds.items()]
         total = 0
         for oid, count in objects:
             total = added(total, oid, count)
-        words = self.reconciliation.of_clients
-        words[HoldsChecksum](holder, HoldsChecksum(total), self.now)
+        handlers = self.reconciliation.of_clients
+        handlers[HoldsChecksum](holder, HoldsChecksum(total), self.now)
         if self.said() == [Recount()]:
-            words[AllHolds](holder, AllHolds(objects), self.now)
+            handlers[AllHolds](holder, AllHolds(objects), self.now)
         self.reconciliation.check()
         return self.said()
 
     def said(self) -> list[Any]:
-        found = [effect.message for effect in self.effects if isinstance(effect, Send)]
+        messages = [effect.message for effect in self.effects if isinstance(effect, Send)]
         self.effects.clear()
-        return found
+        return messages
 
     def pass_time(self, seconds: float = LOOK_S) -> None:
         self.now += seconds
@@ -72,19 +72,19 @@ class Books:
 
 
 @pytest.fixture
-def books() -> Books:
-    return Books()
+def harness() -> Harness:
+    return Harness()
 
 
-def test_equal_counts_cost_one_message_of_the_holder_and_none_of_the_home(books: Books) -> None:
-    books.count(X, A, 2)
-    books.count(Y, A)
-    assert books.say(A, x=2, y=1) == []
-    books.reconciliation.of_clients[HoldsChecksum](A, HoldsChecksum(added(added(0, X, 2), Y, 1)), books.now)
-    assert books.said() == []
+def test_matching_checksum_needs_no_reply(harness: Harness) -> None:
+    harness.count(X, A, 2)
+    harness.count(Y, A)
+    assert harness.say(A, x=2, y=1) == []
+    harness.reconciliation.of_clients[HoldsChecksum](A, HoldsChecksum(added(added(0, X, 2), Y, 1)), harness.now)
+    assert harness.said() == []
 
 
-def test_errors_that_go_in_step_do_not_hide_behind_each_other() -> None:
+def test_errors_on_sequential_ids_do_not_cancel_in_the_checksum() -> None:
     oids = [object_id(A, seq) for seq in range(10)]
     assert len({weight(oid) for oid in oids}) == 10
     total = 0
@@ -93,119 +93,119 @@ def test_errors_that_go_in_step_do_not_hide_behind_each_other() -> None:
     assert total
 
 
-def test_a_lost_count_is_made_up_for_at_the_second_look(books: Books) -> None:
-    books.count(X, A)
-    books.say(A, x=1, y=1)
-    assert not books.counts[Y].get(A)
-    books.pass_time()
-    books.say(A, x=1, y=1)
-    assert books.counts[Y][A] == 1
-    assert books.reconciliation.repaired == 1
-    books.pass_time()
-    assert books.say(A, x=1, y=1) == []
-    assert books.reconciliation.repaired == 1
+def test_lost_refcount_is_repaired_after_two_checks(harness: Harness) -> None:
+    harness.count(X, A)
+    harness.say(A, x=1, y=1)
+    assert not harness.counts[Y].get(A)
+    harness.pass_time()
+    harness.say(A, x=1, y=1)
+    assert harness.counts[Y][A] == 1
+    assert harness.reconciliation.repaired == 1
+    harness.pass_time()
+    assert harness.say(A, x=1, y=1) == []
+    assert harness.reconciliation.repaired == 1
 
 
-def test_a_count_without_a_hold_is_dropped_at_the_second_look(books: Books) -> None:
-    books.count(X, A, 3)
-    books.say(A, x=1)
-    assert books.counts[X][A] == 3
-    books.pass_time()
-    books.say(A, x=1)
-    assert books.counts[X][A] == 1
+def test_excess_refcount_is_lowered_after_two_checks(harness: Harness) -> None:
+    harness.count(X, A, 3)
+    harness.say(A, x=1)
+    assert harness.counts[X][A] == 3
+    harness.pass_time()
+    harness.say(A, x=1)
+    assert harness.counts[X][A] == 1
 
 
-def test_a_count_below_zero_whose_hold_will_never_come_is_dropped(books: Books) -> None:
-    books.count(X, A, -1)
-    books.pass_time(0.0)
-    books.pass_time()
-    assert books.said() == [Recount()], "who holds nothing tells nothing, so it is asked"
-    books.reconciliation.compare(A, [], books.now)
-    books.pass_time()
-    books.reconciliation.compare(A, [], books.now)
-    assert not books.counts[X][A]
+def test_a_count_below_zero_whose_hold_will_never_come_is_dropped(harness: Harness) -> None:
+    harness.count(X, A, -1)
+    harness.pass_time(0.0)
+    harness.pass_time()
+    assert harness.said() == [Recount()], "who holds nothing tells nothing, so it is asked"
+    harness.reconciliation.compare(A, [], harness.now)
+    harness.pass_time()
+    harness.reconciliation.compare(A, [], harness.now)
+    assert not harness.counts[X][A]
 
 
 @pytest.mark.parametrize("change", [1, -1])
-def test_what_changed_between_two_looks_is_left_alone(books: Books, change: int) -> None:
-    """A hold that overtook the holder's word, and a release that came before its second: the same two numbers."""
-    books.count(X, A, 2)
-    books.say(A, x=1)
-    books.count(X, A, change)
-    books.count(X, A, -change)
-    books.pass_time()
-    books.say(A, x=1)
-    assert books.counts[X][A] == 2, "it is a suspect only now"
-    books.pass_time()
-    books.say(A, x=1)
-    assert books.counts[X][A] == 1
+def test_count_that_changed_between_checks_is_not_repaired(harness: Harness, change: int) -> None:
+    """A Hold overtakes the first report and a Release precedes the second, so both show the same mismatch."""
+    harness.count(X, A, 2)
+    harness.say(A, x=1)
+    harness.count(X, A, change)
+    harness.count(X, A, -change)
+    harness.pass_time()
+    harness.say(A, x=1)
+    assert harness.counts[X][A] == 2, "it is a suspect only now"
+    harness.pass_time()
+    harness.say(A, x=1)
+    assert harness.counts[X][A] == 1
 
 
-def test_two_reports_right_after_each_other_are_one_look(books: Books) -> None:
-    books.say(A, x=1)
-    books.pass_time(APART_S / 2)
-    books.say(A, x=1)
-    assert not books.counts[X].get(A)
-    books.pass_time(APART_S / 2)
-    books.say(A, x=1)
-    assert books.counts[X][A] == 1
+def test_reports_in_quick_succession_count_as_one_check(harness: Harness) -> None:
+    harness.say(A, x=1)
+    harness.pass_time(APART_S / 2)
+    harness.say(A, x=1)
+    assert not harness.counts[X].get(A)
+    harness.pass_time(APART_S / 2)
+    harness.say(A, x=1)
+    assert harness.counts[X][A] == 1
 
 
-def test_a_hold_that_comes_after_the_repair_is_too_much_and_goes_again(books: Books) -> None:
-    """Its sender had been stopped for as long as two looks."""
+def test_hold_that_arrives_after_a_repair_is_corrected_again(harness: Harness) -> None:
+    """The sender of the Hold was suspended for two checks."""
     for _ in range(2):
-        books.say(A, x=1)
-        books.pass_time()
-    books.count(X, A)
-    assert books.counts[X][A] == 2
+        harness.say(A, x=1)
+        harness.pass_time()
+    harness.count(X, A)
+    assert harness.counts[X][A] == 2
     for _ in range(2):
-        books.say(A, x=1)
-        books.pass_time()
-    assert books.counts[X][A] == 1
+        harness.say(A, x=1)
+        harness.pass_time()
+    assert harness.counts[X][A] == 1
 
 
-def test_a_holder_of_a_freed_object_is_told_after_two_looks(books: Books) -> None:
-    assert books.say(A, far=1) == []
-    books.pass_time()
-    assert books.say(A, far=1) == [Uncounted([FAR])]
-    books.pass_time()
-    assert books.say(A) == []
+def test_holder_of_a_freed_object_is_notified_after_two_checks(harness: Harness) -> None:
+    assert harness.say(A, far=1) == []
+    harness.pass_time()
+    assert harness.say(A, far=1) == [Uncounted([FAR])]
+    harness.pass_time()
+    assert harness.say(A) == []
 
 
-def test_equal_again_means_that_nothing_is_suspect(books: Books) -> None:
-    books.say(A, x=1)
-    books.pass_time()
-    books.say(A)
-    books.pass_time()
-    books.say(A, x=1)
-    assert not books.counts[X].get(A)
+def test_matching_checksum_clears_earlier_mismatches(harness: Harness) -> None:
+    harness.say(A, x=1)
+    harness.pass_time()
+    harness.say(A)
+    harness.pass_time()
+    harness.say(A, x=1)
+    assert not harness.counts[X].get(A)
 
 
-def test_the_dead_are_asked_nothing_and_told_nothing(books: Books) -> None:
-    books.count(X, A)
-    books.dead[A] = True
-    books.pass_time(0.0)
-    books.pass_time()
-    assert books.said() == []
-    books.reconciliation.compare(A, [(Y, 1)], books.now)
-    books.reconciliation.holder_gone(A)
-    books.counts[X].clear()
-    books.reconciliation.check()
-    books.pass_time()
-    assert books.timers.next_deadline() is None, "there is nobody to look after"
+def test_dead_holders_get_no_messages(harness: Harness) -> None:
+    harness.count(X, A)
+    harness.dead[A] = True
+    harness.pass_time(0.0)
+    harness.pass_time()
+    assert harness.said() == []
+    harness.reconciliation.compare(A, [(Y, 1)], harness.now)
+    harness.reconciliation.holder_gone(A)
+    harness.counts[X].clear()
+    harness.reconciliation.check()
+    harness.pass_time()
+    assert harness.timers.next_deadline() is None, "there is nobody to look after"
 
 
-def test_values_that_hold_others_are_not_asked(books: Books) -> None:
-    books.reconciliation.changed(X, Y, 1)
-    books.pass_time()
-    books.pass_time()
-    assert books.said() == []
+def test_containing_values_are_not_polled(harness: Harness) -> None:
+    harness.reconciliation.changed(X, Y, 1)
+    harness.pass_time()
+    harness.pass_time()
+    assert harness.said() == []
 
 
 # The holder's half.
 
 
-def test_a_holder_tells_each_home_one_sum_a_look_and_nothing_when_it_holds_nothing() -> None:
+def test_holder_sends_periodic_checksums_only_while_it_holds_references() -> None:
     effects: list[Effect] = []
     timers = Timers()
     held = {X: 1, Y: 2, FAR: 1}
@@ -230,7 +230,7 @@ def test_a_holder_tells_each_home_one_sum_a_look_and_nothing_when_it_holds_nothi
     assert timers.next_deadline() is None
 
 
-def test_a_home_that_is_gone_is_told_nothing_for_a_while() -> None:
+def test_reports_to_a_lost_home_node_are_paused() -> None:
     effects: list[Effect] = []
     timers = Timers()
     holder = HoldReporter(effects, timers, lambda: [(FAR, 1)])
@@ -255,10 +255,10 @@ def test_a_home_that_is_gone_is_forgotten_although_nothing_is_held() -> None:
     assert timers.next_deadline() is None
 
 
-# What values contain.
+# Nested references.
 
 
-def test_a_node_holds_far_objects_for_the_values_it_counts_until_these_go() -> None:
+def test_node_holds_remote_nested_objects_until_their_containers_are_freed() -> None:
     effects: list[Effect] = []
     remote_references = RemoteReferences(N, effects)
     remote_references.added([X, FAR])

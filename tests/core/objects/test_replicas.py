@@ -1,4 +1,4 @@
-"""One node that has replicas made, keeps them and looks for them, message by message."""
+"""How one node requests, stores and finds replicas, message by message."""
 
 from typing import Any
 
@@ -44,11 +44,11 @@ class Host:
             self.refused.append(oid)
 
     def said(self) -> list[Any]:
-        found = [(e.to, e.message) if isinstance(e, Send) else e for e in self.effects]
+        effects = [(e.to, e.message) if isinstance(e, Send) else e for e in self.effects]
         self.effects.clear()
         self.replicas.check()
         self.copies.check()
-        return found
+        return effects
 
     def asked(self) -> list[NodeID]:
         """The members that were asked for something."""
@@ -60,7 +60,7 @@ def host() -> Host:
     return Host()
 
 
-def test_the_owner_hears_when_as_many_hosts_as_it_wants_have_its_object(host: Host) -> None:
+def test_owner_is_notified_when_all_replicas_exist(host: Host) -> None:
     host.replicas.replicate(D, 5, MINE, 3)
     [(first, word), (second, _)] = host.said()
     assert word == KeepReplica(MINE, PLACE)
@@ -76,7 +76,7 @@ def test_the_owner_hears_when_as_many_hosts_as_it_wants_have_its_object(host: Ho
     assert host.said() == [], "late words of what is freed"
 
 
-def test_a_member_that_cannot_is_not_asked_again_and_another_is(host: Host) -> None:
+def test_failed_replica_is_requested_from_another_member(host: Host) -> None:
     host.replicas.replicate(D, 5, MINE, 2)
     tried = []
     for _ in host.members:
@@ -87,8 +87,8 @@ def test_a_member_that_cannot_is_not_asked_again_and_another_is(host: Host) -> N
     assert host.said() == [(D, ReplicaCount(5, 1, "no room"))]
 
 
-def test_a_node_that_ends_has_one_host_keep_what_others_hold(host: Host) -> None:
-    host.replicas.leave([MINE, THEIRS])  # of the second no bytes are known here
+def test_departing_node_replicates_objects_that_others_hold(host: Host) -> None:
+    host.replicas.leave([MINE, THEIRS])  # the second has no known location
     [(first, word)] = host.said()
     assert word == KeepReplica(MINE, PLACE)
     assert not host.replicas.complete
@@ -98,7 +98,7 @@ def test_a_node_that_ends_has_one_host_keep_what_others_hold(host: Host) -> None
     assert host.replicas.complete
 
 
-def test_a_replica_that_died_is_made_elsewhere(host: Host) -> None:
+def test_replica_on_a_dead_node_is_replaced(host: Host) -> None:
     host.replicas.replicate(D, 5, MINE, 2)
     [node] = host.asked()
     host.replicas.replicated(node, MINE, "")
@@ -109,7 +109,7 @@ def test_a_replica_that_died_is_made_elsewhere(host: Host) -> None:
     assert other != node
 
 
-def test_what_is_no_stored_object_has_no_replicas(host: Host) -> None:
+def test_only_stored_objects_are_replicated(host: Host) -> None:
     host.replicas.replicate(D, 5, object_id(D, 2), 3)
     [(_, guarded)] = host.said()
     assert guarded.copies == 1
@@ -128,7 +128,7 @@ def test_a_replica_is_kept_until_its_home_says_otherwise(host: Host) -> None:
     assert host.said() == [DropCopies([THEIRS], clean=True)]
 
 
-def test_a_replica_that_cannot_be_made_is_told(host: Host) -> None:
+def test_failed_replica_is_reported_to_the_home_node(host: Host) -> None:
     host.replicas.keep(THEIRS, (7, 1000, HOME + b"driver.."))
     host.said()
     host.copies.fetched(THEIRS, None, "no room", 0.0, full=True)
@@ -137,7 +137,7 @@ def test_a_replica_that_cannot_be_made_is_told(host: Host) -> None:
     assert len(host.copies) == 0
 
 
-def test_other_copies_of_this_node_are_none_of_ours(host: Host) -> None:
+def test_copies_that_are_not_replicas_are_ignored(host: Host) -> None:
     host.copies.keep(MINE, *PLACE)
     host.copies.fetched(MINE, HERE, "", 0.0)
     assert host.refused == [MINE]
@@ -172,7 +172,7 @@ def test_a_client_finds_a_replica_wherever_it_is(host: Host) -> None:
     assert host.said() == []
 
 
-def test_a_client_hears_when_no_member_has_one(host: Host) -> None:
+def test_client_gets_an_error_when_no_replica_exists(host: Host) -> None:
     del host.members[HOME]
     host.replicas.seek(D, [THEIRS])
     first, *rest = host.asked()
@@ -201,7 +201,7 @@ def test_a_copy_on_this_host_is_found_by_its_clients_and_by_others(host: Host) -
     ]
 
 
-def test_all_nodes_that_know_the_same_members_ask_the_same(host: Host) -> None:
+def test_lookup_and_placement_rank_members_alike(host: Host) -> None:
     host.replicas.seek(D, [MINE])
     asked = [to for to, word in host.said() if isinstance(word, AskReplica)]
     host.replicas.replicate(D, 1, MINE, 3)

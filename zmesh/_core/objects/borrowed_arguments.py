@@ -1,9 +1,9 @@
 """References and views that came with tasks and calls of other processes, and are still in use here.
 
-The process that sent a task or call, its *sender*, holds what comes with it until that is over. What is in use after
-that is named in Done.kept, and the sender has it counted for this process. If the sender dies first, or its message is
-lost with it, this process has itself counted. The node waits for that before it releases what the sender held
-(_core/objects/dead_holders.py).
+The *sender* of a task or call holds its arguments until it finishes. The worker lists those that it still uses in
+Done.kept, and the sender then registers the worker as their holder. If the sender dies first, or that registration is
+lost with it, the worker registers itself. The node waits for this before it releases the sender's references
+(_core/objects/dead_holders.py), so the objects always have a holder.
 """
 
 from collections.abc import Iterator
@@ -18,7 +18,7 @@ from zmesh._wire.ids import ObjectID, PeerID, home_of
 from zmesh._wire.messages import DeathHandled, Release, Unpin
 from zmesh._wire.messages.objects import HoldAtLeast
 
-Key = Any  # of an argument that is read here: an ObjectID its home counts, (sender, seq, index), or a Copy
+Key = Any  # identifies a mapped argument: the ObjectID of a shared object, (sender, seq, index), or a Copy
 OF_TASK: PeerID = b""  # stands for the sender of the running task, or of the last
 
 
@@ -40,20 +40,20 @@ class BorrowedArguments:
         self._views: dict[Key, ViewedArgument] = {}
         # {object: (entry, {sender: True})} of references that their senders hold for this process
         self._uncounted: dict[ObjectID, tuple[Entry, dict[PeerID, bool]]] = {}
-        # {object: (entry, sender that was told that it is kept, and was to have this process counted)}
+        # {object: (entry, sender)} of references listed in Done.kept, which that sender must register
         self._told: dict[ObjectID, tuple[Entry, PeerID]] = {}
 
     # References.
 
     def came(self, oid: ObjectID, entry: Entry, sender: PeerID, *, new: bool) -> None:
-        """A reference came with a task or call. If this process held the object before, it is counted for it."""
+        """Record a reference that arrived with a task or call, unless this process is already a registered holder."""
         if new:
             self._uncounted[oid] = (entry, {sender: True})
         elif oid in self._uncounted:
             self._uncounted[oid][1][sender] = True
 
     def counted(self, oid: ObjectID) -> None:
-        """The home of an object counts this process for it."""
+        """Record that the object's home node counts this process as a holder."""
         self._uncounted.pop(oid, None)
 
     def freed(self, oid: ObjectID) -> None:
@@ -76,7 +76,7 @@ class BorrowedArguments:
         return full
 
     def view_closed(self, full: Key) -> None:
-        """The last array of a view is gone: tell the process that counts it, if that was told that it is kept."""
+        """Close a view. If it was the last and was listed in Done.kept, notify the owner or the home node."""
         if isinstance(full, Copy):
             self._pulls.drop(full)
             return
@@ -97,7 +97,7 @@ class BorrowedArguments:
         """Senders to which an Unpin is due: the link to them must stay open."""
         return list(dict.fromkeys(view.victim for key, view in self._views.items() if not isinstance(key, bytes)))
 
-    # What senders and homes are told.
+    # Reports to senders and home nodes.
 
     @property
     def nothing(self) -> bool:
@@ -109,7 +109,7 @@ class BorrowedArguments:
         keys: list[Any] = []
         for full, view in self._views.items():
             if view.victim != sender:
-                continue  # told to its own, or to be told
+                continue  # it is reported to its own sender
             if isinstance(full, bytes):
                 if not view.kept:
                     self._hold_reporter.wake()
@@ -134,7 +134,7 @@ class BorrowedArguments:
                 yield key, view.kept
 
     def uncounted(self, oid: ObjectID) -> None:
-        """The home of an object says that it is gone: the end of its views is not reported."""
+        """Record that the home node has freed an object, so closing its views needs no Release."""
         view = self._views.get(oid)
         if view is not None:
             view.kept = 0
@@ -142,16 +142,16 @@ class BorrowedArguments:
     # Senders that die.
 
     def sender_died(self, sender: PeerID) -> None:
-        """It will hear no Unpin; views stay valid as long as they live."""
+        """Stop sending Unpin to a dead sender. Existing views remain valid."""
         for full, view in self._views.items():
             if view.victim == sender and not isinstance(full, bytes):
                 view.kept = 0
 
     def count_from_dead(self, dead: PeerID, *, of_task: bool = False) -> None:
-        """A sender is dead: have this process counted for what came from it, then tell the node.
+        """Register as a holder of the references received from a dead sender, then send DeathHandled.
 
         Args:
-            of_task: what came with the running task, or the last, was from it.
+            of_task: Whether it sent the running or most recent task.
         """
         by_home: dict[PeerID, list[Any]] = {}
         for oid, entry in self._left_by(dead, of_task).items():
@@ -166,8 +166,8 @@ class BorrowedArguments:
         self._tickets.await_all(request, by_home, lambda: self._effects.append(Send(self._node, DeathHandled(dead))))
 
     def _left_by(self, dead: PeerID, of_task: bool) -> dict[ObjectID, Entry]:
-        """Return {object: entry} of what the dead sender had not reported to the homes, or may not have."""
-        found: dict[ObjectID, Entry] = {}
+        """Take over the references that a dead sender may not have registered, and return {object: entry}."""
+        unregistered: dict[ObjectID, Entry] = {}
         for oid, (entry, senders) in list(self._uncounted.items()):
             senders.pop(dead, None)
             if of_task:
@@ -176,12 +176,12 @@ class BorrowedArguments:
                 del self._uncounted[oid]
                 assert entry.share is not None
                 entry.share.holds += 1
-                found[oid] = entry
-        for oid, (entry, told) in list(self._told.items()):
-            if told == dead:
+                unregistered[oid] = entry
+        for oid, (entry, reported_to) in list(self._told.items()):
+            if reported_to == dead:
                 del self._told[oid]
-                found[oid] = entry
-        return found
+                unregistered[oid] = entry
+        return unregistered
 
     def check(self) -> None:
         """Verify the tables; for tests and the simulator."""

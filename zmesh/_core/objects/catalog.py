@@ -1,6 +1,6 @@
 """Lists this process's objects that use shared memory or are counted by the node, for `zmesh objects`.
 
-The line that made an object is noted for these only: a small result costs nothing here.
+Only these objects record the source line that created them, so small results cost nothing here.
 """
 
 from collections.abc import Callable, Iterable
@@ -10,17 +10,17 @@ from zmesh._core.records import Entry, Handle, Spec
 from zmesh._wire.ids import ObjectID
 from zmesh._wire.messages import INLINE, STORED
 
-ROWS_MAX = 1000  # of one process, the largest first: an answer must fit into a message
+ROWS_MAX = 1000  # per process, largest first; the reply must fit in one message
 
 
 class Catalog:
     """Stored objects of one process."""
 
     def __init__(self) -> None:
-        self._stored: dict[tuple[int, int], tuple[Entry, Spec | None]] = {}  # {(seq, index): (entry, what made it)}
+        self._stored: dict[tuple[int, int], tuple[Entry, Spec | None]] = {}  # {(seq, index): (entry, its spec)}
 
     def add(self, entry: Entry, spec: Spec | None) -> None:
-        """An own entry has a stored value now; `spec` is that of the task that made it, if one did."""
+        """Add an owned entry with a stored value. `spec` belongs to the task that produced it, if any."""
         self._stored[entry.seq, entry.index] = (entry, spec)
         if spec is not None:
             spec.stores = True
@@ -30,25 +30,25 @@ class Catalog:
         return self._stored.get((entry.seq, entry.index), (entry, None))[1]
 
     def remove(self, entry: Entry) -> None:
-        """Its value is gone."""
+        """Remove an entry whose value is gone."""
         self._stored.pop((entry.seq, entry.index), None)
 
     def entries(self) -> list[Entry]:
-        """Return the entries of all."""
+        """Return all stored entries."""
         return [entry for entry, _ in self._stored.values()]
 
     def rows(self, lent: Iterable[Entry], oid: Callable[[Entry], ObjectID]) -> list[Any]:
-        """Return what Objects carries, see messages.Objects.
+        """Return the rows of an Objects message.
 
         Args:
-            lent: own entries that others may name.
+            lent: Owned entries that other processes may refer to.
         """
-        found = dict(self._stored)
+        listed = dict(self._stored)
         for entry in lent:
             # A handle of an actor is counted as an object is, but there are no bytes behind it.
             if entry.share is not None and entry.share.promoted and not isinstance(entry, Handle):
-                found.setdefault((entry.seq, entry.index), (entry, getattr(entry, "spec", None)))
-        rows = [_row(entry, spec, oid(entry)) for entry, spec in found.values()]
+                listed.setdefault((entry.seq, entry.index), (entry, getattr(entry, "spec", None)))
+        rows = [_row(entry, spec, oid(entry)) for entry, spec in listed.values()]
         return sorted(rows, key=lambda row: -row[2])[:ROWS_MAX]
 
 

@@ -10,10 +10,10 @@ what it keeps, and answers DeathHandled. When all have answered, the node releas
       watch it
     after all answers                    what it held is released          PeersGone, to nodes that watch it
 
-If a borrower dies meanwhile, its death must be handled first, as it may have passed the references on. Dead clients
-that wait only for each other are released together. No node sees a cycle that leads over other nodes, so each wait that
-may close one has a time limit. If a whole node dies, each home that counts something for its clients asks all other
-members. Each of these answers once it takes that node for dead, too.
+If a borrower dies meanwhile, its death must be handled first, because it may have passed the references on. Dead
+clients that wait only for each other are released together. No node can see a cycle that spans other nodes, so each
+wait that could complete one has a timeout. If a whole node dies, each home that counts references for its clients asks
+all other members, and each replies once it has also declared that node dead.
 """
 
 from collections.abc import Callable, Collection, Iterable
@@ -48,8 +48,8 @@ def lends(frame: bytes) -> bool:
 class DeadHolder:
     """One dead client that is still counted."""
 
-    borrowers: dict[PeerID, int]  # {process that may have borrowed from it, or node: answers due}
-    final: bool  # this node releases what it held; else its own node says when
+    borrowers: dict[PeerID, int]  # {possible borrower, or its node: the number of outstanding replies}
+    final: bool  # whether this node decides when to release its references; otherwise its own node does
     requesters: dict[NodeID, bool] = field(default_factory=dict)  # {node that waits for our answer: True}
 
 
@@ -78,7 +78,7 @@ class DeadHolders:
         self._release = release
         self._dead: dict[PeerID, DeadHolder] = {}
         self._sent_to: dict[PeerID, dict[NodeID, bool]] = {}  # {own client: {node it sent something to: True}}
-        # {client of a living member: {node that takes that member for dead: True}}
+        # Requests that arrived early: {client of a member still considered alive: nodes that have declared it dead}
         self._early: dict[PeerID, dict[NodeID, bool]] = {}
 
     def __len__(self) -> int:
@@ -115,14 +115,14 @@ class DeadHolders:
         self._timers.set(0.0, begin)
 
     def far_client_died(self, client: PeerID, borrowers: dict[PeerID, int]) -> None:
-        """Its node says that a client is dead, and waits until the clients of this node have handled that."""
+        """Handle a remote client's death. Its node waits until the clients of this node have acknowledged it."""
         for dead, holder in self._dead.items():
             if client in holder.borrowers:  # its node may not have known of that death when this client died
                 self._limit_wait(dead, [client], FAR_CYCLE_WAIT_S)
         self._begin(client, DeadHolder(borrowers, final=False, requesters={client[:NODE_ID_BYTES]: True}))
 
     def request(self, client: PeerID, node: NodeID, *, back: bool) -> None:
-        """Another node takes the node of that client for dead, and waits for an answer; with `back`, not any longer."""
+        """Handle a request for DeathHandled from a node that declared the client's node dead; `back` withdraws it."""
         holder = self._dead.get(client)
         if back:
             self._withdraw(client, node)
@@ -130,7 +130,7 @@ class DeadHolders:
             self._early.setdefault(client, {})[node] = True
         elif holder is not None:
             holder.requesters[node] = True
-            self._look(client, holder)
+            self._advance(client, holder)
         else:
             self._answer(client, node)
 
@@ -143,7 +143,7 @@ class DeadHolders:
         """
         for dead, holder in list(self._dead.items()):
             holder.requesters.pop(node, None)
-            for borrower in [one for one in holder.borrowers if one[:NODE_ID_BYTES] == node]:
+            for borrower in [peer for peer in holder.borrowers if peer[:NODE_ID_BYTES] == node]:
                 self._confirmed(dead, borrower)
         early = {client: self._early.pop(client) for client in list(self._early) if client[:NODE_ID_BYTES] == node}
         for client in list(self._early):
@@ -161,15 +161,15 @@ class DeadHolders:
             self._begin(client, DeadHolder(ours, final=True, requesters=early.get(client, {})))
 
     def node_came_back(self, node: NodeID) -> None:
-        """A member that was taken for dead is there: no other node need confirm its death."""
-        found = [client for client, one in self._dead.items() if client[:NODE_ID_BYTES] == node and one.final]
-        if found:
-            self._effects += [Send(node_peer(member), PeersDied(found, back=True)) for member in self._members]
-        for client in found:
+        """Stop waiting for other nodes to confirm the death of a member that has reappeared."""
+        clients = [client for client, record in self._dead.items() if client[:NODE_ID_BYTES] == node and record.final]
+        if clients:
+            self._effects += [Send(node_peer(member), PeersDied(clients, back=True)) for member in self._members]
+        for client in clients:
             holder = self._dead.get(client)
             if holder is not None:
                 holder.borrowers.clear()
-                self._look(client, holder)
+                self._advance(client, holder)
 
     def _withdraw(self, client: PeerID, node: NodeID) -> None:
         requesters = self._early.get(client, {})
@@ -194,44 +194,44 @@ class DeadHolders:
 
     def _begin(self, client: PeerID, holder: DeadHolder) -> None:
         self._dead[client] = holder
-        self._look(client, holder)
+        self._advance(client, holder)
 
     def _confirmed(self, client: PeerID, borrower: PeerID) -> None:
         holder = self._dead.get(client)
         if holder is not None:
             holder.borrowers.pop(borrower, None)
-            self._look(client, holder)
+            self._advance(client, holder)
 
-    def _look(self, client: PeerID, holder: DeadHolder) -> None:
+    def _advance(self, client: PeerID, holder: DeadHolder) -> None:
         """Answer the nodes that wait once all clients here have answered; release the client after all answers."""
         if not any(borrower[:NODE_ID_BYTES] == self._node for borrower in holder.borrowers):
             requesters, holder.requesters = holder.requesters, {}
             for node in requesters:
                 self._answer(client, node)
         ended = {dead: self._dead.pop(dead) for dead in self._cycle_of(client, holder)}
-        for dead, one in ended.items():
-            for node in one.requesters:
+        for dead, record in ended.items():
+            for node in record.requesters:
                 self._answer(dead, node)
-            if one.final:
+            if record.final:
                 self._release(dead)
-        for dead in [dead for dead, one in ended.items() if one.final]:
+        for dead in [dead for dead, record in ended.items() if record.final]:
             self._remove_borrower(dead)
 
     def _cycle_of(self, client: PeerID, holder: DeadHolder) -> list[PeerID]:
         """Return a client and the dead clients that it waits for, if these wait only for each other; else nothing."""
-        found = {client: True}
+        visited = {client: True}
         todo = [holder]
         while todo:
-            one = todo.pop()
-            if one.borrowers and not one.final:
+            current = todo.pop()
+            if current.borrowers and not current.final:
                 return []
-            for borrower in one.borrowers:
+            for borrower in current.borrowers:
                 if borrower not in self._dead:
                     return []
-                if borrower not in found:
-                    found[borrower] = True
+                if borrower not in visited:
+                    visited[borrower] = True
                     todo.append(self._dead[borrower])
-        return list(found)
+        return list(visited)
 
     def _remove_borrower(self, client: PeerID) -> None:
         for dead in [dead for dead, holder in self._dead.items() if client in holder.borrowers]:

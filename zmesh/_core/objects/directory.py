@@ -1,8 +1,9 @@
 """Objects that several processes hold: the value of each, its holders, and the clients that wait for the value.
 
-The directory of a node is the home of the objects that processes of its host own, wherever the bytes lie. Counts are by
-peer. A message may overtake that of another client, so a count below zero waits for the Hold that is on its way. A
-segment is written again only if every hold on it ended by a Release; any death in between makes it unclean.
+A node is the *home* of the objects owned by processes on its host, wherever their data is stored. It keeps one
+reference count per holder. Messages from different clients are not ordered, so a Release may arrive before the Hold
+that it cancels; the count is then negative, and keeps the object alive until that Hold arrives. A segment is *clean*,
+and may be reused, only if every hold on it ended with a Release. The death of a holder prevents reuse.
 """
 
 from collections.abc import Callable
@@ -49,11 +50,11 @@ class Directory:
 
     Args:
         node: its ID.
-        evacuation: what was copied here as the node it lay on left (_core/store/evacuation.py).
+        evacuation: Tracks objects copied here from departing nodes (_core/store/evacuation.py).
         reconciliation: told of each change of a count (_core/objects/reconciliation.py).
-        remote_references: holds what values here contain of other homes' objects (_core/objects/remote_references.py).
+        remote_references: Holds nested references to objects of other homes (_core/objects/remote_references.py).
         alive: whether a peer is a living client, of this node or, as far as is known, of another.
-        reserve: books bytes in the store; False if it is full.
+        reserve: Reserves bytes in the store; returns False if it is full.
         release: gives them back.
         freed: called with each object that has no holder left.
     """
@@ -94,7 +95,7 @@ class Directory:
         return oid in self._records
 
     def promote(self, peer: PeerID, request: int, objects: list[Any]) -> None:
-        """Keep an owner's objects from now on: it holds each once more. All of them, or, if there is no room, none."""
+        """Register objects and add one hold on each for their owner. If the store is full, register none."""
         counted: list[tuple[ObjectID, Record]] = []
         for oid, status, value, inside in objects:
             record = self._records.get(oid)
@@ -102,8 +103,8 @@ class Directory:
                 self._remote_references.refused(inside)
             elif status == INLINE and not self._reserve(len(value)):
                 self._refuse(peer, request, objects[len(counted) :], len(value))
-                for kept, one in counted:
-                    self._count(kept, one, peer, -1)
+                for kept, kept_record in counted:
+                    self._count(kept, kept_record, peer, -1)
                 return
             else:
                 record = self._records[oid] = Record(status, value, list(inside), booked=status == INLINE)
@@ -120,7 +121,7 @@ class Directory:
             self._remote_references.refused(inside)
 
     def _keep(self, oid: ObjectID, record: Record) -> None:
-        """Have the node on which the bytes lie keep them, if that is another."""
+        """If another node stores the object's data, ask it to keep the segment."""
         if record.status == STORED and record.value[2][:NODE_ID_BYTES] != self._node:
             home = node_peer(record.value[2][:NODE_ID_BYTES])
             self._effects.append(Send(home, KeepSegments([record.value[0]])))
@@ -134,15 +135,17 @@ class Directory:
                 self._count(inner, held, oid, 1)
 
     def resolve(self, objects: list[Any]) -> None:
-        """Owners tell the values of objects that were pending."""
+        """Record the values that owners report for pending or reconstructed objects."""
         for oid, status, value, inside in objects:
             record = self._records.get(oid)
-            if record is None or not self._is_news(record, status, value):
+            if record is None or not self._is_update(record, status, value):
                 self._remote_references.refused(inside)
                 if record is None and status == STORED:
                     self.free_segments([(value[2], value[0], True)])
                 continue
-            if record.value is not None and not (status == STORED and _spot(value) == _spot(record.value)):
+            if record.value is not None and not (
+                status == STORED and _segment_key(value) == _segment_key(record.value)
+            ):
                 # The bytes may not be lost after all, and a process may still read them there.
                 self.free_segments([(record.value[2], record.value[0], False)])
             before, record.inside = record.inside, list(inside)
@@ -160,18 +163,20 @@ class Directory:
             self._remote_references.removed(before, clean=True)
 
     @staticmethod
-    def _is_news(record: Record, status: int, value: Any) -> bool:
-        """Whether a message of the owner changes what is known: a value at last, or another place for lost bytes."""
+    def _is_update(record: Record, status: int, value: Any) -> bool:
+        """Return whether an owner's Resolve brings the first value, or a replacement for lost data."""
         if record.status == STORED:
-            return status == INLINE or (status == STORED and _spot(value) != _spot(record.value))
+            return status == INLINE or (status == STORED and _segment_key(value) != _segment_key(record.value))
         return record.status == PENDING
 
     def missing(self, peer: PeerID, objects: list[Any]) -> None:
-        """A borrower could not have the bytes of these at the place it names: it gets another, or why there is none."""
+        """Handle a borrower's failed fetch: reply with a new location, after reconstruction if needed, or an error."""
         for oid, segment, producer in objects:
             record = self._records.get(oid)
-            lies_there = record is not None and record.status == STORED and _spot(record.value) == (segment, producer)
-            if lies_there and record is not None:
+            is_stored_there = (
+                record is not None and record.status == STORED and _segment_key(record.value) == (segment, producer)
+            )
+            if is_stored_there and record is not None:
                 if self._alive(oid[:PEER_ID_BYTES]):
                     record.status = PENDING
                     self._effects.append(Send(oid[:PEER_ID_BYTES], Missing([(oid, segment, producer)])))
@@ -185,7 +190,7 @@ class Directory:
         record.status, record.value = ERROR, ("ObjectLostError", text, {})
 
     def remember(self, peer: PeerID, oids: list[ObjectID]) -> None:
-        """An owner lets go of these, and is told when all other holders have."""
+        """Arrange to send Forget to the owner, which is releasing these objects, once they have no holders."""
         unknown = [oid for oid in oids if oid not in self._records]
         self._remembered |= dict.fromkeys([oid for oid in oids if oid in self._records], True)
         if unknown:
@@ -197,7 +202,7 @@ class Directory:
             self._effects.append(Send(peer, Fetched([(oid, record.status, record.value)])))
 
     def hold(self, peer: PeerID, request: int, holders: list[Any]) -> None:
-        """Count further holders."""
+        """Increment the count of each (object, holder) pair."""
         error = ""
         for oid, holder in holders:
             record = self._records.get(oid)
@@ -209,7 +214,7 @@ class Directory:
             self._effects.append(Send(peer, Ack(request, error)))
 
     def vouch(self, peer: PeerID, request: int, objects: list[Any]) -> None:
-        """A holder reports what it holds at least: the process that was to report it may have died."""
+        """Raise a holder's counts to those that it reports, because the process that owed the Hold may have died."""
         error = ""
         for oid, holds in objects:
             record = self._records.get(oid)
@@ -239,7 +244,7 @@ class Directory:
             self._free(oid)
 
     def _free(self, oid: ObjectID) -> None:
-        """Forget an object without holders, and what only it contained."""
+        """Free an object without holders, and the nested objects that only it held."""
         todo = [oid]
         while todo:
             oid = todo.pop()
@@ -267,7 +272,7 @@ class Directory:
             self._remote_references.removed(record.inside, clean=record.clean)
 
     def fetch(self, peer: PeerID, oids: list[ObjectID]) -> None:
-        """Tell values, now or as soon as there is one; every object asked for is answered."""
+        """Reply with each object's value or error, now or as soon as it is resolved."""
         for oid in oids:
             record = self._records.get(oid)
             if record is None:
@@ -278,15 +283,15 @@ class Directory:
                 self._effects.append(Send(peer, Fetched([(oid, record.status, record.value)])))
 
     def tell_small(self) -> None:
-        """This node ends: tell small values to all on other hosts that hold them, and may not have asked yet."""
+        """Before this node exits, send inline values to their remote holders, which may not have fetched them."""
         for oid in self.held_elsewhere():
             if self._records[oid].status == INLINE:
-                for holder in filter(self._is_far, list(self._records[oid].holders)):
+                for holder in filter(self._is_remote, list(self._records[oid].holders)):
                     if holder != node_peer(holder[:NODE_ID_BYTES]):
                         self.fetch(holder, [oid])
 
     def free_segments(self, segments: list[Any]) -> None:
-        """Let producers write segments again. Those of dead producers, and unclean ones, are dropped for good."""
+        """Return segments to their producers for reuse. Drop those that are unclean or whose producer is dead."""
         by_producer: dict[PeerID, list[int]] = {}
         far: dict[NodeID, list[Any]] = {}
         dropped = []
@@ -305,7 +310,7 @@ class Directory:
             self._effects.append(DropSegments(dropped))
 
     def owner_died(self, peer: PeerID) -> None:
-        """A client is dead: it waits for nothing, and what it had promised to make will never come."""
+        """Remove a dead client from the waiters, and fail the pending objects that it owned."""
         for oid, record in self._records.items():
             record.waiters.pop(peer, None)
             if record.status == PENDING and oid[:PEER_ID_BYTES] == peer:
@@ -317,28 +322,31 @@ class Directory:
                 self._answer(oid, record)
 
     def node_died(self, node: NodeID) -> None:
-        """A member is gone: its clients wait for nothing. What lay on it is lost, unless its owner lives."""
+        """Remove a lost node's waiters, and fail the objects stored only there whose owners are dead too."""
         for oid, record in list(self._records.items()):
             for waiter in [waiter for waiter in record.waiters if waiter[:NODE_ID_BYTES] == node]:
                 del record.waiters[waiter]
-            lay_there = record.status == STORED and record.value[2][:NODE_ID_BYTES] == node
-            if lay_there and not self._evacuation.has(oid) and not self._alive(oid[:PEER_ID_BYTES]):
+            was_stored_there = record.status == STORED and record.value[2][:NODE_ID_BYTES] == node
+            if was_stored_there and not self._evacuation.has(oid) and not self._alive(oid[:PEER_ID_BYTES]):
                 text = f"object {oid.hex()} was stored only on node {node.hex()}, which is gone"
                 record.status, record.value = ERROR, ("ObjectLostError", text, {})
 
     def holders_on(self, node: NodeID) -> list[PeerID]:
-        """Return the clients of a member, and that itself, that something is counted for."""
+        """Return the holders on a node, which may include the node itself."""
         holders = {holder: True for record in self._records.values() for holder in record.holders}
-        return [one for one in holders if len(one) == PEER_ID_BYTES and one[:NODE_ID_BYTES] == node]
+        return [holder for holder in holders if len(holder) == PEER_ID_BYTES and holder[:NODE_ID_BYTES] == node]
 
     def contained_in(self, owner: PeerID) -> dict[ObjectID, bool]:
         """Return what the values of an owner contain: {object: True}."""
         return {
-            inner: True for oid, one in self._records.items() if oid[:PEER_ID_BYTES] == owner for inner in one.inside
+            inner: True
+            for oid, record in self._records.items()
+            if oid[:PEER_ID_BYTES] == owner
+            for inner in record.inside
         }
 
     def holder_died(self, peer: PeerID) -> None:
-        """Release what a dead client held: each process that borrowed from it is counted by now."""
+        """Release a dead client's references. All its borrowers have registered their own by now."""
         self._reconciliation.holder_gone(peer)
         for oid, record in list(self._records.items()):
             if oid not in self._records:
@@ -354,18 +362,18 @@ class Directory:
 
     def counts_of(self, holder: PeerID) -> dict[ObjectID, int]:
         """Return {object: holds} that are counted for one holder."""
-        return {oid: one.holders[holder] for oid, one in self._records.items() if holder in one.holders}
+        return {oid: record.holders[holder] for oid, record in self._records.items() if holder in record.holders}
 
     def recount(self, oid: ObjectID, holder: PeerID, holds: int) -> bool:
         """Set a count that was wrong; False if there is no such object."""
         record = self._records.get(oid)
         if record is not None:
-            record.clean = False  # what became of it meanwhile is not known
+            record.clean = False  # its use in the meantime is unknown, so the segment must not be reused
             self._count(oid, record, holder, holds - record.holders.get(holder, 0))
         return record is not None or not holds
 
     def place_of(self, oid: ObjectID) -> Any:
-        """Return where the bytes of a stored object lie, None if it is none."""
+        """Return the location of an object, or None if it is not a stored object."""
         record = self._records.get(oid)
         return record.value if record is not None and record.status == STORED else None
 
@@ -379,32 +387,36 @@ class Directory:
         return oid in self._records and self._records[oid].status == PENDING
 
     def lying_on(self, node: NodeID) -> list[tuple[ObjectID, Any]]:
-        """Return (object, place) of all objects that lie on another node."""
-        found = [(oid, record.value) for oid, record in self._records.items() if record.status == STORED]
-        return [(oid, value) for oid, value in found if value[2][:NODE_ID_BYTES] == node]
+        """Return (object, location) of all objects stored on the given node."""
+        stored = [(oid, record.value) for oid, record in self._records.items() if record.status == STORED]
+        return [(oid, value) for oid, value in stored if value[2][:NODE_ID_BYTES] == node]
 
     def held_elsewhere(self) -> list[ObjectID]:
         """Return the objects that clients on other hosts hold, and those inside of them."""
-        found = {oid: True for oid, record in self._records.items() if any(map(self._is_far, record.holders))}
-        todo = list(found)
+        held = {oid: True for oid, record in self._records.items() if any(map(self._is_remote, record.holders))}
+        todo = list(held)
         while todo:
             for inner in self._records[todo.pop()].inside:
-                if inner in self._records and inner not in found:
-                    found[inner] = True
+                if inner in self._records and inner not in held:
+                    held[inner] = True
                     todo.append(inner)
-        return list(found)
+        return list(held)
 
-    def _is_far(self, holder: Holder) -> bool:
+    def _is_remote(self, holder: Holder) -> bool:
         return len(holder) == PEER_ID_BYTES and holder[:NODE_ID_BYTES] != self._node
 
     def counted(self) -> list[tuple[ObjectID, int, Any, int]]:
-        """Return (object, status, value, number of holders) of all."""
-        return [(oid, one.status, one.value, len(one.holders)) for oid, one in self._records.items()]
+        """Return (object, status, value, number of holders) for every object."""
+        return [(oid, record.status, record.value, len(record.holders)) for oid, record in self._records.items()]
 
     def segments_in_use(self) -> list[int]:
-        """Return the segments that records name."""
-        # Of lost ones too: they may not be lost after all, and a process may still read them.
-        known = [one for one in self._records.values() if one.status in (STORED, PENDING) and one.value is not None]
+        """Return the segments that the directory refers to."""
+        # Include objects reported as lost: the report may be wrong, and a process may still be reading them.
+        known = [
+            record
+            for record in self._records.values()
+            if record.status in (STORED, PENDING) and record.value is not None
+        ]
         return [record.value[0] for record in known]
 
     def check(self) -> None:
@@ -416,7 +428,7 @@ class Directory:
         assert all(oid in self._records for oid in self._remembered)
 
 
-def _spot(place: Any) -> tuple[int, PeerID]:
+def _segment_key(place: Any) -> tuple[int, PeerID]:
     return place[0], place[2]
 
 

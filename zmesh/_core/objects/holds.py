@@ -1,13 +1,13 @@
 """Periodically reports this process's references to their home nodes, so that a lost count is detected.
 
-    holder --HoldsChecksum--> home    one number for all that it holds there
-           <-Recount---------         the home's number is another, or there was no report
+    holder --HoldsChecksum--> home    a checksum of all its holds at that home
+           <-Recount---------         the home's checksum differs, or there was no report
            --AllHolds------->         each object with its holds
            <-Uncounted-------         these objects are gone, or the holder cannot be counted
 
-_core/objects/reconciliation.py decides what is repaired. Its proof stands on two facts: a holder notes a hold before
-any process reports it to the home, and the messages of one holder reach a home in order. Clients use this, and nodes
-for what values contain.
+_core/objects/reconciliation.py decides which counts to repair. Its safety depends on two facts: a holder records a hold
+before any process reports it to the home, and one holder's messages reach a home in order. Clients report their own
+references, and nodes report those nested in the values that they keep.
 """
 
 from collections.abc import Callable, Iterable
@@ -21,7 +21,7 @@ from zmesh._wire.messages import Hold
 from zmesh._wire.messages.objects import AllHolds, HoldsChecksum, Recount
 
 LOOK_S = 10.0
-GONE_LOOKS = 6  # looks without a report to a home that is gone: it may come back
+GONE_LOOKS = 6  # the number of reports skipped for a home that is gone; they then resume, since it may return
 
 _PRIME = (1 << 61) - 1
 _MASK = (1 << 64) - 1
@@ -30,19 +30,20 @@ _MASK = (1 << 64) - 1
 def weight(oid: ObjectID) -> int:
     """Return what one hold of an object adds to a HoldsChecksum.
 
-    The square of the ID modulo a prime, as sums of what grows in step would hide two errors behind each other.
+    This is the square of the ID modulo a prime. IDs are sequential, so with a linear weight two errors could easily
+    cancel out.
     """
     residue = int.from_bytes(oid, "big") % _PRIME
     return residue * residue % _PRIME
 
 
 def added(total: int, oid: ObjectID, holds: int) -> int:
-    """Return a checksum with so many holds more."""
+    """Return the checksum after adding `holds` references to an object; `holds` may be negative."""
     return (total + holds * weight(oid)) & _MASK
 
 
 def hold(effects: list[Effect], holders: Iterable[tuple[ObjectID, PeerID]], request: int = 0) -> list[PeerID]:
-    """Have further holders counted, each at its object's home; returns the homes, which answer a request."""
+    """Send a Hold for each (object, holder) to its home. Return the homes, which acknowledge a nonzero `request`."""
     by_home: dict[PeerID, list[Any]] = {}
     for oid, holder in holders:
         by_home.setdefault(home_of(oid), []).append((oid, holder))
@@ -51,10 +52,10 @@ def hold(effects: list[Effect], holders: Iterable[tuple[ObjectID, PeerID]], requ
 
 
 class HoldReporter:
-    """The holder's half of the comparison.
+    """The holder's side of reference count reconciliation.
 
     Args:
-        held: returns (object, number of holds) of all that others count.
+        held: Returns (object, number of holds) for everything that home nodes should count.
     """
 
     def __init__(
@@ -63,18 +64,18 @@ class HoldReporter:
         self._effects = effects
         self._timers = timers
         self._held = held
-        self._gone: dict[NodeID, int] = {}  # {home that is gone: looks until it is told something again}
-        self._timer = 0  # 0: nothing was held at the last look, and no home was gone
+        self._gone: dict[NodeID, int] = {}  # {lost home: the number of reports still to skip}
+        self._timer = 0  # 0 if, at the last report, nothing was held and no home was being skipped
 
     def wake(self) -> None:
-        """Something is held: there will be looks from now on."""
+        """Start the periodic reports, unless they are already running."""
         if not self._timer:
-            self._timer = self._timers.set(0.0, self._begin)
+            self._timer = self._timers.set(0.0, self._schedule_report)
 
-    def _begin(self, now: float) -> None:
-        self._timer = self._timers.set(now + LOOK_S, self._look)
+    def _schedule_report(self, now: float) -> None:
+        self._timer = self._timers.set(now + LOOK_S, self._report)
 
-    def _look(self, now: float) -> None:
+    def _report(self, now: float) -> None:
         self._timer = 0
         sums: dict[NodeID, int] = {}
         for oid, holds in self._held():
@@ -83,15 +84,15 @@ class HoldReporter:
         self._effects += [Send(node_peer(home), HoldsChecksum(sums[home])) for home in sums if home not in self._gone]
         self._gone = {home: left - 1 for home, left in self._gone.items() if left > 1}
         if sums or self._gone:
-            self._begin(now)
+            self._schedule_report(now)
 
     def recount(self, home: PeerID) -> None:
-        """A home counts something else: report all holds there."""
+        """Send the full list of holds to a home that could not confirm the checksum."""
         theirs = [(oid, holds) for oid, holds in self._held() if oid[:NODE_ID_BYTES] == home[:NODE_ID_BYTES]]
         self._effects.append(Send(home, AllHolds(theirs)))
 
     def home_gone(self, node: NodeID) -> None:
-        """A member is gone, with all it counted."""
+        """Pause the reports to a home node that is gone."""
         self._gone[node] = GONE_LOOKS
         self.wake()
 

@@ -14,7 +14,7 @@ from zmesh._wire.ids import PEER_ID_BYTES, NodeID, ObjectID, PeerID
 from zmesh._wire.messages import ERROR, FAILED, INLINE, PENDING, STORED
 from zmesh._wire.messages.objects import ListObjects, Objects
 
-ANSWER_S = 1.0  # a client that runs something else is waited for so long
+ANSWER_S = 1.0  # the timeout for a busy client's reply
 STATES = {PENDING: "pending", INLINE: "inline", STORED: "memory", FAILED: "failed", ERROR: "lost"}
 
 
@@ -28,7 +28,7 @@ class _ListRequest:
 
 
 class Listing:
-    """The lists one node is making.
+    """The listing requests in progress on one node.
 
     Args:
         clients: the living clients that own objects, with their pids.
@@ -62,29 +62,29 @@ class Listing:
         """A client wants the list."""
         self._numbers += 1
         number = self._numbers
-        made = self._requests[number] = _ListRequest(peer, message.request, dict.fromkeys(self._clients(), True))
-        self._effects += [Send(client, ListObjects(number)) for client in made.waiting]
-        made.timer = self._timers.set(now + ANSWER_S, lambda then: self._answer(number))
-        if not made.waiting:
+        pending = self._requests[number] = _ListRequest(peer, message.request, dict.fromkeys(self._clients(), True))
+        self._effects += [Send(client, ListObjects(number)) for client in pending.waiting]
+        pending.timer = self._timers.set(now + ANSWER_S, lambda then: self._answer(number))
+        if not pending.waiting:
             self._answer(number)
 
     def answered(self, peer: PeerID, message: Objects, now: float) -> None:
         """A client says what it owns."""
         del now
-        made = self._requests.get(message.request)
-        if made is not None and made.waiting.pop(peer, False):
-            made.rows += [(peer, row) for row in message.objects]
-            if not made.waiting:
+        pending = self._requests.get(message.request)
+        if pending is not None and pending.waiting.pop(peer, False):
+            pending.rows += [(peer, row) for row in message.objects]
+            if not pending.waiting:
                 self._answer(message.request)
 
     def _answer(self, number: int) -> None:
-        made = self._requests.pop(number)
-        self._timers.cancel(made.timer)
+        pending = self._requests.pop(number)
+        self._timers.cancel(pending.timer)
         pids = self._clients()
         holders = {oid: count for oid, _, _, count in self._shared()}
-        found: dict[ObjectID, Any] = {}
-        for peer, (oid, status, nbytes, segment, refs, pins, readers, function, made_at) in made.rows:
-            found[oid] = self._row(oid, status, nbytes, segment) | {
+        rows: dict[ObjectID, Any] = {}
+        for peer, (oid, status, nbytes, segment, refs, pins, readers, function, made_at) in pending.rows:
+            rows[oid] = self._row(oid, status, nbytes, segment) | {
                 "owner_pid": pids.get(peer),
                 "function": function,
                 "made_at": made_at,
@@ -93,10 +93,10 @@ class Listing:
                 "holders": holders.get(oid, 0),
             }
         for oid, status, value, count in self._shared():
-            handle = status == INLINE and not value  # of an actor: counted as an object is, with no bytes behind it
-            if oid not in found and not handle:  # its owner is dead, or busy
+            handle = status == INLINE and not value  # actor handles are counted like objects, but have no data
+            if oid not in rows and not handle:  # its owner is dead, or busy
                 nbytes = value[1] if status == STORED else len(value) if status == INLINE else 0
-                found[oid] = self._row(oid, status, nbytes, value[0] if status == STORED else 0) | {
+                rows[oid] = self._row(oid, status, nbytes, value[0] if status == STORED else 0) | {
                     "owner_pid": pids.get(oid[:PEER_ID_BYTES]),
                     "function": "",
                     "made_at": "",
@@ -105,7 +105,7 @@ class Listing:
                     "holders": count,
                 }
         copies = [oid.hex() for oid in self._copies()]
-        self._effects.append(Send(made.asker, Objects(made.request, [*found.values(), {"copies": copies}])))
+        self._effects.append(Send(pending.asker, Objects(pending.request, [*rows.values(), {"copies": copies}])))
 
     def _row(self, oid: ObjectID, status: int, nbytes: int, segment: int) -> dict[str, Any]:
         state = STATES[status]

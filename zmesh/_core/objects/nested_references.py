@@ -1,9 +1,12 @@
 """Tracks which process is counted for the references inside a value while the value is sent between processes.
 
-A value that is counted holds what it contains. If the two have different homes, the home of the value is counted as a
-holder by the other one (_core/objects/references.py). A process that takes a reference out of a borrowed value is
-counted for it before it lets go of the value. A process that keeps a reference of a task's arguments is counted before
-the caller lets go of these. The owner of a result is counted for what that contains before the worker lets go of it.
+The invariant is that a new holder is registered at the home node before the previous holder releases the object. A
+process that extracts a reference from a borrowed value registers before it releases that value. A worker that keeps a
+reference from a task's arguments is registered before the caller releases the arguments. The owner of a result
+registers for the references inside it before the worker releases them.
+
+A shared value itself holds the objects nested in it. If such an object has a different home, that home counts the
+value's home node as the holder (_core/objects/references.py).
 """
 
 from collections import deque
@@ -20,10 +23,10 @@ from zmesh._wire.messages import ERROR, INLINE, ITEM, MANY, Ack, DeathHandled, H
 
 
 class NestedReferences:
-    """What one client has itself counted for, and others.
+    """Registers one client, and its workers, as holders of nested references.
 
     Args:
-        shared: called before the node is told to count the handles of an own actor.
+        shared: Called before the handle of an owned actor is registered with the node.
     """
 
     def __init__(
@@ -33,29 +36,30 @@ class NestedReferences:
         self._tickets = tickets
         self._references = references
         self._shared = shared
-        self._promoting: dict[int, list[Entry]] = {}  # {request: entries that the node has not said it counts}
-        self._finding: dict[int, ObjectID] = {}  # {request: object} that this process wants to be counted for
-        self._arrived: list[ObjectID] = []  # inside the result being taken in
-        self._owed: dict[PeerID, int] = {}  # {process that holds something until a home has answered: how many answers}
-        self._dying: dict[PeerID, bool] = {}  # {dead worker: True} of those
+        self._promoting: dict[int, list[Entry]] = {}  # {request: entries whose Promote is not yet acknowledged}
+        self._finding: dict[int, ObjectID] = {}  # {request: object} of unacknowledged `claim_found` calls
+        self._arrived: list[ObjectID] = []  # the references nested in the result being processed
+        self._owed: dict[PeerID, int] = {}  # {peer: the number of replies to it that await a home's Ack}
+        self._dying: dict[PeerID, bool] = {}  # the workers in `_owed` that have died
         # {(victim, seq): the references in each result or item not yet taken, in the order sent}
         self._given: dict[tuple[PeerID, int], deque[list[Entry]]] = {}
 
-    # What leaves this process inside a value: the node keeps it.
+    # References that leave this process inside a value.
 
     def promote(self, entries: list[Entry]) -> Entry | None:
-        """Hand these to the node, if it does not know them; None if there is nothing to wait for.
+        """Register entries with the node, unless they already are. Return None if there is nothing to wait for.
 
-        Returns an entry that resolves with the node's answer: what carries the references may leave after it.
+        Otherwise return a ticket for the node's reply. A value that contains the references must not be sent before the
+        ticket resolves.
         """
         references = self._references
         objects = []
-        news = []
+        newly_promoted = []
         for entry in entries:
             share = entry.need_share()
             if share.promoted:
                 continue
-            news.append(entry)
+            newly_promoted.append(entry)
             share.promoted = True
             share.holds = 1
             references.lend(entry)
@@ -64,36 +68,36 @@ class NestedReferences:
             inside = [references.oid(inner) for inner in share.inside]
             objects.append((references.oid(entry), entry.status, entry.value, inside))
         if not objects:
-            return self._on_its_way(entries)
+            return self._pending_promotion(entries)
         ticket = self._tickets.ask()
-        self._promoting[ticket.seq] = news
+        self._promoting[ticket.seq] = newly_promoted
         self._effects.append(Send(references.node, Promote(ticket.seq, objects)))
         references.hold_for_home([oid for promoted in objects for oid in promoted[3]])
         references.hold_reporter.wake()
         return ticket
 
-    def _on_its_way(self, entries: list[Entry]) -> Entry | None:
+    def _pending_promotion(self, entries: list[Entry]) -> Entry | None:
         """Return the ticket of the last promotion under way of any of these: another thread began it."""
         for request in reversed(self._promoting):
-            if any(one is entry for one in self._promoting[request] for entry in entries):
+            if any(pending is entry for pending in self._promoting[request] for entry in entries):
                 return self._tickets.of(request)
         return None
 
     def give(self, victim: PeerID, seq: int, entries: list[Entry]) -> None:
-        """A result that contains these leaves for the victim: hold them until it has them counted for itself."""
+        """Hold the references nested in an outgoing result until the task's owner has registered for them."""
         for entry in entries:
             entry.refs += 1
         self._given.setdefault((victim, seq), deque()).append(list(entries))
 
     def taken(self, victim: PeerID, seq: int) -> None:
-        """The victim holds the references of the oldest result or item of that task itself."""
-        self._let_go(victim, seq, last=False)
+        """Release the references in the task's oldest unacknowledged result or item; its owner now holds them."""
+        self._release_given(victim, seq, last=False)
 
     def take_back(self, victim: PeerID, seq: int) -> None:
-        """What was given last of that task is not sent after all."""
-        self._let_go(victim, seq, last=True)
+        """Undo the task's latest `give`, because that result will not be sent."""
+        self._release_given(victim, seq, last=True)
 
-    def _let_go(self, victim: PeerID, seq: int, *, last: bool) -> None:
+    def _release_given(self, victim: PeerID, seq: int, *, last: bool) -> None:
         groups = self._given.get((victim, seq))
         if groups:  # else the victim died
             for entry in groups.pop() if last else groups.popleft():
@@ -102,12 +106,12 @@ class NestedReferences:
                 del self._given[victim, seq]
 
     def victim_died(self, victim: PeerID) -> None:
-        """It takes no result any more, and hears no Unpin."""
+        """Release the references held for a dead task owner, and stop sending it Unpin."""
         for key in [key for key, groups in self._given.items() if key[0] == victim for _ in groups]:
             self.taken(*key)
         self._references.borrowed.sender_died(victim)
 
-    # What arrives inside a result.
+    # References that arrive inside a result.
 
     def inside(self, entry: Entry, oids: list[ObjectID]) -> None:
         """The value of `entry`, just arrived, contains these references, which its sender holds until `claim`."""
@@ -115,15 +119,15 @@ class NestedReferences:
         entry.need_share().inside += [self._references.borrow(oid, counted=True) for oid in oids]
 
     def claim(self, thief: PeerID, seq: int) -> None:
-        """Have the node count the references that arrived with a result, and then let the thief drop its own.
+        """Register for the references that arrived with a result, then let the worker release its own.
 
-        A result that came too late has none to count. It goes the same way, so that the thief is answered in its order.
+        A discarded late result has none to register, but takes the same path so that the replies stay in order.
         """
         arrived, self._arrived = self._arrived, []
         self._count_and_answer([(oid, self._references.me) for oid in arrived], thief, Taken(seq))
 
     def take(self, peer: PeerID, result: Any) -> None:
-        """Have this process counted for the references inside a result, if there are any."""
+        """Register this process as a holder of the references inside a result, if any."""
         status, value = result[2], result[3]
         if (
             len(result) > 4
@@ -133,21 +137,21 @@ class NestedReferences:
             self.claim(peer, result[0])
 
     def count_for(self, peer: PeerID, entry: Entry, answer: Any) -> None:
-        """Have the home of an own entry keep it and count `peer` as a holder; then `peer` gets the answer."""
+        """Register `peer` as a holder of an owned entry, and then send it `answer`."""
         self.promote([entry])
         self._count_and_answer([(self._references.oid(entry), peer)], peer, answer)
 
     def _count_and_answer(self, holders: list[tuple[ObjectID, PeerID]], peer: PeerID, answer: Any) -> None:
         request = self._tickets.number()
         homes = hold(self._effects, holders, request)
-        if not homes:  # asked in any case: what the peer sent before this must be counted before it is answered
+        if not homes:  # still make a round trip: the peer's earlier references must be counted before this reply
             homes = [self._references.node]
             self._effects.append(Send(self._references.node, Hold(request, [])))
         self._owed[peer] = self._owed.get(peer, 0) + 1
         self._tickets.await_all(request, homes, lambda: self._answer(peer, answer))
 
     def _answer(self, peer: PeerID, answer: Any) -> None:
-        """All homes count what the peer held until now, or will never."""
+        """Reply to the peer, now that every home has acknowledged the Hold or is gone."""
         left = self._owed.pop(peer, 0) - 1
         if left < 0:
             return  # the node is gone
@@ -158,17 +162,17 @@ class NestedReferences:
             self.death_handled(peer)
 
     def death_handled(self, worker: PeerID) -> None:
-        """All messages of a dead worker are taken in: say so, once this process is counted for what came with them."""
+        """Send DeathHandled for a worker once the references in its last messages have been registered."""
         if worker in self._owed:
             self._dying[worker] = True
             return
         self._dying.pop(worker, None)
         self._effects.append(Send(home_of(worker), DeathHandled(worker)))
 
-    # What is found, here or by a thief.
+    # References that this process or one of its workers discovers.
 
     def claim_found(self, oid: ObjectID) -> tuple[Entry, Entry]:
-        """Have the home count this process as a holder of what it heard of without a reference to it.
+        """Register this process as a holder of an object of which it knows only the ID.
 
         Returns (the entry, with one reference more; a ticket that resolves with the home's answer).
         """
@@ -179,7 +183,7 @@ class NestedReferences:
         return entry, ticket
 
     def unclaim(self, entry: Entry) -> None:
-        """The home said that the object is gone: it does not count this process."""
+        """Undo `claim_found` after the home has replied that the object is gone."""
         assert entry.share is not None
         entry.share.holds -= 1
         self._references.drop(entry)
@@ -189,19 +193,20 @@ class NestedReferences:
 
         Returns also whether `claim_inside` must have it counted: nothing here held it before.
         """
-        # One of our own that only others needed meanwhile is borrowed like any other.
+        # An owned object that this process has already released is borrowed like any other.
         new = self._references.find(oid) is None
         return self._references.borrow(oid, counted=new), new
 
     def claim_inside(self, value: Entry, found: list[Entry]) -> None:
-        """Have the homes count what was found inside a borrowed value, which is held until they do."""
+        """Register for references extracted from a borrowed value, and hold the value until that is acknowledged."""
         self._hold_until_counted([value], [(self._references.oid(entry), self._references.me) for entry in found])
 
     def kept(self, peer: PeerID, keys: list[Any], needed: list[Entry]) -> None:
-        """A thief's Done listed these: it goes on holding them. Called before its tasks let go of them.
+        """Register a worker for the objects in its Done.kept. Call this before its tasks release their inputs.
 
         Args:
-            needed: what its tasks need: it holds what the thief found inside, maybe at another home.
+            needed: The inputs of those tasks. They keep alive the nested objects that the worker extracted, which may
+                have other homes.
         """
         holders: list[tuple[ObjectID, PeerID]] = []
         found: list[tuple[ObjectID, PeerID]] = []
@@ -222,7 +227,7 @@ class NestedReferences:
         return entry is not None and entry.share is not None and entry.share.holds > 0
 
     def _hold_until_counted(self, values: list[Entry], holders: list[tuple[ObjectID, PeerID]]) -> None:
-        """Have further holders counted of what these values contain, and hold them until all are."""
+        """Register holders of objects nested in `values`, and hold the values until all homes have replied."""
         for value in values:
             value.refs += 1
 
@@ -233,7 +238,7 @@ class NestedReferences:
         request = self._tickets.number()
         self._tickets.await_all(request, hold(self._effects, holders, request), counted)
 
-    # Answers.
+    # Replies.
 
     def acknowledged(self, home: PeerID, request: int, error: str) -> None:
         """A node carried out a Promote or Hold, or says why not."""
@@ -249,7 +254,7 @@ class NestedReferences:
             self._tickets.answered(request, INLINE, None)
 
     def node_gone(self, node: NodeID) -> None:
-        """A member counts nothing any more."""
+        """Fail the pending `claim_found` requests to a home node that is gone."""
         for request, oid in [(request, oid) for request, oid in self._finding.items() if oid.startswith(node)]:
             del self._finding[request]
             text = f"object {oid.hex()} was counted by node {node.hex()}, which is gone"
@@ -264,7 +269,7 @@ class NestedReferences:
 
     @property
     def idle(self) -> bool:
-        """Whether this process could end without another one missing an object."""
+        """Whether this process can exit without another process losing an object."""
         return self._references.idle and self._tickets.idle and not self._given
 
     def check(self) -> None:

@@ -3,14 +3,19 @@
 Links lose nothing while both ends live, so most counts cannot differ. Two things can make them differ: a process dies
 before it sends a Hold, or two nodes take each other for dead and forget what they agreed.
 
-    HoldsChecksum --the same--> nothing
-                  --another--> Recount --AllHolds--> mismatches --the same once more--> repaired
+    HoldsChecksum --matches--> nothing
+                  --differs--> Recount --AllHolds--> mismatches --seen again--> repaired
 
-A count is repaired when holder and home have named the same two numbers in two looks, with no Hold or Release of it
-between them here. Nothing under way is dropped by that. Let the home count more than the holder reports. The holder
-noted each hold before any process reported it, and its own messages come in order. So a hold that came before the first
-report and is missing there is in the second, if no Release came between. A count that is *raised* may double with a
-Hold that a stopped process has yet to send. Then it is too high, which frees nothing, and the next two looks lower it.
+A count is repaired only if two reports, at least APART_S apart, show the same pair of numbers (the holder's and the
+home's), and the home has received no Hold or Release for that count in between.
+
+Lowering a count in this way never drops a live reference. A holder records each hold before any process reports it to
+the home, and the holder's own messages arrive in order. The first report may be stale: it can miss a hold that the home
+has already counted. But the holder has recorded that hold by then, so the second report includes it, unless the holder
+has released it. In that case the Release arrives before the second report and resets the mismatch.
+
+Raising a count can count a hold twice, if a suspended process has yet to send its Hold. A count that is too high frees
+nothing, and the next two reports lower it again.
 """
 
 from collections.abc import Callable
@@ -23,11 +28,11 @@ from zmesh._wire.ids import PEER_ID_BYTES, ObjectID, PeerID
 from zmesh._wire.messages.objects import AllHolds, HoldsChecksum, Recount, Uncounted
 
 LOOK_S = 10.0
-APART_S = 5.0  # reports within less are one look: homes and holders have clocks of their own
+APART_S = 5.0  # reports closer than this count as one, since homes and holders have independent timers
 
 
 class Reconciliation:
-    """The home's half of the comparison.
+    """The home node's side of reference count reconciliation.
 
     Args:
         alive: whether a peer is known to live.
@@ -50,18 +55,18 @@ class Reconciliation:
         self._counts = counts
         self._recount = recount
         self._totals: dict[PeerID, int] = {}  # {holder: its checksum as counted here}; never 0
-        self._told: dict[PeerID, bool] = {}  # {holder that reported since the last look: True}
-        # {holder: {object: (holds as it says, as counted here, since when)}} of what differs
+        self._has_reported: dict[PeerID, bool] = {}  # the holders that have sent a checksum since the last poll
+        # {holder: {object: (the holder's count, the home's count, when first seen)}}
         self._mismatches: dict[PeerID, dict[ObjectID, tuple[int, int, float]]] = {}
         self._timer = 0
-        self.repaired = 0  # counts, in all
+        self.repaired = 0  # the total number of counts repaired
         self.of_clients: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
             HoldsChecksum: lambda peer, m, now: self.check_total(peer, m.total),
             AllHolds: lambda peer, m, now: self.compare(peer, m.objects, now),
         }
 
     def changed(self, oid: ObjectID, holder: bytes, change: int) -> None:
-        """So many holds more, or fewer, are counted. Holders that are values are not compared."""
+        """Update a holder's checksum after its count has changed. Holders that are containing values are ignored."""
         if len(holder) != PEER_ID_BYTES:
             return
         total = added(self._totals.get(holder, 0), oid, change)
@@ -78,57 +83,57 @@ class Reconciliation:
 
     def _wake(self) -> None:
         if not self._timer:
-            self._timer = self._timers.set(0.0, self._begin)
+            self._timer = self._timers.set(0.0, self._schedule_poll)
 
     def holder_gone(self, holder: PeerID) -> None:
         """A holder is dead, and nothing is counted for it any more."""
         self._totals.pop(holder, None)
-        self._told.pop(holder, None)
+        self._has_reported.pop(holder, None)
         self._mismatches.pop(holder, None)
 
     def check_total(self, holder: PeerID, total: int) -> None:
         """A holder reports the checksum of what it holds."""
-        self._told[holder] = True
+        self._has_reported[holder] = True
         if total == self._totals.get(holder, 0):
             self._mismatches.pop(holder, None)
         else:
             self._effects.append(Send(holder, Recount()))
 
-    def _begin(self, now: float) -> None:
-        self._timer = self._timers.set(now + LOOK_S, self._look)
+    def _schedule_poll(self, now: float) -> None:
+        self._timer = self._timers.set(now + LOOK_S, self._poll_silent_holders)
 
-    def _look(self, now: float) -> None:
-        """Ask holders that reported nothing: they think that they hold nothing, or were stopped."""
+    def _poll_silent_holders(self, now: float) -> None:
+        """Request a recount from holders that sent no checksum: they believe they hold nothing, or are suspended."""
         self._timer = 0
-        silent = [holder for holder in self._totals if holder not in self._told and self._alive(holder)]
+        silent = [holder for holder in self._totals if holder not in self._has_reported and self._alive(holder)]
         self._effects += [Send(holder, Recount()) for holder in silent]
-        for holder in [holder for holder in self._mismatches if holder not in self._told]:
+        for holder in [holder for holder in self._mismatches if holder not in self._has_reported]:
             if holder not in self._totals:
                 del self._mismatches[holder]  # it holds nothing any more, and nothing is counted for it
-        self._told.clear()
+        self._has_reported.clear()
         if self._totals or self._mismatches:
-            self._begin(now)
+            self._schedule_poll(now)
 
     def compare(self, holder: PeerID, objects: list[Any], now: float) -> None:
-        """A holder reports each hold: repair what differed in the same way before, and note what else differs."""
+        """Compare a holder's full list with the counts here. Repair repeated mismatches, and record new ones."""
         if not self._alive(holder):
             return
-        says: dict[ObjectID, int] = dict(objects)
-        here = self._counts(holder)
+        reported: dict[ObjectID, int] = dict(objects)
+        counted = self._counts(holder)
         before = self._mismatches.pop(holder, {})
         mismatches: dict[ObjectID, tuple[int, int, float]] = {}
-        twice = []
-        for oid in dict.fromkeys([*says, *here]):
-            pair = (says.get(oid, 0), here.get(oid, 0))
+        confirmed = []
+        for oid in dict.fromkeys([*reported, *counted]):
+            pair = (reported.get(oid, 0), counted.get(oid, 0))
             since = before[oid][2] if before.get(oid, ())[:2] == pair else now
             if pair[0] == pair[1]:
                 continue
             if since + APART_S <= now:
-                twice.append(oid)
+                confirmed.append(oid)
             else:
                 mismatches[oid] = (*pair, since)
-        gone = [oid for oid in twice if not self._recount(oid, holder, says.get(oid, 0))]
-        self.repaired += len(twice)
+        gone = [oid for oid in confirmed if not self._recount(oid, holder, reported.get(oid, 0))]
+        self.repaired += len(confirmed)
         if gone:
             self._effects.append(Send(holder, Uncounted(gone)))
         if mismatches:

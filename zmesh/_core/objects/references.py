@@ -1,9 +1,11 @@
 """This process's references to owned and borrowed objects. Releasing the last one frees the object.
 
-An own entry is freed when no ObjectRef, task, containing value, live view or reader is left; the node only hears of it
-if it was promoted. A borrowed entry is counted by its home, the node of its owner: this process owes it as many
-releases as it was given holds. Knows entries; never looks at tasks (_core/tasks/lifecycle.py does). Where their bytes
-come from is in _core/objects/locations.py, and references inside values are in _core/objects/nested_references.py.
+An owned entry is freed when no ObjectRef, task, containing value, array view or reader needs it. The node is notified
+only if the entry was *promoted*, that is, registered there for sharing. A borrowed entry is counted by its *home*, the
+node of its owner, and this process must release as many holds as were registered for it.
+
+See _core/tasks/lifecycle.py for tasks, _core/objects/locations.py for fetching data, and
+_core/objects/nested_references.py for references inside values.
 """
 
 from collections.abc import Callable, Iterator
@@ -29,19 +31,19 @@ class References:
     """The entries of one client.
 
     Args:
-        me: PeerID of this process; objects it makes carry it.
+        me: PeerID of this process, which is part of the ID of each object that it owns.
         node: PeerID of this host's node.
-        pulls: copies of what lies on other hosts.
-        freed: called with own objects that this process does not need any longer, and their places if they are stored.
+        pulls: Manages local copies of remote objects.
+        freed: Called with each released owned entry, and its location if it is stored.
         unheld: called when this process is done with an object that it borrowed, and, with True, when an own actor that
             the node does not count has no handle left.
         failure_dropped: called when an error of an own task has no reference left.
 
     Attributes:
-        seqs: numbers for what this process makes: tasks, and values that the user puts.
+        seqs: Sequence numbers for this process's tasks and `put` values.
         catalog: stored objects of this process.
         hold_reporter: tells homes what this process holds.
-        borrowed: what came with tasks and calls of others.
+        borrowed: The references that arrived with other processes' tasks and calls.
     """
 
     def __init__(
@@ -69,7 +71,7 @@ class References:
         self.catalog = Catalog()
         self.hold_reporter = HoldReporter(effects, timers, self.held)
         self.borrowed = BorrowedArguments(node, effects, tickets, self.hold_reporter, pulls)
-        self._lent: dict[tuple[int, int], Entry] = {}  # {(seq, index): own entry that others may name}
+        self._lent: dict[tuple[int, int], Entry] = {}  # {(seq, index): owned entry that others may refer to}
         self._borrowed: dict[ObjectID, Entry] = {}
         self._leavers: dict[NodeID, bool] = {}  # {member that is about to leave: True}
 
@@ -87,7 +89,7 @@ class References:
         entry.need_share().pins += 1
 
     def unpin(self, entry: Entry) -> None:
-        """The last array of such a view died."""
+        """Undo `pin` after the last array of the view has been garbage collected."""
         assert entry.share is not None
         entry.share.pins -= 1
         assert entry.share.pins >= 0
@@ -142,7 +144,7 @@ class References:
             share.holds = 0
 
     def free_segment(self, location: Any, *, clean: bool = True) -> None:
-        """No process reads what lies at (segment, nbytes, producer): let its producer write there again."""
+        """Return an unused (segment, nbytes, producer) to its producer, which may reuse it if it is `clean`."""
         segment, _, producer = location
         if producer == self.me and clean:
             self._effects.append(Recycle([location[0]]))
@@ -154,10 +156,10 @@ class References:
         else:
             self._effects.append(Send(home, FreeSegments([(producer, segment, clean)])))
 
-    # Own objects, as others know them.
+    # Owned objects and their IDs.
 
     def put(self, status: int, value: Any, inside: list[Entry], made_at: str = "") -> Entry:
-        """Own a value the user put; `inside` are the references in it, promoted before."""
+        """Create the entry for a `put` value. `inside` lists its nested references, which must be promoted."""
         entry = Entry(next(self.seqs), 0, status, value)
         if status == STORED:
             entry.need_share().made_at = made_at
@@ -179,18 +181,18 @@ class References:
         return object_id(self.me, seq, index)
 
     def own(self, seq: int, index: int) -> Entry | None:
-        """Return an own entry that others may name, if this process still needs it."""
+        """Return an owned entry that was lent or shared, unless it has been freed."""
         return self._lent.get((seq, index))
 
     def find(self, oid: ObjectID) -> Entry | None:
-        """Return the entry of an object that this process needs: one that it borrowed, or its own if others name it."""
-        found = self._borrowed.get(oid)
-        if found is None and oid.startswith(self.me):
-            found = self.own(*split_object_id(oid)[1:])
-        return found
+        """Return the entry of a borrowed object or of a lent owned one, or None."""
+        entry = self._borrowed.get(oid)
+        if entry is None and oid.startswith(self.me):
+            entry = self.own(*split_object_id(oid)[1:])
+        return entry
 
     def give_value(self, entry: Entry, status: int, value: Any, maker: Spec | None = None) -> None:
-        """Give an own entry its value or error; `maker` is the spec of the task that made it, if one did."""
+        """Resolve an owned entry. `maker` is the spec of the task that produced it, if any."""
         entry.status = status
         entry.value = value
         if entry.waiter is not None:
@@ -198,35 +200,35 @@ class References:
         self.resolved(entry, maker)
 
     def resolved(self, entry: Entry, maker: Spec | None = None) -> None:
-        """An own entry got its value: tell the node if others wait there, free it if nothing refers to it."""
+        """Handle a newly resolved owned entry: notify the node if it is shared, and free it if it is unreferenced."""
         share = entry.share
         if entry.status == STORED and entry.refs:
             self.catalog.add(entry, maker)
         if share is not None and share.promoted:
             self.tell(entry)
-        if entry.status == STORED and self._leavers and self._lies_on(entry, self._leavers):
+        if entry.status == STORED and self._leavers and self._is_stored_on(entry, self._leavers):
             self.copy_of(entry)
         if not entry.refs:
             self.free_if_unused(entry)
 
     def tell(self, entry: Entry) -> None:
-        """Tell the home what a promoted entry is now."""
+        """Send the current value of a promoted entry to its home node."""
         inside = [self.oid(inner) for inner in entry.share.inside] if entry.share is not None else []
         self.tell_value(self.oid(entry), entry.status, entry.value, inside)
 
     def tell_value(self, oid: ObjectID, status: int, value: Any, inside: list[ObjectID]) -> None:
-        """Tell the home of an own object what it is now."""
+        """Send the value of an owned object to its home node."""
         self._effects.append(Send(self.node, Resolve([(oid, status, value, inside)])))
         self.hold_for_home(inside)
 
     def hold_for_home(self, inside: list[ObjectID]) -> None:
-        """Have the node hold what an own value contains and others count: the node counts that value from now on.
+        """Register the local node as a holder of the objects of other homes that are nested in a shared value.
 
-        This process reports it, not the node, as our own Release of these must not overtake it.
+        This process sends the Hold, rather than the node, so that its own later Release cannot overtake it.
         """
         hold(self._effects, [(oid, self.node) for oid in inside if home_of(oid) != self.node])
 
-    # Own objects that others read.
+    # Owned objects that workers read.
 
     def lend(self, entry: Entry) -> ObjectID | tuple[int, int]:
         """Return the key under which a thief names this dependency in Done.kept."""
@@ -248,16 +250,16 @@ class References:
         return task.args, deps
 
     def unpinned(self, peer: PeerID, keys: list[Any]) -> None:
-        """A thief's views of own entries ended."""
+        """Record that a worker has closed its views of these owned entries."""
         for key in keys:
             entry = self._lent.get(tuple(key))
             if entry is not None and entry.share is not None and entry.share.readers.pop(peer, False):
                 self.free_if_unused(entry)
 
     def readers_died(self, dead: PeerID | NodeID) -> None:
-        """A worker is dead, or a node with all its workers: what they read is never written again.
+        """Remove a dead worker, or all workers of a dead node, from the readers of owned objects.
 
-        A child process of theirs may still map it.
+        Their segments are never reused, because a child process of the worker may still map them.
         """
         for entry in list(self._lent.values()):
             share = entry.share
@@ -270,7 +272,7 @@ class References:
                     self.free_if_unused(entry)
 
     def listed(self) -> list[Any]:
-        """Return what Objects tells of what this process owns."""
+        """Return the rows of the Objects message that lists this process's objects."""
         return self.catalog.rows(self._lent.values(), self.oid)
 
     # Borrowed objects.
@@ -319,30 +321,30 @@ class References:
             self._effects.append(Send(home_of(share.oid), Fetch([share.oid])))
 
     def fetched(self, objects: list[Any]) -> list[Entry]:
-        """The node told values; returns the entries that have one now."""
-        found = []
+        """Apply the values in a Fetched message, and return the entries that they resolved."""
+        resolved = []
         for oid, status, value in objects:
             entry = self._borrowed.get(oid)
             if entry is not None and entry.status == PENDING:
                 self._tickets.resolve(entry, status, value)
-                found.append(entry)
-        return found
+                resolved.append(entry)
+        return resolved
 
     def awaited(self) -> list[Entry]:
-        """Return what others own and have not made yet."""
+        """Return the borrowed entries that have no value yet."""
         return [entry for entry in self._borrowed.values() if entry.status == PENDING]
 
-    # What homes count for this process.
+    # Reconciliation with home nodes.
 
     def held(self) -> Iterator[tuple[ObjectID, int]]:
-        """Yield (object, number of holds) of all that homes should count for this process; one may come twice."""
+        """Yield (object, number of holds) that homes should count for this process. Objects may repeat."""
         for entry in chain(self._lent.values(), self._borrowed.values()):
             if entry.share is not None and entry.share.holds:
                 yield self.oid(entry), entry.share.holds
         yield from self.borrowed.held()
 
     def uncounted(self, oids: list[ObjectID]) -> list[Entry]:
-        """Homes say that these are gone, though this process holds them; returns the entries that failed."""
+        """Handle objects that their home has freed although this process holds them. Return the failed entries."""
         failed = []
         for oid in oids:
             self.borrowed.uncounted(oid)
@@ -351,21 +353,21 @@ class References:
                 continue
             entry.share.holds = 0
             if entry.share.oid is None:
-                entry.share.promoted = False  # it is promoted anew before it leaves again
+                entry.share.promoted = False  # it must be promoted again before it is next sent
             elif entry.status == PENDING:
                 text = f"object {oid.hex()} was freed: its home node lost contact with this process"
                 self._tickets.resolve(entry, ERROR, ("ObjectLostError", text, {}))
                 failed.append(entry)
         return failed
 
-    # Nodes that come and go.
+    # Membership changes.
 
-    def _lies_on(self, entry: Entry, nodes: dict[NodeID, bool]) -> bool:
-        """Whether the bytes of a stored entry are on one of these hosts, and not of this process's making."""
+    def _is_stored_on(self, entry: Entry, nodes: dict[NodeID, bool]) -> bool:
+        """Return whether an entry is stored remotely, on one of these nodes."""
         return entry.value[2][:NODE_ID_BYTES] in nodes and self._pulls.is_far(entry.value)
 
     def copy_of(self, entry: Entry) -> Copy:
-        """Return the copy on this host of an entry that lies on another, asked for anew if it failed before."""
+        """Return the local copy of a remote entry. Request it if there is none or the last transfer failed."""
         share = entry.need_share()
         if share.copy is None or share.copy.status == ERROR:
             if share.copy is not None:
@@ -374,19 +376,19 @@ class References:
         return share.copy
 
     def flee(self, node: NodeID) -> list[Entry]:
-        """A member leaves soon: return own entries whose bytes lie there and that this host's node does not count.
+        """Return the owned entries to evacuate from a departing node, except promoted ones, which their home copies.
 
-        What becomes known to lie there afterwards is copied here at once.
+        Results that arrive from that node later are copied here immediately.
         """
         self._leavers[node] = True
-        found = [entry for entry in self.catalog.entries() if self._lies_on(entry, {node: True})]
-        return [entry for entry in found if entry.share is None or not entry.share.promoted]
+        stored = [entry for entry in self.catalog.entries() if self._is_stored_on(entry, {node: True})]
+        return [entry for entry in stored if entry.share is None or not entry.share.promoted]
 
     def node_gone(self, node: NodeID) -> None:
-        """A member is gone: of the objects it was the home of there may be replicas."""
+        """Drop a lost node's readers, and search for replicas of the pending objects whose home it was."""
         self._leavers.pop(node, None)
         self.readers_died(node)
-        sought = [oid for oid, one in self._borrowed.items() if oid.startswith(node) and one.status == PENDING]
+        sought = [oid for oid, entry in self._borrowed.items() if oid.startswith(node) and entry.status == PENDING]
         if sought:
             self._effects.append(Send(self.node, Seek(sought)))
         self.hold_reporter.home_gone(node)
@@ -400,7 +402,7 @@ class References:
 
     @property
     def idle(self) -> bool:
-        """Whether no other process may name an object of this one."""
+        """Whether no other process may refer to an object that this process owns."""
         return not self._lent
 
     def check(self) -> None:

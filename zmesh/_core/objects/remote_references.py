@@ -1,7 +1,7 @@
 """Holds the remote objects that are nested inside values counted on this node, at their home nodes.
 
-The owner of such a value tells the other home to count this node, as the owner's own Release goes the same way
-(_core/objects/nested_references.py). This node reports when that ends.
+The owner of such a value sends the Hold on this node's behalf, so that the owner's own Release, which uses the same
+links, cannot overtake it (_core/objects/nested_references.py). This node sends the matching Release.
 """
 
 from collections.abc import Callable, Iterable
@@ -13,7 +13,7 @@ from zmesh._wire.messages.objects import HoldAtLeast
 
 
 class RemoteReferences:
-    """What the values of one node contain of other homes' objects.
+    """The references to other homes' objects that are nested in one node's values.
 
     Args:
         wake: called when something is held.
@@ -25,18 +25,18 @@ class RemoteReferences:
         self._wake = wake
         self._held: dict[ObjectID, int] = {}  # {object of another home: how often values here contain it}
 
-    def _far(self, inside: list[ObjectID]) -> list[ObjectID]:
+    def _remote(self, inside: list[ObjectID]) -> list[ObjectID]:
         return [oid for oid in inside if oid[:NODE_ID_BYTES] != self._node]
 
     def added(self, inside: list[ObjectID]) -> None:
-        """A value that is counted from now on contains these; its owner has this node counted for them."""
-        for oid in self._far(inside):
+        """Record the references in a newly registered value. Its owner sends the Hold for them."""
+        for oid in self._remote(inside):
             self._held[oid] = self._held.get(oid, 0) + 1
             self._wake()
 
     def removed(self, inside: list[ObjectID], *, clean: bool) -> None:
-        """A value that contained these is gone."""
-        for oid in self._far(inside):
+        """Release the references in a value that was freed."""
+        for oid in self._remote(inside):
             holds = self._held.pop(oid, 0)
             if holds:
                 self._release(oid, clean)
@@ -44,12 +44,12 @@ class RemoteReferences:
                 self._held[oid] = holds - 1
 
     def refused(self, inside: list[ObjectID]) -> None:
-        """A value that contains these is not counted here, though its owner had this node counted for them."""
-        for oid in self._far(inside):
+        """Release the references in a rejected value, for which its owner has already sent a Hold."""
+        for oid in self._remote(inside):
             self._release(oid, clean=True)
 
     def vouch(self, inside: Iterable[ObjectID]) -> None:
-        """The process that was to have this node counted is dead: have the homes count it if they do not."""
+        """Send HoldAtLeast for these references, because the owner that owed the Hold has died."""
         by_home: dict[NodeID, dict[ObjectID, int]] = {}
         for oid in inside:
             if oid in self._held:
@@ -60,10 +60,10 @@ class RemoteReferences:
         self._effects.append(Send(node_peer(oid[:NODE_ID_BYTES]), Release([(oid, 1, clean)])))
 
     def held(self) -> Iterable[tuple[ObjectID, int]]:
-        """Return (object, number of holds) of all."""
+        """Return (object, number of holds) for every held object."""
         return self._held.items()
 
     def lost(self, oids: list[ObjectID]) -> None:
-        """Their home says that these are gone."""
+        """Forget objects that their home node has already freed."""
         for oid in oids:
             self._held.pop(oid, None)

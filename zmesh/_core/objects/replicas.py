@@ -3,9 +3,9 @@
     home --KeepReplica--> node --Replicated--> home        until DropReplica
     client --Seek--> its node --AskReplica--> members --ReplicaAt--> its node --Fetched--> client
 
-The home node chooses the members that score highest for the object's ID. So any node can work out later which members
-to ask. A replica whose home node is gone is counted nowhere: when its room is needed it spills like
-any other, and goes ORPHAN_S later, or at once if nothing can spill.
+The home node chooses the members that score highest for the object's ID, so any node can later compute which members to
+ask. A replica whose home is gone has no reference count. When its space is needed, it is spilled like any object and
+deleted ORPHAN_S later, or deleted at once if spilling is impossible.
 
 A node that leaves passes on the objects that other hosts hold, and its replicas that have no home.
 
@@ -34,19 +34,19 @@ from zmesh._wire.messages.objects import (
     SmallReplica,
 )
 
-ORPHAN_S = 3600.0  # a run that lost a host needs its replicas soon, and just then its store is full
+ORPHAN_S = 3600.0  # how long orphans outlast a full store: a job that has lost a host needs them just when it fills
 SMALL_BYTES_MAX = 64 << 20  # of inline values that have no home; beyond this, the oldest are dropped
-ASK_MAX = 8  # members asked for a replica: some may have come after it was made, and score higher
+ASK_MAX = 8  # members queried for a replica; some may have joined since it was placed, and score higher
 
 
 @dataclass(slots=True)
 class ReplicatedObject:
-    """One object of which other nodes keep replicas for this one, its home."""
+    """The home node's record of an object's replicas."""
 
     place: Any
     wanted: int
     nodes: dict[NodeID, bool] = field(default_factory=dict)  # {node: whether it has said that the replica is there}
-    failed: dict[NodeID, str] = field(default_factory=dict)  # {node that could not: why}
+    failed: dict[NodeID, str] = field(default_factory=dict)  # {node that failed to copy it: reason}
     asker: tuple[PeerID, int] | None = None  # (client, request) that waits
 
 
@@ -59,12 +59,12 @@ class Search:
 
 
 class Replicas:
-    """All three roles, for one node.
+    """One node's part in replication: as a home, as a store of replicas, and as a seeker of them.
 
     Args:
-        copies: those of this host.
-        members: the others.
-        directory: says where a shared object counted here lies.
+        copies: This host's copies of remote objects.
+        members: The other members of the mesh.
+        directory: Provides the locations of the objects whose home is this node.
     """
 
     def __init__(
@@ -84,7 +84,7 @@ class Replicas:
         self._small: dict[ObjectID, tuple[int, Any]] = {}  # {object without a home: (status, value)}, oldest first
         self._small_bytes = 0
         self._fetching: dict[ObjectID, bool] = {}  # {own object that is copied here in order to be passed on: True}
-        self._crowded_s: dict[ObjectID, float] = {}  # {replica without a home: when its room was first needed}
+        self._crowded_s: dict[ObjectID, float] = {}  # {orphaned replica: when its space was first needed}
         self._searches: dict[ObjectID, Search] = {}
         self.of_clients: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
             Replicate: lambda peer, m, now: self.replicate(peer, m.request, m.oid, m.copies),
@@ -102,14 +102,14 @@ class Replicas:
     # The home.
 
     def replicate(self, peer: PeerID, request: int, oid: ObjectID, copies: int) -> None:
-        """Have so many hosts in all keep an object, this one included; ReplicaCount says how many do."""
+        """Replicate an object on `copies` hosts, including this one. The reply is ReplicaCount."""
         replicated = self._replicated[oid] = ReplicatedObject(
             self._directory.place_of(oid), copies - 1, asker=(peer, request)
         )
         self._fill(oid, replicated)
 
     def leave(self, objects: list[ObjectID]) -> None:
-        """This node ends, and others hold these: have a host keep each, and also the replicas that have no home."""
+        """Before this node exits, hand these objects and all orphaned replicas over to other hosts."""
         places = {oid: self._copies.place_of(oid) for oid, asker in self._kept.items() if not asker}
         small = dict(self._small)
         for oid in objects:
@@ -151,10 +151,10 @@ class Replicas:
             self._effects.append(Send(peer, ReplicaCount(request, 1 + len(replicated.nodes), why)))
 
     def replicated(self, node: NodeID, oid: ObjectID, why: str) -> None:
-        """A member has a replica, or `why` says why not; then another may."""
+        """Handle a member's reply to KeepReplica. If `why` reports an error, try another member."""
         replicated = self._replicated.get(oid)
         if replicated is None or node not in replicated.nodes:
-            return  # freed meanwhile: it was told, or will be
+            return  # freed meanwhile; DropReplica takes care of the copy
         if why:
             del replicated.nodes[node]
             replicated.failed[node] = why
@@ -163,15 +163,15 @@ class Replicas:
         self._fill(oid, replicated)
 
     def freed(self, oid: ObjectID) -> None:
-        """An object is gone."""
+        """Drop the replicas of a freed object."""
         replicated = self._replicated.pop(oid, None)
         for node in replicated.nodes if replicated is not None else ():
             self._effects.append(Send(node_peer(node), DropReplica(oid)))
 
-    # Nodes that keep one.
+    # Storing replicas.
 
     def keep(self, oid: ObjectID, place: Any, asker: NodeID = b"") -> None:
-        """Have a copy of another home's object until it says otherwise. `asker` defaults to that home."""
+        """Keep a replica until DropReplica arrives. `asker` defaults to the object's home."""
         known, self._kept[oid] = oid in self._kept, asker or oid[:NODE_ID_BYTES]
         if not known:
             self._copies.keep(oid, *place)
@@ -188,7 +188,7 @@ class Replicas:
             self._small_bytes -= _size(self._small.pop(next(iter(self._small))))
 
     def copied(self, oid: ObjectID, error: str) -> bool:
-        """A copy that this node asked for is here, or `error` says why not; False if it is no replica."""
+        """Handle a finished or failed transfer. Return False if it was not for replication."""
         if self._fetching.pop(oid, False):
             if (replicated := self._replicated.get(oid)) is not None:
                 replicated.place = self._copies.place_of(oid) or replicated.place
@@ -208,12 +208,12 @@ class Replicas:
             self._copies.drop(oid)
 
     def make_room(self, now: float, *, can_spill: bool) -> None:
-        """The store is full: drop replicas that are counted nowhere, unless they may still go to disk."""
+        """Drop orphaned replicas from a full store: after ORPHAN_S, or at once if spilling is impossible."""
         for oid in [oid for oid, counted in self._kept.items() if not counted]:
             if not can_spill or now - self._crowded_s.setdefault(oid, now) >= ORPHAN_S:
                 self.drop(oid)
 
-    # Nodes that look for one.
+    # Finding replicas.
 
     def seek(self, peer: PeerID, oids: list[ObjectID]) -> None:
         """The home of these is gone: find a copy on any host. Each is answered by Fetched."""
@@ -239,10 +239,10 @@ class Replicas:
         self._effects.append(Send(node_peer(node), ReplicaAt(oid, self._copies.place_of(oid) or ())))
 
     def found(self, node: NodeID, oid: ObjectID, place: Any) -> None:
-        """A member has a copy there, or, for an empty place, none."""
+        """Handle a reply to AskReplica. An empty `place` means that the member has no copy."""
         search = self._searches.get(oid)
         if search is None:
-            return  # another was faster
+            return  # another member replied first
         search.asked.pop(node, None)
         if not place:
             self._give_up(oid, search)
@@ -262,7 +262,7 @@ class Replicas:
     # Members.
 
     def node_gone(self, node: NodeID) -> None:
-        """A member is gone, in whatever role."""
+        """Replace the replicas on a lost node, orphan those kept for it, and stop waiting for its replies."""
         for oid, replicated in list(self._replicated.items()):
             replicated.failed.pop(node, None)
             if replicated.nodes.pop(node, None) is not None:
