@@ -1,4 +1,4 @@
-"""One caller, one actor, one home, message by message: what the simulator reaches only by chance."""
+"""An actor's caller, server and home node, message by message, in cases that the simulator rarely reaches."""
 
 from typing import Any
 
@@ -33,7 +33,7 @@ DEAD = [m.ERROR, ("ActorDiedError", "gone", {})]
 
 
 class Driver:
-    """A client with its effects and its clock in view."""
+    """A client core with recorded effects and a manual clock."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -45,15 +45,15 @@ class Driver:
         self.core.check()
 
     def said(self, kind: type[Any], to: bytes | None = None) -> list[Any]:
-        """Return the messages of a kind sent since the last look, which forgets all others."""
+        """Return the sent messages of one type, and clear all recorded effects."""
         sent = [e for e in self.core.effects if isinstance(e, Send)]
         self.core.effects.clear()
         return [e.message for e in sent if isinstance(e.message, kind) and to in (None, e.to)]
 
     def did(self, kind: type[Effect]) -> list[Any]:
-        found = [effect for effect in self.core.effects if isinstance(effect, kind)]
+        effects = [effect for effect in self.core.effects if isinstance(effect, kind)]
         self.core.effects.clear()
-        return found
+        return effects
 
     def pass_time(self, seconds: float) -> None:
         self.now += seconds
@@ -105,7 +105,7 @@ def driver() -> Driver:
     return Driver()
 
 
-def test_an_actor_that_wants_its_handle_is_counted_at_its_home_before_it_is_told(driver: Driver) -> None:
+def test_actors_own_handle_is_registered_before_the_reply(driver: Driver) -> None:
     handle = driver.actor()
     oid = driver.core.references.oid(handle)
     driver.hear(W, a.ShareActor(5, oid))
@@ -120,14 +120,14 @@ def test_an_actor_that_wants_its_handle_is_counted_at_its_home_before_it_is_told
     assert [type(e.message) for e in driver.core.effects if isinstance(e, Send)] == [m.Hold]
 
 
-def test_a_caller_that_asks_while_the_name_is_being_taken_hears_that_the_actor_will_be_made(driver: Driver) -> None:
+def test_wait_reason_during_name_registration_is_pending_creation(driver: Driver) -> None:
     spec = driver.core.new_spec(D, "A", CPU, num_returns=-1, options={"max_calls": 1})
     handle = driver.core.submission.new_actor(spec, b"x", None, 0, name="A", ordered=True)
     driver.hear(W, AskWhy(5, driver.core.references.oid(handle), 0, [W]))
     assert [answer.text for answer in driver.said(Because, W)] == ["A is about to be created"]
 
 
-def test_an_actor_without_a_handle_is_told_so(driver: Driver) -> None:
+def test_request_for_own_handle_fails_if_no_handle_remains(driver: Driver) -> None:
     handle = driver.actor()
     oid = driver.core.references.oid(handle)
     driver.core.references.drop(handle)
@@ -136,7 +136,7 @@ def test_an_actor_without_a_handle_is_told_so(driver: Driver) -> None:
         assert driver.said(a.ActorShared, W)[0].error == "no handle to it remains"
 
 
-def test_few_calls_go_singly_and_more_wait_for_company(driver: Driver) -> None:
+def test_first_calls_are_sent_singly_and_later_ones_in_batches(driver: Driver) -> None:
     handle = driver.actor()
     calls = [driver.call(handle) for _ in range(SENT_MAX + 100)]
     assert [len(c.calls) for c in driver.said(a.Call, W)] == [1] * SENT_SINGLY_MAX
@@ -146,7 +146,7 @@ def test_few_calls_go_singly_and_more_wait_for_company(driver: Driver) -> None:
     assert max(batches) == 256
 
 
-def test_calls_of_an_actor_with_many_places_all_go_at_once_but_for_those_without_arguments(driver: Driver) -> None:
+def test_concurrent_actor_receives_all_calls_whose_arguments_are_ready(driver: Driver) -> None:
     handle = driver.actor(ordered=False)
     waiting = driver.core.submission.submit(driver.core.new_spec(D, "f", CPU), b"x", None, 0, 0.0)
     first = driver.call(handle, inputs=Inputs(deps=[waiting]))
@@ -157,7 +157,7 @@ def test_calls_of_an_actor_with_many_places_all_go_at_once_but_for_those_without
     assert driver.core.reasons.of(first) == "A.m waits for 1 of its arguments"
 
 
-def test_a_burst_of_calls_to_an_actor_with_many_places_gathers_until_the_timer_fires(driver: Driver) -> None:
+def test_burst_of_calls_to_a_concurrent_actor_is_batched_until_the_timer_fires(driver: Driver) -> None:
     handle = driver.actor(ordered=False)
     for _ in range(SENT_SINGLY_MAX + 300):
         driver.call(handle)
@@ -170,7 +170,7 @@ def test_a_burst_of_calls_to_an_actor_with_many_places_gathers_until_the_timer_f
 
 
 @pytest.mark.parametrize("ordered", [True, False])
-def test_calls_of_one_round_of_an_event_loop_leave_in_one_message(driver: Driver, ordered: bool) -> None:
+def test_calls_from_one_event_loop_iteration_share_a_message(driver: Driver, ordered: bool) -> None:
     handle = driver.actor(ordered=ordered)
     outgoing = driver.core.actors.outgoing
     for end in (outgoing.end_round, lambda: driver.pass_time(0.0)):
@@ -185,7 +185,7 @@ def test_calls_of_one_round_of_an_event_loop_leave_in_one_message(driver: Driver
     assert len(driver.said(a.Call, W)) == 1 - ordered, "an ordered actor has which is its limit have"
 
 
-def test_what_gathers_for_an_actor_that_is_killed_fails_with_it_and_is_not_sent(driver: Driver) -> None:
+def test_buffered_calls_to_a_killed_actor_fail_without_being_sent(driver: Driver) -> None:
     handle = driver.actor(ordered=False)
     calls = [driver.call(handle) for _ in range(SENT_SINGLY_MAX + 5)]
     driver.core.effects.clear()
@@ -216,7 +216,7 @@ def test_explain_says_what_a_call_waits_for(driver: Driver) -> None:
     assert driver.core.reasons.of(behind).startswith("A.m waits for its actor to be created again: A is queued")
 
 
-def test_a_call_whose_argument_failed_fails_and_lets_the_next_go(driver: Driver) -> None:
+def test_call_with_a_failed_argument_fails_and_unblocks_the_next(driver: Driver) -> None:
     handle = driver.actor()
     spec = driver.core.new_spec(D, "f", CPU)
     argument = driver.core.submission.submit(spec, b"x", None, 0, 0.0)
@@ -238,7 +238,7 @@ def test_an_actor_whose_argument_failed_fails_its_calls_with_the_same_error(driv
     assert driver.call(handle).value == b"error"
 
 
-def test_results_with_references_many_values_and_streams_are_taken(driver: Driver) -> None:
+def test_calls_return_nested_references_multiple_values_and_streams(driver: Driver) -> None:
     handle = driver.actor()
     oid = object_id(W, 1)
     one, two, stream = driver.call(handle), driver.call(handle, returns=2), driver.call(handle, returns=-1)
@@ -252,7 +252,7 @@ def test_results_with_references_many_values_and_streams_are_taken(driver: Drive
     assert one.value == b"r", "a result that nobody waits for is dropped"
 
 
-def test_a_result_of_a_call_that_may_be_retried_sends_it_again(driver: Driver) -> None:
+def test_retryable_error_resends_the_call(driver: Driver) -> None:
     handle = driver.actor()
     call = driver.call(handle, retries=1)
     driver.core.effects.clear()
@@ -262,7 +262,7 @@ def test_a_result_of_a_call_that_may_be_retried_sends_it_again(driver: Driver) -
     assert call.status == m.FAILED
 
 
-def test_a_late_success_of_a_call_that_waits_to_be_sent_again_counts(driver: Driver) -> None:
+def test_late_success_resolves_a_call_that_awaits_its_retry(driver: Driver) -> None:
     handle = driver.actor(restarts=1)
     call = driver.call(handle, retries=1)
     driver.died(W, handle.actor.creation)
@@ -293,7 +293,7 @@ def test_an_actor_ends_with_its_placement_group_and_its_calls_say_so(driver: Dri
     assert call.value[0] == driver.call(handle).value[0] == "ActorPlacementGroupRemovedError"
 
 
-def test_an_item_that_is_taken_while_its_actor_is_gone_sends_no_message(driver: Driver) -> None:
+def test_consuming_an_item_sends_nothing_while_the_actor_is_down(driver: Driver) -> None:
     handle = driver.borrow()
     spec = driver.core.new_spec(D, "A.m", {}, num_returns=-1, options={"method": "m", "backpressure": 1})
     actor = driver.core.actors.find(handle, "A", ordered=True)
@@ -340,15 +340,15 @@ def test_an_actor_is_killed_whatever_state_it_is_in(driver: Driver) -> None:
     assert "killed" in driver.call(serving).value[1]
 
 
-def test_once_an_actor_is_made_no_other_worker_is_asked_for_in_its_place(driver: Driver) -> None:
+def test_actor_creation_does_not_request_a_replacement_worker(driver: Driver) -> None:
     driver.made(driver.create())
     for _ in range(3):
         driver.pass_time(DEMAND_WINDOW_S)
     assert [said.workers for said in driver.said(m.Demand)] == [1, 0]
 
 
-def test_an_actor_that_is_made_all_the_same_is_killed_then(driver: Driver) -> None:
-    """Its worker had its creation, but had not entered it as the first Kill came, and was through as Cancel came."""
+def test_actor_that_starts_despite_a_kill_is_killed_again(driver: Driver) -> None:
+    """The first Kill arrived before the worker started the creation task, and Cancel after the constructor ended."""
     handle = driver.create()
     driver.hear(W, m.Steal(1, CPU, 0.005))
     call = driver.call(handle)
@@ -363,7 +363,7 @@ def test_an_actor_that_is_made_all_the_same_is_killed_then(driver: Driver) -> No
     driver.core.check()
 
 
-def test_an_actor_whose_name_was_found_and_that_is_killed_before_its_start_is_never_made(driver: Driver) -> None:
+def test_shared_actor_killed_before_submission_is_never_created(driver: Driver) -> None:
     spec = driver.core.new_spec(D, "A", CPU, num_returns=-1, options={"max_calls": 1})
     handle = driver.core.submission.new_actor(spec, b"x", None, 0, name="A", ordered=True)
     driver.core.nested.promote([handle])
@@ -379,7 +379,7 @@ def test_an_actor_whose_name_was_found_and_that_is_killed_before_its_start_is_ne
     driver.core.check()
 
 
-def test_an_actor_without_a_handle_as_it_starts_retires_once_it_is_made(driver: Driver) -> None:
+def test_actor_that_loses_its_handles_before_submission_retires_once_created(driver: Driver) -> None:
     spec = driver.core.new_spec(D, "A", CPU, num_returns=-1, options={"max_calls": 1})
     handle = driver.core.submission.new_actor(spec, b"x", None, 0, name="A", ordered=True)
     driver.core.nested.promote([handle])
@@ -390,7 +390,7 @@ def test_an_actor_without_a_handle_as_it_starts_retires_once_it_is_made(driver: 
     assert driver.said(a.Retire, W) == [a.Retire()]
 
 
-def test_others_have_an_actor_killed_through_its_home(driver: Driver) -> None:
+def test_borrowers_kill_an_actor_through_its_home_node(driver: Driver) -> None:
     handle = driver.actor()
     oid = driver.core.references.oid(handle)
     driver.hear(NODE, a.KillActor(oid, False))
@@ -413,7 +413,7 @@ def test_an_actor_without_handles_retires_and_is_killed_if_it_does_not(driver: D
     assert driver.core.actors.known == {}
 
 
-def test_an_actor_that_loses_its_handles_before_it_is_made_is_dropped_or_retires(driver: Driver) -> None:
+def test_actor_that_loses_its_handles_before_creation_is_dropped_or_retires(driver: Driver) -> None:
     queued = driver.create()
     driver.core.references.drop(queued)
     driver.pass_time(0.0)
@@ -440,8 +440,8 @@ def test_a_call_holds_the_handle(driver: Driver) -> None:
     assert driver.said(a.Retire, W)
 
 
-def test_a_process_that_is_over_dismisses_actors_that_only_it_has(driver: Driver) -> None:
-    """Once they have no call any more; what others have, or made, stays."""
+def test_finished_process_retires_its_unshared_actors(driver: Driver) -> None:
+    """They retire after their last call. Shared and borrowed actors are unaffected."""
     own, shared, theirs = driver.actor(), driver.create(), driver.borrow()
     driver.core.nested.promote([shared])
     driver.core.actors.find(theirs, "A", ordered=True)
@@ -469,7 +469,7 @@ def test_an_actor_that_was_not_started_is_abandoned(driver: Driver) -> None:
     assert big.value is None, "its arguments are freed"
 
 
-def test_the_home_hears_of_an_actor_before_its_handle_leaves_and_of_each_change(driver: Driver) -> None:
+def test_home_node_receives_the_state_of_a_shared_actor_and_each_change(driver: Driver) -> None:
     handle = driver.actor(restarts=1)
     driver.core.nested.promote([handle])
     sent = [e.message for e in driver.core.effects if isinstance(e, Send)]
@@ -489,7 +489,7 @@ def test_the_home_hears_of_an_actor_before_its_handle_leaves_and_of_each_change(
     assert driver.said(a.Retire, W2)
 
 
-def test_a_borrower_asks_where_the_actor_is_follows_it_and_hears_of_its_end(driver: Driver) -> None:
+def test_borrower_tracks_an_actor_through_restart_and_death(driver: Driver) -> None:
     handle = driver.borrow()
     oid = actor_id(OTHER, 7)
     call = driver.call(handle, retries=1)
@@ -512,10 +512,10 @@ def test_a_borrower_asks_where_the_actor_is_follows_it_and_hears_of_its_end(driv
     driver.hear(NODE, a.ActorState(oid, a.ACTOR_DEAD, b"", DEAD))
     assert call.value[1] == "gone"
     assert driver.call(handle).value[1] == "gone"
-    driver.hear(NODE, a.ActorState(actor_id(OTHER, 8), 1, W))  # of one that was forgotten meanwhile
+    driver.hear(NODE, a.ActorState(actor_id(OTHER, 8), 1, W))  # an actor that is no longer tracked
 
 
-def test_a_caller_whose_actor_dies_or_moves_before_it_is_followed_asks_again(driver: Driver) -> None:
+def test_caller_queries_again_if_the_actor_dies_or_moves_while_connecting(driver: Driver) -> None:
     handle, oid = driver.borrow(), actor_id(OTHER, 7)
     call = driver.call(handle)
     driver.hear(NODE, a.ActorState(oid, 1, W))
@@ -532,7 +532,7 @@ def test_a_caller_whose_actor_dies_or_moves_before_it_is_followed_asks_again(dri
     assert call.attempt == 0
 
 
-def test_a_caller_whose_node_alone_missed_that_of_an_actor_asks_again_where_it_is(driver: Driver) -> None:
+def test_caller_queries_the_location_again_after_a_partial_partition(driver: Driver) -> None:
     handle, oid = driver.borrow(), actor_id(OTHER, 7)
     call = driver.call(handle)
     driver.hear(NODE, a.ActorState(oid, 3, FAR_WORKER))
@@ -549,7 +549,7 @@ def test_a_caller_whose_node_alone_missed_that_of_an_actor_asks_again_where_it_i
     assert call.attempt == 0
 
 
-def test_a_borrower_fails_what_may_have_run_when_the_actor_restarts(driver: Driver) -> None:
+def test_borrowers_calls_in_flight_fail_when_the_actor_restarts(driver: Driver) -> None:
     handle = driver.borrow()
     call = driver.call(handle)
     driver.hear(NODE, a.ActorState(actor_id(OTHER, 7), 1, W))
@@ -576,7 +576,7 @@ def test_a_borrower_forgets_an_actor_with_its_last_handle_unless_one_came_back(d
     for task in driver.core.unresolved.all():
         driver.answer(task)
     assert call.status == m.INLINE
-    driver.call(driver.borrow())  # before anybody looked
+    driver.call(driver.borrow())  # before the cleanup timer fires
     driver.pass_time(0.0)
     assert driver.core.actors.known
     for task in driver.core.unresolved.all():
@@ -592,7 +592,7 @@ def test_a_borrower_forgets_an_actor_with_its_last_handle_unless_one_came_back(d
     assert driver.did(Disconnect) == [Disconnect(W)]
 
 
-def test_actors_of_a_dead_node_are_dead_or_asked_for(driver: Driver) -> None:
+def test_node_loss_fails_actors_owned_there_and_relocates_those_hosted_there(driver: Driver) -> None:
     driver.core.victim.totals = [CPU, CPU]
     theirs = driver.core.references.borrow(actor_id(FAR + b"other...", 1))
     lost = driver.call(theirs)
@@ -634,7 +634,7 @@ def test_an_unschedulable_actor_says_so(driver: Driver) -> None:
     assert call.value[2]["class_name"] == "A"
 
 
-def test_a_name_is_asked_of_the_node_and_the_actor_that_has_it_is_held(driver: Driver) -> None:
+def test_name_lookup_goes_to_the_node_and_registers_a_handle(driver: Driver) -> None:
     oid = actor_id(OTHER, 7)
     ticket = driver.core.actors.ask_name(a.NAME_FIND, "ns", "a")
     question = driver.said(a.NameRequest, NODE)[0]
@@ -663,7 +663,7 @@ def test_a_name_is_asked_of_the_node_and_the_actor_that_has_it_is_held(driver: D
 
 
 class Copies:
-    """Stands for _core/store/pulls.py."""
+    """A fake of _core/store/pulls.py."""
 
     def __init__(self) -> None:
         self.dropped: list[Any] = []
@@ -684,7 +684,7 @@ class Copies:
 
 
 class Server:
-    """An actor's half with its effects in view."""
+    """An ActorServer with recorded effects."""
 
     def __init__(self, **places: int) -> None:
         self.effects: list[Effect] = []
@@ -709,12 +709,12 @@ class Server:
         self.core.check()
 
     def done(self) -> list[Any]:
-        found = [(e.to, [r[0] for r in e.message.results]) for e in self.effects if isinstance(e, Send)]
+        results = [(e.to, [r[0] for r in e.message.results]) for e in self.effects if isinstance(e, Send)]
         self.effects.clear()
-        return found
+        return results
 
 
-def test_results_leave_when_nothing_is_left_to_run() -> None:
+def test_results_are_flushed_when_nothing_is_left_to_run() -> None:
     server = Server()
     server.called(1, 2, 3)
     server.finish(server.next())
@@ -738,7 +738,7 @@ def test_results_do_not_wait_for_a_long_call() -> None:
     assert server.done() == []
 
 
-def test_results_of_others_leave_while_a_call_stalls() -> None:
+def test_finished_results_are_flushed_while_another_call_stalls() -> None:
     server = Server(io=1)
     server.called(1)
     server.called(2, group="io")
@@ -755,7 +755,7 @@ def test_results_of_others_leave_while_a_call_stalls() -> None:
     assert server.core.idle
 
 
-def test_a_group_that_is_not_there_is_an_error() -> None:
+def test_unknown_concurrency_group_is_an_error() -> None:
     server = Server(io=1)
     server.called(1, group="disk")
     assert server.next() is None
@@ -763,8 +763,8 @@ def test_a_group_that_is_not_there_is_an_error() -> None:
     assert server.effects[0].message.results[0][3][0] == "ConfigError"
 
 
-def test_a_call_names_the_place_where_its_argument_was_looked_for() -> None:
-    """An earlier call asked for it at the old place: what was made again is not lost, and not made once more."""
+def test_lost_argument_is_reported_with_the_location_that_was_tried() -> None:
+    """An earlier call tried the old location. Reporting the new one would cause a needless second reconstruction."""
     pulls = Pulls(NODE, [])
     arguments, calls = (
         Arguments(pulls),
@@ -818,7 +818,7 @@ def test_cancel_drops_a_queued_call_and_interrupts_one_that_runs() -> None:
     assert not server.core.cancel(D, m.Cancel(7, 0, False), 0.0)
 
 
-def test_calls_after_the_end_are_answered_and_those_before_the_beginning_ignored() -> None:
+def test_calls_fail_after_exit_and_are_ignored_before_creation() -> None:
     server = Server()
     server.called(1)
     server.core.end((m.ERROR, ("ActorDiedError", "over", {})), 0.0)
@@ -829,7 +829,7 @@ def test_calls_after_the_end_are_answered_and_those_before_the_beginning_ignored
     assert server.effects == []
 
 
-def test_the_end_answers_the_calls_that_run_and_they_do_not_answer_again() -> None:
+def test_exit_fails_running_calls_exactly_once() -> None:
     server = Server(io=2)
     server.called(1, 2, group="io")
     call, stream = server.next(), server.next()
@@ -854,7 +854,7 @@ def test_a_stream_counts_what_its_reader_took() -> None:
     assert (running.items, running.taken) == (1, 1)
 
 
-def test_a_call_whose_arguments_travel_holds_up_those_of_its_caller_only() -> None:
+def test_argument_transfer_blocks_only_calls_of_the_same_caller() -> None:
     server = Server()
     place = [5, 100_000, FAR_WORKER]
     server.called(1, deps=[(m.STORED, place, (3, 0))])
@@ -871,7 +871,7 @@ def test_a_call_whose_arguments_travel_holds_up_those_of_its_caller_only() -> No
     assert server.pulls.dropped == [copy]
 
 
-def test_large_far_arguments_are_copied_or_lost() -> None:
+def test_large_remote_arguments_are_copied_or_lost() -> None:
     server = Server(io=5)
     for seq in (1, 2, 3):
         server.called(
@@ -893,7 +893,7 @@ def test_large_far_arguments_are_copied_or_lost() -> None:
 
 
 class Home:
-    """The places of one node, with its effects in view."""
+    """One node's ActorDirectory with recorded effects."""
 
     def __init__(self) -> None:
         self.effects: list[Effect] = []
@@ -905,12 +905,12 @@ class Home:
 
     def told(self) -> list[Any]:
         self.core.check()
-        found = [(e.to, e.message) for e in self.effects if isinstance(e, Send)]
+        messages = [(e.to, e.message) for e in self.effects if isinstance(e, Send)]
         self.effects.clear()
-        return found
+        return messages
 
 
-def test_a_caller_that_asks_is_told_a_newer_state_at_once_or_later() -> None:
+def test_query_is_answered_as_soon_as_a_newer_state_exists() -> None:
     home = Home()
     home.core.ask(D, home.oid, -1)
     assert [(to, s.version) for to, s in home.told()] == [(D, 0)]
@@ -925,7 +925,7 @@ def test_a_caller_that_asks_is_told_a_newer_state_at_once_or_later() -> None:
     assert [(to, s.version, s.peer) for to, s in home.told()] == [(D, 1, W2)]
 
 
-def test_only_the_owner_tells_of_an_actor_and_only_of_one_that_is_known() -> None:
+def test_state_is_accepted_only_from_the_owner_of_a_known_actor() -> None:
     home = Home()
     home.core.tell(D, a.ActorState(home.oid, 5))
     home.core.tell(OTHER, a.ActorState(actor_id(OTHER, 8), 5))
@@ -936,7 +936,7 @@ def test_only_the_owner_tells_of_an_actor_and_only_of_one_that_is_known() -> Non
     assert states[1].failure[1][0] == "ActorDiedError"
 
 
-def test_actors_die_with_their_owner_and_go_with_their_last_handle() -> None:
+def test_actor_dies_with_its_owner_and_is_forgotten_with_its_last_handle() -> None:
     home = Home()
     home.core.ask(D, home.oid, 0)
     home.core.client_gone(OTHER)
@@ -964,7 +964,7 @@ def test_a_kill_is_passed_on_to_the_owner() -> None:
 
 
 @pytest.mark.parametrize("answered", [False, True])
-def test_calls_behind_the_last_that_began_are_said_not_to_have_run(driver: Driver, answered: bool) -> None:
+def test_calls_after_the_last_started_one_are_reported_as_not_run(driver: Driver, answered: bool) -> None:
     handle = driver.actor()
     calls = [driver.call(handle) for _ in range(4)]
     if answered:

@@ -1,4 +1,4 @@
-"""Calls of actors whose arguments are lost: given back with all that came after them, sent again in their order."""
+"""An actor returns a call with lost arguments together with all later calls, and the caller resends them in order."""
 
 from typing import Any
 
@@ -14,7 +14,7 @@ PLACE = (3, 1000, FAR_WORKER)
 
 
 def lose(server: Server, *copies: int) -> None:
-    """The copies asked for cannot be had, counted from the first."""
+    """Fail the requested copies with these indexes."""
     for index in copies:
         server.pulls.wanted[index][0].status = m.ERROR
         server.pulls.wanted[index][0].value = ("ObjectLostError", "gone", {})
@@ -23,9 +23,9 @@ def lose(server: Server, *copies: int) -> None:
 
 
 def told(server: Server) -> list[Any]:
-    found = [(e.to, [tuple(r) for r in e.message.results]) for e in server.effects if isinstance(e, Send)]
+    results = [(e.to, [tuple(r) for r in e.message.results]) for e in server.effects if isinstance(e, Send)]
     server.effects.clear()
-    return found
+    return results
 
 
 def lost(seq: int, key: Any) -> tuple[Any, ...]:
@@ -41,7 +41,7 @@ def test_a_call_whose_argument_is_lost_is_given_back_and_those_behind_it_do_not_
     lose(server, 0)
     assert told(server) == [(D, [lost(2, (9, 0))])]
     assert len(server.pulls.dropped) == 1
-    server.called(4)  # sent before it heard
+    server.called(4)  # sent before the caller received LOST
     ran = []
     while (running := server.next()) is not None:
         ran.append((running.victim, running.seq))
@@ -51,7 +51,7 @@ def test_a_call_whose_argument_is_lost_is_given_back_and_those_behind_it_do_not_
     assert [server.next().seq] == [2]
 
 
-def test_of_two_lost_calls_the_first_is_told_and_the_second_comes_again() -> None:
+def test_only_the_first_of_two_calls_with_lost_arguments_is_reported() -> None:
     server = Server()
     server.called(1, deps=[(m.STORED, PLACE, (9, 0))])
     server.called(2, deps=[(m.STORED, PLACE, (8, 0))])
@@ -60,7 +60,7 @@ def test_of_two_lost_calls_the_first_is_told_and_the_second_comes_again() -> Non
     assert server.core.idle
 
 
-def test_what_is_there_but_for_room_is_no_loss() -> None:
+def test_full_store_is_not_reported_as_a_lost_argument() -> None:
     server = Server()
     server.called(1, deps=[(m.STORED, PLACE, (9, 0))])
     server.pulls.wanted[0][0].status = m.ERROR
@@ -70,7 +70,7 @@ def test_what_is_there_but_for_room_is_no_loss() -> None:
     assert server.next().seq == 1
 
 
-def test_where_calls_have_no_order_only_the_lost_one_is_given_back() -> None:
+def test_concurrent_actor_returns_only_the_call_with_the_lost_argument() -> None:
     server = Server(io=1)
     server.called(1, deps=[(m.STORED, PLACE, (9, 0))])
     server.called(2)
@@ -81,7 +81,7 @@ def test_where_calls_have_no_order_only_the_lost_one_is_given_back() -> None:
 
 @pytest.fixture
 def stored(driver: Driver) -> Entry:  # noqa: F811
-    """A result of another host, of which the recipe is known."""
+    """A result that is stored on another host and has lineage."""
     driver.hear(NODE, m.MembersChanged([{"CPU": m.UNIT}, {"CPU": m.UNIT}]))
     task = driver.core.submission.submit(driver.core.new_spec(D, "f", {"CPU": m.UNIT}), b"x", None, 0, 0.0)
     driver.hear(FAR_WORKER, m.Steal(1, {"CPU": m.UNIT}, 0.005))
@@ -100,13 +100,13 @@ def sent(driver: Driver) -> list[Any]:  # noqa: F811
 
 
 def gone(driver: Driver) -> None:  # noqa: F811
-    """The host of the result is gone: no copy can be had."""
+    """Kill the result's host, and fail the attempt to copy it."""
     driver.hear(NODE, m.NodeGone(FAR, "killed"))
     pull = driver.said(m.Pull, NODE)[-1]
     driver.hear(NODE, m.Pulled([(pull.objects[0][0], m.ERROR, ("ObjectLostError", "gone", {}))]))
 
 
-def test_those_behind_a_lost_call_wait_and_all_go_again_in_their_order(driver: Driver, stored: Entry) -> None:  # noqa: F811
+def test_later_calls_wait_for_reconstruction_and_are_resent_in_order(driver: Driver, stored: Entry) -> None:  # noqa: F811
     handle = driver.actor()
     calls = [driver.call(handle, inputs=Inputs(deps=[stored]) if i == 1 else None) for i in range(4)]
     assert [seqs for _, seqs in sent(driver)] == [[call.seq] for call in calls]
@@ -126,18 +126,18 @@ def test_those_behind_a_lost_call_wait_and_all_go_again_in_their_order(driver: D
     assert [call.status for call in calls] == [m.INLINE, m.PENDING, m.PENDING, m.ERROR]
 
 
-def test_a_copy_that_can_be_had_elsewhere_sends_the_call_again_at_once(driver: Driver, stored: Entry) -> None:  # noqa: F811
+def test_call_is_resent_at_once_if_its_argument_has_a_new_location(driver: Driver, stored: Entry) -> None:  # noqa: F811
     handle = driver.actor(ordered=False)
     call, behind = driver.call(handle, inputs=Inputs(deps=[stored])), driver.call(handle)
     sent(driver)
-    stored.value = (5, 1000, W2)  # it was made again meanwhile
+    stored.value = (5, 1000, W2)  # it was reconstructed meanwhile
     starve(driver, call, stored)
     assert sent(driver) == [(0, [call.seq])]
     driver.answer(behind)
     assert behind.status == m.INLINE
 
 
-def test_a_call_that_cannot_have_its_argument_lets_those_behind_it_go(driver: Driver, stored: Entry) -> None:  # noqa: F811
+def test_unrecoverable_argument_fails_the_call_and_unblocks_later_ones(driver: Driver, stored: Entry) -> None:  # noqa: F811
     handle = driver.actor()
     call, behind = driver.call(handle, inputs=Inputs(deps=[stored])), driver.call(handle)
     driver.core.lineage._recipes[stored.seq].attempt = 3
@@ -149,7 +149,7 @@ def test_a_call_that_cannot_have_its_argument_lets_those_behind_it_go(driver: Dr
     assert sent(driver) == [(1, [behind.seq])]
 
 
-def test_losses_are_counted_as_long_as_the_worker_lives(driver: Driver, stored: Entry) -> None:  # noqa: F811
+def test_lost_argument_counter_is_dropped_with_the_worker(driver: Driver, stored: Entry) -> None:  # noqa: F811
     handle = driver.actor(restarts=1)
     call = driver.call(handle, inputs=Inputs(deps=[stored]))
     sent(driver)

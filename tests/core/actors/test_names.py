@@ -24,12 +24,12 @@ class Net:
         self.names: dict[NodeID, Names] = {}
         self.effects: dict[NodeID, list[Effect]] = {}
         self.links: dict[tuple[NodeID, NodeID], deque[bytes]] = {}
-        self.told: dict[int, Any] = {}  # {request: what the client heard}
+        self.told: dict[int, Any] = {}  # {request: the reply that the client received}
         self.dead_clients: list[PeerID] = []
         self.requests = 0
         self.timers: dict[NodeID, Timers] = {}
         self.lost: list[bytes] = []  # actors that lost their name
-        self.apart: dict[tuple[NodeID, NodeID], bool] = {}  # pairs that take each other for dead
+        self.apart: dict[tuple[NodeID, NodeID], bool] = {}  # pairs that consider each other dead
         for _ in range(count):
             self.join()
         self.pass_time(SURE_S)
@@ -47,7 +47,7 @@ class Net:
             lost=lambda namespace, name, actor: self._lose(node, actor),
         )
         others, self.living = self.living, [node]
-        for other in others:  # it meets one after the other
+        for other in others:  # it discovers the members one at a time
             self.living.append(other)
             self.names[node].members_changed(self.now)
         self.living = [*others, node]
@@ -66,12 +66,12 @@ class Net:
         self._collect()
 
     def _lose(self, node: NodeID, actor: bytes) -> None:
-        """Its owner has it killed."""
+        """Kill an actor that has lost its name, as its owner would."""
         self.lost.append(actor)
         self.names[node].actor_gone(actor)
 
     def part(self, some: list[NodeID], *, stopped: bool = False) -> None:
-        """These and the others take each other for dead: no word gets across. Who is `stopped` notices nothing."""
+        """Partition these nodes from the rest. If they are `stopped` (suspended), only the rest notice."""
         others = [node for node in self.living if node not in some]
         for one in some:
             for other in others:
@@ -84,7 +84,7 @@ class Net:
         self._collect()
 
     def meet(self, stopped: NodeID = b"") -> None:
-        """All see each other again. One that was `stopped` hears from each other that it was taken for dead."""
+        """Heal the partition. A `stopped` node learns from each member that it was declared dead."""
         pairs = [pair for pair in self.apart if pair[0] == stopped or (not stopped and pair[0] < pair[1])]
         for one, other in self.rng.sample(pairs, len(pairs)):
             if stopped:
@@ -114,7 +114,7 @@ class Net:
         return self.ask(node, m.NAME_TAKE, name, actor_id(self.client(node), seq))
 
     def find(self, name: str) -> list[Any]:
-        """Return what all nodes say, once all that is under way has come."""
+        """Look up a name on every node, and return the replies after all messages have been delivered."""
         requests = [self.ask(node, m.NAME_FIND, name) for node in self.living]
         self.pass_time(SURE_S)
         return [self.told[request] for request in requests]
@@ -180,20 +180,20 @@ def test_a_name_is_found_in_one_round_trip_from_everywhere(seed: int) -> None:
     net = Net(9, seed)
     net.take(net.living[3], "a")
     net.settle()
-    for name, there in (("a", True), ("b", False)):
-        words = []
+    for name, exists in (("a", True), ("b", False)):
+        message_counts = []
         for node in net.living:
             request, count = net.ask(node, m.NAME_FIND, name), 0
             while net.step():
                 count += 1
-            assert bool(net.told[request]) == there
-            words.append(count)
-        assert sorted(words) == [0, *[2] * 8], "its home need ask nobody, all others ask it"
+            assert bool(net.told[request]) == exists
+            message_counts.append(count)
+        assert sorted(message_counts) == [0, *[2] * 8], "its home need ask nobody, all others ask it"
     assert len(net.holders("a")) == 1
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_of_all_actors_that_take_a_name_at_once_one_gets_it(seed: int) -> None:
+def test_exactly_one_concurrent_registration_of_a_name_succeeds(seed: int) -> None:
     net = Net(5, seed)
     requests = [net.take(node, "a") for node in net.living]
     net.settle()
@@ -224,7 +224,7 @@ def test_names_are_found_while_nodes_die_and_join(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_every_question_is_answered_while_nodes_die_and_join(seed: int) -> None:
+def test_every_request_is_answered_while_nodes_die_and_join(seed: int) -> None:
     net = Net(5, seed)
     owner = net.living[0]
     takes = [net.take(owner, f"a{i}", seq=i) for i in range(10)]
@@ -241,7 +241,7 @@ def test_every_question_is_answered_while_nodes_die_and_join(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_a_new_home_gives_away_no_name_that_it_has_not_heard_of(seed: int) -> None:
+def test_new_home_does_not_reassign_a_name_before_it_is_reported(seed: int) -> None:
     net = Net(4, seed)
     owner = net.living[0]
     first = net.take(owner, "a")
@@ -252,7 +252,7 @@ def test_a_new_home_gives_away_no_name_that_it_has_not_heard_of(seed: int) -> No
     assert net.told[second][2] == net.told[first][2]
 
 
-def test_names_go_with_the_node_of_their_actors() -> None:
+def test_names_are_freed_when_their_actors_node_dies() -> None:
     net = Net(4)
     net.take(net.living[0], "a")
     net.settle()
@@ -260,7 +260,7 @@ def test_names_go_with_the_node_of_their_actors() -> None:
     assert net.find("a") == [()] * 3
 
 
-def test_a_name_whose_program_died_while_it_was_taken_is_free_again() -> None:
+def test_name_is_freed_if_its_program_dies_during_registration() -> None:
     net = Net(4)
     node = next(one for one in net.living if net.names[one].home(("ns", "a")) != one)
     net.take(node, "a")
@@ -270,7 +270,7 @@ def test_a_name_whose_program_died_while_it_was_taken_is_free_again() -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_a_node_takes_names_for_its_groups_and_they_are_no_actors(seed: int) -> None:
+def test_placement_group_names_are_unique_and_not_listed_as_actors(seed: int) -> None:
     net = Net(5, seed)
     heard: list[Any] = []
     for node in net.living:
@@ -291,7 +291,7 @@ def test_a_node_takes_names_for_its_groups_and_they_are_no_actors(seed: int) -> 
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_name_that_a_node_took_as_it_died_is_free(seed: int) -> None:
+def test_name_is_freed_if_its_node_dies_during_registration(seed: int) -> None:
     net = Net(4, seed)
     dying = net.living[1]
     net.take(dying, "a")
@@ -359,7 +359,7 @@ def test_an_actor_keeps_its_name_while_others_take_its_node_for_dead(seed: int) 
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_an_actor_loses_its_name_to_one_that_got_it_while_its_node_was_taken_for_dead(seed: int) -> None:
+def test_actor_loses_a_name_that_was_reassigned_while_its_node_was_presumed_dead(seed: int) -> None:
     net = Net(5, seed)
     node, actor = stopped(net)
     second = net.take(next(one for one in net.living if one != node), "a")
@@ -372,7 +372,7 @@ def test_an_actor_loses_its_name_to_one_that_got_it_while_its_node_was_taken_for
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_when_two_sides_meet_again_each_name_belongs_to_one(seed: int) -> None:
+def test_each_name_has_one_holder_after_a_partition_heals(seed: int) -> None:
     net = Net(6, seed)
     sides = net.living[:3], net.living[3:]
     net.part(sides[0])
@@ -387,7 +387,7 @@ def test_when_two_sides_meet_again_each_name_belongs_to_one(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_an_actor_that_ends_while_its_name_is_looked_into_gives_it_free(seed: int) -> None:
+def test_name_is_freed_if_its_actor_exits_during_reregistration(seed: int) -> None:
     net = Net(4, seed)
     node, actor = stopped(net)
     net.meet(stopped=node)

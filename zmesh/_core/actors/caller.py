@@ -1,10 +1,10 @@
 """The caller's side of actors: their locations and restarts, which calls may be sent, and the effects of a death.
 
-    unknown, being made --alive--> serving --worker dies--> being made again --alive--> serving ... --> dead
+    unknown, starting --alive--> serving --worker dies--> restarting --alive--> serving ... --> dead
 
-An actor that this process made is a creation task (_core/tasks/lifecycle.py), so its restarts are that task's retries.
-The state of a borrowed actor comes from its home node. A call is a task that goes straight to the actor. The link is
-FIFO and each restart is another process, so calls arrive in the order of submission and need no numbers.
+An actor that this process owns is represented by a creation task (_core/tasks/lifecycle.py), so its restarts are that
+task's retries. The state of a borrowed actor comes from its home node. A call is a task that is sent directly to the
+actor. The link is FIFO and each restart is a new process, so calls arrive in submission order without sequence numbers.
 
 A detached actor whose home is gone is *homeless*. Its calls wait while the runtime looks for its current ID.
 """
@@ -66,15 +66,15 @@ from zmesh._wire.messages.nodes import IT_LEFT, Followed, HostLeaves, StateSaved
 
 KILLED = "it was killed by zmesh.kill()"
 MOVED_MAX = 1000  # detached actors whose current ID is remembered
-RETIRE_S = 30.0  # an actor without handles that has not ended by itself after this time is killed
+RETIRE_S = 30.0  # an actor without handles is killed if it has not exited within this time
 
 
 class ActorCalls:
-    """The actors one client made or has handles of.
+    """The actors that one client owns or holds handles to.
 
     Args:
-        tasks: the life of the calls.
-        lineage: has calls wait for arguments that the actor could not have.
+        tasks: Tracks the state and outcome of each call.
+        lineage: Recovers the arguments that an actor could not fetch.
     """
 
     def __init__(
@@ -96,27 +96,28 @@ class ActorCalls:
         self._tickets = tickets
         self._lineage = lineage
         self.outgoing = OutgoingCalls(effects, timers, references)
-        self.known: dict[bytes, Actor] = {}  # own ones by ID, borrowed ones by `actor_identity`
+        self.known: dict[bytes, Actor] = {}  # owned actors by ID, borrowed ones by `actor_identity`
         self.relocate: Callable[[Actor], None] | None = None  # starts a search that ends in `relocated` or `give_up`
         self.draining: dict[PeerID, bool] = {}  # {worker that has not replied to `drain`: True}
         self._moved: dict[bytes, ObjectID] = {}  # {key of a detached actor: its last known ID}
         self.serving: dict[PeerID, Actor] = {}  # {worker: the actor that lives in it}
-        # {worker: True} that this process dialled. A link stays until the worker ends, as the actor may use it as well.
+        # The workers that this process connected to. A link stays open until the worker exits, since the actor may use
+        # it too.
         self._links: dict[PeerID, bool] = {}
-        # {worker of this host: (the actor in it, its version)} that our node is to follow, and has not said so yet
+        # {worker: (its actor, the actor's version)} for each Follow that has not been acknowledged
         self._following: dict[PeerID, tuple[Actor, int]] = {}
 
-    # Inputs from above.
+    # Inputs from the session.
 
     def create(self, creation: Creation, me: PeerID, name: str, *, ordered: bool) -> Handle:
-        """Note that this process makes an actor; returns the entry of its first handle."""
+        """Register a new actor owned by this process, and return the entry of its first handle."""
         oid = actor_id(me, creation.seq)
         creation.actor = self.known[oid] = Actor(oid, name, ordered=ordered, creation=creation)
         creation.actor.own = Handle(creation.actor)
         return creation.actor.own
 
     def find(self, entry: Entry, name: str, *, ordered: bool) -> Actor:
-        """Return the actor of a handle; where a borrowed one is must be asked first."""
+        """Return the actor of a handle. For a newly borrowed actor, also query its location."""
         if type(entry) is Handle:
             return entry.actor
         oid = self._references.oid(entry)
@@ -124,14 +125,14 @@ class ActorCalls:
         if actor is None:
             identity = actor_identity(oid)
             actor = self.known[identity] = Actor(self._moved.get(identity, oid), name, ordered=ordered)
-            self._ask(actor)
+            self._query_state(actor)
         return actor
 
     def _get(self, oid: ObjectID) -> Actor | None:
         return self.known.get(oid) or self.known.get(detached_key(oid))
 
     def found(self, oid: ObjectID) -> None:
-        """An actor currently has this ID: one that we took for dead with its home may live."""
+        """Record an actor's current ID. An actor that was presumed dead with its home node may still be alive."""
         self._moved.pop(detached_key(oid), None)
         actor = self._get(oid)
         if actor is None or actor.creation is not None:
@@ -142,7 +143,7 @@ class ActorCalls:
             self.relocated(actor, oid)
 
     def opened(self, call: MethodCall, handle: Entry) -> None:
-        """A call was made: it holds the handle until it has a result, and its place among the others."""
+        """Register a new call. It holds the handle until it resolves, and keeps its position if order matters."""
         actor = call.actor
         if not actor.open:
             actor.handle = handle
@@ -154,7 +155,7 @@ class ActorCalls:
             actor.queue.append(call)
 
     def kill(self, actor: Actor, now: float, *, no_restart: bool, superseded: bool = False) -> None:
-        """End an actor at once, whatever it does; with `no_restart` for good. `superseded`: see KillActor."""
+        """Kill an actor immediately, and permanently if `no_restart`. For `superseded`, see KillActor."""
         creation = actor.creation
         if creation is None:
             self._effects.append(Send(home_of(actor.oid), KillActor(actor.oid, no_restart, superseded)))
@@ -169,7 +170,7 @@ class ActorCalls:
                 self._die(actor, _died(actor, KILLED, {}), now)  # nothing more is sent to it
         elif no_restart and self._unstarted(creation):
             self._die(actor, _died(actor, KILLED, {}), now)
-        elif no_restart:  # it is not made yet; if a worker has it, it may not have entered it
+        elif no_restart:  # not created yet; a worker may have received the task without starting it
             self._tasks.cancel(creation, now, force=True, recursive=False)
 
     def _kill_worker(self, creation: Creation) -> None:
@@ -178,7 +179,7 @@ class ActorCalls:
         self._effects.append(Send(home_of(worker), Kill(worker, creation.seq, creation.attempt, "cancel")))
 
     def kill_requested(self, message: KillActor, now: float) -> None:
-        """Another process wants an actor of this one killed."""
+        """Handle another process's request to kill an actor that this process owns."""
         actor = self.known.get(message.actor)
         if actor is not None and actor.creation is not None:
             self.kill(
@@ -186,7 +187,7 @@ class ActorCalls:
             )
 
     def abandon(self, handle: Handle, why: str) -> None:
-        """An actor that was not started will not be."""
+        """Mark an actor that was never started as dead, and free its arguments."""
         actor = handle.actor
         assert actor.creation is not None
         if actor.failure is None:
@@ -197,24 +198,24 @@ class ActorCalls:
                 self._references.free_if_unused(entry)
 
     def ask_name(self, kind: int, namespace: str, name: str, actor: ObjectID = b"", description: bytes = b"") -> Entry:
-        """Take a name for an actor, or find what has it; the entry resolves with what has it now: see NameReply."""
+        """Register or look up a name. The returned ticket resolves with the name's holder; see NameReply."""
         ticket = self._tickets.ask()
         question = NameRequest(ticket.seq, kind, namespace, name, actor, description)
         self._effects.append(Send(self._references.node, question))
         return ticket
 
     def ask_own_handle(self, actor: ObjectID) -> tuple[Entry, Entry]:
-        """Have the home of the actor that this process is count us as a holder.
+        """Obtain a counted handle to the actor that runs in this process.
 
-        Its owner is asked, as the home may not have heard of an actor of which no handle has left the owner's process.
-        Returns (the entry, with one reference more; a ticket that resolves with the owner's answer).
+        The request goes to the owner, because the home node does not know an actor until a handle has left the owner's
+        process. Returns the entry, with one more reference, and a ticket for the owner's reply.
         """
         entry, ticket = self._references.borrow(actor, counted=True), self._tickets.ask()
         self._effects.append(Send(actor[:PEER_ID_BYTES], ShareActor(ticket.seq, actor)))
         return entry, ticket
 
     def share(self, peer: PeerID, message: ShareActor) -> None:
-        """An own actor wants a handle of itself."""
+        """Handle an owned actor's request for a handle to itself."""
         actor = self.known.get(message.actor)
         if actor is None or actor.own is None or not actor.own.refs or actor.failure is not None:
             self._effects.append(Send(peer, ActorShared(message.request, "no handle to it remains")))
@@ -222,7 +223,7 @@ class ActorCalls:
             self._nested.count_for(peer, actor.own, ActorShared(message.request))
 
     def keep(self, handle: Handle) -> None:
-        """Hold an own actor as long as it lives, with or without other handles."""
+        """Keep an owned actor from retiring, even if no other handle remains."""
         if handle.actor.failure is None:
             handle.actor.kept = handle
             handle.refs += 1
@@ -232,10 +233,13 @@ class ActorCalls:
     def shared(self, handle: Handle) -> None:
         """A handle is about to leave this process: its home must know where the actor is."""
         handle.actor.shared = True
-        self._tell(handle.actor, first=True)
+        self._report_state(handle.actor, first=True)
 
     def no_handles(self, oid: ObjectID, *, own: bool) -> None:
-        """No handle is left: here of a borrowed actor, anywhere of an own one. May be called at any moment."""
+        """Handle the release of the last handle: locally for a borrowed actor, mesh-wide for an owned one.
+
+        The work is deferred to a timer, so this is safe to call at any point.
+        """
         actor = self._get(oid)
         if actor is not None and (actor.creation is not None) == own:
             self._timers.set(0.0, lambda now: self._unheld(oid, now))
@@ -254,11 +258,11 @@ class ActorCalls:
             self._tasks.cancel(creation, now, force=False, recursive=False)
 
     def _unstarted(self, creation: Creation) -> bool:
-        """Whether an actor has its ActorID, maybe its name, and is not made yet: others may know of it already."""
+        """Return whether the creation task is not submitted yet. Others may already know the actor's ID or name."""
         return creation.state != RESOLVED and creation.seq not in self._tasks.many
 
     def dismiss(self, now: float) -> None:
-        """This process is over but for what others need: own actors that only it has handles of end in good order."""
+        """Retire the owned actors whose handles were never shared, because this process has finished its own work."""
         for actor in list(self.known.values()):
             if actor.creation is not None and not (actor.shared or actor.retiring):
                 self._unheld(actor.oid, now)
@@ -269,7 +273,7 @@ class ActorCalls:
         self._leave(actor)
 
     def _leave(self, actor: Actor) -> None:
-        """The actor is not where it was, if it was anywhere."""
+        """Clear the actor's current worker, if it has one."""
         self.serving.pop(actor.peer, None)
         self.draining.pop(actor.peer, None)
         if actor.creation is not None:
@@ -277,7 +281,7 @@ class ActorCalls:
         actor.peer, actor.paused = b"", False
 
     def retire(self, actor: Actor, now: float) -> None:
-        """Have an actor end when it has done what it was sent."""
+        """Ask an actor to exit after the calls already sent, and kill it if that takes longer than RETIRE_S."""
         self._effects.append(Send(actor.peer, Retire()))
 
         def expire(then: float) -> None:
@@ -286,12 +290,12 @@ class ActorCalls:
 
         actor.timer = self._timers.set(now + RETIRE_S, expire)
 
-    # What becomes of own actors.
+    # Events of owned actors.
 
     def ready(self, creation: Creation, peer: PeerID, now: float) -> None:
-        """The actor is made, and serves."""
+        """Start sending calls to an actor whose constructor has finished."""
         actor = creation.actor
-        if creation.cancelled:  # too early to be killed, as its worker had not entered it, and too late to be dropped
+        if creation.cancelled:  # Kill arrived before the worker started the task, and Cancel arrived too late
             self._kill_worker(creation)
             self._die(actor, _died(actor, KILLED, {}), now)
             return
@@ -305,11 +309,11 @@ class ActorCalls:
         if 2 * creation.attempt > actor.version:
             actor.version = 2 * creation.attempt
             self._leave(actor)
-            self._tell(actor)
+            self._report_state(actor)
             self._interrupt(actor, now)
 
     def ended(self, task: Task) -> None:
-        """A call, or an actor, was resolved."""
+        """Handle the resolution of a method call or a creation task."""
         if type(task) is Creation:
             # Nothing starts because of a failure, so the time does not matter.
             self._die(task.actor, _failure_of(task, task.actor), 0.0)
@@ -322,9 +326,9 @@ class ActorCalls:
             assert handle is not None
             self._references.drop(handle)
         if actor.queue:
-            self.outgoing.send(actor)  # it may have been what the others waited behind
+            self.outgoing.send(actor)  # later calls may have been waiting behind this one
 
-    # What is heard of others'.
+    # Events of borrowed actors.
 
     def state_changed(self, message: ActorState, now: float) -> None:
         """The home of an actor reports its new state."""
@@ -353,16 +357,19 @@ class ActorCalls:
                 self._links[message.peer] = True
                 self._effects.append(Connect(message.peer))
         else:
-            self._ask(actor)
+            self._query_state(actor)
 
     def followed(self, message: Followed) -> None:
-        """Its node tells the actor of our death from now on: calls may go to it, with all they lend."""
+        """Start sending calls, which may lend references: the actor will now be notified if this process dies."""
         actor, version = self._following.pop(message.worker, (None, 0))
         if actor is not None and actor.version == version and self._get(actor.oid) is actor:
             self._serve(actor, version, message.worker)
 
     def lost(self, peer: PeerID, *, missed: bool = False) -> None:
-        """A worker is gone, or its node is `missed`. What it means for an own actor was decided with its creation."""
+        """Locate a borrowed actor again after its worker has died, or its node was declared dead (`missed`).
+
+        Owned actors are handled through their creation tasks.
+        """
         followed, version = self._following.pop(peer, (None, 0))
         self.outgoing.worker_gone(peer)
         self._links.pop(peer, None)
@@ -370,21 +377,21 @@ class ActorCalls:
         if actor is not None and actor.creation is None:
             self._leave(actor)
             actor.missed = missed
-            self._ask(actor)
+            self._query_state(actor)
 
     def members_changed(self, totals: list[Shape]) -> None:
-        """Members came or went. An actor may be where it was, if only our node took its node for dead."""
+        """Look for lost actors again. One may still be running if only the local node declared its node dead."""
         for identity, actor in list(self.known.items()):
             is_missing, home = actor.failure and actor.homeless, actor.oid[:NODE_ID_BYTES]
             if is_missing and (is_durable(actor.oid) or home in map(host_of, totals)):
                 del self.known[identity]  # the next call looks for it again
         for actor in [actor for actor in self.known.values() if actor.missed]:
             actor.missed = False
-            actor.version -= 1  # so that its home says once more where it is
-            self._ask(actor)
+            actor.version -= 1  # makes the home node resend the current state
+            self._query_state(actor)
 
     def node_gone(self, node: NodeID, why: str, now: float) -> None:
-        """A member is gone, with the actors that lived there, and what it knew of others."""
+        """Handle the loss of a node, both as the host of actors and as their home."""
         for peer in [peer for peer in (*self.serving, *self._following) if peer.startswith(node)]:
             self.lost(peer, missed=True)
         text = f"the node {node.hex()} of the program that created it is gone: {why}"
@@ -406,7 +413,7 @@ class ActorCalls:
 
     def _reset(self, actor: Actor) -> None:
         self._leave(actor)
-        self._following = {peer: one for peer, one in self._following.items() if one[0] is not actor}
+        self._following = {peer: followed for peer, followed in self._following.items() if followed[0] is not actor}
         actor.version, actor.missed, actor.homeless = -1, False, None
 
     def relocated(self, actor: Actor, oid: ObjectID) -> None:
@@ -415,17 +422,17 @@ class ActorCalls:
         actor.oid = self._moved[detached_key(oid)] = oid
         if len(self._moved) > MOVED_MAX:
             del self._moved[next(iter(self._moved))]
-        self._ask(actor)
+        self._query_state(actor)
 
     def give_up(self, actor: Actor, why: str, now: float) -> None:
-        """A homeless actor is dead for this reason. Without one, it is sought again when members change."""
+        """Declare a homeless actor dead. If `why` is empty, it is looked up again after a membership change."""
         failure = actor.homeless
         if why:
             failure, actor.homeless = _died(actor, why, {}), None
         self._die(actor, failure, now)
 
     def drain(self, actor: Actor, seconds: float) -> None:
-        """Have an actor on another host finish its calls and save its state, because its home, our node, leaves."""
+        """Ask a remote actor to finish its calls and save its state, because its home (the local node) is leaving."""
         if actor.peer and home_of(actor.peer) != self._references.node:
             self.draining[actor.peer] = True
             self._effects.append(Send(actor.peer, HostLeaves(seconds)))
@@ -436,10 +443,10 @@ class ActorCalls:
 
     # Changes of state.
 
-    def _ask(self, actor: Actor) -> None:
+    def _query_state(self, actor: Actor) -> None:
         self._effects.append(Send(home_of(actor.oid), ActorQuery(actor.oid, actor.version)))
 
-    def _tell(self, actor: Actor, *, first: bool = False) -> None:
+    def _report_state(self, actor: Actor, *, first: bool = False) -> None:
         if actor.shared:
             state = ActorState(actor.oid, actor.version, actor.peer, actor.failure or (), first)
             self._effects.append(Send(home_of(actor.oid), state))
@@ -449,25 +456,25 @@ class ActorCalls:
         actor.peer = peer
         actor.specs = {}
         self.serving[peer] = actor
-        self._tell(actor)
+        self._report_state(actor)
         self.outgoing.send(actor, SENT_MAX)
 
     def dying(self, peer: PeerID, how: str, last: int) -> None:
-        """The worker of an actor has died: `how` ends a sentence about it. `last`: see Actor."""
+        """Record the details of the death of an actor's worker; see `Actor.how` and `Actor.last`."""
         actor = self.serving.get(peer)
         if actor is not None:
             actor.how, actor.last = how, last
 
     def _interrupt(self, actor: Actor, now: float) -> None:
-        """The actor will be made anew: what it had may have run."""
+        """Retry or fail the calls that were sent to a restarting actor, since they may have run."""
         sent, actor.sent = list(actor.sent.values()), {}
         failure = ERROR, ("ActorUnavailableError", _unavailable(actor), {"actor_id": actor.oid.hex()})
-        # The last first, as each that is retried goes in front of the queue.
+        # In reverse order, because each retried call goes to the front of the queue.
         for call in reversed(sent):
             self._tasks.interrupted(call, failure, now, final=False)
 
     def _die(self, actor: Actor, failure: tuple[int, Any], now: float) -> None:
-        """It will not come back."""
+        """Mark an actor as permanently dead, and fail all its pending calls."""
         if actor.failure is not None:
             return  # it was killed, and is now reported dead
         actor.version = ACTOR_DEAD
@@ -476,16 +483,16 @@ class ActorCalls:
             self._timers.cancel(actor.timer)
             actor.timer = 0
         self._leave(actor)
-        self._tell(actor)
+        self._report_state(actor)
         waiting = [task for task in self._tasks.waiting() if type(task) is MethodCall and task.actor is actor]
-        begun = _begun(actor)
+        begun = _count_started(actor)
         calls = [*actor.sent.values(), *actor.queue, *waiting]
         actor.sent = {}
         actor.queue.clear()
-        for place, call in enumerate(calls):
+        for position, call in enumerate(calls):
             if call.state != RESOLVED:
-                told = _may_have_run(failure) if place < begun else failure
-                self._tasks.interrupted(call, told, now, final=True)
+                error = _may_have_run(failure) if position < begun else failure
+                self._tasks.interrupted(call, error, now, final=True)
         if actor.retiring and self.known.get(actor.oid) is actor:
             del self.known[actor.oid]
         if actor.kept is not None:
@@ -495,7 +502,7 @@ class ActorCalls:
     # Inputs from actors.
 
     def done(self, peer: PeerID, results: list[Any], now: float) -> bool:
-        """Take in results of calls: the hot path. False if they are not an actor's, but its creation task's."""
+        """Process call results; this is the hot path. Return False if they belong to a task or an actor's creation."""
         actor = self.serving.get(peer)
         if actor is None or (actor.creation is not None and results[0][0] == actor.creation.seq):
             return False
@@ -523,7 +530,7 @@ class ActorCalls:
         return True
 
     def _given_back(self, actor: Actor, call: MethodCall, lost: list[Any], now: float) -> None:
-        """The actor could not have arguments of a call, and started neither it nor any that was sent after it."""
+        """Requeue a call whose arguments the actor could not fetch, and the later calls that it dropped with it."""
         for behind in self.outgoing.given_back(actor, call):
             if behind.cancelled:
                 self._tasks.interrupted(behind, None, now, final=True)
@@ -537,11 +544,11 @@ class ActorCalls:
 
     def unresolved(self) -> list[Task]:
         """Return the calls without an outcome that do not wait for arguments."""
-        found: list[Task] = []
+        calls: list[Task] = []
         for actor in self.known.values():
-            found += actor.sent.values()
-            found += [call for call in actor.queue if call.state == QUEUED]
-        return found
+            calls += actor.sent.values()
+            calls += [call for call in actor.queue if call.state == QUEUED]
+        return calls
 
     def check(self) -> None:
         """Verify the tables; for tests and the simulator."""
@@ -565,14 +572,14 @@ class ActorCalls:
     }
 
 
-def _begun(actor: Actor) -> int:
-    """Return how many of the calls sent to an actor that is dead may have begun: the first so many."""
+def _count_started(actor: Actor) -> int:
+    """Return how many of the calls sent to a dead actor may have started, counting from the oldest."""
     sent = list(actor.sent)
     if not (actor.last and actor.ordered):
         return len(sent)
     if actor.last in sent:
         return sent.index(actor.last) + 1
-    return sum(seq < actor.last for seq in sent)  # it has its result
+    return sum(seq < actor.last for seq in sent)  # the last call that started has already returned
 
 
 def _may_have_run(failure: tuple[int, Any]) -> tuple[int, Any]:
@@ -593,17 +600,17 @@ def _unavailable(actor: Actor) -> str:
 
 
 def _died(actor: Actor, text: str, attributes: dict[str, Any]) -> tuple[int, Any]:
-    told = {"actor_id": actor.oid.hex(), "class_name": actor.name, **attributes}
-    return ERROR, ("ActorDiedError", f"actor {actor.name} ({actor.oid.hex()}) is dead: {text}", told)
+    details = {"actor_id": actor.oid.hex(), "class_name": actor.name, **attributes}
+    return ERROR, ("ActorDiedError", f"actor {actor.name} ({actor.oid.hex()}) is dead: {text}", details)
 
 
 def _failure_of(creation: Creation, actor: Actor) -> tuple[int, Any]:
-    """Return what every call of an actor gets once its creation task is over."""
+    """Return the error for all calls of an actor whose creation task has resolved."""
     if creation.status in (INLINE, STORED):
         causes = "exit_actor(), __zmesh_terminate__(), no handle remained, or the program that created it exited"
         return _died(actor, f"it exited normally ({causes})", {})
     if creation.status == FAILED:
-        return FAILED, creation.value  # an argument of its __init__ could not be had
+        return FAILED, creation.value  # an argument of its __init__ failed
     name, text, attributes = creation.value
     if name in ("ActorDiedError", "TaskUnschedulableError"):
         return ERROR, (name, text, {"actor_id": actor.oid.hex(), "class_name": actor.name, **attributes})

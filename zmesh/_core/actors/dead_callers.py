@@ -11,7 +11,7 @@ class DeadCallers:
     def __init__(self, server: ActorServer, borrowed: BorrowedArguments) -> None:
         self._server = server
         self._borrowed = borrowed
-        self.waiting: dict[PeerID, bool] = {}  # {dead caller: True} of which a call still unpacks its arguments
+        self.waiting: dict[PeerID, bool] = {}  # dead callers with a call that is still unpacking its arguments
 
     def add(self, caller: PeerID) -> None:
         """A caller is dead."""
@@ -19,7 +19,7 @@ class DeadCallers:
         self.count()
 
     def count(self) -> None:
-        """Have this process counted for what came with calls of dead callers, if all of them have unpacked it."""
+        """Register as the holder of each dead caller's references, once all its running calls have unpacked them."""
         for caller in [caller for caller in self.waiting if not self._server.unpacks(caller)]:
             del self.waiting[caller]
             self._borrowed.count_from_dead(caller)

@@ -19,17 +19,17 @@ UNKNOWN, OWNER_EXITED = "no handle to it remains", "the program that created it 
 
 @dataclass(slots=True)
 class ActorRecord:
-    """One actor, as its owner last told."""
+    """The latest state of an actor, as reported by its owner."""
 
     state: ActorState
     waiters: dict[PeerID, int] = field(default_factory=dict)  # {caller: the version it knows, which is the latest}
 
 
 class ActorDirectory:
-    """The actors of one home.
+    """The actors whose home is this node.
 
     Args:
-        gone: called with each that is dead, or that has no handle left.
+        gone: Called with each actor that has died or has no handles left.
         held: whether an actor has a handle that is counted here.
     """
 
@@ -42,33 +42,33 @@ class ActorDirectory:
         self._places: dict[ObjectID, ActorRecord] = {}
 
     def tell(self, peer: PeerID, state: ActorState) -> None:
-        """Take the state that an owner reports. Only the owner may report it."""
+        """Record an actor's new state, unless the sender is not its owner."""
         if peer != state.actor[:PEER_ID_BYTES]:
             return
-        place = self._places.get(state.actor)
-        if place is None:
-            if state.first:  # else no handle is left, which its owner did not know
+        actor_record = self._places.get(state.actor)
+        if actor_record is None:
+            if state.first:  # otherwise the last handle was released before the owner learned of it
                 self._places[state.actor] = ActorRecord(state)
-        elif state.version > place.state.version:
-            self._change(place, state)
+        elif state.version > actor_record.state.version:
+            self._change(actor_record, state)
 
-    def _change(self, place: ActorRecord, state: ActorState) -> None:
-        place.state = state
+    def _change(self, actor_record: ActorRecord, state: ActorState) -> None:
+        actor_record.state = state
         if state.version == ACTOR_DEAD:
             self._gone(state.actor)
-        waiters, place.waiters = place.waiters, {}
+        waiters, actor_record.waiters = actor_record.waiters, {}
         for peer in waiters:
-            self._effects.append(Send(peer, place.state))
+            self._effects.append(Send(peer, actor_record.state))
 
     def ask(self, peer: PeerID, oid: ObjectID, version: int) -> None:
         """Send a caller the first state that is newer than `version`, now or when there is one."""
-        place = self._places.get(oid)
-        if place is None:
+        actor_record = self._places.get(oid)
+        if actor_record is None:
             self._effects.append(Send(peer, ActorState(oid, ACTOR_DEAD, b"", _failure(oid, UNKNOWN))))
-        elif place.state.version > version:
-            self._effects.append(Send(peer, place.state))
+        elif actor_record.state.version > version:
+            self._effects.append(Send(peer, actor_record.state))
         else:
-            place.waiters[peer] = place.state.version
+            actor_record.waiters[peer] = actor_record.state.version
 
     def kill(self, message: KillActor) -> None:
         """Pass a request to kill an actor on to its owner."""
@@ -76,39 +76,39 @@ class ActorDirectory:
 
     def freed(self, oid: ObjectID) -> None:
         """An object has no holder left; if it is an actor, its owner is told."""
-        place = self._places.pop(oid, None)
-        if place is not None:
+        actor_record = self._places.pop(oid, None)
+        if actor_record is not None:
             self._gone(oid)
             self._effects.append(Send(oid[:PEER_ID_BYTES], NoHandles(oid)))
 
     def client_gone(self, peer: PeerID) -> None:
-        """A client is dead: it asks nothing, and its actors die with it."""
-        for oid, place in list(self._places.items()):
-            place.waiters.pop(peer, None)
-            if oid[:PEER_ID_BYTES] == peer and place.state.version < ACTOR_DEAD:
+        """Remove a dead client from the waiters, and mark the actors that it owned as dead."""
+        for oid, actor_record in list(self._places.items()):
+            actor_record.waiters.pop(peer, None)
+            if oid[:PEER_ID_BYTES] == peer and actor_record.state.version < ACTOR_DEAD:
                 why = _failure(oid, OWNER_EXITED)
-                self._change(place, ActorState(oid, ACTOR_DEAD, b"", why))
+                self._change(actor_record, ActorState(oid, ACTOR_DEAD, b"", why))
             if oid[:PEER_ID_BYTES] == peer and not self._held(oid):
                 del self._places[oid]  # it died before its handle was counted, so no Release will follow
 
     def node_gone(self, node: NodeID) -> None:
-        """A member is gone, with all callers there."""
-        for place in self._places.values():
-            for peer in [peer for peer in place.waiters if peer[:NODE_ID_BYTES] == node]:
-                del place.waiters[peer]
+        """Remove the waiters on a node that is gone."""
+        for actor_record in self._places.values():
+            for peer in [peer for peer in actor_record.waiters if peer[:NODE_ID_BYTES] == node]:
+                del actor_record.waiters[peer]
 
     def describe(self, oid: ObjectID) -> tuple[str, NodeID]:
         """Return ("pending", "alive", "restarting" or "dead", the node it lives on or b"") of an actor."""
-        place = self._places.get(oid)
-        if place is None or place.state.version == ACTOR_DEAD:
+        actor_record = self._places.get(oid)
+        if actor_record is None or actor_record.state.version == ACTOR_DEAD:
             return "dead", b""
-        if place.state.peer:
-            return "alive", place.state.peer[:NODE_ID_BYTES]
-        return "restarting" if place.state.version else "pending", b""
+        if actor_record.state.peer:
+            return "alive", actor_record.state.peer[:NODE_ID_BYTES]
+        return "restarting" if actor_record.state.version else "pending", b""
 
     def check(self) -> None:
         """Verify the tables; for tests and the simulator."""
-        assert all(place.state.actor == oid for oid, place in self._places.items())
+        assert all(actor_record.state.actor == oid for oid, actor_record in self._places.items())
         assert all(version == p.state.version for p in self._places.values() for version in p.waiters.values())
 
 

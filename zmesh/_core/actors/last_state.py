@@ -16,7 +16,7 @@ FINISH, MOVE = "finish", "move"  # an actor finishes its running calls; with MOV
 
 
 class LastState:
-    """Whether the actor of one process has to get ready now.
+    """Tracks an actor's preparation for the departure of its host.
 
     Attributes:
         due: the host leaves, and the actor must save its state.
@@ -35,7 +35,7 @@ class LastState:
         self.due = False
 
     def can_save(self) -> None:
-        """The actor can save its state, or has work to end."""
+        """Record that the actor has state to save, or work to finish, when its host leaves."""
         self._can_save = True
 
     def set_drain(self, drain: str) -> None:
@@ -64,7 +64,7 @@ class LastState:
             self._report()
 
     def begin(self) -> None:
-        """The actor gets ready, which takes a while."""
+        """Record that the actor has started saving its state."""
         self.due, self._is_saving = False, True
 
     def saved(self) -> None:

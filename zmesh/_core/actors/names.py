@@ -1,9 +1,9 @@
 """Names of actors and placement groups, which are unique across the mesh.
 
-A name has a home, the living node that comes first in an order that each pair of name and node has of its own. The home
-decides which actor gets a name. It hears of names only from the nodes of the actors that have them: when members come
-or go, each node reports its names to their new homes. So a new home says "free" only after SURE_S. Placement groups
-have a namespace of their own, and their coordinator takes names for them.
+Each name has a *home*, a live node chosen by rendezvous hashing, which decides which actor gets the name. Names are not
+replicated: after a membership change, each node reports its own actors' names to their new homes. A new home therefore
+waits SURE_S before it reports an unknown name as free. Placement groups have their own namespace, and their coordinator
+registers their names.
 """
 
 from collections.abc import Callable
@@ -24,7 +24,7 @@ from zmesh._wire.messages.actors import (
     NameRequest,
 )
 
-SURE_S = 1.0  # so long after members came or went all nodes have noticed, and have told a new home their names
+SURE_S = 1.0  # the time allowed for all nodes to notice a membership change and report names to their new homes
 
 Key = tuple[str, str]  # (namespace, name)
 Entry = tuple[str, str, ObjectID, bytes]  # see messages.NameRequest
@@ -32,7 +32,7 @@ Entry = tuple[str, str, ObjectID, bytes]  # see messages.NameRequest
 
 @dataclass(slots=True)
 class PendingRequest:
-    """A question that was passed on to the home of its name."""
+    """A request that was forwarded to the home of its name."""
 
     asker: PeerID
     message: NameRequest
@@ -40,15 +40,15 @@ class PendingRequest:
 
 
 class Names:
-    """The names that one node is the home of, the names of its own actors, and the questions of its clients.
+    """The names whose home is this node, the names of its own actors, and its clients' pending requests.
 
     Args:
         node: its ID.
         members: the other living members.
         alive: whether a client of this node lives.
-        lost: called with (namespace, name, actor) of an actor of this node whose name another got, while members took
-            this node for dead.
-        homes: the living nodes that may be the home of a name, this one too if it may: all but guests.
+        lost: Called with (namespace, name, actor) when a local actor has lost its name to another while this node was
+            considered dead.
+        homes: Returns the live nodes that can be homes, including this one. Guests cannot.
     """
 
     def __init__(
@@ -72,12 +72,12 @@ class Names:
         self._entries: dict[Key, Entry] = {}  # of the names that this node is the home of
         self._ours: dict[ObjectID, tuple[Entry, NodeID]] = {}  # {actor of this node: (its entry, the home that knows)}
         self._asked: dict[int, PendingRequest] = {}
-        self._waiting: list[tuple[PeerID, NameRequest]] = []  # for names that may be free, or not told to this home yet
-        self._left: dict[NodeID, int] = {}  # {member that went a moment ago: timer}: homes that this node may follow
-        self._new = 0  # a timer, while this node may be the home of any name that it has not heard of
+        self._waiting: list[tuple[PeerID, NameRequest]] = []  # requests for names that may not be reported yet
+        self._left: dict[NodeID, int] = {}  # {recently departed member: timer}; this node may inherit its names
+        self._new = 0  # a timer, set while this node may be the home of names not yet reported to it
         self._requests = 0
         self._known_homes: dict[NodeID, None] = {node: None}  # as of the last change of members
-        self._takers: dict[int, Callable[[Entry], None]] = {}  # {request of this node's own: what takes the answer}
+        self._callbacks: dict[int, Callable[[Entry], None]] = {}  # {this node's own request: callback}
 
     def home(self, key: Key) -> NodeID:
         """Return the node that decides which actor has a name."""
@@ -87,36 +87,36 @@ class Names:
         mark = hash64(f"{key[0]}\0{key[1]}".encode())
         return min(nodes or [self._node], key=lambda node: hash64(node, mark))
 
-    # Questions.
+    # Requests.
 
     def take(self, namespace: str, name: str, owner: bytes, description: bytes, then: Callable[[Entry], None]) -> None:
-        """Take a name for something of this node's own; `then` gets the entry that has it."""
+        """Register a name on this node's own behalf. `then` receives the entry of the name's holder."""
         entry = (namespace, name, owner, description)
 
-        def told(found: Entry) -> None:
-            if found[2] == owner:
+        def on_reply(holder: Entry) -> None:
+            if holder[2] == owner:
                 self._ours[owner] = entry, self.home(entry[:2])
-            then(found)
+            then(holder)
 
-        self._ask_home(NAME_TAKE, entry, told)
+        self._ask_home(NAME_TAKE, entry, on_reply)
 
     def _ask_home(self, kind: int, entry: Entry, then: Callable[[Entry], None]) -> None:
         self._requests += 1
-        self._takers[self._requests] = then
+        self._callbacks[self._requests] = then
         self.ask(node_peer(self._node), NameRequest(self._requests, kind, *entry))
 
     def ask(self, peer: PeerID, message: NameRequest) -> None:
-        """A client of this node asks, or another node that takes this one for the home."""
+        """Handle a request from a local client, or from a node that considers this one the name's home."""
         key = (message.namespace, message.name)
         home = self.home(key)
-        if home != self._node:  # that one comes before this in the order: so nothing goes round in circles
-            self._pass_on(peer, message, home)
+        if home != self._node:  # forwarding cannot loop, because each hop goes to a node that ranks higher
+            self._forward(peer, message, home)
         elif message.kind != NAME_DROP:
             self._decide(peer, message, key)
         elif key in self._entries and self._entries[key][2] == message.actor:
             del self._entries[key]
 
-    def _pass_on(self, peer: PeerID, message: NameRequest, home: NodeID) -> None:
+    def _forward(self, peer: PeerID, message: NameRequest, home: NodeID) -> None:
         request = 0
         if message.kind != NAME_DROP:
             request = self._requests = self._requests + 1
@@ -125,32 +125,32 @@ class Names:
         self._effects.append(Send(node_peer(home), NameRequest(request, *fields)))
 
     def _decide(self, peer: PeerID, message: NameRequest, key: Key) -> None:
-        """Say what has a name of this home, or give it away; later, if this node may not have heard of it yet."""
+        """Look up or assign a name whose home is this node. Defer the request if the name may be unreported."""
         held, gives = self._entries.get(key), message.kind != NAME_FIND
         if gives and message.actor[:NODE_ID_BYTES] not in (self._node, *self._members()):
             return  # its node is gone, or asks again once both know each other
         sure = not self._new and self._first(key, [self._node, *self._left]) == self._node
         if held is None and gives and (sure or message.kind == NAME_KEEP):
             held = self._entries[key] = (*key, message.actor, message.description)
-            self._tell(peer, message, held, self._node)
-            self._ask_again()
+            self._reply(peer, message, held, self._node)
+            self._retry_waiting()
         elif held is None and not sure:
             self._waiting.append((peer, message))
         else:
-            self._tell(peer, message, held, self._node)
+            self._reply(peer, message, held, self._node)
 
-    def _ask_again(self) -> None:
-        """Something has changed for questions that wait."""
+    def _retry_waiting(self) -> None:
+        """Process the deferred requests again."""
         waiting, self._waiting = self._waiting, []
         for peer, message in waiting:
             self.ask(peer, message)
 
-    def _tell(self, peer: PeerID, message: NameRequest, entry: Entry | None, home: NodeID) -> None:
-        """Answer a question: the home of the name has."""
+    def _reply(self, peer: PeerID, message: NameRequest, entry: Entry | None, home: NodeID) -> None:
+        """Deliver the home's decision to the requester."""
         if peer == node_peer(self._node):
-            told = self._takers.pop(message.request)
+            callback = self._callbacks.pop(message.request)
             if entry is not None:
-                told(entry)
+                callback(entry)
             return
         if message.kind == NAME_TAKE and entry and entry[2] == message.actor and peer[:NODE_ID_BYTES] == self._node:
             self._ours[message.actor] = entry, home
@@ -160,12 +160,12 @@ class Names:
         self._effects.append(Send(peer, NameReply(message.request, entry or ())))
 
     def answered(self, message: NameReply) -> None:
-        """The home answers a question that was passed on to it."""
+        """Handle the home's reply to a forwarded request."""
         asked, found = self._asked.pop(message.request, None), message.found
         if asked is not None:
-            self._tell(asked.asker, asked.message, found or None, asked.home)
+            self._reply(asked.asker, asked.message, found or None, asked.home)
         elif found and found[2][:NODE_ID_BYTES] == self._node and not self._lives(found[2]):
-            self._drop(found)  # it was asked again elsewhere, and its actor has ended since
+            self._drop(found)  # the request was resent to another home, and its actor has since exited
 
     def _lives(self, actor: ObjectID) -> bool:
         """Whether an actor of this node has a name, or is about to."""
@@ -184,7 +184,7 @@ class Names:
         self.ask(node_peer(self._node), NameRequest(0, NAME_DROP, *entry[:3]))
 
     def members_changed(self, now: float, gone: NodeID = b"") -> None:
-        """A member came, or `gone` is dead, with its actors. Our names are reported to homes that have changed."""
+        """Handle a new member, or the death of `gone`, and report local names whose home has changed."""
         members = self._members()
         if gone:
             self._timers.cancel(self._left.pop(gone, 0))
@@ -206,18 +206,18 @@ class Names:
                 del self._entries[key]
         for entry, home in list(self._ours.values()):
             if moved(entry[:2], home):
-                self._tell_home(NAME_KEEP, entry)
+                self._register(NAME_KEEP, entry)
         for request, asked in list(self._asked.items()):
             if moved((asked.message.namespace, asked.message.name), asked.home):
                 del self._asked[request]
                 self.ask(asked.asker, asked.message)
-        self._ask_again()
+        self._retry_waiting()
 
-    def _tell_home(self, kind: int, entry: Entry) -> None:
+    def _register(self, kind: int, entry: Entry) -> None:
         self._ours[entry[2]] = entry, self.home(entry[:2])
-        self._ask_home(kind, entry, lambda found: self._looked(entry, found))
+        self._ask_home(kind, entry, lambda found: self._confirm_ownership(entry, found))
 
-    def _looked(self, entry: Entry, found: Entry) -> None:
+    def _confirm_ownership(self, entry: Entry, found: Entry) -> None:
         """The home says whether an actor of this node still has its name."""
         if found[2] == entry[2] and entry[2] not in self._ours:
             self._drop(entry)  # it has ended meanwhile
@@ -226,27 +226,27 @@ class Names:
 
     def _forget_left(self, gone: NodeID) -> None:
         del self._left[gone]
-        self._ask_again()
+        self._retry_waiting()
 
     def met(self, now: float) -> None:
-        """This node and others meet, for the first time or again: they may have names that are unknown here."""
+        """Treat unknown names as uncertain for SURE_S after joining or rejoining other nodes, which may hold them."""
 
         def heard_all(then: float) -> None:
             del then
             self._new = 0
-            self._ask_again()
+            self._retry_waiting()
 
         self._timers.cancel(self._new)
         self._new = self._timers.set(now + SURE_S, heard_all)
 
     def taken_for_dead(self, now: float) -> None:
-        """A member took this node for dead. Other actors may have our names now, and keep them."""
+        """Register local names again after this node was declared dead. An actor that took one meanwhile keeps it."""
         self.met(now)
         for entry, _ in list(self._ours.values()):
             if self._entries.get(entry[:2]) == entry:
                 del self._entries[entry[:2]]
         for entry, _ in list(self._ours.values()):
-            self._tell_home(NAME_TAKE, entry)
+            self._register(NAME_TAKE, entry)
 
     def listed(self) -> list[Key]:
         """Return the names of actors this node is the home of."""

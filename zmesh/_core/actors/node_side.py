@@ -33,7 +33,7 @@ class NodeActors:
         alive: whether a client lives, here or elsewhere.
         members: the other living members.
         held: whether an object that this node counts has a holder.
-        nameless: called with (namespace, name, actor or group) of one here that lost its name to another.
+        nameless: Called with (namespace, name, ID) when a local actor or placement group loses its name to another.
         homes: see Names.
     """
 
@@ -71,7 +71,7 @@ class NodeActors:
             self._matchmaking.became_actor(worker, message.shape, now)
 
     def _follow(self, peer: PeerID, message: Follow, now: float) -> None:
-        """A caller wants to hear of an actor's death, and the actor of the caller's."""
+        """Subscribe a caller and an actor to notifications of each other's death."""
         del now
         worker = self._matchmaking.workers.get(message.worker)
         if worker is not None and self._alive(peer):
@@ -85,7 +85,7 @@ class NodeActors:
         self.directory.freed(oid)
 
     def client_gone(self, peer: PeerID) -> list[PeerID]:
-        """A client is dead: its actors are, and those it called need not answer. Returns these."""
+        """Mark a dead client's actors as dead. Notify the actors that it called, and return their workers."""
         called = []
         for worker in self._matchmaking.workers.values():
             if worker.state == SERVING and worker.victim != peer and worker.victims.pop(peer, False):

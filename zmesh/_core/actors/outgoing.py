@@ -1,8 +1,8 @@
 """Decides which queued calls are sent to an actor, and when. The queue is in the actor's record.
 
-An actor that runs one call at a time gets few at once: the first go as they are made, the others gather into batches
-while those run. One that runs several gets all of them, since an earlier call may wait for a later one. What an event
-loop calls in one of its rounds leaves at the end of that.
+A serial actor has a limited number of calls in flight: the first few are sent immediately, and later ones are batched
+while those run. A concurrent actor receives all calls, since an earlier call may wait for a later one. Calls submitted
+in one iteration of an event loop are sent together when it ends.
 """
 
 from zmesh._core.effects import Effect, Send
@@ -13,9 +13,9 @@ from zmesh._core.timers import Timers
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages.actors import Call
 
-SENT_MAX = 512  # to an actor that runs one call at a time: a batch running and a batch waiting
-SENT_SINGLY_MAX = 16  # of those that go as they are made; more wait until results come
-SINGLY_PER_S = 8000  # to an actor that runs several, calls beyond this rate wait for the timer
+SENT_MAX = 512  # calls in flight to a serial actor: one batch running and one waiting
+SENT_SINGLY_MAX = 16  # calls in flight up to which each is sent immediately; further ones wait for results
+SINGLY_PER_S = 8000  # calls to a concurrent actor beyond this rate are batched until the next timer tick
 
 
 class OutgoingCalls:
@@ -25,13 +25,14 @@ class OutgoingCalls:
         self._effects = effects
         self._timers = timers
         self._references = references
-        # {worker: how often it gave calls back}, as long as it lives: an actor may be let go of, and found again.
+        # {worker: how often it gave calls back}. Kept for the worker's lifetime, because the actor's record may be
+        # dropped and created again.
         self._losses: dict[PeerID, int] = {}
-        self.in_round: list[Actor] = []  # those that were called in this round of the event loop
+        self.in_round: list[Actor] = []  # the actors called in this iteration of the event loop
         self._round_timer = 0
 
     def push(self, call: MethodCall, now: float, *, front: bool) -> None:
-        """The arguments of a call are there, or it is to be sent once more."""
+        """Queue a call whose arguments are ready, or that must be resent."""
         actor = call.actor
         call.state = QUEUED
         if front:
@@ -39,13 +40,13 @@ class OutgoingCalls:
                 actor.queue.appendleft(call)
         elif not actor.ordered:
             actor.queue.append(call)
-            if not actor.together and self._gathers(actor, now):
+            if not actor.together and self._defer_for_batch(actor, now):
                 return
         if not actor.together:
             self.send(actor)
 
-    def _gathers(self, actor: Actor, now: float) -> bool:
-        """Whether a call is one of so many made at once that it waits to leave with them; never for another's end."""
+    def _defer_for_batch(self, actor: Actor, now: float) -> bool:
+        """Return whether a call is part of a burst, and is held for batching. It never waits for a call to finish."""
         drained = (now - actor.burst_s) * SINGLY_PER_S  # a leaky bucket
         actor.burst, actor.burst_s = max(0.0, min(actor.burst, 2 * SENT_SINGLY_MAX) - drained) + 1, now
         if actor.burst <= SENT_SINGLY_MAX or len(actor.queue) >= BATCH_TASKS_MAX:
@@ -56,7 +57,7 @@ class OutgoingCalls:
         return True
 
     def put_off(self, actor: Actor, now: float) -> None:
-        """What is called from now on leaves at the end of the round, or when the timers are looked at."""
+        """Defer an actor's calls until this event loop iteration ends, or until the next timer tick."""
         if not actor.together:
             actor.together = True
             if not self.in_round:
@@ -64,7 +65,7 @@ class OutgoingCalls:
             self.in_round.append(actor)
 
     def end_round(self) -> None:
-        """Send what was put off."""
+        """Send the deferred calls."""
         self._timers.cancel(self._round_timer)
         for actor in self.in_round:
             actor.together = False
@@ -76,7 +77,7 @@ class OutgoingCalls:
         self.send(actor)
 
     def send(self, actor: Actor, sent_max: int = SENT_SINGLY_MAX) -> None:
-        """Send what may go, in order. One that waits for its arguments holds up those behind it."""
+        """Send queued calls in order. A call that waits for its arguments blocks those behind it."""
         if not actor.peer or actor.paused:
             return
         queue, sent = actor.queue, actor.sent
@@ -99,22 +100,22 @@ class OutgoingCalls:
             self._effects.append(Send(actor.peer, Call(batch.specs, batch.tasks, self._losses.get(actor.peer, 0))))
 
     def forget(self, call: MethodCall) -> None:
-        """The caller resolves a call itself; in the queue it is skipped when it comes up."""
+        """Stop tracking a call that was resolved locally. If it is still queued, `send` skips it."""
         call.actor.sent.pop(call.seq, None)
 
     def given_back(self, actor: Actor, call: MethodCall) -> list[MethodCall]:
-        """The actor started neither this call nor any that was sent after it: queue them again; returns the latter."""
+        """Take back a call that did not start. For a serial actor, also requeue and return all later calls."""
         behind: list[MethodCall] = []
         if actor.ordered:
             self._losses[actor.peer] = self._losses.get(actor.peer, 0) + 1
             sent = list(actor.sent.values())
             behind = sent[sent.index(call) + 1 :]
             actor.queue.extendleft(reversed([call, *behind]))
-        for one in (call, *behind):
-            del actor.sent[one.seq]
-            one.thief = None
-            one.state = QUEUED
-        call.state = WAITING  # in front of the queue: nothing goes before its fate is known
+        for returned in (call, *behind):
+            del actor.sent[returned.seq]
+            returned.thief = None
+            returned.state = QUEUED
+        call.state = WAITING  # it blocks the queue until its arguments are recovered or have failed
         return behind
 
     @staticmethod

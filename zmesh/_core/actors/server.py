@@ -1,8 +1,8 @@
 """The actor's side of calls: which call runs next in this worker, and when results are sent.
 
-Calls start in the order in which they arrive. Links are FIFO, so that is each caller's own order. A concurrency group
-has a number of calls that it runs at once; the default group, "", runs one unless the actor says otherwise. Results
-leave when there is nothing left to run, or before the oldest of them would become too old.
+Calls start in arrival order. Links are FIFO, so that is each caller's submission order. Each concurrency group limits
+how many of its calls run at once; the default group, "", allows one unless configured otherwise. Results are sent when
+nothing is left to run, or before the oldest has been buffered for too long.
 """
 
 from collections import deque
@@ -19,7 +19,7 @@ from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
 from zmesh._wire.messages import CANCELLED, ERROR, ITEM, LOST, Cancel
 from zmesh._wire.messages.actors import Call, CallsPaused, Retire
 
-GONE_MAX = 1024  # dead callers of which calls may still be on their way
+GONE_MAX = 1024  # dead callers that are remembered, because their calls may still be in flight
 
 
 class Caller:
@@ -29,27 +29,27 @@ class Caller:
 
     def __init__(self) -> None:
         self.specs: dict[int, WorkSpec] = {}
-        self.lost = 0  # how often it was told that arguments of a call could not be had
+        self.lost = 0  # the number of LOST replies sent to it; compared with Call.lost
 
 
 class ConcurrencyGroup:
-    """Calls that share a number of places."""
+    """Calls that share a concurrency limit, `places`."""
 
     __slots__ = ("busy", "places", "queue")
 
     def __init__(self, places: int) -> None:
         self.places = places
         self.busy = 0
-        self.queue: deque[tuple[PeerID, Any]] = deque()  # (caller, call as it came), in the order they came
+        self.queue: deque[tuple[PeerID, Any]] = deque()  # (caller, call in wire format), in arrival order
 
 
 class ActorServer:
-    """The calls of one actor; of no use in a worker that is none.
+    """The incoming calls of one actor. Unused in a worker that is not an actor.
 
     Args:
         node: of this host.
         keeps: returns what Done.kept must list for a caller.
-        pulls: copies of what lies on other hosts.
+        pulls: Manages local copies of remote objects.
     """
 
     def __init__(
@@ -59,10 +59,10 @@ class ActorServer:
         self._effects = effects
         self._outbox = Outbox(effects, keeps)
         self._arguments = Arguments(pulls)
-        self.groups: dict[str, ConcurrencyGroup] = {}  # none before the actor is made
+        self.groups: dict[str, ConcurrencyGroup] = {}  # empty until the actor has been created
         self.running: dict[tuple[PeerID, int], Running] = {}  # {(caller, seq): call}
         self.may_have_calls = False  # False: no call is queued
-        self.retired = False  # no handle is left: it ends when nothing is left to do
+        self.retired = False  # no handle remains, so the actor exits once it is idle
         self.failure: Any = None  # (status, value) of every call, once the actor has ended
         self._callers: dict[PeerID, Caller] = {}
         self._gone: dict[PeerID, bool] = {}  # {dead caller of this host: True}, the oldest first
@@ -88,7 +88,7 @@ class ActorServer:
             else:
                 caller.specs[record[0]] = WorkSpec(record)
         if message.lost < caller.lost:
-            return  # sent before it heard that an earlier one did not start: it sends these again, behind that
+            return  # sent before the caller received LOST for an earlier call; it will resend these in order
         if self.failure is not None:
             for record in message.calls:
                 self._add(peer, (record[0], record[1], *self.failure), 0, now)
@@ -127,26 +127,28 @@ class ActorServer:
             caller.specs.pop(index, None)
 
     def pulled(self, now: float) -> None:
-        """Copies are here, or cannot be had: then the caller hears of it, and what needs them does not start.
+        """Handle finished transfers: dequeue the calls that have lost arguments, and report them as LOST.
 
-        If calls start in their order, nothing that the caller sent after it starts either: it sends all of it again.
+        A serial actor also drops that caller's later calls, to preserve their order. The caller resends them all.
         """
-        told = False
+        has_replies = False
         for group in self.groups.values():
-            lost = [(entry, gone) for entry in group.queue if (gone := self._arguments.lost(*entry))]
-            for entry, gone in lost:
+            lost = [
+                (entry, lost_arguments) for entry in group.queue if (lost_arguments := self._arguments.lost(*entry))
+            ]
+            for entry, lost_arguments in lost:
                 peer, (seq, attempt, *_) = entry
                 if entry not in group.queue:
-                    continue  # behind another that is lost
-                told = True
-                self._add(peer, (seq, attempt, LOST, gone), 64 * len(gone), now)
-                back = [entry]
+                    continue  # already dropped with an earlier call
+                has_replies = True
+                self._add(peer, (seq, attempt, LOST, lost_arguments), 64 * len(lost_arguments), now)
+                returned = [entry]
                 if self._ordered:
                     self._callers[peer].lost += 1
-                    back = [one for one in list(group.queue)[group.queue.index(entry) :] if one[0] == peer]
-                self._arguments.forget(peer, [record for _, record in back])
-                group.queue = deque(one for one in group.queue if one not in back)
-        if told:
+                    returned = [queued for queued in list(group.queue)[group.queue.index(entry) :] if queued[0] == peer]
+                self._arguments.forget(peer, [record for _, record in returned])
+                group.queue = deque(queued for queued in group.queue if queued not in returned)
+        if has_replies:
             self.flush()
 
     @property
@@ -154,7 +156,7 @@ class ActorServer:
         return [group.places for group in self.groups.values()] == [1]
 
     def cancel(self, peer: PeerID, message: Cancel, now: float) -> bool:
-        """Drop a call, or have it interrupted if it is one that can be; returns whether it was a call."""
+        """Drop a queued call, or request the interruption of a running one. Return whether the call was found."""
         running = self.running.get((peer, message.seq))
         if running is not None:
             if running.attempt == message.attempt:
@@ -173,10 +175,10 @@ class ActorServer:
         return False
 
     def caller_gone(self, peer: PeerID) -> None:
-        """A caller is dead: what it called and did not start is dropped, a stream ends, and no result is sent.
+        """Drop a dead caller's queued calls and buffered results, and stop its streams.
 
-        A caller of another host may call again, if it was only cut off. Its messages come through our node, like this
-        one.
+        A remote caller may call again if it was only partitioned. Its messages pass through the local node, as this
+        notification does.
         """
         if peer[:NODE_ID_BYTES] == self._here:
             self._gone[peer] = True
@@ -195,7 +197,7 @@ class ActorServer:
             group.queue = deque(entry for entry in group.queue if entry[0] != peer)
 
     def unpacks(self, peer: PeerID) -> bool:
-        """Whether a call of that caller has begun and not yet taken all out of its arguments."""
+        """Return whether a running call of this caller is still deserializing its arguments."""
         return any(running.victim == peer and not running.unpacked for running in self.running.values())
 
     def retire(self) -> None:
@@ -203,12 +205,12 @@ class ActorServer:
         if not self.retired:
             self.retired = True
             cancelled = [running for running in self.running.values() if running.cancelled]
-            self._effects += [Interrupt(one.victim, one.seq, one.attempt) for one in cancelled]
+            self._effects += [Interrupt(running.victim, running.seq, running.attempt) for running in cancelled]
 
     # From the process.
 
     def next(self, now: float) -> Running | None:
-        """Return a call to start now, or None; results that can wait no longer go out first."""
+        """Return the next call to start, or None. Flush the buffered results first if they cannot wait for it."""
         queued = False
         for group in self.groups.values():
             if group.queue:
@@ -223,7 +225,7 @@ class ActorServer:
         return None
 
     def _arguments_here(self, group: ConcurrencyGroup) -> Any:
-        """Take the first call of a group with all arguments here that no earlier call of its caller must precede."""
+        """Dequeue the first call whose arguments are local, preserving each caller's order in a serial group."""
         held: dict[PeerID, bool] = {}
         for entry in group.queue:
             peer, record = entry
@@ -251,14 +253,14 @@ class ActorServer:
     def item(self, running: Running, status: int, value: Any, inside: list[bytes], now: float) -> None:
         """A stream yielded: the item goes out at once."""
         if self.failure is not None:
-            return  # it was told that the stream is over
+            return  # `end` has already failed the stream
         item = (running.items, status, value, inside)
         running.items += 1
         self._add(running.victim, (running.seq, running.attempt, ITEM, item), 0, now)
         self.flush()
 
     def finished(self, running: Running, status: int, value: Any, inside: list[bytes], size: int, now: float) -> None:
-        """A call is over. `size` is what its result takes in a message, in bytes."""
+        """Record the result of a call. `size` is its encoded size in bytes."""
         del self.running[running.victim, running.seq]
         self.groups[running.spec.options.get("group", "")].busy -= 1
         if running.copies:
@@ -274,7 +276,7 @@ class ActorServer:
             self._outbox.add(peer, result, size, now)
 
     def flush(self) -> None:
-        """Send the results there are."""
+        """Send the buffered results."""
         if self._outbox.due:
             self._outbox.flush([])
 
@@ -294,9 +296,9 @@ class ActorServer:
         self.flush()
 
     def stalled(self, now: float) -> float | None:
-        """A call may be a long one: then results of others go out.
+        """Flush the buffered results if a call has been running for STALL_S.
 
-        Returns when to look again, if it may become one.
+        Returns the time of the next check if results are waiting and no call has run that long yet.
         """
         if not self._outbox.due or not self.running:
             return None
@@ -307,14 +309,14 @@ class ActorServer:
         return None
 
     def taken(self, peer: PeerID, seq: int, count: int) -> bool:
-        """The reader of a stream took `count` items; returns whether it is a call's."""
+        """Record that a stream's reader has consumed `count` items. Return whether that call is running here."""
         running = self.running.get((peer, seq))
         if running is not None:
             running.consumed(count)
         return running is not None
 
     def waits(self, peer: PeerID, seq: int) -> bool:
-        """Whether a call is here that starts when another ends."""
+        """Return whether a call is queued in a concurrency group that is at its limit."""
         full = [group for group in self.groups.values() if group.busy >= group.places]
         return any((sender, record[0]) == (peer, seq) for group in full for sender, record in group.queue)
 
@@ -325,11 +327,11 @@ class ActorServer:
 
     @property
     def over(self) -> bool:
-        """Whether no handle is left, and nothing to do."""
+        """Whether the actor is retired and idle, and so can exit."""
         return self.retired and self.idle
 
     def end(self, failure: tuple[int, Any], now: float) -> None:
-        """The actor ends: whatever runs or did not start, and all that still comes, gets this failure."""
+        """Fail all running, queued and future calls, because the actor is exiting."""
         self.failure = failure
         for running in self.running.values():
             running.stopped = CANCELLED
