@@ -1,4 +1,4 @@
-"""Copies of far objects on a host: fetched once, shared, kept for a while, and let go of."""
+"""Local copies of remote objects are fetched once, shared, cached and released."""
 
 from typing import Any
 
@@ -17,7 +17,7 @@ PLACE = (7, 1000, MAKER)
 COPY = (8, 1000, HERE + bytes(8))
 
 
-class Desk:
+class Harness:
     def __init__(self, reachable: bool = True) -> None:
         self.effects: list[Any] = []
         self.timers = Timers()
@@ -37,120 +37,120 @@ class Desk:
 
 
 def test_two_clients_share_one_copy() -> None:
-    desk = Desk()
-    desk.copies.pull(A, [(OID, *PLACE)], 0.0)
-    desk.copies.pull(B, [(OID, *PLACE)], 0.0)
-    assert desk.said() == [FetchCopy(OID, *PLACE)]
-    desk.copies.fetched(OID, COPY, "", 1.0)
-    assert desk.said() == [(A, Pulled([(OID, STORED, COPY)])), (B, Pulled([(OID, STORED, COPY)]))]
-    desk.copies.pull(A, [(OID, *PLACE)], 2.0)
-    assert desk.said() == [(A, Pulled([(OID, STORED, COPY)]))]
-    assert len(desk.copies) == 1
+    harness = Harness()
+    harness.copies.pull(A, [(OID, *PLACE)], 0.0)
+    harness.copies.pull(B, [(OID, *PLACE)], 0.0)
+    assert harness.said() == [FetchCopy(OID, *PLACE)]
+    harness.copies.fetched(OID, COPY, "", 1.0)
+    assert harness.said() == [(A, Pulled([(OID, STORED, COPY)])), (B, Pulled([(OID, STORED, COPY)]))]
+    harness.copies.pull(A, [(OID, *PLACE)], 2.0)
+    assert harness.said() == [(A, Pulled([(OID, STORED, COPY)]))]
+    assert len(harness.copies) == 1
 
 
-def test_a_copy_that_finds_no_room_is_asked_for_again_while_it_is_wanted() -> None:
-    desk = Desk()
-    desk.copies.pull(A, [(OID, *PLACE)], 0.0)
+def test_copy_is_retried_while_the_store_is_full() -> None:
+    harness = Harness()
+    harness.copies.pull(A, [(OID, *PLACE)], 0.0)
     for tries in range(FULL_TRIES - 1):
-        assert desk.said() == [FetchCopy(OID, *PLACE)]
-        desk.copies.fetched(OID, None, "all is in use", float(tries), full=True)
-        assert desk.said() == []
-        desk.timers.tick(tries + FULL_PAUSE_S)
-    desk.said()
-    desk.copies.fetched(OID, None, "all is in use", 9.0, full=True)
-    [(_, word)] = desk.said()
-    assert word.objects[0][2][0] == "StoreFullError"
+        assert harness.said() == [FetchCopy(OID, *PLACE)]
+        harness.copies.fetched(OID, None, "all is in use", float(tries), full=True)
+        assert harness.said() == []
+        harness.timers.tick(tries + FULL_PAUSE_S)
+    harness.said()
+    harness.copies.fetched(OID, None, "all is in use", 9.0, full=True)
+    [(_, reply)] = harness.said()
+    assert reply.objects[0][2][0] == "StoreFullError"
 
 
-def test_one_that_is_dropped_while_it_waits_to_be_asked_for_again_is_not() -> None:
-    desk = Desk()
-    desk.copies.pull(A, [(OID, *PLACE)], 0.0)
-    desk.copies.fetched(OID, None, "all is in use", 0.0, full=True)
-    desk.copies.let_go(A, [(OID, True)], 0.0)
-    desk.copies.keep(OID, *PLACE)
-    desk.copies.drop(OID)
-    desk.said()
-    desk.timers.tick(FULL_PAUSE_S)
-    assert desk.said() == []
+def test_dropped_copy_is_not_retried() -> None:
+    harness = Harness()
+    harness.copies.pull(A, [(OID, *PLACE)], 0.0)
+    harness.copies.fetched(OID, None, "all is in use", 0.0, full=True)
+    harness.copies.let_go(A, [(OID, True)], 0.0)
+    harness.copies.keep(OID, *PLACE)
+    harness.copies.drop(OID)
+    harness.said()
+    harness.timers.tick(FULL_PAUSE_S)
+    assert harness.said() == []
 
 
-def test_a_copy_without_users_stays_for_the_next_and_goes_when_it_is_old() -> None:
-    desk = Desk()
-    desk.copies.pull(A, [(OID, *PLACE)], 0.0)
-    desk.copies.fetched(OID, COPY, "", 0.0)
-    desk.copies.let_go(A, [(OID, True)], 1.0)
-    desk.copies.let_go(A, [(OID, True)], 1.0)
-    desk.said()
-    desk.copies.pull(B, [(OID, *PLACE)], 2.0)
-    assert desk.said() == [(B, Pulled([(OID, STORED, COPY)]))]
-    desk.timers.tick(2.0 + UNUSED_S)
-    assert desk.said() == []
-    desk.copies.let_go(B, [(OID, True)], 40.0)
-    desk.timers.tick(40.0 + UNUSED_S)
-    assert desk.said() == [DropCopies([OID], clean=True)]
+def test_unused_copy_is_cached_until_it_expires() -> None:
+    harness = Harness()
+    harness.copies.pull(A, [(OID, *PLACE)], 0.0)
+    harness.copies.fetched(OID, COPY, "", 0.0)
+    harness.copies.let_go(A, [(OID, True)], 1.0)
+    harness.copies.let_go(A, [(OID, True)], 1.0)
+    harness.said()
+    harness.copies.pull(B, [(OID, *PLACE)], 2.0)
+    assert harness.said() == [(B, Pulled([(OID, STORED, COPY)]))]
+    harness.timers.tick(2.0 + UNUSED_S)
+    assert harness.said() == []
+    harness.copies.let_go(B, [(OID, True)], 40.0)
+    harness.timers.tick(40.0 + UNUSED_S)
+    assert harness.said() == [DropCopies([OID], clean=True)]
 
 
-def test_a_copy_that_was_used_again_goes_as_soon_as_it_is_old() -> None:
-    desk = Desk()
-    desk.copies.pull(A, [(OID, *PLACE)], 0.0)
-    desk.copies.fetched(OID, COPY, "", 0.0)
-    desk.copies.let_go(A, [(OID, True)], 1.0)
-    desk.copies.pull(A, [(OID, *PLACE)], 2.0)
-    desk.copies.let_go(A, [(OID, True)], 3.0)
-    desk.said()
-    desk.timers.tick(1.0 + UNUSED_S)
-    assert desk.said() == []
-    desk.timers.tick(3.0 + UNUSED_S)
-    assert desk.said() == [DropCopies([OID], clean=True)]
+def test_expiry_counts_from_the_last_use() -> None:
+    harness = Harness()
+    harness.copies.pull(A, [(OID, *PLACE)], 0.0)
+    harness.copies.fetched(OID, COPY, "", 0.0)
+    harness.copies.let_go(A, [(OID, True)], 1.0)
+    harness.copies.pull(A, [(OID, *PLACE)], 2.0)
+    harness.copies.let_go(A, [(OID, True)], 3.0)
+    harness.said()
+    harness.timers.tick(1.0 + UNUSED_S)
+    assert harness.said() == []
+    harness.timers.tick(3.0 + UNUSED_S)
+    assert harness.said() == [DropCopies([OID], clean=True)]
 
 
-def test_a_dead_reader_makes_a_copy_unclean_and_a_full_store_takes_the_unused() -> None:
-    desk = Desk()
-    desk.copies.pull(A, [(OID, *PLACE)], 0.0)
-    desk.copies.fetched(OID, COPY, "", 0.0)
-    desk.copies.client_gone(A, 1.0)
-    desk.copies.client_gone(B, 1.0)
-    desk.said()
-    desk.copies.make_room()
-    assert desk.said() == [DropCopies([OID], clean=False)]
+def test_full_store_drops_a_dead_readers_copy_without_reusing_its_segment() -> None:
+    harness = Harness()
+    harness.copies.pull(A, [(OID, *PLACE)], 0.0)
+    harness.copies.fetched(OID, COPY, "", 0.0)
+    harness.copies.client_gone(A, 1.0)
+    harness.copies.client_gone(B, 1.0)
+    harness.said()
+    harness.copies.make_room()
+    assert harness.said() == [DropCopies([OID], clean=False)]
 
 
-def test_what_cannot_be_had_is_said_and_may_be_asked_for_again() -> None:
-    desk = Desk()
-    desk.copies.pull(A, [(OID, *PLACE)], 0.0)
-    desk.said()
-    desk.copies.fetched(OID, None, "no room", 0.0)
-    ((to, answer),) = desk.said()
+def test_failed_copy_is_reported_and_can_be_requested_again() -> None:
+    harness = Harness()
+    harness.copies.pull(A, [(OID, *PLACE)], 0.0)
+    harness.said()
+    harness.copies.fetched(OID, None, "no room", 0.0)
+    ((to, answer),) = harness.said()
     assert (to, answer.objects[0][1]) == (A, ERROR)
     assert "no room" in answer.objects[0][2][1]
-    desk.copies.let_go(A, [(OID, True)], 1.0)
-    desk.copies.pull(A, [(OID, *PLACE)], 2.0)
-    assert desk.said() == [FetchCopy(OID, *PLACE)]
+    harness.copies.let_go(A, [(OID, True)], 1.0)
+    harness.copies.pull(A, [(OID, *PLACE)], 2.0)
+    assert harness.said() == [FetchCopy(OID, *PLACE)]
 
 
 def test_a_node_that_is_gone_is_not_asked() -> None:
-    desk = Desk(reachable=False)
-    desk.copies.pull(A, [(OID, *PLACE)], 0.0)
-    ((_, answer),) = desk.said()
+    harness = Harness(reachable=False)
+    harness.copies.pull(A, [(OID, *PLACE)], 0.0)
+    ((_, answer),) = harness.said()
     assert answer.objects[0][1] == ERROR
 
 
 def test_a_copy_that_comes_too_late_is_dropped() -> None:
-    desk = Desk()
-    desk.copies.fetched(OID, COPY, "", 0.0)
-    assert desk.said() == [DropCopies([OID], clean=True)]
-    desk.copies.pull(A, [(OID, *PLACE)], 0.0)
-    desk.copies.client_gone(A, 0.5)
-    desk.said()
-    desk.copies.fetched(OID, COPY, "", 1.0)
-    desk.copies.fetched(OID, COPY, "", 1.0)
-    assert desk.said() == []
-    desk.timers.tick(1.0 + UNUSED_S)
-    desk.timers.tick(2.0 + 2 * UNUSED_S)
-    assert desk.said() == [DropCopies([OID], clean=False)]
+    harness = Harness()
+    harness.copies.fetched(OID, COPY, "", 0.0)
+    assert harness.said() == [DropCopies([OID], clean=True)]
+    harness.copies.pull(A, [(OID, *PLACE)], 0.0)
+    harness.copies.client_gone(A, 0.5)
+    harness.said()
+    harness.copies.fetched(OID, COPY, "", 1.0)
+    harness.copies.fetched(OID, COPY, "", 1.0)
+    assert harness.said() == []
+    harness.timers.tick(1.0 + UNUSED_S)
+    harness.timers.tick(2.0 + 2 * UNUSED_S)
+    assert harness.said() == [DropCopies([OID], clean=False)]
 
 
-def test_a_process_asks_once_and_lets_go_when_its_last_user_does() -> None:
+def test_process_pulls_once_and_releases_after_the_last_use() -> None:
     effects: list[Any] = []
     node = HERE + bytes(8)
     pulls = Pulls(node, effects)
@@ -185,12 +185,12 @@ def test_pulling_and_releasing_copies_does_not_scan_the_others():
     class Unscannable(dict):
         __iter__ = values = items = None
 
-    desk = Desk()
-    desk.copies._copies = Unscannable()
+    harness = Harness()
+    harness.copies._copies = Unscannable()
     oids = [MAKER + index.to_bytes(12) for index in range(3)]
     for oid in oids:
-        desk.copies.pull(A, [(oid, *PLACE)], 0.0)
-        desk.copies.fetched(oid, COPY, "", 0.0)
-        desk.copies.let_go(A, [(oid, True)], 0.0)
-    assert [effect.oid for effect in desk.effects if isinstance(effect, FetchCopy)] == oids
-    assert desk.timers.next_deadline() == UNUSED_S
+        harness.copies.pull(A, [(oid, *PLACE)], 0.0)
+        harness.copies.fetched(oid, COPY, "", 0.0)
+        harness.copies.let_go(A, [(oid, True)], 0.0)
+    assert [effect.oid for effect in harness.effects if isinstance(effect, FetchCopy)] == oids
+    assert harness.timers.next_deadline() == UNUSED_S

@@ -1,4 +1,4 @@
-"""A node leaves: what lies only there is copied to those who own or count it, and what is lost is told."""
+"""Objects stored only on a departing node are copied to their owner or home node, and losses are reported."""
 
 import random
 from typing import Any
@@ -60,7 +60,7 @@ class Host:
         self.core.check()
 
     def answers(self) -> None:
-        """Both drivers have nothing there."""
+        """Make both drivers reply that they have nothing to evacuate."""
         for driver in (D, E):
             self.hear(driver, m.Evacuated(LEAVER, 0, 0))
 
@@ -90,7 +90,7 @@ def test_a_client_that_dies_is_not_waited_for(host: Host) -> None:
     assert host.said(GOING) == [m.Evacuated(LEAVER, 1, 0)]
 
 
-def test_a_node_copies_the_shared_objects_it_counts_and_they_outlive_the_leaver(host: Host) -> None:
+def test_home_node_copies_shared_objects_from_a_departing_node(host: Host) -> None:
     oid, inline = host.promote(1), host.promote(2, m.INLINE, b"x")
     elsewhere = host.promote(3, value=(9, 1000, FAR))
     host.hear(GOING, m.Leaving(LEAVER))
@@ -112,7 +112,7 @@ def test_a_node_copies_the_shared_objects_it_counts_and_they_outlive_the_leaver(
     assert host.did(DropCopies) == [DropCopies([oid], clean=True)]
 
 
-def test_an_object_that_cannot_be_copied_is_told_and_lost(host: Host) -> None:
+def test_object_that_cannot_be_copied_is_reported_as_lost(host: Host) -> None:
     oid = host.promote(1)
     host.hear(GOING, m.Leaving(LEAVER))
     host.answers()
@@ -137,7 +137,7 @@ def test_an_object_that_is_freed_meanwhile_is_neither_moved_nor_lost(host: Host)
     assert host.did(DropCopies) == [DropCopies([oid], clean=True)]
 
 
-def test_what_is_shared_after_the_leaver_said_so_or_left_is_copied_at_once(host: Host) -> None:
+def test_object_shared_after_the_departure_notice_is_copied_at_once(host: Host) -> None:
     host.hear(GOING, m.Leaving(LEAVER))
     host.answers()
     oid = object_id(D, 1)
@@ -157,7 +157,7 @@ def test_what_is_shared_after_the_leaver_said_so_or_left_is_copied_at_once(host:
     assert host.did(DropCopies) == [], "its owner's host keeps it, as it is all there is"
 
 
-def test_what_gets_its_value_while_clients_answer_is_waited_for(host: Host) -> None:
+def test_evacuation_waits_for_an_object_that_resolves_meanwhile(host: Host) -> None:
     oid = host.promote(1, m.PENDING, None)
     host.hear(GOING, m.Leaving(LEAVER))
     host.hear(D, m.Resolve([(oid, m.STORED, PLACE, [])]))
@@ -167,7 +167,7 @@ def test_what_gets_its_value_while_clients_answer_is_waited_for(host: Host) -> N
     assert host.said(GOING)[-1] == m.Evacuated(LEAVER, 1, 0)
 
 
-def test_a_leaver_that_dies_meanwhile_takes_with_it_what_is_not_here_yet(host: Host) -> None:
+def test_uncopied_objects_are_lost_if_the_departing_node_dies(host: Host) -> None:
     here, away = host.promote(1), host.promote(2)
     host.hear(GOING, m.Leaving(LEAVER))
     host.fetched(here)
@@ -203,7 +203,7 @@ def test_a_node_that_leaves_waits_for_all_members_that_live(host: Host) -> None:
     assert len(evacuation.report(0).notes) == 1
 
 
-def test_what_a_leaving_node_counts_for_others_is_told_as_lost(host: Host) -> None:
+def test_departing_node_reports_its_remotely_held_objects_as_lost(host: Host) -> None:
     inner = host.promote(1, m.INLINE, b"inner")
     outer = host.promote(2, m.INLINE, b"outer", inside=[inner])
     host.promote(3, m.INLINE, b"mine")
@@ -235,7 +235,7 @@ class Owner:
         self.core.check()
 
     def result(self, segment: int) -> Task:
-        """A task whose result lies where it ran."""
+        """Return a task whose result is stored on the departing node."""
         task = self.core.submission.submit(self.spec, b"args", None, 0, 0.0)
         self.hear(MAKER, m.Done([(task.seq, 0, m.STORED, (segment, 1000, MAKER))], [], []))
         return task
@@ -244,10 +244,10 @@ class Owner:
         return object_id(D, task.seq)
 
     def said(self) -> list[Any]:
-        """Return and forget what the node was told."""
-        found = [e.message for e in self.core.effects if isinstance(e, Send) and e.to == NODE]
+        """Return and clear the messages sent to the node."""
+        messages = [e.message for e in self.core.effects if isinstance(e, Send) and e.to == NODE]
         self.core.effects.clear()
-        return [message for message in found if not isinstance(message, m.Demand)]
+        return [message for message in messages if not isinstance(message, m.Demand)]
 
 
 @pytest.fixture
@@ -255,7 +255,7 @@ def owner() -> Owner:
     return Owner()
 
 
-def test_a_client_copies_its_results_that_lie_on_the_leaver_and_keeps_them(owner: Owner) -> None:
+def test_client_copies_and_keeps_its_results_from_a_departing_node(owner: Owner) -> None:
     task, shared = owner.result(7), owner.result(9)
     owner.core.nested.promote([shared])
     owner.said()
@@ -281,7 +281,7 @@ def test_a_client_says_what_it_could_not_copy(owner: Owner) -> None:
     assert owner.said()[-1] == m.Evacuated(LEAVER, 0, 1, "no room")
 
 
-def test_a_result_that_is_dropped_meanwhile_is_answered_all_the_same(owner: Owner) -> None:
+def test_evacuation_completes_if_a_result_is_dropped_meanwhile(owner: Owner) -> None:
     task, known = owner.result(7), owner.result(9)
     owner.core.places.localize([known])
     owner.hear(NODE, m.Pulled([(owner.oid(known), m.STORED, HERE)]))
@@ -294,7 +294,7 @@ def test_a_result_that_is_dropped_meanwhile_is_answered_all_the_same(owner: Owne
     assert m.ReleaseCopies([(owner.oid(task), True)]) in told
 
 
-def test_a_result_that_comes_after_the_message_is_copied_at_once(owner: Owner) -> None:
+def test_result_that_arrives_after_the_departure_notice_is_copied_at_once(owner: Owner) -> None:
     owner.hear(NODE, m.Leaving(LEAVER))
     owner.said()
     task = owner.result(7)
@@ -304,7 +304,7 @@ def test_a_result_that_comes_after_the_message_is_copied_at_once(owner: Owner) -
     assert owner.core.places.location(task) == (m.STORED, HERE)
 
 
-def test_a_client_that_loses_its_own_node_meanwhile_says_nothing_wrong(owner: Owner) -> None:
+def test_client_reports_the_loss_if_its_own_node_dies_during_evacuation(owner: Owner) -> None:
     owner.result(7)
     owner.hear(NODE, m.Leaving(LEAVER))
     owner.core.node_lost("the node is gone", 0.0)

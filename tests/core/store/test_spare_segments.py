@@ -3,7 +3,7 @@ from zmesh._core.timers import Timers
 
 
 class Rig:
-    """RecycledSegments of at most 100 bytes, and what they gave back."""
+    """RecycledSegments with a limit of 100 bytes, and a record of the dropped segments."""
 
     def __init__(self) -> None:
         self.timers = Timers()
@@ -11,7 +11,7 @@ class Rig:
         self.spare_segments = RecycledSegments(self.timers, 100, self.dropped.append)
 
 
-def test_a_spare_segment_is_taken_by_one_of_its_size() -> None:
+def test_spare_segment_is_reused_only_for_the_same_size() -> None:
     rig = Rig()
     assert rig.spare_segments.keep(1, 40, 0.0)
     assert rig.spare_segments.keep(2, 60, 0.0)
@@ -22,7 +22,7 @@ def test_a_spare_segment_is_taken_by_one_of_its_size() -> None:
     assert 2 not in rig.spare_segments
 
 
-def test_only_so_much_is_kept_as_there_is_room_for() -> None:
+def test_spare_segments_are_limited_in_total_size() -> None:
     rig = Rig()
     assert rig.spare_segments.keep(1, 60, 0.0)
     assert not rig.spare_segments.keep(2, 60, 0.0)
@@ -30,7 +30,7 @@ def test_only_so_much_is_kept_as_there_is_room_for() -> None:
     assert rig.spare_segments.keep(2, 60, 0.0)
 
 
-def test_what_is_not_needed_for_long_goes_the_oldest_first() -> None:
+def test_unused_segments_expire_oldest_first() -> None:
     rig = Rig()
     rig.spare_segments.keep(1, 10, 0.0)
     rig.spare_segments.keep(2, 10, 20.0)
@@ -46,7 +46,7 @@ def test_what_is_not_needed_for_long_goes_the_oldest_first() -> None:
     assert rig.dropped == [1, 2, 3]
 
 
-def test_one_that_was_taken_meanwhile_is_not_dropped() -> None:
+def test_reused_segment_does_not_expire() -> None:
     rig = Rig()
     rig.spare_segments.keep(1, 10, 0.0)
     rig.spare_segments.take(10)
@@ -57,7 +57,7 @@ def test_one_that_was_taken_meanwhile_is_not_dropped() -> None:
     assert rig.dropped == [2]
 
 
-def test_all_go_when_the_store_is_full() -> None:
+def test_clear_drops_all_segments() -> None:
     rig = Rig()
     for segment in (1, 2, 3):
         rig.spare_segments.keep(segment, 10, 0.0)
@@ -67,7 +67,7 @@ def test_all_go_when_the_store_is_full() -> None:
     assert rig.spare_segments.keep(4, 100, 0.0)
 
 
-def test_to_give_one_back_may_bring_about_that_the_others_go() -> None:
+def test_drop_callback_may_reenter_clear() -> None:
     dropped: list[int] = []
 
     def drop(segment: int) -> None:

@@ -1,4 +1,4 @@
-"""A full store: who goes to disk, who waits for whom, and what comes back."""
+"""A full object store: which segments are spilled and restored, and which requests wait or are refused."""
 
 import random
 from typing import Any
@@ -30,545 +30,545 @@ A, B = b"a" * 16, b"b" * 16
 PLENTY = 1 << 40
 
 
-class Desk:
-    """A store of 100 bytes. `said` is what was asked for since last time."""
+class Harness:
+    """A store of 100 bytes that records its orders and its replies to requests."""
 
     def __init__(self, disk_bytes_max: int = PLENTY, capacity: int = 100) -> None:
         self.orders: list[Any] = []
         self.store = Spilling(capacity, disk_bytes_max, self.orders)
-        self.told: list[Any] = []
+        self.replies: list[Any] = []
 
-    def said(self) -> list[Any]:
+    def take_orders(self) -> list[Any]:
         taken, self.orders[:] = self.orders[:], []
         self.store.check()
         return taken
 
     def ask(self, name: str, nbytes: int, now: float = 0.0, peer: bytes = A) -> int:
-        return self.store.room(nbytes, peer, now, lambda why, text: self.told.append((name, why, text)))
+        return self.store.room(nbytes, peer, now, lambda why, text: self.replies.append((name, why, text)))
 
     def put(self, segment: int, size: int, now: float = 0.0, peer: bytes = A) -> None:
         self.store.room(size, peer, now, lambda why, text: None if why else self.store.add(segment, size, [peer], now))
 
     def open(self, segment: int, now: float = 0.0, peer: bytes = B) -> None:
-        self.store.open(segment, peer, now, lambda why, text: self.told.append((segment, why, text)))
+        self.store.open(segment, peer, now, lambda why, text: self.replies.append((segment, why, text)))
 
     def spill(self, segment: int, now: float = 0.0) -> None:
-        """Carry a segment that was chosen, and is not mapped any more, to disk."""
+        """Complete the write and eviction of a selected, unmapped segment."""
         assert self.orders.pop(0) == WriteOut(segment, 40)
         self.store.wrote(segment, 40, "", now)
-        assert self.said() == [Evict(segment)]
+        assert self.take_orders() == [Evict(segment)]
 
 
-def full() -> Desk:
-    """Return a desk with two segments of 40, A's, in memory."""
-    desk = Desk()
-    desk.put(1, 40)
-    desk.put(2, 40)
-    assert desk.said() == []
-    return desk
+def full() -> Harness:
+    """Return a store with two resident segments of 40 bytes, both mapped by A."""
+    harness = Harness()
+    harness.put(1, 40)
+    harness.put(2, 40)
+    assert harness.take_orders() == []
+    return harness
 
 
-def one_on_disk() -> Desk:
-    desk = full()
-    desk.put(3, 40)
-    assert desk.said() == [AskUnmap(A, [1])]
-    desk.store.closed(A, 1, 0, 0.0)
-    desk.spill(1)
-    assert [desk.store.state(one) for one in (1, 2, 3)] == [SPILLED, RESIDENT, RESIDENT]
-    desk.store.look(0.0)
-    return desk
+def one_on_disk() -> Harness:
+    harness = full()
+    harness.put(3, 40)
+    assert harness.take_orders() == [AskUnmap(A, [1])]
+    harness.store.closed(A, 1, 0, 0.0)
+    harness.spill(1)
+    assert [harness.store.state(one) for one in (1, 2, 3)] == [SPILLED, RESIDENT, RESIDENT]
+    harness.store.look(0.0)
+    return harness
 
 
-def test_what_fits_is_let_in_at_once() -> None:
-    desk = Desk()
-    assert desk.ask("one", 100) == 0
-    assert desk.told == [("one", "", "")]
-    assert not desk.store.wants_trim
+def test_request_that_fits_is_granted_at_once() -> None:
+    harness = Harness()
+    assert harness.ask("one", 100) == 0
+    assert harness.replies == [("one", "", "")]
+    assert not harness.store.wants_trim
 
 
-def test_without_a_disk_what_does_not_fit_is_refused_at_once() -> None:
-    desk = Desk(disk_bytes_max=0)
-    desk.put(1, 60)
-    desk.ask("big", 60)
-    assert desk.told == [("big", FULL, "")]
-    assert desk.said() == []
-    assert desk.store.wants_trim
-    assert desk.store.due(0.0) is None
+def test_full_store_refuses_at_once_if_spilling_is_disabled() -> None:
+    harness = Harness(disk_bytes_max=0)
+    harness.put(1, 60)
+    harness.ask("big", 60)
+    assert harness.replies == [("big", FULL, "")]
+    assert harness.take_orders() == []
+    assert harness.store.wants_trim
+    assert harness.store.due(0.0) is None
 
 
-def test_what_can_never_fit_is_refused_at_once() -> None:
-    desk = full()
-    desk.ask("huge", 101)
-    assert desk.told == [("huge", FULL, "")]
-    assert desk.said() == []
+def test_request_larger_than_the_store_is_refused_at_once() -> None:
+    harness = full()
+    harness.ask("huge", 101)
+    assert harness.replies == [("huge", FULL, "")]
+    assert harness.take_orders() == []
 
 
-def test_the_coldest_goes_when_a_process_waits_for_its_room() -> None:
-    desk = full()
-    desk.open(1)
-    desk.ask("new", 60)
-    assert desk.said() == [AskUnmap(A, [2])]
-    assert desk.told == [(1, "", "")]
-    desk.store.closed(A, 2, 33, 0.0)
-    assert desk.said() == [WriteOut(2, 33)]
-    desk.store.wrote(2, 30, "", 0.0)
-    assert desk.said() == [Evict(2)]
-    assert desk.told[1:] == [("new", "", "")]
-    assert (desk.store.used_bytes, desk.store.disk_bytes, desk.store.spilled) == (40, 30, 1)
+def test_coldest_segment_is_spilled_for_a_waiting_request() -> None:
+    harness = full()
+    harness.open(1)
+    harness.ask("new", 60)
+    assert harness.take_orders() == [AskUnmap(A, [2])]
+    assert harness.replies == [(1, "", "")]
+    harness.store.closed(A, 2, 33, 0.0)
+    assert harness.take_orders() == [WriteOut(2, 33)]
+    harness.store.wrote(2, 30, "", 0.0)
+    assert harness.take_orders() == [Evict(2)]
+    assert harness.replies[1:] == [("new", "", "")]
+    assert (harness.store.used_bytes, harness.store.disk_bytes, harness.store.spilled) == (40, 30, 1)
 
 
-def test_it_goes_only_when_no_process_maps_it() -> None:
-    desk = full()
-    desk.open(1)
-    desk.open(2)
-    desk.ask("new", 60)
-    assert desk.said() == [AskUnmap(A, [1]), AskUnmap(B, [1])]
-    desk.store.closed(A, 1, 40, 0.0)
-    assert desk.said() == []
-    desk.store.closed(B, 1, 0, 0.0)
-    desk.spill(1)
-    assert desk.told[-1] == ("new", "", "")
+def test_segment_is_spilled_only_when_no_process_maps_it() -> None:
+    harness = full()
+    harness.open(1)
+    harness.open(2)
+    harness.ask("new", 60)
+    assert harness.take_orders() == [AskUnmap(A, [1]), AskUnmap(B, [1])]
+    harness.store.closed(A, 1, 40, 0.0)
+    assert harness.take_orders() == []
+    harness.store.closed(B, 1, 0, 0.0)
+    harness.spill(1)
+    assert harness.replies[-1] == ("new", "", "")
 
 
-def test_above_a_share_of_the_store_cold_ones_go_before_a_process_waits() -> None:
-    desk = full()
-    desk.store.reserve(20, 0.0)
-    assert desk.said() == [AskUnmap(A, [1])]
-    assert desk.store.due(0.0) is not None
+def test_spilling_starts_above_the_threshold_without_a_waiting_request() -> None:
+    harness = full()
+    harness.store.reserve(20, 0.0)
+    assert harness.take_orders() == [AskUnmap(A, [1])]
+    assert harness.store.due(0.0) is not None
 
 
-def test_one_that_is_read_stays_and_the_next_goes() -> None:
-    desk = full()
-    desk.ask("new", 60, peer=b"")
-    assert desk.said() == [AskUnmap(A, [1])]
-    desk.store.busy(A, 1, 0.0)
-    assert desk.said() == [AskUnmap(A, [2])]
-    desk.store.busy(A, 2, 0.0)
-    desk.store.busy(A, 2, 0.0)
-    assert desk.said() == []
-    desk.store.look(BUSY_S / 2)
-    assert desk.said() == []
-    desk.store.look(BUSY_S)
-    assert desk.said() == [AskUnmap(A, [1])]
+def test_busy_segment_is_skipped_for_the_next_coldest() -> None:
+    harness = full()
+    harness.ask("new", 60, peer=b"")
+    assert harness.take_orders() == [AskUnmap(A, [1])]
+    harness.store.busy(A, 1, 0.0)
+    assert harness.take_orders() == [AskUnmap(A, [2])]
+    harness.store.busy(A, 2, 0.0)
+    harness.store.busy(A, 2, 0.0)
+    assert harness.take_orders() == []
+    harness.store.look(BUSY_S / 2)
+    assert harness.take_orders() == []
+    harness.store.look(BUSY_S)
+    assert harness.take_orders() == [AskUnmap(A, [1])]
 
 
-def test_one_that_is_read_is_asked_for_ever_more_rarely() -> None:
-    desk = Desk()
-    desk.put(1, 90)
+def test_unmap_requests_for_a_busy_segment_back_off() -> None:
+    harness = Harness()
+    harness.put(1, 90)
     asked = []
     for tick in range(4000):
         now = tick * 0.05
-        desk.store.look(now)
-        for order in desk.said():
+        harness.store.look(now)
+        for order in harness.take_orders():
             assert order == AskUnmap(A, [1])
             asked.append(now)
-            desk.store.busy(A, 1, now)
+            harness.store.busy(A, 1, now)
     assert 8 <= len(asked) <= 12
 
 
-def test_while_a_process_waits_it_is_asked_for_again_and_again() -> None:
-    desk = Desk()
-    desk.put(1, 40)
-    desk.put(2, 40)
+def test_unmap_requests_do_not_back_off_while_a_request_waits() -> None:
+    harness = Harness()
+    harness.put(1, 40)
+    harness.put(2, 40)
     asked = 0
     for tick in range(100):
         now = tick * 0.05
         if tick % 10 == 0:
-            desk.ask("new", 60, now, peer=b"")
-        desk.store.look(now)
-        for order in desk.said():
+            harness.ask("new", 60, now, peer=b"")
+        harness.store.look(now)
+        for order in harness.take_orders():
             asked += len(order.segments)
             for segment in order.segments:
-                desk.store.busy(A, segment, now)
+                harness.store.busy(A, segment, now)
     assert asked >= 2 * 15
 
 
 def test_a_process_that_does_not_answer_is_not_waited_for() -> None:
-    desk = full()
-    desk.ask("new", 20 + 1)
-    assert desk.said() == [AskUnmap(A, [1])]
-    desk.store.look(ASK_S / 2)
-    assert desk.said() == []
-    desk.store.look(ASK_S)
-    assert desk.said() == [AskUnmap(A, [2])]
-    desk.store.closed(A, 1, 0, ASK_S)  # late, and still true
-    desk.store.busy(A, 2, ASK_S)
-    assert desk.said() == []
-    desk.store.look(ASK_S + BUSY_S)
-    assert desk.said() == [WriteOut(1, 40)]
+    harness = full()
+    harness.ask("new", 20 + 1)
+    assert harness.take_orders() == [AskUnmap(A, [1])]
+    harness.store.look(ASK_S / 2)
+    assert harness.take_orders() == []
+    harness.store.look(ASK_S)
+    assert harness.take_orders() == [AskUnmap(A, [2])]
+    harness.store.closed(A, 1, 0, ASK_S)  # a late reply still counts
+    harness.store.busy(A, 2, ASK_S)
+    assert harness.take_orders() == []
+    harness.store.look(ASK_S + BUSY_S)
+    assert harness.take_orders() == [WriteOut(1, 40)]
 
 
-def test_a_new_one_comes_over_the_books_while_all_is_in_use_and_goes_next() -> None:
-    """A program that keeps all its arrays could neither put another one nor have a task return one."""
-    desk = full()
-    desk.ask("new", 60)
-    desk.said()
+def test_new_segment_overcommits_a_busy_store_and_is_spilled_next() -> None:
+    """Otherwise a program that keeps all its arrays could neither put another nor have a task return one."""
+    harness = full()
+    harness.ask("new", 60)
+    harness.take_orders()
     for segment in (1, 2):
-        desk.store.busy(A, segment, 0.0)
-    desk.store.look(0.0)
-    desk.said()
-    assert desk.told == [("new", "", "")]
-    desk.store.add(3, 60, [A], 0.0)
-    assert desk.said() == [AskUnmap(A, [3])]
-    desk.ask("next", 10)
-    desk.store.look(0.0)
-    assert len(desk.told) == 1
+        harness.store.busy(A, segment, 0.0)
+    harness.store.look(0.0)
+    harness.take_orders()
+    assert harness.replies == [("new", "", "")]
+    harness.store.add(3, 60, [A], 0.0)
+    assert harness.take_orders() == [AskUnmap(A, [3])]
+    harness.ask("next", 10)
+    harness.store.look(0.0)
+    assert len(harness.replies) == 1
 
 
-def test_a_process_that_takes_a_copy_does_not_wait_for_what_is_in_use() -> None:
-    desk = one_on_disk()
-    desk.store.open(1, B, 0.0, lambda why, text: desk.told.append((1, why, text)), copies=True)
-    desk.said()
+def test_reader_that_accepts_a_private_copy_does_not_wait_for_busy_segments() -> None:
+    harness = one_on_disk()
+    harness.store.open(1, B, 0.0, lambda why, text: harness.replies.append((1, why, text)), copies=True)
+    harness.take_orders()
     for segment in (2, 3):
-        desk.store.busy(A, segment, 0.0)
-    desk.store.look(0.0)
-    assert desk.told == [(1, FULL, "")]
-    assert desk.store.state(1) == SPILLED
+        harness.store.busy(A, segment, 0.0)
+    harness.store.look(0.0)
+    assert harness.replies == [(1, FULL, "")]
+    assert harness.store.state(1) == SPILLED
 
 
-def test_a_process_that_waits_in_vain_is_refused() -> None:
-    desk = full()
-    desk.ask("new", 60, peer=b"")
-    desk.store.busy(A, 1, 0.0)
-    desk.store.busy(A, 2, 0.0)
-    desk.store.look(FULL_WAIT_S / 2)
-    assert desk.told == []
-    desk.store.look(FULL_WAIT_S)
-    assert desk.told == [("new", FULL, "")]
+def test_request_for_space_is_refused_after_a_timeout() -> None:
+    harness = full()
+    harness.ask("new", 60, peer=b"")
+    harness.store.busy(A, 1, 0.0)
+    harness.store.busy(A, 2, 0.0)
+    harness.store.look(FULL_WAIT_S / 2)
+    assert harness.replies == []
+    harness.store.look(FULL_WAIT_S)
+    assert harness.replies == [("new", FULL, "")]
 
 
-def test_a_process_that_maps_something_is_refused_first_and_the_others_may_get_that() -> None:
-    """Tasks that had some of their arguments, and waited for room for the others, waited for each other."""
-    desk = one_on_disk()
-    desk.ask("has nothing", 60, peer=B)
-    desk.open(1, peer=A)
+def test_process_that_maps_segments_is_refused_first() -> None:
+    """Otherwise tasks that each hold some of their arguments, and need space for the rest, would deadlock."""
+    harness = one_on_disk()
+    harness.ask("has nothing", 60, peer=B)
+    harness.open(1, peer=A)
     for segment in (2, 3):
-        desk.store.busy(A, segment, 0.0)
-    desk.store.look(FULL_WAIT_S)
-    assert desk.told == [(1, FULL, "")]
-    desk.store.look(FULL_WAIT_S)
-    assert len(desk.told) == 1
-    desk.said()
-    desk.store.closed(A, 2, 40, FULL_WAIT_S)
-    desk.spill(2)
-    assert desk.told[1:] == [("has nothing", "", "")]
+        harness.store.busy(A, segment, 0.0)
+    harness.store.look(FULL_WAIT_S)
+    assert harness.replies == [(1, FULL, "")]
+    harness.store.look(FULL_WAIT_S)
+    assert len(harness.replies) == 1
+    harness.take_orders()
+    harness.store.closed(A, 2, 40, FULL_WAIT_S)
+    harness.spill(2)
+    assert harness.replies[1:] == [("has nothing", "", "")]
 
 
-def test_all_processes_that_wait_in_vain_are_refused_one_by_one() -> None:
-    desk = full()
+def test_overdue_requests_are_refused_one_at_a_time() -> None:
+    harness = full()
     for name in ("one", "two", "three"):
-        desk.ask(name, 60, peer=b"")
+        harness.ask(name, 60, peer=b"")
     for tries in range(3):
         now = FULL_WAIT_S + tries * (REFUSE_S + 0.01)
         for segment in (1, 2):
-            desk.store.busy(A, segment, now)
-        desk.store.look(now)
-    assert [name for name, _, _ in desk.told] == ["one", "two", "three"]
+            harness.store.busy(A, segment, now)
+        harness.store.look(now)
+    assert [name for name, _, _ in harness.replies] == ["one", "two", "three"]
 
 
 def test_no_process_is_refused_while_something_is_written() -> None:
-    desk = full()
-    desk.ask("new", 100)
-    desk.store.closed(A, 1, 0, 0.0)
-    desk.store.look(10 * FULL_WAIT_S)
-    assert desk.told == []
-    assert [order for order in desk.said() if isinstance(order, WriteOut)] == [WriteOut(1, 40)]
+    harness = full()
+    harness.ask("new", 100)
+    harness.store.closed(A, 1, 0, 0.0)
+    harness.store.look(10 * FULL_WAIT_S)
+    assert harness.replies == []
+    assert [order for order in harness.take_orders() if isinstance(order, WriteOut)] == [WriteOut(1, 40)]
 
 
-def test_requests_are_let_in_in_the_order_they_came() -> None:
-    desk = full()
-    desk.ask("big", 90)
-    small = desk.ask("small", 10)
+def test_requests_are_granted_in_arrival_order() -> None:
+    harness = full()
+    harness.ask("big", 90)
+    small = harness.ask("small", 10)
     assert small
-    desk.said()
-    desk.store.drop(1, 0.0)
-    assert desk.told == []
-    desk.store.drop(2, 0.0)
-    assert [name for name, _, _ in desk.told] == ["big", "small"]
+    harness.take_orders()
+    harness.store.drop(1, 0.0)
+    assert harness.replies == []
+    harness.store.drop(2, 0.0)
+    assert [name for name, _, _ in harness.replies] == ["big", "small"]
 
 
 def test_a_withdrawn_request_takes_no_room() -> None:
-    desk = full()
-    number = desk.ask("new", 60)
-    desk.store.withdraw(number)
-    desk.store.withdraw(number)
-    desk.store.drop(1, 0.0)
-    assert desk.told == []
+    harness = full()
+    number = harness.ask("new", 60)
+    harness.store.withdraw(number)
+    harness.store.withdraw(number)
+    harness.store.drop(1, 0.0)
+    assert harness.replies == []
 
 
 def test_a_dead_process_maps_nothing_and_waits_for_nothing() -> None:
-    desk = full()
-    desk.open(1, peer=B)
-    desk.ask("his", 60, peer=B)
-    desk.ask("mine", 60, peer=A)
-    desk.said()
-    desk.store.closed(A, 1, 0, 0.0)
-    desk.store.process_gone(B, 0.0)
-    desk.spill(1)
-    assert [name for name, _, _ in desk.told] == [1, "mine"]
+    harness = full()
+    harness.open(1, peer=B)
+    harness.ask("his", 60, peer=B)
+    harness.ask("mine", 60, peer=A)
+    harness.take_orders()
+    harness.store.closed(A, 1, 0, 0.0)
+    harness.store.process_gone(B, 0.0)
+    harness.spill(1)
+    assert [name for name, _, _ in harness.replies] == [1, "mine"]
 
 
 @pytest.mark.parametrize("has_room", [False, True])
-def test_one_that_comes_back_is_not_mapped_by_a_process_that_died_meanwhile(has_room: bool) -> None:
-    """Nobody would ever say that he unmaps it."""
-    desk = one_on_disk()
+def test_restored_segment_is_not_mapped_by_a_process_that_died_meanwhile(has_room: bool) -> None:
+    """The dead process would never report that it has unmapped the segment."""
+    harness = one_on_disk()
     if has_room:
-        desk.store.drop(2, 0.0)
-    desk.said()
-    desk.open(1, peer=B)
-    assert desk.store.state(1) == READING
-    desk.store.process_gone(B, 0.0)
+        harness.store.drop(2, 0.0)
+    harness.take_orders()
+    harness.open(1, peer=B)
+    assert harness.store.state(1) == READING
+    harness.store.process_gone(B, 0.0)
     if has_room:
-        desk.store.restored(1, "", 0.0)
-        assert desk.store.reusable(1, B) is False
-    assert desk.store.state(1) == (RESIDENT if has_room else SPILLED)
-    assert desk.told == []
-    desk.said()
+        harness.store.restored(1, "", 0.0)
+        assert harness.store.reusable(1, B) is False
+    assert harness.store.state(1) == (RESIDENT if has_room else SPILLED)
+    assert harness.replies == []
+    harness.take_orders()
 
 
-def test_a_process_that_opens_one_on_disk_waits_until_it_is_back() -> None:
-    desk = one_on_disk()
-    desk.store.drop(2, 0.0)
-    desk.open(1)
-    desk.open(1, peer=A)
-    assert desk.said() == [ReadBack(1, 40)]
-    assert desk.store.state(1) == READING
-    assert desk.told == []
-    desk.store.restored(1, "", 0.0)
-    assert desk.told == [(1, "", ""), (1, "", "")]
-    assert desk.store.state(1) == RESIDENT
-    assert desk.store.reusable(1, B)
-    assert desk.said() == []
+def test_opening_a_spilled_segment_waits_until_it_is_restored() -> None:
+    harness = one_on_disk()
+    harness.store.drop(2, 0.0)
+    harness.open(1)
+    harness.open(1, peer=A)
+    assert harness.take_orders() == [ReadBack(1, 40)]
+    assert harness.store.state(1) == READING
+    assert harness.replies == []
+    harness.store.restored(1, "", 0.0)
+    assert harness.replies == [(1, "", ""), (1, "", "")]
+    assert harness.store.state(1) == RESIDENT
+    assert harness.store.reusable(1, B)
+    assert harness.take_orders() == []
 
 
-def test_one_that_comes_back_waits_for_room_like_all_others() -> None:
-    desk = one_on_disk()
-    desk.open(1)
-    assert desk.said() == [AskUnmap(A, [2])]
-    desk.store.closed(A, 2, 40, 0.0)
-    assert desk.said() == [WriteOut(2, 40)]
-    desk.store.wrote(2, 40, "", 0.0)
-    assert desk.said() == [Evict(2), ReadBack(1, 40)]
+def test_restore_waits_for_space_like_other_requests() -> None:
+    harness = one_on_disk()
+    harness.open(1)
+    assert harness.take_orders() == [AskUnmap(A, [2])]
+    harness.store.closed(A, 2, 40, 0.0)
+    assert harness.take_orders() == [WriteOut(2, 40)]
+    harness.store.wrote(2, 40, "", 0.0)
+    assert harness.take_orders() == [Evict(2), ReadBack(1, 40)]
 
 
-def test_one_that_is_read_without_a_mapping_stays_for_the_next_read() -> None:
-    desk = one_on_disk()
-    desk.store.drop(2, 0.0)
-    desk.store.drop(3, 0.0)
-    desk.open(1, peer=b"")
-    desk.said()
-    desk.store.restored(1, "", 0.0)
-    desk.open(1, peer=b"")
-    desk.store.reserve(60, 0.0)
-    assert desk.said() == []
-    assert desk.store.due(0.0) == BUSY_S
-    desk.store.look(BUSY_S)
-    assert desk.said() == [Evict(1)]
+def test_segment_read_without_a_mapping_stays_for_the_next_read() -> None:
+    harness = one_on_disk()
+    harness.store.drop(2, 0.0)
+    harness.store.drop(3, 0.0)
+    harness.open(1, peer=b"")
+    harness.take_orders()
+    harness.store.restored(1, "", 0.0)
+    harness.open(1, peer=b"")
+    harness.store.reserve(60, 0.0)
+    assert harness.take_orders() == []
+    assert harness.store.due(0.0) == BUSY_S
+    harness.store.look(BUSY_S)
+    assert harness.take_orders() == [Evict(1)]
 
 
-def test_one_that_came_back_goes_again_without_being_written() -> None:
-    desk = one_on_disk()
-    desk.store.drop(2, 0.0)
-    desk.open(1)
-    desk.said()
-    desk.store.restored(1, "", 0.0)
-    desk.ask("new", 60, BUSY_S)
-    assert desk.said() == [AskUnmap(A, [3])]
-    desk.store.busy(A, 3, BUSY_S)
-    assert desk.said() == [AskUnmap(B, [1])]
-    desk.store.closed(B, 1, 0, BUSY_S)
-    assert desk.said() == [Evict(1)]
-    assert desk.told[-1] == ("new", "", "")
+def test_restored_segment_is_evicted_without_another_write() -> None:
+    harness = one_on_disk()
+    harness.store.drop(2, 0.0)
+    harness.open(1)
+    harness.take_orders()
+    harness.store.restored(1, "", 0.0)
+    harness.ask("new", 60, BUSY_S)
+    assert harness.take_orders() == [AskUnmap(A, [3])]
+    harness.store.busy(A, 3, BUSY_S)
+    assert harness.take_orders() == [AskUnmap(B, [1])]
+    harness.store.closed(B, 1, 0, BUSY_S)
+    assert harness.take_orders() == [Evict(1)]
+    assert harness.replies[-1] == ("new", "", "")
 
 
-def test_one_that_finds_no_room_to_come_back_stays_on_disk() -> None:
-    desk = one_on_disk()
-    desk.open(1)
-    desk.said()
-    desk.store.busy(A, 2, 0.0)
-    desk.store.busy(A, 3, 0.0)
-    desk.said()
-    desk.store.look(FULL_WAIT_S)
-    assert desk.told == [(1, FULL, "")]
-    assert desk.store.state(1) == SPILLED
+def test_segment_stays_on_disk_if_there_is_no_space_to_restore_it() -> None:
+    harness = one_on_disk()
+    harness.open(1)
+    harness.take_orders()
+    harness.store.busy(A, 2, 0.0)
+    harness.store.busy(A, 3, 0.0)
+    harness.take_orders()
+    harness.store.look(FULL_WAIT_S)
+    assert harness.replies == [(1, FULL, "")]
+    assert harness.store.state(1) == SPILLED
 
 
 def test_a_damaged_file_loses_that_object_only() -> None:
-    desk = one_on_disk()
-    desk.store.drop(2, 0.0)
-    desk.open(1)
-    desk.said()
-    desk.store.restored(1, "its file is too short", 0.0)
-    assert desk.said() == [DropFile(1)]
-    desk.open(1)
-    desk.open(3)
-    assert desk.told == [(1, GONE, "its file is too short")] * 2 + [(3, "", "")]
-    assert desk.store.state(1) == LOST
-    assert (desk.store.used_bytes, desk.store.disk_bytes) == (40, 0)
-    assert desk.store.drop(1, 0.0)
-    assert desk.store.used_bytes == 40
+    harness = one_on_disk()
+    harness.store.drop(2, 0.0)
+    harness.open(1)
+    harness.take_orders()
+    harness.store.restored(1, "its file is too short", 0.0)
+    assert harness.take_orders() == [DropFile(1)]
+    harness.open(1)
+    harness.open(3)
+    assert harness.replies == [(1, GONE, "its file is too short")] * 2 + [(3, "", "")]
+    assert harness.store.state(1) == LOST
+    assert (harness.store.used_bytes, harness.store.disk_bytes) == (40, 0)
+    assert harness.store.drop(1, 0.0)
+    assert harness.store.used_bytes == 40
 
 
-def test_a_host_without_memory_loses_nothing() -> None:
-    desk = one_on_disk()
-    desk.store.drop(2, 0.0)
-    desk.open(1)
-    desk.said()
-    desk.store.restored(1, "no memory", 0.0, damaged=False)
-    assert desk.told == [(1, FULL, "no memory")]
-    assert desk.store.state(1) == SPILLED
-    desk.open(1)
-    assert desk.said() == [ReadBack(1, 40)]
+def test_restore_that_runs_out_of_memory_can_be_retried() -> None:
+    harness = one_on_disk()
+    harness.store.drop(2, 0.0)
+    harness.open(1)
+    harness.take_orders()
+    harness.store.restored(1, "no memory", 0.0, damaged=False)
+    assert harness.replies == [(1, FULL, "no memory")]
+    assert harness.store.state(1) == SPILLED
+    harness.open(1)
+    assert harness.take_orders() == [ReadBack(1, 40)]
 
 
-def test_one_that_is_opened_while_it_is_written_stays() -> None:
-    desk = full()
-    desk.ask("new", 30)
-    desk.store.closed(A, 1, 0, 0.0)
-    desk.open(1)
-    assert desk.told == [(1, "", "")]
-    assert desk.said() == [AskUnmap(A, [1]), WriteOut(1, 40)]
-    desk.store.wrote(1, 40, "", 0.0)
-    assert desk.store.state(1) == RESIDENT
-    desk.store.look(0.1)
-    assert desk.said() == [AskUnmap(A, [2])]
+def test_segment_opened_during_its_write_stays_in_memory() -> None:
+    harness = full()
+    harness.ask("new", 30)
+    harness.store.closed(A, 1, 0, 0.0)
+    harness.open(1)
+    assert harness.replies == [(1, "", "")]
+    assert harness.take_orders() == [AskUnmap(A, [1]), WriteOut(1, 40)]
+    harness.store.wrote(1, 40, "", 0.0)
+    assert harness.store.state(1) == RESIDENT
+    harness.store.look(0.1)
+    assert harness.take_orders() == [AskUnmap(A, [2])]
 
 
-def test_one_that_is_held_stays() -> None:
-    desk = Desk()
-    desk.store.add(1, 40, [], 0.0, held=True)
-    desk.put(2, 40)
-    desk.ask("new", 60)
-    assert desk.said() == [AskUnmap(A, [2])]
-    desk.store.busy(A, 2, 0.0)
-    desk.store.unhold(1, 0.0)
-    assert desk.said() == [WriteOut(1, 40)]
-    desk.store.hold(1)
-    desk.store.wrote(1, 40, "", 0.0)
-    assert desk.store.state(1) == RESIDENT
-    desk.store.unhold(7, 0.0)
-    assert not desk.store.reusable(1, A)
+def test_pinned_segment_stays_in_memory() -> None:
+    harness = Harness()
+    harness.store.add(1, 40, [], 0.0, held=True)
+    harness.put(2, 40)
+    harness.ask("new", 60)
+    assert harness.take_orders() == [AskUnmap(A, [2])]
+    harness.store.busy(A, 2, 0.0)
+    harness.store.unhold(1, 0.0)
+    assert harness.take_orders() == [WriteOut(1, 40)]
+    harness.store.hold(1)
+    harness.store.wrote(1, 40, "", 0.0)
+    assert harness.store.state(1) == RESIDENT
+    harness.store.unhold(7, 0.0)
+    assert not harness.store.reusable(1, A)
 
 
 @pytest.mark.parametrize("when", ["waiting", "reading", "writing", "spilled"])
-def test_one_that_is_dropped_leaves_nothing(when: str) -> None:
-    desk = full() if when == "writing" else one_on_disk()
+def test_dropped_segment_leaks_nothing(when: str) -> None:
+    harness = full() if when == "writing" else one_on_disk()
     if when == "reading":
-        desk.store.drop(2, 0.0)
+        harness.store.drop(2, 0.0)
     if when == "writing":
-        desk.ask("new", 30)
-        desk.store.closed(A, 1, 0, 0.0)
+        harness.ask("new", 30)
+        harness.store.closed(A, 1, 0, 0.0)
     elif when != "spilled":
-        desk.open(1)
-    assert desk.store.drop(1, 0.0) == (when in ("waiting", "spilled"))
-    desk.said()
+        harness.open(1)
+    assert harness.store.drop(1, 0.0) == (when in ("waiting", "spilled"))
+    harness.take_orders()
     if when == "reading":
-        assert desk.told == [(1, GONE, "the node released it")]
-        desk.open(1)
-        assert desk.told[1][1] == GONE
-        desk.store.restored(1, "", 0.0)
+        assert harness.replies == [(1, GONE, "the node released it")]
+        harness.open(1)
+        assert harness.replies[1][1] == GONE
+        harness.store.restored(1, "", 0.0)
     elif when == "writing":
-        desk.store.wrote(1, 40, "", 0.0)
-        assert desk.told == [("new", "", "")]
-    assert desk.store.state(1) == ""
-    assert desk.store.disk_bytes == (40 if when == "waiting" else 0)  # of the one that was to make room for it
-    assert desk.store.used_bytes == {"waiting": 80, "reading": 40, "writing": 40, "spilled": 80}[when]
-    desk.open(1)
-    assert desk.told[-1][1] == GONE
-    desk.said()
+        harness.store.wrote(1, 40, "", 0.0)
+        assert harness.replies == [("new", "", "")]
+    assert harness.store.state(1) == ""
+    assert harness.store.disk_bytes == (40 if when == "waiting" else 0)  # reserved for the segment chosen to make space
+    assert harness.store.used_bytes == {"waiting": 80, "reading": 40, "writing": 40, "spilled": 80}[when]
+    harness.open(1)
+    assert harness.replies[-1][1] == GONE
+    harness.take_orders()
 
 
-def test_a_disk_in_trouble_is_left_alone_for_a_while_and_named() -> None:
-    desk = full()
-    desk.ask("new", 60)
-    desk.said()
-    desk.store.closed(A, 1, 0, 0.0)
-    desk.said()
-    desk.store.wrote(1, 0, "the disk is full", 0.0)
-    assert desk.said() == []
-    assert not desk.store.reserve(40, 0.0)
-    desk.store.look(TROUBLE_S / 2)
-    assert desk.said() == []
-    assert desk.store.due(0.0) is not None
-    desk.store.look(TROUBLE_S)
-    assert desk.said() == [WriteOut(1, 40)]
-    desk.store.wrote(1, 0, "the disk is full", TROUBLE_S)
-    desk.store.look(FULL_WAIT_S)
-    assert desk.said() == [WriteOut(1, 40)]
-    desk.store.wrote(1, 0, "the disk is full", FULL_WAIT_S)
-    desk.store.look(FULL_WAIT_S)
-    assert desk.told == [("new", SPILL, "the disk is full")]
-    assert desk.store.disk_bytes == 0
-    assert desk.store.state(1) == RESIDENT
+def test_disk_error_pauses_spilling_and_is_reported() -> None:
+    harness = full()
+    harness.ask("new", 60)
+    harness.take_orders()
+    harness.store.closed(A, 1, 0, 0.0)
+    harness.take_orders()
+    harness.store.wrote(1, 0, "the disk is full", 0.0)
+    assert harness.take_orders() == []
+    assert not harness.store.reserve(40, 0.0)
+    harness.store.look(TROUBLE_S / 2)
+    assert harness.take_orders() == []
+    assert harness.store.due(0.0) is not None
+    harness.store.look(TROUBLE_S)
+    assert harness.take_orders() == [WriteOut(1, 40)]
+    harness.store.wrote(1, 0, "the disk is full", TROUBLE_S)
+    harness.store.look(FULL_WAIT_S)
+    assert harness.take_orders() == [WriteOut(1, 40)]
+    harness.store.wrote(1, 0, "the disk is full", FULL_WAIT_S)
+    harness.store.look(FULL_WAIT_S)
+    assert harness.replies == [("new", SPILL, "the disk is full")]
+    assert harness.store.disk_bytes == 0
+    assert harness.store.state(1) == RESIDENT
 
 
-def test_one_comes_back_over_the_books_if_the_disk_is_full_too() -> None:
-    desk = one_on_disk()
-    desk.open(1)
-    assert desk.said() == [AskUnmap(A, [2])]
-    desk.store.closed(A, 2, 40, 0.0)
-    desk.said()
-    desk.store.wrote(2, 0, "the disk is full", 0.0)
-    desk.store.look(0.05)
-    assert desk.said() == [ReadBack(1, 40)]
-    desk.store.restored(1, "", 0.1)
-    assert desk.told == [(1, "", "")]
-    assert desk.said() == [DropFile(1)]
-    assert desk.store.used_bytes == 120
-    desk.store.look(TROUBLE_S)
-    assert desk.said() == [WriteOut(2, 40)]
+def test_restore_overcommits_the_store_if_the_disk_is_full_too() -> None:
+    harness = one_on_disk()
+    harness.open(1)
+    assert harness.take_orders() == [AskUnmap(A, [2])]
+    harness.store.closed(A, 2, 40, 0.0)
+    harness.take_orders()
+    harness.store.wrote(2, 0, "the disk is full", 0.0)
+    harness.store.look(0.05)
+    assert harness.take_orders() == [ReadBack(1, 40)]
+    harness.store.restored(1, "", 0.1)
+    assert harness.replies == [(1, "", "")]
+    assert harness.take_orders() == [DropFile(1)]
+    assert harness.store.used_bytes == 120
+    harness.store.look(TROUBLE_S)
+    assert harness.take_orders() == [WriteOut(2, 40)]
 
 
-def test_a_quota_that_is_used_up_is_named() -> None:
-    desk = Desk(disk_bytes_max=50)
-    desk.put(1, 40)
-    desk.put(2, 40)
-    desk.ask("one", 40)
-    assert desk.said() == [AskUnmap(A, [1])]
-    desk.store.closed(A, 1, 0, 0.0)
-    desk.spill(1)
-    desk.put(3, 40)
-    desk.ask("two", 40)
-    assert desk.said() == []
-    desk.store.look(FULL_WAIT_S)
-    assert desk.told == [("one", "", ""), ("two", SPILL, "40 of 50 bytes of spill_bytes_max are in use")]
+def test_exhausted_disk_quota_is_reported() -> None:
+    harness = Harness(disk_bytes_max=50)
+    harness.put(1, 40)
+    harness.put(2, 40)
+    harness.ask("one", 40)
+    assert harness.take_orders() == [AskUnmap(A, [1])]
+    harness.store.closed(A, 1, 0, 0.0)
+    harness.spill(1)
+    harness.put(3, 40)
+    harness.ask("two", 40)
+    assert harness.take_orders() == []
+    harness.store.look(FULL_WAIT_S)
+    assert harness.replies == [("one", "", ""), ("two", SPILL, "40 of 50 bytes of spill_bytes_max are in use")]
 
 
-def test_files_of_those_in_memory_make_place_for_others() -> None:
-    desk = Desk(disk_bytes_max=50)
+def test_files_of_restored_segments_are_deleted_to_free_disk_space() -> None:
+    harness = Harness(disk_bytes_max=50)
     for segment in (1, 2):
-        desk.put(segment, 40)
-    desk.put(3, 40)
-    desk.said()
-    desk.store.closed(A, 1, 0, 0.0)
-    desk.spill(1)
-    desk.store.drop(2, 0.0)
-    desk.open(1)
-    desk.said()
-    desk.store.restored(1, "", 0.0)
-    desk.ask("new", 60, 0.1)
-    assert desk.said() == [DropFile(1), AskUnmap(A, [3])]
+        harness.put(segment, 40)
+    harness.put(3, 40)
+    harness.take_orders()
+    harness.store.closed(A, 1, 0, 0.0)
+    harness.spill(1)
+    harness.store.drop(2, 0.0)
+    harness.open(1)
+    harness.take_orders()
+    harness.store.restored(1, "", 0.0)
+    harness.ask("new", 60, 0.1)
+    assert harness.take_orders() == [DropFile(1), AskUnmap(A, [3])]
 
 
-def test_reserved_bytes_run_over_the_books_while_others_can_go() -> None:
-    desk = full()
-    assert desk.store.reserve(30, 0.0)
-    assert desk.said() == [AskUnmap(A, [1])]
-    assert desk.store.used_bytes == 110
-    desk.store.release(30, 0.0)
-    desk.store.hold(1)
-    desk.store.hold(2)
-    assert not desk.store.reserve(30, 0.0)
+def test_reserve_overcommits_while_segments_can_be_spilled() -> None:
+    harness = full()
+    assert harness.store.reserve(30, 0.0)
+    assert harness.take_orders() == [AskUnmap(A, [1])]
+    assert harness.store.used_bytes == 110
+    harness.store.release(30, 0.0)
+    harness.store.hold(1)
+    harness.store.hold(2)
+    assert not harness.store.reserve(30, 0.0)
     with pytest.raises(AssertionError):
-        desk.store.release(90, 0.0)
+        harness.store.release(90, 0.0)
 
 
 class World:
-    """Processes that map, read and drop segments as chance has it, and a disk that sometimes fails."""
+    """Processes that map, read and drop segments at random, and a disk that sometimes fails."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
-        self.desk = Desk(disk_bytes_max=self.rng.choice([150, PLENTY]))
+        self.harness = Harness(disk_bytes_max=self.rng.choice([150, PLENTY]))
         self.now = 0.0
         self.memory: dict[int, bool] = {}  # segments whose memory the node has
         self.files: dict[int, bool] = {}
@@ -580,8 +580,8 @@ class World:
         self.made = 0
 
     def carry_out(self) -> None:
-        while self.desk.orders:
-            order = self.desk.orders.pop(0)
+        while self.harness.orders:
+            order = self.harness.orders.pop(0)
             match order:
                 case AskUnmap():
                     self.asked += [(order.peer, segment) for segment in order.segments]
@@ -597,11 +597,11 @@ class World:
                 case ReadBack():
                     assert order.segment in self.files
                     self.jobs.append(order)
-        self.desk.store.check()
+        self.harness.store.check()
 
     def end_job(self) -> None:
         job = self.jobs.pop(self.rng.randrange(len(self.jobs)))
-        store = self.desk.store
+        store = self.harness.store
         fails = self.rng.random() < 0.1
         if isinstance(job, WriteOut):
             if not fails:
@@ -623,12 +623,12 @@ class World:
         def granted(why: str, text: str) -> None:
             self.answers += 1
             if not why:
-                self.desk.store.add(segment, size, [peer], self.now)
+                self.harness.store.add(segment, size, [peer], self.now)
                 self.memory[segment] = True
                 self.mapped[peer, segment] = 0
 
         self.open_requests += 1
-        self.desk.store.room(size, peer, self.now, granted)
+        self.harness.store.room(size, peer, self.now, granted)
 
     def open(self, segment: int) -> None:
         peer = self.rng.choice([A, B])
@@ -640,26 +640,26 @@ class World:
                 self.mapped[peer, segment] = self.mapped.get((peer, segment), 0) + self.rng.randint(0, 1)
 
         self.open_requests += 1
-        self.desk.store.open(segment, peer, self.now, opened)
+        self.harness.store.open(segment, peer, self.now, opened)
 
     def answer(self) -> None:
         peer, segment = self.asked.pop(self.rng.randrange(len(self.asked)))
         if self.mapped.get((peer, segment)):
-            self.desk.store.busy(peer, segment, self.now)
+            self.harness.store.busy(peer, segment, self.now)
         else:
             self.mapped.pop((peer, segment), None)
-            self.desk.store.closed(peer, segment, 0, self.now)
+            self.harness.store.closed(peer, segment, 0, self.now)
 
     def drop(self, segment: int) -> None:
-        if self.desk.store.drop(segment, self.now):
+        if self.harness.store.drop(segment, self.now):
             self.memory.pop(segment, None)
             self.files.pop(segment, None)
         for key in [key for key in self.mapped if key[1] == segment]:
             del self.mapped[key]
 
     def step(self) -> None:
-        known = list(self.desk.store._cells)
-        known = [one for one in known if not self.desk.store._cells[one].dropped]
+        known = list(self.harness.store._cells)
+        known = [one for one in known if not self.harness.store._cells[one].dropped]
         choice = self.rng.random()
         if choice < 0.2:
             self.make()
@@ -676,11 +676,11 @@ class World:
             self.drop(self.rng.choice(known))
         else:
             self.now += 0.05
-            self.desk.store.look(self.now)
+            self.harness.store.look(self.now)
         self.carry_out()
 
     def finish(self) -> None:
-        """All views end and all jobs are done: everybody must have been answered."""
+        """Close all views and finish all I/O, after which every request must have a reply."""
         for _ in range(2000):
             if self.answers == self.open_requests:
                 return
@@ -692,16 +692,16 @@ class World:
                 self.end_job()
                 self.carry_out()
             self.now += 0.05
-            self.desk.store.look(self.now)
+            self.harness.store.look(self.now)
             self.carry_out()
         raise AssertionError(f"{self.open_requests - self.answers} requests were never answered")
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_no_process_loses_what_it_maps_and_each_is_answered(seed: int) -> None:
+def test_mapped_segments_are_never_evicted_and_every_request_is_answered(seed: int) -> None:
     world = World(seed)
     for _ in range(400):
         world.step()
     world.finish()
-    sizes = [cell.size for cell in world.desk.store._cells.values() if cell.state in (RESIDENT, READING)]
-    assert world.desk.store.used_bytes == sum(sizes)
+    sizes = [cell.size for cell in world.harness.store._cells.values() if cell.state in (RESIDENT, READING)]
+    assert world.harness.store.used_bytes == sum(sizes)

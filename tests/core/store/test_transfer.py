@@ -1,4 +1,4 @@
-"""Chunks of objects between nodes: who is asked for what, and that a broadcast is a tree."""
+"""Chunked object transfer between nodes: flow control, failover and tree broadcast."""
 
 import random
 import sys
@@ -10,7 +10,7 @@ import pytest
 from zmesh._core.store import object_transfer
 from zmesh._core.store.object_transfer import CHUNK_BYTES, Ask, Finished, Receiver, Server
 
-S = b"source.."  # where it was made, and is counted
+S = b"source.."  # both the producer's node and the home node
 OID = S + b"o" * 20
 LARGE_AT_ONCE = object_transfer.ORIGIN_WINDOW_BYTES // (object_transfer.WINDOW_CHUNKS * CHUNK_BYTES)
 SMALL_AT_ONCE = object_transfer.ORIGIN_WINDOW_BYTES // object_transfer.TRANSFER_BYTES_MIN
@@ -68,8 +68,8 @@ class Net:
             else:
                 assert isinstance(effect, Ask)
                 self.wire.append(lambda effect=effect: self._asked(name, effect))
-        for one in self.nodes[name].transfers.values():
-            self.most_asked = max(self.most_asked, len(one.asked))
+        for transfer in self.nodes[name].transfers.values():
+            self.most_asked = max(self.most_asked, len(transfer.asked))
 
     def _asked(self, name: bytes, ask: Ask) -> None:
         if ask.node in self.gone or self.rng.random() < self.lose:
@@ -149,7 +149,7 @@ def test_a_broadcast_is_a_tree_and_the_source_sends_two_copies() -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_receivers_that_die_are_gone_around(seed: int) -> None:
+def test_broadcast_routes_around_dead_receivers(seed: int) -> None:
     net = Net(7, 16, seed=seed)
     for name in net.names:
         net.start(name)
@@ -170,7 +170,7 @@ def test_chunks_that_get_lost_are_asked_for_again(seed: int) -> None:
     assert all(whole(net, name) for name in net.names)
 
 
-def test_a_source_that_dies_or_knows_nothing_ends_it_with_a_reason() -> None:
+def test_transfer_fails_with_a_reason_if_the_source_dies_or_lacks_the_object() -> None:
     net = Net(2, 10)
     net.start(net.names[0])
     net.run(steps=5)
@@ -198,7 +198,7 @@ def test_a_parent_that_dropped_its_copy_sends_its_child_back_to_the_source() -> 
     assert whole(net, net.names[2])
 
 
-def test_a_transfer_that_is_not_wanted_stops_and_others_take_its_turn() -> None:
+def test_stopping_a_transfer_starts_the_next_queued_one() -> None:
     effects: list[Any] = []
     receiver = Receiver(effects, reachable=lambda node: True)
     oids = [bytes([index]) * 28 for index in range(LARGE_AT_ONCE + 2)]
@@ -229,10 +229,10 @@ def test_a_referral_to_an_unknown_node_is_declined() -> None:
 
 
 HOME = b"home...."
-MOVED = HOME + bytes(20)  # made on S, and counted elsewhere
+MOVED = HOME + bytes(20)  # produced on S, with another home node
 
 
-def test_what_cannot_be_had_where_it_was_made_is_asked_for_where_it_is_counted() -> None:
+def test_transfer_falls_back_to_the_home_node() -> None:
     effects: list[Any] = []
     members = {S: True, HOME: True}
     receiver = Receiver(effects, reachable=members.__contains__)
@@ -249,7 +249,7 @@ def test_what_cannot_be_had_where_it_was_made_is_asked_for_where_it_is_counted()
     assert effects[-1] == Finished(MOVED, object_transfer.GONE)
 
 
-def test_what_lies_on_the_disk_of_a_full_store_is_not_lost_unless_its_home_has_it() -> None:
+def test_full_source_is_reported_as_full_unless_the_home_node_has_a_copy() -> None:
     effects: list[Any] = []
     receiver = Receiver(effects, reachable=lambda node: True)
     for home_has_it in (False, True):
@@ -263,7 +263,7 @@ def test_what_lies_on_the_disk_of_a_full_store_is_not_lost_unless_its_home_has_i
     assert ends == [Finished(MOVED, "its store is full", full=True), Finished(MOVED, "")]
 
 
-def test_one_that_waits_for_its_turn_goes_to_its_home_when_its_source_leaves() -> None:
+def test_queued_transfer_falls_back_to_the_home_node_when_its_source_leaves() -> None:
     effects: list[Any] = []
     members = {S: True, HOME: True}
     receiver = Receiver(effects, reachable=members.__contains__)

@@ -1,8 +1,8 @@
 """Local copies of remote objects. Each is fetched once, shared by this host's clients, and cached for a while.
 
-A copy has users: the clients that asked for it and still need it. A copy without users stays until it is old or its
-room is needed. An ObjectID never gets another value, so a copy is never stale. _core/store/object_transfer.py and
-_runtime/network/bulk.py fetch the bytes.
+A copy's *users* are the clients that requested it and still need it. An unused copy stays until it expires or its space
+is needed. Objects are immutable, so a copy is never stale. _core/store/object_transfer.py and _runtime/network/bulk.py
+transfer the data.
 """
 
 from collections.abc import Callable
@@ -15,15 +15,15 @@ from zmesh._core.timers import Timers
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID, PeerID
 from zmesh._wire.messages import ERROR, PENDING, STORED, Pulled
 
-FULL_TRIES = 5  # to find room for a copy that is wanted; each waits a second or so
+FULL_TRIES = 5  # attempts to find space for a copy; each waits about a second
 FULL_PAUSE_S = 0.2
-UNUSED_S = 30.0  # an unused copy is kept so long: the next task of the same map will ask for it
-LOOK_INTERVAL_S = 0.1  # at least, between two scans of all copies
+UNUSED_S = 30.0  # how long an unused copy is cached: the next task of the same map will probably need it
+LOOK_INTERVAL_S = 0.1  # the minimum time between two scans of all copies
 
 
 @dataclass(slots=True)
 class HostCopy:
-    """One object."""
+    """This host's copy of one remote object."""
 
     segment: int
     nbytes: int
@@ -33,7 +33,7 @@ class HostCopy:
     users: dict[PeerID, int] = field(default_factory=dict)  # {client: how often it asked}; never 0
     waiting: dict[PeerID, bool] = field(default_factory=dict)
     clean: bool = True  # no reader of it died
-    unused_s: float = 0.0  # since when
+    unused_s: float = 0.0  # when it became unused
     tries: int = 1
 
 
@@ -43,7 +43,7 @@ class Copies:
     Args:
         node: PeerID of the node itself, which may be a user like any client.
         reachable: whether a node is a member.
-        copied: called with what this node keeps for itself: (object, why it will never be here or "").
+        copied: Called with (object, error or "") when a copy requested with `keep` has arrived or failed.
     """
 
     def __init__(
@@ -67,22 +67,22 @@ class Copies:
         return len(self._copies)
 
     def pull(self, peer: PeerID, objects: list[Any], now: float) -> None:
-        """A client wants to read these here. Each is answered, now or when it is here or lost."""
+        """Handle a client's request for copies. Each gets a reply once it has arrived or failed."""
         del now
         for oid, segment, nbytes, producer in objects:
             self._use(peer, oid, segment, nbytes, producer)
 
     def keep(self, oid: ObjectID, segment: int, nbytes: int, producer: PeerID) -> None:
-        """Have a copy for this node itself, until `drop`."""
+        """Fetch a copy on this node's own behalf, and keep it until `drop`."""
         self._use(self._node, oid, segment, nbytes, producer)
 
     def _use(self, peer: PeerID, oid: ObjectID, segment: int, nbytes: int, producer: PeerID) -> None:
         copy = self._copies.get(oid)
         if copy is None or copy.status == ERROR:
-            # One that failed may lie elsewhere now. Its users have yet to let go of it.
+            # Retry a failed copy, since the object may have moved. Its earlier users must still release it.
             users = copy.users if copy is not None else {}
             copy = self._copies[oid] = HostCopy(segment, nbytes, producer, users=users)
-            # Where it was made, or, if that node has left, where it is counted.
+            # The source is the producer's node or, if that has left, the object's home.
             if self._reachable(producer[:NODE_ID_BYTES]) or self._reachable(oid[:NODE_ID_BYTES]):
                 self._effects.append(FetchCopy(oid, segment, nbytes, producer))
             else:
@@ -104,10 +104,11 @@ class Copies:
         copy.value = (name, f"object {oid.hex()} could not be copied here: {why}", {})
 
     def fetched(self, oid: ObjectID, location: Any, error: str, now: float, *, full: bool = False) -> None:
-        """The bytes are here, at (segment, nbytes, producer), or will never be: then `error` says why.
+        """Handle a finished transfer: `location` is the local (segment, nbytes, producer), or `error` is set.
 
         Args:
-            full: they are not lost, but there is no room for them here, or none there to bring them back from disk.
+            full: The data is not lost, but this host has no space for it, or the source has none to restore it from
+                disk.
         """
         copy = self._copies.get(oid)
         if copy is None or copy.status != PENDING:
@@ -127,36 +128,36 @@ class Copies:
             self._answer(peer, oid, copy)
         if not copy.users:
             copy.unused_s = now
-            self._watch(now)
+            self._schedule_expiry(now)
 
     def _fetch_again(self, oid: ObjectID, copy: HostCopy) -> None:
         if self._copies.get(oid) is copy:
             self._effects.append(FetchCopy(oid, copy.segment, copy.nbytes, copy.producer))
 
     def let_go(self, peer: PeerID, objects: list[Any], now: float) -> None:
-        """A client does not read these any longer."""
+        """Release a client's use of these copies."""
         for oid, clean in objects:
             copy = self._copies.get(oid)
             if copy is not None and peer in copy.users:
                 copy.clean = copy.clean and clean
                 copy.users[peer] -= 1
                 if not copy.users[peer]:
-                    self._without(copy, peer, now)
+                    self._remove_user(copy, peer, now)
 
-    def _without(self, copy: HostCopy, peer: PeerID, now: float) -> None:
+    def _remove_user(self, copy: HostCopy, peer: PeerID, now: float) -> None:
         del copy.users[peer]
         copy.waiting.pop(peer, None)
         if not copy.users:
             copy.unused_s = now
-            self._watch(now)
+            self._schedule_expiry(now)
 
     def place_of(self, oid: ObjectID) -> Any:
-        """Return where a copy lies here, as (segment, nbytes, producer); None if there is none."""
+        """Return the (segment, nbytes, producer) of the local copy, or None."""
         copy = self._copies.get(oid)
         return copy.value if copy is not None and copy.status == STORED else None
 
     def drop(self, oid: ObjectID) -> None:
-        """This node does not need its copy any longer. Without users it goes: the object is gone or lost."""
+        """Undo `keep`. If no client uses the copy, delete it at once, since the object is freed or lost."""
         copy = self._copies[oid]
         del copy.users[self._node]
         copy.waiting.pop(self._node, None)
@@ -164,14 +165,14 @@ class Copies:
             self._drop([oid])
 
     def client_gone(self, peer: PeerID, now: float) -> None:
-        """A client is dead; a child of it may still read what it read."""
+        """Release a dead client's copies. Their segments are not reused, since its children may still map them."""
         for copy in self._copies.values():
             if peer in copy.users:
                 copy.clean = False
-                self._without(copy, peer, now)
+                self._remove_user(copy, peer, now)
 
     def node_gone(self, node: NodeID, now: float) -> None:
-        """A member is gone: transfers from it are runtime's to end; each tells `fetched`."""
+        """Do nothing: the runtime aborts transfers from a lost node, and reports each through `fetched`."""
         del node, now
 
     def here(self) -> list[ObjectID]:
@@ -182,18 +183,18 @@ class Copies:
         """The store is full: drop every copy without users."""
         self._drop([oid for oid, copy in self._copies.items() if not copy.users and copy.status != PENDING])
 
-    def _watch(self, unused_s: float) -> None:
-        """A copy has been unused since then. A timer that is already set is for an older one."""
+    def _schedule_expiry(self, unused_s: float) -> None:
+        """Set the expiry timer for a copy unused since `unused_s`, unless it is already set for an older one."""
         if not self._timer:
-            self._timer = self._timers.set(unused_s + UNUSED_S, self._look)
+            self._timer = self._timers.set(unused_s + UNUSED_S, self._expire)
 
-    def _look(self, now: float) -> None:
+    def _expire(self, now: float) -> None:
         self._timer = 0
         old = [oid for oid, copy in self._copies.items() if not copy.users and copy.unused_s + UNUSED_S <= now + 1e-6]
         self._drop([oid for oid in old if self._copies[oid].status != PENDING])
         since = [copy.unused_s for copy in self._copies.values() if not copy.users and copy.status != PENDING]
         if since:
-            self._watch(max(min(since), now - UNUSED_S + LOOK_INTERVAL_S))
+            self._schedule_expiry(max(min(since), now - UNUSED_S + LOOK_INTERVAL_S))
 
     def _drop(self, oids: list[ObjectID]) -> None:
         for clean in (True, False):

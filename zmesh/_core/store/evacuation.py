@@ -4,9 +4,10 @@
                  <-Evacuated-         <-Evacuated-
                  --Leaving--> clients that have a direct link to it: its last message there (links/direct_links.py)
 
-A client has its results copied to its host and keeps the copies. A node does so with the shared objects that it counts.
-A reader that fails at the old place then asks the object's home node (_core/store/object_transfer.py). Objects that the
-leaving node counts itself become replicas (_core/objects/replicas.py). The runtime decides how long to wait.
+Each client copies its results to its own host and keeps the copies. Each node does the same for the shared objects
+whose home it is. A reader that fails at the old location then asks the home node (_core/store/object_transfer.py).
+Objects whose home is the departing node become replicas (_core/objects/replicas.py). The runtime decides how long to
+wait.
 """
 
 from collections.abc import Collection
@@ -22,18 +23,18 @@ from zmesh._wire.messages import Evacuated, Leaving
 
 @dataclass(slots=True)
 class EvacuationRound:
-    """One leaving node, as a member deals with it."""
+    """This node's progress in copying objects from one departing node."""
 
     clients: dict[PeerID, bool]  # {client: True} that have not answered
     objects: dict[ObjectID, bool] = field(default_factory=dict)  # {shared object: True} that are not here yet
     moved: int = 0
     lost: int = 0
-    why: str = ""  # the first of them was lost
+    why: str = ""  # the reason for the first loss
 
 
 @dataclass(slots=True)
 class LeaveReport:
-    """What became of the objects that lay on this node alone: a report for the command that stopped it.
+    """The outcome for the objects stored only on this node, reported to the command that stopped it.
 
     `notes` are whole sentences about what was lost, or may be.
     """
@@ -44,12 +45,12 @@ class LeaveReport:
 
 
 class Evacuation:
-    """Both sides of it, for one node.
+    """One node's part in evacuation, both when it leaves and when another member does.
 
     Args:
-        copies: those of this host.
-        members: the others.
-        clients: those of this node.
+        copies: This host's copies of remote objects.
+        members: The other members of the mesh.
+        clients: The clients of this node.
         directly: clients of other nodes that have a direct link to this one.
     """
 
@@ -70,15 +71,15 @@ class Evacuation:
         self._clients = clients
         self._directly = directly
         self._leavers: dict[NodeID, bool] = {}  # {member that said it leaves: True}, until it is gone
-        self._rounds: dict[NodeID, EvacuationRound] = {}  # those not over
-        self._rescued: dict[ObjectID, bool] = {}  # {shared object this node has copied here: whether it is here}
+        self._rounds: dict[NodeID, EvacuationRound] = {}  # the evacuations in progress
+        self._rescued: dict[ObjectID, bool] = {}  # {shared object being kept here: whether its copy has arrived}
         self._asked: dict[NodeID, bool] | None = None  # {member that has not answered: True}; None: this node stays
         self._report = LeaveReport()
 
     # The node that leaves.
 
     def leave(self) -> None:
-        """Tell the others to take what they need."""
+        """Announce this node's departure, so that others copy the objects they need."""
         self._asked = dict.fromkeys(self._members, True)
         self._effects += [Send(client, Leaving(self._node)) for client in self._directly]
         self._effects += [Send(node_peer(node), Leaving(self._node)) for node in self._asked]
@@ -89,9 +90,9 @@ class Evacuation:
         return self._asked is not None and not self._asked
 
     def report(self, ours: int) -> LeaveReport:
-        """Return what was moved and what was lost, as far as is known now; `ours` of its own are lost too."""
-        told = self._report
-        notes = list(told.notes)
+        """Return the outcome so far. `ours` is the number of this node's own objects that are also lost."""
+        totals = self._report
+        notes = list(totals.notes)
         if ours:
             notes.append(
                 f"{ours} object(s) that other hosts hold belong to programs on this node, and are lost when it stops"
@@ -101,25 +102,25 @@ class Evacuation:
             "is suspended, its results that were stored here are lost, and only those of tasks can be recomputed"
             for node in self._asked or ()
         ]
-        return LeaveReport(told.moved, told.lost + ours, notes)
+        return LeaveReport(totals.moved, totals.lost + ours, notes)
 
-    # The others.
+    # The nodes that stay.
 
     def leaving(self, node: NodeID, objects: list[tuple[ObjectID, Any]]) -> None:
         """A member is about to leave.
 
         Args:
-            objects: the shared objects counted here that lie there, with their places.
+            objects: (object, location) of the objects stored there whose home is this node.
         """
         if node in self._leavers:
             return
         self._leavers[node] = True
-        one = self._rounds[node] = EvacuationRound(dict.fromkeys(self._clients, True))
+        progress = self._rounds[node] = EvacuationRound(dict.fromkeys(self._clients, True))
         self._effects += [Send(client, Leaving(node)) for client in self._clients]
-        one.objects = {oid: True for oid, _ in objects if oid not in self._rescued}
+        progress.objects = {oid: True for oid, _ in objects if oid not in self._rescued}
         for oid, location in objects:
             self._rescue(oid, location)
-        self._finish(node, one)
+        self._finish(node, progress)
 
     def _rescue(self, oid: ObjectID, location: Any) -> None:
         if oid not in self._rescued:
@@ -127,7 +128,7 @@ class Evacuation:
             self._copies.keep(oid, *location)
 
     def stored(self, oid: ObjectID, location: Any) -> None:
-        """A shared object counted here has its bytes on another node; if that one leaves, they are copied at once."""
+        """Handle a shared object stored on another node: copy it at once if that node is leaving or has left."""
         node = location[2][:NODE_ID_BYTES]
         if node in self._rounds and oid not in self._rescued:
             self._rounds[node].objects[oid] = True  # a result that arrived shortly before the message
@@ -135,17 +136,17 @@ class Evacuation:
             self._rescue(oid, location)
 
     def has(self, oid: ObjectID) -> bool:
-        """Whether a shared object that lies elsewhere was copied here, to stay."""
+        """Return whether a shared object has been evacuated to this node."""
         return self._rescued.get(oid, False)
 
     def freed(self, oid: ObjectID) -> None:
-        """A shared object is gone."""
+        """Drop the evacuated copy of a freed object."""
         if self._rescued.pop(oid, None) is not None:
             self._copies.drop(oid)
             self._object_done(oid)
 
     def copied(self, oid: ObjectID, error: str) -> None:
-        """A copy this node asked for is here, or `error` says why it never will be."""
+        """Handle a finished evacuation transfer. `error` is empty on success."""
         if error:
             del self._rescued[oid]
             self._copies.drop(oid)
@@ -154,47 +155,47 @@ class Evacuation:
         self._object_done(oid, int(not error), error)
 
     def _object_done(self, oid: ObjectID, moved: int = 0, error: str = "") -> None:
-        for node, one in list(self._rounds.items()):
-            if one.objects.pop(oid, False):
-                self._count(one, moved, int(bool(error)), error)
-                self._finish(node, one)
+        for node, progress in list(self._rounds.items()):
+            if progress.objects.pop(oid, False):
+                self._count(progress, moved, int(bool(error)), error)
+                self._finish(node, progress)
 
     @staticmethod
-    def _count(one: EvacuationRound, moved: int, lost: int, why: str) -> None:
-        one.moved += moved
-        one.lost += lost
-        one.why = one.why or why
+    def _count(progress: EvacuationRound, moved: int, lost: int, why: str) -> None:
+        progress.moved += moved
+        progress.lost += lost
+        progress.why = progress.why or why
 
-    def _finish(self, node: NodeID, one: EvacuationRound) -> None:
-        if not one.clients and not one.objects and self._rounds.pop(node, None) is not None:
-            self._effects.append(Send(node_peer(node), Evacuated(node, one.moved, one.lost, one.why)))
+    def _finish(self, node: NodeID, progress: EvacuationRound) -> None:
+        if not progress.clients and not progress.objects and self._rounds.pop(node, None) is not None:
+            self._effects.append(Send(node_peer(node), Evacuated(node, progress.moved, progress.lost, progress.why)))
 
-    def evacuated(self, peer: PeerID, word: Evacuated) -> None:
+    def evacuated(self, peer: PeerID, message: Evacuated) -> None:
         """A client has copied what it could."""
-        one = self._rounds.get(word.node)
-        if one is not None and one.clients.pop(peer, False):
-            self._count(one, word.moved, word.lost, word.why)
-            self._finish(word.node, one)
+        progress = self._rounds.get(message.node)
+        if progress is not None and progress.clients.pop(peer, False):
+            self._count(progress, message.moved, message.lost, message.why)
+            self._finish(message.node, progress)
 
     def client_gone(self, peer: PeerID) -> None:
-        """A client is dead: no answer of it is due."""
-        for node, one in list(self._rounds.items()):
-            if one.clients.pop(peer, False):
-                self._finish(node, one)
+        """Stop waiting for a dead client's reply."""
+        for node, progress in list(self._rounds.items()):
+            if progress.clients.pop(peer, False):
+                self._finish(node, progress)
 
     # Between nodes.
 
-    def member_evacuated(self, node: NodeID, word: Evacuated) -> None:
-        """A member has copied what it could, as this node leaves."""
+    def member_evacuated(self, node: NodeID, message: Evacuated) -> None:
+        """Record a member's reply to this node's Leaving."""
         if self._asked is not None and self._asked.pop(node, False):
-            told = self._report
-            told.moved += word.moved
-            told.lost += word.lost
-            if word.lost:
-                told.notes.append(f"{word.lost} object(s) could not be moved to node {node.hex()}: {word.why}")
+            totals = self._report
+            totals.moved += message.moved
+            totals.lost += message.lost
+            if message.lost:
+                totals.notes.append(f"{message.lost} object(s) could not be moved to node {node.hex()}: {message.why}")
 
     def node_gone(self, node: NodeID) -> None:
-        """A member is gone, in whatever role."""
+        """Stop evacuating from a node that is gone, and stop waiting for its reply."""
         self._leavers.pop(node, None)
         self._rounds.pop(node, None)
         if self._asked is not None:
@@ -203,6 +204,6 @@ class Evacuation:
     def check(self) -> None:
         """Verify the tables; for tests and the simulator."""
         assert all(node in self._leavers for node in self._rounds)
-        for one in self._rounds.values():
-            assert one.clients or one.objects, "a round that is over was not told"
-            assert all(self._rescued.get(oid) is False for oid in one.objects)
+        for progress in self._rounds.values():
+            assert progress.clients or progress.objects, "a round that is over was not told"
+            assert all(self._rescued.get(oid) is False for oid in progress.objects)

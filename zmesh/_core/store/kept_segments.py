@@ -9,29 +9,29 @@ from zmesh._wire.messages import KeepSegments
 
 
 class KeptSegments:
-    """Those of one node."""
+    """The segments that one node keeps for other home nodes."""
 
     def __init__(self, effects: list[Effect]) -> None:
         self._effects = effects
-        self._keepers: dict[int, NodeID] = {}  # {segment: the node that counts what lies in it}
+        self._homes: dict[int, NodeID] = {}  # {segment: the home node of the object in it}
         self.of_nodes: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
-            KeepSegments: lambda node, m, now: self._keepers.update(dict.fromkeys(m.segments, node))
+            KeepSegments: lambda node, m, now: self._homes.update(dict.fromkeys(m.segments, node))
         }
 
     def __iter__(self) -> Iterator[int]:
-        return iter(self._keepers)
+        return iter(self._homes)
 
     def __len__(self) -> int:
-        return len(self._keepers)
+        return len(self._homes)
 
     def free(self, segment: int) -> None:
         """The object in a segment is gone."""
-        self._keepers.pop(segment, None)
+        self._homes.pop(segment, None)
 
     def node_gone(self, node: NodeID) -> None:
         """A member is gone, and with it all references to its objects."""
-        lost = [segment for segment, keeper in self._keepers.items() if keeper == node]
+        lost = [segment for segment, home in self._homes.items() if home == node]
         for segment in lost:
-            del self._keepers[segment]
+            del self._homes[segment]
         if lost:
             self._effects.append(DropSegments(lost))

@@ -19,22 +19,22 @@ from typing import Any
 from zmesh._base.dataclass import dataclass
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID
 
-CHUNK_BYTES = 1024 * 1024  # one frame holds up all behind it: libzmq encrypts a frame at a time
-WINDOW_CHUNKS = 16  # asked for and not here, per transfer
+CHUNK_BYTES = 1024 * 1024  # a large frame would delay all those behind it, because libzmq encrypts one at a time
+WINDOW_CHUNKS = 16  # outstanding chunk requests per transfer
 FAST_WINDOW_CHUNKS = 64  # the same from a fast source: 800 MB/s at a round trip of 80 ms
-FAST_BYTES, FAST_S = 8 * CHUNK_BYTES, 0.25  # a source is fast if so much has come within this time
+FAST_BYTES, FAST_S = 8 * CHUNK_BYTES, 0.25  # a source is fast if it delivers this many bytes within this time
 ORIGIN_WINDOW_BYTES = 64 * CHUNK_BYTES  # in flight from one origin; further transfers are queued
 TRANSFER_BYTES_MIN = CHUNK_BYTES // 2  # a transfer counts as at least this much, which limits their number to 128
 FANOUT = 2
 GONE = "the node that stores it is gone"
-PATIENCE_S = 5.0  # without any chunk, before a source is given up
-SILENT_S = 15.0  # after that, before the user is told
+PATIENCE_S = 5.0  # a source that delivers no chunk for this long has timed out
+SILENT_S = 15.0  # the further silence after which the user is warned
 FORGET_S = 60.0  # a served object without requests is forgotten
 
 
 @dataclass(slots=True)
 class Ask:
-    """Ask `node` for a chunk. `insist`: it may not refer to another. `segment` is where the object's maker put it."""
+    """Request a chunk of the producer's `segment` from `node`. `insist` forbids a referral to another node."""
 
     node: NodeID
     oid: ObjectID
@@ -48,9 +48,9 @@ class Ask:
 
 @dataclass(slots=True)
 class Finished:
-    """A transfer is over: all bytes are here, or `error` says why they will never be.
+    """A transfer has ended. `error` is empty on success.
 
-    `full`: they are not lost, but lie on disk, and that host has no room to bring them back.
+    `full` means that the data is not lost, but is spilled on a host that has no space to restore it.
     """
 
     oid: ObjectID
@@ -67,14 +67,14 @@ class Transfer:
     nbytes: int
     origin: NodeID
     source: NodeID
-    wanted: deque[int]  # offsets not asked for
-    asked: dict[int, float] = field(default_factory=dict)  # {offset: when}
+    wanted: deque[int]  # offsets not yet requested
+    asked: dict[int, float] = field(default_factory=dict)  # {outstanding offset: when it was requested}
     heard_s: float = 0.0  # when the last chunk came
     insist: bool = False
-    full: bool = False  # a node has it, but no room for it
-    here: int = 0  # bytes
-    chunks: dict[int, bool] = field(default_factory=dict)  # {offset: True} that are here
-    why: str = ""  # it could not be had where it was made
+    full: bool = False  # a source has the object on disk, but no space to restore it
+    here: int = 0  # bytes received
+    chunks: dict[int, bool] = field(default_factory=dict)  # the offsets received
+    why: str = ""  # why the producer's node could not serve it
     has_stalled: bool = False
     queued: bool = True  # waiting for room in the window of its origin
 
@@ -86,7 +86,7 @@ class Transfer:
 
 @dataclass(slots=True)
 class Origin:
-    """The transfers of objects that lie on one node."""
+    """The transfers of objects that are stored on one node."""
 
     queue: OrderedDict[ObjectID, Transfer] = field(default_factory=OrderedDict)
     running_bytes: int = 0
@@ -94,7 +94,7 @@ class Origin:
 
 @dataclass(slots=True)
 class Rate:
-    """What has come from one source lately."""
+    """The recent throughput of one source."""
 
     since_s: float = -inf
     nbytes: int = 0
@@ -115,7 +115,7 @@ class Receiver:
         self._last_chunk: dict[NodeID, tuple[float, float]] = {}  # {source: (when it was requested, when it arrived)}
 
     def start(self, oid: ObjectID, segment: int, nbytes: int, origin: NodeID, now: float) -> None:
-        """Fetch an object from where it was made."""
+        """Start fetching an object from `origin`, the node that produced it."""
         offsets = deque(range(0, nbytes, CHUNK_BYTES))
         transfer = Transfer(oid, segment, nbytes, origin, origin, offsets, heard_s=now)
         self.transfers[oid] = transfer
@@ -150,7 +150,7 @@ class Receiver:
             self._ask(transfer, now)
 
     def _ask(self, transfer: Transfer, now: float) -> None:
-        # The first chunk alone: its answer may refer to another node.
+        # Request the first chunk alone, because the reply may be a referral to another node.
         fast = transfer.source in self._rates and now < self._rates[transfer.source].fast_until_s
         window = (FAST_WINDOW_CHUNKS if fast else WINDOW_CHUNKS) if transfer.here or transfer.insist else 1
         while not transfer.queued and transfer.wanted and len(transfer.asked) < window:
@@ -201,15 +201,15 @@ class Receiver:
             self._ask(transfer, now)
 
     def referred(self, node: NodeID, oid: ObjectID, to: NodeID, now: float) -> None:
-        """The origin serves enough others already: one of them serves this node."""
+        """Follow the origin's referral to another receiver, or insist on the origin if that one is unreachable."""
         transfer = self.transfers.get(oid)
         if transfer is None or node != transfer.source or node != transfer.origin:
             return
         if self._reachable(to):
-            self._turn_to(transfer, to, now)
+            self._switch_source(transfer, to, now)
         else:
             transfer.insist = True
-            self._turn_to(transfer, node, now)
+            self._switch_source(transfer, node, now)
 
     def refused(self, node: NodeID, oid: ObjectID, why: str, now: float, *, full: bool = False) -> None:
         """A node does not have the object, or, if `full`, cannot bring it back from disk."""
@@ -219,67 +219,67 @@ class Receiver:
             if node == transfer.origin:
                 self._give_up(transfer, why or "its node does not know it", now)
             else:
-                self._return(transfer, now)
+                self._fall_back_to_origin(transfer, now)
 
-    def _turn_to(self, transfer: Transfer, node: NodeID, now: float) -> None:
-        """Ask another node for what is not here."""
+    def _switch_source(self, transfer: Transfer, node: NodeID, now: float) -> None:
+        """Request all missing chunks from `node`, including those already requested."""
         transfer.source = node
         transfer.heard_s = now
         transfer.wanted.extendleft(sorted(transfer.asked, reverse=True))
         transfer.asked.clear()
         self._ask(transfer, now)
 
-    def _return(self, transfer: Transfer, now: float) -> None:
+    def _fall_back_to_origin(self, transfer: Transfer, now: float) -> None:
         """The node that the origin referred to cannot serve: back to the origin."""
         if self._reachable(transfer.origin):
             transfer.insist = True
-            self._turn_to(transfer, transfer.origin, now)
+            self._switch_source(transfer, transfer.origin, now)
         else:
             self._give_up(transfer, GONE, now)
 
     def _give_up(self, transfer: Transfer, why: str, now: float) -> None:
-        """It cannot be had where it was made: its home may have a copy."""
+        """Try the object's home node, which may have a copy, after the origin has failed. Otherwise fail."""
         home = transfer.oid[:NODE_ID_BYTES]
         if transfer.origin != home and self._reachable(home):
             transfer.why = why
             self._release(transfer, now)
             transfer.origin = home
             transfer.insist = True
-            self._turn_to(transfer, home, now)
+            self._switch_source(transfer, home, now)
             self._enqueue(transfer, now)
         else:
             self._finish(transfer, transfer.why or why, now)
 
     def node_gone(self, node: NodeID, now: float) -> None:
-        """A member is gone; what came from it comes from elsewhere, or not at all."""
+        """Move the transfers from a lost node to other sources, or fail them."""
         self._last_chunk.pop(node, None)
         self._rates.pop(node, None)
-        for transfer in [one for one in self.transfers.values() if one.source == node]:
+        for transfer in [transfer for transfer in self.transfers.values() if transfer.source == node]:
             if node == transfer.origin:
                 self._give_up(transfer, GONE, now)
             else:
-                self._return(transfer, now)
+                self._fall_back_to_origin(transfer, now)
 
     def reconnected(self, node: NodeID, now: float) -> None:
-        """The connection to a node was made anew: what was under way on the old one is asked for again."""
+        """Repeat the requests that were outstanding on the previous connection to a node."""
         for transfer in self.transfers.values():
             if transfer.source == node and transfer.asked:
-                self._turn_to(transfer, node, now)
+                self._switch_source(transfer, node, now)
 
     def silent_sources(self, now: float) -> list[NodeID]:
         """Return the nodes from which nothing has come for SILENT_S, although it was requested again."""
-        stalled = dict.fromkeys(one.source for one in self.transfers.values() if one.has_stalled)
+        stalled = dict.fromkeys(transfer.source for transfer in self.transfers.values() if transfer.has_stalled)
         self._silent_s = {node: self._silent_s.get(node, now) for node in stalled}
         return [node for node, since_s in self._silent_s.items() if now - since_s >= SILENT_S]
 
     def look(self, now: float) -> None:
-        """Give up sources that have been silent for long. Called every second while there are transfers."""
-        for transfer in [one for one in self.transfers.values() if self._stalled(one, now)]:
+        """Retry stalled transfers at their origin. Called every second while there are transfers."""
+        for transfer in [transfer for transfer in self.transfers.values() if self._stalled(transfer, now)]:
             if transfer.source == transfer.origin:
                 transfer.has_stalled = True
-                self._turn_to(transfer, transfer.origin, now)
+                self._switch_source(transfer, transfer.origin, now)
             else:
-                self._return(transfer, now)
+                self._fall_back_to_origin(transfer, now)
 
     def _stalled(self, transfer: Transfer, now: float) -> bool:
         if not transfer.asked or now - transfer.heard_s <= PATIENCE_S:
@@ -302,9 +302,9 @@ class Receiver:
 
 @dataclass(slots=True)
 class Served:
-    """One object that other nodes fetch from this one, where it was made."""
+    """The receivers of one object that was produced on this node."""
 
-    order: list[NodeID] = field(default_factory=list)  # receivers, as they came
+    order: list[NodeID] = field(default_factory=list)  # in the order of their first requests
     asked_s: float = 0.0
 
 
@@ -320,8 +320,8 @@ class Server:
         served.asked_s = now
         if receiver not in served.order:
             served.order.append(receiver)
-        place = served.order.index(receiver)
-        return None if place < FANOUT else served.order[place // FANOUT - 1]
+        position = served.order.index(receiver)
+        return None if position < FANOUT else served.order[position // FANOUT - 1]
 
     def node_gone(self, node: NodeID) -> None:
         """A member is gone: no receiver is referred to it."""
@@ -330,6 +330,6 @@ class Server:
                 served.order.remove(node)
 
     def look(self, now: float) -> None:
-        """Forget objects that were not asked for for long."""
+        """Forget objects that have not been requested for FORGET_S."""
         for oid in [oid for oid, served in self._served.items() if now - served.asked_s > FORGET_S]:
             del self._served[oid]

@@ -26,17 +26,18 @@ class Pulls:
         self.lost: Any = None  # the failure of every pull, once the node is gone
 
     def is_far(self, location: Any) -> bool:
-        """Whether the bytes at (segment, nbytes, producer, ...) must be pulled: they lie on another host.
+        """Return whether the data at (segment, nbytes, producer, ...) must be pulled before it is read.
 
-        Those of the node itself are copies, which stay only as long as a client has pulled them.
+        That applies to remote data, and to the local node's own segments: those are copies, which are pinned only while
+        a client has pulled them.
         """
         producer: PeerID = location[2]
         return producer[:NODE_ID_BYTES] != self._node[:NODE_ID_BYTES] or producer == self._node
 
     def want(self, oid: ObjectID, location: Any) -> Copy:
-        """Return the copy, with one user more; the node is asked for it if this process has none yet."""
+        """Return the copy and increment its use count. Request it from the node if necessary."""
         copy = self._copies.get(oid)
-        if copy is None or copy.status == ERROR:  # one that failed may lie elsewhere now
+        if copy is None or copy.status == ERROR:  # retry a failed copy, since the object may have moved
             copy = self._copies[oid] = Copy(oid, location)
             if self.lost is not None:
                 copy.status, copy.value = ERROR, self.lost
@@ -46,12 +47,12 @@ class Pulls:
         return copy
 
     def use(self, copy: Copy) -> None:
-        """One user more, of a copy that has one."""
+        """Increment the use count of a copy that is already in use."""
         assert copy.users > 0
         copy.users += 1
 
     def drop(self, copy: Copy) -> None:
-        """One user less."""
+        """Decrement the use count, and release the copy when it reaches zero."""
         copy.users -= 1
         assert copy.users >= 0
         if not copy.users:
@@ -60,7 +61,7 @@ class Pulls:
             Send.merge(self._effects, self._node, ReleaseCopies([(copy.oid, True)]))
 
     def pulled(self, objects: list[Any]) -> None:
-        """The node has copies, or says why not."""
+        """Apply the node's reply: a location or an error for each copy."""
         for oid, status, value in objects:
             copy = self._copies.get(oid)
             if copy is not None and copy.status == PENDING:

@@ -4,15 +4,15 @@ from collections.abc import Callable
 
 from zmesh._core.timers import Timers
 
-SPARE_S = 30.0  # one that was not needed for so long goes
+SPARE_S = 30.0  # a spare segment is released after this time without reuse
 
 
 class RecycledSegments:
     """The spare segments of one node.
 
     Args:
-        bytes_max: of all together.
-        drop: gives one back to the store.
+        bytes_max: The limit on their total size.
+        drop: Returns a segment to the store.
     """
 
     def __init__(self, timers: Timers, bytes_max: int, drop: Callable[[int], None]) -> None:
@@ -27,43 +27,43 @@ class RecycledSegments:
         return segment in self._spare
 
     def keep(self, segment: int, size: int, now: float) -> bool:
-        """Keep one; returns whether there is room for it."""
+        """Keep a segment for reuse. Return False if that would exceed the limit."""
         if self._bytes + size > self._bytes_max:
             return False
         self._spare[segment] = size, now
         self._bytes += size
-        self._watch()
+        self._schedule_expiry()
         return True
 
     def take(self, size: int) -> int:
-        """Take one of exactly that size; 0 if there is none."""
-        segment = next((segment for segment, (its, _) in self._spare.items() if its == size), 0)
+        """Remove and return a segment of exactly this size, or 0 if there is none."""
+        segment = next((segment for segment, (spare_size, _) in self._spare.items() if spare_size == size), 0)
         if segment:
             self._remove(segment)
         return segment
 
     def drop(self, segment: int) -> None:
-        """Give one back."""
+        """Return a segment to the store."""
         self._remove(segment)
         self._give_back(segment)
 
     def clear(self) -> None:
-        """Give all back: the store is full."""
-        while self._spare:  # to give one back may bring about that others go
+        """Return all segments to the store, because it is full."""
+        while self._spare:  # the callback may reenter and drop other segments
             self.drop(next(iter(self._spare)))
 
     def _remove(self, segment: int) -> None:
         size, _ = self._spare.pop(segment)
         self._bytes -= size
 
-    def _watch(self) -> None:
+    def _schedule_expiry(self) -> None:
         if self._spare and not self._timer:
             _, since = next(iter(self._spare.values()))
-            self._timer = self._timers.set(since + SPARE_S, self._look)
+            self._timer = self._timers.set(since + SPARE_S, self._expire)
 
-    def _look(self, now: float) -> None:
+    def _expire(self, now: float) -> None:
         self._timer = 0
         for segment in [segment for segment, (_, since) in self._spare.items() if since + SPARE_S <= now]:
             if segment in self._spare:
                 self.drop(segment)
-        self._watch()
+        self._schedule_expiry()

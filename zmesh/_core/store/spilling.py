@@ -1,13 +1,13 @@
 """Spilling: which segments go to disk, which processes must unmap them first, and which requests wait for space.
 
-A segment keeps its ID while its bytes lie on disk, so every place that was told stays right; opening it waits until it
-is back. It goes only when no process has it mapped: a producer that kept its mapping would write the next object into
-pages that readers no longer see. The node chooses the coldest segments and asks the processes that map them. A process
-with live views of a segment answers that it is busy. A sealed segment never changes: its file stays good while it is in
-memory again.
+A spilled segment keeps its ID, so every location that was handed out stays valid; opening the segment waits until it is
+restored. A segment is spilled only when no process maps it, because a producer that kept its mapping would write its
+next object into pages that readers no longer see. The node chooses the coldest segments and asks the processes that map
+them to unmap. A process with live views replies that the segment is busy. A sealed segment never changes, so its file
+stays valid after it is restored.
 
-Also the ledger of the store: what is booked, and the requests that did not fit, in order. _runtime/store/spill_files.py
-moves the bytes.
+This module also does the store's accounting, and queues the requests that do not fit. _runtime/store/spill_files.py
+does the I/O.
 
 Source: spilling above a share of the store is Ray's object_spilling_threshold.
 """
@@ -21,23 +21,23 @@ from zmesh._base.dataclass import dataclass
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages.store import FULL, GONE, SPILL
 
-SPILL_ABOVE = 0.8  # of the store: from here on cold segments go, so that the next request finds room
-PLENTY_BELOW = 0.7  # of the store: up to here, clients get segments ahead of their need
-FULL_WAIT_S = 1.0  # a request that does not fit is refused when nothing has been freed for so long
-NEW_WAIT_S = 10.0  # ... and a new segment after this time, if there is room on disk: one over the books is about to go
-REFUSE_S = 0.1  # ... and the next one so long after that
-ASK_S = 0.3  # a process that does not answer for so long is not waited for; its answer counts whenever it comes
-BUSY_S = 0.25  # a segment in use is asked for again after this time; if no request waits for room, ever more rarely
+SPILL_ABOVE = 0.8  # the fraction of the store above which cold segments are spilled, so that the next request fits
+PLENTY_BELOW = 0.7  # the fraction of the store up to which clients get segments in advance
+FULL_WAIT_S = 1.0  # a request that does not fit is refused after this time without progress
+NEW_WAIT_S = 10.0  # the same for a new segment while the disk has space: an overcommitted one is about to be spilled
+REFUSE_S = 0.1  # the interval between consecutive refusals
+ASK_S = 0.3  # the timeout for a reply to AskUnmap; a late reply still counts
+BUSY_S = 0.25  # the delay before retrying a busy segment; it backs off unless a request is waiting for space
 BUSY_MAX_S = 60.0
-TROUBLE_S = 0.5  # after an error of the disk nothing is written for so long
+TROUBLE_S = 0.5  # the pause in writing after a disk error
 LOOK_S = 0.05
 WANTED_MAX = 256  # segments on their way to disk at once
-# For each busy segment beyond WANTED_MAX, the pause between two rounds of asking for them. A round takes less.
+# The pause between two passes over the busy segments, per segment beyond WANTED_MAX. A pass takes less than this.
 ROUND_S = 1e-4
 
 RESIDENT, SPILLED, READING, LOST = "resident", "spilled", "reading", "lost"
 
-Then = Callable[[str, str], None]  # called with ("", "") when it may go on, else with why not, and a text
+Then = Callable[[str, str], None]  # called with ("", "") on success, otherwise with an error code and a message
 
 
 @dataclass(slots=True)
@@ -50,7 +50,7 @@ class AskUnmap:
 
 @dataclass(slots=True)
 class WriteOut:
-    """Write the first `nbytes` of a segment to a file; `wrote` hears of the end."""
+    """Write the first `nbytes` of a segment to a file, then call `Spilling.wrote`."""
 
     segment: int
     nbytes: int
@@ -58,14 +58,14 @@ class WriteOut:
 
 @dataclass(slots=True)
 class Evict:
-    """The file has it all: let go of a segment's memory."""
+    """Free the memory of a segment whose file is complete."""
 
     segment: int
 
 
 @dataclass(slots=True)
 class ReadBack:
-    """Fill a new segment of the same id from its file; `restored` hears of the end."""
+    """Restore a segment from its file under the same ID, then call `Spilling.restored`."""
 
     segment: int
     nbytes: int
@@ -73,7 +73,7 @@ class ReadBack:
 
 @dataclass(slots=True)
 class DropFile:
-    """This file is not needed any longer."""
+    """Delete a segment's spill file."""
 
     segment: int
 
@@ -83,27 +83,27 @@ Order = AskUnmap | WriteOut | Evict | ReadBack | DropFile
 
 @dataclass(slots=True)
 class SegmentState:
-    """One segment."""
+    """The spilling state of one segment."""
 
     size: int
-    nbytes: int  # of them hold an object; all, as long as that is not known
+    nbytes: int  # the bytes that hold the object; equal to `size` until that is known
     mappers: dict[PeerID, bool] = field(default_factory=dict)
     state: str = RESIDENT
-    held: int = 0  # it is being filled, or its node needs it here
-    wanted: bool = False  # chosen to go
+    held: int = 0  # pin count: it is being filled, or the node needs it in memory
+    wanted: bool = False  # selected for spilling
     asked_s: float = 0.0
     writing: bool = False
-    dropped: bool = False  # while it was being written or read
-    on_disk: int = 0  # bytes booked for its file
+    dropped: bool = False  # freed while it was being written or read
+    on_disk: int = 0  # bytes reserved for its file
     filed: bool = False  # the file is complete
     busy_until: float = 0.0
     busy_s: float = BUSY_S
-    opens: list[tuple[PeerID, Then]] = field(default_factory=list)  # processes that wait until it is back
-    request: int = 0  # for room to come back to
+    opens: list[tuple[PeerID, Then]] = field(default_factory=list)  # processes waiting for it to be restored
+    request: int = 0  # the pending request for space to restore it, or 0
     why_lost: str = ""
 
     def due_s(self, *, is_waiting: bool) -> float:
-        """Return when it may be asked for again, which is sooner if a request is waiting for room."""
+        """Return when unmapping may be requested again, which is sooner if a request is waiting for space."""
         return min(self.busy_until, self.asked_s + BUSY_S) if is_waiting else self.busy_until
 
 
@@ -113,16 +113,16 @@ class _Waiter:
     since: float
     peer: PeerID
     then: Then
-    copies: bool = False  # a copy will do, so it need not wait for what is in use
+    copies: bool = False  # a private copy is acceptable, so it need not wait for segments that are in use
 
 
 class Spilling:
-    """The ledger of one node's store, and what of it lies on disk.
+    """The memory and disk accounting of one node's object store.
 
     Args:
-        capacity_bytes: how much may be booked.
-        disk_bytes_max: how much may lie on disk; 0: nothing is spilled, and what does not fit is refused at once.
-        orders: where what is to be done is appended, in order.
+        capacity_bytes: The memory limit.
+        disk_bytes_max: The disk limit. 0 disables spilling, so a request that does not fit is refused at once.
+        orders: The list to which actions for the runtime are appended, in order.
 
     Attributes:
         wants_trim: a request waits for room, or was refused, since `trimmed` was called.
@@ -135,28 +135,28 @@ class Spilling:
         self.disk_bytes = 0
         self.wants_trim = False
         self._orders = orders
-        self._cells: dict[int, SegmentState] = {}  # {segment: cell}
-        self._warm: dict[int, SegmentState] = {}  # {segment: cell} in memory
-        self._candidates: OrderedDict[int, SegmentState] = OrderedDict()  # those that may be chosen, the coldest first
-        self._redundant: OrderedDict[int, SegmentState] = OrderedDict()  # those that may have a file too
-        self._busy: dict[int, SegmentState] = {}  # those that were in use when they were last asked for
-        self._busy_due_s = self._busy_due_if_waiting_s = inf  # when the first of these may be asked for again
-        self._round_s = 0.0  # the next round of asking for them starts no earlier
-        self._wanted: dict[int, SegmentState] = {}  # {segment: cell} chosen to go, or being written
+        self._cells: dict[int, SegmentState] = {}  # all segments, by ID
+        self._resident: dict[int, SegmentState] = {}  # the segments in memory
+        self._candidates: OrderedDict[int, SegmentState] = OrderedDict()  # eligible for spilling, coldest first
+        self._redundant: OrderedDict[int, SegmentState] = OrderedDict()  # in memory, and possibly also on disk
+        self._busy: dict[int, SegmentState] = {}  # segments that were in use at the last AskUnmap
+        self._busy_due_s = self._busy_due_if_waiting_s = inf  # when the first busy segment may be retried
+        self._round_s = 0.0  # the earliest start of the next pass over the busy segments
+        self._wanted: dict[int, SegmentState] = {}  # selected for spilling, or being written
         self._waiters: dict[int, _Waiter] = {}  # {number: request}, the oldest first
         self._numbers = 0
         self._progress_s = 0.0
-        self._trouble = ""  # what the disk said last, until something could be written
-        self._quota = ""  # why nothing more may be written
-        self._trouble_until = 0.0
-        self._again_s: float | None = None  # when one that was busy may be asked again
+        self._disk_error = ""  # the last disk error; cleared by a successful write
+        self._quota_error = ""  # the error message while the disk limit is reached
+        self._disk_retry_s = 0.0
+        self._again_s: float | None = None  # when to try spilling again
 
-    # The ledger.
+    # Accounting.
 
     @property
     def can_spill(self) -> bool:
         """Whether there is room on disk, as far as is known."""
-        return bool(self.disk_bytes_max) and not (self._trouble or self._quota)
+        return bool(self.disk_bytes_max) and not (self._disk_error or self._quota_error)
 
     def has_plenty(self, nbytes: int) -> bool:
         """Return whether `nbytes` more would leave the store well below the level at which it spills."""
@@ -167,17 +167,20 @@ class Spilling:
         self.wants_trim = False
 
     def reserve(self, nbytes: int, now: float) -> bool:
-        """Book bytes that are no segment's; returns whether they fit. More may be booked while segments can spill."""
+        """Reserve bytes outside any segment, and return whether that succeeded.
+
+        The capacity may be exceeded while there are segments that can be spilled.
+        """
         if self.used_bytes + nbytes > self.capacity_bytes:
             self.wants_trim = True
-            if not self._may_go(now):
+            if not self._can_evict(now):
                 return False
         self.used_bytes += nbytes
-        self._press(now)
+        self._spill_as_needed(now)
         return True
 
-    def _may_go(self, now: float) -> bool:
-        if not self.disk_bytes_max or now < self._trouble_until:
+    def _can_evict(self, now: float) -> bool:
+        if not self.disk_bytes_max or now < self._disk_retry_s:
             return False
         return not self._all_in_use(now)
 
@@ -187,10 +190,10 @@ class Spilling:
         self._freed(nbytes, now)
 
     def room(self, nbytes: int, peer: PeerID, now: float, then: Then, *, copies: bool = False) -> int:
-        """Have `then` called when `nbytes` fit, or when they will not: at once, or later.
+        """Request space for `nbytes`. `then` is called, now or later, when that is granted or refused.
 
-        Returns the number under which to `withdraw` the request, 0 if it was answered. `peer` is b"" for a segment
-        that comes back from disk; with `copies` it is refused as soon as all in memory is in use.
+        Returns the request's number for `withdraw`, or 0 if `then` was already called. `peer` is b"" when a segment is
+        being restored. With `copies`, the request is refused as soon as every segment in memory is in use.
         """
         if not self._waiters and self.used_bytes + nbytes <= self.capacity_bytes:
             then("", "")
@@ -202,12 +205,12 @@ class Spilling:
         self._numbers += 1
         number = self._numbers
         self._waiters[number] = _Waiter(nbytes, now, peer, then, copies)
-        self._press(now)
+        self._spill_as_needed(now)
         self._grant(now)
         return number if number in self._waiters else 0
 
     def withdraw(self, number: int) -> None:
-        """A request for room is not needed any longer."""
+        """Cancel a request for space."""
         self._waiters.pop(number, None)
 
     def _freed(self, nbytes: int, now: float) -> None:
@@ -219,7 +222,7 @@ class Spilling:
         """Grant the requests that fit, in the order they came."""
         while self._waiters:
             number, waiter = next(iter(self._waiters.items()))
-            if self.used_bytes + waiter.nbytes <= self.capacity_bytes or self._runs_over(waiter, now):
+            if self.used_bytes + waiter.nbytes <= self.capacity_bytes or self._may_overcommit(waiter, now):
                 self._progress_s = now
                 why = ""
             elif waiter.copies and self._all_in_use(now):
@@ -229,16 +232,19 @@ class Spilling:
             del self._waiters[number]
             waiter.then(why, "")
 
-    def _runs_over(self, waiter: _Waiter, now: float) -> bool:
-        """Return whether the books run over by this request: else nothing could ever move."""
+    def _may_overcommit(self, waiter: _Waiter, now: float) -> bool:
+        """Return whether to grant a request beyond the capacity, because nothing could make progress otherwise.
+
+        This is allowed only while usage is within the capacity, so these grants never accumulate.
+        """
         if self.used_bytes > self.capacity_bytes:
             return False
-        if self._trouble or self._quota:
-            return not waiter.peer  # it frees its room on disk
-        return bool(waiter.peer) and self._all_in_use(now)  # a new one goes to disk next, as no process reads it
+        if self._disk_error or self._quota_error:
+            return not waiter.peer  # restoring a segment frees its disk space
+        return bool(waiter.peer) and self._all_in_use(now)  # a new segment has no readers, so it is spilled next
 
     def _all_in_use(self, now: float) -> bool:
-        """Return whether processes have just said so of each segment in memory."""
+        """Return whether every segment in memory is pinned or was recently reported busy."""
         if self._wanted or self._next_round_s(is_waiting=False) <= now:
             return False
         return not any(not cell.held and cell.busy_until <= now for cell in self._candidates.values())
@@ -246,12 +252,12 @@ class Spilling:
     # Segments.
 
     def add(self, segment: int, size: int, mappers: list[PeerID], now: float, *, held: bool = False) -> None:
-        """Book a segment for which there is room, mapped by these; `held` until `unhold`."""
+        """Account for a new segment whose space was granted. With `held`, it is pinned until `unhold`."""
         assert segment not in self._cells
         cell = SegmentState(size, size, dict.fromkeys(mappers, True), held=int(held))
-        self._cells[segment] = self._warm[segment] = self._candidates[segment] = cell
+        self._cells[segment] = self._resident[segment] = self._candidates[segment] = cell
         self.used_bytes += size
-        self._press(now)
+        self._spill_as_needed(now)
 
     def state(self, segment: int) -> str:
         """Return where a segment's bytes are; "" if it is not known."""
@@ -259,7 +265,7 @@ class Spilling:
         return "" if cell is None else cell.state
 
     def reusable(self, segment: int, peer: PeerID) -> bool:
-        """Whether that process may write the segment again: it is here, mapped by it, and was not chosen to go."""
+        """Return whether a process may rewrite a segment: it is resident, mapped by it, and not being spilled."""
         cell = self._cells.get(segment)
         return cell is not None and cell.state == RESIDENT and peer in cell.mappers and not cell.wanted
 
@@ -275,13 +281,13 @@ class Spilling:
         if cell is not None and cell.held:
             cell.held -= 1
             self._nominate(segment, cell)
-            self._press(now)
+            self._spill_as_needed(now)
 
     def open(self, segment: int, peer: PeerID, now: float, then: Then, *, copies: bool = False) -> None:
-        """A process wants to map a segment, b"" only to read it: `then` is called once it is here, or with why not.
+        """Call `then` once a segment is in memory, or with an error. `peer` will map it; b"" only reads it.
 
-        With `copies` it would also take a copy of its own: FULL is said at once if the segment, mapped by one process
-        more, could not make room for others.
+        With `copies`, the process also accepts a private copy. It then gets FULL at once if the store is over its
+        capacity, because another mapping would keep the segment from being spilled.
         """
         cell = self._cells.get(segment)
         if cell is None or cell.dropped:
@@ -307,7 +313,7 @@ class Spilling:
                 self._waiters[cell.request].copies = False
 
     def _keep(self, segment: int, cell: SegmentState) -> None:
-        """A segment that was chosen to go stays after all; what is being written is kept as a file, too."""
+        """Cancel the eviction of a segment. A write in progress continues, and its file is kept."""
         cell.wanted = False
         self._nominate(segment, cell)
         if not cell.writing:
@@ -317,14 +323,14 @@ class Spilling:
                 cell.on_disk = 0
 
     def _nominate(self, segment: int, cell: SegmentState) -> None:
-        if segment in self._warm:
+        if segment in self._resident:
             if cell.filed:
                 self._redundant[segment] = cell
             self._busy.pop(segment, None)
             self._candidates[segment] = cell
 
     def _leave_memory(self, segment: int) -> None:
-        for table in (self._warm, self._candidates, self._busy, self._redundant):
+        for table in (self._resident, self._candidates, self._busy, self._redundant):
             table.pop(segment, None)
 
     def _read(self, segment: int, cell: SegmentState, why: str, text: str) -> None:
@@ -345,11 +351,11 @@ class Spilling:
             then(why, text)
 
     def restored(self, segment: int, error: str, now: float, *, damaged: bool = True) -> None:
-        """A ReadBack is over; `state` says what came of it.
+        """Handle the end of a ReadBack. Afterwards, `state` returns the outcome.
 
         Args:
             error: why it failed, or "".
-            damaged: the file will never give it; else there was no memory for it.
+            damaged: Whether the file is permanently unreadable. Otherwise the error was a lack of memory.
         """
         cell = self._cells[segment]
         if cell.dropped:
@@ -358,15 +364,15 @@ class Spilling:
         elif not error:
             cell.state = RESIDENT
             if not cell.opens or not all(peer for peer, _ in cell.opens):
-                # A reader without a mapping will ask for the next piece. And a segment never goes within the call that
-                # brings it.
+                # A reader without a mapping will soon request the next chunk. This also keeps the segment from being
+                # evicted by the same call that restores it.
                 cell.asked_s, cell.busy_until = now, now + BUSY_S
-            if self._trouble:
+            if self._disk_error:
                 self._drop_file(segment, cell)
-            self._warm[segment] = cell
+            self._resident[segment] = cell
             self._nominate(segment, cell)
             self._answer(cell, "", "")
-            self._press(now)
+            self._spill_as_needed(now)
         elif damaged:
             cell.state, cell.why_lost = LOST, error
             self._drop_file(segment, cell)
@@ -378,23 +384,23 @@ class Spilling:
             self._freed(cell.size, now)
 
     def closed(self, peer: PeerID, segment: int, nbytes: int, now: float) -> None:
-        """A process has no mapping of a segment any more. Its producer says how many bytes of it hold something."""
+        """Record that a process has unmapped a segment. Its producer also reports the bytes in use, `nbytes`."""
         cell = self._cells.get(segment)
         if cell is not None:
             cell.mappers.pop(peer, None)
             cell.busy_s = BUSY_S
             if 0 < nbytes <= cell.size:
                 cell.nbytes = nbytes
-            self._go(segment, cell, now)
+            self._spill_if_unmapped(segment, cell, now)
 
     def busy(self, peer: PeerID, segment: int, now: float) -> None:
         """A process cannot unmap a segment: it has views of it, or is still writing it."""
         cell = self._cells.get(segment)
         if cell is not None and cell.wanted and peer in cell.mappers:
-            self._put_off(segment, cell, now)
-            self._press(now)
+            self._back_off(segment, cell, now)
+            self._spill_as_needed(now)
 
-    def _put_off(self, segment: int, cell: SegmentState, now: float) -> None:
+    def _back_off(self, segment: int, cell: SegmentState, now: float) -> None:
         self._keep(segment, cell)
         cell.asked_s, cell.busy_until = now, now + cell.busy_s
         self._note_busy(segment, self._candidates.pop(segment))
@@ -404,9 +410,9 @@ class Spilling:
         """A process is gone, with all its mappings and requests."""
         for number in [number for number, waiter in self._waiters.items() if waiter.peer == peer]:
             del self._waiters[number]
-        for segment, cell in list(self._warm.items()):
+        for segment, cell in list(self._resident.items()):
             if cell.mappers.pop(peer, False):
-                self._go(segment, cell, now)
+                self._spill_if_unmapped(segment, cell, now)
         for cell in self._cells.values():
             if cell.opens and any(who == peer for who, _ in cell.opens):
                 cell.opens = [(who, then) for who, then in cell.opens if who != peer]
@@ -416,7 +422,7 @@ class Spilling:
         self._grant(now)
 
     def drop(self, segment: int, now: float) -> bool:
-        """A segment is gone. Returns whether its memory and its file may go at once, or when `state` says so."""
+        """Free a segment. Return False if I/O is in progress; keep its memory and file until `state` returns ""."""
         cell = self._cells[segment]
         if cell.request:
             self.withdraw(cell.request)
@@ -442,10 +448,10 @@ class Spilling:
         cell.on_disk, cell.filed = 0, False
         self._orders.append(DropFile(segment))
 
-    # Which segments go.
+    # Choosing segments to spill.
 
-    def _press(self, now: float) -> None:
-        """Choose the coldest segments, as many as must go, and ask the processes that map them."""
+    def _spill_as_needed(self, now: float) -> None:
+        """Select as many of the coldest segments as must be spilled, and ask their processes to unmap them."""
         self._again_s = None
         if not self.disk_bytes_max or len(self._wanted) > WANTED_MAX // 2:
             return
@@ -455,10 +461,10 @@ class Spilling:
         need -= sum(cell.size for cell in self._wanted.values() if cell.wanted)
         if need <= 0:
             return
-        if now < self._trouble_until:
-            self._again_s = self._trouble_until
+        if now < self._disk_retry_s:
+            self._again_s = self._disk_retry_s
             return
-        self._quota = ""
+        self._quota_error = ""
         asked: dict[PeerID, list[int]] = {}
         chosen = []
         is_waiting = waiting > 0
@@ -468,7 +474,7 @@ class Spilling:
             if now < cell.due_s(is_waiting=is_waiting):
                 self._note_busy(segment, cell)
             elif not (cell.wanted or cell.held):
-                if not cell.on_disk and not self._book_disk(cell):
+                if not cell.on_disk and not self._reserve_disk(cell):
                     break
                 cell.wanted, cell.asked_s = True, now
                 self._wanted[segment] = cell
@@ -477,13 +483,13 @@ class Spilling:
                 chosen.append((segment, cell))
                 need -= cell.size
             del self._candidates[segment]
-        if need > 0 and len(self._wanted) >= WANTED_MAX:  # they may all go at once, if their files exist
+        if need > 0 and len(self._wanted) >= WANTED_MAX:  # those with files may all be evicted immediately
             self._again_s = now
         elif need > 0 and self._busy:
             self._again_s = self._next_round_s(is_waiting=is_waiting)
         self._orders += [AskUnmap(peer, segments) for peer, segments in asked.items()]
         for segment, cell in chosen:
-            self._go(segment, cell, now)
+            self._spill_if_unmapped(segment, cell, now)
 
     def _note_busy(self, segment: int, cell: SegmentState) -> None:
         self._busy[segment] = cell
@@ -509,21 +515,21 @@ class Spilling:
             else:
                 self._note_busy(segment, cell)
 
-    def _book_disk(self, cell: SegmentState) -> bool:
-        """Book room on disk for a segment; files of those that are in memory again make place."""
+    def _reserve_disk(self, cell: SegmentState) -> bool:
+        """Reserve disk space for a segment, deleting the files of restored segments if necessary."""
         while self._redundant and self.disk_bytes + cell.nbytes > self.disk_bytes_max:
             segment, other = self._redundant.popitem(last=False)
             if other.filed and not other.wanted:
                 self._drop_file(segment, other)
         if self.disk_bytes + cell.nbytes > self.disk_bytes_max:
-            self._quota = f"{self.disk_bytes:,} of {self.disk_bytes_max:,} bytes of spill_bytes_max are in use"
+            self._quota_error = f"{self.disk_bytes:,} of {self.disk_bytes_max:,} bytes of spill_bytes_max are in use"
             return False
         cell.on_disk = cell.nbytes
         self.disk_bytes += cell.nbytes
         return True
 
-    def _go(self, segment: int, cell: SegmentState, now: float) -> None:
-        """A chosen segment that is mapped nowhere is written, or goes at once if its file is there."""
+    def _spill_if_unmapped(self, segment: int, cell: SegmentState, now: float) -> None:
+        """Write a selected segment once no process maps it, or evict it at once if its file exists."""
         if not cell.wanted or cell.mappers or cell.writing or cell.held:
             return
         if cell.filed:
@@ -537,7 +543,7 @@ class Spilling:
             self._orders.append(WriteOut(segment, cell.nbytes))
 
     def wrote(self, segment: int, file_bytes: int, error: str, now: float) -> None:
-        """A WriteOut is over: the file takes so many bytes, or there is none, and `error` says why."""
+        """Handle the end of a WriteOut. If `error` is set, there is no file."""
         cell = self._cells[segment]
         cell.writing = False
         if cell.dropped:
@@ -545,23 +551,23 @@ class Spilling:
             self._freed(cell.size, now)
             return
         if error:
-            self._trouble, self._trouble_until = error, now + TROUBLE_S
-            for other, warm in self._warm.items():
+            self._disk_error, self._disk_retry_s = error, now + TROUBLE_S
+            for other, warm in self._resident.items():
                 if warm.filed and not warm.wanted:
                     self._drop_file(other, warm)
-            self._put_off(segment, cell, now)
-            self._press(now)
+            self._back_off(segment, cell, now)
+            self._spill_as_needed(now)
             return
-        self._trouble = ""
+        self._disk_error = ""
         cell.filed = True
         self.disk_bytes += file_bytes - cell.on_disk
         cell.on_disk = file_bytes
         if cell.wanted and not cell.mappers:
-            self._go(segment, cell, now)
+            self._spill_if_unmapped(segment, cell, now)
         elif not cell.wanted:
             self._keep(segment, cell)
         if len(self._wanted) == WANTED_MAX // 2:
-            self._press(now)
+            self._spill_as_needed(now)
 
     # Time.
 
@@ -572,45 +578,46 @@ class Spilling:
         return self._again_s
 
     def look(self, now: float) -> None:
-        """Give up on processes that do not answer, ask busy ones again, refuse a request that has waited in vain."""
+        """Time out unmap requests, retry busy segments, and refuse one overdue request for space."""
         for segment, cell in list(self._wanted.items()):
             if cell.wanted and cell.mappers and now - cell.asked_s >= ASK_S:
-                self._put_off(segment, cell, now)
-        self._press(now)
+                self._back_off(segment, cell, now)
+        self._spill_as_needed(now)
         self._grant(now)
         if any(cell.writing for cell in self._wanted.values()):
             return
-        new_wait_s = FULL_WAIT_S if self._trouble or self._quota else NEW_WAIT_S
+        new_wait_s = FULL_WAIT_S if self._disk_error or self._quota_error else NEW_WAIT_S
         overdue = [
             (number, waiter)
             for number, waiter in self._waiters.items()
             if now - max(waiter.since, self._progress_s) >= (new_wait_s if waiter.peer else FULL_WAIT_S)
         ]
         if overdue:
-            # One at a time: the refused process may let go of what others wait for. So first one that has something.
-            number, waiter = next((one for one in overdue if self._has_some(*one)), overdue[0])
+            # Refuse one at a time, because the refused process may release what the others are waiting for. For the
+            # same reason, prefer one that maps segments.
+            number, waiter = next((request for request in overdue if self._maps_segments(*request)), overdue[0])
             del self._waiters[number]
             self._progress_s = max(self._progress_s, now - FULL_WAIT_S + REFUSE_S)
-            why = self._trouble or self._quota
+            why = self._disk_error or self._quota_error
             waiter.then(SPILL if why else FULL, why)
 
-    def _has_some(self, number: int, waiter: _Waiter) -> bool:
-        """Whether a process that waits for room maps segments. It uses them, as all processes were asked to unmap."""
+    def _maps_segments(self, number: int, waiter: _Waiter) -> bool:
+        """Return whether a waiting process maps segments. If so it uses them, since all were asked to unmap."""
         peers = [waiter.peer] if waiter.peer else []
         peers += [peer for cell in self._cells.values() if cell.request == number for peer, _ in cell.opens]
-        return any(peer in cell.mappers for peer in peers for cell in self._warm.values())
+        return any(peer in cell.mappers for peer in peers for cell in self._resident.values())
 
     @property
     def spilled(self) -> int:
-        """How many segments lie on disk only."""
-        return len(self._cells) - len(self._warm)
+        """The number of segments that are not in memory."""
+        return len(self._cells) - len(self._resident)
 
     def check(self) -> None:
         """Verify the tables; for tests and the simulator."""
         assert self.disk_bytes == sum(cell.on_disk for cell in self._cells.values()) >= 0
         for segment, cell in self._cells.items():
             here = cell.state == RESIDENT and not cell.dropped
-            assert here == (segment in self._warm)
+            assert here == (segment in self._resident)
             assert not here or cell.wanted or cell.held or (segment in self._candidates) != (segment in self._busy)
             assert (segment in self._wanted) == (cell.wanted or cell.writing)
             assert cell.state == RESIDENT or not (cell.mappers or cell.wanted)
