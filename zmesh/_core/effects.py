@@ -13,7 +13,7 @@ MERGED_OBJECTS_MAX = 256
 
 @dataclass(slots=True)
 class Send:
-    """Send `message` to `to`. A peer that is gone is no error: its death is told separately."""
+    """Send `message` to `to`. A dead peer is not an error, since its death is reported separately."""
 
     to: PeerID
     message: Any
@@ -45,13 +45,13 @@ class Disconnect:
 
 @dataclass(slots=True)
 class Resolved:
-    """Entries with a waiter have their value or error now."""
+    """Wake the waiters of these entries, which now have a value or an error."""
 
     entries: list[Any]
 
     @staticmethod
     def add(effects: list[Any], entry: Any) -> None:
-        """Add an entry that is waited for. Those that are resolved one after the other are one effect."""
+        """Add a resolved entry that has a waiter. Consecutive entries are merged into one effect."""
         if effects and type(effects[-1]) is Resolved:
             effects[-1].entries.append(entry)
         else:
@@ -83,10 +83,10 @@ class Interrupt:
 
 @dataclass(slots=True)
 class Template:
-    """What workers of a job have from their start: they are forked from a process that has imported `modules`."""
+    """The initial state of a job's workers, which are forked from a process that has imported `modules`."""
 
     job: PeerID
-    cpus: int  # of each worker: libraries settle on a number of threads when they are imported
+    cpus: int  # per worker; libraries choose their thread count when they are imported
     modules: list[str]
     config: dict[str, Any]  # of the job, as in Attach
 
@@ -124,7 +124,7 @@ class DropSegments:
 
 @dataclass(slots=True)
 class DropUnused:
-    """These producers are gone, and the program they worked for: drop their segments that no shared object lies in."""
+    """Drop the segments of these dead producers, whose program has exited, except those that hold shared objects."""
 
     producers: list[PeerID]
 
@@ -149,7 +149,7 @@ class Show:
 
 @dataclass(slots=True)
 class ReadOutput:
-    """Go on reading what a worker writes: the user has seen what was read of `stream`; 0: no program will see it."""
+    """Resume reading a worker's `stream`, whose output has been shown. 0 means that no program will show it."""
 
     worker: PeerID
     stream: int
@@ -191,7 +191,7 @@ class Publish:
 
 @dataclass(slots=True)
 class Subscribe:
-    """Hear what `node` publishes from now on."""
+    """Subscribe to the gossip that `node` publishes."""
 
     node: NodeID
     address: Address
@@ -199,7 +199,7 @@ class Subscribe:
 
 @dataclass(slots=True)
 class Unsubscribe:
-    """Do not hear it any longer."""
+    """Unsubscribe from the gossip of `node`."""
 
     node: NodeID
 
@@ -218,7 +218,7 @@ class SendGossip:
 
 @dataclass(slots=True)
 class MemberUp:
-    """A member is alive and was not before, or its row changed: `row` says all about it."""
+    """A member has become alive, or its state has changed. `row` is its entry in the membership table."""
 
     row: Any
 
@@ -233,14 +233,14 @@ class MemberDown:
 
 @dataclass(slots=True)
 class Joined:
-    """The first member answered: this node is part of the mesh. `refused` is "" or why it may not be."""
+    """The first member has replied to the join request. `refused` is the reason for a rejection, or empty."""
 
     refused: str = ""
 
 
 @dataclass(slots=True)
 class Post:
-    """Send one numbered parcel to a node; see _core/links/reliable_link.py. It may be lost."""
+    """Send one numbered frame to a node; see _core/links/reliable_link.py. It may be lost."""
 
     node: NodeID
     epoch: int
@@ -254,7 +254,7 @@ class Post:
 
 @dataclass(slots=True)
 class PostAck:
-    """Tell a node which parcels arrived, and if `missing`, that the next one did not. It may be lost."""
+    """Acknowledge a node's frames; `missing` reports that the next one did not arrive. It may be lost."""
 
     node: NodeID
     epoch: int
@@ -264,7 +264,7 @@ class PostAck:
 
 @dataclass(slots=True)
 class Redial:
-    """Connect to a node anew: the connection looks well, but nothing comes through."""
+    """Reconnect to a node, because the connection appears open but delivers nothing."""
 
     node: NodeID
 
@@ -287,7 +287,7 @@ class LinkEnded:
 
 @dataclass(slots=True)
 class DialNode:
-    """Driver: dial a far node's control port under this token; DirectLinks.connected hears of it."""
+    """In a driver, connect to a remote node's control port with this token, then call DirectLinks.connected."""
 
     node: NodeID
     address: Address
@@ -296,7 +296,7 @@ class DialNode:
 
 @dataclass(slots=True)
 class HangUp:
-    """Driver: close the connection to a far node."""
+    """In a driver, close the connection to a remote node."""
 
     node: NodeID
 
@@ -311,7 +311,7 @@ class SendByNode:
 
 @dataclass(slots=True)
 class FetchCopy:
-    """Copy an object's bytes from another host into a segment of this one; NodeCore.fetched hears of the end."""
+    """Copy an object's data from another host into a local segment, then call Copies.fetched."""
 
     oid: ObjectID
     segment: int
@@ -329,7 +329,7 @@ class DropCopies:
 
 @dataclass(slots=True)
 class RunCommand:
-    """Run a command of a pool for one of its hosts, and tell `Pools.ran`; `state` is what the host is in meanwhile."""
+    """Run an autoscaling pool's command for one host, and report the result. The host is in `state` meanwhile."""
 
     pool: str
     number: int
@@ -339,7 +339,7 @@ class RunCommand:
 
 @dataclass(slots=True)
 class LeaveNow:
-    """This node is needed no longer: leave in good order, and end."""
+    """Leave the mesh gracefully and exit, because this node is no longer needed."""
 
 
 Effect = (

@@ -12,27 +12,27 @@ from zmesh._wire.messages.monitoring import Look
 
 @dataclass(slots=True)
 class HostCalls:
-    """The functions that answer. Without arguments: of a host that is alone and runs nothing.
+    """Callbacks into the runtime. The defaults describe an idle host without other members.
 
     Args:
         pid: of the node's process.
-        python: the minor version that workers here run, as "3.11"; code pickled by another is not taken.
+        python: The minor version that local workers run, such as "3.11". Code pickled by another is rejected.
         black_box: reads the black box in a slot; None if no user code ever ran there.
         label: the name of the function that the worker in a slot runs or ran last.
-        reserve, release: book and free bytes of the store for inline values.
+        reserve, release: Reserve and free bytes of the store for inline values.
         segment_state: where the bytes of a segment are; see _core/store/spilling.py.
-        has_segments: whether anything that a process made lies here.
-        address: where drivers elsewhere may dial this node, None if nowhere.
-        announce: has gossip carry a load to all members: (load, now, urgent).
+        has_segments: Whether any segment that a process produced is stored here.
+        address: The address at which remote drivers can connect to this node, or None.
+        announce: Gossips this node's load to all members: (load, now, urgent).
         members: describes all members for the status.
         tables: how much is kept in each table of the process, for the status.
-        guests: {node of a program elsewhere for which this node passes messages on: its load}. No other hears it.
-        clock: what must be added to the time that the core is given to have seconds since 1970.
-        stacks: reads the stacks of a process here, or of all for 0, and calls what it was given with rows.
+        guests: {guest node that this node relays for: its load}. No other member receives that load.
+        clock: The offset from the core's clock to Unix time.
+        stacks: Reads the stacks of a local process, or of all for pid 0, and passes the rows to a callback.
         is_stopped: whether a process here is suspended, by its pid.
         is_output_blocked: whether a worker cannot print, because its program has not been reading its output.
-        recorded: rows of what workers have recorded, and how many were left out: (look, clock, now).
-        keep_metrics: takes the rows of the metrics of a program that ends.
+        recorded: Returns the rows that workers have recorded, and the number omitted: (query, clock, now).
+        keep_metrics: Stores the metrics of a program that is exiting.
     """
 
     pid: int = 0
@@ -61,5 +61,5 @@ class HostCalls:
         return None if box is None or box.over else box
 
     def is_foreign(self, python: str) -> bool:
-        """Whether what a Python of that minor version pickles may not load here."""
+        """Return whether pickles from this minor version of Python may fail to load here."""
         return bool(python and self.python and python != self.python)

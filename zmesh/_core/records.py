@@ -20,21 +20,21 @@ from zmesh._wire.constraints import SPREAD
 from zmesh._wire.ids import ACTOR_INDEX, NodeID, ObjectID, PeerID
 from zmesh._wire.messages import INLINE, PENDING, HostFailure, Shape
 
-# What a part of a role does with each message that is for it: {message type: (part, sender, message, now)}
+# A component's message handlers: {message type: function of (component, sender, message, now)}
 Handles = dict[type[Any], Callable[[Any, PeerID, Any, float], None]]
 
 # States of a task at its owner.
 WAITING, QUEUED, LEASED, RESOLVED = 0, 1, 2, 3
 
 
-BUNDLE_TASKS_MAX = 1000  # at once in one bundle
+BUNDLE_TASKS_MAX = 1000  # concurrent tasks in one placement group bundle
 
 
 @dataclass(slots=True)
 class Siblings:
     """What the specs of one function with different options share: the latest run times of any of them."""
 
-    name: str  # of the first
+    name: str  # the name of the first spec
     peak_s: float | None = None
     least_s: float = inf
 
@@ -112,15 +112,15 @@ class Spec:
         self.peak_s: float | None = None
         self.least_s = inf  # the decayed minimum of what workers report, which is not inflated by a busy host
         self.siblings: Siblings | None = None
-        self.fallbacks = list(fallbacks)  # shapes to take, one after the other, if no node of the mesh has this one
+        self.fallbacks = list(fallbacks)  # shapes to try in order if no node can provide this one
         self.made_at = made_at  # file:line of its first call
-        self.stores = False  # it gave a large result: where its calls are made is of interest
-        self.held = held  # entries of refs the function captured: each call holds them, as it does its arguments'
+        self.stores = False  # it has returned a large result, so its call sites are worth recording
+        self.held = held  # entries of the refs that the function captured; each call holds them like arguments
         self.defined: dict[str, Any] = {}
-        self.modules: list[str] = []  # heavy ones that the function refers to
-        self.turns = Turns(self) if SPREAD in shape else None  # of the hosts, if its calls are to be spread
-        self.plain = num_returns == 1 and self.turns is None  # a call without inputs is queued, and that is all
-        self.host = ""  # the constraint of the host that has this turn, if it is for one
+        self.modules: list[str] = []  # the slow-to-import modules that the function refers to
+        self.turns = Turns(self) if SPREAD in shape else None  # round-robin state for SPREAD scheduling
+        self.plain = num_returns == 1 and self.turns is None  # a call without inputs only needs to be queued
+        self.host = ""  # the node constraint, if SPREAD has bound this spec to a host
 
     @property
     def function_name(self) -> str:
@@ -134,7 +134,7 @@ class Spec:
         return self.peak_s
 
     def placed(self, index: int, host: str) -> "Spec":
-        """Return this spec, registered as `index`, for the one host with the constraint `host`."""
+        """Return a copy of this spec with a new index, bound to the node constraint `host`."""
         spec = Spec.__new__(Spec)
         for name in Spec.__slots__:
             if name != "__weakref__":
@@ -147,19 +147,19 @@ class Spec:
 
 
 class Turns:
-    """The hosts that run a function's calls one after the other. `base` is its spec for any host."""
+    """The round-robin state of a function with SPREAD scheduling. `base` is its spec without a host."""
 
     __slots__ = ("base", "hosts", "last", "specs", "totals")
 
     def __init__(self, base: Spec) -> None:
         self.base = base
         self.last = ""  # the constraint of the host that had the last call
-        self.hosts: list[str] = []  # constraints of those that can run it, sorted
-        self.totals: Any = None  # of the members, from which that was worked out
-        self.specs: dict[str, Spec] = {}  # {constraint of a host: the spec of calls that it has}
+        self.hosts: list[str] = []  # the sorted node constraints of the hosts that can run it
+        self.totals: Any = None  # the member resources from which `hosts` was computed
+        self.specs: dict[str, Spec] = {}  # {node constraint: the spec bound to that host}
 
     def begin_anew(self) -> None:
-        """The function needs something else now."""
+        """Invalidate the cached hosts and specs after the function's shape has changed."""
         self.totals = None
         self.specs.clear()
 
@@ -172,13 +172,13 @@ class Specs(WeakValueDictionary[int, Spec]):
         self.made = 0  # the next index
 
     def add(self, spec: Spec) -> None:
-        """Note a new one, made with the next index."""
+        """Register a spec that was created with the next index."""
         self[self.made] = spec
         self.made += 1
 
 
 class Copy:
-    """One far object, as this process needs it. `value` is its place on this host, or the failure; `place` the far."""
+    """A local copy of a remote object. `place` is the source; `value` is the local location or the error."""
 
     __slots__ = ("oid", "place", "status", "users", "value", "waiters")
 
@@ -192,18 +192,18 @@ class Copy:
 
 
 class Share:
-    """What only some entries need: what other processes, views or copies have to do with one."""
+    """The optional state of an entry that involves other processes, array views or copies."""
 
     __slots__ = ("clean", "copy", "holds", "inside", "made_at", "oid", "pins", "promoted", "readers", "sent")
 
     def __init__(self, oid: ObjectID | None = None) -> None:
-        self.oid = oid  # of a borrowed entry; an own one has its seq and index
-        self.promoted = oid is not None  # the node counts it
-        self.holds = 0  # how often the node counts this process as a holder
+        self.oid = oid  # set only if borrowed; an owned entry is identified by its seq and index
+        self.promoted = oid is not None  # whether it is registered with its home node
+        self.holds = 0  # this process's reference count at the home node
         self.pins = 0  # live views in this process
         self.readers: dict[PeerID, bool] = {}  # {thief: True} that kept the object after its task
         self.inside: list[Entry] = []  # entries of refs inside the value, held until this one is freed
-        self.copy: Copy | None = None  # on this host, of bytes that lie on another
+        self.copy: Copy | None = None  # the local copy, if the data is remote
         self.clean = True  # no reader ever died: its segment may be written again
         self.made_at = ""  # file:line of the call that made it, if it is large
         self.sent = False  # a Fetch for it is under way
@@ -220,23 +220,23 @@ class Entry:
         self.status = status
         self.value = value
         self.refs = refs  # ObjectRefs in this process, tasks that need it, values that contain it
-        self.waiter: Any = None  # not None: something waits until it resolves; WAITED: something did
+        self.waiter: Any = None  # set while something waits for it; WAITED if something used to
         self.share: Share | None = None
 
     def need_share(self) -> Share:
-        """Return the entry's share, made if need be."""
+        """Return the entry's share, creating it if necessary."""
         if self.share is None:
             self.share = Share()
         return self.share
 
 
 class _Waited:
-    """Stands for those that waited for an entry and gave up, such as for the rest after the first result."""
+    """Marks an entry whose waiter has stopped waiting, for example because another result came first."""
 
     satisfied = sleeping = False
 
     def resolved(self, entry: Entry) -> None:
-        """It is of no interest any more."""
+        """Do nothing, since there is no waiter to wake."""
 
 
 WAITED = _Waited()
@@ -249,7 +249,7 @@ class Inputs:
     deps: list[Entry] = field(default_factory=list)  # top-level refs, in the order of their placeholders
     held: list[Entry] = field(default_factory=list)  # nested refs, and the entry of large arguments
     missing: int = 0  # deps that are still PENDING
-    starved: int = 0  # how often a thief could not have them
+    starved: int = 0  # how often a worker has failed to fetch them
     refs: Sequence[Any] = ()  # ObjectRefs that keep these entries alive until the task is submitted and counts them
 
 
@@ -286,13 +286,13 @@ class Task(Entry):
         self.cancelled = False
         self.thief: Thief | Actor | None = None  # the worker or actor that has it while it is LEASED
         self.inputs: Inputs | None = None
-        self.outputs: list[Entry] | None = None  # of num_returns other than 1; grows while a stream runs
+        self.outputs: list[Entry] | None = None  # set unless num_returns is 1; grows while a stream runs
         self.parent: Any = None  # (owner, seq) of the task that submitted it, in a worker
-        self.timer = 0  # of timeout=, 0 if none
+        self.timer = 0  # the timer for timeout=, or 0
 
 
 class Handle(Entry):
-    """The entry of an own actor: its references are handles. The ActorID is its ObjectID."""
+    """The entry of an owned actor, whose references are its handles. Its ObjectID is the ActorID."""
 
     __slots__ = ("actor",)
 
@@ -302,7 +302,7 @@ class Handle(Entry):
 
 
 class Creation(Task):
-    """The streaming task that is an own actor: leased as long as it lives, its only item says that it is ready."""
+    """The streaming task that runs an owned actor. It is leased while the actor lives; its one item means ready."""
 
     __slots__ = ("actor",)
 
@@ -318,7 +318,7 @@ class MethodCall(Task):
 
 
 class Actor:
-    """An actor, as a process that may call it knows it."""
+    """A caller's record of an actor."""
 
     __slots__ = (
         "burst",
@@ -352,32 +352,32 @@ class Actor:
 
     def __init__(self, oid: ObjectID, name: str, *, ordered: bool, creation: Creation | None = None) -> None:
         self.oid = oid
-        self.name = name  # of its class
-        self.called = ""  # by its user; known to its owner
+        self.name = name  # the class name
+        self.called = ""  # the name given by the user; known only to the owner
         self.ordered = ordered  # it runs one call at a time, so those of one caller start in order
-        self.creation = creation  # of an own one
-        self.own: Handle | None = None  # the entry of its handles here, if it is one
+        self.creation = creation  # set only in the owner
+        self.own: Handle | None = None  # the entry that counts its handles; set only in the owner
         self.version = 0 if creation is not None else -1  # see messages.ActorState
-        self.peer: PeerID = b""  # where it is; empty while it is not known to be alive
+        self.peer: PeerID = b""  # its worker; empty unless it is known to be alive
         self.paused = False  # `peer` takes no more calls, because the actor is about to move
-        self.homeless: Any = None  # while a detached one has no known home: its failure if it does not get one
-        self.missed = False  # our node takes that of `peer` for dead; its home may not
+        self.homeless: Any = None  # while a detached actor has no known home: the error to use if none is found
+        self.missed = False  # the local node has declared its worker's node dead, though its home may not have
         self.failure: Any = None  # (status, value) that every call gets, once it is dead
         self.queue: deque[MethodCall] = deque()  # to be sent, in order; resolved ones are skipped
         self.sent: dict[int, MethodCall] = {}  # {seq: call} sent to `peer` and not answered, in order
-        self.specs: dict[int, ref[Spec]] = {}  # {spec index: it} that `peer` has, as long as this process does
-        self.how = ""  # `peer` has died, or the one before
-        self.last = 0  # seq of the last call of this process that began there; 0: not known
+        self.specs: dict[int, ref[Spec]] = {}  # the specs sent to `peer`, by index
+        self.how = ""  # how its most recent dead worker died, for error messages
+        self.last = 0  # seq of this process's last call that started in that worker; 0 if unknown
         self.burst = 0.0  # level of the leaky bucket of recent calls, as of burst_s
         self.burst_s = 0.0
         self.gathering = False  # a timer is about to send what is queued
-        self.together = False  # the calls that are being made leave in one message
+        self.together = False  # calls are being deferred, to be sent in one message
         self.open = 0  # calls without a result
         self.handle: Entry | None = None  # held while there are open calls
-        self.shared = False  # the home is told of each change
+        self.shared = False  # state changes are reported to the home node
         self.retiring = False  # no handle is left
-        self.kept: Handle | None = None  # held until it is dead
-        self.timer = 0  # kills one that does not retire in time
+        self.kept: Handle | None = None  # an extra handle, held until the actor dies
+        self.timer = 0  # kills the actor if it does not retire in time
 
 
 class Thief:
@@ -407,18 +407,18 @@ class Thief:
         self.queue = queue
         self.credit_s = credit_s
         self.leased: dict[int, Task] = {}  # {seq: task} sent and not answered, in the order sent
-        self.failures: dict[int, HostFailure] = {}  # {seq: what it has said ahead of that error}
+        self.failures: dict[int, HostFailure] = {}  # {seq: the HostFailure sent ahead of that task's error}
         self.load_s = 0.0  # expected seconds of work leased
-        self.round_trip_s: float | None = None  # the shortest seen, of a far one
+        self.round_trip_s: float | None = None  # the shortest measured; only for remote workers
         self.sent_s: float | None = None  # when it was sent work while idle, until its first result
-        self.alone = False  # the only lease must stay the only one
+        self.alone = False  # its current task must not be batched with others
         self.paused = False  # gave work back: it gets nothing before its next Done
         self.closing = False  # withdrew its steal, or died
-        self.specs: dict[int, ref[Spec]] = {}  # {spec index: it} that the thief has, as long as this process does
+        self.specs: dict[int, ref[Spec]] = {}  # the specs sent to this worker, by index
 
     @property
     def idlers(self) -> "dict[PeerID, Thief]":
-        """Return the table this thief stands in while it has nothing."""
+        """The queue's table of idle workers, local or remote, in which this one belongs when idle."""
         return self.queue.far if self.far else self.queue.idle
 
 
@@ -466,40 +466,40 @@ class TaskQueue:
         self.order: list[int] = []  # priorities, highest first
         self.count = 0  # tasks in state QUEUED in all levels
         self.thieves: dict[PeerID, Thief] = {}
-        self.idle: dict[PeerID, Thief] = {}  # those with nothing leased and open for more; last in is first served
-        self.far: dict[PeerID, Thief] = {}  # the same on other hosts: they are served after those of this one
+        self.idle: dict[PeerID, Thief] = {}  # idle local workers, served last in, first out
+        self.far: dict[PeerID, Thief] = {}  # idle remote workers, served after the local ones
         self.blocked: dict[PeerID, bool] = {}  # {thief whose task waits for others: True}; nodes do not count these
-        self.most = 1 << 30  # workers of this shape the node can have at once, once it is known
-        self.most_of: Any = None  # the totals of the members from which that was worked out
+        self.most = 1 << 30  # the most workers of this shape that can run at once; effectively unlimited until known
+        self.most_of: Any = None  # the member resources from which `most` was computed
         self.streak = 0  # results since it was last empty with all thieves idle, or since tasks were given back
         self.gathering = False  # a timer is about to send what is queued
         self.last_batch: PeerID = b""  # the thief that was last sent several tasks at once
-        self.told = 0  # workers of the last Demand
+        self.told = 0  # the number of workers requested in the last Demand
         self.is_hidden = False  # the node is not told of it yet; see waiting_shapes.py
         self.is_infeasible = False  # the node has refused its demand
-        self.is_nested = False  # tasks have submitted its tasks, so other tasks may compete for its workers
+        self.is_nested = False  # its tasks were submitted by tasks, so other tasks may compete for its workers
         self.released_s = -inf  # when its demand was last lowered without the usual delay
         self.is_bursty = False  # it needed its workers again right after that
         self.avoid: list[NodeID] = []  # hosts that may run none of the next tasks, as of the last Demand
         self.told_depth = 0
         self.told_priority = 0
-        self.peak = 0  # most workers that were of use since the timer was set
-        self.timer = 0  # set while told may be too high
-        self.told_tasks = 0  # queued ones, as of the last Demand
-        self.work_timer = 0  # set while there is more work than the node was told of
+        self.peak = 0  # the most workers that were useful since `timer` was set
+        self.timer = 0  # set while `told` may be too high
+        self.told_tasks = 0  # the number of queued tasks in the last Demand
+        self.work_timer = 0  # the timer for the next report of the queue's length
         self.head = 0  # seq of the task that was first in line when the work timer last fired; 0 if none
-        self.head_s = 0.0  # since when it has been
-        self.first_s: float | None = None  # since when a function runs whose time is unknown
-        self.spec: Spec | None = None  # of the last task pushed, for its job
+        self.head_s = 0.0  # since when `head` has been first
+        self.first_s: float | None = None  # when the first unbatched task was sent; used while run times are unknown
+        self.spec: Spec | None = None  # the spec of the last task pushed, which identifies the job
 
 
-# The workers of a program that is over may take so long to end in good order: those that run a task, and others.
+# Grace periods for a finished program's workers to exit: for those that are running a task, and for the others.
 TASKS_END_S, END_S = 0.5, 5.0
 
 
 @dataclass(slots=True)
 class Executing:
-    """What a worker's black box names: the task it executes, or, if `over`, the last it did."""
+    """The task in a worker's black box (memory shared with its node): the running one, or the last if `over`."""
 
     owner: PeerID
     seq: int
@@ -507,7 +507,7 @@ class Executing:
     job: PeerID
     over: bool = False
     start_s: float = 0.0
-    caller: PeerID = b""  # of the last call that began, if the task is an actor
+    caller: PeerID = b""  # for an actor, the caller of the last call that started
     call: int = 0
 
 
@@ -521,27 +521,27 @@ class Client:
 
 
 class ViewedArgument:
-    """A dependency with live views in this process, read for a victim."""
+    """A task argument with live array views in this process. `victim` is the process that sent it."""
 
     __slots__ = ("count", "kept", "victim")
 
     def __init__(self, victim: PeerID) -> None:
         self.victim = victim
         self.count = 0  # live views
-        self.kept = 0  # how many of our Dones listed it
+        self.kept = 0  # 1 once it has been listed in Done.kept, otherwise 0
 
 
 @dataclass(slots=True)
 class Limits:
-    """What a node allows. Seconds and counts."""
+    """A node's limits on its workers. Times are in seconds."""
 
     worker_idle_s: float = 30.0  # an idle worker ends after this time
-    surplus_s: float = 2.0  # a client keeps workers it has no work for so long, as its next call then costs 2 messages
-    slice_s: float = 0.05  # a worker stays with a client at least so long before another job may have it
-    fresh_s: float = 0.005  # nor is a parked one taken before its client could send it anything
+    surplus_s: float = 2.0  # how long a client keeps idle workers, so that its next call costs only two messages
+    slice_s: float = 0.05  # the minimum time that a worker stays with a client before another job may take it
+    fresh_s: float = 0.005  # the same for an idle worker, so that its client has time to send it work
     workers_max: int = 512
     zero_cpu_workers_max: int = 64  # attached for shapes without resources
     starting_extra: int = 8  # workers of one kind that start at once, beyond one per CPU; more would starve the node
     start_failures_max: int = 3
     start_pause_s: float = 1.0
-    preload: Sequence[str] = ()  # modules that all its workers have from their start
+    preload: Sequence[str] = ()  # modules that all workers have imported when they start

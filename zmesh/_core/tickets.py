@@ -1,7 +1,7 @@
 """Pending requests to nodes, and what to do when each reply arrives.
 
-A request has a number. A *ticket* is an entry that resolves with the answer to it. What several nodes must answer is a
-*round*: it is over when each of them has, or is gone.
+Each request has a number. A *ticket* is a future for its reply: an entry that resolves when the reply arrives. A
+request to several nodes is a *round*, which completes when each of them has replied or is gone.
 """
 
 from collections.abc import Callable, Iterable
@@ -24,7 +24,7 @@ class Tickets:
     def __init__(self, effects: list[Effect]) -> None:
         self._effects = effects
         self._requests = 0
-        self._failure: Any = None  # of all requests, once our own node is gone
+        self._failure: Any = None  # the error for all requests once the local node is gone
         self._tickets: dict[int, Entry] = {}  # {request: entry that resolves with the answer}
         # {request: (nodes that have not answered, what to do when they have)}
         self._rounds: dict[int, tuple[dict[PeerID, bool], Callable[[], None]]] = {}
@@ -34,7 +34,7 @@ class Tickets:
         self._requests += 1
         return self._requests
 
-    # One answer.
+    # Requests to one node.
 
     def ask(self) -> Entry:
         """Return a ticket for a request that the caller sends; its seq is the number of the request."""
@@ -45,7 +45,7 @@ class Tickets:
         return ticket
 
     def of(self, request: int) -> Entry:
-        """Return the ticket of an open request; one that has failed if our own node is gone."""
+        """Return the ticket of a pending request, or a failed ticket if the local node is gone."""
         return self._tickets[request] if self._failure is None else self.ask()
 
     def answered(self, request: int, status: int, value: Any) -> None:
@@ -55,40 +55,40 @@ class Tickets:
             self.resolve(ticket, status, value)
 
     def resolve(self, entry: Entry, status: int, value: Any) -> None:
-        """Give an entry that no task makes its value, or error."""
+        """Resolve an entry that is not the result of a task of this process."""
         entry.status = status
         entry.value = value
         if entry.waiter is not None:
             Resolved.add(self._effects, entry)
 
-    # Answers of several.
+    # Requests to several nodes.
 
     def await_all(self, request: int, nodes: Iterable[PeerID], then: Callable[[], None]) -> None:
-        """Call `then` when all these nodes have answered a request, or will never. There is at least one."""
+        """Call `then` when each of these nodes has replied or is gone. `nodes` must not be empty."""
         self._rounds[request] = (dict.fromkeys(nodes, True), then)
 
     def node_answered(self, request: int, node: PeerID) -> bool:
-        """A node answered; returns whether the request has a round."""
-        found = self._rounds.get(request)
-        if found is None:
+        """Record a node's reply. Return whether the request was registered with `await_all`."""
+        pending = self._rounds.get(request)
+        if pending is None:
             return False
-        nodes, then = found
+        nodes, then = pending
         nodes.pop(node, None)
         if not nodes:
             del self._rounds[request]
             then()
         return True
 
-    # Ends.
+    # Node failures.
 
     def node_gone(self, node: NodeID) -> None:
-        """A member is gone: it will answer no round."""
+        """Stop waiting for replies from a node that is gone."""
         for request, (nodes, _) in list(self._rounds.items()):
             for peer in [peer for peer in nodes if peer.startswith(node)]:
                 self.node_answered(request, peer)
 
     def lose(self, failure: Any) -> list[Entry]:
-        """Our own node is gone: no answer will come, also to later requests. Returns the tickets, which have failed."""
+        """Fail all pending and future requests, because the local node is gone. Return the failed tickets."""
         self._failure = failure
         tickets, self._tickets = list(self._tickets.values()), {}
         rounds, self._rounds = list(self._rounds.values()), {}

@@ -7,10 +7,11 @@ from math import inf
 
 
 class Timers:
-    """Deadlines in seconds, on whatever clock the shell passes as `now`.
+    """Deadlines in seconds, on the clock that the runtime passes as `now`.
 
     Attributes:
-        soonest_s: the earliest deadline, inf if there is none. Only while a timer fires it may be earlier.
+        soonest_s: The earliest deadline, or inf if there is none. It can be too early, but only while a timer is
+            firing.
     """
 
     def __init__(self) -> None:
@@ -33,7 +34,7 @@ class Timers:
             self.next_deadline()
 
     def next_deadline(self) -> float | None:
-        """Earliest live deadline in seconds, or None; the shell sleeps until then."""
+        """Return the earliest live deadline in seconds, or None. The runtime sleeps until then."""
         heap = self._heap
         while heap and heap[0][1] not in self._live:
             heapq.heappop(heap)
