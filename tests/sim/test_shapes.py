@@ -81,3 +81,11 @@ def test_two_ready_tasks_go_to_two_idle_workers():
     mesh.run_until(lambda: is_done(row), 5)
     workers = [start[-1] for start in mesh.starts[-200:]]
     assert all(map(bytes.__ne__, workers[::2], workers[1::2]))
+
+
+@pytest.mark.parametrize("lag_s", [0.01, 0.05])
+def test_workers_make_progress_if_messages_take_longer_than_a_time_slice(lag_s):
+    mesh = Mesh(0, {}, 1)
+    mesh.lags[NODE, NODE] = lag_s
+    tasks = [submit(mesh, 9000 + number) for number in range(60)]
+    mesh.run_until(lambda: is_done(tasks), 60 * 2 * lag_s + 1)

@@ -638,7 +638,12 @@ class Matchmaking:
     def _detach(self, worker: Worker, demand: ClientDemand | None) -> None:
         self._set_state(worker, DETACHING)
         _set_successor(worker, demand)
-        self._effects.append(Send(worker.peer, Detach(worker.victim, worker.epoch)))
+        # If a steal takes longer than `fresh_s`, demands could take a worker from each other without ever using it.
+        former = worker.demand
+        run_first = (
+            demand is not None and former is not None and former.workers > 0 and demand.priority <= former.priority
+        )
+        self._effects.append(Send(worker.peer, Detach(worker.victim, worker.epoch, run_first=run_first)))
 
     def _preempt_for(self, demand: ClientDemand, now: float) -> bool:
         """Detach workers so that a demand will fit. Return whether any are now detaching for it."""

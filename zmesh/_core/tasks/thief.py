@@ -7,6 +7,7 @@ and never runs or unpickles them.
 
 from collections import deque
 from collections.abc import Callable
+from math import inf
 from typing import Any, ClassVar
 
 from zmesh._core.effects import Connect, Disconnect, Effect, Interrupt, Send
@@ -39,6 +40,7 @@ from zmesh._wire.messages.actors import BecomeActor
 CREDIT_S = 0.005  # seconds of work to prefetch: two round trips on a busy host, yet cheap to give back
 FAR_CREDIT_S = 0.05  # the same for a remote victim; covers the round trips of a LAN and a busy relay
 FAR_STALL_MAX_S = 5.0  # the longest that a remote victim's tasks wait behind a task that takes its usual time
+RUN_FIRST_S = 0.5  # after a Detach; any later, the node may have lent the resources of this worker to another
 LINKS_MAX = 64  # open links to victims; a worker meets few in its life
 
 FREE, ATTACHED, CLOSING = "free", "attached", "closing"
@@ -73,6 +75,8 @@ class ThiefHalf:
         self.job: PeerID = b""
         self.running: Running | None = None
         self.blocked = False
+        self._has_run = False  # a task has started in this attachment
+        self._keep_first_until = -inf
         self._stalled = False  # the running task is slow, so new tasks are given back at once
         self._withdrawn = False  # the victim confirmed that no work will follow
         self.victim_dead = False  # its results are not needed
@@ -92,7 +96,7 @@ class ThiefHalf:
         assert self.state == FREE
         self.state = ATTACHED
         self.victim, self.epoch, self.shape, self.job = message.victim, message.epoch, message.shape, message.job
-        self._withdrawn = self.victim_dead = False
+        self._withdrawn = self.victim_dead = self._has_run = False
         self._specs, self._digests, self._ran = {}, {}, {}
         far = message.victim[:NODE_ID_BYTES] != self._node[:NODE_ID_BYTES]
         if not far and message.victim not in self._links:
@@ -130,15 +134,21 @@ class ThiefHalf:
             self.state = CLOSING
         elif self.state == ATTACHED:
             self.state = CLOSING
-            self.give_back()
+            self._keep_first_until = now + RUN_FIRST_S if message.run_first else -inf
+            self._give_back_closing(now)
             self.flush()
             self._effects.append(Send(self.victim, Unsteal(self.epoch)))
         self._leave()
 
+    def _give_back_closing(self, now: float) -> None:
+        """Give back all tasks, except for the first of this attachment if it is allowed and able to start now."""
+        records = list(self._queue)
+        may_keep = records and not self._has_run and now < self._keep_first_until
+        self._return(records[1:] if may_keep and not self._arguments.awaits(self.victim, records[0]) else records)
+
     def _leave(self) -> None:
-        if self.state != CLOSING or self.running is not None or not self._withdrawn:
+        if self.state != CLOSING or self.running is not None or self._queue or not self._withdrawn:
             return
-        assert not self._queue
         assert not self._outbox.due
         self.state = FREE
         self.victim = b""
@@ -147,7 +157,7 @@ class ThiefHalf:
 
     # From the victim.
 
-    def work(self, peer: PeerID, message: Work) -> None:
+    def work(self, peer: PeerID, message: Work, now: float) -> None:
         """Queue the tasks that the victim sent, or give them back if they cannot start soon."""
         if peer != self.victim:
             return
@@ -159,8 +169,10 @@ class ThiefHalf:
                 self._digests[spec.digest] = self._digests.get(spec.digest, 0) + 1
         self._queue.extend(message.tasks)
         self._arguments.fetch(peer, message.tasks)
-        if self.state == CLOSING or self.blocked:
+        if self.blocked or self.victim_dead:
             self.give_back()
+        elif self.state == CLOSING:
+            self._give_back_closing(now)
         elif self._stalled:
             self._give_back_stalled()
 
@@ -202,6 +214,7 @@ class ThiefHalf:
                 self._arguments.forget(peer, [record])
                 self._outbox.add(peer, (message.seq, message.attempt, ERROR, NOT_STARTED), 0, now)
                 self.flush()
+                self._leave()
                 break
         return False
 
@@ -220,6 +233,7 @@ class ThiefHalf:
             spec.peak_s = last.peak_s if last.digest == spec.digest else None
         if self._outbox.due and self._outbox.cannot_wait(spec.peak_s, now):
             self.flush()
+        self._has_run = True
         running = self.running = Running(self.victim, spec, record, now)
         if self._arguments.awaited:
             self._arguments.place(running)
@@ -349,6 +363,6 @@ class ThiefHalf:
             assert self.running is None
 
     handles: ClassVar[Handles] = {
-        Work: lambda self, peer, message, now: self.work(peer, message),
+        Work: lambda self, peer, message, now: self.work(peer, message, now),
         Unstolen: lambda self, peer, message, now: self.unstolen(peer, message),
     }

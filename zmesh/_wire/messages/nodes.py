@@ -112,11 +112,15 @@ class Attach:
 
 @message(6)
 class Detach:
-    """Node to worker: stop stealing from `victim`. If the victim is `dead`, it will not reply to an Unsteal."""
+    """Node to worker: stop stealing from `victim`. If the victim is `dead`, it will not reply to an Unsteal.
+
+    With `run_first`, a worker that has run nothing in this attachment keeps the first task that is on its way.
+    """
 
     victim: PeerID
     epoch: int
     dead: bool = False
+    run_first: bool = False
 
 
 @message(7)
