@@ -705,3 +705,16 @@ def test_mapped_segments_are_never_evicted_and_every_request_is_answered(seed: i
     world.finish()
     sizes = [cell.size for cell in world.harness.store._cells.values() if cell.state in (RESIDENT, READING)]
     assert world.harness.store.used_bytes == sum(sizes)
+
+
+def test_request_is_refused_if_the_disk_hangs_and_the_store_recovers_with_the_disk():
+    harness = full()
+    harness.ask("new", 40)
+    harness.store.closed(A, 1, 0, 0.0)
+    harness.store.look(20.0)
+    assert not harness.replies
+    harness.store.look(30.0)
+    assert harness.replies == [("new", SPILL, "the spill directory has not completed a write for 30 s")]
+    harness.store.wrote(1, 40, "", 31.0)
+    harness.ask("again", 40, 31.0)
+    assert harness.replies[1:] == [("again", "", "")]

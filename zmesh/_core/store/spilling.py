@@ -31,6 +31,7 @@ BUSY_S = 0.25  # the delay before retrying a busy segment; it backs off unless a
 BUSY_MAX_S = 60.0
 TROUBLE_S = 0.5  # the pause in writing after a disk error
 LOOK_S = 0.05
+DISK_HANGS_S, SLOW_DISK_BYTES_PER_S = 25.0, 2e6  # a write may take this time, plus that of its bytes at this rate
 WANTED_MAX = 256  # segments on their way to disk at once
 # The pause between two passes over the busy segments, per segment beyond WANTED_MAX. A pass takes less than this.
 ROUND_S = 1e-4
@@ -585,6 +586,7 @@ class Spilling:
         self._spill_as_needed(now)
         self._grant(now)
         if any(cell.writing for cell in self._wanted.values()):
+            self._refuse_if_disk_hangs(now)
             return
         new_wait_s = FULL_WAIT_S if self._disk_error or self._quota_error else NEW_WAIT_S
         overdue = [
@@ -600,6 +602,17 @@ class Spilling:
             self._progress_s = max(self._progress_s, now - FULL_WAIT_S + REFUSE_S)
             why = self._disk_error or self._quota_error
             waiter.then(SPILL if why else FULL, why)
+
+    def _refuse_if_disk_hangs(self, now: float) -> None:
+        """Refuse the waiting requests if even a very slow disk would have freed some memory by now."""
+        first = next(iter(self._waiters.values()), None)
+        waited_s = 0.0 if first is None else now - max(first.since, self._progress_s)
+        if waited_s < DISK_HANGS_S:
+            return
+        nbytes = max(cell.nbytes for cell in self._cells.values() if cell.writing or cell.state == READING)
+        for number in list(self._waiters) if waited_s >= DISK_HANGS_S + nbytes / SLOW_DISK_BYTES_PER_S else ():
+            if (waiter := self._waiters.pop(number, None)) is not None:
+                waiter.then(SPILL, f"the spill directory has not completed a write for {waited_s:.0f} s")
 
     def _maps_segments(self, number: int, waiter: _Waiter) -> bool:
         """Return whether a waiting process maps segments. If so it uses them, since all were asked to unmap."""
