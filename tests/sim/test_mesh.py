@@ -541,6 +541,7 @@ def test_metadata_change_reaches_all_members_and_oversized_load_report_is_trunca
     for load, expected in (
         ({"backlog": [({"x" * 900: 1}, 1, b"")], "workers": 1}, {"backlog": (), "workers": 1}),
         ({"available": {"x" * 900: 1}}, {}),
+        ({"available": {"x" * 900: 1}, "backlog": [({"CPU": 1}, 1, b"")]}, {"backlog": (({"CPU": 1}, 1, b""),)}),
     ):
         node.core.set_load(load, mesh.now, urgent=False)
         mesh.run(2)

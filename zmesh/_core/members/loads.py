@@ -87,6 +87,8 @@ class Loads:
             if packed_bytes(load) <= limits.load_bytes_max:
                 break
             load = {name: value for name, value in load.items() if name not in dropped}
+        if packed_bytes(load | {"backlog": backlog[:1]}) > limits.load_bytes_max:  # many custom resources
+            load = {name: value for name, value in load.items() if name not in ("available", "held")}
         while backlog and packed_bytes(load) > limits.load_bytes_max:
             backlog.pop()
             load = load | {"backlog": list(backlog)}
