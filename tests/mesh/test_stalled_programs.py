@@ -75,3 +75,12 @@ def test_a_wait_for_a_suspended_process_names_it(kind, tmp_path, caplog):
         assert f"kill -CONT {file.read_text()}" in caplog.text
         os.kill(int(file.read_text()), signal.SIGCONT)
         assert future.result(60) == "resumed"
+
+
+def test_a_suspended_process_behind_a_healthy_one_is_named(tmp_path):
+    file = tmp_path / "pid"
+    with zmesh.init("local", num_cpus=2):
+        ref = zmesh.remote(lambda: zmesh.get(zmesh.remote(suspend_itself).remote(file))).remote()
+        until(lambda: file.exists() and f"kill -CONT {file.read_text()}`" in zmesh.explain(ref))
+        os.kill(int(file.read_text()), signal.SIGCONT)
+        assert zmesh.get(ref) == "resumed"

@@ -204,7 +204,7 @@ class Reasons:
             text = f"{name} waits for its actor: {actor.name}.__init__ has not returned yet"
             then(Reason(text, STUCK, ("init", actor.name)), now)
         elif not actor.peer and creation is not None:
-            self.explain(creation, lambda reason, at: then(reason.behind(f"{name} waits for its actor"), at), now)
+            self.explain(creation, lambda reason, at: then(reason.behind(f"{name} waits for its actor"), at), now, path)
         elif not actor.peer:
             self._ask_owner(actor.oid, f"{name} waits for its actor", then, now, path)
         elif actor.ordered and actor.peer in (*path, self.me):
@@ -271,6 +271,9 @@ class Reasons:
 
     def _ask_why(self, peer: PeerID, question: AskWhy, what: str, cause: Any, then: Then, now: float) -> None:
         """Ask a process for a reason. If it does not reply, its node may know that it is suspended."""
+        if len(question.path) > CHAIN_MAX:
+            then(Reason(f"{what}waits for a long chain of processes"), now)
+            return
 
         def replied(answer: Because | None, at: float) -> None:
             if answer is None:
@@ -279,7 +282,7 @@ class Reasons:
                 then(Reason(f"{what}{answer.text}", answer.how, cause), at)
 
         def node_replied(answer: Booked | None, at: float) -> None:
-            silent = f"{what}has not responded for {ANSWER_S:g} s"
+            silent = f"{what}has not responded for {_timeout_s(question):.1g} s"
             if answer is not None and answer.why:
                 then(Reason(f"{silent}: {answer.why}", STUCK, peer), at)
             else:
@@ -293,7 +296,7 @@ class Reasons:
         request = question.request = self._requests
         self._callbacks[request] = then
         self._effects.append(Send(peer, question))
-        self._timers.set(now + ANSWER_S, lambda at: self.answered(request, None, at))
+        self._timers.set(now + _timeout_s(question), lambda at: self.answered(request, None, at))
 
     def answered(self, request: int, answer: Because | Booked | None, now: float) -> None:
         """Handle a reply, or a timeout if `answer` is None."""
@@ -328,6 +331,12 @@ class Reasons:
     }
 
 
+def _timeout_s(question: AskWhy | AskBooked) -> float:
+    """A forwarded query must time out first, or the process that has forwarded it would be blamed."""
+    hops = len(question.path) - 1 if isinstance(question, AskWhy) else 0
+    return ANSWER_S * 0.8 ** max(0, hops)
+
+
 class _Survey:
     """Asks the nodes that could run a shape which tasks hold those resources. `busy` is the reason if no task does."""
 
@@ -349,6 +358,7 @@ class _Survey:
         self._totals = [victim.groups[group]] if group else fit
         self._rows: list[Row] = []
         self._why = ""
+        self._fallback = "a worker is about to start"
         self._outstanding = len(fit)
         for total in fit:
             reasons.ask(node_peer(host_of(total)), AskBooked(0, dict(shape)), self._on_reply, now)
@@ -360,6 +370,8 @@ class _Survey:
         if answer is not None:
             self._rows += [list(row) for row in answer.rows]
             self._why = self._why or answer.why
+        else:
+            self._fallback = "a node that could run it is not responding"
         if self._outstanding:
             return
         users = describe(self._needs, self._totals, self._rows, self._job)
@@ -368,4 +380,4 @@ class _Survey:
             soon = not self._why and moves(self._needs, self._totals, self._rows)
             self._then(Reason(f"{self._what}: {text}", RUNS if soon else STUCK, self._cause), now)
         else:
-            self._then(Reason(f"{self._what}: a worker is about to start"), now)
+            self._then(Reason(f"{self._what}: {self._fallback}"), now)
