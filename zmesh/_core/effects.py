@@ -19,12 +19,12 @@ class Send:
     message: Any
 
     @staticmethod
-    def merge(effects: list[Any], to: PeerID, message: Any) -> None:
-        """Send a message whose only field is `objects`, as part of the previous effect if that is of the same kind."""
+    def merge(effects: list[Any], to: PeerID, message: Any, field: str = "objects") -> None:
+        """Send a message whose only field is a list, as part of the previous effect if that is of the same kind."""
         last = effects[-1] if effects else None
         alike = type(last) is Send and last.to == to and type(last.message) is type(message)
-        if last is not None and alike and len(last.message.objects) < MERGED_OBJECTS_MAX:
-            last.message.objects += message.objects
+        if last is not None and alike and len(getattr(last.message, field)) < MERGED_OBJECTS_MAX:
+            getattr(last.message, field).extend(getattr(message, field))
         else:
             effects.append(Send(to, message))
 

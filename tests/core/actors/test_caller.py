@@ -182,7 +182,7 @@ def test_calls_from_one_event_loop_iteration_share_a_message(driver: Driver, ord
         assert [len(c.calls) for c in driver.said(a.Call, W)] == [SENT_SINGLY_MAX // 2]
     driver.pass_time(2 * SENT_SINGLY_MAX / SINGLY_PER_S)
     driver.call(handle)
-    assert len(driver.said(a.Call, W)) == 1 - ordered, "an ordered actor has which is its limit have"
+    assert len(driver.said(a.Call, W)) == 1 - ordered
 
 
 def test_buffered_calls_to_a_killed_actor_fail_without_being_sent(driver: Driver) -> None:

@@ -102,6 +102,7 @@ class ActorServer:
         for record in message.calls:
             group = self.groups.get(caller.specs[record[2]].options.get("group", ""))
             if group is None:
+                self._arguments.forget(peer, [record])
                 name = caller.specs[record[2]].options["group"]
                 text = f"the actor has no concurrency group {name!r}; it has: {', '.join(filter(None, self.groups))}"
                 self._add(peer, (record[0], record[1], ERROR, ("ConfigError", text, {})), 0, now)

@@ -24,8 +24,6 @@ from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID, PeerID, home_of, ob
 from zmesh._wire.messages import ERROR, PENDING, STORED, Fetch, FreeSegments, Release, Resolve, Unpin
 from zmesh._wire.messages.objects import ListObjects, Objects, Seek
 
-FREED_PER_MESSAGE_MAX = 1024
-
 
 class References:
     """The entries of one client.
@@ -148,13 +146,8 @@ class References:
         segment, _, producer = location
         if producer == self.me and clean:
             self._effects.append(Recycle([location[0]]))
-            return
-        home, last = home_of(producer), self._effects[-1] if self._effects else None
-        unsent = last.message if type(last) is Send and last.to == home else None
-        if type(unsent) is FreeSegments and len(unsent.segments) < FREED_PER_MESSAGE_MAX:
-            unsent.segments.append((producer, segment, clean))
         else:
-            self._effects.append(Send(home, FreeSegments([(producer, segment, clean)])))
+            Send.merge(self._effects, home_of(producer), FreeSegments([(producer, segment, clean)]), "segments")
 
     # Owned objects and their IDs.
 

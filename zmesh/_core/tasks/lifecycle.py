@@ -246,11 +246,9 @@ class OwnedTasks:
     def late(self, peer: PeerID, result: Any, now: float) -> None:
         """Handle a result without a matching lease. Only the success of an earlier attempt is accepted."""
         task = self.retried.get(result[0])
-        if task is not None and result[2] in (INLINE, STORED):
+        if task is not None and task.state != LEASED and result[2] in (INLINE, STORED):  # else its retry resolves it
             if task.state == QUEUED:
                 self._forget(task)
-            elif task.state == LEASED:
-                return  # the current attempt will resolve it with the same value
             self.outcome(task, result, now)
         elif result[2] == STORED:
             self._references.free_segment(result[3])
