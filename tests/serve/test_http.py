@@ -217,7 +217,9 @@ def test_updates_lose_no_request_and_failing_ones_change_nothing(client: http.cl
             assert seen[-1][0] == 200
         with pytest.raises(ValueError, match="no version -1"):
             serve.run(Setting.bind(-1))
-        pids = {pid for _, (version, _, pid) in seen if version == 3}
+        handle, pids = serve.get_app_handle("default"), set()
+        while len(pids) < 2:  # the connection may move to the other replica while its own is being reconfigured
+            pids |= {response.result()[2] for response in [handle.remote() for _ in range(4)]}
         serve.run(Setting.options(user_config="red").bind(3))
         until(lambda: seen[-1][1][:2] == [3, "red"])
         assert {seen[-1][1][2]} & pids, "another configuration alone starts no replica"
