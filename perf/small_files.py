@@ -10,6 +10,7 @@ import numpy as np
 import polars as pl
 
 import zmesh
+from perf.table import OURS, Round, print_table, rotated
 from perf.tpch import measure
 
 FORMATS = {"parquet": "parquet", "csv": "csv", "json": "ndjson"}  # the names in zmesh and in polars
@@ -44,19 +45,22 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--files", type=int, default=5000)
     parser.add_argument("--rows", type=int, default=200, help="of each file")
-    parser.add_argument("--runs", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=3)
     args = parser.parse_args()
     zmesh.init("local")
-    print("format  zmesh: CPU s  wall s   polars: CPU s  wall s   ratio: CPU   wall")
+    engines = {OURS: with_zmesh, "polars": with_polars}
+    rounds: list[Round] = [{name: {} for name in engines} for _ in range(args.rounds)]
     for kind in FORMATS:
         with tempfile.TemporaryDirectory() as folder:
             write_files(folder, kind, args.files, args.rows)
-            rows, cpu, wall = measure(partial(with_zmesh, kind), partial(str, folder), args.runs)
-            expected, other_cpu, other_wall = measure(partial(with_polars, kind), partial(str, folder), args.runs)
-        if rows != expected:
-            raise SystemExit(f"{kind}: got {rows}, but polars has {expected}")
-        ratios = f"{cpu / other_cpu:13.1f}{wall / other_wall:7.1f}"
-        print(f"{kind:8}{cpu:12.2f}{wall:8.2f}{other_cpu:16.2f}{other_wall:8.2f}{ratios}", flush=True)
+            rows, expected = (query(kind, folder).take_all() for query in engines.values())  # also the warm-up
+            if rows != expected:
+                raise SystemExit(f"{kind}: got {rows}, but polars has {expected}")
+            for number, results in enumerate(rounds):
+                for name in rotated(engines, number):
+                    _, _, wall = measure(partial(engines[name], kind), partial(str, folder), 1)
+                    results[name][f"{args.files:,} .{kind} files, s"] = wall
+    print_table(rounds)
 
 
 if __name__ == "__main__":

@@ -105,16 +105,20 @@ def polars_namespace(folder: str) -> SimpleNamespace:
     )
 
 
-def check(folder: str, query: Callable[..., Any], rows: list[dict[str, Any]]) -> None:
-    """Exit unless DuckDB gives the same rows. Only floats may differ, by rounding."""
+def expected_rows(folder: str, query: Callable[..., Any]) -> list[tuple[Any, ...]]:
+    """Return the result of DuckDB."""
     import duckdb
 
     with duckdb.connect() as database:
         for name in TABLES:
             columns = "*, l_extendedprice * (1 - l_discount) AS net" if name == "lineitem" else "*"
             database.read_parquet(f"{folder}/{name}.parquet").project(columns).create_view(name)
-        expected = database.sql(query.__doc__).fetchall()
-    for row, wanted in zip(rows, expected, strict=True):
+        return database.sql(query.__doc__).fetchall()
+
+
+def check(folder: str, query: Callable[..., Any], rows: list[dict[str, Any]]) -> None:
+    """Exit unless DuckDB gives the same rows. Only floats may differ, by rounding."""
+    for row, wanted in zip(rows, expected_rows(folder, query), strict=True):
         pairs = zip(row.values(), wanted, strict=True)
         if not all(math.isclose(one, other) if isinstance(one, float) else one == other for one, other in pairs):
             raise SystemExit(f"{query.__name__}: got {row}, but DuckDB has {wanted}")

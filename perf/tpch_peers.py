@@ -1,27 +1,45 @@
-"""Runs the queries of `tpch.py` once with Ray Data or Dask, and checks their rows against DuckDB.
+"""Runs the TPC-H queries with zmesh, polars, Dask and Ray Data, checks all rows against DuckDB, and prints a table.
 
-    pip install "ray[data]" "dask[dataframe,distributed]"
-    python -m perf.tpch_peers DIR ray
+    pip install tpchgen-cli "ray[data]" "dask[dataframe,distributed]"
+    python -m perf.tpch_peers --scale 0.1
 
-Both get a copy of the data with floats in place of decimals, and read only the columns that a query names.
+Dask and Ray get a copy of the data with floats in place of decimals, and read only the columns that a query names. The
+data is kept in build/tpch. Ray probes outside addresses, so run this without a network, as `perf.report` does.
 """
 
 import argparse
 import contextlib
+import functools
 import inspect
+import math
+import multiprocessing
 import operator
 import os
-import signal
-import tempfile
-from collections.abc import Callable, Iterator
+import statistics
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from decimal import Decimal
 from functools import partial, partialmethod
+from multiprocessing.connection import Connection
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import psutil
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+import zmesh
 from perf import tpch, tpch_queries
+from perf.table import LEAD, OURS, format_number, lead, markdown, rotated, with_spread
+
+DATA = Path(__file__).resolve().parent.parent / "build/tpch"
+TITLES = {OURS: OURS, "polars": "polars", "dask": "Dask", "ray": "Ray Data"}
+START_LIMIT_S, STOP_LIMIT_S = 180, 20
+POLARS_TOLERANCE = 1e-5  # it rounds decimal products to cents
+Outcome = float | str  # seconds, or why there are none
 
 
 class _Dataset:
@@ -153,7 +171,8 @@ def start_ray() -> Iterator[tuple[Any, Any, Any]]:
     from ray.data.expressions import DataType, col
 
     _RayDataset.FLOAT = DataType.float64()
-    with ray.init(address="local", include_dashboard=False, log_to_driver=False):
+    with ray.init(address="local", include_dashboard=False, log_to_driver=False, logging_level="ERROR"):
+        ray.data.DataContext.get_current().enable_progress_bars = False
         yield _RayDataset, ray.data.read_parquet, col
 
 
@@ -201,44 +220,146 @@ def copy_with_floats(source: str, target: str) -> None:
         duckdb.read_parquet(path).project(", ".join(columns)).write_parquet(f"{target}/{table}.parquet")
 
 
-class _TimeLimit(BaseException):
-    """Not an Exception, so that no engine catches it."""
+def generate(scale: float) -> str:
+    """Return the directory with the tables of a scale factor, and create it if necessary."""
+    folder = DATA / f"{scale:g}"
+    if not (folder / "complete").exists():
+        (folder / "floats").mkdir(parents=True, exist_ok=True)
+        subprocess.run(["tpchgen-cli", "parquet", "-s", str(scale), "--output-dir", folder], check=True, stdout=2)
+        copy_with_floats(str(folder), f"{folder}/floats")
+        (folder / "complete").touch()
+    return str(folder)
 
 
-def _interrupt(*_: Any) -> None:
-    raise _TimeLimit
+@contextlib.contextmanager
+def start(engine: str, folder: str) -> Iterator[Callable[[Any], SimpleNamespace]]:
+    """Run an engine, and yield a function that returns the namespace for a query."""
+    if engine == "polars":
+        yield lambda query: tpch.polars_namespace(folder)
+    elif engine == OURS:
+        with zmesh.init("local"):
+            yield lambda query: tpch.zmesh_namespace(folder)
+    else:
+        with {"ray": start_ray, "dask": start_dask}[engine]() as parts:
+            yield lambda query: namespace(f"{folder}/floats", query, *parts)
+
+
+def serve(engine: str, folder: str, connection: Connection) -> None:
+    """Answer each query with its rows and seconds, or with None if it fails."""
+    os.dup2(2, 1)  # only the table goes to the standard output
+    with start(engine, folder) as namespace_of:
+        for query in iter(connection.recv, None):
+            began = time.perf_counter()
+            try:
+                connection.send((query(namespace_of(query)).take_all(), time.perf_counter() - began))
+            except Exception as error:
+                print(f"{engine} {query.__name__}: {error!r:.1000}", flush=True)
+                connection.send(None)
+
+
+@contextlib.contextmanager
+def engine_process(engine: str, folder: str) -> Iterator[Connection]:
+    """Yield the connection to a warmed-up engine in a new process. After an exception, its processes are killed."""
+    context = multiprocessing.get_context("spawn")
+    ours, theirs = context.Pipe()
+    process = context.Process(target=serve, args=(engine, folder, theirs))
+    process.start()
+    theirs.close()
+    try:
+        try:
+            ask(ours, tpch_queries.q14, START_LIMIT_S)
+        except (OSError, EOFError):
+            raise SystemExit(f"{engine} did not start") from None
+        yield ours
+        ours.send(None)
+        process.join(STOP_LIMIT_S)
+    finally:
+        if process.is_alive():
+            parent = psutil.Process(process.pid)
+            for member in (parent, *parent.children(recursive=True)):
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    member.kill()
+        process.join()
+
+
+def ask(connection: Connection, query: Callable[..., Any], limit: float) -> Any:
+    """Return the answer of `serve`, or raise TimeoutError."""
+    connection.send(query)
+    if not connection.poll(limit):
+        raise TimeoutError
+    return connection.recv()
+
+
+expected_rows = functools.cache(tpch.expected_rows)
+
+
+def is_correct(engine: str, rows: list[dict[str, Any]], expected: list[tuple[Any, ...]]) -> bool:
+    """Return whether rows are those of DuckDB, apart from the rounding of floats and of the decimals of polars."""
+
+    def agree(one: Any, other: Any) -> bool:
+        if engine == "polars" and isinstance(one, float | Decimal):
+            return math.isclose(one, other, rel_tol=POLARS_TOLERANCE)
+        return math.isclose(one, other) if isinstance(one, float) and other is not None else one == other
+
+    return [*map(len, rows)] == [*map(len, expected)] and all(
+        all(map(agree, row.values(), wanted)) for row, wanted in zip(rows, expected, strict=True)
+    )
+
+
+def run_queries(engine: str, folder: str, names: Sequence[str], limit: float) -> dict[str, Outcome]:
+    """Run each query once. The engine is restarted after one that exceeds the limit or ends its process."""
+    outcomes: dict[str, Outcome] = {}
+    while pending := names[len(outcomes) :]:
+        try:
+            with engine_process(engine, folder) as connection:
+                for name in pending:
+                    query, outcomes[name] = getattr(tpch_queries, name), "failed"
+                    if answer := ask(connection, query, limit):
+                        rows, seconds = answer
+                        outcomes[name] = seconds if is_correct(engine, rows, expected_rows(folder, query)) else "wrong"
+                    print(engine, name, outcomes[name], file=sys.stderr, flush=True)
+        except TimeoutError:
+            outcomes[name] = f"over {limit:g}"
+        except (EOFError, ConnectionError):
+            print(engine, name, "ended the process", file=sys.stderr, flush=True)
+    return outcomes
+
+
+def geometric_mean(outcomes: Sequence[Outcome], limit: float) -> Outcome:
+    """Return the mean of all queries. It is a lower bound if one was stopped, and blank if one has no valid result."""
+    if "failed" in outcomes or "wrong" in outcomes:
+        return ""
+    seconds = [limit if isinstance(one, str) else one for one in outcomes]
+    mean = statistics.geometric_mean(seconds)
+    return mean if seconds == outcomes else f"over {format_number(mean)}"
 
 
 def main() -> None:
-    """Print a line for each query. The engine is restarted after one that exceeds the limit."""
+    """Print a row for each query, and the geometric means."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("folder")
-    parser.add_argument("engine", choices=("ray", "dask"))
+    parser.add_argument("--scale", type=float, default=1)
+    parser.add_argument("--peers", default="polars,dask,ray")
     parser.add_argument("--queries", type=int, nargs="+", default=range(1, 23))
-    parser.add_argument("--limit", type=int, default=60, help="seconds for each query")
+    parser.add_argument("--limit", type=float, default=60, help="seconds for each query")
+    parser.add_argument("--rounds", type=int, default=1)
     args = parser.parse_args()
-    signal.signal(signal.SIGALRM, _interrupt)
-    pending = [getattr(tpch_queries, f"q{number}") for number in args.queries]
-    with tempfile.TemporaryDirectory() as folder:
-        copy_with_floats(args.folder, folder)
-        print("query   CPU s  wall s")
-        while pending:
-            with {"ray": start_ray, "dask": start_dask}[args.engine]() as engine:
-                namespace(folder, tpch_queries.q2, *engine).supplier.take_all()  # starts the workers
-                while pending:
-                    query = pending.pop(0)
-                    signal.alarm(args.limit)
-                    try:
-                        rows, cpu, wall = tpch.measure(query, partial(namespace, folder, query, *engine), 1)
-                        signal.alarm(0)
-                        tpch.check(args.folder, query, rows)
-                        print(f"{query.__name__:5}{cpu:8.2f}{wall:8.2f}", flush=True)
-                    except _TimeLimit:
-                        print(f"{query.__name__:5} over {args.limit} s", flush=True)
-                        break
-                    except (Exception, SystemExit) as error:
-                        signal.alarm(0)
-                        print(f"{query.__name__:5} failed: {error!r:.300}", flush=True)
+    engines, names = [OURS, *args.peers.split(",")], [f"q{number}" for number in dict.fromkeys(args.queries)]
+    rows, folder = [["", *(TITLES[engine] for engine in engines), LEAD]], generate(args.scale)
+    rounds = [
+        {engine: run_queries(engine, folder, names, args.limit) for engine in rotated(engines, number)}
+        for number in range(args.rounds)
+    ]
+    for outcomes in (own for one in rounds for own in one.values()):
+        outcomes["geometric mean"] = geometric_mean([*outcomes.values()], args.limit)
+    for name in rounds[0][OURS]:
+        columns = {engine: [one[engine][name] for one in rounds] for engine in engines}
+        reasons = {engine: one for engine, values in columns.items() for one in values if isinstance(one, str)}
+        ratio = None if OURS in reasons else lead(rounds, name, {*engines[1:]} - {*reasons})
+        cells = [reasons[engine] if engine in reasons else with_spread(values) for engine, values in columns.items()]
+        rows.append([f"Scale {args.scale:g}, {name}, s", *cells, f"{format_number(ratio)}x" if ratio else ""])
+    print(markdown(rows))
+    if any(isinstance(outcome, str) for one in rounds for outcome in one[OURS].values()):
+        raise SystemExit("zmesh did not return the rows of DuckDB in time")
 
 
 if __name__ == "__main__":
