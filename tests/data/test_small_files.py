@@ -133,3 +133,12 @@ def test_a_json_file_that_exceeds_a_limit_is_refused_among_others(tmp_path):
     with pytest.raises(ValueError, match=r"11\.json: values are nested deeper"):
         data.read_json(tmp_path, override_num_blocks=1).take_all()
     assert data.read_json(tmp_path, override_num_blocks=1, on_error="skip").count() == 11
+
+
+def test_some_columns_of_json_files_are_those_of_a_full_read(save, tmp_path):
+    lines = ['{"a": 1, "b": {"c": [1]}}', '{"b": null}', '{"a": 2.5, "d": "x"}', '{"d": 1e999, "a": 3, "a": 4}', "{}"]
+    for number, line in enumerate(lines):
+        save(f"{line}\n" * 3, f"{number}.json")
+    source = data.read_json(tmp_path)
+    for name in "abd":
+        assert source.select_columns(name).take_all() == [{name: row[name]} for row in source.take_all()]

@@ -127,17 +127,19 @@ class SchemaInference:
 
 def scan_results(tables: Iterable[Table]) -> list[tuple[str, Any]]:
     """Return what the pieces of `SchemaInference.scans` have found."""
-    return [pickle.loads(cell) for table in tables if len(table) for cell in table["result"].to_pylist()]
+    cells = (cell for table in tables if len(table) for cell in table["result"].to_pylist())
+    return [result for cell in cells for result in pickle.loads(cell)]
 
 
 def _scan_all(
-    scan: Callable[[File, Span], Any], group: Sequence[tuple[File, Span]], form: bundles.Format = bundles.SEPARATE
+    scan: Callable[[File, Span], Any], group: Sequence[tuple[File, Span]], form: bundles.Format | None = None
 ) -> Iterator[Any]:
     with collect_diagnostics() as notes:
-        results = [pickle.dumps(result) for result in bundles.scan(form, scan, group)]
+        results = list(bundles.scan(form or bundles.SEPARATE, scan, group))
     for topic, message in notes.warnings:
         warn(topic, message)
-    yield pa.table({"result": arrow_numpy.array(results)})
+    cells = [results] if form else results  # a driver of release 0.2.0 passes no format, and expects a row for each
+    yield pa.table({"result": arrow_numpy.array([*map(pickle.dumps, cells)])})
 
 
 def _conformed(schema: pa.Schema, make: Callable[[], Iterable[Any]]) -> Iterator[Any]:

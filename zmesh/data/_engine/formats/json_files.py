@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any
+from typing import Any, Literal
 
 import pyarrow as pa
 
@@ -26,7 +26,7 @@ from zmesh.data._engine.formats.streams import Storage
 from zmesh.data._engine.task_context import collect_diagnostics, record_skipped, warn
 
 SCAN_BYTES = 1 << 20  # a new key or type makes Python parse this much
-SAMPLE_BYTES = 16 << 10  # parsed by Python for the first schema
+SAMPLE_BYTES = 16 << 10  # parsed by Python for the first schema, if an eighth of that does not show it
 _KINDS = {int: "a number", float: "a number", str: "a string", bool: "a boolean", list: "an array", dict: "an object"}
 _SURROGATE = re.compile(r"\\u[dD][89a-fA-F]")
 _LARGE_EXPONENT = re.compile(r"[eE]\+?\d{3,}\s*[,}\]]")
@@ -124,14 +124,14 @@ class _Lines:
                 raise ValueError(f"{name!r} is {kind}, not {self.usual[name]}")
         return row
 
-    def table(self, schema: pa.Schema) -> Any:
-        """Parse them with Arrow, or return None if they have anything that the schema does not."""
+    def table(self, schema: pa.Schema, other_keys: Literal["error", "ignore"] = "error") -> Any:
+        """Parse them with Arrow, or return None if they do not fit the schema."""
         from pyarrow.json import ParseOptions
 
         if not len(schema) or self.text.lstrip()[:1] != b"{" or re.search(rb"\n[ \t]*null", self.text):
             return None  # Arrow takes null for a row
         try:
-            table = _by_arrow(self.text, ParseOptions(explicit_schema=schema, unexpected_field_behavior="error"))
+            table = _by_arrow(self.text, ParseOptions(explicit_schema=schema, unexpected_field_behavior=other_keys))
             table.validate(full=True)
         except (pa.ArrowInvalid, pa.ArrowNotImplementedError):
             return None
@@ -331,10 +331,12 @@ def _shape_of(batch: _Lines | list[dict[str, Any]], found: Scan) -> Shape:
     """Return the shape of a batch, and count the kinds of its values."""
     if isinstance(batch, list):
         return json_types.shape_of_values(batch)
-    if len(batch.text) > 2 * SAMPLE_BYTES:
+    for size in (SAMPLE_BYTES // 8, SAMPLE_BYTES)[: 1 if found.shape.count else 2]:
+        if len(batch.text) <= 2 * size:
+            break
         before = found.shape
         if not before.count:
-            sample = batch.text[: batch.text.rfind(batch.storage.newline, 0, SAMPLE_BYTES) + 1]
+            sample = batch.text[: batch.text.rfind(batch.storage.newline, 0, size) + 1]
             with collect_diagnostics():
                 before = json_types.shape_of_values(replace(batch, text=sample).rows())
         table = batch.table(_schema(before))
@@ -357,11 +359,13 @@ class Plan:
         types: {column: its type, with strings in place of timestamps}. None stands for Python objects.
         mixed: Columns of strings in which other values are kept as their JSON text.
         refusals: {path: the limit that the file exceeds}.
+        is_narrowed: The files have further columns, which are not needed.
     """
 
     types: Mapping[str, Any]
     mixed: frozenset[str]
     refusals: Mapping[str, str]
+    is_narrowed: bool = False
 
 
 def read(options: Options, plan: Plan, file: File, span: Span = files.WHOLE) -> Iterator[Any]:
@@ -376,7 +380,7 @@ def read(options: Options, plan: Plan, file: File, span: Span = files.WHOLE) -> 
     schema = pa.schema({} if needs_python else plan.types)
     size = streams.CHUNK_BYTES if layout.form == LINES and 0 < len(schema) < 200 else SCAN_BYTES
     for batch in _batches(options, file, layout, span, size):
-        table = batch.table(schema) if isinstance(batch, _Lines) else None
+        table = batch.table(schema, "ignore" if plan.is_narrowed else "error") if isinstance(batch, _Lines) else None
         if table is None:
             table = _table(batch.rows() if isinstance(batch, _Lines) else batch, plan, file)
         if len(table):
@@ -385,7 +389,7 @@ def read(options: Options, plan: Plan, file: File, span: Span = files.WHOLE) -> 
 
 
 def _table(rows: Sequence[dict[str, Any]], plan: Plan, file: File) -> Any:
-    if not plan.types.keys() >= set(itertools.chain.from_iterable(rows)):
+    if not (plan.is_narrowed or plan.types.keys() >= set(itertools.chain.from_iterable(rows))):
         raise changed_error(file)
     columns = {}
     for name, kind in plan.types.items():

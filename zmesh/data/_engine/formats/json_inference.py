@@ -96,9 +96,14 @@ class JsonInference(SchemaInference):
     def pieces(self, sizes: SizeHints, columns: Sequence[str] = (), keep: Any = None) -> list[Piece]:
         """See `SchemaInference`."""
         assert self._plan is not None
+        plan = self._plan
+        if columns and {*columns} < {*plan.types} and not self.found[0].skips:  # or else any column may reject a row
+            plan = replace(
+                plan, types={name: plan.types[name] for name in plan.types if name in columns}, is_narrowed=True
+            )
         return self.reads(
-            partial(read, self._options, self._plan),
-            self._types,
+            partial(read, self._options, plan),
+            {name: self._types[name] for name in plan.types},
             sizes,
             partial(split_offsets, self._options),
             lambda file: replace(file, layout=self._layouts.get(file.path)),

@@ -34,6 +34,7 @@ _MAGIC = {
     "lz4": rb"\x04\x22\x4d\x18",
     "zip": rb"PK\x03\x04",
 }
+_ANY_MAGIC = re.compile(b"|".join(b"(?P<%b>%b)" % (name.encode(), magic) for name, magic in _MAGIC.items()))
 _NOT_TEXT = {b"PAR1\x15": "a Parquet file: use read_parquet", b"\xd0\xcf\x11\xe0": "an Excel workbook: save it as CSV"}
 _NON_ASCII = bytes(range(128, 256))
 _ASCII_COMPATIBLE = ("utf-8", "ascii", "iso8859-", "cp125", "cp437", "cp850", "mac-roman", "koi8-")
@@ -111,8 +112,9 @@ def _until_truncated(file: File, compression: str | None, offset: int, step: int
 
 def compression_of(file: File, head: bytes) -> str | None:
     """Return the compression that the first bytes of a file show."""
-    found = next((name for name, magic in _MAGIC.items() if re.match(magic, head)), None)
-    return found or ("brotli" if file.path.lower().endswith(".br") else None)
+    if found := _ANY_MAGIC.match(head):
+        return found.lastgroup
+    return "brotli" if file.path.lower().endswith(".br") else None
 
 
 @contextmanager
