@@ -41,7 +41,7 @@ class Domain:
         return self.variants[0].to_pylist()
 
     def for_duckdb(self, positions):
-        return positions if self.is_coded else self.variants[0].take(positions)
+        return positions if self.is_coded else take(self.variants[0], positions)
 
 
 def domain(name, values, *types, **options):

@@ -17,7 +17,7 @@ import pyarrow.parquet as pq  # noqa: E402
 
 from zmesh import data  # noqa: E402
 from zmesh.data import aggregate  # noqa: E402
-from zmesh.data._engine import arithmetic, kernels, polars_filters  # noqa: E402
+from zmesh.data._engine import arithmetic  # noqa: E402
 from zmesh.data.expressions import col, lit, when, where  # noqa: E402
 from zmesh.exceptions import SchemaError  # noqa: E402
 
@@ -114,35 +114,6 @@ def test_wide_arithmetic_does_not_run_in_python(monkeypatch):
 
 def test_intermediate_values_may_exceed_256_bits():
     assert evaluate(a / a, pa.array([Decimal(10**75)], pa.decimal256(76, 0))).to_pylist() == [1]
-
-
-@pytest.mark.parametrize(
-    ("cells", "literals"),
-    [
-        (pa.array([-(2**31), 0, None, 7], pa.int32()), [0, 7, 2**31, -(2**31), 6.5]),
-        (pa.array(["", "a.c", None, "é", "abc"]), ["", ".", "a", "é", "c"]),
-        (pa.array([dt.date(1969, 1, 1), None, dt.date(2026, 1, 1)]), [dt.date(2026, 1, 1), dt.datetime(2026, 1, 1, 5)]),
-        (
-            pa.array([Decimal("-0.05"), None, 24], pa.decimal128(4, 2)),
-            [24, 100, Decimal("-0.05"), Decimal("-0.051"), -0.05],
-        ),
-    ],
-)
-def test_polars_and_arrow_keep_the_same_rows(cells, literals):
-    table = pa.table({"a": cells, "b": cells[::-1]})
-    frame = kernels.as_frame(table)
-    signs = (operator.lt, operator.le, operator.eq, operator.ne, operator.gt, operator.ge)
-    conditions = [sign(a, value) for sign in signs for value in (*literals, col("b"))]
-    conditions += [a.is_null(), a.is_in(literals[:1]), a.is_in([None, literals[0]]), a.is_in([])]
-    if cells.type == pa.string():
-        conditions += [
-            test(value) for test in (a.str.contains, a.str.starts_with, a.str.ends_with) for value in literals
-        ]
-    assert polars_filters.translate(conditions[0], frame.schema)[0]
-    for condition in (one for plain in conditions for one in (plain, ~plain, plain | col("b").is_null())):
-        assert (
-            polars_filters.filter_rows(condition, frame, None).to_dicts() == where(condition, table, None).to_pylist()
-        ), condition
 
 
 @pytest.mark.parametrize("zone", ["Asia/Tokyo", "America/Sao_Paulo"])  # the second skips this midnight

@@ -27,6 +27,7 @@ from zmesh.data._engine.block_builder import build_column  # noqa: E402
 from zmesh.data._engine.dependencies import needs_pandas  # noqa: E402
 from zmesh.data._engine.optimizer import fuse  # noqa: E402
 from zmesh.data._engine.pushdown import optimize  # noqa: E402
+from zmesh.data._engine.queries import computed  # noqa: E402
 from zmesh.data._engine.schemas import concat_tables  # noqa: E402
 from zmesh.data.expressions import col  # noqa: E402
 
@@ -75,7 +76,7 @@ def test_tensors_are_those_of_arrow() -> None:
 @pytest.mark.parametrize(
     ("dtype", "least"), [("int32", -3), ("int32", 2**31 - 9), ("int64", -(2**63)), ("int64", 2**63 - 9)]
 )
-def test_a_join_by_ids_gives_what_polars_does(
+def test_a_join_with_a_bitmap_gives_what_polars_does(
     how: str, dtype: str, least: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ends = np.iinfo(dtype)
@@ -86,19 +87,12 @@ def test_a_join_by_ids_gives_what_polars_does(
     monkeypatch.setattr(joins, "STREAMED_ROWS", 4)
 
     def joined() -> list[Any]:
-        sides = [(one, other) for one in (left, left[:0]) for other in (right, right.select(["id"]))]
-        return [concat_tables([*map(kernels.as_table, join.run(*pair))]) for pair in sides]
+        sides = [(one, other) for one in (left, left.drop_null(), left[:0]) for other in (right, right.select(["id"]))]
+        return [concat_tables([*map(kernels.as_table, computed(join.run(*pair)))]) for pair in sides]
 
-    with monkeypatch.context() as patch:
-        patch.delattr(joins, "_lazy_join")
-        by_ids = joined()
-    monkeypatch.setattr(joins.DenseIndex, "of", lambda *_: None)
-    assert by_ids == joined()
-
-
-@pytest.mark.parametrize("keys", [[1, 2, 2], [1, None], [0, 1000], [1.0, 2.0], ["1"], []])
-def test_keys_are_no_ids_if_they_repeat_or_are_far_apart_or_no_whole_numbers(keys: list[Any]) -> None:
-    assert joins.DenseIndex.of(pl.DataFrame({"key": keys}), "key") is None
+    with_bitmap = joined()
+    monkeypatch.setattr(joins, "_is_among", lambda *_: None)
+    assert with_bitmap == joined()
 
 
 class Model:

@@ -24,6 +24,7 @@ from tests.data.random_tables import BY_NAME, DOMAINS, ODD_NAMES, normalized, ra
 from zmesh import data  # noqa: E402
 from zmesh.data import aggregate  # noqa: E402
 from zmesh.data._engine.blocks import canonical_schema  # noqa: E402
+from zmesh.data._engine.formats.parquet import _is_for_polars  # noqa: E402
 from zmesh.data.expressions import col, when  # noqa: E402
 
 QUICK_SEEDS = 15
@@ -55,9 +56,11 @@ TINY_LIMITS = {
     "_engine.chain.SMALL_TABLE_BYTES": 100,
     "_engine.formats.parquet.PIECE_BYTES_MIN": 1,
     "_engine.aggregation.ORIGIN_ABOVE": 1,
-    "_engine.joins.SPREAD_MAX": 2,
+    "_engine.joins.PREFILTER_RATIO": 2,
     "_engine.joins.STREAMED_ROWS": 9,
     "_engine.steps.BUFFERED_ROWS_MAX": 5,
+    "_engine.steps.QUERY_ROWS_MIN": 1,
+    "_engine.queries.STEPS_MAX": 5,
     "_engine.steps.FIRST_ROWS": 2,
     "sources.BLOCKS_MAX": 2,
     "sources.PIECE_BYTES_MAX": 1000,
@@ -101,6 +104,8 @@ def sql(*names):
 
 class Generator:
     """Generates a plan, and prints its steps for the report of a failure."""
+
+    file_share = 0.5
 
     def __init__(self, seed, folder, database, sizes=(0, 1, *[6] * 3, *[20, 30] * 4), domains=DOMAINS):
         self.sizes, self.domains = sizes, domains
@@ -167,7 +172,7 @@ class Generator:
             expected.append(pa.table({f"_{name}": columns[name].for_duckdb(one) for name, one in positions.items()}))
         if rng.random() < 0.5:
             sections, expected = sections[::-1], expected[::-1]
-        in_files = all(one.in_parquet for one in columns.values()) and rng.random() < 0.5
+        in_files = all(one.in_parquet for one in columns.values()) and rng.random() < self.file_share
         print("files" if in_files else "memory", [(len(one), *map(str, one.schema.types)) for one in sections])
 
         def build(layout):
@@ -310,6 +315,9 @@ class Generator:
         changes = {"columns": columns, "sorted_by": (), "is_stable": False}
         return self.derive(query, lambda ds: ds.groupby(keys or None).aggregate(*aggregates), statement, **changes)
 
+    def prepare_side(self, query, keys):
+        return self.rng.choice([self.filter, self.identity, replace, replace])(query)
+
     def join(self, left):
         rng, on = self.rng, self.keys(left)
         right_on = on if rng.random() < 0.5 else [self.name() for _ in on]
@@ -318,7 +326,7 @@ class Generator:
         right = self.source(
             keys | self.new_columns(rng.randint(0, 2)) | {name: rng.choice(self.domains) for name in shared}
         )
-        right = rng.choice([self.filter, self.identity, replace, replace])(right)
+        right = self.prepare_side(right, right_on)
         if rng.random() < 0.3:
             left, right, on, right_on = right, left, right_on, on
         side, kind = rng.choice(("left", "right")), rng.choice(("inner", "inner", "outer", "full", "semi", "anti"))
@@ -372,6 +380,35 @@ class Generator:
         return pa.table(columns).to_pylist()
 
 
+class PlainGenerator(Generator):
+    """Generates built-in steps over Parquet files with the types that polars reads."""
+
+    file_share = 1
+
+    def __init__(self, seed, folder, database):
+        super().__init__(seed, folder, database, sizes=(1, 6, 20, 30, 30))
+        plain = [(one, [v for v in one.variants if _is_for_polars(pa.field("a", v.type))]) for one in DOMAINS]
+        self.domains = [replace(one, variants=[self.rng.choice(own)]) for one, own in plain if own and not one.is_coded]
+
+    def plan(self):
+        query = self.source(self.new_columns(4))
+        steps = [self.filter, self.join, self.compute] * 2 + [self.project, self.rename, self.self_join]
+        for step in [*self.rng.choices(steps, k=self.rng.randint(1, 4)), self.rng.choice([self.group, replace])]:
+            following = step(query) if self.keys(query) else query
+            query = following if self.count(following) <= ROWS_MAX else query
+        return query
+
+    def prepare_side(self, query, keys):
+        """Usually keep one row for each key."""
+        others = [name for name in query.columns if name not in keys]
+        if self.rng.random() < 0.3 or not others or "" in others:
+            return query
+        items = ", ".join(f"max({sql(name)}) as {sql(name)}" for name in others)
+        aggregates = [aggregate.Max(name, alias_name=name) for name in others]
+        statement = f"select {sql(*keys)}, {items} from {query.table} group by all"
+        return self.derive(query, lambda ds: ds.groupby(keys).aggregate(*aggregates), statement)
+
+
 @pytest.fixture(scope="module")
 def database():
     with duckdb.connect(config={"threads": 1, "autoinstall_known_extensions": False}) as connection:
@@ -393,6 +430,15 @@ def shrink_limits(patch, rng, part_bytes=(8000,)):
 def test_a_plan_gives_the_rows_of_duckdb(seed, tmp_path, database):
     generator = Generator(seed, tmp_path, database)
     check(generator, generator.plan())
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_plan_of_lazy_queries_gives_the_rows_of_duckdb(seed, tmp_path, database, monkeypatch):
+    """Few plans over all types have files that polars scans, and joins with unique keys."""
+    for name in ("formats.parquet.POLARS_ROWS_MIN", "streamed_joins.STREAMED_ROWS_MIN", "steps.QUERY_ROWS_MIN"):
+        monkeypatch.setattr(f"zmesh.data._engine.{name}", 1)
+    generator = PlainGenerator(seed, tmp_path, database)
+    check(generator, generator.plan(), modes=[(False, True), (True, True)][: 1 + seed % 2], part_bytes=[8000])
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Unpack
 
 from zmesh.data import aggregate as aggregates
-from zmesh.data._engine import blocks, columns, exchange, plan
+from zmesh.data._engine import blocks, columns, exchange, grouping, plan
 from zmesh.data._engine.operations import Reduce
 from zmesh.data._engine.options import parse_resources
 from zmesh.data._engine.steps import BatchStep
@@ -56,7 +56,12 @@ class GroupedData:
         if all(one.is_mergeable for one in aggs):  # only the totals of each block are moved
             step = partial(columns.partial_aggregates, self._keys, aggs)
             source = source._add_step(
-                "aggregate", step, operation=Reduce(reads), takes_frames=True, reduces=not self._keys
+                "aggregate",
+                step,
+                operation=Reduce(reads),
+                takes_frames=True,
+                reduces=not self._keys,
+                extend=partial(grouping.aggregate_query, self._keys, aggs),
             )
         elif not any(isinstance(one, aggregates.AggregateFn) for one in aggs):  # these get whole rows
             source = source.select_columns(reads)

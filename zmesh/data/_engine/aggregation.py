@@ -13,14 +13,18 @@ from zmesh.data._engine.decimals import magnitude
 from zmesh.data._engine.lazy_modules import pl
 
 DIGITS_MAX = 38  # of a decimal in polars
+ROWS_DIGITS = 12  # no task has more rows
 WRAPS_ABOVE = 1.5e38  # between 10**38 and 2**127, far enough from both for an estimate in floats
 ORIGIN_ABOVE = 2**32  # the mean of smaller integers is exact to six digits after the point
 NANOSECONDS = {"ns": 1, "us": 10**3, "ms": 10**6}
 DAY_NS = 86_400 * 10**9
 
 
-def partial_expressions(kind: str, value: Any, series: Any) -> dict[str, Any]:
-    """Return {name: expression} for the totals of `value`, which stands for `series`, apart from its counts."""
+def partial_expressions(kind: str, value: Any, series: Any, *, has_rows: bool = True) -> dict[str, Any]:
+    """Return {name: expression} for the totals of `value`, apart from its counts.
+
+    `series` has its values, or without `has_rows` only its type.
+    """
     dtype = series.dtype
     if kind == "count":
         return {}
@@ -36,13 +40,13 @@ def partial_expressions(kind: str, value: Any, series: Any) -> dict[str, Any]:
         return {"max": value.abs().max()}
     if dtype.is_decimal():
         digits = value.to_physical()
-        if _sum_fits(series):
+        if _sum_fits(series) if has_rows else dtype.precision + ROWS_DIGITS <= DIGITS_MAX:
             exact = value.cast(pl.Decimal(DIGITS_MAX, dtype.scale)).sum()
             return {"sum": exact.cast(pl.Float64)} if kind == "mean" else {"sum": exact, "overflow": pl.lit(False)}
         estimate = digits.cast(pl.Float64).sum()
         total = digits.sum()
         fits = (estimate.abs() < WRAPS_ABOVE) & (total.abs() < _int128(10**DIGITS_MAX))
-        exact = _as_decimal(pl.when(fits).then(total), dtype.scale)
+        exact = as_decimal(pl.when(fits).then(total), dtype.scale)
         if kind == "mean":
             return {"sum": pl.coalesce(exact.cast(pl.Float64), estimate / 10.0**dtype.scale)}
         return {"sum": exact, "overflow": ~fits}
@@ -70,7 +74,7 @@ def _exact_totals(kind: str, value: Any, dtype: Any) -> dict[str, Any]:
     else:
         total = number.cast(pl.Int128).sum()
     like = dtype if dtype.is_temporal() or dtype == pl.UInt64 else pl.Int64
-    totals = {"max" if kind == "abs_max" else "sum": _as_decimal(total * _int128(_unit_ns(dtype)), 0)}
+    totals = {"max" if kind == "abs_max" else "sum": as_decimal(total * _int128(_unit_ns(dtype)), 0)}
     return totals if kind == "mean" and dtype.is_integer() else totals | {"like": pl.lit(None, like)}
 
 
@@ -78,7 +82,7 @@ def _moments(value: Any, series: Any) -> dict[str, Any]:
     """Return the mean and the sum of squares. Large integers count from an origin, as floats would round them."""
     origin = {}
     if series.dtype.is_integer() and magnitude(series) > ORIGIN_ABOVE:
-        origin["origin"] = _as_decimal(value.max(), 0)
+        origin["origin"] = as_decimal(value.max(), 0)
         value = value.cast(pl.Int128) - value.max().cast(pl.Int128)
     value = value.cast(pl.Float64)
     return {**origin, "mean": value.mean(), "spread": ((value - value.mean()) ** 2).sum()}
@@ -172,7 +176,7 @@ class AggregateMerger:
             value = units.cast(pl.Int64 if like.is_temporal() else like, strict=False).cast(like)
         elif self._aggregate.kind == "sum":
             kind = pl.Decimal(DIGITS_MAX, totals.scale)
-            value = _as_decimal(pl.when(value.abs() < _int128(10**DIGITS_MAX)).then(value), totals.scale)
+            value = as_decimal(pl.when(value.abs() < _int128(10**DIGITS_MAX)).then(value), totals.scale)
         else:
             return values
         results = values.to_frame().select(value).to_series().alias(values.name)
@@ -194,7 +198,7 @@ def _int128(number: int) -> Any:
     return pl.lit(number, pl.Int128)
 
 
-def _as_decimal(digits: Any, scale: int) -> Any:
+def as_decimal(digits: Any, scale: int) -> Any:
     """Return the decimals that have these integers as their digits, `scale` of them after the point."""
     whole = digits.cast(pl.Decimal(DIGITS_MAX, 0))
     return whole * pl.lit(Decimal(1).scaleb(-scale), pl.Decimal(DIGITS_MAX, scale)) if scale else whole

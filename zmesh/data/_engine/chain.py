@@ -23,6 +23,7 @@ from zmesh.data._engine import allocators, blocks, kernels, missing_columns
 from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.batch_formats import with_structs
 from zmesh.data._engine.pieces import Block, LazyTable
+from zmesh.data._engine.queries import Query, computed
 from zmesh.data._engine.steps import (
     FILTER,
     FIRST_ROWS,
@@ -93,11 +94,11 @@ class _ChainInput:
         before = self._start  # rows that earlier tasks have done
         given = 0
         share = max(self._first, self._unit)
-        for table in self._tables:
+        for table in computed(self._tables) if self._may_cut else self._tables:
             if before and before >= len(table):
                 before -= len(table)
                 continue
-            if (self._may_stop or isinstance(table, LazyTable)) and self.output_bytes >= self._full:
+            if (self._may_stop or isinstance(table, LazyTable | Query)) and self.output_bytes >= self._full:
                 self.rest = self._start + given
                 return
             rest = table.load() if isinstance(table, LazyTable) else table
@@ -119,7 +120,7 @@ class _ChainInput:
         """Yield all rows as one table, and note its bytes. If that would be too large, yield tables of a block each."""
         held: deque[tuple[Any, int, str]] = deque()  # (table, its bytes, its file)
         total = size = 0
-        for table in tables:
+        for table in computed(tables):
             for part, part_bytes in self._cut(table):
                 held.append((part, part_bytes, last_file()))
                 total, size = total + part_bytes, size + part_bytes
@@ -214,10 +215,10 @@ def _apply_steps(source: _ChainInput, steps: Sequence[Step], task: TaskContext, 
         elif before is None and rows_max is None and not any(one.is_udf for one in steps):
             stream = coalesce_tables(stream, min(SMALL_TABLE_BYTES, task.block_bytes))
         if step.fills:
-            stream = missing_columns.fill(stream, step, number)
-        stream = step.apply(stream if step.takes_frames else map(kernels.as_table, stream), task)
+            stream = missing_columns.fill(computed(stream), step, number)
+        stream = step.run(stream, task)
         task = replace(task, is_shifted=True) if step.shifts and step is not steps[-1] else task
-    stream = map(kernels.as_table, stream)
+    stream = map(kernels.as_table, computed(stream))
     if steps and steps[-1].whole:
         return stream
     return source.gathered(stream if rows_max is None else _limit(stream, rows_max, source))
@@ -243,9 +244,10 @@ def coalesce_tables(tables: Iterable[Table | Frame], enough: int) -> Iterator[Ta
 
 def _merged(tables: list[Table | Frame]) -> Table | Frame:
     """Return the tables of a list as one with few chunks, and empty the list."""
-    table, count = kernels.concat(tables), len(tables)
+    count = len(tables)
+    table = Query.concat([*tables]) if count > 1 and isinstance(tables[0], Query) else kernels.concat(tables)
     tables.clear()
-    if count <= blocks.CHUNKS_MAX:
+    if count <= blocks.CHUNKS_MAX or isinstance(table, Query):
         return table
     return blocks.compact(table) if isinstance(table, pa.Table) else table.rechunk()
 

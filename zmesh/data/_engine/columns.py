@@ -15,6 +15,7 @@ from zmesh.data._engine.block_builder import align, build_column, from_series
 from zmesh.data._engine.grouping import aggregate_block
 from zmesh.data._engine.lazy_modules import pl
 from zmesh.data._engine.pieces import Block
+from zmesh.data._engine.queries import Query, UnsupportedError
 from zmesh.data._engine.schemas import conform, unify_schemas
 from zmesh.data._engine.sorting import Order
 from zmesh.data._engine.task_context import TaskContext
@@ -107,6 +108,15 @@ def rename(names: Mapping[str, str] | Sequence[str], table: Table, task: TaskCon
     if len(names) != table.num_columns:
         raise ValueError(f"expected {table.num_columns} column names; got {len(names)}: {', '.join(names)}")
     return table.rename_columns(list(names))
+
+
+def project(function: Callable[[Table, TaskContext], Table], query: Query) -> Any:
+    """Add `select`, `drop` or `rename` to a query. A row of column numbers shows what the function does."""
+    names = query.empty.columns
+    row = function(pa.table({name: arrow_numpy.array([number]) for number, name in enumerate(names)}), TaskContext())
+    if not (kernels.fits_frame(row) and 0 < row.num_columns == len({*row.column_names})):
+        raise UnsupportedError
+    return query.lazy.select([pl.col(names[number]).alias(name) for name, (number,) in row.to_pydict().items()])
 
 
 def add(name: str, function: Callable[[Any], Any], batch_format: str | None, table: Table) -> Table:

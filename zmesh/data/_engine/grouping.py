@@ -17,6 +17,7 @@ from zmesh.data._engine.batch_formats import to_rows
 from zmesh.data._engine.block_builder import build_column
 from zmesh.data._engine.kernels import as_frame, as_table, columns_with_nan, reject_objects, slices
 from zmesh.data._engine.lazy_modules import pc, pl
+from zmesh.data._engine.queries import Query, UnsupportedError
 from zmesh.exceptions import SchemaError
 
 CODED_ROWS_MIN = 20_000  # fewer rows are grouped in less time than it takes to combine their keys
@@ -92,7 +93,36 @@ def aggregate_block(table: Table | Frame, keys: Sequence[str], aggregates: Seque
     frame = _input_frame(table, keys, aggregates)
     if not (len(table) or keys):
         return pa.table({})
-    wanted, with_nan = [], columns_with_nan(frame)
+    wanted = _totals(aggregates, frame, has_rows=True)
+    groups = as_table(_grouped(frame, len(keys), wanted) if keys else frame.select(wanted))
+    columns = dict(zip(partial_keys(keys), _key_columns(groups, table, keys), strict=True))
+    columns |= {name: groups[name] for name in groups.column_names[len(keys) :]}
+    for name, one in _extremes(aggregates).items():
+        columns[name] = kernels.restore(groups[name], table, one.on)
+    return pa.table(columns)
+
+
+def aggregate_query(keys: Sequence[str], aggregates: Sequence[Any], query: Query) -> Table:
+    """Return `aggregate_block` for the rows of a query, which are then never in memory together."""
+    frame = _input_frame(query.empty, keys, aggregates)
+    if any(one.kind == "std" for one in aggregates) or any(
+        kind.is_nested() or kind == pl.Null for kind in frame.dtypes
+    ):
+        raise UnsupportedError  # a deviation takes two passes over the rows
+    names = [*keys, *(one.on for one in aggregates if one.on is not None)]
+    inputs = [pl.col(name).alias(own) for name, own in zip(names, frame.columns, strict=False)]
+    rows, wanted = query.lazy.select(inputs or pl.first()), _totals(aggregates, frame, has_rows=False)
+    if not keys:
+        totals = rows.select(*wanted, rows=pl.len()).collect()
+        return as_table(totals.drop("rows")) if totals["rows"][0] else pa.table({})
+    # A recomputed block must have the same order. Sorting the groups costs less than keeping the rows in order.
+    groups = as_table(_in_order(rows.group_by(frame.columns[: len(keys)]).agg(wanted).collect(), len(keys)))
+    return groups.rename_columns([*partial_keys(keys), *groups.column_names[len(keys) :]])
+
+
+def _totals(aggregates: Sequence[Any], frame: Frame, *, has_rows: bool) -> list[Any]:
+    """Return the expressions for the totals of an `_input_frame`. Without its rows, they allow for any values."""
+    wanted, with_nan = [], columns_with_nan(frame) if has_rows else {*frame.columns}
     for number, one in enumerate(aggregates):
         totals = {"count": pl.len()}
         if one.on is not None and (one.kind != "count" or one.ignore_nulls):
@@ -102,14 +132,9 @@ def aggregate_block(table: Table | Frame, keys: Sequence[str], aggregates: Seque
                 totals["count"] = value.count()
             if not one.ignore_nulls:
                 totals["nulls"] = value.null_count()
-            totals |= aggregation.partial_expressions(one.kind, value, column)
+            totals |= aggregation.partial_expressions(one.kind, value, column, has_rows=has_rows)
         wanted += [total.alias(f"{number}.{what}") for what, total in totals.items()]
-    groups = as_table(_grouped(frame, len(keys), wanted) if keys else frame.select(wanted))
-    columns = dict(zip(partial_keys(keys), _key_columns(groups, table, keys), strict=True))
-    columns |= {name: groups[name] for name in groups.column_names[len(keys) :]}
-    for name, one in _extremes(aggregates).items():
-        columns[name] = kernels.restore(groups[name], table, one.on)
-    return pa.table(columns)
+    return wanted
 
 
 def _extremes(aggregates: Sequence[Any]) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Joins two tables, with polars or through a dense index on integer keys. A large result is produced in parts."""
+"""Joins two tables with polars. A large result is produced in parts."""
 
 import functools
 import itertools
@@ -14,6 +14,7 @@ from zmesh.data._engine.aliases import Column, Frame, Table
 from zmesh.data._engine.kernels import as_frame, as_table, columns_with_nan
 from zmesh.data._engine.lazy_modules import pl
 from zmesh.data._engine.pieces import SLACK, LazyTable
+from zmesh.data._engine.queries import Query, UnsupportedError
 from zmesh.data._engine.schemas import cast_column, common_type, concat_tables
 from zmesh.exceptions import SchemaError
 
@@ -28,8 +29,8 @@ POLARS_JOIN_TYPES = {
     "right_anti": "anti",
 }
 STREAMED_ROWS = 1 << 18  # of the result of a join, at once: fewer take longer to aggregate
-SPREAD_MAX = 8  # numbers between the least and the greatest id, for each row: the array has a place for each
-BITMAP_SPREAD_MAX = 64  # the same for the keys of a semi join, which take one byte each
+PREFILTER_RATIO = 8  # a side that is this much smaller than the other is not worth filtering by its keys
+BITMAP_SPREAD_MAX = 64  # integers between the least and the greatest key, for each row; each takes one byte
 
 
 def key_type(name: str, left: pa.DataType, right: pa.DataType) -> pa.DataType:
@@ -128,58 +129,23 @@ class _Operands:
         self.hidden_bytes += allocators.size_of(values) // max(1, len(values))
         return pl.int_range(len(table), dtype=pl.UInt32, eager=True).alias(name)
 
+    @property
+    def is_native(self) -> bool:
+        """Whether polars has all names and types of the result."""
+        return not self._decoders and all(map(polars_types.is_plain_name, self._sources))
+
+    def renamed(self, joined: Any) -> Any:
+        """Return `result` for a lazy frame, if `is_native`."""
+        return joined.select([pl.col(source).alias(name) for name, source in self._sources.items()])
+
     def result(self, frame: Frame) -> Table | Frame:
         """Return joined rows with their own names and types."""
-        if not self._decoders and all(map(polars_types.is_plain_name, self._sources)):
+        if self.is_native:
             return pl.DataFrame([frame[source].alias(name) for name, source in self._sources.items()])
         table = as_table(frame)
         columns = dict(zip(table.column_names, table.columns, strict=True))
         columns |= {name: decode(columns[name]) for name, decode in self._decoders.items()}
         return pa.table({name: columns[source] for name, source in self._sources.items()})
-
-
-@dataclass(frozen=True)
-class DenseIndex:
-    """An index on a frame whose keys are unique integers in a narrow range.
-
-    An array maps each key to its row. The hash table of polars would take ten times as much memory, in every task that
-    joins with the frame. Source: the perfect hash join of DuckDB.
-
-    Attributes:
-        others: The non-key columns. Each is one chunk, or polars would rechunk it for every lookup.
-        least: The smallest key.
-        rows: An int32 array with the row of each key from the smallest to the largest, or -1 if there is none.
-    """
-
-    others: Any
-    least: int
-    rows: Any
-
-    @classmethod
-    def of(cls, frame: Frame, key: str, lookups: int = 0) -> "DenseIndex | None":
-        """Build the index of a frame, or return None if its keys are unsuitable, or too sparse for `lookups` rows."""
-        keys = frame[key]
-        if keys.dtype not in (pl.Int32, pl.Int64) or keys.null_count() or not 0 < len(keys) < 2**31:
-            return None
-        least, most = keys.min(), keys.max()
-        if most - least >= SPREAD_MAX * (len(keys) + lookups):
-            return None
-        rows = np.full(most - least + 1, -1, "int32")
-        rows[np.subtract(keys.to_numpy(), least, dtype="int64")] = np.arange(len(keys), dtype="int32")
-        if np.count_nonzero(rows >= 0) < len(keys):
-            return None
-        return cls(frame.drop(key).rechunk(), least, rows)
-
-    def joined(self, left: Any, key: str, *, is_outer: bool) -> Frame:
-        """Return the rows of a frame with the columns of their partners. `is_outer`: also those that have none."""
-        keys = left[key]
-        ids = keys.fill_null(self.least).to_numpy().astype("int64", copy=False)
-        is_near = (ids >= self.least) & (ids <= self.least + len(self.rows) - 1) & keys.is_not_null().to_numpy()
-        found = np.where(is_near, self.rows.take(ids - self.least, mode="clip"), -1)
-        places = pl.Series(found).cast(pl.UInt32, strict=False)  # null for -1
-        if places.null_count() and not is_outer:
-            left, places = left.filter(places.is_not_null()), places.drop_nulls()
-        return left.hstack([one.gather(places) for one in self.others.get_columns()])
 
 
 @dataclass(frozen=True)
@@ -237,7 +203,7 @@ class Join:
 
     def run(
         self, left: Table | Frame, right: Table | Frame, *, only_pairs: bool = False
-    ) -> Iterator[Table | Frame | LazyTable]:
+    ) -> Iterator[Table | Frame | LazyTable | Query]:
         """Yield the joined rows.
 
         Args:
@@ -265,26 +231,63 @@ class Join:
             other = _joined(other, one, keys, "semi")
         if how == "inner":
             one = _prefiltered(one, other, keys)
-        if how in ("inner", "left") and len(other) * SPREAD_MAX > len(one):
+        if how in ("inner", "left") and len(other) * PREFILTER_RATIO > len(one):
             other = _prefiltered(other, one, keys)
-        ids = DenseIndex.of(other, keys[0], len(one)) if how in ("inner", "left") and len(keys) == 1 else None
-        if not self._is_small(one, other, operands, has_ids=ids is not None):
-            yield from self._in_parts(one, other, how, operands)
-        elif ids is None:
-            yield from map(operands.result, _streamed(_lazy_join(one, other, keys, how)))
-        else:
-            for some in one.iter_slices(STREAMED_ROWS) if len(one) else [one]:
-                yield operands.result(ids.joined(some, keys[0], is_outer=how == "left"))
-
-    def _is_small(self, one: Frame, other: Frame, operands: _Operands, *, has_ids: bool) -> bool:
-        """Return whether the result is sure to be small, as far as that takes much less time than to make it."""
         width = _widest(one) + _widest(other) + operands.hidden_bytes
-        most = SLACK * self.block_bytes
-        if (len(one) + 1) * (1 if has_ids else len(other) + 1) * width <= most:
-            return True
-        keys = (side.select(operands.keys) for side in sorted((other, one), key=len))
+        rows = self._rows_bound(one, other, keys, SLACK * self.block_bytes / width)
+        if rows is None:
+            yield from self._in_parts(one, other, how, operands)
+            return
+        joined = _lazy_join(one, other, keys, how)
+
+        def batches() -> Iterator[Table | Frame]:
+            return map(operands.result, _streamed(joined))
+
+        if how in ("inner", "left") and operands.is_native:
+            yield Query(operands.renamed(joined), batches, rows, rows * width)
+        else:
+            yield from batches()
+
+    def added_bytes(self, query: Query, small: Table | Frame) -> int | None:
+        """Return the most that joining adds to the streamed side, or None unless the result is certain to be small."""
+        if isinstance(small, pa.Table):
+            return None
+        if self.how.endswith(("semi", "anti")):
+            return 0
+        added, keys = query.rows * _widest(small), kernels.key_frame(small, self.keys[not self.streamed_side])
+        return added if query.bytes + added <= SLACK * self.block_bytes and keys.n_unique() == len(keys) else None
+
+    def extend(self, small: Frame, query: Query) -> Any:
+        """Add the join to a query of the streamed side."""
+        order = slice(None, None, -1 if self.streamed_side else 1)
+        sides, keys = (query.empty, small)[order], [f"key{number}" for number in range(len(self.on))]
+        outputs = self.outputs or self.layout(*(side.columns for side in sides))
+        left, right = ([*map(side.schema.get, names)] for side, names in zip(sides, self.keys, strict=True))
+        if (
+            left != right
+            or any(kind is None or kind == pl.Null or kind.is_float() or kind.is_nested() for kind in left)
+            or any(pl.Struct in side.dtypes for side in sides)
+            or not all(polars_types.is_plain_name(one.name) and one.source in sides[one.side] for one in outputs)
+        ):
+            raise UnsupportedError  # `_Operands` converts these
+        inputs = [dict(zip(keys, names, strict=True)) for names in self.keys]
+        results = []
+        for number, (name, side, source) in enumerate(outputs):
+            own = keys[self.keys[side].index(source)] if source in self.keys[side] else f"value{number}"
+            inputs[side][own] = source
+            results.append(pl.col(own).alias(name))
+        one, other = (rows.select(**own) for rows, own in zip((query.lazy, small.lazy()), inputs[order], strict=True))
+        how = POLARS_JOIN_TYPES[self.how].replace("right", "left")
+        return one.join(other, on=keys, how=how, maintain_order="left").select(results)
+
+    def _rows_bound(self, one: Frame, other: Frame, keys: Sequence[str], most: float) -> int | None:
+        """Return a number up to `most` that the rows of the result cannot exceed, if one is quick to find."""
+        rows = (len(one) + 1) * (len(other) + 1)
+        if rows <= most:
+            return rows
+        sides = (side.select(keys) for side in sorted((other, one), key=len))
         rows = len(one) + len(other) if POLARS_JOIN_TYPES[self.how] != "inner" else max(len(one), len(other))
-        return bool(rows * width <= most and any(side.n_unique() == len(side) for side in keys))
+        return rows if rows <= most and any(side.n_unique() == len(side) for side in sides) else None
 
     def _in_parts(self, one: Frame, other: Frame, how: str, operands: _Operands) -> Iterator[LazyTable]:
         """Yield the result for some rows of the left side after the other, and then what only the right side has."""

@@ -8,7 +8,7 @@ import base64
 import itertools
 import math
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import numpy as np
@@ -100,23 +100,9 @@ def filter_rows(table: Table | Frame, wanted: Any) -> Table | Frame:
     return pl.DataFrame([one.filter(mask) for one in table.get_columns()])  # without the fixed cost of a query
 
 
-def read_parquet(
-    path: str,
-    columns: Sequence[str] | None,
-    start: int,
-    rows: int,
-    conditions: Callable[[Any], list[Any]] | None = None,
-) -> Frame | None:
-    """Return rows of a Parquet file on this machine, as a frame; None if polars cannot read all of them.
-
-    Args:
-        conditions: Takes the schema, and returns expressions that the rows must satisfy.
-    """
-    source = pl.scan_parquet(path, glob=False, hive_partitioning=False).slice(start, rows)
-    source = source if columns is None else source.select(columns)
+def collect_scan(source: Any, rows: int) -> Frame | None:
+    """Return the frame of a Parquet scan, or None if polars cannot read all of its rows."""
     try:
-        if conditions is not None and (filters := conditions(source.collect_schema())):
-            return source.filter(*filters).collect()
         # Unlike `collect`, this keeps long texts that repeat once: to write them takes a quarter less. It is marked as
         # unstable, so other versions may lack it; 1.34 returns fewer rows where others raise an error.
         found = list(source.collect_batches())

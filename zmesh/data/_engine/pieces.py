@@ -95,7 +95,7 @@ class Piece:
     """The input of one task.
 
     Attributes:
-        load: Called in the worker with the tables of `blocks`. Yields tables or `LazyTable` objects.
+        load: Called in the worker with the tables of `blocks`. Yields tables, `LazyTable` or `Query` objects.
         blocks: The blocks that it reads.
         rows: The number of rows that it yields, or None if unknown.
         bytes: The approximate size of what it yields, or 0 if unknown.

@@ -6,19 +6,18 @@ from functools import partial
 from typing import Any
 
 from zmesh._base.plural import plural
-from zmesh.data._engine import columns
+from zmesh.data._engine import columns, polars_expressions
 from zmesh.data._engine.blocks import check_names
 from zmesh.data._engine.formats.inference import SchemaInference
 from zmesh.data._engine.joins import Join
 from zmesh.data._engine.operations import Compute, Drop, Filter, Operation, Rename, Select
 from zmesh.data._engine.options import UDF_OPTIONS, Resources, check_options, parse_resources
 from zmesh.data._engine.pieces import Block, Piece, SizeHints
-from zmesh.data._engine.polars_filters import filter_rows
 from zmesh.data._engine.report import SourceWarnings
 from zmesh.data._engine.sorting import Order
 from zmesh.data._engine.steps import Step, UdfStep, is_callable_class
 from zmesh.data._engine.task_context import parse_on_error
-from zmesh.data.expressions import Expr, divided_columns, has_only_numbers, referenced_columns, with_columns
+from zmesh.data.expressions import Expr, divided_columns, has_only_numbers, referenced_columns, where, with_columns
 
 Names = Sequence[str] | None  # of all columns; None or empty: only a run finds them
 
@@ -246,13 +245,14 @@ def filter_node(node: Node, condition: Expr) -> Apply:
     reads = referenced_columns(condition)
     there = require_columns(node, reads)
     divides = tuple(divided_columns(condition))
-    function = partial(filter_rows, condition, step=_depth(node) if divides else None)
+    function = partial(where, condition, step=_depth(node) if divides else None)
     step = Step(
         f"filter({condition})",
         function,
         takes_frames=True,
         divides=divides,
         converts_objects=not has_only_numbers(condition),
+        extend=partial(polars_expressions.filter_rows, condition),
     )
     return Apply(node, step, names=there, operation=Filter(reads, condition))
 
@@ -270,31 +270,33 @@ def with_columns_node(node: Node, expressions: Mapping[str, Expr]) -> Apply:
         takes_frames=True,
         divides=divides,
         converts_objects=not has_only_numbers(*expressions.values()),
+        extend=partial(polars_expressions.with_columns, expressions),
     )
     after = there and list(dict.fromkeys([*there, *expressions]))
     return Apply(node, step, names=after, operation=Compute(reads, dict(expressions)))
+
+
+def _projection(name: str, function: Callable[..., Any], *, takes_frames: bool = False) -> Step:
+    return Step(name, function, keeps_rows=True, takes_frames=takes_frames, extend=partial(columns.project, function))
 
 
 def select_node(node: Node, names: Sequence[str]) -> Apply:
     """Return the operator that keeps these columns, in this order."""
     require_columns(node, names)
     name = f"select_columns({', '.join(names)})"
-    step = Step(name, partial(columns.select, names), keeps_rows=True, takes_frames=bool(names))
+    step = _projection(name, partial(columns.select, names), takes_frames=bool(names))
     return Apply(node, step, names=names, operation=Select(names))
 
 
 def drop_node(node: Node, names: Sequence[str]) -> Apply:
     """Return the operator that removes these columns."""
-    step, operation = (
-        Step(f"drop_columns({', '.join(names)})", partial(columns.drop, names), keeps_rows=True),
-        Drop(names),
-    )
+    step, operation = _projection(f"drop_columns({', '.join(names)})", partial(columns.drop, names)), Drop(names)
     return Apply(node, step, names=operation.columns_after(require_columns(node, names) or ()), operation=operation)
 
 
 def rename_node(node: Node, names: Mapping[str, str] | Sequence[str]) -> Apply:
     """Return the operator that renames some columns, or all by position."""
-    step = Step("rename_columns", partial(columns.rename, names), keeps_rows=True)
+    step = _projection("rename_columns", partial(columns.rename, names))
     if not isinstance(names, Mapping):
         before = known_columns(node)
         if not before or len(before) != len(names) or len({*names}) < len(names) or not is_uneven(node):

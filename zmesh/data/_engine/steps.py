@@ -10,11 +10,14 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
-from zmesh.data._engine import arrow_numpy, blocks
+import pyarrow as pa
+
+from zmesh.data._engine import arrow_numpy, blocks, kernels
 from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.allocators import size_of
 from zmesh.data._engine.lazy_modules import asyncio
 from zmesh.data._engine.passthrough import BatchInput, RowInput
+from zmesh.data._engine.queries import Query, computed
 from zmesh.data._engine.schemas import rebatch
 from zmesh.data._engine.task_context import (
     TaskContext,
@@ -27,6 +30,7 @@ _local = threading.local()
 FIRST_ROWS = 16  # rows that a user function gets before the size of its output is known
 GROWTH = 8  # the maximum ratio of one input slice to the previous one
 BUFFERED_ROWS_MAX = 1 << 15  # output rows that are buffered as dicts before they become a table
+QUERY_ROWS_MIN = 10_000  # a smaller frame is processed in less time than a query takes to plan
 ASYNC_MAX = 16  # calls of an `async def` function that run at once
 
 
@@ -45,6 +49,7 @@ class Step:
         converts_objects: The step converts strings or other non-numeric Python values to Arrow.
         fills: Columns that the step reads, and that are null in the tables that lack them.
         verifies: It is not known yet whether any table has these; see `missing_columns`.
+        extend: Adds the step to a lazy query; see `Query.then`.
     """
 
     name: str
@@ -57,6 +62,24 @@ class Step:
     converts_objects: bool = False
     fills: tuple[str, ...] = ()
     verifies: bool = False
+    extend: Callable[[Query], Any] | None = None
+
+    def run(self, tables: Iterable[Any], task: TaskContext) -> Iterator[Any]:
+        """Yield the output for tables, frames or queries, as a query if possible."""
+
+        def apply(some: Iterable[Table | Frame]) -> Iterator[Table | Frame]:
+            return self.apply(some if self.takes_frames else map(kernels.as_table, some), task)
+
+        if self.extend is None:
+            yield from apply(computed(tables))
+            return
+        for table in tables:
+            if isinstance(table, Query):
+                yield from table.then(self.extend, apply)
+            elif isinstance(table, pa.Table) or len(table) < QUERY_ROWS_MIN:  # converting a table copies its strings
+                yield from apply([table])
+            else:
+                yield from Query.of(table).then(self.extend, apply)
 
     def apply(self, tables: Iterable[Table | Frame], task: TaskContext) -> Iterator[Table | Frame]:
         """Yield the output tables."""

@@ -17,6 +17,7 @@ from zmesh.data._engine.operations import Filter
 from zmesh.data._engine.options import Resources
 from zmesh.data._engine.pieces import Block, LazyTable, Piece
 from zmesh.data._engine.plan import Apply, JoinNode, Node, Read
+from zmesh.data._engine.queries import Query, computed
 from zmesh.data._engine.schemas import concat_tables
 from zmesh.data._engine.steps import Step
 from zmesh.data._engine.task_context import TaskContext
@@ -65,12 +66,23 @@ def joined_piece(piece: Piece, steps: Sequence[Step], join: Join, side: int, sma
 
 def _load(
     load: Callable[..., Iterable[Any]], steps: Sequence[Step], join: Join, count: int, *tables: Table
-) -> Iterator[Table | Frame | LazyTable]:
+) -> Iterator[Table | Frame | LazyTable | Query]:
     small = concat_tables(tables[:count])
     small = kernels.as_frame(small) if kernels.fits_frame(small) else small
-    stream: Iterable[Any] = (table.load() if isinstance(table, LazyTable) else table for table in load(*tables[count:]))
-    stream = coalesce_tables(stream, min(SMALL_TABLE_BYTES, join.block_bytes))
+    stream: Iterable[Any] = coalesce_tables(_loaded(load(*tables[count:])), min(SMALL_TABLE_BYTES, join.block_bytes))
     for step in steps:
-        stream = step.apply(stream if step.takes_frames else map(kernels.as_table, stream), TaskContext())
+        stream = step.run(stream, TaskContext())
+
+    def apply(some: Iterable[Table | Frame]) -> Iterator[Table | Frame | LazyTable | Query]:
+        for table in some:
+            yield from join.run(small, table) if join.streamed_side else join.run(table, small)
+
     for table in coalesce_tables(stream, join.block_bytes // 2):
-        yield from join.run(small, table) if join.streamed_side else join.run(table, small)
+        if isinstance(table, Query) and (added := join.added_bytes(table, small)) is not None:
+            yield from table.then(partial(join.extend, small), lambda some: computed(_loaded(apply(some))), added)
+        else:
+            yield from apply(computed([table]))
+
+
+def _loaded(tables: Iterable[Any]) -> Iterator[Any]:
+    return (table.load() if isinstance(table, LazyTable) else table for table in tables)

@@ -10,7 +10,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from zmesh.data._engine import arrow_numpy, blocks, categories, kernels, polars_filters, polars_types
+from zmesh.data._engine import arrow_numpy, blocks, categories, kernels, polars_expressions, polars_types
 from zmesh.data._engine.blocks import is_numeric
 from zmesh.data._engine.formats import bundles
 from zmesh.data._engine.formats.files import (
@@ -22,12 +22,14 @@ from zmesh.data._engine.formats.files import (
     piece_bytes,
     read_files,
     try_read,
+    with_extra,
 )
 from zmesh.data._engine.formats.parquet_footers import Columns, Footer, read_footer
 from zmesh.data._engine.formats.parquet_reader import ParquetReader
 from zmesh.data._engine.formats.paths import File
 from zmesh.data._engine.lazy_modules import pl
 from zmesh.data._engine.pieces import Piece, SizeHints
+from zmesh.data._engine.queries import Query, failures
 from zmesh.data._engine.schemas import concat_tables, conform, unify_schemas
 from zmesh.data._engine.task_context import record_skipped
 from zmesh.data.expressions import referenced_columns
@@ -212,13 +214,17 @@ class ParquetSource:
         if footer is None:  # a task records the error
             yield NO_GROUP, 0, 0, 0
             return
-        sizes = [
+        sizes = self._sizes(footer)
+        for number, rows, first in self._kept_groups(file, footer):
+            yield number, rows, sum(own[number] for own in sizes), first
+
+    def _sizes(self, footer: Footer) -> list[list[int]]:
+        """Return the bytes in memory of each wanted column in each row group."""
+        return [
             footer.sizes(leaf)
             for leaf, path in enumerate(footer.columns.paths)
             if self.columns is None or path in self.columns or path.partition(".")[0] in self.columns
         ]
-        for number, rows, first in self._kept_groups(file, footer):
-            yield number, rows, sum(own[number] for own in sizes), first
 
     def _piece(self, groups: list[Any], small: Mapping[str, tuple[pa.Schema, int]]) -> Piece:
         files, partial_paths = [], set()
@@ -258,33 +264,59 @@ class ParquetSource:
     def read(self, files: Sequence[tuple[File, int, Sequence[int]]]) -> Iterator[Any]:
         """Yield the tables of row groups: (file, number of their first row, numbers of the groups) each."""
         for file, first, numbers in files:
-            for table in read_files(partial(self._read, numbers), (file,), first):
-                is_frame = not isinstance(table, pa.Table)
-                yield table if is_frame else conform(table, self.target_schema, may_round=self.is_schema_given)
+            tables = partial(self._tables, file, first, numbers)
+            query = None if self.by_group or file.skips else self._query(file, numbers, tables)
+            yield from tables() if query is None else (query,)
 
-    def _conditions(self, schema: pa.Schema) -> Callable[[Any], list[Any]] | None:
-        """Return the parts of `keep` that polars can apply to a file; see `kernels.read_parquet`."""
-        if self.keep is None:
+    def _tables(self, file: File, first: int, numbers: Sequence[int]) -> Iterator[Any]:
+        for table in read_files(partial(self._read, numbers), (file,), first):
+            is_frame = not isinstance(table, pa.Table)
+            yield table if is_frame else conform(table, self.target_schema, may_round=self.is_schema_given)
+
+    def _query(self, file: File, numbers: Sequence[int], tables: Callable[[], Iterable[Any]]) -> Query | None:
+        """Return the query that scans row groups, or None unless polars reads them with the target schema."""
+        footer = _footer(file) if file.is_local else None
+        if footer is None or (scan := self._scan(file, footer, numbers)) is None:
             return None
-        names = [one.name for one in blocks.canonical_schema(schema) if _has_bounds(one, self.target_schema)]
-        return lambda own: polars_filters.translate(self.keep, {name: own[name] for name in names if name in own})[0]
+        target = self.target_schema
+        from_path = [one for one in target if one.name not in footer.columns.schema.names]
+        if from_path:
+            row = with_extra(blocks.table_without_columns(1), file)
+            if not (kernels.fits_frame(row) and all(one.name in file.extra for one in from_path)):
+                return None
+            values = kernels.as_frame(row.select([one.name for one in from_path]))
+            scan = scan.with_columns([pl.lit(one[0], one.dtype).alias(one.name) for one in values]).select(target.names)
+        rows = sum(footer.lengths[number] for number in numbers)
+        query = Query(scan, tables, rows, sum(own[number] for own in self._sizes(footer) for number in numbers))
+        if [(one.name, one.type) for one in query.schema] != [(one.name, one.type) for one in target]:
+            return None
+        conditions = [] if self.keep is None else polars_expressions.translate_conjuncts(self.keep, target)
+        return replace(query, lazy=scan.filter(*conditions), conditions=conditions) if conditions else query
+
+    def _scan(self, file: File, footer: Footer, groups: Sequence[int]) -> Any:
+        """Return a lazy frame of row groups, which polars reads in half the time. None if it might give other types."""
+        lengths, first = footer.lengths, groups[0]
+        is_range = first != NO_GROUP and list(groups) == list(range(len(lengths))[first : groups[-1] + 1])
+        if not (file.is_local and is_range and sum(lengths) >= POLARS_ROWS_MIN):
+            return None
+        if not (stored := self._bundled_schema(footer.columns)):
+            return None
+        names = [name for name in self.columns or stored.names if name in stored.names]
+        scan = pl.scan_parquet(file.path, glob=False, hive_partitioning=False)
+        scan = scan.slice(sum(lengths[:first]), sum(lengths[first : groups[-1] + 1])).select(names)
+        try:  # polars reads dates that were written from date64 as timestamps
+            return None if pl.Datetime in scan.collect_schema().dtypes() else scan
+        except failures():
+            return None
 
     def _read(self, numbers: Sequence[int], file: File) -> Iterator[Any]:
         with file.open() as stream:
             reader = ParquetReader(stream, file.path, self.int96_unit or "ns", may_truncate=self.is_unit_given)
-            schema, footer, there = reader.schema, reader.footer, reader.names
-            columns = None if self.columns is None else [one for one in self.columns if one in there]
+            schema, lengths = reader.schema, reader.footer.lengths
+            columns = None if self.columns is None else [one for one in self.columns if one in reader.names]
             wanted = [number for number in numbers if number != NO_GROUP]
-            lengths = footer.lengths[: max(wanted, default=-1) + 1]
-            table = None
-            if (
-                file.is_local
-                and reader.is_plain
-                and wanted
-                and columns != []
-                and sum(footer.lengths) >= POLARS_ROWS_MIN
-            ):
-                table = _read_with_polars(file.path, schema, lengths, wanted, columns, self._conditions(schema))
+            scan = self._scan(file, reader.footer, numbers)
+            table = None if scan is None else kernels.collect_scan(scan, sum(lengths[number] for number in wanted))
             if table is None:
                 try:
                     table = reader.read(wanted, columns)
@@ -361,33 +393,12 @@ def _read_groups_separately(
     return concat_tables(tables)
 
 
-def _read_with_polars(
-    path: str,
-    schema: pa.Schema,
-    rows: list[int],
-    groups: Sequence[int],
-    columns: Sequence[str] | None,
-    conditions: Callable[[Any], list[Any]] | None,
-) -> Any:
-    """Return a frame of row groups, which polars reads in half the time. None if it might give other types.
-
-    Args:
-        rows: of each group of the file, up to the last that is wanted.
-    """
-    fields = [one for one in schema if columns is None or one.name in columns]
-    if not all(map(_is_for_polars, fields)) or list(groups) != list(range(groups[0], groups[-1] + 1)):
-        return None
-    frame = kernels.read_parquet(path, columns, sum(rows[: groups[0]]), sum(rows[groups[0] :]), conditions)
-    # polars reads dates that were written from date64 as timestamps.
-    return None if frame is None or pl.Datetime in frame.dtypes else frame
-
-
 def _read_together(lengths: Sequence[tuple[File, int]], schema: pa.Schema) -> Any:
     """Return the rows of whole files, or None unless polars finds what their footers have promised."""
     try:
         query = pl.scan_parquet([file.path for file, _ in lengths], glob=False, hive_partitioning=False)
         table = kernels.as_table(query.select(schema.names).collect().rechunk())
-    except (OSError, pl.exceptions.PolarsError, pl.exceptions.PanicException):
+    except failures():
         return None
     return table if table.schema == schema and len(table) == sum(rows for _, rows in lengths) else None
 

@@ -22,9 +22,6 @@ class ParquetReader:
     Args:
         int96_unit: The unit in which INT96 timestamps are read.
         may_truncate: The user chose that unit, so finer digits are dropped.
-
-    Attributes:
-        is_plain: Any other reader would return the same columns.
     """
 
     def __init__(self, stream: Any, path: str, int96_unit: str = "ns", *, may_truncate: bool = False) -> None:
@@ -37,7 +34,6 @@ class ParquetReader:
         self.schema = self._file.schema_arrow
         self._index, self._int96 = self.footer.index, self.footer.columns.int96
         self.names = [*self.schema.names, *self._index]
-        self.is_plain = not (self._index or self._int96)
 
     def read(self, groups: Sequence[int], columns: Sequence[str] | None) -> Table:
         """Return these columns of some row groups; by default all.

@@ -1,0 +1,151 @@
+"""The steps of a task run as one lazy polars query, with the results and errors that they have one by one."""
+
+import datetime as dt
+import itertools
+import operator
+from decimal import Decimal
+
+import pytest
+
+pytestmark = pytest.mark.usefixtures("two_cpus")
+pa = pytest.importorskip("pyarrow", reason="in the extra `data`")
+pl = pytest.importorskip("polars", reason="in the extra `data`")
+
+import pyarrow.parquet as pq  # noqa: E402
+
+from zmesh import data  # noqa: E402
+from zmesh.data import aggregate  # noqa: E402
+from zmesh.data._engine import grouping, kernels, polars_expressions, queries, streamed_joins  # noqa: E402
+from zmesh.data._engine.formats import parquet  # noqa: E402
+from zmesh.data.expressions import col, when, with_columns  # noqa: E402
+
+a, b = col("a"), col("b")
+NAN, INF = float("nan"), float("inf")
+COLUMNS = {
+    "int8": pa.array([-128, 0, 7, 127], pa.int8()),
+    "int32": pa.array([-3, 0, 7, 46_340], pa.int32()),
+    "int64": pa.array([-(2**63), 0, 2**53 + 1, 2**63 - 1]),
+    "float": pa.array([NAN, -INF, -0.0, 0.0, 0.1, 7, 1e308]),
+    "cents": pa.array([Decimal("-0.05"), 7, Decimal("99.99")], pa.decimal128(4, 2)),
+    "wide": pa.array([Decimal("-0.000001"), 7, 10**12], pa.decimal128(38, 6)),
+    "huge": pa.array([Decimal(1 - 10**38), 7, Decimal(2**64)], pa.decimal128(38, 0)),
+    "text": pa.array(["", "a.c", "é", "abc", "a\nc", "abc\n"]),
+    "date": pa.array([dt.date(1, 1, 1), dt.date(1969, 12, 31), dt.date(2026, 1, 1)]),
+    "bool": pa.array([True, False]),
+}
+LITERALS = [0, 1, 7, 100, -(2**31), 2**53 + 1, 10**30, 0.1, NAN, None, True, "", ".", "é", "^a.*c$", r"\w"]
+LITERALS += [*map(Decimal, ("-0.05", "-0.051", "1E+2")), dt.date(2026, 1, 1), dt.datetime(2026, 1, 1, 5)]
+OPERATORS = [getattr(operator, name) for name in "lt le eq ne gt ge add sub mul and_ or_".split()]  # noqa: SIM905
+
+
+def count_translated(table, expressions):
+    """Check that each translation fails, or has the type and the values that Arrow computes."""
+    lazy, count = kernels.as_frame(table).lazy(), 0
+    for expression in expressions:
+        try:
+            frame = lazy.with_columns(c=polars_expressions.translate(expression, table.schema)).collect()
+        except (queries.UnsupportedError, pl.exceptions.InvalidOperationError):
+            continue
+        found, expected = kernels.as_table(frame)["c"], with_columns({"c": expression}, table, None)["c"]
+        assert (found.type, str(found.to_pylist())) == (expected.type, str(expected.to_pylist())), expression
+        count += 1
+    return count
+
+
+@pytest.mark.parametrize("name", COLUMNS)
+def test_polars_agrees_with_arrow_on_a_column_and_a_literal(name):
+    table = pa.table({"a": pa.concat_arrays([COLUMNS[name], pa.nulls(1, COLUMNS[name].type)])})
+    expressions = [~a, a.is_null(), a.is_not_null(), a.is_in([]), a.dt.year(), a.dt.month(), a.dt.day()]
+    methods = (a.str.contains, a.str.starts_with, a.str.ends_with, a.str.match_regex, a.fill_null)
+    for value in LITERALS:
+        expressions += [sign(a, value) for sign in OPERATORS] + [method(value) for method in methods]
+        expressions += [value - a, a.is_in([value]), when(a > value).then(a).otherwise(value)]
+    assert count_translated(table, expressions) > 10
+
+
+@pytest.mark.parametrize("name", COLUMNS)
+def test_polars_agrees_with_arrow_on_two_columns(name):
+    expressions = [*(sign(a, b) for sign in OPERATORS), a * (1 - b) * (1 + a), a * b - a, when(a < b).then(b)]
+    count = 0
+    for other in COLUMNS.values():
+        left, right = zip(
+            *itertools.product(*([*range(len(one)), None] for one in (COLUMNS[name], other))), strict=True
+        )
+        table = pa.table({"a": COLUMNS[name].take([*left]), "b": other.take([*right])})
+        count += count_translated(table, expressions)
+    assert count >= 6
+
+
+@pytest.mark.parametrize("name", COLUMNS)
+def test_aggregates_of_a_query_are_those_of_a_table(name):
+    values = COLUMNS[name][1:] if name == "huge" else COLUMNS[name][:-1]
+    values = pa.concat_arrays([values, values[-1:], pa.nulls(2, values.type)])
+    table = pa.table({"a": values, "key": [*(row % 2 for row in range(len(values) - 1)), None]})
+    kinds = [aggregate.Count, aggregate.Min, aggregate.Max]
+    kinds += {"text": [], "date": [aggregate.Mean], "int64": [aggregate.Sum]}.get(
+        name, [aggregate.Sum, aggregate.Mean, aggregate.AbsMax]
+    )
+    wanted = [kind("a", ignore_nulls=skips, alias_name=f"{kind} {skips}") for kind in kinds for skips in (False, True)]
+    for rows, keys in itertools.product((table, table[:0]), ([], ["key"])):
+        lazy = grouping.aggregate_query(keys, wanted, queries.Query.of(kernels.as_frame(rows)))
+        found, expected = (
+            grouping.merge_aggregates(one, keys, wanted) for one in (lazy, grouping.aggregate_block(rows, keys, wanted))
+        )
+        assert (found.schema, str(found.to_pylist())) == (expected.schema, str(expected.to_pylist()))
+
+
+@pytest.fixture
+def scan(tmp_path, monkeypatch):
+    """Return a function that reads columns from a Parquet file as if it were large."""
+    monkeypatch.setattr(parquet, "POLARS_ROWS_MIN", 1)
+    monkeypatch.setattr(streamed_joins, "STREAMED_ROWS_MIN", 4)
+
+    def scan(**columns):
+        (tmp_path / "year=2026").mkdir(exist_ok=True)
+        pq.write_table(pa.table(columns), tmp_path / "year=2026/a.parquet")
+        return data.read_parquet(tmp_path)
+
+    return scan
+
+
+def test_a_scan_a_filter_a_join_and_an_aggregate_are_one_query(scan, monkeypatch):
+    plans, collect = [], pl.LazyFrame.collect
+
+    def recording(self, **options):
+        plans.append(self.explain(optimized=False))
+        return collect(self, **options)
+
+    monkeypatch.setattr(pl.LazyFrame, "collect", recording)
+    sales = scan(id=["x", "y", "x", "z"], a=[Decimal("0.15")] * 4, b=[1.0, 2.0, NAN, 4.0])
+    rows = sales.join(data.from_items([{"id": "x", "town": "Ulm"}, {"id": "y", "town": "Ulm"}]), "inner").filter(
+        expr=b > 0
+    )
+    totals = rows.groupby(["year", "town"]).aggregate(aggregate.Sum(a * a, alias_name="total"))
+    assert totals.take_all() == [{"year": "2026", "town": "Ulm", "total": Decimal("0.045")}]
+    (plan,) = (one for one in plans if "Parquet" in one)
+    assert all(word in plan for word in ("FILTER", "JOIN", "AGGREGATE"))
+
+
+def test_a_query_that_fails_is_run_step_by_step(scan):
+    source = scan(a=[1, 2**62], b=pa.array([1, 10**30], pa.decimal128(38, 0)))
+    assert source.sum(b * 2) == 2 * 10**30 + 2
+    assert source.with_column("c", b + 1).take_all()[1]["c"] == 10**30 + 1
+    assert source.sum(when(a < 5).then(a * 4).otherwise(0)) == 4
+    for consume in (lambda: source.sum(a * 4), source.with_column("c", a * 4).take_all):
+        with pytest.raises(OverflowError, match="cast to a wider type"):
+            consume()
+
+
+def test_statistics_do_not_hide_nan(scan):
+    source = scan(a=[1.0, NAN, None])
+    assert [source.filter(expr=one).count() for one in (a != 1, ~(a < 5), a > 0, a == NAN)] == [1, 1, 1, 0]
+
+
+def test_long_chains_and_expressions(scan):
+    source = scan(a=[1, 2])
+    for _ in range(2 * queries.STEPS_MAX):
+        source = source.with_column("a", a + 1)
+    assert (
+        source.sum(sum([a] * polars_expressions.TERMS_MAX))
+        == (3 + 4 * queries.STEPS_MAX) * polars_expressions.TERMS_MAX
+    )

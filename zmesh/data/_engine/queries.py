@@ -1,0 +1,117 @@
+"""Runs the scan, filters, joins and partial aggregates of a task as one lazy polars query.
+
+A `Query` passes through a chain in place of a table, and each step that polars can express adds itself to it. It runs
+when a step needs the rows. If it fails, the steps run one by one instead, and either succeed, as with very large
+numbers, or raise the documented error.
+"""
+
+import functools
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+import pyarrow as pa
+
+from zmesh.data._engine import kernels
+from zmesh.data._engine.aliases import Frame, Table
+from zmesh.data._engine.lazy_modules import pl
+
+STEPS_MAX = 32  # of one query, because polars recurses
+
+
+class UnsupportedError(Exception):
+    """polars might give another result than the documented one."""
+
+
+@dataclass(frozen=True, eq=False)
+class Query:
+    """Rows that have not been computed yet. Their names and types are those that `kernels.fits_frame` accepts.
+
+    Attributes:
+        lazy: The `polars.LazyFrame`. Its rows have the same order in every run.
+        fallback: Computes the rows step by step.
+        rows: A number that the rows do not exceed. It counts as its length when a task resumes after it.
+        bytes: The approximate size of the result if no row is dropped.
+        steps: The number of steps that were added to it.
+        conditions: Expressions that the scan has applied already.
+    """
+
+    lazy: Any
+    fallback: Callable[[], Iterable[Table | Frame]]
+    rows: int
+    bytes: int
+    steps: int = 0
+    conditions: Sequence[Any] = ()
+
+    @classmethod
+    def of(cls, frame: Frame) -> "Query":
+        """Return a query that starts from rows in memory."""
+        return cls(frame.lazy(), lambda: [frame], len(frame), frame.estimated_size())
+
+    @classmethod
+    def concat(cls, queries: Sequence["Query"]) -> "Query":
+        """Return one query for several with the same schema."""
+        return cls(
+            pl.concat([one.lazy for one in queries]),
+            lambda: (table for one in queries for table in one.fallback()),
+            sum(one.rows for one in queries),
+            sum(one.bytes for one in queries),
+            max(one.steps for one in queries) + 1,
+        )
+
+    def __len__(self) -> int:
+        return self.rows
+
+    def estimated_size(self) -> int:
+        """Return `bytes`, as the method of a frame does."""
+        return self.bytes
+
+    @functools.cached_property
+    def empty(self) -> Frame:
+        """A frame with the columns of the result and no rows."""
+        return pl.DataFrame(schema=self.lazy.collect_schema())
+
+    @functools.cached_property
+    def schema(self) -> pa.Schema:
+        """The columns of the result."""
+        return kernels.as_table(self.empty).schema
+
+    def run(self) -> Iterable[Table | Frame]:
+        """Return the rows."""
+        if self.steps or self.conditions:
+            with suppress(*failures()):
+                return [self.lazy.collect()]
+        return self.fallback()
+
+    def then(
+        self, extend: Callable[["Query"], Any], apply: Callable[[Iterable[Any]], Iterable[Any]], added_bytes: int = 0
+    ) -> Iterable[Any]:
+        """Return the output of a further step: a longer query if possible, and otherwise tables.
+
+        Args:
+            extend: Returns the longer lazy frame, or the result of a reduction. It may raise UnsupportedError.
+            apply: Applies the step to tables.
+        """
+        try:
+            result = extend(self) if self.steps < STEPS_MAX else None
+        except UnsupportedError:
+            result = None
+        except failures():
+            result = apply(self.fallback())
+        if isinstance(result, pl.LazyFrame):
+            return [Query(result, lambda: apply(self.fallback()), self.rows, self.bytes + added_bytes, self.steps + 1)]
+        if result is None:
+            return apply(self.run())
+        return [result] if isinstance(result, pa.Table) else result
+
+
+def failures() -> tuple[type[BaseException], ...]:
+    """Return the exceptions with which a query may fail."""
+    return OSError, pl.exceptions.PolarsError, pl.exceptions.PanicException
+
+
+def computed(tables: Iterable[Any]) -> Iterator[Any]:
+    """Yield the tables, with the rows of each query in its place."""
+    for table in tables:
+        yield from table.run() if isinstance(table, Query) else (table,)
