@@ -946,7 +946,7 @@ def test_only_columns_that_are_needed_are_read(kind: str, tmp_path: pathlib.Path
     getattr(data.from_items([row | {"text": "long"} for row in ITEMS]), f"write_{kind}")(tmp_path / "year=7")
     source = getattr(data, f"read_{kind}")(tmp_path, concurrency=2)
     read: set[str] = set()
-    with_extra = files._with_extra
+    with_extra = files.with_extra
 
     def noted(table: Any, file: Any) -> Any:
         read.update(kernels.as_table(table).column_names if len(table) else ())
@@ -958,7 +958,7 @@ def test_only_columns_that_are_needed_are_read(kind: str, tmp_path: pathlib.Path
         read.clear()
         return found
 
-    monkeypatch.setattr(files, "_with_extra", noted)
+    monkeypatch.setattr(files, "with_extra", noted)
     assert columns_for(source.sum("n"), 45) == ["n"]
     assert columns_for(source.filter(expr="x > 3").count(), 3) == ["x"]
     twice = source.with_column("twice", col("n") * 2).filter(expr="kind == 'a'").limit(4)
