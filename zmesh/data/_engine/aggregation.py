@@ -5,6 +5,7 @@ into blocks. Arrow has no such integers: between the steps they are decimals, be
 the type of the result. Blocks may have different types; their totals are widened as any other columns are.
 """
 
+import functools
 from decimal import Decimal
 from typing import Any
 
@@ -200,5 +201,22 @@ def _int128(number: int) -> Any:
 
 def as_decimal(digits: Any, scale: int) -> Any:
     """Return the decimals that have these integers as their digits, `scale` of them after the point."""
+    if scale and not _can_shift_all_digits():
+        text = digits.cast(pl.String).str.zfill(scale + 2)
+        return (text.str.head(-scale) + "." + text.str.tail(scale)).cast(pl.Decimal(DIGITS_MAX, scale))
+    return _shifted(digits, scale)
+
+
+@functools.cache
+def _can_shift_all_digits() -> bool:
+    """Return whether `_shifted` works for large numbers. polars 1.34 makes nulls of them."""
+    digits = pl.Series("digits", [10**DIGITS_MAX - 1] * 2, pl.Int128).to_frame()
+    try:
+        return not digits.select(_shifted(pl.first(), 2)).to_series().null_count()
+    except pl.exceptions.PolarsError:
+        return False
+
+
+def _shifted(digits: Any, scale: int) -> Any:
     whole = digits.cast(pl.Decimal(DIGITS_MAX, 0))
     return whole * pl.lit(Decimal(1).scaleb(-scale), pl.Decimal(DIGITS_MAX, scale)) if scale else whole
