@@ -87,7 +87,9 @@ def test_the_schema_does_not_run_all_rows_for_a_column_without_values(monkeypatc
 
 def test_whole_numbers_of_a_union_with_fractions_are_taken_as_floats() -> None:
     both = data.from_items([{"a": 1, "n": 1}, {"a": None, "n": 2}]).union(data.from_items([{"a": 2.5}]))
-    assert str(both.take_all()) == str(both.take()) == "[{'a': 1.0, 'n': 1}, {'a': None, 'n': 2}, {'a': 2.5, 'n': None}]"
+    assert (
+        str(both.take_all()) == str(both.take()) == "[{'a': 1.0, 'n': 1}, {'a': None, 'n': 2}, {'a': 2.5, 'n': None}]"
+    )
 
 
 @pytest.mark.parametrize("blocks", [1, 2])

@@ -149,3 +149,11 @@ def test_long_chains_and_expressions(scan):
         source.sum(sum([a] * polars_expressions.TERMS_MAX))
         == (3 + 4 * queries.STEPS_MAX) * polars_expressions.TERMS_MAX
     )
+
+
+def test_a_task_resumes_at_the_same_row_if_its_scan_fails(scan, monkeypatch):
+    runs, run = itertools.count(), queries.Query.run
+    monkeypatch.setattr(queries.Query, "run", lambda self: self.fallback() if next(runs) % 2 else run(self))
+    monkeypatch.setattr(data.DataContext.get_current(), "target_max_block_size", 500)
+    assert [row["a"] for row in scan(a=range(200)).filter(expr=a >= 50).map(dict).take_all()] == [*range(50, 200)]
+    assert next(runs) > 1

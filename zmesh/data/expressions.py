@@ -28,7 +28,8 @@ advance: directly after `materialize()`, or after a `union` of files. Elsewhere,
 SchemaError once one block has dropped a remainder and another has floats. Cast the column first.
 
 Floats follow IEEE 754, as in NumPy: they are rounded, and become infinite or NaN instead of raising an error. float16
-is computed as float32. Dividing an integer or a decimal by zero raises `pyarrow.ArrowInvalid`.
+is computed as float32. Dividing an integer or a decimal by zero raises `pyarrow.ArrowInvalid`. A value that
+the result does not need may never be computed, and then raises no error. To guard a division, use `when`.
 """
 
 import contextlib

@@ -71,12 +71,12 @@ def translate(expression: Expr, schema: pa.Schema, kind: pa.DataType | None = No
     return term.expression
 
 
-def translate_conjuncts(condition: Expr, schema: pa.Schema) -> list[Any]:
-    """Split a condition at `&`, and return the translations of those parts that have one."""
+def translate_conjuncts(condition: Expr, schema: pa.Schema) -> list[tuple[Expr, Any]]:
+    """Split a condition at `&`, and return (part, translation) for the parts that have one."""
     translated = []
     for part in () if predicates.has_udf(condition) else predicates.conjuncts(condition)[:TERMS_MAX]:
         with suppress(UnsupportedError):
-            translated.append(translate(part, schema, pa.bool_()))
+            translated.append((part, translate(part, schema, pa.bool_())))
     return translated
 
 

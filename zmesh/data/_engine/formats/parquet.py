@@ -2,10 +2,11 @@
 
 import itertools
 import logging
+import operator
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
-from functools import lru_cache, partial
+from functools import lru_cache, partial, reduce
 from typing import Any
 
 import pyarrow as pa
@@ -32,7 +33,7 @@ from zmesh.data._engine.pieces import Piece, SizeHints
 from zmesh.data._engine.queries import Query, failures
 from zmesh.data._engine.schemas import concat_tables, conform, unify_schemas
 from zmesh.data._engine.task_context import record_skipped
-from zmesh.data.expressions import referenced_columns
+from zmesh.data.expressions import referenced_columns, where
 
 _log = logging.getLogger("zmesh.data")
 FOOTER_THREADS = 32  # for object storage, where each footer costs a round trip
@@ -290,8 +291,15 @@ class ParquetSource:
         query = Query(scan, tables, rows, sum(own[number] for own in self._sizes(footer) for number in numbers))
         if [(one.name, one.type) for one in query.schema] != [(one.name, one.type) for one in target]:
             return None
-        conditions = [] if self.keep is None else polars_expressions.translate_conjuncts(self.keep, target)
-        return replace(query, lazy=scan.filter(*conditions), conditions=conditions) if conditions else query
+        pairs = [] if self.keep is None else polars_expressions.translate_conjuncts(self.keep, target)
+        if not pairs:
+            return query
+        parts, conditions = zip(*pairs, strict=True)
+
+        def filtered() -> Iterator[Any]:  # the same rows as the scan, because a task resumes by their count
+            return (where(reduce(operator.and_, parts), table, None) for table in tables())
+
+        return replace(query, lazy=scan.filter(*conditions), fallback=filtered, conditions=conditions)
 
     def _scan(self, file: File, footer: Footer, groups: Sequence[int]) -> Any:
         """Return a lazy frame of row groups, which polars reads in half the time. None if it might give other types."""
@@ -306,7 +314,7 @@ class ParquetSource:
         scan = scan.slice(sum(lengths[:first]), sum(lengths[first : groups[-1] + 1])).select(names)
         try:  # polars reads dates that were written from date64 as timestamps
             return None if pl.Datetime in scan.collect_schema().dtypes() else scan
-        except failures():
+        except pl.exceptions.PolarsError:
             return None
 
     def _read(self, numbers: Sequence[int], file: File) -> Iterator[Any]:
