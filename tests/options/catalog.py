@@ -35,6 +35,7 @@ ALSO_TAKEN_BY = {
     "LoggingConfig": DEPLOY,
     "HTTPOptions": {"start", "serving"},
     "ExecutionResources": {"copy"},
+    "FileBasedDatasource": {"Numbers", "rows"},  # a subclass in its tests, and their helper
     "TuneConfig": SEARCH,
     "RunConfig": SEARCH,
     "init": {"mesh", "start"},
