@@ -3,6 +3,7 @@
 It finds a job without a directory: the record is on the first live hosts in the job's rendezvous order.
 """
 
+import itertools
 import logging
 import os
 import secrets
@@ -16,6 +17,7 @@ from zmesh._base.validation import INT32_MAX, check_integer
 from zmesh._jobs import environment as job_environment
 from zmesh._jobs import outdated_scripts
 from zmesh._jobs.manager import ensure_manager, find_manager
+from zmesh._jobs.peers import START_TIMEOUT_S
 from zmesh._jobs.record import COPIES, FOLLOWED, PENDING, Order, Record, merged, ranked
 from zmesh._jobs.record_files import RecordFiles
 from zmesh._jobs.streams import STDERR, STDOUT
@@ -104,6 +106,7 @@ class Jobs:
         versions = cluster.python_versions()
         python = next(iter(versions.values()), "")  # this program's, if any member has it
         living = [node for node, version in versions.items() if version == python]
+        job_environment.check_supported(runtime_env or {})
         variables = {name: value for name, value in os.environ.items() if name != JOB_CONFIG_VARIABLE}
         if runtime_env is not None:
             variables[job_environment.VARIABLE] = job_environment.encode(runtime_env)
@@ -126,11 +129,11 @@ class Jobs:
         if first_node in living:
             record = record.changed(node=first_node, why="starting")
         error: MeshError | None = None
-        for node in ranked(job_id, living):
+        for timeout_s, node in itertools.product((START_TIMEOUT_S, None), ranked(job_id, living)):
             try:
-                manager = ensure_manager(node)
+                manager = ensure_manager(node, timeout_s)
                 copies = api.get(manager.submit.remote(record))
-            except MeshError as found:  # the host has died; submitting the same ID to the next one is idempotent
+            except MeshError as found:  # the host has failed; submitting the same ID to the next one is idempotent
                 error = found
                 continue
             if copies < min(COPIES, len(living)):

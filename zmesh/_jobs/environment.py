@@ -8,11 +8,22 @@ from typing import Any
 from zmesh._api import internal
 from zmesh._options import archives
 from zmesh._options.limits import JOB_CONFIG_VARIABLE
-from zmesh.exceptions import RuntimeEnvError
+from zmesh.exceptions import ConfigError, RuntimeEnvError
 
 VARIABLE = "ZMESH_JOB_RUNTIME_ENV"
 MODULES = ".zmesh-modules"  # the directory of `py_modules` in the package
 _OF_THE_COMMAND = ("env_vars", "excludes", "working_dir")
+
+
+def check_supported(runtime_env: Mapping[str, Any]) -> None:
+    """Raise ConfigError if the job could run on a host that would ignore a part of its environment."""
+    keys = [key for key in runtime_env if key not in _OF_THE_COMMAND]
+    for member in internal.node_status().get("members", ()) if keys else ():
+        if member["state"] in ("alive", "suspect") and member["total"] and member["version"].startswith("0.2."):
+            raise ConfigError(
+                f"the node at {member['address']} has zmesh {member['version']}, which does not support {keys[0]!r} in "
+                "the runtime_env of a job: upgrade it"
+            )
 
 
 def encode(runtime_env: Mapping[str, Any]) -> str:

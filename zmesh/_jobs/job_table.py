@@ -74,6 +74,7 @@ class JobTable:
         self._begins: dict[Run, bool] = {}  # runs to start once all holders have acknowledged that
         self._leavers: set[str] = set()  # nodes that are leaving or have left gracefully
         self._restored_s: dict[str, float] = {}  # {job whose saved record may be outdated: when it was loaded}
+        self._unusable: list[str] = []  # see `step`
         self._had_peers = False  # when the restored records were saved
         self._evicted: dict[tuple[str, float], float] = {}  # {(job, submitted_s): ended_s} of jobs beyond KEPT_MAX
         self._last_probed = ""  # of the peers with which this host shares only finished jobs
@@ -229,7 +230,12 @@ class JobTable:
     # Decisions.
 
     def step(
-        self, members: Mapping[str, Member], runs: Iterable[Run], now: float, other_pythons: Collection[str] = ()
+        self,
+        members: Mapping[str, Member],
+        runs: Iterable[Run],
+        now: float,
+        other_pythons: Collection[str] = (),
+        unusable: Collection[str] = (),
     ) -> Actions:
         """Advance all jobs, and return the effects to carry out.
 
@@ -239,7 +245,11 @@ class JobTable:
             other_pythons: The minor Python versions of the other live hosts. Jobs submitted with those versions are
                 left to those hosts: this host has such a record only from before its upgrade, and gets no updates for
                 it.
+            unusable: Members whose managers do not start. They hold and run no jobs, unless one may be running there.
         """
+        running_on = {record.node for record in self.records.values() if record.started_s and not record.over}
+        self._unusable = [node for node in unusable if node in members and node not in running_on]
+        members = {node: member for node, member in members.items() if node not in self._unusable}
         actions = Actions()
         here = list(runs)
         free = {node: dict(member.free) for node, member in members.items()}
@@ -281,7 +291,9 @@ class JobTable:
             del self._restored_s[job_id]
         if record.over or _holders(job_id, members)[0] != self._me:
             return
-        if record.node in self._leavers and record.node not in members:
+        if record.node in self._unusable:  # it has not started, so this is no restart
+            self.records[job_id] = record.changed(attempt=record.attempt + 1, moved=record.moved + 1, node="")
+        elif record.node in self._leavers and record.node not in members:
             self._lost(record, "its host left", now, moved=1)
         elif record.node and record.node not in members:
             self._lost(record, "its host died", now)
@@ -294,6 +306,7 @@ class JobTable:
                 self.records[job_id] = record.changed(node=node, why="starting")
                 return
             why = _lacks(wanted, [member.total for member in members.values()])
+            why += "".join(f"; node {node} cannot start a job manager: see its log" for node in self._unusable[:1])
             if why != record.why:
                 self.records[job_id] = record.changed(why=why)
 

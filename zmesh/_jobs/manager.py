@@ -21,11 +21,11 @@ from zmesh._jobs import environment as job_environment
 from zmesh._jobs import streams
 from zmesh._jobs.job_table import JobTable, Run, SyncReply
 from zmesh._jobs.log_directory import create_log_directory, restore_log_directory
-from zmesh._jobs.peers import NOT_READY, Peers, poll
+from zmesh._jobs.peers import NOT_READY, PROBE_INTERVAL_S, START_TIMEOUT_S, Peers, poll
 from zmesh._jobs.record import COPIES, OUTPUT_BYTES_MAX, Record, monitoring_row
 from zmesh._jobs.record_files import RecordFiles
 from zmesh._jobs.runner import FILES_SUFFIX, TERM_S, JobRunner, NoStore
-from zmesh.exceptions import ActorNotFoundError, MeshError
+from zmesh.exceptions import ActorNotFoundError, GetTimeoutError, MeshError
 from zmesh.remote_function import remote
 from zmesh.runtime_context import get_runtime_context
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -69,6 +69,7 @@ class JobManager:
         self._table.mark_leaving(self._files.stopped() - {self._me})
         self._has_news_for_others = False
         self._has_handed_over = False
+        self._retry_s = 0.0  # when to contact the managers that have not replied yet
         self._changed = threading.Condition()
         self._news = False
         self._runs: dict[Run, _LocalRun] = {}
@@ -85,8 +86,13 @@ class JobManager:
             self._table.merge([record])
             self._files.save(self._table.records)
             self._wake()
-            enough = min(COPIES, len(self._peers.members()))
-            self._changed.wait_for(lambda: self._table.copies(record.job_id) >= enough, timeout=30.0)
+            members = self._peers.members().keys()
+
+            def is_stored() -> bool:
+                usable = members - self._peers.unconfirmed(START_TIMEOUT_S)
+                return self._table.copies(record.job_id) >= min(COPIES, len(usable))
+
+            self._changed.wait_for(is_stored, timeout=30.0)
             return self._table.copies(record.job_id)
 
     def merge(self, records: list[Record], sender: str) -> SyncReply:
@@ -171,7 +177,8 @@ class JobManager:
             with contextlib.suppress(OSError):  # a job that needs the directory reports the error
                 self._clean_logs()
             self._process_events(now)
-            actions = self._table.step(members, self._runs, now, self._peers.other_pythons)
+            unusable = self._peers.unconfirmed(START_TIMEOUT_S)
+            actions = self._table.step(members, self._runs, now, self._peers.other_pythons, unusable)
             self._has_news_for_others = bool(actions.send)
             self._files.save(self._table.records)  # before anything starts
             if len(members) > 1 or not self._table.is_restoring:
@@ -185,7 +192,11 @@ class JobManager:
                     one.runner.stop.remote()
             for run in actions.kill:
                 actor.kill(self._runs.pop(run).runner)
-            self._peers.send(actions.send, members, now)
+            retries: dict[str, list[Record]] = {}
+            if now >= self._retry_s:
+                self._retry_s = now + PROBE_INTERVAL_S
+                retries = {node: [] for node in self._peers.unconfirmed() if node in members}
+            self._peers.send(retries | actions.send, members, now)
             records = [record for record in self._table.records.values() if not record.deleted]
             if records != self._published:
                 self._published = records
@@ -288,13 +299,18 @@ def find_manager(node: str) -> Any:
         return None
 
 
-def ensure_manager(node: str) -> Any:
+def ensure_manager(node: str, timeout_s: float | None = None) -> Any:
     """Return the job manager of a host, creating it if necessary. Only that costs a process on the host."""
     if (found := find_manager(node)) is not None:
         return found
     there = NodeAffinitySchedulingStrategy(node)
     make = remote(_make).options(num_cpus=0, scheduling_strategy=there, name="start the job manager")
-    return api.get(make.remote(node))
+    ref = make.remote(node)
+    try:
+        return api.get(ref, timeout=timeout_s)
+    except GetTimeoutError:
+        api.cancel(ref)
+        raise
 
 
 def _make(node: str) -> Any:

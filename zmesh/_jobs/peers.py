@@ -2,6 +2,7 @@
 
 import logging
 import threading
+import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -12,6 +13,7 @@ from zmesh._jobs.record import Record
 from zmesh.runtime_context import get_runtime_context
 
 PROBE_INTERVAL_S = 5.0  # between probes of peers; a manager that was killed may leave a job unfinished
+START_TIMEOUT_S = 20.0  # a host whose actor has not started by then is passed over until it has
 NOT_READY = object()
 
 _log = logging.getLogger("zmesh.jobs")
@@ -44,6 +46,7 @@ class Peers:
         self._handles: dict[str, Any] = {}  # {node: its actor}
         self._starting: set[str] = set()  # nodes whose actors are being looked up or created
         self._in_flight: dict[str, tuple[Any, list[Record]]] = {}  # {node: (ref of its reply, the records sent)}
+        self._sought_s: dict[str, float] = {}  # {node whose actor has yet to reply: since when, monotonic}
         self._probed_s = 0.0
         self._probes: dict[str, list[Record]] = {}  # {node: its probe}, until the node's actor is found
 
@@ -72,6 +75,10 @@ class Peers:
         }
         return {self._me: Member({"CPU": -1.0}, {})} | members
 
+    def unconfirmed(self, for_s: float = 0.0) -> list[str]:
+        """Return the hosts whose actors have been needed for this long, and have not sent their first reply."""
+        return [node for node, since_s in self._sought_s.items() if time.monotonic() - since_s >= for_s]
+
     def receive(self) -> None:
         """Process the replies that have arrived."""
         for node, (ref, records) in list(self._in_flight.items()):
@@ -82,11 +89,13 @@ class Peers:
                     self._handles.pop(node, None)
                     self._table.reset_peer(node)
                 else:
+                    self._sought_s.pop(node, None)
                     self._table.on_reply(node, records, reply)
 
     def send(self, news: dict[str, list[Record]], members: Mapping[str, Member], now: float) -> None:
         """Send {node: records} and due probes, except to hosts whose last reply is still pending."""
         self._handles = {node: handle for node, handle in self._handles.items() if node in members}
+        self._sought_s = {node: since_s for node, since_s in self._sought_s.items() if node in members}
         if now >= self._probed_s + PROBE_INTERVAL_S:
             self._probed_s = now
             self._probes = self._table.probes(members)
@@ -94,6 +103,7 @@ class Peers:
             peer = self._handles.get(node)
             if peer is None and node not in self._starting:
                 self._starting.add(node)
+                self._sought_s.setdefault(node, time.monotonic())
                 threading.Thread(target=self._find, args=(node,), daemon=True).start()
             elif peer is not None and node not in self._in_flight:
                 self._in_flight[node] = peer.merge.remote(records, self._me), records
