@@ -1,6 +1,7 @@
 """What frameworks such as vLLM and verl ask of Ray beyond its documented API."""
 
 import os
+import zipfile
 
 import pytest
 
@@ -101,3 +102,25 @@ def test_they_can_keep_all_gpus_visible(tmp_path, semantics, of_node, expected):
     """
     env = os.environ | {"CUDA_VISIBLE_DEVICES": "4,6", noset: of_node}
     assert run_as_ray(tmp_path, program, env=env).stdout == f"{expected}\n"
+
+
+def test_a_ray_in_the_runtime_environment_stays_hidden(tmp_path):
+    with zipfile.ZipFile(tmp_path / "ray-1-py3-none-any.whl", "w") as wheel:
+        wheel.writestr("ray/__init__.py", "__version__ = '1'")
+        wheel.writestr("ray-1.dist-info/METADATA", "Metadata-Version: 2.1\nName: ray\nVersion: 1\n")
+        wheel.writestr("ray-1.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
+        wheel.writestr("ray-1.dist-info/RECORD", "")
+    program = """
+        import importlib.metadata, os, ray
+
+        def versions():
+            return importlib.import_module("ray").__version__, importlib.metadata.version("ray")
+
+        wheel = os.path.abspath("ray-1-py3-none-any.whl")
+        ray.init(num_cpus=1)
+        for environment in ({"pip": ["--no-index", wheel]}, {"env_vars": {"PYTHONPATH": wheel}}):
+            for step in "12":
+                os.environ["STEP"] = step  # the worker takes over the program's import path again
+                assert ray.get(ray.remote(runtime_env=environment)(versions).remote()) == versions()
+    """
+    run_as_ray(tmp_path, program)

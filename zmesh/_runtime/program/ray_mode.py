@@ -34,6 +34,11 @@ def _first_on(paths: list[str]) -> list[str]:
     return [*metadata[:1], STAND_IN, *(path for path in paths if path not in (STAND_IN, *metadata))]
 
 
+def stand_in_first(paths: list[str]) -> list[str]:
+    """Return an import path that starts with the stand-in if that is in use."""
+    return _first_on(paths) if is_standing_in() else paths
+
+
 def keep_stand_in(variables: dict[str, str]) -> dict[str, str]:
     """Return environment variables whose PYTHONPATH, if they have one, starts with the stand-in if that is in use."""
     if "PYTHONPATH" not in variables or not is_standing_in():

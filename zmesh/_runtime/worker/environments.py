@@ -313,7 +313,7 @@ class Environment:
     def _follow(self) -> None:
         self.program.take_over(self._place)
         _set_variables(self.variables)
-        sys.path[:] = list(dict.fromkeys([*self._first, *sys.path]))
+        sys.path[:] = ray_mode.stand_in_first(list(dict.fromkeys([*self._first, *sys.path])))
         self.return_home()
 
     def return_home(self) -> None:
@@ -467,7 +467,7 @@ def extend_path(directories: list[str], installed: list[str]) -> list[str]:
         site.addsitedir(path)
     added = [path for path in sys.path if path not in before]
     first = [*directories, *added]
-    sys.path[:] = [*first, *(path for path in before if path not in first)]
+    sys.path[:] = ray_mode.stand_in_first([*first, *(path for path in before if path not in first)])
     importlib.invalidate_caches()
     return first
 
