@@ -36,7 +36,7 @@ class Net:
                 self._host(number, (skew or {}).get(number, 0.0)),
                 self.effects[node],
                 self.timers[node],
-                clients=dict,
+                clients=lambda _: {},
             )
             for number, node in enumerate(self.nodes)
         }
@@ -114,7 +114,7 @@ def test_client_that_timed_out_is_reported_and_skipped() -> None:
     effects: list[Any] = []
     timers = Timers()
     host = HostCalls(recorded=lambda look, clock, now: ([], 0), clock=lambda: WALL)
-    monitoring = NodeMonitoring(node, host, effects, timers, clients=lambda: {client: 7})
+    monitoring = NodeMonitoring(node, host, effects, timers, clients=lambda _: {client: 7})
 
     def ask(now: float) -> list[Any]:
         """Send a query, and return the messages that the node sends immediately."""
@@ -137,7 +137,7 @@ def test_client_that_timed_out_is_reported_and_skipped() -> None:
 def test_suspended_client_is_reported_immediately() -> None:
     node, effects = b"the node", list[Any]()
     monitoring = NodeMonitoring(
-        node, HostCalls(is_stopped=lambda pid: pid == 7), effects, Timers(), clients=lambda: {ASKER: 7}
+        node, HostCalls(is_stopped=lambda pid: pid == 7), effects, Timers(), clients=lambda _: {ASKER: 7}
     )
     monitoring.request(ASKER, Look(1, ["open"], {}, 0.0, 10, 0.0, []), 0.0)
     (answer,) = effects

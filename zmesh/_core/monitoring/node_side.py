@@ -80,7 +80,7 @@ class NodeMonitoring:
     """Handles the monitoring queries of one node.
 
     Args:
-        clients: returns the live clients that own tasks, with their pids.
+        clients: returns the live clients that own tasks, with their pids. Given True, it includes idle workers.
     """
 
     def __init__(
@@ -90,7 +90,7 @@ class NodeMonitoring:
         effects: list[Effect],
         timers: Timers,
         *,
-        clients: Callable[[], dict[PeerID, int]],
+        clients: Callable[[bool], dict[PeerID, int]],
     ) -> None:
         self._node = node
         self._host = host
@@ -118,7 +118,8 @@ class NodeMonitoring:
         pending = self._pending[number] = _PendingQuery(peer, message, clock, {}, rows, more, [])
         client_kinds = [kind for kind in message.what if kind in OF_CLIENTS]
         if client_kinds:
-            living = self._clients()
+            # Idle workers are woken only for the actors that they own: detached ones, and those of finished tasks.
+            living = self._clients("actor" in client_kinds)
             self._late = {client: until for client, until in self._late.items() if client in living and until > now}
             tasks = message.filters.get("tasks", b"")  # only their owners know when they were submitted
             owners = {tasks[at : at + PEER_ID_BYTES]: True for at in range(0, len(tasks), ORIGIN_BYTES)}
@@ -165,7 +166,7 @@ class NodeMonitoring:
             return
         rows = [list(row) for row in message.rows]
         if peer[NODE_ID_BYTES:].strip(b"\0"):  # a client of this host, which has the same monotonic clock
-            location = f"{self._node.hex()} {self._clients().get(peer, 0)}"
+            location = f"{self._node.hex()} {self._clients(True).get(peer, 0)}"
             for row in rows:
                 if row[0] == "open" and row[2] == "RUNNING":
                     row[4] = location

@@ -656,13 +656,13 @@ class NodeCore:
         if not self.replicas.copied(oid, error):
             self.evacuation.copied(oid, error)
 
-    def _watched(self) -> dict[PeerID, int]:
-        """Return {client: pid} of those that may have tasks or calls. Omits idle workers, to avoid waking them."""
+    def _watched(self, with_idle: bool) -> dict[PeerID, int]:
+        """Return {client: pid} of those that may have tasks or calls, and optionally of idle workers."""
         workers, executes = self.matchmaking.workers, self.matchmaking.executes
         return {
             peer: client.pid
             for peer, client in self.clients.here.items()
-            if client.kind != "observer" and (peer not in workers or executes(workers[peer]))
+            if client.kind != "observer" and (with_idle or peer not in workers or executes(workers[peer]))
         }
 
     def segments_in_use(self) -> list[int]:
