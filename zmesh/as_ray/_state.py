@@ -9,6 +9,7 @@ from typing import Any
 from zmesh._api import cluster, internal
 from zmesh._api import functions as api
 from zmesh._base.validation import as_integer
+from zmesh._jobs.manager import manager_name
 from zmesh._options.limits import HEAD_RESOURCE
 from zmesh._wire.ids import NODE_ID_BYTES
 from zmesh._wire.messages import INLINE, STORED
@@ -79,15 +80,25 @@ def _task(task: Any) -> Row:
     return _row(task, state=_TASK_STATES.get(task["state"], task["state"]), type=kind, worker_pid=task["pid"], **in_ms)
 
 
+def _is_job_manager(actor: Any) -> bool:
+    """Return whether this is an actor that Ray lacks. It never exits, and its calls would fill a listing's limit."""
+    return bool(actor["name"] == manager_name(actor["node"]))
+
+
+def _tasks(watch: Watch) -> list[Row]:
+    managers = {actor["actor_id"] for actor in watch.actors(limit=ROWS_MAX)["rows"] if _is_job_manager(actor)}
+    return [_task(task) for task in watch.tasks(limit=ROWS_MAX)["rows"] if task["actor_id"] not in managers]
+
+
 _ROWS: dict[str, Callable[[Watch], list[Row]]] = {
-    "actors": lambda watch: [*map(_row, watch.actors(limit=ROWS_MAX)["rows"])],
+    "actors": lambda watch: [_row(row) for row in watch.actors(limit=ROWS_MAX)["rows"] if not _is_job_manager(row)],
     "jobs": lambda watch: [
         _row(job, job_id=job["id"], status=job["state"], entrypoint=job["command"]) for job in watch.jobs()["rows"]
     ],
     "nodes": _nodes,
     "objects": lambda watch: [*map(_row, watch._observer.objects())],
     "placement_groups": lambda watch: [*map(_row, watch.groups())],
-    "tasks": lambda watch: [*map(_task, watch.tasks(limit=ROWS_MAX)["rows"])],
+    "tasks": _tasks,
     "workers": lambda watch: [
         _row(worker, is_alive=True, worker_type="WORKER") for worker in watch.workers(limit=ROWS_MAX)["rows"]
     ],
