@@ -114,6 +114,47 @@ assert (details.metadata, details.runtime_env["env_vars"]) == ({"team": "a"}, {"
     )
 
 
+@pytest.mark.parametrize(("of_node", "visible"), [("CUDA_VISIBLE_DEVICES=2,3", "2,3"), ("", "unset")])
+def test_a_job_has_the_variables_and_gpus_of_its_node(sh, tmp_path, of_node, visible):
+    (tmp_path / "show.sh").write_text('echo "<$A $B ${C-unset} ${CUDA_VISIBLE_DEVICES-unset}>"')
+    sh(f"unset CUDA_VISIBLE_DEVICES; A=node B=node {of_node} {HEAD}")
+    assert f"<node own own {visible}>" in sh("B=own C=own CUDA_VISIBLE_DEVICES=7 ray job submit sh show.sh")
+    given = json.dumps({"env_vars": {"A": "job", "CUDA_VISIBLE_DEVICES": "5"}})
+    assert "<job node unset 5>" in sh(f"ray job submit --runtime-env-json '{given}' sh show.sh")
+    if of_node:
+        assert re.search("<node node unset [23]>", sh("ray job submit --entrypoint-num-gpus 1 sh show.sh"))
+
+
+def test_the_state_omits_job_managers_and_an_unknown_job_is_a_runtime_error(sh, tmp_path):
+    (tmp_path / "program.py").write_text("""
+import pytest, ray
+from ray.util import state
+client = ray.job_submission.JobSubmissionClient()
+with pytest.raises(RuntimeError, match="does not exist"):
+    client.get_job_status("unknown")
+own = ray.remote(type("JobManager", (), {"ping": lambda self: 1})).options(name="own").remote()
+ray.get(own.ping.remote())
+(actor,) = state.list_actors(filters=[("class_name", "=", "JobManager")])
+assert actor.name == "own"
+while not (calls := [task for task in state.list_tasks() if task.name.startswith("JobManager.")]):
+    pass
+assert {task.actor_id for task in calls} == {actor.actor_id}, calls
+""")
+    sh(f"{HEAD}; ray job submit true; python program.py")
+
+
+def test_actors_are_listed_after_the_program_or_task_that_created_them(sh, tmp_path):
+    (tmp_path / "program.py").write_text("""
+import ray
+make = lambda **options: ray.remote(dict).options(**options).remote()
+actors = [ray.get(ray.remote(make).remote(name="of a task")), make(name="detached", lifetime="detached")]
+ray.get([actor.get.remote(1) for actor in actors])
+assert {"of a task", "detached"} <= {actor.name for actor in ray.util.state.list_actors()}
+""")
+    sh(f"{HEAD}; python program.py")
+    assert len(json.loads(sh("ray list actors --format json -f name=detached -f state=ALIVE"))) == 1
+
+
 def test_a_host_without_the_key_is_told_how_to_copy_it(sh):
     sh(HEAD)
     assert "zmesh key export | zmesh key import" in sh(f"XDG_CONFIG_HOME=$PWD/other {WORKER}", 1)

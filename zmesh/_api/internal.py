@@ -3,9 +3,11 @@
 Each function connects to a mesh first if this process has no session yet.
 """
 
+import os
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
+from zmesh import _system
 from zmesh._api.connection import find_ray_node as find_ray_node
 from zmesh._api.connection import init_for_any_python as init_for_any_python
 from zmesh._api.functions import auto_init
@@ -46,6 +48,12 @@ def node_info() -> NodeInfo:
     info = auto_init().information
     is_private, is_in_process = bool(info.get("private")), bool(info.get("local"))
     return NodeInfo(info["node"], info.get("run_dir", ""), info.get("relay") or None, is_private, is_in_process)
+
+
+def node_variables() -> dict[str, str]:
+    """Return the environment with which this process's node started. A worker's own also has that of its program."""
+    variables = _system.initial_environment(node_status()["pid"])
+    return {os.fsdecode(name): os.fsdecode(value) for name, value in variables.items()}
 
 
 def node_status() -> dict[str, Any]:

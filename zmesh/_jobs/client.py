@@ -35,7 +35,7 @@ _NO_REPLY = object()
 _log = logging.getLogger("zmesh.jobs")
 
 
-class JobNotFoundError(MeshError):
+class JobNotFoundError(MeshError, RuntimeError):
     """No live host has a job with this ID."""
 
 

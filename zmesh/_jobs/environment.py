@@ -30,13 +30,18 @@ def encode(runtime_env: Mapping[str, Any]) -> str:
     """Return the value of VARIABLE for a validated environment."""
     # Tasks of other jobs keep running in the command's own directory, and follow its changes to variables.
     for_tasks = internal.has_ray_semantics() or any(key not in _OF_THE_COMMAND for key in runtime_env)
-    return json.dumps({"runtime_env": runtime_env, "for_tasks": for_tasks})
+    return json.dumps({"runtime_env": runtime_env, "for_tasks": for_tasks, "ray": internal.has_ray_semantics()})
 
 
 def decode(variables: Mapping[str, str]) -> tuple[dict[str, Any], bool]:
     """Return the environment of a job, and whether it also applies to the job's tasks."""
     encoded = json.loads(variables.get(VARIABLE, "{}"))
     return encoded.get("runtime_env", {}), encoded.get("for_tasks", False)
+
+
+def has_ray_semantics(variables: Mapping[str, str]) -> bool:
+    """Return whether a job was submitted through Ray's interface by a program with Ray's semantics."""
+    return bool(json.loads(variables.get(VARIABLE, "{}")).get("ray"))
 
 
 def module_files(runtime_env: Mapping[str, Any]) -> list[archives.File]:

@@ -12,7 +12,7 @@ import zipfile
 
 from zmesh import _system
 from zmesh._api import functions as api
-from zmesh._api.internal import python_path_here
+from zmesh._api.internal import node_variables, python_path_here
 from zmesh._jobs import environment as job_environment
 from zmesh._jobs import outdated_scripts, streams
 from zmesh._jobs.log_directory import recreate
@@ -70,6 +70,10 @@ class JobRunner:
             environment["PATH"] = os.pathsep.join((os.path.dirname(sys.executable), own.get("PATH", os.defpath)))
             if "PYTHONPATH" in environment:
                 environment["PYTHONPATH"] = python_path_here(environment["PYTHONPATH"])
+        if job_environment.has_ray_semantics(environment):  # launch scripts set variables and GPUs for `ray start`
+            given = job_environment.decode(environment)[0].get("env_vars", {})
+            submitted = {key: value for key, value in environment.items() if key not in _GPUS or key in given}
+            environment = node_variables() | submitted
         environment |= {"ZMESH_NODE": name, "ZMESH_JOB": order.job_id}
         if order.resources.get("GPU"):  # expose only the reserved GPUs
             environment = {key: value for key, value in environment.items() if key not in _GPUS}
