@@ -101,6 +101,7 @@ UPWARDS = {  # {(importer, what it imports from above): why}
     ("zmesh.util", "zmesh.util.collective"): "types only",
     ("zmesh.actor", "zmesh._types"): "types only",
     ("zmesh._runtime.host.processes", "zmesh"): "where the package lies",
+    ("zmesh.as_ray.site.ray", "zmesh"): "checks that no directory hides the package",
 }
 # What libraries may import: the public API, the modules that implement it, and shared helpers.
 PUBLIC = (
