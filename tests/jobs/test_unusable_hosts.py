@@ -1,11 +1,15 @@
 """Jobs in a mesh with a host that is alive, but cannot run them properly."""
 
+import math
+import os
+import signal
+
 import pytest
 
 import zmesh
 from tests.mesh.test_hosts import nodes_in
 from tests.until import until
-from zmesh._jobs import environment
+from zmesh._jobs import environment, outdated_scripts
 from zmesh._jobs.client import Jobs
 from zmesh._jobs.record import ranked
 from zmesh.exceptions import ConfigError
@@ -17,19 +21,40 @@ DEFECTS = {
 }
 
 
+def start_broken(nodes, marker, defect):
+    """Start a node that has a defect while the file `marker` exists."""
+    marker.with_name("sitecustomize.py").write_text(f"import os, tempfile\nMARKER = {str(marker)!r}\n{DEFECTS[defect]}")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTHONPATH", str(marker.parent))
+        broken = nodes.start(resources={"scanner": 1})
+    nodes.await_members(nodes.all[0], len(nodes.all))
+    marker.touch()
+    return broken
+
+
+@pytest.mark.slow
+def test_a_host_that_cannot_start_its_supervisor_blocks_no_move(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("three")
+    with nodes_in(folder) as nodes:
+        healthy, creator = nodes.start(resources={"disk": 1}), nodes.start(resources={"disk": 1})
+        start_broken(nodes, folder / "broken", "workers")
+        with zmesh.init(creator.name):
+            table = zmesh.remote(name="table", lifetime="detached", max_restarts=3, resources={"disk": 1})(dict)
+            assert zmesh.get(table.remote(key=1).get.remote("key")) == 1
+        os.kill(creator.pid, signal.SIGKILL)
+        nodes.await_members(healthy, 2)
+        with zmesh.init(healthy.name):
+            assert zmesh.get(zmesh.get_actor("table").get.remote("key")) == 1
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("defect", DEFECTS)
-def test_a_host_that_cannot_start_its_manager_blocks_no_job(defect, tmp_path_factory, monkeypatch):
+def test_a_host_that_cannot_start_its_manager_blocks_no_job(defect, tmp_path_factory):
     folder = tmp_path_factory.mktemp("two")
     marker = folder / "broken"
-    (folder / "sitecustomize.py").write_text(f"import os, tempfile\nMARKER = {str(marker)!r}\n{DEFECTS[defect]}")
     with nodes_in(folder) as nodes:
         healthy = nodes.start()
-        with monkeypatch.context() as patch:
-            patch.setenv("PYTHONPATH", str(folder))
-            broken = nodes.start(resources={"scanner": 1})
-        nodes.await_members(healthy, 2)
-        marker.touch()
+        broken = start_broken(nodes, marker, defect)
         with zmesh.init(healthy.name):
             jobs = Jobs()
             ids = {ranked(f"job{n}", [healthy.id, broken.id])[0]: f"job{n}" for n in range(50)}
@@ -47,3 +72,17 @@ def test_an_environment_that_an_older_host_would_ignore_is_refused(monkeypatch):
     environment.check_supported({"env_vars": {"A": "1"}})
     with pytest.raises(ConfigError, match=r"old:27700.*'pip'"):
         environment.check_supported({"pip": ["numpy"]})
+
+
+def test_an_outdated_script_is_reported_among_too_many_others(tmp_path):
+    for number in range(900):
+        (tmp_path / f"{number:080}.py").touch()
+    (tmp_path / "run.sh").write_text("new")
+    (tmp_path / "huge.sql").write_bytes(bytes(outdated_scripts.BESIDE_BYTES_MAX + 1))
+    submitted = outdated_scripts.checksums(str(tmp_path), "sh run.sh <huge.sql")
+    assert len(submitted) < outdated_scripts.TEXT_BYTES_MAX + 200
+    assert "huge.sql" not in submitted
+    assert outdated_scripts.warning(str(tmp_path), submitted, math.inf) == ""
+    (tmp_path / "run.sh").write_text("old")
+    assert "run.sh on" in outdated_scripts.warning(str(tmp_path), submitted, math.inf)
+    assert outdated_scripts.warning(str(tmp_path), submitted, 0.0) == ""  # edited after the submission

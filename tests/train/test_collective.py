@@ -132,7 +132,7 @@ def test_mistakes_are_named(members):
     try:
         for message, call in {
             "already": lambda: collective.init_collective_group(1, 0, "gloo"),
-            "each rank": lambda: collective.create_collective_group(members, 3, [0, 1, 1]),
+            "distinct ranks": lambda: collective.create_collective_group(members, 3, [0, 1, 1]),
             "read-only": lambda: collective.allreduce(np.frombuffer(bytes(8))),
             "got list": lambda: collective.allreduce([1]),
             "src_rank": lambda: collective.broadcast(np.zeros(1), 1),

@@ -146,7 +146,7 @@ class Supervisor:
         return ""
 
     def _has_copies(self, key: str, count: int) -> bool:
-        return self._table.copies(key) >= min(count, len(self._members))
+        return self._table.copies(key) >= min(count, len(self._members.keys() - self._peers.unusable()))
 
     def _hold(self, oid: bytes) -> ObjectRef[Any]:
         with self._session.reactor.turn():
@@ -190,7 +190,7 @@ class Supervisor:
                 self._follow_actor(run, instance.actor, now)
             elif instance.group:
                 self._follow_group(run, groups.get(instance.group.hex()), now)
-        actions = self._table.step(self._members, self._instances, now)
+        actions = self._table.step(self._members, self._instances, now, unusable=self._peers.unusable())
         for run in actions.stop:
             self._end(self._instances[run], superseded=False)
         for run in actions.kill:

@@ -21,7 +21,7 @@ from zmesh._jobs import environment as job_environment
 from zmesh._jobs import streams
 from zmesh._jobs.job_table import JobTable, Run, SyncReply
 from zmesh._jobs.log_directory import create_log_directory, restore_log_directory
-from zmesh._jobs.peers import NOT_READY, PROBE_INTERVAL_S, START_TIMEOUT_S, Peers, poll
+from zmesh._jobs.peers import NOT_READY, Peers, poll
 from zmesh._jobs.record import COPIES, OUTPUT_BYTES_MAX, Record, monitoring_row
 from zmesh._jobs.record_files import RecordFiles
 from zmesh._jobs.runner import FILES_SUFFIX, TERM_S, JobRunner, NoStore
@@ -69,7 +69,6 @@ class JobManager:
         self._table.mark_leaving(self._files.stopped() - {self._me})
         self._has_news_for_others = False
         self._has_handed_over = False
-        self._retry_s = 0.0  # when to contact the managers that have not replied yet
         self._changed = threading.Condition()
         self._news = False
         self._runs: dict[Run, _LocalRun] = {}
@@ -89,7 +88,7 @@ class JobManager:
             members = self._peers.members().keys()
 
             def is_stored() -> bool:
-                usable = members - self._peers.unconfirmed(START_TIMEOUT_S)
+                usable = members - self._peers.unusable()
                 return self._table.copies(record.job_id) >= min(COPIES, len(usable))
 
             self._changed.wait_for(is_stored, timeout=30.0)
@@ -177,7 +176,7 @@ class JobManager:
             with contextlib.suppress(OSError):  # a job that needs the directory reports the error
                 self._clean_logs()
             self._process_events(now)
-            unusable = self._peers.unconfirmed(START_TIMEOUT_S)
+            unusable = self._peers.unusable()
             actions = self._table.step(members, self._runs, now, self._peers.other_pythons, unusable)
             self._has_news_for_others = bool(actions.send)
             self._files.save(self._table.records)  # before anything starts
@@ -192,11 +191,7 @@ class JobManager:
                     one.runner.stop.remote()
             for run in actions.kill:
                 actor.kill(self._runs.pop(run).runner)
-            retries: dict[str, list[Record]] = {}
-            if now >= self._retry_s:
-                self._retry_s = now + PROBE_INTERVAL_S
-                retries = {node: [] for node in self._peers.unconfirmed() if node in members}
-            self._peers.send(retries | actions.send, members, now)
+            self._peers.send(actions.send, members, now)
             records = [record for record in self._table.records.values() if not record.deleted]
             if records != self._published:
                 self._published = records

@@ -75,9 +75,9 @@ class Peers:
         }
         return {self._me: Member({"CPU": -1.0}, {})} | members
 
-    def unconfirmed(self, for_s: float = 0.0) -> list[str]:
-        """Return the hosts whose actors have been needed for this long, and have not sent their first reply."""
-        return [node for node, since_s in self._sought_s.items() if time.monotonic() - since_s >= for_s]
+    def unusable(self) -> list[str]:
+        """Return the hosts whose actors have not sent their first reply in time. They are probed until they do."""
+        return [node for node, since_s in self._sought_s.items() if time.monotonic() - since_s >= START_TIMEOUT_S]
 
     def receive(self) -> None:
         """Process the replies that have arrived."""
@@ -98,7 +98,7 @@ class Peers:
         self._sought_s = {node: since_s for node, since_s in self._sought_s.items() if node in members}
         if now >= self._probed_s + PROBE_INTERVAL_S:
             self._probed_s = now
-            self._probes = self._table.probes(members)
+            self._probes = {node: [] for node in self._sought_s} | self._table.probes(members)
         for node, records in (self._probes | news).items():
             peer = self._handles.get(node)
             if peer is None and node not in self._starting:

@@ -94,8 +94,8 @@ def create_collective_group(
     """Call `init_collective_group` in each actor after its earlier calls, and wait. The caller must not be one."""
     if len(actors) != world_size or sorted(ranks) != list(range(world_size)):
         raise ConfigError(
-            f"a group of {world_size} needs as many actors, and each rank from 0 once; got {len(actors)} actors and "
-            f"the ranks {ranks}"
+            f"world_size={world_size} requires {world_size} actors with the distinct ranks 0 to {world_size - 1}; got "
+            f"{len(actors)} actors and the ranks {ranks}"
         )
     # The timeout should include neither the start of an actor nor its import of torch.
     api.get([actor.__zmesh_call__.remote(lambda _: gloo_available()) for actor in actors])
