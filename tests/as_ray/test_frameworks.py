@@ -124,3 +124,29 @@ def test_a_ray_in_the_runtime_environment_stays_hidden(tmp_path):
                 assert ray.get(ray.remote(runtime_env=environment)(versions).remote()) == versions()
     """
     run_as_ray(tmp_path, program)
+
+
+def test_failed_tasks_have_rays_error_types_and_states(tmp_path):
+    program = """
+        import os, time, ray
+        from ray.util import state
+
+        ray.init(num_cpus=2)
+        task = lambda name, function: ray.remote(name=name, max_retries=0)(function)
+        ray.wait([task("raises", lambda: 1 / 0).remote(), task("exits", lambda: os._exit(1)).remote()], num_returns=2)
+        sleeping = task("sleeps", lambda: time.sleep(1000)).remote()
+        waiting = task("waits", lambda value: value).remote(sleeping)
+
+        def names(key, value):
+            while not (rows := state.list_tasks(filters=[(key, "=", value), ("name", "!=", "waits")])):
+                time.sleep(0.05)
+            return {row.name for row in rows}
+
+        assert names("error_type", "TASK_EXECUTION_EXCEPTION") == names("error_type", "ZeroDivisionError") == {"raises"}
+        assert names("error_type", "WORKER_DIED") == {"exits"} and names("state", "RUNNING") == {"sleeps"}
+        assert state.summarize_tasks()["cluster"]["summary"]["waits"]["state_counts"] == {"PENDING_ARGS_AVAIL": 1}
+        ray.cancel(sleeping)
+        assert names("error_type", "TASK_CANCELLED") == names("state", "CANCELLED") == {"sleeps"}
+        assert names("state", "FAILED") == {"raises", "exits", "sleeps"}
+    """
+    run_as_ray(tmp_path, program)

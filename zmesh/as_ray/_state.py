@@ -2,6 +2,7 @@
 
 import contextlib
 import sys
+from collections import Counter
 from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any
@@ -14,11 +15,27 @@ from zmesh._options.limits import HEAD_RESOURCE
 from zmesh._wire.ids import NODE_ID_BYTES
 from zmesh._wire.messages import INLINE, STORED
 from zmesh.util.placement_group import PlacementGroup, placement_group_table
-from zmesh.util.state import Filters
+from zmesh.util.state import Filters, _summarize_tasks
 from zmesh.watch._filters import check_filters, passes
 from zmesh.watch.watch import ROWS_MAX, Watch, check_state
 
-_TASK_STATES = {"WAITING": "PENDING_ARGS_AVAIL", "QUEUED": "PENDING_NODE_ASSIGNMENT"}
+_TASK_STATES = {"WAITING": "PENDING_ARGS_AVAIL", "QUEUED": "PENDING_NODE_ASSIGNMENT", "CANCELLED": "FAILED"}
+_ERROR_TYPES = {  # {zmesh's exception: Ray's name for the cause}
+    "": None,
+    "ActorDiedError": "ACTOR_DIED",
+    "ActorPlacementGroupRemovedError": "ACTOR_PLACEMENT_GROUP_REMOVED",
+    "ActorUnavailableError": "ACTOR_UNAVAILABLE",
+    "NodeDiedError": "NODE_DIED",
+    "ObjectLostError": "OBJECT_LOST",
+    "OutOfMemoryError": "OUT_OF_MEMORY",
+    "OwnerDiedError": "OWNER_DIED",
+    "RuntimeEnvError": "RUNTIME_ENV_SETUP_FAILED",
+    "TaskCancelledError": "TASK_CANCELLED",
+    "TaskPlacementGroupRemovedError": "TASK_PLACEMENT_GROUP_REMOVED",
+    "TaskTimeoutError": "WORKER_DIED",
+    "TaskUnschedulableError": "TASK_UNSCHEDULABLE_ERROR",
+    "WorkerDiedError": "WORKER_DIED",
+}
 _ALIASES = {  # {zmesh's key: Ray's}
     "attempt": "attempt_number",
     "error": "error_message",
@@ -77,7 +94,12 @@ def _task(task: Any) -> Row:
     kind = "ACTOR_TASK" if task["actor_id"] else "NORMAL_TASK"
     times = {"creation_time_ms": "submitted_s", "start_time_ms": "started_s", "end_time_ms": "ended_s"}
     in_ms = {name: task[key] and int(task[key] * 1000) for name, key in times.items()}
-    return _row(task, state=_TASK_STATES.get(task["state"], task["state"]), type=kind, worker_pid=task["pid"], **in_ms)
+    exception = "TaskCancelledError" if task["state"] == "CANCELLED" else task["error_type"]
+    cause = _ERROR_TYPES.get(exception, "TASK_EXECUTION_EXCEPTION")
+    if task["actor_id"] and cause == "WORKER_DIED":
+        cause = "ACTOR_DIED"
+    state = _TASK_STATES.get(task["state"], task["state"])
+    return _row(task, state=state, error_type=cause, exception=exception, type=kind, worker_pid=task["pid"], **in_ms)
 
 
 def _is_job_manager(actor: Any) -> bool:
@@ -105,6 +127,16 @@ _ROWS: dict[str, Callable[[Watch], list[Row]]] = {
 }
 
 
+def _task_filter(key: str, value: Any) -> tuple[str, Any]:
+    """Return the key and value to compare. A filter may name a state or an error in the terms of Ray or of zmesh."""
+    if key == "state":
+        state = check_state(value)
+        return ("error_type", "TASK_CANCELLED") if state == "CANCELLED" else (key, _TASK_STATES.get(state, state))
+    if key == "error_type" and str(value).upper() not in ("TASK_EXECUTION_EXCEPTION", *_ERROR_TYPES.values()):
+        return "exception", value
+    return key, value
+
+
 def _lister(kind: str) -> Callable[..., list[Row]]:
     def list_rows(
         filters: Filters = None,
@@ -122,10 +154,9 @@ def _lister(kind: str) -> Callable[..., list[Row]]:
         with _watch(address) as watch:
             rows = _ROWS[kind](watch)
         for key, relation, value in check_filters(filters, rows[0], translate=False) if rows else ():
-            state = check_state(value) if (kind, key) == ("tasks", "state") else None
-            wanted = _TASK_STATES.get(state, state) if state else value
+            name, wanted = _task_filter(key, value) if kind == "tasks" else (key, value)
             rows = [
-                row for row in rows if passes({key: "" if row[key] is None else row[key]}, [(key, relation, wanted)])
+                row for row in rows if passes({key: "" if row[name] is None else row[name]}, [(key, relation, wanted)])
             ]
         return rows[:limit]
 
@@ -147,6 +178,20 @@ list_actors, list_jobs, list_nodes = map(_lister, ("actors", "jobs", "nodes"))
 list_objects, list_placement_groups = map(_lister, ("objects", "placement_groups"))
 list_tasks, list_workers = map(_lister, ("tasks", "workers"))
 get_actor, get_node, get_placement_group, get_task = map(_getter, ("actor", "node", "placement_group", "task"))
+
+
+def summarize_tasks(
+    address: str | None = None, timeout: float = 30, raise_on_missing_output: bool = True
+) -> dict[str, Any]:
+    """Return the number of tasks of each function in each of Ray's states."""
+    with _watch(address) as watch:
+        summary = _summarize_tasks(watch)
+    for function in summary["cluster"]["summary"].values():
+        counts: Counter[str] = Counter()
+        for state, count in function["state_counts"].items():
+            counts[_TASK_STATES.get(state, state)] += count
+        function["state_counts"] = dict(counts)
+    return summary
 
 
 def total_resources_per_node() -> dict[str, dict[str, float]]:

@@ -85,6 +85,7 @@ _STATE = {
     **{name: f"{_ROWS}:{name}" for name in ("actors", "available_resources_per_node", "total_resources_per_node")},
 }
 _STATE_API = {
+    "summarize_tasks": f"{_ROWS}:summarize_tasks",
     **{f"get_{kind}": f"{_ROWS}:get_{kind}" for kind in ("actor", "node", "placement_group", "task")},
     **{
         f"list_{kind}": f"{_ROWS}:list_{kind}"

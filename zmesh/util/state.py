@@ -67,6 +67,10 @@ def summarize_tasks() -> dict[str, Any]:
         >>> summarize_tasks()["cluster"]["total_tasks"] >= 0
         True
     """
+    return _summarize_tasks(Watch())
+
+
+def _summarize_tasks(watch: Watch) -> dict[str, Any]:
     summary = {}
     total = 0
     states = {
@@ -77,7 +81,7 @@ def summarize_tasks() -> dict[str, Any]:
         "QUEUED": "queued",
         "WAITING": "waiting",
     }
-    for row in Watch().now()["functions"]:
+    for row in watch.now()["functions"]:
         counts: dict[str, int] = {state: row[key] for state, key in states.items()}  # type: ignore[literal-required]
         counts["FAILED"] += row["died"]
         counts = {state: count for state, count in counts.items() if count}
