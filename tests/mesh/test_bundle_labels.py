@@ -1,5 +1,7 @@
 """`bundle_label_selector` restricts the nodes of a placement group's bundles."""
 
+import time
+
 import pytest
 
 import zmesh
@@ -18,3 +20,18 @@ def test_a_bundle_is_placed_only_on_a_matching_node():
             zmesh.get(other.ready())
         with pytest.raises(ConfigError, match="for each bundle"):
             placement_group([{"CPU": 1}], bundle_label_selector=[{}, {}])
+
+
+def test_tasks_run_concurrently_in_a_bundle_with_a_selector(tmp_path):
+    @zmesh.remote
+    def meet(own, other):
+        (tmp_path / own).touch()
+        while not (tmp_path / other).exists():
+            time.sleep(0.01)
+        return own
+
+    with zmesh.init("local", num_cpus=2, labels={"zone": "a"}):
+        group = placement_group([{"CPU": 2}], bundle_label_selector=[{"zone": "a"}])
+        zmesh.get(group.ready())
+        meet = meet.options(placement_group=group)
+        assert zmesh.get([meet.remote("a", "b"), meet.remote("b", "a")], timeout=60) == ["a", "b"]

@@ -478,7 +478,7 @@ class GroupCoordinator:
 
     @staticmethod
     def _state_of(group: Group) -> GroupState:
-        return GroupState(group.id, group.state, group.text, [dict(shape) for shape in group.bundles])
+        return GroupState(group.id, group.state, group.text, [without_labels(shape) for shape in group.bundles])
 
     def waiting(self) -> list[list[Any]]:
         """Return [group, strategy, [[bundle, how many], ...]] for those that lack bundles, the oldest first."""
