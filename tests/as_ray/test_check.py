@@ -24,6 +24,7 @@ ray.get_runtime_context().get_resource_ids()  # absent: ray.runtime_context.Runt
 ray._private.worker.global_worker.gcs_client.address
 ray._private.worker.global_worker.invented  # absent: ray._private.worker.global_worker.invented
 ray.patched = True
+def trace(ray): return ray.origin
 """
 
 

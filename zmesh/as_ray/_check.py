@@ -12,7 +12,7 @@ import re
 import tomllib
 import warnings
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple
@@ -63,7 +63,7 @@ def report(paths: Iterable[str], echo: Callable[[str], None]) -> int:
     summary = (
         ", ".join(f"{count} {status}" for status, count in sorted(counts.items())) or "nothing absent or different"
     )
-    echo(f"\n{len(files)} Python file(s): {summary}.\n{LIMITS}")
+    echo(f"\n{len(files)} Python {'file' if len(files) == 1 else 'files'}: {summary}.\n{LIMITS}")
     return int(bool(counts["absent"] or counts["unreadable"]))
 
 
@@ -96,13 +96,17 @@ def _findings(tree: ast.AST) -> Iterator[tuple[int, Finding | None]]:
                     bound[variable].add(value)
                     yield alias.lineno, _look_up(name)[1]
 
+    shadowed = {name for node in nodes for name in _uses_of_parameters(node, bound)}
+
     def names_of(node: ast.AST) -> list[str]:
         path = ""
         while isinstance(node, ast.Attribute):
             path, node = f".{node.attr}{path}", node.value
         if isinstance(node, ast.Call) and path and names_of(node.func) == ["ray.get_runtime_context"]:
             return [f"ray.runtime_context.RuntimeContext{path}"]
-        return [name + path for name in bound.get(node.id, ())] if isinstance(node, ast.Name) else []
+        if not isinstance(node, ast.Name) or node in shadowed:
+            return []
+        return [name + path for name in bound.get(node.id, ())]
 
     inner = {node.value for node in nodes if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Load)}
     for node in nodes if bound else ():
@@ -117,6 +121,14 @@ def _findings(tree: ast.AST) -> Iterator[tuple[int, Finding | None]]:
                     for key in keyword.value.keys:
                         if isinstance(key, ast.Constant):
                             yield key.lineno, _table().get(("Runtime environments", str(key.value)))
+
+
+def _uses_of_parameters(node: ast.AST, names: Container[str]) -> Iterator[ast.Name]:
+    """If a node is a function, yield the uses of those of its parameters that have one of these names."""
+    if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda):
+        parameters = {item.arg for item in ast.walk(node.args) if isinstance(item, ast.arg) and item.arg in names}
+        for part in (node.body if isinstance(node.body, list) else [node.body]) if parameters else ():
+            yield from (item for item in ast.walk(part) if isinstance(item, ast.Name) and item.id in parameters)
 
 
 @functools.cache
