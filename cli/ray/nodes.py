@@ -128,10 +128,16 @@ def _start(settings: dict[str, Any], *, block: bool) -> str:
 @output_options
 def stop(force: bool, grace_period: int) -> None:
     """Stop the zmesh nodes that you have started on this host."""
-    names = lifecycle.running()
+    names, errors = lifecycle.running(), []
     for name in names:
-        with contextlib.suppress(NotRunningError):  # it has stopped with its head
+        try:
             lifecycle.stop(name, now=force or not grace_period, within_s=grace_period or None)
+        except NotRunningError:  # it has stopped with its head
+            pass
+        except (MeshError, OSError) as error:
+            errors.append(f"could not stop the node {name!r}: {error}")
+    if errors:
+        raise MeshError("\n".join(errors))
     click.echo(f"Stopped all {len(names)} Ray processes." if names else "Did not find any active Ray processes.")
 
 
@@ -172,6 +178,8 @@ def symmetric_run(
     name = _start(_settings(0, **options), block=False)
     try:
         deadline = time.monotonic() + wait_timeout
+        if min_nodes > 1:
+            click.echo(f"Waiting up to {wait_timeout:g} s for {min_nodes} nodes to start.", err=True)
         while (count := len(cluster.resources_per_node(cluster.members_of(lifecycle.status(name))))) < min_nodes:
             if time.monotonic() > deadline:
                 raise MeshError(f"only {count} of {min_nodes} nodes have started after {wait_timeout:g} s")

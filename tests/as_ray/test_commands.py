@@ -3,15 +3,19 @@
 import json
 import os
 import re
+import socket
 import sys
 import tempfile
 import zipfile
+from unittest.mock import Mock
 
 import pytest
 
+from cli.ray import nodes
 from tests.as_ray.programs import ZMESH, run
 from tests.ports import free_ports
 from tests.until import until
+from zmesh.exceptions import MeshError
 
 pytestmark = pytest.mark.slow
 
@@ -153,6 +157,57 @@ assert {"of a task", "detached"} <= {actor.name for actor in ray.util.state.list
 """)
     sh(f"{HEAD}; python program.py")
     assert len(json.loads(sh("ray list actors --format json -f name=detached -f state=ALIVE"))) == 1
+
+
+def test_a_job_on_another_node_has_rays_commands_and_its_explicit_paths(sh, tmp_path):
+    (tmp_path / "show.sh").write_text('ray health-check --address "${RAY_ADDRESS?}" && echo "<$LD_LIBRARY_PATH>"')
+    sh(f"""{HEAD}; {WORKER} --resources '{{"other": 1}}'""")
+    variables = json.dumps({"env_vars": {"LD_LIBRARY_PATH": "/explicit"}})
+    submit = f"""ray job submit --entrypoint-resources '{{"other": 1}}' --runtime-env-json '{variables}'"""
+    assert "</explicit>" in sh(f"{submit} sh show.sh")
+
+
+def test_a_job_may_write_more_than_a_package_can_hold_before_it_connects(sh, tmp_path):
+    (tmp_path / "app").mkdir()
+    (tmp_path / "app/main.py").write_text("""
+import os, ray
+open("download", "w").truncate(2**30)
+print(ray.get(ray.remote(os.path.getsize).remote("download")))
+""")
+    output = sh(f"{HEAD}; ray job submit --working-dir app python main.py")
+    assert "Only the program's modules" in output
+    assert str(2**30) in output
+
+
+def test_init_replaces_the_connection_of_a_job_client_only_until_the_program_uses_it(sh, tmp_path):
+    (tmp_path / "program.py").write_text("""
+import pytest, ray
+client = ray.job_submission.JobSubmissionClient()
+client.submit_job(entrypoint="true")
+ray.init(namespace="later", ignore_reinit_error=True)
+assert ray.get_runtime_context().namespace == "later"
+ray.shutdown()
+client.list_jobs()
+actor = ray.remote(dict).remote(key=1)
+with pytest.raises(RuntimeError):
+    ray.init(namespace="too late")
+assert ray.get(actor.get.remote("key")) == 1
+""")
+    sh(f"{HEAD}; python program.py")
+
+
+def test_a_url_that_may_be_a_tunnel_gives_a_warning(sh):
+    assert "tunnel" not in sh(f"{HEAD}; ray job list --address http://127.0.0.1:$WEB")
+    with socket.create_server(("127.0.0.1", 0)) as tunnel:
+        assert "tunnel" in sh(f"ray job list --address http://127.0.0.1:{tunnel.getsockname()[1]}")
+
+
+def test_stop_continues_after_an_error(monkeypatch):
+    stop = Mock(side_effect=[PermissionError("denied"), None])
+    monkeypatch.setattr(nodes, "lifecycle", Mock(running=lambda: ["first", "second"], stop=stop))
+    with pytest.raises(MeshError, match="'first': denied"):
+        nodes.stop.main([], standalone_mode=False)
+    assert stop.call_args.args == ("second",)
 
 
 def test_a_host_without_the_key_is_told_how_to_copy_it(sh):

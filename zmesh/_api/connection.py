@@ -161,9 +161,9 @@ def init(
             _start_session(given, logging_level, ignore_reinit_error)
             return Context(_information(), connected=True)
         imported = not _has_own_session() and is_called_at_module_level()  # a task imports a module with init()
+        if not _is_pinned and _replace_job_session(given, logging_level):
+            return Context(_information(), connected=True)
         if not (ignore_reinit_error or _is_pinned or imported):
-            if _replace_job_session(given, logging_level):
-                return Context(_information(), connected=True)
             init_settings.check_reinit(given, *(_init_call if _has_own_session() else ("", {})))
         return Context(_information(), connected=False)
 
@@ -175,7 +175,7 @@ def _replace_job_session(given: dict[str, Any], logging_level: int | str | None)
         return False
     address = _init_call[1]["address"]
     is_same_node = given.get("address", "auto") == "auto" or find_ray_node(given["address"]) == find_ray_node(address)
-    if given.get("local") or not is_same_node:
+    if given.get("local") or not is_same_node or require_running().tasks.has_user_code:
         return False
     require_running().shutdown()
     _session = None
@@ -256,10 +256,17 @@ def _environment(runtime_env: Any) -> dict[str, Any]:
 def _within_job(environment: dict[str, Any]) -> dict[str, Any]:
     """Return the runtime environment of the job that runs this program, overridden by that of `init`."""
     import json
+    import logging
 
-    from zmesh._options import environments
+    from zmesh._options import archives, environments
 
     of_job = environments.check(json.loads(os.environ[JOB_CONFIG_VARIABLE]).get("runtime_env"))
+    if "working_dir" in of_job:
+        try:
+            archives.files_of(of_job["working_dir"], module=False, excludes=of_job.get("excludes", ()))
+        except ConfigError as error:  # the job itself has written or downloaded large files
+            logging.getLogger("zmesh").warning("%s. Only the program's modules are sent to other hosts", error)
+            of_job = {key: value for key, value in of_job.items() if key not in ("working_dir", "excludes")}
     return of_job | environment | environments.merge(of_job, environment)
 
 

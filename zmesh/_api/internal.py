@@ -114,9 +114,9 @@ def keep_stand_in(variables: dict[str, str]) -> dict[str, str]:
     return ray_mode.keep_stand_in(variables)
 
 
-def python_path_here(python_path: str) -> str:
-    """Adapt the PYTHONPATH of a command from another host, which may have been run by `zmesh as-ray`, to this host."""
-    return ray_mode.python_path_here(python_path)
+def with_local_stand_in(variables: dict[str, str]) -> dict[str, str]:
+    """Adapt the variables of a command from another host, which may have been run by `zmesh as-ray`, to this host."""
+    return ray_mode.with_local_stand_in(variables)
 
 
 def install_packages(runtime_env: dict[str, Any], python_path: str) -> str:

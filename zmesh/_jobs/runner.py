@@ -12,7 +12,7 @@ import zipfile
 
 from zmesh import _system
 from zmesh._api import functions as api
-from zmesh._api.internal import node_variables, python_path_here
+from zmesh._api.internal import node_variables, with_local_stand_in
 from zmesh._jobs import environment as job_environment
 from zmesh._jobs import outdated_scripts, streams
 from zmesh._jobs.log_directory import recreate
@@ -62,18 +62,18 @@ class JobRunner:
         """
         environment = dict(order.environment)
         scripts = environment.pop(outdated_scripts.VARIABLE, "{}")
+        explicit = job_environment.decode(environment)[0].get("env_vars", {})
         if order.home != node:
             own = {key: value for key, value in os.environ.items() if key in _OF_A_HOST or key.startswith("XDG_")}
             others = {key: value for key, value in environment.items() if key not in _OF_A_HOST and key[:4] != "XDG_"}
-            environment = others | own
             # `python` is the one that has zmesh: a node that ssh started has a bare PATH.
-            environment["PATH"] = os.pathsep.join((os.path.dirname(sys.executable), own.get("PATH", os.defpath)))
-            if "PYTHONPATH" in environment:
-                environment["PYTHONPATH"] = python_path_here(environment["PYTHONPATH"])
+            own["PATH"] = os.pathsep.join((os.path.dirname(sys.executable), own.get("PATH", os.defpath)))
+            environment = with_local_stand_in(
+                others | own | {key: environment[key] for key in explicit if key in environment}
+            )
         if job_environment.has_ray_semantics(environment):  # launch scripts set variables and GPUs for `ray start`
-            given = job_environment.decode(environment)[0].get("env_vars", {})
-            submitted = {key: value for key, value in environment.items() if key not in _GPUS or key in given}
-            environment = node_variables() | submitted
+            submitted = {key: value for key, value in environment.items() if key not in _GPUS or key in explicit}
+            environment = node_variables() | submitted | {"RAY_ADDRESS": explicit.get("RAY_ADDRESS", name)}
         environment |= {"ZMESH_NODE": name, "ZMESH_JOB": order.job_id}
         if order.resources.get("GPU"):  # expose only the reserved GPUs
             environment = {key: value for key, value in environment.items() if key not in _GPUS}

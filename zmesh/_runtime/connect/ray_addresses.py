@@ -1,6 +1,8 @@
 """Translates the addresses that programs and scripts written for Ray use into names and addresses of nodes."""
 
 import contextlib
+import functools
+import logging
 import os
 from typing import Any
 from urllib.parse import urlsplit
@@ -99,7 +101,10 @@ def own_address(host: str) -> str:
 def _node_of_host(host: str, port: int, first_ports: tuple[int, ...]) -> str:
     """Return the node that stands for Ray's dashboard or client server at an address."""
     if nodes := _members_here(host):
-        return str(max(nodes, key=lambda node: port in _other_ports(node))["name"])
+        node = max(nodes, key=lambda node: port in _other_ports(node))
+        if port not in (0, node["port"], *_other_ports(node)) and own_address(host):
+            _warn_of_tunnel(host, port, node["name"])
+        return str(node["name"])
     ports = first_ports if own_address(host) else (*first_ports, machine.DEFAULT_PORT, HEAD_PORT)
     for candidate in ports:
         if not machine.why_unreachable(host, candidate):
@@ -108,3 +113,14 @@ def _node_of_host(host: str, port: int, first_ports: tuple[int, ...]) -> str:
         f"no node of yours was found on {host}: start one there, or give its HOST:PORT if the port is neither "
         f"{HEAD_PORT} nor {machine.DEFAULT_PORT}"
     )
+
+
+@functools.cache
+def _warn_of_tunnel(host: str, port: int, name: str) -> None:
+    if not machine.why_unreachable(host, port):
+        logging.getLogger("zmesh").warning(
+            "using the node %r on this machine, although another program listens on port %d. If that is a tunnel to a "
+            "cluster, note that zmesh has no Jobs REST server: give the HOST:PORT of one of its nodes",
+            name,
+            port,
+        )

@@ -52,6 +52,15 @@ def python_path_here(python_path: str) -> str:
     return os.pathsep.join(STAND_IN if path.endswith(_SUFFIX) else path for path in python_path.split(os.pathsep))
 
 
+def with_local_stand_in(variables: dict[str, str]) -> dict[str, str]:
+    """Return the environment variables of another host. If they select its stand-in, select that of this host."""
+    python_path = python_path_here(variables.get("PYTHONPATH", ""))
+    if STAND_IN not in python_path.split(os.pathsep):
+        return variables
+    path = os.pathsep.join((_COMMANDS, variables.get("PATH", os.defpath)))
+    return variables | {"PYTHONPATH": python_path, "PATH": path, "ZMESH_RAY_PYTHON": sys.executable}
+
+
 def is_standing_in() -> bool:
     """Return whether `import ray` gives zmesh in this process."""
     return STAND_IN in (sys.path or ())  # None in finalizers at exit

@@ -32,6 +32,7 @@ class Tasks:
         self._specs: weakref.WeakValueDictionary[Any, Spec] = weakref.WeakValueDictionary()  # by digest and options
         self._recent: dict[Spec, None] = {}  # the last registered ones, oldest first
         self._recent_bytes = 0
+        self.has_user_code = False  # whether any function or class has been registered, except by the job client
 
     def register(
         self,
@@ -60,6 +61,9 @@ class Tasks:
         session.check_open()  # before the lock, which another thread may have held when this process was forked
         if session.depth >= IMPORT_DEPTH_MAX and not options.get("options", {}).get("actor", {}).get("name"):
             _refuse_endless_import(function[0] if isinstance(function, tuple) else function)
+        if not self.has_user_code and function is not None:
+            code = function[0] if isinstance(function, tuple) else function
+            self.has_user_code = not str(getattr(code, "__module__", "")).startswith("zmesh._jobs.")
         pickled = (cache or FunctionCache()).pickle(function, options.pop("retry_classes", ()), name, previous)
         excerpt = pickled.excerpt
         held = [ref._entry for ref in excerpt.refs]
