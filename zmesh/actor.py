@@ -9,7 +9,7 @@ import inspect
 import os
 from dataclasses import replace
 from types import GenericAlias
-from typing import TYPE_CHECKING, Annotated, Any, Concatenate, Generic, NoReturn, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Annotated, Any, Concatenate, Generic, NoReturn, ParamSpec, TypeVar, Unpack, overload
 
 from zmesh._api.actor_description import BUILT_IN_METHODS, OPTIONS_ATTRIBUTE, Description, check_group, describe
 from zmesh._api.registration import register_actor_class, register_method
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
     from zmesh._core.records import Entry
     from zmesh._runtime.session.session import Session
-    from zmesh._types import Method
+    from zmesh._types import ActorKeywords, Method, MethodKeywords
     from zmesh.dag import ClassMethodNode, ClassNode
 
 P = ParamSpec("P")
@@ -50,7 +50,7 @@ _RAY_ALIASES = {name.replace("zmesh", "ray"): name for name in BUILT_IN_METHODS}
 @overload
 def method(function: "Callable[Concatenate[Self, P], T]", /) -> "Method[P, T]": ...
 @overload
-def method(**given: Any) -> "Callable[[Callable[Concatenate[Self, P], T]], Method[P, T]]": ...
+def method(**given: "Unpack[MethodKeywords]") -> "Callable[[Callable[Concatenate[Self, P], T]], Method[P, T]]": ...
 def method(*args: Any, **given: Any) -> Any:
     """Set the options of an actor method. `handle.method.options(...)` accepts the same options.
 
@@ -154,7 +154,7 @@ class ActorClass(Generic[C]):
             "zmesh.remote() on both classes"
         )
 
-    def options(self, **given: Any) -> "ActorClass[C]":
+    def options(self, **given: "Unpack[ActorKeywords]") -> "ActorClass[C]":
         """Return a copy of this actor class with different options.
 
         `@zmesh.remote(...)` accepts the same options on a class. Passing None selects an option's default.
@@ -434,7 +434,7 @@ class ActorMethod:
             "and pass the result to zmesh.get()"
         )
 
-    def options(self, **given: Any) -> "ActorMethod":
+    def options(self, **given: "Unpack[MethodKeywords]") -> "ActorMethod":
         """Return a copy of this method with different options. See `zmesh.method` for the options.
 
         Raises:

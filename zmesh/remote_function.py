@@ -4,7 +4,7 @@ import functools
 import inspect
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar, Unpack, overload
 
 from zmesh._api.registration import register_function
 from zmesh._base.tracebacks import USER_FACING_ERRORS, shorten
@@ -19,7 +19,7 @@ from zmesh.exceptions import ConfigError
 if TYPE_CHECKING:
     from zmesh._runtime.session.function_cache import FunctionCache
     from zmesh._runtime.session.session import Session
-    from zmesh._types import Decorator
+    from zmesh._types import Decorator, FunctionKeywords, RemoteKeywords
     from zmesh.actor import ActorClass
     from zmesh.dag import FunctionNode
 
@@ -72,7 +72,7 @@ class RemoteFunction(Generic[P, T]):
         """The undecorated function, which runs in this process when called."""
         return self._function
 
-    def options(self, **given: Any) -> "RemoteFunction[P, T]":
+    def options(self, **given: "Unpack[FunctionKeywords]") -> "RemoteFunction[P, T]":
         """Return a copy of this function with different options: any of those of `zmesh.remote` except `max_calls`.
 
         Raises:
@@ -218,9 +218,11 @@ def remote(target: type[C], /) -> "ActorClass[C]": ...  # type: ignore[overload-
 @overload
 def remote(target: Callable[P, T], /) -> RemoteFunction[P, T]: ...
 @overload
-def remote(*, num_returns: Any, **given: Any) -> Callable[[Callable[P, Any]], RemoteFunction[P, Any]]: ...
+def remote(
+    *, num_returns: int | str | None, **given: "Unpack[RemoteKeywords]"
+) -> Callable[[Callable[P, Any]], RemoteFunction[P, Any]]: ...
 @overload
-def remote(**given: Any) -> "Decorator": ...
+def remote(**given: "Unpack[RemoteKeywords]") -> "Decorator": ...
 def remote(*args: Any, **given: Any) -> Any:
     """Turn a function into a RemoteFunction, or a class into an ActorClass.
 

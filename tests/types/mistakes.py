@@ -26,3 +26,9 @@ zmesh.get(3)  # error
 zmesh.gte(half.remote(1))  # error
 adder.add.remote("a")  # error
 adder.sub.remote(1)  # error
+half.options(num_cpu=1)  # error
+half.options(num_cpus="1")  # error
+half.options(max_restarts=1)  # error
+zmesh.remote(max_retry=1)  # error
+zmesh.remote(Adder).options(max_retries=1)  # error
+adder.add.options(num_cpus=1)  # error
