@@ -1,7 +1,7 @@
 """How Sphinx makes a site of the Markdown pages and the docstrings: `python -m sphinx -c docs . build/site`.
 
 The pages are those that one reads in the repository, so their links work in both places. docs/index.md has their order,
-docs/reference*.md the names whose docstrings are shown.
+docs/reference/api/*.md the names whose docstrings are shown.
 """
 
 import re
@@ -34,7 +34,7 @@ html_show_copyright = False
 
 
 def link_guides(_app: object, _what: str, _name: str, _value: object, _options: object, lines: list[str]) -> None:
-    """Turn paths such as docs/jobs.md in a docstring into links."""
+    """Turn paths such as docs/operations/jobs.md in a docstring into links."""
     lines[:] = [re.sub(r"`?\b(docs/[\w/-]+)\.md\b`?", r":doc:`/\1`", line) for line in lines]
 
 

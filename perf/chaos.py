@@ -4,7 +4,7 @@
     python -m perf.chaos --minutes 2 --faults loss,cut      # only these; --help names all
 
 Each host (tests/hosts/namespaces.py) has a node and a program of perf/soak_program.py, and one runs `zmesh map`.
-Meanwhile hosts, their network and their disks fail at random, several at a time. What docs/fault-tolerance.md promises
+Meanwhile hosts, their network and their disks fail at random, several at a time. What docs/operations/fault-tolerance.md promises
 must hold: no node is gone that was not killed, only the death of its node ends a program, results are right, and in the
 end nothing is left on any host. The seed fixes which faults come in which order, not what they hit.
 """

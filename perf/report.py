@@ -1,4 +1,4 @@
-"""Runs the benchmarks of docs/performance.md, and writes their tables, the chart and the README's table. Needs root.
+"""Runs the benchmarks of docs/reference/performance.md, and writes their tables, the chart and the README's table. Needs root.
 
     python -m perf.report [--section TITLE ...] [--resume]
 
@@ -24,7 +24,7 @@ import psutil
 from perf.table import LEAD, OURS, ROUNDS_MIN, markdown, with_spread
 
 ROOT = Path(__file__).resolve().parent.parent
-PAGE, README, CHART = ROOT / "docs/performance.md", ROOT / "README.md", ROOT / "docs/pictures/performance.png"
+PAGE, README, CHART = ROOT / "docs/reference/performance.md", ROOT / "README.md", ROOT / "docs/pictures/performance.png"
 OUTPUTS = ROOT / "build/benchmarks"
 BENCHMARK = re.compile(r"^```console\n(?P<commands>(?:\$ .*\n)+)```\n(?:\n(?:\|.*\n)+)?", re.MULTILINE)
 SECTION = re.compile(r"^### (?P<title>.*)\n(?:\nMeasured on (?:.+\n)+)?(?P<text>(?:(?!### ).*\n)+)", re.MULTILINE)

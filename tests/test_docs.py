@@ -33,21 +33,29 @@ BLOCK = re.compile(r"^```python\n(.*?)^```", re.MULTILINE | re.DOTALL)
 EXAMPLE = re.compile(r"^```python\n(.*?)^```\n(?:\s*^```text\n(.*?)^```)?", re.MULTILINE | re.DOTALL)
 WORKER_LINE = re.compile(r"^\((\w+) pid=\d+\) (.*\n)", re.MULTILINE)
 
-PAGES = ("quickstart", "actors", "autoscaling", "placement", "memory", "runtime-env", "coming-from-ray", "monitoring")
 # {guide: the extras and other packages that it tells the reader to install}
 GUIDES = {
     "README.md": (),
-    **{f"docs/{page}.md": () for page in PAGES},
-    **{f"docs/{page}.md": () for page in ("tasks", "script-variables", "fault-tolerance")},
-    "docs/testing.md": ("pytest",),
-    "docs/integrations.md": ("dask[array]", "joblib", "optuna"),
-    "docs/data.md": ("[data]",),
-    "docs/data-files.md": ("[data]",),
-    "docs/caching.md": ("[memo]",),
-    "docs/rl.md": ("[rl]", "[rl-show]", "[rl-torch]"),
-    "docs/serve.md": ("[serve]",),
-    "docs/train.md": ("torch",),
-    "docs/tune.md": (),
+    "docs/start/quickstart.md": (),
+    "docs/start/coming-from-ray.md": (),
+    "docs/operations/autoscaling.md": (),
+    "docs/operations/monitoring.md": (),
+    "docs/operations/fault-tolerance.md": (),
+    "docs/guides/tasks.md": (),
+    "docs/guides/actors.md": (),
+    "docs/guides/memory.md": (),
+    "docs/guides/script-variables.md": (),
+    "docs/guides/placement.md": (),
+    "docs/guides/runtime-env.md": (),
+    "docs/guides/testing.md": ("pytest",),
+    "docs/guides/integrations.md": ("dask[array]", "joblib", "optuna"),
+    "docs/libraries/data.md": ("[data]",),
+    "docs/libraries/data-files.md": ("[data]",),
+    "docs/guides/caching.md": ("[memo]",),
+    "docs/libraries/rl.md": ("[rl]", "[rl-show]", "[rl-torch]"),
+    "docs/libraries/serve.md": ("[serve]",),
+    "docs/libraries/train.md": ("torch",),
+    "docs/libraries/tune.md": (),
 }
 
 
@@ -144,7 +152,7 @@ ROOMS = [
     path.parent
     for path in sorted(ROOT.glob("zmesh/_core/*/__init__.py")) + sorted(ROOT.glob("zmesh/_runtime/*/__init__.py"))
 ]
-PAGES_OF_ROOMS = [page for page in sorted(ROOT.glob("docs/internals/*.md")) if page.stem != "architecture"]
+PAGES_OF_ROOMS = [page for page in sorted(ROOT.glob("docs/internals/*.md")) if page.stem not in ("architecture", "index")]
 
 
 @pytest.mark.parametrize("room", ROOMS, ids=lambda room: f"{room.parent.name}/{room.name}")
@@ -188,7 +196,7 @@ def test_links_between_documents_lead_somewhere() -> None:
 
 def test_each_row_on_fault_tolerance_has_a_test() -> None:
     rows = []
-    for section in (ROOT / "docs/fault-tolerance.md").read_text().split("\n## "):
+    for section in (ROOT / "docs/operations/fault-tolerance.md").read_text().split("\n## "):
         failures = re.findall(r"^\| (?!Failure \|)(.+?) \|", section, re.MULTILINE)
         rows += [(section.split("\n")[0], failure) for failure in failures]
     assert len(rows) > 40
@@ -202,7 +210,7 @@ def test_each_row_on_fault_tolerance_has_a_test() -> None:
 
 
 def test_the_command_line_reference_is_current() -> None:
-    assert (ROOT / "docs/cli.md").read_text() == cli_reference.page(), "run python -m tests.test_docs"
+    assert (ROOT / "docs/reference/cli.md").read_text() == cli_reference.page(), "run python -m tests.test_docs"
 
 
 PROTOCOL = ROOT / "docs/internals/protocol.md"
@@ -231,8 +239,8 @@ def test_the_protocol_lists_each_message_as_it_is_declared() -> None:
 
 
 if __name__ == "__main__":
-    (ROOT / "docs/cli.md").write_text(cli_reference.page())
-    (ROOT / "docs/ray-api.md").write_text(ray_table.page())
+    (ROOT / "docs/reference/cli.md").write_text(cli_reference.page())
+    (ROOT / "docs/reference/ray-api.md").write_text(ray_table.page())
     page = PROTOCOL.read_text()
     for module, table in messages_as_declared().items():
         old = re.compile(rf"^\*\*`{module.split('.')[-1]}\.py`\.\*\*.*\n(.+\n)*\n(\|.*\n)+", re.MULTILINE)
