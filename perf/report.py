@@ -21,7 +21,7 @@ from pathlib import Path
 
 import psutil
 
-from perf.table import LEAD, OURS, ROUNDS_MIN, markdown, with_spread
+from perf.support.table import LEAD, OURS, ROUNDS_MIN, markdown, with_spread
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGE, README, CHART = ROOT / "docs/reference/performance.md", ROOT / "README.md", ROOT / "docs/pictures/performance.png"

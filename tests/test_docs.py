@@ -152,7 +152,9 @@ ROOMS = [
     path.parent
     for path in sorted(ROOT.glob("zmesh/_core/*/__init__.py")) + sorted(ROOT.glob("zmesh/_runtime/*/__init__.py"))
 ]
-PAGES_OF_ROOMS = [page for page in sorted(ROOT.glob("docs/internals/*.md")) if page.stem not in ("architecture", "index")]
+PAGES_OF_ROOMS = [
+    page for page in sorted(ROOT.glob("docs/internals/*.md")) if page.stem not in ("architecture", "index")
+]
 
 
 @pytest.mark.parametrize("room", ROOMS, ids=lambda room: f"{room.parent.name}/{room.name}")

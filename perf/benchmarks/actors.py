@@ -12,11 +12,11 @@ from collections.abc import Callable
 from time import perf_counter
 from typing import Any
 
-import harness
-import workloads
-from contenders import WORKERS, Contender
-from harness import Question
-from processes import total_pss
+from perf.support import harness
+from perf.support.contenders import WORKERS, Contender
+from perf.support.harness import Question
+from perf.support.processes import total_pss
+from perf.workloads import functions
 
 NO_ACTORS = "it has no actors"
 _NONE = dict.fromkeys(("ppe", "loky", "dask", "ipyparallel"), NO_ACTORS)
@@ -56,17 +56,17 @@ def measure_calls(contender: Contender, parameters: dict[str, Any]) -> dict[str,
     """Take the time of calls one after the other; of actors also that of many at once."""
     with contender:
         if not contender.answers:
-            return _times(lambda: contender.run(workloads.nothing), parameters)
+            return _times(lambda: contender.run(functions.nothing), parameters)
         api = importlib.import_module(contender.module)
         burst = parameters["burst"]
-        plain, looping = api.remote(workloads.Nothing).remote(), api.remote(workloads.AsyncNothing).remote()
+        plain, looping = api.remote(functions.Nothing).remote(), api.remote(functions.AsyncNothing).remote()
         api.get([plain.call.remote(), looping.call.remote()])
         figures = _times(lambda: api.get(plain.call.remote()), parameters)
         figures["calls_per_s"] = burst / _time(lambda: api.get([plain.call.remote() for _ in range(burst)]))
         api.get([looping.call.remote() for _ in range(burst // 10)])
         figures["async_calls_per_s"] = burst / _time(lambda: api.get([looping.call.remote() for _ in range(burst)]))
-        both = [plain, api.remote(workloads.Nothing).remote()]
-        call_all = api.remote(workloads.call_all)
+        both = [plain, api.remote(functions.Nothing).remote()]
+        call_all = api.remote(functions.call_all)
         share = burst // WORKERS
         api.get([call_all.remote(contender.module, both, share // 10) for _ in range(WORKERS)])
         taken = _time(lambda: api.get([call_all.remote(contender.module, both, share) for _ in range(WORKERS)]))
@@ -79,7 +79,7 @@ def measure_streams(contender: Contender, parameters: dict[str, Any]) -> dict[st
     with contender:
         api = importlib.import_module(contender.module)
         figures = {}
-        for prefix, cls in (("", workloads.Nothing), ("async_", workloads.AsyncNothing)):
+        for prefix, cls in (("", functions.Nothing), ("async_", functions.AsyncNothing)):
             count = api.remote(cls).remote().count
             api.get([next(count.remote(10)) for _ in range(3)])
             firsts = [_time(lambda count=count: api.get(next(count.remote(1)))) for _ in range(parameters["streams"])]
@@ -93,7 +93,7 @@ def measure_creation(contender: Contender, parameters: dict[str, Any]) -> dict[s
     """Make many actors."""
     with contender:
         api = importlib.import_module(contender.module)
-        cls = api.remote(workloads.Nothing)
+        cls = api.remote(functions.Nothing)
         api.get(cls.remote().call.remote())
         count = max(10, int(parameters["actors"] * contender.actors_share))
         before = total_pss(contender.processes())

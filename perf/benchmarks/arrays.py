@@ -12,10 +12,10 @@ import time
 from time import perf_counter
 from typing import Any
 
-import harness
-import workloads
-from contenders import WORKERS, Contender
-from harness import Question
+from perf.support import harness
+from perf.support.contenders import WORKERS, Contender
+from perf.support.harness import Question
+from perf.workloads import functions
 
 MB = 1_000_000
 MIB = 1 << 20
@@ -59,11 +59,11 @@ def measure_readers(contender: Contender, parameters: dict[str, Any]) -> dict[st
             array += 1.0
             memcpy_s.append(_time_memcpy(target, array))
             array += 1.0
-            expected = [workloads.touch(array)] * parameters["readers"]
+            expected = [functions.touch(array)] * parameters["readers"]
             started = perf_counter()
             token = contender.share(array)
             shared = perf_counter()
-            handles = [contender.submit(workloads.touch, token) for _ in range(parameters["readers"])]
+            handles = [contender.submit(functions.touch, token) for _ in range(parameters["readers"])]
             results = contender.gather(handles)
             ended = perf_counter()
             if results != expected:
@@ -97,9 +97,9 @@ def measure_private(contender: Contender, parameters: dict[str, Any]) -> dict[st
         before = _look_at_workers(contender)
         started = perf_counter()
         token = contender.share(array)
-        pid, anonymous, private_dirty, total = contender.run(workloads.get_memory_with, token)
+        pid, anonymous, private_dirty, total = contender.run(functions.get_memory_with, token)
         ended = perf_counter()
-        if total != workloads.touch(array):
+        if total != functions.touch(array):
             raise ValueError("wrong result")
         if pid not in before or pid == os.getpid():
             raise LookupError(f"the task ran in a worker that was not there before ({pid})")
@@ -115,7 +115,7 @@ def _look_at_workers(contender: Contender) -> dict[int, tuple[int, int]]:
     """Return {pid: (anonymous bytes, private dirty bytes)} of all workers, once they have numpy."""
     before: dict[int, tuple[int, int]] = {}
     for _ in range(20):
-        handles = [contender.submit(workloads.get_memory, 0.1) for _ in range(2 * WORKERS)]
+        handles = [contender.submit(functions.get_memory, 0.1) for _ in range(2 * WORKERS)]
         before |= {pid: (anonymous, private_dirty) for pid, anonymous, private_dirty in contender.gather(handles)}
         if len(before) >= WORKERS:
             return before

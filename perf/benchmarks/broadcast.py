@@ -1,6 +1,6 @@
 """An array of 256 MB from one host to one other, and to seven, over links of 40 MB/s; the same with Dask, where it is.
 
-    .venv/bin/python -m perf.broadcast [--rounds N] [--bytes N] [--peers PYTHON]
+    python -m perf.benchmarks.broadcast [--rounds N] [--bytes N] [--peers PYTHON]
 
 Hosts are network namespaces of this machine (tests/hosts/namespaces.py), each with its link throttled in both
 directions by tbf. Bytes are random, so that nothing is gained by compressing them. `--peers` names an interpreter that

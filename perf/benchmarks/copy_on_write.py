@@ -4,7 +4,7 @@ Arrays are mapped copy-on-write: pages that are only read are shared, those that
 what a plain copy of the array costs, which is what everybody would make who gets read-only arrays. Medians of some
 rounds; memory as the sum of the readers' PSS, which divides shared pages among those who map them.
 
-    python perf/copy_on_write.py [--megabytes 100] [--rounds 11] [--readers 8]
+    python -m perf.benchmarks.copy_on_write [--megabytes 100] [--rounds 11] [--readers 8]
 """
 
 import argparse

@@ -8,7 +8,7 @@ polars and DuckDB take their types from a sample, and pyarrow, which only writes
 With the suffix `-exact` in `--others` they read all rows for the types first, as zmesh does before it writes.
 
     mkdir /tmp/earlier && git archive COMMIT zmesh | tar -x -C /tmp/earlier
-    python perf/csv_reading.py --megabytes 1000 --baseline /tmp/earlier
+    python -m perf.benchmarks.csv_reading --megabytes 1000 --baseline /tmp/earlier
 """
 
 import argparse
@@ -25,9 +25,10 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from processes import descendants_of
-from table import Round, print_table, rotated
+from perf.support.processes import descendants_of
+from perf.support.table import Round, print_table, rotated
 
+ROOT = str(pathlib.Path(__file__).resolve().parents[2])
 WORK = {
     "count": "count rows",
     "sum": "sum a column",
@@ -177,7 +178,9 @@ def main() -> None:
             results = set()
             for number, figures in enumerate(rounds):
                 for engine in rotated(engines, number):
-                    path = {"PYTHONPATH": given.baseline} if engine == "baseline" else {}
+                    roots = [given.baseline, ROOT] if engine == "baseline" else [ROOT]
+                    path = {"PYTHONPATH": os.pathsep.join(roots)}
+                    # Run by path: with -m, the zmesh in the current directory would hide the baseline.
                     command = [sys.executable, __file__, "--turn", engine, folder, name]
                     output = subprocess.check_output(command, env=os.environ | path | {"XDG_RUNTIME_DIR": folder})
                     *values, result = json.loads(output.splitlines()[-1])

@@ -5,7 +5,7 @@ which counts. All engines must find the same. Medians over the rounds
 are shown. DuckDB runs if it is installed. Ray lies in an environment of its own:
 
     python -m venv /tmp/ray && /tmp/ray/bin/pip install 'ray[data]' polars
-    python perf/data_engines.py --ray /tmp/ray/bin/python
+    python -m perf.benchmarks.data_engines --ray /tmp/ray/bin/python
 """
 
 import argparse
@@ -21,7 +21,7 @@ import tempfile
 import time
 from typing import Any
 
-from table import print_table, rotated
+from perf.support.table import print_table, rotated
 
 WORK = {  # {name of the method: what it does}
     "tiny": "10 rows through a function",
@@ -299,7 +299,7 @@ def take_turn(engine: str, folder: str, works: list[str]) -> None:
 
 def measure(python: str, engine: str, folder: str, works: list[str]) -> dict[str, list[float]]:
     """Return {work: [seconds, result]} of a turn."""
-    command = [python, __file__, "--turn", engine, "--folder", folder, "--only", ",".join(works)]
+    command = [python, "-m", __spec__.name, "--turn", engine, "--folder", folder, "--only", ",".join(works)]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=LIMIT_S)
     lines = [json.loads(line) for line in done.stdout.splitlines() if line.startswith('["')]
     if len(lines) < len(works):

@@ -3,9 +3,9 @@
 Reads files, maps them, sorts, joins and writes, in that order, and shows the greatest memory of all processes in each
 part: what is private to them, and what lies in the store. Prints a table, and checks the rows at the end.
 
-    python perf/datasets.py                     # a store of 64 MiB, and ten times as much data
-    python perf/datasets.py --store 1024 --times 4
-    python perf/datasets.py --times 16 --kill 5 # instead: how much longer is a sort of 1 GiB if a node dies?
+    python -m perf.benchmarks.datasets                     # a store of 64 MiB, and ten times as much data
+    python -m perf.benchmarks.datasets --store 1024 --times 4
+    python -m perf.benchmarks.datasets --times 16 --kill 5 # instead: how much longer is a sort of 1 GiB if a node dies?
 """
 
 import argparse
@@ -20,9 +20,9 @@ from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
-from processes import descendants_of, memory_of
 
 import zmesh
+from perf.support.processes import descendants_of, memory_of
 from zmesh import lifecycle
 
 ROW_BYTES = 8 + 8 + 800

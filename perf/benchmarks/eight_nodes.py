@@ -1,6 +1,6 @@
 """zmesh, Ray and Dask on eight nodes of four declared CPUs.
 
-    python -m perf.beside_ray [--peers PYTHON]      PYTHON has Ray and Dask installed. Needs root
+    python -m perf.benchmarks.eight_nodes [--peers PYTHON]      PYTHON has Ray and Dask installed. Needs root
 
 Each system runs in a network namespace that has only a loopback interface. Tasks sleep, so the cores of this machine
 limit only the rates of no-op tasks and of transfers.
@@ -11,12 +11,13 @@ import contextlib
 import json
 import os
 import statistics
-import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
+
+from perf.support.clusters import CLUSTERS, run_isolated
+from perf.support.table import print_table
 
 NODES, CPUS = 8, 4
 SLOTS = NODES * CPUS
@@ -93,53 +94,12 @@ class DaskApi:
 
 
 @contextlib.contextmanager
-def zmesh_cluster(nodes: int = NODES, cpus: int = CPUS, store_bytes: int = STORE_BYTES) -> Iterator[RayApi]:
-    """Start the nodes of zmesh."""
-    import zmesh
-
-    command = os.path.join(os.path.dirname(sys.executable), "zmesh")
-
-    def up(node: int) -> "subprocess.Popen[bytes]":
-        options = ["--name", f"n{node}", "--host", "127.0.0.1", "--port", str(27700 + 10 * node)]
-        options += ["--num-cpus", str(cpus), "--store-memory", str(store_bytes)]
-        options += ["--join", "127.0.0.1:27700"] if node else []
-        options += ["--resources", '{"far": 4}'] if node == nodes - 1 else []
-        return subprocess.Popen([command, "up", *options], stdout=subprocess.DEVNULL)
-
-    try:
-        assert up(0).wait() == 0
-        assert not any([process.wait() for process in [up(node) for node in range(1, nodes)]])  # noqa: C419
-        with zmesh.init("n0"):
-            while len(zmesh.nodes()) < nodes:
-                time.sleep(0.02)
-            yield RayApi(zmesh)
-    finally:
-        for node in range(nodes):
-            subprocess.run([command, "down", "--name", f"n{node}"], capture_output=True, check=False)
-
-
-@contextlib.contextmanager
-def ray_cluster(nodes: int = NODES, cpus: int = CPUS, store_bytes: int = STORE_BYTES) -> Iterator[RayApi]:
-    """Start the nodes of Ray."""
-    import ray
-    from ray.cluster_utils import Cluster
-
-    options = {"num_cpus": cpus, "object_store_memory": store_bytes}
-    cluster = Cluster(initialize_head=True, head_node_args=options | {"include_dashboard": False})
-    try:
-        for node in range(1, nodes):
-            cluster.add_node(wait=False, resources={"far": 4} if node == nodes - 1 else {}, **options)
-        cluster.wait_for_nodes(120)
-        ray.init(cluster.address, logging_level="ERROR")
-        yield RayApi(ray)
-    finally:
-        ray.shutdown()
-        cluster.shutdown()
-
-
-@contextlib.contextmanager
-def dask_cluster() -> Iterator[DaskApi]:
-    """Start the workers of Dask."""
+def start_cluster(system: str) -> Iterator[RayApi | DaskApi]:
+    """Start the nodes of zmesh or Ray, or the workers of Dask."""
+    if system in CLUSTERS:
+        with CLUSTERS[system](NODES, CPUS, STORE_BYTES) as module:
+            yield RayApi(module)
+        return
     from distributed import Client
 
     options = {"resources": {"CPU": CPUS}, "dashboard_address": None, "host": "127.0.0.1"}
@@ -150,7 +110,7 @@ def dask_cluster() -> Iterator[DaskApi]:
 def cluster_figures(system: str) -> Iterator[tuple[str, float]]:
     """Yield the figures of eight nodes."""
     started = time.perf_counter()
-    with {"zmesh": zmesh_cluster, "ray": ray_cluster, "dask": dask_cluster}[system]() as cluster:
+    with start_cluster(system) as cluster:
         yield "start", time.perf_counter() - started
         yield "first_wave", seconds(lambda: cluster.wave(SLOTS, 1.0))
         cluster.wave(2 * SLOTS, 1.0)
@@ -166,16 +126,6 @@ def cluster_figures(system: str) -> Iterator[tuple[str, float]]:
             yield f"get_{count}", statistics.median(cluster.fetch_seconds(count) for _ in range(3))
 
 
-def run_isolated(*arguments: str) -> dict[str, float]:
-    """Run a command in a network namespace and a runtime directory of its own, and return its last line as JSON."""
-    with tempfile.TemporaryDirectory(prefix="zp-") as folder:
-        variables = dict.fromkeys(("XDG_RUNTIME_DIR", "XDG_CONFIG_HOME", "RAY_TMPDIR"), folder)
-        isolate = ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
-        command = [*isolate, *arguments]
-        output = subprocess.check_output(command, env=os.environ | variables | {"RAY_USAGE_STATS_ENABLED": "0"})
-    return json.loads(output.splitlines()[-1])
-
-
 def main() -> None:
     """Measure and print."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -185,10 +135,8 @@ def main() -> None:
     if options.system:
         print(json.dumps({ROWS[key]: value for key, value in cluster_figures(options.system)}))
         return
-    from perf.table import print_table  # not at the top: the Python of the peers runs this file as a script
-
     pythons = {"zmesh": sys.executable, "Ray": options.peers, "Dask": options.peers}
-    script = ["-P", __file__, "--system"]
+    script = ["-m", __spec__.name, "--system"]
     print_table([{name: run_isolated(python, *script, name.lower()) for name, python in pythons.items()}])
 
 

@@ -1,6 +1,6 @@
 """What do actors that step environments cost, and when do they pay? Needs the extra `rl` and stable-baselines3.
 
-python perf/acting.py
+python -m perf.benchmarks.env_runners
 """
 
 import os
@@ -11,8 +11,8 @@ from typing import Any
 
 import gymnasium
 import numpy as np
-from processes import descendants_of, total_pss
 
+from perf.support.processes import descendants_of, total_pss
 from zmesh import rl
 
 ROUNDS = 5

@@ -1,6 +1,6 @@
 """What another host costs: a no-op task there and here, tasks a second, 1 GB from host to host, an idle node.
 
-    .venv/bin/python -m perf.hosts [--rounds N] [--peers PYTHON]
+    python -m perf.benchmarks.hosts [--rounds N] [--peers PYTHON]
 
 Two hosts are network namespaces of this machine, joined by a bridge (tests/hosts/namespaces.py), which it needs the
 right to make. In the same run, between the same namespaces: a raw DEALER/ROUTER echo with CURVE, and a plain pyzmq
@@ -15,7 +15,7 @@ import statistics
 import sys
 import time
 
-from perf import hosts_peers
+from perf.workloads import hosts_peers
 from tests.hosts.cluster import Cluster
 from tests.hosts.namespaces import why_not
 

@@ -7,11 +7,11 @@ import os
 import time
 from typing import Any
 
-import harness
-import workloads
-from contenders import Contender
-from harness import Question
-from processes import context_switches, cpu_seconds
+from perf.support import harness
+from perf.support.contenders import Contender
+from perf.support.harness import Question
+from perf.support.processes import context_switches, cpu_seconds
+from perf.workloads import functions
 
 QUESTION = Question(
     function="measure",
@@ -24,7 +24,7 @@ QUESTION = Question(
 def measure(contender: Contender, parameters: dict[str, Any]) -> dict[str, float]:
     """Work a little, rest, then count for a while."""
     with contender:
-        contender.gather([contender.submit(workloads.increment, number) for number in range(parameters["tasks"])])
+        contender.gather([contender.submit(functions.increment, number) for number in range(parameters["tasks"])])
         driver = [os.getpid()]
         everyone = driver + contender.processes()
         time.sleep(parameters["settle_s"])

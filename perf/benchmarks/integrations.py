@@ -4,7 +4,7 @@ Each turn is a fresh interpreter with two workers, which warms up first. All tak
 within a round, and the median over the rounds is shown.
 
     pip install -e '.[libraries,perf]'
-    python perf/bridges.py [--rounds 7] [--only joblib]
+    python -m perf.benchmarks.integrations [--rounds 7] [--only joblib]
 """
 
 import argparse
@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from time import perf_counter
 from typing import Any
 
-from table import Round, print_table, rotated
+from perf.support.table import Round, print_table, rotated
 
 os.environ.update(OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1")
 
@@ -138,7 +138,11 @@ MEASURES: dict[str, tuple[Callable[[str], float], str]] = {  # {title: (function
 def turn(title: str, name: str) -> float:
     """Measure in a fresh interpreter."""
     done = subprocess.run(
-        [sys.executable, __file__, "--turn", title, name], capture_output=True, text=True, check=False, timeout=600
+        [sys.executable, "-m", __spec__.name, "--turn", title, name],
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=600,
     )
     if done.returncode:
         sys.exit(done.stderr)

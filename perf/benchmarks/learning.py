@@ -3,8 +3,8 @@
 Each run is a program of its own (`learning_program.py`), one after the other. zmesh has its defaults only, the others
 what their makers found best for the task. Exits with 1 if zmesh does not solve a task.
 
-    python perf/learning.py --pictures docs/pictures
-    python perf/learning.py --only pole --others 1 --ray /tmp/ray/bin/python
+    python -m perf.benchmarks.learning --pictures docs/pictures
+    python -m perf.benchmarks.learning --only pole --others 1 --ray /tmp/ray/bin/python
 """
 
 import argparse
@@ -16,10 +16,11 @@ import sys
 from typing import Any
 
 import numpy as np
-from learning_program import TASKS, Task
-from table import Round, print_table
 
-PROGRAM = pathlib.Path(__file__).with_name("learning_program.py")
+from perf.support.table import Round, print_table
+from perf.workloads.learning_program import TASKS, Task
+
+PROGRAM = "perf.workloads.learning_program"
 POINTS_MAX = 60  # of a curve that is kept
 NAMES = {"zmesh": "zmesh", "sb3": "Stable-Baselines3", "rllib": "RLlib"}
 COLOR, GRID = "#1f5fa8", "#eceff2"
@@ -29,7 +30,7 @@ Curve = list[tuple[float, int, float]]  # (CPU seconds, steps, mean return)
 
 def run(python: str, library: str, name: str, seed: int) -> Curve:
     """Train once in a fresh interpreter."""
-    command = [python, str(PROGRAM), library, name, str(seed)]
+    command = [python, "-m", PROGRAM, library, name, str(seed)]
     settings = {"OMP_NUM_THREADS": "1", "RAY_USAGE_STATS_ENABLED": "0", "PYTHONWARNINGS": "ignore"}
     done = subprocess.run(command, env=os.environ | settings, capture_output=True, text=True, check=False)
     lines = [line for line in done.stdout.splitlines() if line.startswith("curve ")]

@@ -8,10 +8,10 @@ zmesh.map finds its own chunks; the executors' own map gets chunks of 1,000; the
 from time import perf_counter
 from typing import Any
 
-import harness
-import workloads
-from contenders import WORKERS, Contender
-from harness import Question
+from perf.support import harness
+from perf.support.contenders import WORKERS, Contender
+from perf.support.harness import Question
+from perf.workloads import functions
 
 ITEM_S = 10e-6
 
@@ -25,12 +25,12 @@ QUESTION = Question(
 
 
 def calibrate() -> int:
-    """Return how many loops of workloads.burn take ITEM_S; the best of many, since disturbances only add."""
+    """Return how many loops of functions.burn take ITEM_S; the best of many, since disturbances only add."""
     loops = 1000
     best = float("inf")
     for _ in range(2000):
         started = perf_counter()
-        workloads.burn(loops)
+        functions.burn(loops)
         best = min(best, perf_counter() - started)
     return max(1, round(loops * ITEM_S / best))
 
@@ -38,9 +38,9 @@ def calibrate() -> int:
 def measure(contender: Contender, parameters: dict[str, Any]) -> dict[str, float]:
     """Take the time of the loop here alone, then of the map."""
     items = [parameters["loops"]] * parameters["items"]
-    workloads.burn_all(items[: len(items) // 10])
+    functions.burn_all(items[: len(items) // 10])
     started = perf_counter()
-    expected = workloads.burn_all(items)
+    expected = functions.burn_all(items)
     serial_s = perf_counter() - started
     with contender:
         contender.map_burn(items[: len(items) // 10])

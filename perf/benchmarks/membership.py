@@ -1,6 +1,6 @@
 """How fast a mesh agrees, what its gossip costs, and how often it is wrong: the simulator at 10 to 10,000 nodes.
 
-    .venv/bin/python -m perf.membership [--large]
+    python -m perf.benchmarks.membership [--large]
 
 Virtual time: the real cores of zmesh/_core/members/membership.py, delays of 0.2-1 ms, no loss unless said.
 """

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from perf.table import OURS, print_table, rotated
+from perf.support.table import OURS, print_table, rotated
 from tests.upstream import ray_microbenchmark
 
 WARM_UP_S, MEASURE_S = 0.5, 1.5
@@ -52,7 +52,7 @@ def main() -> None:
     ray = importlib.util.find_spec("ray")
     if ray is None or ray.origin is None:
         parser.error("Ray is not installed")
-    turn = [sys.executable, "-m", "perf.microbenchmark", "--turn", str(Path(ray.origin).parent)]
+    turn = [sys.executable, "-m", "perf.benchmarks.microbenchmark", "--turn", str(Path(ray.origin).parent)]
     commands = {OURS: [str(Path(sys.executable).with_name("zmesh")), "as-ray", *turn], "Ray": turn}
 
     def rates(name: str) -> dict[str, float]:

@@ -9,10 +9,10 @@ import importlib
 from time import perf_counter
 from typing import Any
 
-import harness
-import workloads
-from contenders import Contender
-from harness import Question
+from perf.support import harness
+from perf.support.contenders import Contender
+from perf.support.harness import Question
+from perf.workloads import functions
 
 _NO_STORE = "its objects live in the driver"
 
@@ -76,21 +76,21 @@ def measure_waits(contender: Contender, parameters: dict[str, Any]) -> dict[str,
 def measure(contender: Contender, parameters: dict[str, Any]) -> dict[str, float]:
     """Time each once, after the workers are warm."""
     with contender:
-        contender.gather([contender.submit(workloads.increment, number) for number in range(1000)])
+        contender.gather([contender.submit(functions.increment, number) for number in range(1000)])
         arguments = [contender.share(number) for number in range(parameters["arguments"])]
         started = perf_counter()
-        counted = contender.run(workloads.count, *arguments)
+        counted = contender.run(functions.count, *arguments)
         arguments_s = perf_counter() - started
         del arguments
         started = perf_counter()
-        results = contender.gather(contender.submit_many(workloads.numbers, parameters["results"]))
+        results = contender.gather(contender.submit_many(functions.numbers, parameters["results"]))
         results_s = perf_counter() - started
         objects = [contender.share(number) for number in range(parameters["objects"])]
         started = perf_counter()
         gotten = contender.gather(objects)
         get_s = perf_counter() - started
         del objects
-        tasks = [contender.submit(workloads.increment, number) for number in range(parameters["objects"])]
+        tasks = [contender.submit(functions.increment, number) for number in range(parameters["objects"])]
         started = perf_counter()
         contender.wait_for_each(tasks)
         waits_s = perf_counter() - started

@@ -1,6 +1,6 @@
 """Compares an earlier checkout, this tree on Linux, its portable side and ProcessPoolExecutor, in interleaved rounds.
 
-    python -m perf.portable --baseline DIR [--seconds 200]
+    python -m perf.benchmarks.portable --baseline DIR [--seconds 200]
 
 Each turn is a fresh interpreter with two workers. The portable side runs in the emulation of tests/portable, whose
 kqueue is written in Python and which adds to the start of each interpreter: its figures are not those of a Mac.
@@ -19,7 +19,7 @@ from pathlib import Path
 
 from tests.portable import emulation
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 POOL = "ProcessPoolExecutor"
 MEASURES = ("tasks per second", "round trip, µs", "start-up, ms")
 TURN = """

@@ -1,6 +1,6 @@
 """Small programs with the shapes of real ones, on two workers of zmesh, Ray and Dask. Needs root.
 
-    python -m perf.programs [--hosts 2] [--rounds N] [--peers ray,dask] [--only TEXT ...]
+    python -m perf.benchmarks.programs [--hosts 2] [--rounds N] [--peers ray,dask] [--only TEXT ...]
 
 Every result is checked. Each turn is a fresh cluster in a network namespace that has only a loopback interface.
 """
@@ -9,10 +9,10 @@ import argparse
 import statistics
 import sys
 
-from perf.beside_ray import run_isolated
-from perf.program_systems import OPT_IN
-from perf.table import OURS, ROUNDS_MIN, Round, print_table, rotated
-from perf.task_bench import METG
+from perf.support.clusters import run_isolated
+from perf.support.program_systems import OPT_IN
+from perf.support.table import OURS, ROUNDS_MIN, Round, print_table, rotated
+from perf.workloads.task_bench import METG
 
 MEAN = "Realistic programs on {hosts}, geometric mean of relative times"
 
@@ -38,7 +38,9 @@ def main() -> None:
     names = [OURS, *(name.title() for name in options.peers.split(",") if name != "none")]
 
     def turn(name: str) -> dict[str, float]:
-        return run_isolated(sys.executable, "-m", "perf.program_suite", name.lower(), str(options.hosts), *options.only)
+        return run_isolated(
+            sys.executable, "-m", "perf.workloads.program_suite", name.lower(), str(options.hosts), *options.only
+        )
 
     rounds = [{name: turn(name) for name in rotated(names, number)} for number in range(options.rounds)]
     for turns in rounds:

@@ -10,11 +10,11 @@ import dataclasses
 from time import perf_counter
 from typing import Any
 
-import harness
-import workloads
-from contenders import Contender
-from harness import Question
-from processes import busy_loops
+from perf.support import harness
+from perf.support.contenders import Contender
+from perf.support.harness import Question
+from perf.support.processes import busy_loops
+from perf.workloads import functions
 
 QUESTION = Question(
     function="measure",
@@ -30,13 +30,13 @@ def measure(contender: Contender, parameters: dict[str, Any]) -> dict[str, float
     # The loops start before the contender, which may change how its children are scheduled.
     with busy_loops(parameters["busy"], own_sessions=not parameters["together"]), contender:
         warm_until = perf_counter() + parameters["warm_up_s"]
-        contender.run(workloads.nothing)
+        contender.run(functions.nothing)
         while perf_counter() < warm_until:
-            contender.run(workloads.nothing)
+            contender.run(functions.nothing)
         end = perf_counter() + parameters["seconds_max"]
         while len(times) < parameters["tasks"] and perf_counter() < end:
             started = perf_counter()
-            contender.run(workloads.nothing)
+            contender.run(functions.nothing)
             times.append(perf_counter() - started)
     return {"p50_s": harness.quantile(times, 0.5), "p99_s": harness.quantile(times, 0.99)}
 

@@ -1,12 +1,12 @@
 """What a large mesh does, with real nodes in network namespaces of this machine. Needs root.
 
-    python -m perf.scale [--hosts 64]           membership and scheduling
-    python -m perf.scale --only join --hosts 128
-    python -m perf.scale --only driver          no-op tasks on one remote host and on eight
-    python -m perf.scale --only delay           two hosts with a round trip of 20 and of 80 ms
-    python -m perf.scale --only serve           CPU time and traffic of starting eight replicas on 8 to 32 hosts
-    python -m perf.scale --only libraries       the same for Tune, jobs, a shuffle and the dashboard
-    python -m perf.scale --only envelope        the limits that Ray publishes, as far as memory allows
+    python -m perf.benchmarks.scale [--hosts 64]           membership and scheduling
+    python -m perf.benchmarks.scale --only join --hosts 128
+    python -m perf.benchmarks.scale --only driver          no-op tasks on one remote host and on eight
+    python -m perf.benchmarks.scale --only delay           two hosts with a round trip of 20 and of 80 ms
+    python -m perf.benchmarks.scale --only serve           CPU time and traffic of starting eight replicas on 8 to 32 hosts
+    python -m perf.benchmarks.scale --only libraries       the same for Tune, jobs, a shuffle and the dashboard
+    python -m perf.benchmarks.scale --only envelope        the limits that Ray publishes, as far as memory allows
 
 Nodes declare two CPUs, and tasks sleep. All hosts share the cores of this machine, which limits most of the figures.
 """
@@ -30,13 +30,13 @@ from typing import Any
 import psutil
 import zmq
 
-from perf.processes import busy_loops
-from perf.table import format_number, markdown
+from perf.support.processes import busy_loops
+from perf.support.table import format_number, markdown
 from tests.hosts.cluster import ZMESH, Cluster
 from tests.relay import Relay
 from zmesh._core.scheduling.memory_monitor import STEADY_AT
 
-PROGRAMS = str(Path(__file__).with_name("scale_programs.py"))
+PROGRAMS = str(Path(__file__).resolve().parents[1] / "workloads/scale_programs.py")
 PROGRAM_S = 300.0
 IDLE_S = 10.0
 WORKER_BYTES = 8_000_000  # of an idle worker, with room to spare

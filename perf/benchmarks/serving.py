@@ -1,7 +1,7 @@
 """What does a request cost? `zmesh.serve` and Ray Serve beside plain uvicorn, with the same handlers. Prints a table.
 
-    python -m perf.serving                              # needs wrk, uvicorn and starlette
-    python -m perf.serving --ray /tmp/ray/bin/python    # an environment with ray[serve]
+    python -m perf.benchmarks.serving                              # needs wrk, uvicorn and starlette
+    python -m perf.benchmarks.serving --ray /tmp/ray/bin/python    # an environment with ray[serve]
 
 Each round measures all contenders in turn, in another order. A ratio is taken within a round, and the median over the
 rounds is printed. In "two deployments" the one that answers asks another one; "model" is a product with 1024 x 1024
@@ -21,8 +21,8 @@ import tempfile
 import threading
 import time
 
-from perf.serving_apps import PLAIN, RAY, SERVED
-from perf.table import OURS, Round, print_table, rotated
+from perf.support.table import OURS, Round, print_table, rotated
+from perf.workloads.serving_apps import PLAIN, RAY, SERVED
 
 PATHS = {"echo": "/", "two deployments": "/compose", "model": "/model", "stream": "/stream"}
 SCRIPT = (
@@ -74,7 +74,7 @@ def ask(port: int, path: str) -> bytes:
 
 def start(name: str, python: str, port: int, workers: int) -> tuple["subprocess.Popen[str]", float]:
     """Start a contender. Returns its process and how long that took, to the first answer."""
-    command = [python, "-m", "perf.serving_apps", name, str(port), str(workers)]
+    command = [python, "-m", "perf.workloads.serving_apps", name, str(port), str(workers)]
     environment = os.environ | {"PYTHONPATH": os.getcwd(), "OPENBLAS_NUM_THREADS": "1"}
     environment["RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S"] = "60"  # else it does not start on a busy machine
     begun = time.monotonic()

@@ -12,7 +12,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from table import Round, print_table, rotated
+from perf.support.table import Round, print_table, rotated
 
 ZMESH = shlex.quote(str(Path(sys.executable).with_name("zmesh")))
 JOBS = 2000

@@ -1,4 +1,4 @@
-"""Groups the rows of many small files with zmesh and polars: `python -m perf.small_files`."""
+"""Groups the rows of many small files with zmesh and polars: `python -m perf.benchmarks.small_files`."""
 
 import argparse
 import tempfile
@@ -10,8 +10,8 @@ import numpy as np
 import polars as pl
 
 import zmesh
-from perf.table import OURS, Round, print_table, rotated
-from perf.tpch import measure
+from perf.benchmarks.tpch import measure
+from perf.support.table import OURS, Round, print_table, rotated
 
 FORMATS = {"parquet": "parquet", "csv": "csv", "json": "ndjson"}  # the names in zmesh and in polars
 

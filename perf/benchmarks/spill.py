@@ -4,7 +4,7 @@ Puts three times the store in arrays of 8 MB and gets them back, each once, and 
 plain files in the same directory. Megabytes a second, the median of the rounds. Page cache included in both: what is
 measured is what a program sees, not the disk.
 
-    python perf/spill.py [--store-mb 512] [--rounds 5] [--directory DIR] [--compression lz4]
+    python -m perf.benchmarks.spill [--store-mb 512] [--rounds 5] [--directory DIR] [--compression lz4]
 """
 
 import argparse

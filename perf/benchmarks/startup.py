@@ -12,11 +12,11 @@ import time
 from time import perf_counter
 from typing import Any
 
-import harness
-import workloads
-from contenders import WORKERS, Contender
-from harness import Question
-from processes import memory_of, total_pss
+from perf.support import harness
+from perf.support.contenders import WORKERS, Contender
+from perf.support.harness import Question
+from perf.support.processes import memory_of, total_pss
+from perf.workloads import functions
 
 MIB = 1 << 20
 
@@ -39,7 +39,7 @@ def measure(contender: Contender, parameters: dict[str, Any]) -> dict[str, float
     started = perf_counter()
     contender.start()
     try:
-        contender.run(workloads.nothing)
+        contender.run(functions.nothing)
         first_result_s = perf_counter() - started
         _wake_workers(contender)
         time.sleep(parameters["settle_s"])
@@ -73,7 +73,7 @@ def _wake_workers(contender: Contender) -> None:
         return
     seen: set[int] = set()
     for _ in range(20):
-        seen |= set(contender.gather([contender.submit(workloads.identify, 0.05) for _ in range(2 * WORKERS)]))
+        seen |= set(contender.gather([contender.submit(functions.identify, 0.05) for _ in range(2 * WORKERS)]))
         if len(seen) >= WORKERS:
             return
     raise LookupError(f"{len(seen)} of {WORKERS} workers showed themselves")

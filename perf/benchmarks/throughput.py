@@ -12,11 +12,11 @@ import pathlib
 from time import perf_counter
 from typing import Any
 
-import harness
-import workloads
-from contenders import WORKERS, Contender
-from harness import Question
-from processes import forget_peak, peak_resident_bytes, resident_bytes
+from perf.support import harness
+from perf.support.contenders import WORKERS, Contender
+from perf.support.harness import Question
+from perf.support.processes import forget_peak, peak_resident_bytes, resident_bytes
+from perf.workloads import functions
 
 QUEUED_ROUNDS = 3  # memory hardly varies, and a million tasks take minutes in some
 
@@ -46,9 +46,9 @@ def measure(contender: Contender, parameters: dict[str, Any]) -> dict[str, float
     """Submit all tasks of a round, then gather them."""
     tasks = int(contender.tasks * parameters["share"])
     with contender:
-        contender.gather([contender.submit(workloads.increment, number) for number in range(tasks // 10)])
+        contender.gather([contender.submit(functions.increment, number) for number in range(tasks // 10)])
         started = perf_counter()
-        handles = [contender.submit(workloads.increment, number) for number in range(tasks)]
+        handles = [contender.submit(functions.increment, number) for number in range(tasks)]
         results = contender.gather(handles)
         ended = perf_counter()
     if contender.answers and results != list(range(1, tasks + 1)):
@@ -61,11 +61,11 @@ def measure_queued(contender: Contender, parameters: dict[str, Any]) -> dict[str
     tasks = max(1000, int(parameters["queued"] * contender.queued_share))
     gate = pathlib.Path(contender.scratch) / "gate"
     with contender:
-        contender.gather([contender.submit(workloads.increment, number) for number in range(100)])
-        held_up = [contender.submit(workloads.wait_for_file, os.fspath(gate)) for _ in range(WORKERS)]
+        contender.gather([contender.submit(functions.increment, number) for number in range(100)])
+        held_up = [contender.submit(functions.wait_for_file, os.fspath(gate)) for _ in range(WORKERS)]
         before = resident_bytes()
         forget_peak()
-        handles = [contender.submit(workloads.increment, number) for number in range(tasks)]
+        handles = [contender.submit(functions.increment, number) for number in range(tasks)]
         queued = resident_bytes() - before
         gate.touch()
         results = contender.gather(handles)

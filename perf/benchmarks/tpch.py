@@ -1,7 +1,7 @@
 """Runs the TPC-H queries with zmesh and polars, and checks the rows of zmesh against DuckDB.
 
     pip install tpchgen-cli && tpchgen-cli parquet -s 1 --output-dir DIR
-    python -m perf.tpch DIR
+    python -m perf.benchmarks.tpch DIR
 
 Both engines get the same filters and join order. CPU time and memory are summed over this process and its descendants.
 The figures are not comparable to published TPC-H results.
@@ -21,7 +21,7 @@ from typing import Any
 import psutil
 
 import zmesh
-from perf import tpch_queries
+from perf.workloads import tpch_queries
 
 SAMPLE_INTERVAL_S = 0.2
 TABLES = ("customer", "lineitem", "nation", "orders", "part", "partsupp", "region", "supplier")

@@ -1,7 +1,7 @@
 """Runs the TPC-H queries with zmesh, polars, Dask and Ray Data, checks all rows against DuckDB, and prints a table.
 
     pip install tpchgen-cli "ray[data]" "dask[dataframe,distributed]"
-    python -m perf.tpch_peers --scale 0.1
+    python -m perf.benchmarks.tpch_peers --scale 0.1
 
 Dask and Ray get a copy of the data with floats in place of decimals, and read only the columns that a query names. The
 data is kept in build/tpch. Ray probes outside addresses, so run this without a network, as `perf.report` does.
@@ -32,10 +32,11 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 import zmesh
-from perf import tpch, tpch_queries
-from perf.table import LEAD, OURS, format_number, lead, markdown, rotated, with_spread
+from perf.benchmarks import tpch
+from perf.support.table import LEAD, OURS, format_number, lead, markdown, rotated, with_spread
+from perf.workloads import tpch_queries
 
-DATA = Path(__file__).resolve().parent.parent / "build/tpch"
+DATA = Path(__file__).resolve().parents[2] / "build/tpch"
 TITLES = {OURS: OURS, "polars": "polars", "dask": "Dask", "ray": "Ray Data"}
 START_LIMIT_S, STOP_LIMIT_S = 180, 20
 POLARS_TOLERANCE = 1e-5  # it rounds decimal products to cents

@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from table import print_table, rotated
+from perf.support.table import print_table, rotated
 
 EPOCHS = 10
 BATCHES = 60  # of an epoch: with this model some 0.3 s
@@ -117,7 +117,7 @@ def measure(name: str) -> dict[str, float]:
     """Run a contender and return its figures."""
     with tempfile.TemporaryDirectory(prefix="zt") as folder:
         settings = {"XDG_RUNTIME_DIR": folder, "ZMESH_RESULTS_DIR": folder, "OMP_NUM_THREADS": "1", CONTENDER: name}
-        command = [*CONTENDERS[name], __file__]
+        command = [*CONTENDERS[name], "-m", __spec__.name]
         done = subprocess.run(command, env=os.environ | settings, capture_output=True, text=True, check=False)
     lines = [line for line in done.stdout.splitlines() if line.startswith("figures ")]
     if not lines:

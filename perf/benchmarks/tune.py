@@ -4,20 +4,19 @@ Each round runs all, in turns. A ratio is taken within a round, and the median o
 environment of its own:
 
     python -m venv /tmp/ray && /tmp/ray/bin/pip install 'ray[tune]' optuna
-    python perf/tune.py --ray /tmp/ray/bin/python
+    python -m perf.benchmarks.tune --ray /tmp/ray/bin/python
 """
 
 import argparse
 import json
 import os
-import pathlib
 import subprocess
 import sys
 import tempfile
 
-from table import Round, print_table, rotated
+from perf.support.table import Round, print_table, rotated
 
-PROGRAM = pathlib.Path(__file__).with_name("tune_program.py")
+PROGRAM = "perf.workloads.tune_program"
 QUESTIONS = {  # {name: (what is measured, its figure, trials or reports)}
     "random": ("1,000 random trials of a formula, s", "seconds", 1_000),
     "many": ("20,000 of them, s", "seconds", 20_000),
@@ -44,7 +43,7 @@ ONLY_HERE = ("many", "late", "driver", "restore", "again")  # Ray would take an 
 def measure(python: str, library: str, question: str, share: float) -> dict[str, float]:
     """Run one search in a fresh interpreter, and return its figures."""
     what = SAME_AS.get(question, question)
-    command = [python, str(PROGRAM), library, what, str(max(8, round(share * QUESTIONS[question][2])))]
+    command = [python, "-m", PROGRAM, library, what, str(max(8, round(share * QUESTIONS[question][2])))]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode:
         sys.exit(f"{library} failed: {done.stderr[-2000:]}")

@@ -1,9 +1,9 @@
 """Do four hosts hold what is promised while everything fails? Programs check each result; in the end nothing may stay.
 
-    python -m perf.chaos --minutes 10 --seed 1
-    python -m perf.chaos --minutes 2 --faults loss,cut      # only these; --help names all
+    python -m perf.stress.chaos --minutes 10 --seed 1
+    python -m perf.stress.chaos --minutes 2 --faults loss,cut      # only these; --help names all
 
-Each host (tests/hosts/namespaces.py) has a node and a program of perf/soak_program.py, and one runs `zmesh map`.
+Each host (tests/hosts/namespaces.py) has a node and a program of perf/workloads/soak_program.py, and one runs `zmesh map`.
 Meanwhile hosts, their network and their disks fail at random, several at a time. What docs/operations/fault-tolerance.md promises
 must hold: no node is gone that was not killed, only the death of its node ends a program, results are right, and in the
 end nothing is left on any host. The seed fixes which faults come in which order, not what they hit.
@@ -58,7 +58,8 @@ FILES_LEFT = 48  # descriptors that a node may still open when they are low: les
 TOLD = ("node", "members", "names", "detached", "workers", "demands", "tables")  # of each node after a failure
 KILL_ALL_NAMED = """
 import zmesh
-from perf import soak, soak_program
+from perf.stress import soak
+from perf.workloads import soak_program
 zmesh.init("default", namespace=soak.NAMESPACE)
 soak_program.kill_all_named()
 soak_program.kill_idle_supervisors()
@@ -422,7 +423,7 @@ class Chaos:
 
     def _start(self, host: Host) -> Run:
         seconds = self.rng.uniform(*PROGRAM_S)
-        argv = [sys.executable, "-m", "perf.soak", "--beside-of", "default", "--nodes", str(len(self.hosts))]
+        argv = [sys.executable, "-m", "perf.stress.soak", "--beside-of", "default", "--nodes", str(len(self.hosts))]
         argv += ["--seed", str(self.rng.randrange(1 << 30)), "--seconds", str(seconds)]
         return Run(self.cluster, host, argv, seconds)
 

@@ -1,7 +1,7 @@
 """Does anything stay? Puts, nested refs, tasks, actors, closures, kills by the ten thousand; then every table is read.
 
-    python -m perf.soak --puts 100000
-    python -m perf.soak --puts 100000 --nodes 3
+    python -m perf.stress.soak --puts 100000
+    python -m perf.stress.soak --puts 100000 --nodes 3
 
 Programs share a mesh: one that lives to the end, and others beside it that are killed as they work, as are workers,
 actors, and all nodes but that of the first; those are replaced. When the first has dropped all it had, no process may
@@ -27,7 +27,7 @@ from collections.abc import Callable
 from typing import Any
 
 import zmesh
-from perf.soak_program import Keeper, Program, kill_all_named, kill_idle_supervisors, measure
+from perf.workloads.soak_program import Keeper, Program, kill_all_named, kill_idle_supervisors, measure
 from zmesh import lifecycle
 from zmesh._runtime.host import rundir
 from zmesh._runtime.node.table_sizes import table_sizes
@@ -284,7 +284,7 @@ class Soak:
             guest = self.rng.random() < 0.5
             where = ":".join(map(str, node.address)) if guest else node.name
             self.killed["guests"] += guest
-            code = ["-m", "perf.soak", "--beside-of", where]
+            code = ["-m", "perf.stress.soak", "--beside-of", where]
             code += ["--nodes", str(len(self.nodes)), "--seed", str(self.rng.randrange(1 << 30))]
             self.child = subprocess.Popen([sys.executable, *code], stderr=subprocess.PIPE, text=True)
 

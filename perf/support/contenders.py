@@ -12,8 +12,8 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, ClassVar
 
-import workloads
-from processes import descendants_of
+from perf.support.processes import descendants_of
+from perf.workloads import functions
 
 WORKERS = 2
 CHUNK_ITEMS = 1000  # for those that cut no chunks themselves; 10 ms of work where items take 10 us
@@ -72,9 +72,9 @@ class Contender:
         return self.gather([self.submit(function, *args)])[0]
 
     def map_burn(self, items: Sequence[int]) -> list[int]:
-        """Map workloads.burn over items in the way its users would; here in chunks of a fixed size."""
+        """Map functions.burn over items in the way its users would; here in chunks of a fixed size."""
         starts = range(0, len(items), CHUNK_ITEMS)
-        handles = [self.submit(workloads.burn_all, list(items[start : start + CHUNK_ITEMS])) for start in starts]
+        handles = [self.submit(functions.burn_all, list(items[start : start + CHUNK_ITEMS])) for start in starts]
         return [result for chunk in self.gather(handles) for result in chunk]
 
     def share(self, value: Any) -> Any:
@@ -139,7 +139,7 @@ class Zmesh(Contender):
 
     def map_burn(self, items: Sequence[int]) -> list[int]:
         """Leave the chunks to zmesh.map."""
-        return list(self._zmesh.map(workloads.burn, items))
+        return list(self._zmesh.map(functions.burn, items))
 
     def share(self, value: Any) -> Any:
         """Put it."""
@@ -251,7 +251,7 @@ class ProcessPool(Contender):
 
     def map_burn(self, items: Sequence[int]) -> list[int]:
         """Use the pool's own map, with a chunk size, without which it takes one item a task."""
-        return list(self._pool.map(workloads.burn, items, chunksize=CHUNK_ITEMS))
+        return list(self._pool.map(functions.burn, items, chunksize=CHUNK_ITEMS))
 
 
 class Loky(ProcessPool):

@@ -11,8 +11,8 @@ import sys
 import traceback
 from typing import Any
 
-from contenders import BY_NAME
-from processes import adopt_orphans
+from perf.support.contenders import BY_NAME
+from perf.support.processes import adopt_orphans
 
 ERROR_TEXT_MAX = 4000  # an answer must fit into the pipe, which is read only after we have ended
 

@@ -21,11 +21,12 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from contenders import ALWAYS, BY_NAME, PEERS, Contender
-from processes import adopt_orphans, end_descendants
-from table import print_table, rotated
+from perf.support.contenders import ALWAYS, BY_NAME, PEERS, Contender
+from perf.support.processes import adopt_orphans, end_descendants
+from perf.support.table import print_table, rotated
 
-HERE = pathlib.Path(__file__).resolve().parent
+ROOT = pathlib.Path(__file__).resolve().parents[2]
+DRIVER = pathlib.Path(__file__).with_name("driver.py")
 ROUNDS = 11
 QUICK_ROUNDS = 3
 TURN_S_MAX = 600.0
@@ -132,7 +133,7 @@ def take_turn(function: str, name: str, parameters: dict[str, Any]) -> dict[str,
         tempfile.TemporaryFile() as output,
     ):
         order = {
-            "module": pathlib.Path(sys.argv[0]).stem,
+            "module": sys.modules["__main__"].__spec__.name,
             "function": function,
             "contender": name,
             "parameters": parameters,
@@ -140,7 +141,7 @@ def take_turn(function: str, name: str, parameters: dict[str, Any]) -> dict[str,
             "pipe": writer,
         }
         driver = subprocess.Popen(
-            [sys.executable, str(HERE / "driver.py"), json.dumps(order)],
+            [sys.executable, str(DRIVER), json.dumps(order)],
             pass_fds=[writer],
             stdin=subprocess.DEVNULL,
             stdout=output,
@@ -164,8 +165,9 @@ def take_turn(function: str, name: str, parameters: dict[str, Any]) -> dict[str,
 
 
 def _environment() -> dict[str, str]:
-    """Return a contender's variables: it finds what is here, and compiles a module once, as where people work."""
-    path = os.pathsep.join([str(HERE), *filter(None, [os.environ.get("PYTHONPATH")])])
+    """Return the environment of a turn, in which workers can import `perf` and bytecode is cached as usual."""
+    # The clone comes last, so that PYTHONPATH can select another checkout of zmesh.
+    path = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(ROOT)]))
     variables = {**os.environ, "PYTHONPATH": path}
     variables.pop("PYTHONDONTWRITEBYTECODE", None)
     return variables

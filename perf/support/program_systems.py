@@ -7,7 +7,7 @@ import uuid
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from perf import beside_ray
+from perf.support.clusters import CLUSTERS
 
 WORKERS = 2  # in all
 OPT_IN = "Opt-in:"  # starts the title of a row in which only zmesh leaves its defaults
@@ -66,7 +66,7 @@ def start(system: str, hosts: int) -> Iterator[Any]:
     api = importlib.import_module(system)
     importlib.import_module(f"{system}.dag")
     if hosts > 1:
-        cluster = getattr(beside_ray, f"{system}_cluster")(hosts, WORKERS // hosts, STORE_BYTES)
+        cluster = CLUSTERS[system](hosts, WORKERS // hosts, STORE_BYTES)
     else:
         quiet = {"include_dashboard": False, "logging_level": "ERROR"} if system == "ray" else {}
         cluster = api.init("local", num_cpus=WORKERS, object_store_memory=STORE_BYTES, **quiet)

@@ -78,7 +78,7 @@ def get_memory_with(array: Any) -> tuple[int, int, int, float]:
 
 
 def _private_memory() -> tuple[int, int]:
-    from processes import memory_of
+    from perf.support.processes import memory_of
 
     told = memory_of(os.getpid())
     return told["Anonymous"], told["Private_Dirty"]

@@ -1,4 +1,4 @@
-"""One training, until it is solved, by zmesh, Stable-Baselines3 or RLlib. `perf/learning.py` runs it and compares.
+"""One training, until it is solved, by zmesh, Stable-Baselines3 or RLlib. `perf/benchmarks/learning.py` runs it and compares.
 
 Arguments: the library ("zmesh", "sb3" or "rllib"), the task, the seed. After every few steps it prints
 `curve [CPU seconds, steps, mean return]`; the seconds are those of all its processes, from their start.
@@ -14,7 +14,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import gymnasium
-from processes import cpu_seconds, descendants_of
+
+from perf.support.processes import cpu_seconds, descendants_of
 
 
 @dataclass(frozen=True)

@@ -18,7 +18,8 @@ from unittest import mock
 
 import numpy as np
 
-from perf import program_systems, task_bench
+from perf.support import program_systems
+from perf.workloads import task_bench
 
 REPEATS = 3  # timed runs after one warm-up
 REPEATS_S = 1.5  # no further run starts after this time

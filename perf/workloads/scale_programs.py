@@ -1,4 +1,4 @@
-"""The programs that perf/scale.py runs on a mesh: `python scale_programs.py NAME ARGUMENT...` prints a line of JSON."""
+"""The programs that perf/benchmarks/scale.py runs on a mesh: `python scale_programs.py NAME ARGUMENT...` prints a line of JSON."""
 
 import json
 import os

@@ -149,7 +149,12 @@ def main(name: str, port: int, workers: int) -> None:
         import uvicorn
 
         uvicorn.run(
-            "perf.serving_apps:plain", port=port, workers=workers, log_level="error", access_log=False, loop="asyncio"
+            "perf.workloads.serving_apps:plain",
+            port=port,
+            workers=workers,
+            log_level="error",
+            access_log=False,
+            loop="asyncio",
         )
     elif name == SERVED:
         from zmesh import serve as ours

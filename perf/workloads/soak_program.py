@@ -1,4 +1,4 @@
-"""What a program of perf/soak.py does, at random: everything that makes, passes, keeps or loses an object."""
+"""What a program of perf/stress/soak.py does, at random: everything that makes, passes, keeps or loses an object."""
 
 import contextlib
 import gc

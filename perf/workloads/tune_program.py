@@ -1,6 +1,6 @@
 """One search, timed, by zmesh or by Ray: only the import differs, but for "values", which Ray does with files.
 
-`perf/tune.py` runs it and compares.
+`perf/benchmarks/tune.py` runs it and compares.
 
 Arguments: the library ("zmesh" or "ray"; "optuna", "loop" or "copy" for the same work without one), what to search,
 how many trials. It prints {figure: number}.

@@ -1,0 +1,1 @@
+"""Stress tests, which inject faults and check for wrong results and leaks."""

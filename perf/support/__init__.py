@@ -1,0 +1,1 @@
+"""Code that benchmarks share: starting libraries, measuring processes and printing tables."""

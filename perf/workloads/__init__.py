@@ -1,0 +1,1 @@
+"""The programs and functions that benchmarks and stress tests run."""
