@@ -1,6 +1,6 @@
-"""Runs the benchmarks of docs/reference/performance.md, and writes their tables, the chart and the README's table. Needs root.
+"""Runs the benchmarks of docs/reference/performance.md, and rewrites its tables, its chart and the README's table.
 
-    python -m perf.report [--section TITLE ...] [--resume]
+    python -m perf.report [--section TITLE ...] [--resume]      needs root
 
 The page is the list of benchmarks: the commands in each console block under "Results" fill the table below that block.
 Each runs in a network namespace that has only a loopback interface, because Ray probes outside addresses.
@@ -24,7 +24,9 @@ import psutil
 from perf.support.table import LEAD, OURS, ROUNDS_MIN, markdown, with_spread
 
 ROOT = Path(__file__).resolve().parent.parent
-PAGE, README, CHART = ROOT / "docs/reference/performance.md", ROOT / "README.md", ROOT / "docs/pictures/performance.png"
+PAGE = ROOT / "docs/reference/performance.md"
+README = ROOT / "README.md"
+CHART = ROOT / "docs/pictures/performance.png"
 OUTPUTS = ROOT / "build/benchmarks"
 BENCHMARK = re.compile(r"^```console\n(?P<commands>(?:\$ .*\n)+)```\n(?:\n(?:\|.*\n)+)?", re.MULTILINE)
 SECTION = re.compile(r"^### (?P<title>.*)\n(?:\nMeasured on (?:.+\n)+)?(?P<text>(?:(?!### ).*\n)+)", re.MULTILINE)

@@ -1,4 +1,4 @@
-"""Make the pictures of docs/libraries/rl.md: `python -m docs.pictures.rl` in the root of the clone, for some examples or for all.
+"""Draws some or all pictures of docs/libraries/rl.md: `python -m docs.pictures.rl` in the root of the clone.
 
 They are what the examples leave; that takes some minutes. Needs the `rl`, `rl-show`, `serve` and `tune` extras,
 and box2d. The curves of all algorithms are drawn by perf/benchmarks/learning.py.

@@ -1,10 +1,9 @@
-"""What does a call of an actor's method cost, and a stream's item, and an actor?
+"""Measures actor calls, streams from actors, and actor creation.
 
-Three questions. Calls: one after the other, many at once to a plain actor and to one of `async def` methods, and from
-two tasks to two actors. The raw echo is the yardstick of a call: 64 bytes from a ROUTER to a DEALER in another process
-and back, over ipc. Streams: what an actor yields, item by item. Actors: made all at once, and each has answered one
-call when the clock stops; their memory is what the processes of the contender use then, in all, by PSS. Who takes
-minutes for a thousand makes fewer.
+Calls are sequential, pipelined to a synchronous or an async actor, or sent from two tasks to two actors. The reference
+is a raw echo of 64 bytes between a ROUTER and a DEALER in another process, over ipc. Streams are read item by item.
+Actors are created all at once, and the clock stops when each has replied to one call; their memory is the total PSS of
+the library's processes at that time. Libraries that need minutes for a thousand actors create fewer.
 """
 
 import importlib

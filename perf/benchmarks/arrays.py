@@ -1,9 +1,8 @@
-"""What does it cost to hand a large array to tasks?
+"""Measures the cost of passing a large array to tasks.
 
-Two questions. The time to put 64 MB and let 8 tasks read one item of each page, after a first time that is not
-counted, and the put alone as a share of what memcpy into touched pages needs. And how much private memory a worker
-gains while a task has an array of 1 GB in its hands: nothing, if it sees the memory of the store itself.
-Peers without a store are handed the array by value, with each task.
+The first part puts 64 MB and has 8 tasks read one item of each page, after a warm-up. It also compares the put alone
+with a memcpy into resident pages. The second part measures the private memory that a worker gains while its task holds
+an array of 1 GB, which is zero if it maps the store. Peers without a store get the array by value, with each task.
 """
 
 import os

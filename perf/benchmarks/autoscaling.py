@@ -1,6 +1,6 @@
-"""How soon does a mesh grow, and go on when something dies? Prints a table; each figure is the median of the rounds.
+"""Measures the latency of scaling up and of failover, and prints the medians over the rounds.
 
-Three nodes of this machine stand for hosts. The start command of the pool only notes when it ran.
+Three nodes on this machine act as hosts. The pool's start command only records when it ran.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""An array of 256 MB from one host to one other, and to seven, over links of 40 MB/s; the same with Dask, where it is.
+"""Sends an array of 256 MB to one host and to seven over links of 40 MB/s, with zmesh and optionally Dask.
 
     python -m perf.benchmarks.broadcast [--rounds N] [--bytes N] [--peers PYTHON]
 

@@ -1,8 +1,8 @@
-"""What does it cost to get, to read and to change an array of 100 MB, and how much memory do its readers take?
+"""Measures getting, reading and changing an array of 100 MB, and the memory of its readers.
 
-Arrays are mapped copy-on-write: pages that are only read are shared, those that are written become private. Beside it
-what a plain copy of the array costs, which is what everybody would make who gets read-only arrays. Medians of some
-rounds; memory as the sum of the readers' PSS, which divides shared pages among those who map them.
+Arrays are mapped copy-on-write: pages stay shared until they are written. The reference is a plain copy, which a
+program would need if arrays were read-only. Times are medians. Memory is the sum of the readers' PSS, which divides a
+shared page among the processes that map it.
 
     python -m perf.benchmarks.copy_on_write [--megabytes 100] [--rounds 11] [--readers 8]
 """

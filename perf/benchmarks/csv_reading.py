@@ -1,4 +1,4 @@
-"""What does reading a clean CSV file cost, beside an earlier zmesh, polars and DuckDB? Prints a table.
+"""Compares reading a clean CSV file with polars, DuckDB and an earlier zmesh.
 
 Each engine takes turns in a fresh interpreter, in rotated order, and warms up on a small file. Every measurement opens
 the file anew, so detection is included. The table has the medians of seconds, or with --show of CPU seconds of all

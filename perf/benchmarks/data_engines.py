@@ -1,8 +1,8 @@
-"""How fast are datasets beside Ray Data, polars and DuckDB, from ten rows to millions? Prints a table.
+"""Compares datasets with Ray Data, polars and DuckDB, from ten rows to millions.
 
-Each engine has turns in a fresh interpreter, in rotated order. Each piece of work runs once to warm up, then again,
-which counts. All engines must find the same. Medians over the rounds
-are shown. DuckDB runs if it is installed. Ray lies in an environment of its own:
+The engines take turns in rotated order, each in a fresh interpreter. Each query runs once to warm up and is then timed.
+All engines must give the same result. The table has the medians over the rounds. DuckDB runs if it is installed. Ray
+can be in a separate environment:
 
     python -m venv /tmp/ray && /tmp/ray/bin/pip install 'ray[data]' polars
     python -m perf.benchmarks.data_engines --ray /tmp/ray/bin/python

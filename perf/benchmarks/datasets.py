@@ -1,11 +1,11 @@
-"""How much memory do datasets take that are many times as large as the store?
+"""Measures the memory of datasets that are many times larger than the store.
 
-Reads files, maps them, sorts, joins and writes, in that order, and shows the greatest memory of all processes in each
-part: what is private to them, and what lies in the store. Prints a table, and checks the rows at the end.
+Reads, maps, sorts, joins and writes, and then checks the rows. For each stage, it prints the peak private memory of all
+processes and the peak use of the store.
 
-    python -m perf.benchmarks.datasets                     # a store of 64 MiB, and ten times as much data
+    python -m perf.benchmarks.datasets                      # a store of 64 MiB, and ten times as much data
     python -m perf.benchmarks.datasets --store 1024 --times 4
-    python -m perf.benchmarks.datasets --times 16 --kill 5 # instead: how much longer is a sort of 1 GiB if a node dies?
+    python -m perf.benchmarks.datasets --times 16 --kill 5  # the delay of a 1 GiB sort if a node dies
 """
 
 import argparse

@@ -1,6 +1,6 @@
-"""What do actors that step environments cost, and when do they pay? Needs the extra `rl` and stable-baselines3.
+"""Measures the overhead and speed-up of actors that step RL environments.
 
-python -m perf.benchmarks.env_runners
+Needs the extra `rl` and stable-baselines3.
 """
 
 import os

@@ -1,12 +1,11 @@
-"""What another host costs: a no-op task there and here, tasks a second, 1 GB from host to host, an idle node.
+"""Measures task latency, throughput, a 1 GB transfer and idle nodes on two hosts. Needs root.
 
     python -m perf.benchmarks.hosts [--rounds N] [--peers PYTHON]
 
-Two hosts are network namespaces of this machine, joined by a bridge (tests/hosts/namespaces.py), which it needs the
-right to make. In the same run, between the same namespaces: a raw DEALER/ROUTER echo with CURVE, and a plain pyzmq
-transfer of 1 GB in chunks of 1 MiB with the same security. Bytes are random, so that nothing is gained by compressing
-them. `--peers` names an interpreter that can import distributed
-and ray, which are then asked the same (hosts_peers.py). Prints medians.
+The hosts are network namespaces joined by a bridge (tests/hosts/namespaces.py). Two references run between the same
+namespaces, both with CURVE: a raw DEALER/ROUTER echo, and a plain pyzmq transfer of 1 GB in chunks of 1 MiB. The data
+is random, so compression gains nothing. `--peers` names an interpreter with distributed and ray, which then run
+perf/workloads/hosts_peers.py. Prints medians.
 """
 
 import argparse

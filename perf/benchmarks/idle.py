@@ -1,6 +1,7 @@
-"""How quiet is a mesh that has nothing to do?
+"""Measures the activity of an idle mesh.
 
-Context switches, voluntary and not, and processor time of all its processes in 10 s, after some work and a rest.
+Counts the voluntary and involuntary context switches and the CPU time of all its processes for 10 s, after some work
+and a pause.
 """
 
 import os

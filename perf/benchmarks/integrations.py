@@ -1,4 +1,4 @@
-"""How fast is zmesh behind interfaces that others have: executors, joblib and dask, beside what usually stands there?
+"""Compares zmesh with the usual backends of `concurrent.futures`, joblib and dask.
 
 Each turn is a fresh interpreter with two workers, which warms up first. All take turns in each round; a ratio is taken
 within a round, and the median over the rounds is shown.

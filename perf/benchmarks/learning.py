@@ -1,7 +1,7 @@
-"""Does each algorithm learn its task on every seed, and what does that cost beside others? Prints and draws it.
+"""Checks that each RL algorithm solves its task with every seed, and compares its cost with other libraries.
 
-Each run is a program of its own (`learning_program.py`), one after the other. zmesh has its defaults only, the others
-what their makers found best for the task. Exits with 1 if zmesh does not solve a task.
+The runs are sequential, each in its own process (perf/workloads/learning_program.py). zmesh uses its defaults, and the
+others the hyperparameters that their authors recommend. Exits with 1 if zmesh does not solve a task.
 
     python -m perf.benchmarks.learning --pictures docs/pictures
     python -m perf.benchmarks.learning --only pole --others 1 --ray /tmp/ray/bin/python

@@ -1,4 +1,4 @@
-"""How much of two cores does a map over many tiny items use?
+"""Measures how efficiently a map over many tiny items uses two cores.
 
 100,000 items of 10 µs: a loop whose length is calibrated once. The ideal is half of what the same loop takes in the
 driver alone, measured in the same turn. The driver needs some of the two cores too, so 100 % cannot be reached.

@@ -1,8 +1,9 @@
-"""How fast a mesh agrees, what its gossip costs, and how often it is wrong: the simulator at 10 to 10,000 nodes.
+"""Measures the convergence time, traffic and false positives of gossip with 10 to 10,000 simulated nodes.
 
     python -m perf.benchmarks.membership [--large]
 
-Virtual time: the real cores of zmesh/_core/members/membership.py, delays of 0.2-1 ms, no loss unless said.
+The real state machines of zmesh/_core/members/ run in virtual time, with delays of 0.2-1 ms and, unless stated
+otherwise, no packet loss.
 """
 
 import argparse

@@ -1,6 +1,6 @@
-"""What does watching cost, and how soon does it know? Prints a table; each figure is the median of the rounds.
+"""Measures the overhead and latency of monitoring, and prints the medians over the rounds.
 
-The cost of a record is processor time of one thread, and the least of many tries: other programs disturb it little.
+The cost of a record is the minimum CPU time of one thread over many tries, so other programs barely affect it.
 """
 
 import argparse

@@ -1,8 +1,8 @@
-"""What do many objects at once cost: as arguments of one task, as results of one, in one get, in a loop of waits?
+"""Measures many objects at once: as arguments or results of one task, in one `get`, and in a loop of `wait`.
 
-The objects are numbers, so nothing but the counting costs anything. Ray names these as the limits it was tested to:
-10,000 arguments, 3,000 results, 10,000 in one get. A second question: one wait for so many objects that are all there,
-and puts of a number and of an array, whose object goes before the next is put.
+The objects are numbers, so only the bookkeeping is measured. The counts are Ray's published limits: 10,000 arguments,
+3,000 results and 10,000 refs in one `get`. A second part times one `wait` for many ready objects, and `put` of a number
+and of an array, each of which is freed before the next.
 """
 
 import importlib

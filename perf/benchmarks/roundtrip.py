@@ -1,9 +1,8 @@
-"""How long does one no-op task take, from `f.remote()` to its result?
+"""Measures the latency of a no-op task, from `f.remote()` to its result.
 
-The raw echo is the yardstick: 64 bytes from a ROUTER to a DEALER in another process and back, over ipc. It sleeps in
-each of its waits; zmesh looks for a moment before it sleeps, so it may be faster. With `--busy N` so many endless loops
-want the CPUs, too: each in a session of its own, or with `--together` in that of the program. Linux shares the CPUs
-between sessions first.
+The reference is a raw echo of 64 bytes between a ROUTER and a DEALER in another process, over ipc. It sleeps in every
+wait, whereas zmesh polls briefly first and may therefore be faster. `--busy N` adds N busy loops, each in its own
+session, or with `--together` in that of the program. Linux divides the CPUs between sessions first.
 """
 
 import dataclasses

@@ -1,10 +1,10 @@
-"""What a large mesh does, with real nodes in network namespaces of this machine. Needs root.
+"""Measures a large mesh of real nodes in network namespaces of this machine. Needs root.
 
     python -m perf.benchmarks.scale [--hosts 64]           membership and scheduling
     python -m perf.benchmarks.scale --only join --hosts 128
     python -m perf.benchmarks.scale --only driver          no-op tasks on one remote host and on eight
     python -m perf.benchmarks.scale --only delay           two hosts with a round trip of 20 and of 80 ms
-    python -m perf.benchmarks.scale --only serve           CPU time and traffic of starting eight replicas on 8 to 32 hosts
+    python -m perf.benchmarks.scale --only serve           the cost of starting eight replicas on 8 to 32 hosts
     python -m perf.benchmarks.scale --only libraries       the same for Tune, jobs, a shuffle and the dashboard
     python -m perf.benchmarks.scale --only envelope        the limits that Ray publishes, as far as memory allows
 

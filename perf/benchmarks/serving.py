@@ -1,11 +1,11 @@
-"""What does a request cost? `zmesh.serve` and Ray Serve beside plain uvicorn, with the same handlers. Prints a table.
+"""Compares `zmesh.serve` with Ray Serve and plain uvicorn, using the same handlers.
 
     python -m perf.benchmarks.serving                              # needs wrk, uvicorn and starlette
     python -m perf.benchmarks.serving --ray /tmp/ray/bin/python    # an environment with ray[serve]
 
-Each round measures all contenders in turn, in another order. A ratio is taken within a round, and the median over the
-rounds is printed. In "two deployments" the one that answers asks another one; "model" is a product with 1024 x 1024
-numbers, for many requests together where that is possible; "stream" has 100 pieces.
+The servers take turns in rotated order. The lead is the median of the ratios within each round. In "two deployments",
+the ingress calls a second deployment. "Model" multiplies by a 1024 x 1024 matrix, in batches where the server supports
+them. "Stream" sends 100 chunks.
 """
 
 import argparse

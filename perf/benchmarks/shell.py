@@ -1,6 +1,6 @@
-"""How fast is `zmesh map` beside GNU parallel and xargs? Prints a table; each round runs all, one after the other.
+"""Compares `zmesh map` with GNU parallel and xargs.
 
-A ratio is taken within a round, and the median over the rounds is shown. The node is one of this script alone.
+The commands take turns, and the lead is the median of the ratios within each round. The benchmark starts its own node.
 """
 
 import argparse

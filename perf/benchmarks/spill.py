@@ -1,8 +1,8 @@
-"""What does work larger than the store cost, beside plain files of the same bytes?
+"""Compares spilling with writing and reading the same bytes as plain files.
 
-Puts three times the store in arrays of 8 MB and gets them back, each once, and writes and reads the same bytes with
-plain files in the same directory. Megabytes a second, the median of the rounds. Page cache included in both: what is
-measured is what a program sees, not the disk.
+Puts three times the store's capacity in arrays of 8 MB, and gets each back once. The plain files are in the same
+directory. Figures are the median MB/s over the rounds. Both use the page cache, so they show the speed that a program
+sees and not that of the disk.
 
     python -m perf.benchmarks.spill [--store-mb 512] [--rounds 5] [--directory DIR] [--compression lz4]
 """

@@ -1,4 +1,4 @@
-"""How long until the first result, and how much memory do idle workers take?
+"""Measures the time to the first result, and the memory of idle workers.
 
 The import is that of a fresh interpreter, less one that imports nothing. The first result is from starting to the
 result of a first no-op task; what an import left for later counts here. Memory is the proportional set size (PSS:

@@ -1,4 +1,4 @@
-"""How many no-op tasks a second does one driver get through, and what does a queued task cost it in memory?
+"""Measures the no-op tasks per second of one driver, and its memory for each queued task.
 
 Each task takes a small number, is submitted singly and its result is fetched; the clock runs from the first submit to
 the last result. With --queued N the workers are held up while N tasks are queued, then released: the driver's

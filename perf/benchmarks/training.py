@@ -1,4 +1,4 @@
-"""How long until two ranks train, and what does a report cost? zmesh beside torchrun and Ray. Prints a table.
+"""Compares the start-up and reporting overhead of two training ranks with torchrun and Ray Train.
 
 Each round runs all contenders in turn, each as a program of its own, with the same loop. A ratio is taken within a
 round, and the median over the rounds is shown. Needs torch; Ray is skipped if it is missing.

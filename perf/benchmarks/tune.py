@@ -1,7 +1,7 @@
-"""How fast are searches beside Ray Tune, and beside the same work without a search? Prints a table.
+"""Compares searches with Ray Tune, and with the same work done without a tuner.
 
-Each round runs all, in turns. A ratio is taken within a round, and the median over the rounds is shown. Ray lies in an
-environment of its own:
+The libraries take turns, and the lead is the median of the ratios within each round. Ray can be in a separate
+environment:
 
     python -m venv /tmp/ray && /tmp/ray/bin/pip install 'ray[tune]' optuna
     python -m perf.benchmarks.tune --ray /tmp/ray/bin/python

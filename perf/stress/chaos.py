@@ -1,12 +1,12 @@
-"""Do four hosts hold what is promised while everything fails? Programs check each result; in the end nothing may stay.
+"""Injects random faults into four hosts, and checks for wrong results and leaks.
 
     python -m perf.stress.chaos --minutes 10 --seed 1
     python -m perf.stress.chaos --minutes 2 --faults loss,cut      # only these; --help names all
 
-Each host (tests/hosts/namespaces.py) has a node and a program of perf/workloads/soak_program.py, and one runs `zmesh map`.
-Meanwhile hosts, their network and their disks fail at random, several at a time. What docs/operations/fault-tolerance.md promises
-must hold: no node is gone that was not killed, only the death of its node ends a program, results are right, and in the
-end nothing is left on any host. The seed fixes which faults come in which order, not what they hit.
+Each host (tests/hosts/namespaces.py) runs a node and perf/workloads/soak_program.py, and one runs `zmesh map`. Hosts,
+the network and disks fail at random, several at a time. The guarantees of docs/operations/fault-tolerance.md must hold:
+a node exits only if it is killed, a program fails only if its node dies, results are correct, and nothing is left on
+any host. The seed determines the sequence of faults, but not the work that they interrupt.
 """
 
 import argparse

@@ -1,12 +1,12 @@
-"""Does anything stay? Puts, nested refs, tasks, actors, closures, kills by the ten thousand; then every table is read.
+"""Checks for leaks after many thousands of puts, nested refs, tasks, actors, closures and kills.
 
     python -m perf.stress.soak --puts 100000
     python -m perf.stress.soak --puts 100000 --nodes 3
 
-Programs share a mesh: one that lives to the end, and others beside it that are killed as they work, as are workers,
-actors, and all nodes but that of the first; those are replaced. When the first has dropped all it had, no process may
-keep more than at the start, in any table it has (_runtime/node/table_sizes.py); when it has left, the stores are empty,
-and no node that was not killed has crashed. Prints what was done, how long it took, and what stayed.
+Several programs share a mesh. The main program runs to the end. The others are killed and replaced as they work, as are
+workers, actors and all nodes except that of the main program. Once it has dropped its references, no table of any
+process may be larger than at the start (_runtime/node/table_sizes.py). After it disconnects, the stores must be empty,
+and no node may have crashed by itself. Prints the operations, their duration and any leaks.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""The libraries that are measured: zmesh, the floor (a raw echo), and the peers, each with two workers.
+"""Adapters for the measured libraries: zmesh, a raw ZeroMQ echo and the peers, each with two workers.
 
 A contender lives in a driver process of its own (driver.py) and for one measurement; nothing heavy is imported before
 `load`. Settings are those that favour the peer: no dashboard, no log forwarding, no memory limit.

@@ -1,7 +1,7 @@
-"""The process that drives one contender through one measurement; harness.py starts it anew each time.
+"""The process that runs one measurement of one library. harness.py starts a new one for each turn.
 
-The only argument is JSON: which contender, which function of which script, with what parameters, a directory for
-files, and the descriptor of the pipe that takes the answer: {"figures": {name: number}} or {"error": text}.
+Its only argument is a JSON object with the library, the module and function to call, the parameters, a scratch
+directory, and the descriptor of a pipe for the result: {"figures": {name: number}} or {"error": message}.
 """
 
 import importlib

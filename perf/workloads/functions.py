@@ -1,7 +1,7 @@
-"""The functions that contenders run in their workers: importable by name everywhere, and the same for everybody.
+"""The functions that all libraries run in their workers.
 
-Whoever drives puts this directory on PYTHONPATH (harness.py does). What one question needs is imported inside its
-function, so that the others measure workers without it.
+Workers import this module through the PYTHONPATH that the harness sets. Each function imports what it needs itself, so
+that other benchmarks measure workers without those modules.
 """
 
 import importlib

@@ -1,4 +1,4 @@
-"""The questions of hosts.py, put to Dask and Ray: a no-op task on another host, tasks a second, 1 GB between hosts.
+"""The measurements of perf/benchmarks/hosts.py for Dask and Ray: task latency, throughput and a 1 GB transfer.
 
 Each runs with what serves it best: head or scheduler and client on the first host, one worker of one CPU on the other.
 Neither encrypts or authenticates here; zmesh does.

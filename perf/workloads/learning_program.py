@@ -1,4 +1,4 @@
-"""One training, until it is solved, by zmesh, Stable-Baselines3 or RLlib. `perf/benchmarks/learning.py` runs it and compares.
+"""Trains with zmesh, Stable-Baselines3 or RLlib until the task is solved. perf/benchmarks/learning.py runs it.
 
 Arguments: the library ("zmesh", "sb3" or "rllib"), the task, the seed. After every few steps it prints
 `curve [CPU seconds, steps, mean return]`; the seconds are those of all its processes, from their start.

@@ -1,4 +1,4 @@
-"""The programs of programs.py, which runs this file as a script, so that its definitions travel by value.
+"""The programs of perf/benchmarks/programs.py. This module runs as `__main__`, so they are pickled by value.
 
 Each program is a generator. It sets itself up, and yields the function to time and the result that this must return.
 `api` has the names of Ray.

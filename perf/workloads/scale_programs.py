@@ -1,4 +1,4 @@
-"""The programs that perf/benchmarks/scale.py runs on a mesh: `python scale_programs.py NAME ARGUMENT...` prints a line of JSON."""
+"""The programs of perf/benchmarks/scale.py. `python scale_programs.py NAME ARGUMENT...` prints a line of JSON."""
 
 import json
 import os

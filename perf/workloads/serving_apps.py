@@ -1,4 +1,4 @@
-"""What `serving.py` serves: the same deployments by `zmesh.serve` and Ray Serve, and their handlers by uvicorn."""
+"""The deployments of perf/benchmarks/serving.py for zmesh and Ray Serve, and the same handlers for uvicorn."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""What a program of perf/stress/soak.py does, at random: everything that makes, passes, keeps or loses an object."""
+"""The program of the stress tests, which randomly creates, passes, keeps and drops objects."""
 
 import contextlib
 import gc

@@ -1,4 +1,4 @@
-"""One search, timed, by zmesh or by Ray: only the import differs, but for "values", which Ray does with files.
+"""Times one search with zmesh or Ray. Only the import differs, except in "values", for which Ray uses files.
 
 `perf/benchmarks/tune.py` runs it and compares.
 
