@@ -1,7 +1,7 @@
-"""How Sphinx makes a site of the Markdown pages and the docstrings: `python -m sphinx -c docs . build/site`.
+"""Sphinx configuration. Build the site with `python -m sphinx -c docs . build/site`.
 
-The pages are those that one reads in the repository, so their links work in both places. docs/index.md has their order,
-docs/reference/api/*.md the names whose docstrings are shown.
+The site uses the repository's Markdown pages, so their links must work in both places. docs/index.md sets their order,
+and the pages in docs/reference/api/ list the names whose docstrings are shown.
 """
 
 import re

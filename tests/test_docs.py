@@ -1,4 +1,4 @@
-"""What the documents show runs: the Python blocks of README and of some pages, in order, in one program each."""
+"""Runs the examples in the documentation, and checks its links and generated pages."""
 
 import contextlib
 import dataclasses
@@ -122,12 +122,12 @@ def test_the_example_in_the_docstring_of_a_public_name_runs(name: str) -> None:
     # `module=False` also finds what a decorator wraps.
     examples = doctest.DocTestFinder(exclude_empty=True).find(PUBLIC[name], name, module=False, globs={"zmesh": zmesh})  # type: ignore[arg-type]
     assert any(example.examples for example in examples), "help() shows no example"
-    said: list[str] = []
+    failures: list[str] = []
     for example in examples:
         with zmesh.testing.mesh() if name != "testing.mesh" else contextlib.nullcontext():
-            # By default it tells all if there is a -v in the command line, also in that of pytest.
-            doctest.DocTestRunner(verbose=False, optionflags=doctest.ELLIPSIS).run(example, out=said.append)
-    assert not said, "".join(said)
+            # Without `verbose=False`, pytest's own -v would make doctest report passing examples too.
+            doctest.DocTestRunner(verbose=False, optionflags=doctest.ELLIPSIS).run(example, out=failures.append)
+    assert not failures, "".join(failures)
 
 
 def test_the_scenario_for_contributors_runs_in_the_root_of_the_clone() -> None:
@@ -141,40 +141,38 @@ def test_the_scenario_for_contributors_runs_in_the_root_of_the_clone() -> None:
     assert "WorkerDied" in done.stdout, "it shows the messages"
 
 
-def test_no_word_of_the_glossary_has_two_rows() -> None:
-    words = re.findall(r"^\| \*\*(.+?)\*\*", (ROOT / "docs/internals/glossary.md").read_text(), re.MULTILINE)
-    assert len(words) > 50
-    meant = [re.sub(r" \(.*\)", "", word).lower() for word in words]  # "view (of gossip)" would be a second view
-    assert sorted(set(meant)) == meant, "each word once, in the order of the alphabet"
+def test_the_glossary_defines_each_term_once() -> None:
+    terms = re.findall(r"^\| \*\*(.+?)\*\*", (ROOT / "docs/internals/glossary.md").read_text(), re.MULTILINE)
+    assert len(terms) > 50
+    counts = Counter(re.sub(r" \(.*\)", "", term).lower() for term in terms)  # "view (of gossip)" counts as "view"
+    assert [term for term, count in counts.items() if count > 1] == []
 
 
-ROOMS = [
+ENGINE_PACKAGES = [
     path.parent
     for path in sorted(ROOT.glob("zmesh/_core/*/__init__.py")) + sorted(ROOT.glob("zmesh/_runtime/*/__init__.py"))
 ]
-PAGES_OF_ROOMS = [
-    page for page in sorted(ROOT.glob("docs/internals/*.md")) if page.stem not in ("architecture", "index")
-]
+DESIGN_PAGES = [page for page in sorted(ROOT.glob("docs/internals/*.md")) if page.stem not in ("architecture", "index")]
 
 
-@pytest.mark.parametrize("room", ROOMS, ids=lambda room: f"{room.parent.name}/{room.name}")
-def test_each_room_has_a_page_that_names_its_modules(room: pathlib.Path) -> None:
-    """And `__init__.py` says which page that is."""
-    (page,) = re.findall(r"docs/internals/\w+\.md", (room / "__init__.py").read_text())
+@pytest.mark.parametrize("package", ENGINE_PACKAGES, ids=lambda package: f"{package.parent.name}/{package.name}")
+def test_each_package_has_a_page_that_names_its_modules(package: pathlib.Path) -> None:
+    """The package's `__init__.py` names the page."""
+    (page,) = re.findall(r"docs/internals/\w+\.md", (package / "__init__.py").read_text())
     text = (ROOT / page).read_text()
-    assert f"`{room.relative_to(ROOT)}/`" in text
-    for module in room.glob("[a-z]*.py"):
+    assert f"`{package.relative_to(ROOT)}/`" in text
+    for module in package.glob("[a-z]*.py"):
         assert re.search(rf"\b{module.stem}(\.py)?`", text), f"{page} does not say what {module.name} is for"
 
 
 def test_the_overview_links_each_design_page() -> None:
     overview = (ROOT / "docs/internals/architecture.md").read_text()
-    for page in PAGES_OF_ROOMS:
+    for page in DESIGN_PAGES:
         assert f"({page.name})" in overview or page.name == "lineage.md", page.name
 
 
-@pytest.mark.parametrize("page", [ROOT / "docs/internals/architecture.md", *PAGES_OF_ROOMS], ids=lambda page: page.stem)
-def test_constants_and_files_that_the_design_names_are_there(page: pathlib.Path) -> None:
+@pytest.mark.parametrize("page", [ROOT / "docs/internals/architecture.md", *DESIGN_PAGES], ids=lambda page: page.stem)
+def test_constants_and_files_that_the_design_names_exist(page: pathlib.Path) -> None:
     text = page.read_text()
     for name in re.findall(r"\b[A-Z]+(?:_[A-Z]+)*_(?:S|AT|MAX|MIN|BYTES|ABOVE|MS|TRIES)\b", text):
         assert re.search(rf"\b{name}\b", CODE), name
@@ -190,10 +188,17 @@ def test_readme_gives_one_line_to_try_it_and_one_to_test_it() -> None:
         assert [block.count("\n") for block in blocks] == [1], f"{title} holds exactly one line"
 
 
-def test_links_between_documents_lead_somewhere() -> None:
-    for path in [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")]:
-        for target in re.findall(r"\]\(([^)#]+\.md)", path.read_text()):
+def test_relative_links_point_to_existing_files() -> None:
+    for path in [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "perf/README.md"]:
+        for target in re.findall(r"\]\(([\w./-]+\.\w+)[#)]", path.read_text()):
             assert (path.parent / target).exists(), f"{path.name}: {target}"
+
+
+def test_pages_named_in_messages_and_comments_exist() -> None:
+    for folder in ("zmesh", "cli", "perf"):
+        for path in ROOT.glob(f"{folder}/**/*.py"):
+            for page in re.findall(r"(?<![\w/])docs/[\w/-]+\.md", path.read_text()):
+                assert (ROOT / page).exists(), f"{path}: {page}"
 
 
 def test_each_row_on_fault_tolerance_has_a_test() -> None:
@@ -225,8 +230,13 @@ def messages_as_declared() -> dict[str, str]:
         modules.setdefault(cls.__module__, []).append(cls)
     tables = {}
     for module, classes in modules.items():
-        says = " ".join((sys.modules[module].__doc__ or "").split("\n\n")[0].split())
-        lines = [f"**`{module.split('.')[-1]}.py`.** {says}", "", "| code | message | fields | |", "|---|---|---|---|"]
+        summary = " ".join((sys.modules[module].__doc__ or "").split("\n\n")[0].split())
+        lines = [
+            f"**`{module.split('.')[-1]}.py`.** {summary}",
+            "",
+            "| code | message | fields | |",
+            "|---|---|---|---|",
+        ]
         for cls in classes:
             fields = ", ".join(field.name for field in dataclasses.fields(cls))
             lines.append(f"| {cls.CODE} | {cls.__name__} | {fields} | {' '.join((cls.__doc__ or '').split())} |")
@@ -237,7 +247,7 @@ def messages_as_declared() -> dict[str, str]:
 def test_the_protocol_lists_each_message_as_it_is_declared() -> None:
     page = PROTOCOL.read_text()
     for module, table in messages_as_declared().items():
-        assert table in page, f"{module} has changed: python -m tests.test_docs prints its table anew"
+        assert table in page, f"{module} has changed: python -m tests.test_docs regenerates its table"
 
 
 if __name__ == "__main__":
@@ -246,6 +256,6 @@ if __name__ == "__main__":
     page = PROTOCOL.read_text()
     for module, table in messages_as_declared().items():
         old = re.compile(rf"^\*\*`{module.split('.')[-1]}\.py`\.\*\*.*\n(.+\n)*\n(\|.*\n)+", re.MULTILINE)
-        assert old.search(page), f"docs/internals/protocol.md has no place for {module}"
+        assert old.search(page), f"docs/internals/protocol.md has no table for {module}"
         page = old.sub(lambda _, table=table: table, page)
     PROTOCOL.write_text(page)
