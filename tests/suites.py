@@ -33,11 +33,11 @@ LIBRARIES = {
     "shell": (
         "cli/map/",
         "docs/shell.md",
-        *(f"tests/cli/test_{one}" for one in ("map", "like_parallel", "shell_guide")),
+        *(f"tests/cli/test_{name}" for name in ("map", "like_parallel", "shell_guide")),
     ),
     "integrations": (
         *("zmesh/util/dask.py", "zmesh/util/joblib.py", "docs/integrations.md", "tests/hosts/test_integrations.py"),
-        *(f"tests/mesh/test_{one}.py" for one in ("dask", "joblib", "their_parallel")),
+        "tests/mesh/integrations/",
     ),
 }
 SUITES = LIBRARIES | {
@@ -60,11 +60,11 @@ SAMPLES = {
         "tests/core/tasks/",
         "tests/sim/test_streams.py",
         "tests/runtime/values/test_serialization.py",
-        "tests/mesh/test_map.py",
-        "tests/mesh/test_hosts.py::test_a_backlog_is_worked_off_by_all_nodes",
+        "tests/mesh/tasks/test_map.py",
+        "tests/mesh/cluster/test_hosts.py::test_a_backlog_is_worked_off_by_all_nodes",
         "tests/cli/test_cli.py::test_map_runs_a_command_for_each_line",
         "tests/jobs/test_jobs.py::test_run_follows_its_command",
-        "tests/mesh/test_joblib.py::test_results_come_as_a_list",
+        "tests/mesh/integrations/test_joblib.py::test_results_come_as_a_list",
         "tests/rl/test_training.py::test_actions_may_be_numbers",
         "tests/train/test_trainer.py::test_a_result_has_what_rank_0_reported",
         "tests/web/test_server.py::test_each_question_has_an_answer",
@@ -84,7 +84,7 @@ SAMPLES = {
         "tests/data/test_datasink.py::",
         "tests/jobs/test_jobs.py::test_run_follows_its_command",
         "tests/memo/test_calls.py::",
-        "tests/mesh/test_joblib.py::",
+        "tests/mesh/integrations/test_joblib.py::",
         "tests/options/test_catalog.py::",
         "tests/releases/test_memo_keys.py::test_the_results_of_a_release_are_found",
         "tests/releases/test_upgrades.py::test_a_mesh_is_upgraded",
@@ -118,14 +118,18 @@ SAMPLES = {
         "tests/runtime/store/test_client.py",
         "tests/runtime/values/",
         "tests/runtime/worker/",
-        "tests/mesh/test_lazy_imports.py",
-        "tests/mesh/test_script_variables.py::test_classes_behave_as_in_the_script",
-        "tests/mesh/test_script_variables.py::test_calls_see_what_the_script_would_when_they_are_submitted[0-",
-        *(
-            f"tests/mesh/test_{one}.py"
-            for one in ("actors", "async_actors", "asyncio", "interrupts", "map", "script", "tasks", "values")
-        ),
-        "tests/mesh/test_hosts.py::test_a_backlog_is_worked_off_by_all_nodes",
+        "tests/mesh/user_code/test_lazy_imports.py",
+        "tests/mesh/user_code/test_script_variables.py::test_classes_behave_as_in_the_script",
+        "tests/mesh/user_code/test_script_variables.py::test_calls_see_what_the_script_would_when_they_are_submitted[0-",
+        "tests/mesh/actors/test_actors.py",
+        "tests/mesh/actors/test_async_actors.py",
+        "tests/mesh/driver/test_interrupts.py",
+        "tests/mesh/objects/test_values.py",
+        "tests/mesh/tasks/test_asyncio.py",
+        "tests/mesh/tasks/test_map.py",
+        "tests/mesh/tasks/test_tasks.py",
+        "tests/mesh/user_code/test_script.py",
+        "tests/mesh/cluster/test_hosts.py::test_a_backlog_is_worked_off_by_all_nodes",
         "tests/cli/test_cli.py::test_map_runs_a_command_for_each_line",
         f"{GUIDE}[docs/quickstart.md]",
     ),
@@ -133,17 +137,24 @@ SAMPLES = {
     "posix": ("tests/portable/test_laptop.py", "tests/portable/test_system.py"),
     # With `core` and `smoke`: every area that has processes, for the emulation.
     "posix-all": (
-        *(f"tests/mesh/test_{one}.py" for one in ("guests", "hosts", "local", "objects", "output", "spill")),
-        *(f"tests/mesh/test_{one}.py" for one in ("forked_children", "start_variables", "watching")),
-        *(f"tests/serve/test_{one}.py" for one in ("draining", "handles", "http")),
-        *(f"tests/{one}/test_processes.py" for one in ("data", "train", "tune", "web")),
+        "tests/mesh/cluster/test_guests.py",
+        "tests/mesh/cluster/test_hosts.py",
+        "tests/mesh/driver/test_local.py",
+        "tests/mesh/monitoring/test_list_objects.py",
+        "tests/mesh/monitoring/test_output.py",
+        "tests/mesh/objects/test_spill.py",
+        "tests/mesh/driver/test_forked_children.py",
+        "tests/mesh/monitoring/test_watching.py",
+        "tests/mesh/runtime_env/test_start_variables.py",
+        *(f"tests/serve/test_{name}.py" for name in ("draining", "handles", "http")),
+        *(f"tests/{name}/test_processes.py" for name in ("data", "train", "tune", "web")),
         *("tests/cli/test_cli.py", "tests/jobs/test_jobs.py", "tests/rl/test_training.py"),
         "tests/cli/test_shell_guide.py",
     ),
 }
 
 # Skips that CI accepts. These files run the tests of other projects, which skip some of them by themselves.
-MAY_SKIP_TESTS = ("tests/mesh/test_their_executor.py::", "tests/mesh/test_their_parallel.py::")
+MAY_SKIP_TESTS = ("tests/mesh/util/test_executor_upstream.py::", "tests/mesh/integrations/test_joblib_upstream.py::")
 
 
 def suite_of(path):
@@ -154,7 +165,7 @@ def suite_of_item(item):
     path = item.nodeid.partition("::")[0]
     if path in SHARED:
         examples = re.findall(r'"(\w+\.py)"', inspect.getsource(item.function))
-        for subject in (*re.findall(r"docs/[\w-]+\.md", item.name), *(f"docs/examples/{one}" for one in examples)):
+        for subject in (*re.findall(r"docs/[\w-]+\.md", item.name), *(f"docs/examples/{name}" for name in examples)):
             for name, prefixes in LIBRARIES.items():
                 if subject.startswith(prefixes):
                     return name

@@ -18,7 +18,7 @@ import numpy as np
 import pytest
 
 import zmesh
-from tests.mesh.test_hosts import Nodes, nodes  # noqa: F401  # a fixture
+from tests.mesh.cluster.test_hosts import Nodes, nodes  # noqa: F401  # a fixture
 from tests.until import until
 from zmesh.exceptions import ActorError, OwnerDiedError
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy

@@ -11,7 +11,7 @@ import time
 import pytest
 
 import zmesh
-from tests.mesh.test_hosts import Nodes, nodes  # noqa: F401  # a fixture
+from tests.mesh.cluster.test_hosts import Nodes, nodes  # noqa: F401  # a fixture
 from tests.tune.test_hosts import kept_by_others
 from tests.until import until
 from zmesh import lifecycle, train

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 import zmesh.testing
-from tests.mesh.test_terminal import Window
+from tests.mesh.driver.test_terminal import Window
 from tests.tune.test_terminal import seen
 from zmesh import train, tune
 from zmesh.tune import progress

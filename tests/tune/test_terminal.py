@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.mesh.test_terminal import Window
+from tests.mesh.driver.test_terminal import Window
 
 PROGRAM = """
 import zmesh

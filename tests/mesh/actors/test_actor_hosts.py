@@ -13,7 +13,7 @@ import numpy
 import pytest
 
 import zmesh
-from tests.mesh.test_hosts import Nodes, mesh_of_three, nodes, three  # noqa: F401  # fixtures
+from tests.mesh.cluster.test_hosts import Nodes, mesh_of_three, nodes, three  # noqa: F401  # fixtures
 from tests.until import HANGS_S, until
 from zmesh import lifecycle
 from zmesh.exceptions import ActorDiedError, ActorNotFoundError

@@ -13,8 +13,8 @@ import numpy
 import pytest
 
 import zmesh
-from tests.mesh.test_hosts import Nodes, nodes  # noqa: F401  # a fixture
-from tests.mesh.test_streams import Counter
+from tests.mesh.cluster.test_hosts import Nodes, nodes  # noqa: F401  # a fixture
+from tests.mesh.tasks.test_streams import Counter
 from tests.until import until
 from zmesh import lifecycle
 from zmesh._runtime.session.session import current

@@ -14,7 +14,7 @@ import pytest
 
 import zmesh
 from tests.hosts import slurm
-from tests.mesh.test_hosts import Nodes, nodes_in
+from tests.mesh.cluster.test_hosts import Nodes, nodes_in
 from tests.until import until
 from zmesh import lifecycle, pools
 from zmesh.exceptions import ConfigError

@@ -9,8 +9,8 @@ import numpy
 import pytest
 
 import zmesh
-from tests.mesh.test_hosts import Nodes, on, total, where
-from tests.mesh.test_hosts import nodes as nodes  # the fixture
+from tests.mesh.cluster.test_hosts import Nodes, on, total, where
+from tests.mesh.cluster.test_hosts import nodes as nodes  # the fixture
 from tests.processes import listening
 from tests.until import until
 from zmesh import keys

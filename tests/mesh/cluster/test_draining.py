@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 import zmesh
-from tests.mesh.test_hosts import Nodes, nodes_in, on
+from tests.mesh.cluster.test_hosts import Nodes, nodes_in, on
 from tests.until import until
 from zmesh import lifecycle
 from zmesh.util.checkpoint import Store

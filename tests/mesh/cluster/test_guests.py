@@ -13,7 +13,7 @@ import numpy
 import pytest
 
 import zmesh
-from tests.mesh.test_hosts import Nodes, mesh_of_three, nodes  # noqa: F401  # fixtures
+from tests.mesh.cluster.test_hosts import Nodes, mesh_of_three, nodes  # noqa: F401  # fixtures
 from tests.processes import listening
 from tests.relay import Relay
 from tests.until import HANGS_S, until

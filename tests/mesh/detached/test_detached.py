@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import zmesh
-from tests.mesh.test_hosts import ZMESH, Nodes, nodes  # noqa: F401  # a fixture
+from tests.mesh.cluster.test_hosts import ZMESH, Nodes, nodes  # noqa: F401  # a fixture
 from tests.until import until
 from zmesh import lifecycle
 from zmesh.exceptions import (

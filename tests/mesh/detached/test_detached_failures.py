@@ -7,8 +7,8 @@ import signal
 import pytest
 
 import zmesh
-from tests.mesh.test_detached import Here, Programs, node, programs  # noqa: F401  # fixtures
-from tests.mesh.test_hosts import nodes  # noqa: F401  # a fixture
+from tests.mesh.detached.test_detached import Here, Programs, node, programs  # noqa: F401  # fixtures
+from tests.mesh.cluster.test_hosts import nodes  # noqa: F401  # a fixture
 from tests.until import until
 from zmesh import lifecycle
 from zmesh.exceptions import ActorNotFoundError

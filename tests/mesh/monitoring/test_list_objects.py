@@ -8,7 +8,7 @@ import numpy
 import pytest
 
 import zmesh
-from tests.mesh.test_hosts import Nodes, nodes, on  # noqa: F401  # a fixture
+from tests.mesh.cluster.test_hosts import Nodes, nodes, on  # noqa: F401  # a fixture
 from tests.until import until
 from zmesh.util.state import list_objects
 

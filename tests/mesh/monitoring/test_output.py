@@ -16,7 +16,7 @@ from collections.abc import Iterator
 import pytest
 
 import zmesh
-from tests.mesh.test_hosts import Nodes, nodes, on  # noqa: F401  # a fixture
+from tests.mesh.cluster.test_hosts import Nodes, nodes, on  # noqa: F401  # a fixture
 
 MIB = 1 << 20
 

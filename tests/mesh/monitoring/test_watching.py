@@ -204,7 +204,7 @@ def test_a_metric_that_was_used_in_one_worker_counts_right_in_another() -> None:
 def test_the_charts_for_grafana_ask_for_metrics_that_there_are() -> None:
     zmesh.get(run.remote(1))
     there = {family["name"] for family in Watch().metrics()}
-    charts = (pathlib.Path(__file__).parents[2] / "docs" / "examples" / "grafana.json").read_text()
+    charts = (pathlib.Path(__file__).parents[3] / "docs" / "examples" / "grafana.json").read_text()
     asked = set(re.findall(r"zmesh_\w+", charts))
     assert len(asked) > 4
     assert asked <= there

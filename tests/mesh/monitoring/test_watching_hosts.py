@@ -3,7 +3,7 @@
 import pytest
 
 import zmesh
-from tests.mesh.test_hosts import mesh_of_three, on, three, where  # noqa: F401  # fixtures
+from tests.mesh.cluster.test_hosts import mesh_of_three, on, three, where  # noqa: F401  # fixtures
 from zmesh import lifecycle
 from zmesh.watch.watch import Watch
 

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from tests.mesh.test_hosts import nodes  # noqa: F401  # a fixture
+from tests.mesh.cluster.test_hosts import nodes  # noqa: F401  # a fixture
 from tests.ports import free_ports
 from tests.until import until
 from zmesh import lifecycle

@@ -9,8 +9,8 @@ import msgpack
 import pytest
 
 import zmesh
-from tests.mesh.test_detached import ADD, Programs, make, node, programs  # noqa: F401  # fixtures
-from tests.mesh.test_hosts import nodes  # noqa: F401  # a fixture
+from tests.mesh.detached.test_detached import ADD, Programs, make, node, programs  # noqa: F401  # fixtures
+from tests.mesh.cluster.test_hosts import nodes  # noqa: F401  # a fixture
 from tests.until import until
 from zmesh import lifecycle
 from zmesh._wire import messages as m

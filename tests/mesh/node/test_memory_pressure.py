@@ -9,7 +9,7 @@ import numpy
 import pytest
 
 import zmesh
-from tests.mesh.test_hosts import Nodes, nodes  # noqa: F401  # a fixture
+from tests.mesh.cluster.test_hosts import Nodes, nodes  # noqa: F401  # a fixture
 from tests.until import until
 from zmesh import _system, lifecycle
 from zmesh.exceptions import OutOfMemoryError

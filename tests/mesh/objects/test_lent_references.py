@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 import zmesh
-from tests.mesh.test_detached import Programs, programs  # noqa: F401  # fixtures
-from tests.mesh.test_hosts import Nodes, nodes  # noqa: F401  # a fixture
+from tests.mesh.detached.test_detached import Programs, programs  # noqa: F401  # fixtures
+from tests.mesh.cluster.test_hosts import Nodes, nodes  # noqa: F401  # a fixture
 from tests.until import until
 from zmesh import lifecycle
 

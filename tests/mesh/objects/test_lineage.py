@@ -11,7 +11,7 @@ import numpy
 import pytest
 
 import zmesh
-from tests.mesh.test_hosts import Nodes, nodes  # noqa: F401  # a fixture
+from tests.mesh.cluster.test_hosts import Nodes, nodes  # noqa: F401  # a fixture
 from zmesh import lifecycle
 from zmesh.exceptions import ObjectLostError
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy

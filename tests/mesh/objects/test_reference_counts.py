@@ -13,7 +13,7 @@ import pytest
 
 import zmesh
 from perf import soak
-from tests.mesh.test_hosts import Nodes, nodes  # noqa: F401  # a fixture
+from tests.mesh.cluster.test_hosts import Nodes, nodes  # noqa: F401  # a fixture
 from tests.until import HANGS_S
 from zmesh import lifecycle
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy

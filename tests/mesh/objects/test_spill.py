@@ -15,7 +15,7 @@ import numpy
 import pytest
 
 import zmesh
-from tests.mesh.test_hosts import Nodes, nodes, on  # noqa: F401  # a fixture
+from tests.mesh.cluster.test_hosts import Nodes, nodes, on  # noqa: F401  # a fixture
 from tests.processes import descriptors, gone
 from tests.until import until
 from zmesh import lifecycle

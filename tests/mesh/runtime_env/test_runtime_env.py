@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import zmesh
-from tests.mesh.test_hosts import Nodes, nodes, on  # noqa: F401  # a fixture
+from tests.mesh.cluster.test_hosts import Nodes, nodes, on  # noqa: F401  # a fixture
 from tests.runtime.worker.test_environments import wheel
 from tests.until import until
 from zmesh.exceptions import ConfigError, RuntimeEnvError, TaskCancelledError

@@ -12,7 +12,7 @@ import warnings
 import pytest
 
 import zmesh
-from tests.mesh.test_hosts import nodes, on  # noqa: F401  # a fixture
+from tests.mesh.cluster.test_hosts import nodes, on  # noqa: F401  # a fixture
 from tests.until import HANGS_S
 from zmesh.exceptions import ConfigError, RuntimeEnvError, WorkerDiedError
 

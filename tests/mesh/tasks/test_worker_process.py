@@ -9,7 +9,7 @@ import time
 import pytest
 
 import zmesh
-from tests.mesh.test_program_end import run
+from tests.mesh.driver.test_program_exit import run
 from tests.until import HANGS_S, until
 from zmesh.exceptions import TaskCancelledError
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-ROOT = pathlib.Path(__file__).resolve().parent.parent.parent
-SCRIPT = ROOT / "tests" / "mesh" / "script.py"
+ROOT = pathlib.Path(__file__).resolve().parents[3]
+SCRIPT = pathlib.Path(__file__).resolve().with_name("script.py")
 
 
 @pytest.fixture(
@@ -22,7 +22,7 @@ SCRIPT = ROOT / "tests" / "mesh" / "script.py"
 )
 def told(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Any:
     """What the script says of itself."""
-    how = {"file": [str(SCRIPT)], "stdin": ["-"], "module": ["-m", "tests.mesh.script"]}[request.param]
+    how = {"file": [str(SCRIPT)], "stdin": ["-"], "module": ["-m", "tests.mesh.user_code.script"]}[request.param]
     done = subprocess.run(
         [sys.executable, *how, str(tmp_path_factory.mktemp("script"))],
         cwd=ROOT,
