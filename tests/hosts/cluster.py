@@ -1,4 +1,4 @@
-"""zmesh on the hosts that namespaces.py makes: `zmesh up` on each, and programs that run on any of them."""
+"""Runs a zmesh node on each host of namespaces.py, and programs on any of them."""
 
 import json
 import os
@@ -22,7 +22,7 @@ def where(seconds=0.0):
     return zmesh.get_runtime_context().get_node_id()
 
 def work_on(hosts, each):
-    """Give them tasks until so many hosts have done so many each; returns the IDs of their nodes."""
+    """Submit tasks until `hosts` nodes have each run at least `each`. Return their IDs."""
     done = collections.Counter()
     while len(done) < hosts or min(done.values()) < each:
         done.update(zmesh.get([where.remote(0.05) for _ in range(10 * hosts)]))
@@ -31,7 +31,7 @@ def work_on(hosts, each):
 
 
 class Cluster:
-    """Hosts with a node each, one mesh."""
+    """A mesh with one node per host."""
 
     def __init__(self, count: int, *, cpus: int = 1, store: str = "400M", disk_bytes: int | None = None) -> None:
         self.hosts = Hosts(count, disk_bytes=disk_bytes)
@@ -53,7 +53,7 @@ class Cluster:
         assert result.returncode == 0, result.stdout + result.stderr
 
     def start(self) -> None:
-        """Start all; each joins through the first."""
+        """Start all nodes, with the first as the seed."""
         self.up(0)
         for host in range(1, self.count):
             self.up(host, 0)
@@ -61,42 +61,42 @@ class Cluster:
             self.await_members(host, self.count)
 
     def status(self, host: int) -> dict[str, Any]:
-        """Return what `zmesh status --json` says there."""
+        """Return the output of `zmesh status --json` on a host."""
         result = self.hosts.run(host, [ZMESH, "status", "--json"], timeout=60)
         assert result.returncode == 0, result.stdout + result.stderr
-        told: dict[str, Any] = json.loads(result.stdout)
-        return told
+        status: dict[str, Any] = json.loads(result.stdout)
+        return status
 
     def living(self, host: int) -> list[str]:
-        """Return the addresses of the members a host takes for alive."""
+        """Return the addresses of the members that a host considers alive."""
         members = self.status(host)["members"]
         return sorted(member["address"] for member in members if member["state"] in ("alive", "suspect"))
 
     def await_members(self, host: int, count: int, seconds: float = HANGS_S) -> None:
-        """Wait until a host knows so many living members."""
+        """Wait until a host sees exactly `count` live members."""
         started = time.monotonic()
-        while len(found := self.living(host)) != count:
-            assert time.monotonic() < started + seconds, (host, found)
+        while len(addresses := self.living(host)) != count:
+            assert time.monotonic() < started + seconds, (host, addresses)
             time.sleep(0.05)
 
     def node_id(self, host: int) -> str:
         """Return the NodeID of a host's node."""
-        found: str = self.status(host)["node"]
-        return found
+        node_id: str = self.status(host)["node"]
+        return node_id
 
     def pid(self, host: int) -> int:
         """Return the pid of a host's node."""
-        found: int = self.status(host)["pid"]
-        return found
+        pid: int = self.status(host)["pid"]
+        return pid
 
     def program(self, host: int, code: str) -> "subprocess.Popen[str]":
-        """Run a program on a host; it talks to the host's node."""
+        """Start a program on a host, where it connects to the local node."""
         return self.hosts.popen(
             host, [sys.executable, "-c", PREAMBLE + code], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
         )
 
     def ask(self, host: int, code: str, seconds: float = 60.0) -> Any:
-        """Run a program that prints one line of JSON; returns that."""
+        """Run a program and return its last line of output, parsed as JSON."""
         with self.program(host, code) as process:
             try:
                 out, err = process.communicate(timeout=seconds)

@@ -1,22 +1,22 @@
-"""Several hosts on one machine: a network namespace each, joined by a bridge in a namespace of its own.
+"""Several hosts on one machine: a network namespace each, joined by a bridge in its own namespace.
 
-Faults of the network are made here, real ones in the kernel: partitions, pulled cables, slow links, lost packets.
-Delays, resets and flipped bits are for tests/relay.py, which may live on a host (`with hosts.inside(i): Relay(...)`).
+This module injects real network faults in the kernel: partitions, unplugged cables, slow links and packet loss. For
+delays, resets and flipped bits use tests/relay.py, which can run on a host (`with hosts.inside(i): Relay(...)`).
 
-A program has its host's network, host name, HOME, XDG_RUNTIME_DIR, /tmp, /var/tmp, /dev/shm and limit of open files,
-and its monotonic clock, where the kernel has time namespaces: hosts were started a day apart. What is shared, unlike on
-real hosts: the kernel (boot id, time of day, CPUs), the pids, and the rest of the file system.
+Each host has its own network, host name, HOME, XDG_RUNTIME_DIR, /tmp, /var/tmp, /dev/shm and open-file limit. If the
+kernel has time namespaces, their monotonic clocks are also about a day apart. Unlike real hosts, they share the kernel
+(boot ID, wall clock, CPUs), the PID space and the rest of the file system.
 
-A partition is silent by default: the sender's neighbour table gets the switch's address for the receiver, so that
-packets leave and never arrive, as when a router dies. A blackhole route instead (`silent=False`) is noticed: connect()
-fails with EINVAL at once.
+A partition is silent by default: the sender's neighbour table maps the receiver to the switch's address, so packets
+leave and never arrive, as when a router dies. With `silent=False` a blackhole route is used instead, and connect()
+fails immediately with EINVAL.
 
-Loss needs neither netem nor a tc action, which this kernel is built without (nor basic, matchall or act_bpf): eight
-instructions of eBPF that ask bpf_get_prandom_u32, attached to the ingress of the host's link as a bpf_link (tcx, Linux
-6.6). The link lives as long as its file descriptor, so that nothing is left when the test dies.
+Packet loss works on kernels without netem and tc actions (or basic, matchall and act_bpf). An eBPF program of eight
+instructions calls bpf_get_prandom_u32, and is attached to the ingress of the host's interface as a bpf_link (tcx, Linux
+6.6). The link lives as long as its file descriptor, so a killed test does not leak it.
 
-Needs root, iproute2, util-linux and Linux. Sources: ip-netns(8), nsenter(1), time_namespaces(7), setns(2), bpf(2),
-tc-tbf(8); reference/reliability.md 4.2.
+Needs root, iproute2, util-linux and Linux. Sources: ip-netns(8), nsenter(1), time_namespaces(7), setns(2), bpf(2), tc-
+tbf(8).
 """
 
 import contextlib
@@ -42,12 +42,12 @@ from typing import Any
 
 from tests.until import HANGS_S
 
-PREFIX = "zmt-"  # of namespaces and directories; then the pid of the test, then a number
+PREFIX = "zmt-"  # for namespaces and directories; followed by the test's PID and a serial number
 
-_HOSTS_MAX = 200  # of a /24
-_TOOL_S = 20.0  # for one call of ip or tc
-_END_S = 30.0  # for killed processes to be gone, of which there may be thousands
-_UPTIME_S = 100_000  # by which each host runs longer than the one before
+_HOSTS_MAX = 200  # fits in a /24 subnet
+_TOOL_S = 20.0  # timeout for one call of ip or tc
+_END_S = 30.0  # timeout for killed processes to exit; there may be thousands
+_UPTIME_S = 100_000  # offset between the monotonic clocks of successive hosts
 _OPEN_FILES = (1024, 524_288)  # soft and hard, as systemd gives them to a login
 _CHECKOUT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 _SWITCH_MAC = "02:7a:6d:74:00:01"
@@ -69,9 +69,9 @@ _swept = threading.Lock()
 
 
 class Hosts:
-    """Network namespaces that see each other through one switch; a context manager.
+    """A context manager for network namespaces that are connected by one switch.
 
-    Any thread, one at a time. Each call is bounded in time.
+    Usable from any thread, but not concurrently. Every call has a timeout.
     """
 
     def __init__(
@@ -81,14 +81,14 @@ class Hosts:
         config_home: str | os.PathLike[str] | None = None,
         disk_bytes: int | None = None,
     ) -> None:
-        """Make the hosts.
+        """Create the hosts.
 
         Args:
             count: from 1 to 200.
             rate: bytes per second of each host's link, each way; None: as fast as the machine.
             config_home: XDG_CONFIG_HOME of all programs; None: an empty directory that they share.
             disk_bytes: size of each host's disk (in memory), with all its directories, which can then be full; None:
-                they lie on the disk of this machine.
+                they are on the disk of this machine.
 
         Raises:
             OSError, RuntimeError: it is not permitted here (see `why_not`); nothing is left.
@@ -98,7 +98,7 @@ class Hosts:
         serial = next(_serial)
         self.count = count
         self.name = f"{PREFIX}{os.getpid()}-{serial}"
-        # Each bridge is an island: equal subnets would do no harm, but different ones are easier to read in a trace.
+        # Bridges are isolated, so equal subnets would be harmless, but distinct ones are easier to read in a trace.
         self._subnet = f"10.{os.getpid() >> 8 & 255}.{(os.getpid() + serial) & 255}"
         self._processes: list[subprocess.Popen[Any]] = []
         self._cuts: dict[tuple[int, int], bool] = {}  # {(from, to): silently}
@@ -120,7 +120,9 @@ class Hosts:
             for i in range(count):
                 for path in (self.directory_of(i), self.home(i), self.runtime(i)):
                     os.mkdir(path, mode=0o700)
-            self._places = [self._new_places(undo, i) for i in range(count)]  # {host: options of nsenter}
+            self._nsenter_options = [
+                self._new_mounts_and_clock(undo, i) for i in range(count)
+            ]  # {host: options of nsenter}
             if rate is not None:
                 for i in range(count):
                     self.throttle(i, rate)
@@ -135,7 +137,7 @@ class Hosts:
         self.close()
 
     def close(self) -> None:
-        """Kill every process in the namespaces and remove these and the directories; again: nothing."""
+        """Kill every process in the namespaces, then remove the namespaces and directories. Idempotent."""
         self._undo.close()
 
     def address(self, i: int) -> str:
@@ -143,7 +145,7 @@ class Hosts:
         return f"{self._subnet}.{range(1, self.count + 1)[i]}"
 
     def directory_of(self, i: int) -> str:
-        """Return the directory of host i, which ends with it."""
+        """Return the directory of host i, which `close` removes."""
         return f"{self.directory}/{range(self.count)[i]}"
 
     def home(self, i: int) -> str:
@@ -162,7 +164,7 @@ class Hosts:
 
     @contextlib.contextmanager
     def inside(self, i: int) -> Iterator[None]:
-        """Put the calling thread into the network of host i, with new sockets and threads; never across an await."""
+        """Move this thread, and sockets and threads that it creates, to host i. Do not await inside the block."""
         with contextlib.ExitStack() as back:
             for kind, fd, flag in (("net", self._nets[i], _CLONE_NEWNET), ("uts", self._hostnames[i], _CLONE_NEWUTS)):
                 here = os.open(f"/proc/thread-self/ns/{kind}", os.O_RDONLY | os.O_CLOEXEC)
@@ -178,50 +180,58 @@ class Hosts:
 
         Args:
             env: added to `environment(i)`.
-            kw: as of subprocess.Popen.
+            kw: passed to subprocess.Popen.
 
         Returns:
-            The program itself, not a wrapper: its pid is the program's. One that does not exist ends with 127.
+            The program itself, not a wrapper: its pid is the program's. A missing program exits with 127.
         """
-        # A child has the network and name of the thread that forks. No thread can enter the rest: two programs do, and
-        # become the one that is wanted.
+        # A child inherits the network and host name of the forking thread. A thread cannot enter the other
+        # namespaces, so prlimit and nsenter do the rest and then exec the program.
         files = ":".join(str(min(limit, resource.getrlimit(resource.RLIMIT_NOFILE)[1])) for limit in _OPEN_FILES)
         directory = os.path.abspath(kw.pop("cwd", None) or os.getcwd())
-        enter = ["prlimit", f"--nofile={files}", "nsenter", *self._places[i], f"--wdns={directory}", "--"]
+        enter = ["prlimit", f"--nofile={files}", "nsenter", *self._nsenter_options[i], f"--wdns={directory}", "--"]
         with self.inside(i):
             process = subprocess.Popen([*enter, *argv], env=self.environment(i) | dict(env or {}), **kw)
         self._processes.append(process)
         return process
 
     def entry(self, i: int) -> list[str]:
-        """Return words that have any process, also one on another host, run what follows them on host i."""
+        """Return a command prefix that runs a command on host i from any process, even one on another host."""
         uts = f"/proc/{os.getpid()}/fd/{self._hostnames[i]}"
         own = [f"{name}={self.environment(i)[name]}" for name in ("HOME", "XDG_RUNTIME_DIR", "XDG_CONFIG_HOME")]
-        return ["nsenter", f"--net={_NETNS}/{self._netns(i)}", f"--uts={uts}", *self._places[i], "--", "env", *own]
+        return [
+            "nsenter",
+            f"--net={_NETNS}/{self._netns(i)}",
+            f"--uts={uts}",
+            *self._nsenter_options[i],
+            "--",
+            "env",
+            *own,
+        ]
 
     def run(self, i: int, argv: Sequence[str], timeout: float = HANGS_S, **kw: Any) -> subprocess.CompletedProcess[Any]:
-        """Run a program on host i to its end; output is captured, as text unless text=False.
+        """Run a program on host i to completion; output is captured, as text unless text=False.
 
         Args:
-            kw: `input`, and as of `popen`.
+            kw: `input`, and the arguments of `popen`.
 
         Raises:
             subprocess.TimeoutExpired: it was killed; or it has ended, and a child of it, which lives on until `close`,
-                holds its output open (give stdout=DEVNULL to what makes daemons).
+                holds its output open (pass stdout=DEVNULL for programs that start daemons).
         """
-        given = kw.pop("input", None)
-        kw.setdefault("stdin", subprocess.DEVNULL if given is None else subprocess.PIPE)
+        stdin_data = kw.pop("input", None)
+        kw.setdefault("stdin", subprocess.DEVNULL if stdin_data is None else subprocess.PIPE)
         kw = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True} | kw
         process = self.popen(i, argv, **kw)
         try:
-            out, err = process.communicate(given, timeout)
+            out, err = process.communicate(stdin_data, timeout)
         finally:
             _end(process)
             self._processes.remove(process)
         return subprocess.CompletedProcess(argv, process.returncode, out, err)
 
     def partition(self, a: Sequence[int], b: Sequence[int], one_way: bool = False, silent: bool = True) -> None:
-        """Lose what hosts a send to hosts b, and the other way too unless one_way; connections stay as they are.
+        """Drop packets from hosts `a` to hosts `b`, and back unless `one_way`. Connections stay open.
 
         Args:
             silent: packets are lost on the way; otherwise by a blackhole route, which connect() reports as EINVAL.
@@ -230,13 +240,13 @@ class Hosts:
         self._cut(pairs if one_way else pairs + [(j, i) for i, j in pairs], silent)
 
     def heal(self) -> None:
-        """End all partitions; links, rates and losses stay."""
+        """Remove all partitions. Link states, rate limits and packet loss are unchanged."""
         for i, group in itertools.groupby(sorted(self._cuts), key=lambda pair: pair[0]):
             self._ip(i, [self._cut_line("del", pair, self._cuts[pair]) for pair in group])
         self._cuts.clear()
 
     def link_down(self, i: int) -> None:
-        """Pull the cable of host i, at the switch: nothing comes or goes, and no address or connection is lost."""
+        """Unplug host i at the switch. All traffic stops, but addresses and connections are kept."""
         self._ip(None, [f"link set p{range(self.count)[i]} down"])
 
     def link_up(self, i: int) -> None:
@@ -244,7 +254,7 @@ class Hosts:
         self._ip(None, [f"link set p{range(self.count)[i]} up"])
 
     def throttle(self, i: int, bytes_per_s: float | None) -> None:
-        """Limit the link of host i, each way by itself, with a queue of 100 ms; None: no more."""
+        """Limit each direction of host i's link, with a queue of 100 ms. None removes the limit."""
         ends = ((self._netns(i), "eth0"), (self._netns(None), f"p{i}"))
         if bytes_per_s is None:
             lines = ["qdisc del dev {} root"] if i in self._throttled else []
@@ -258,7 +268,7 @@ class Hosts:
             _batch("tc", name, [line.format(device) for line in lines])
 
     def loss(self, i: int, fraction: float) -> None:
-        """Drop that fraction of the IP packets that come in at host i, at random; 0: no more.
+        """Drop that fraction of the IP packets that come in at host i, at random. 0 disables loss.
 
         While any host loses packets, all hosts send TCP in packets of 1,500 bytes, not in bundles of up to 64 KiB,
         which would be lost as one.
@@ -281,12 +291,12 @@ class Hosts:
                 self._ip(host, [f"link set eth0 gso_max_segs {segments}", "route flush cache"])
 
     def fill_disk(self, i: int) -> None:
-        """Leave no byte free on the disk of host i, which has one of its own."""
+        """Fill the disk of host i. Requires `disk_bytes`."""
         assert self._disk_bytes is not None, "it would be the disk of this machine"
         self.run(i, ["dd", "if=/dev/zero", f"of={self.directory_of(i)}/ballast", "bs=64k"])
 
     def free_disk(self, i: int) -> None:
-        """Take away what `fill_disk` wrote."""
+        """Delete the file that `fill_disk` wrote."""
         self.run(i, ["rm", "-f", f"{self.directory_of(i)}/ballast"])
 
     def pids(self) -> list[int]:
@@ -332,31 +342,31 @@ class Hosts:
         finally:
             os.close(here)
 
-    def _new_places(self, undo: contextlib.ExitStack, i: int) -> list[str]:
-        """Make the mounts and the clock of host i; returns the options that have nsenter enter them."""
+    def _new_mounts_and_clock(self, undo: contextlib.ExitStack, i: int) -> list[str]:
+        """Create the mount and time namespaces of host i, and return the nsenter options that enter them."""
         own = self.directory_of(i)
         lines = ["mount -t tmpfs tmpfs /dev/shm"]
         if self._disk_bytes is not None:
             lines.append(f"mount -t tmpfs -o size={self._disk_bytes},mode=700 tmpfs {own}")
             lines.append(f"mkdir -m 700 {self.home(i)} {self.runtime(i)}")
         shown = {own, self.config_home, _CHECKOUT, sys.prefix, sys.base_prefix}
-        for place in ("/tmp", "/var/tmp"):
-            lines.append(f"mkdir -p {own}{place} && chmod 1777 {own}{place}")
-            paths = map(shlex.quote, sorted(path for path in shown if path.startswith(f"{place}/")))
+        for mount_point in ("/tmp", "/var/tmp"):
+            lines.append(f"mkdir -p {own}{mount_point} && chmod 1777 {own}{mount_point}")
+            paths = map(shlex.quote, sorted(path for path in shown if path.startswith(f"{mount_point}/")))
             lines += [f"mkdir -p {own}{path} && mount --bind {path} {own}{path}" for path in paths]
-            lines.append(f"mount --rbind {own}{place} {place}")
+            lines.append(f"mount --rbind {own}{mount_point} {mount_point}")
         uptime = (i + 1) * _UPTIME_S
         clock = [] if why_no_clocks() else ["--time", f"--monotonic={uptime}", f"--boottime={uptime}"]
         script = "set -e; " + "; ".join([*lines, "echo $$", "read end"])
         argv = ["unshare", "--mount", "--propagation=private", *clock, "sh", "-c", script]
-        with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as made:
-            assert made.stdout is not None
-            pid = made.stdout.readline().strip()
+        with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as shell:
+            assert shell.stdout is not None
+            pid = shell.stdout.readline().strip()
             if not pid:
                 raise RuntimeError(f"no mounts of its own for host {i}")
             kinds = ("mount", "time") if clock else ("mount",)
             fds = {kind: self._open(undo, f"/proc/{pid}/ns/{kind.replace('mount', 'mnt')}") for kind in kinds}
-            made.communicate("\n")
+            shell.communicate("\n")
         return [f"--{kind}=/proc/{os.getpid()}/fd/{fd}" for kind, fd in fds.items()]
 
     def _cut(self, pairs: list[tuple[int, int]], silent: bool) -> None:
@@ -388,14 +398,14 @@ class Hosts:
             _end(self._processes.pop())
 
     def _delete_namespaces(self) -> None:
-        made = os.listdir(_NETNS) if os.path.isdir(_NETNS) else []
+        existing = os.listdir(_NETNS) if os.path.isdir(_NETNS) else []
         names = {self._netns(i) for i in (None, *range(self.count))}
-        _batch("ip", None, [f"netns del {name}" for name in sorted(names.intersection(made))])
+        _batch("ip", None, [f"netns del {name}" for name in sorted(names.intersection(existing))])
 
 
 @functools.cache
 def why_not() -> str:
-    """Return why hosts cannot be made here, or "": tried for real, once."""
+    """Return why hosts cannot be created on this machine, or "" if an attempt succeeds."""
     if os.geteuid() != 0:
         return "network namespaces need root"
     missing = [tool for tool in ("ip", "tc", "nsenter", "prlimit") if shutil.which(tool, path=_PATH) is None]
@@ -403,15 +413,15 @@ def why_not() -> str:
         return f"network namespaces need {' and '.join(missing)} of iproute2 and util-linux"
     try:
         with Hosts(1) as hosts:
-            found = hosts.run(0, ["/bin/true"], timeout=10)
+            done = hosts.run(0, ["/bin/true"], timeout=10)
     except (OSError, RuntimeError, subprocess.SubprocessError) as error:
         return f"network namespaces are not permitted here: {error}"
-    return "" if found.returncode == 0 else f"a program in a network namespace ended with {found.returncode}"
+    return "" if done.returncode == 0 else f"a program in a network namespace ended with {done.returncode}"
 
 
 @functools.cache
 def why_no_clocks() -> str:
-    """Return why hosts share one monotonic clock here, or "": tried for real, once."""
+    """Return why time namespaces are unavailable on this machine, or "" if an attempt succeeds."""
     argv = ["unshare", "--time", "--monotonic=1", "--boottime=1", "true"]
     done = subprocess.run(argv, capture_output=True, text=True, timeout=_TOOL_S, check=False)
     return f"no time namespaces: {done.stderr.strip()}" if done.returncode else ""
@@ -419,7 +429,7 @@ def why_no_clocks() -> str:
 
 @functools.cache
 def why_no_loss() -> str:
-    """Return why `Hosts.loss` cannot work here, or "": tried for real, once."""
+    """Return why `Hosts.loss` cannot work on this machine, or "" if an attempt succeeds."""
     if why_not():
         return why_not()
     try:
@@ -431,11 +441,11 @@ def why_no_loss() -> str:
 
 
 def sweep() -> None:
-    """Remove what tests that were killed have left; those of living pids stay."""
+    """Remove the namespaces and directories of test processes that no longer exist."""
     with _swept:
         for name in os.listdir(_NETNS) if os.path.isdir(_NETNS) else []:
             if _is_stale(name):
-                # Another test may sweep the same at this moment.
+                # Another test may be removing the same namespace.
                 with contextlib.suppress(OSError, RuntimeError):
                     fd = os.open(f"{_NETNS}/{name}", os.O_RDONLY | os.O_CLOEXEC)
                     try:
@@ -469,7 +479,7 @@ def _end(process: subprocess.Popen[Any]) -> None:
         process.wait(_END_S)
     for pipe in (process.stdin, process.stdout, process.stderr):
         if pipe is not None:
-            with contextlib.suppress(BrokenPipeError):  # what was buffered for a program that is gone
+            with contextlib.suppress(BrokenPipeError):  # input was still buffered for the dead process
                 pipe.close()
 
 
@@ -501,7 +511,7 @@ def _kill_all_in(nets: Sequence[int]) -> None:
             with contextlib.suppress(ProcessLookupError):
                 fd = os.pidfd_open(pid)
                 try:
-                    # Asked again now that the pid cannot pass to another process.
+                    # Check again, now that the pidfd rules out PID reuse.
                     if _net_of(pid) in ours:
                         signal.pidfd_send_signal(fd, signal.SIGKILL)
                 finally:

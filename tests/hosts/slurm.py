@@ -1,4 +1,4 @@
-"""SLURM on this machine: one controller and one host, which run what `sbatch` is given."""
+"""A SLURM cluster on this machine, with one controller and one compute node."""
 
 import contextlib
 import os
@@ -15,7 +15,7 @@ from tests.until import until
 
 PROGRAMS = ("munged", "slurmctld", "slurmd", "sbatch")
 _PATH = f"{os.environ.get('PATH', '')}:/usr/sbin"
-IS_THERE = os.getuid() == 0 and all(shutil.which(program, path=_PATH) for program in PROGRAMS)
+IS_AVAILABLE = os.getuid() == 0 and all(shutil.which(program, path=_PATH) for program in PROGRAMS)
 _CONFIG = """
 ClusterName=test
 SlurmctldHost={host}(127.0.0.1)
@@ -40,7 +40,7 @@ PartitionName=all Nodes={host} Default=YES MaxTime=INFINITE State=UP OverSubscri
 
 @contextlib.contextmanager
 def cluster(folder: pathlib.Path) -> Iterator[str]:
-    """Start it; yields the path of its configuration, for SLURM_CONF."""
+    """Start the cluster and yield the path of its configuration, for SLURM_CONF."""
     host, port = socket.gethostname().split(".")[0], free_ports()
     for name in ("state", "spool"):
         (folder / name).mkdir()
@@ -68,7 +68,7 @@ def cluster(folder: pathlib.Path) -> Iterator[str]:
         try:
             until(is_idle)
         except AssertionError:
-            pytest.skip("SLURM does not run on this machine")  # it wants more of the kernel than some containers give
+            pytest.skip("SLURM does not run on this machine")  # some containers lack kernel features that it needs
         yield str(config)
     finally:
         for process in reversed(running):

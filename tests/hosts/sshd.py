@@ -1,4 +1,4 @@
-"""Hosts that are reached by a real ssh: a server each on loopback, with run directories and keys of their own."""
+"""Hosts reached through real ssh: one server each on loopback, with separate run directories and keys."""
 
 import contextlib
 import os
@@ -39,12 +39,12 @@ Host *
 
 @contextlib.contextmanager
 def servers(folder: pathlib.Path, names: list[str]) -> Iterator[str]:
-    """Start a server for each name; yields a directory for the front of PATH, whose `ssh` knows these names."""
+    """Start a server for each name. Yield a directory to prepend to PATH, whose `ssh` resolves these names."""
     assert SSHD is not None
     for key in ("host_key", "key"):
         subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", folder / key], check=True, timeout=60)
     if os.getuid() == 0:
-        pathlib.Path("/run/sshd").mkdir(mode=0o755, exist_ok=True)  # of Debian's build, which insists on it
+        pathlib.Path("/run/sshd").mkdir(mode=0o755, exist_ok=True)  # Debian's build requires it
     config, running = _ALL.format(folder=folder), []
     path = f"{os.path.dirname(ZMESH)}:{os.defpath}"
     for name in names:

@@ -1,4 +1,4 @@
-"""Four hosts hold what is promised while everything fails at random: a short run of perf/chaos.py."""
+"""A short run of the chaos test: four hosts keep their guarantees under random faults."""
 
 import pytest
 
@@ -8,7 +8,7 @@ from tests.hosts.namespaces import why_not
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_not()), reason=why_not() or "namespaces are permitted")]
 
 
-def test_whatever_fails_results_are_right_and_nothing_is_left() -> None:
+def test_random_faults_cause_no_wrong_results_or_leaks() -> None:
     outcome = chaos(40.0, seed=1)
     assert outcome["failed"] == []
     assert outcome["done"]["checked tasks"] > 0

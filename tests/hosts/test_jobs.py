@@ -1,4 +1,4 @@
-"""Jobs on hosts with a network between them: those that know a job die together with its submitter, or are cut off."""
+"""Jobs survive a partition, and the death of their submitter together with hosts that store their record."""
 
 import json
 import os
@@ -26,7 +26,7 @@ def four() -> Iterator[Cluster]:
 
 
 class Job:
-    """A job that writes the PID of each attempt into a directory that all hosts share, and ends when told to."""
+    """A job that logs the PID of each attempt in a shared directory, and exits once the file `end` exists there."""
 
     def __init__(self, cluster: Cluster, restarts: int) -> None:
         self.cluster = cluster
@@ -35,37 +35,37 @@ class Job:
         command = f"echo $$ >> {self.folder}/pids; {wait}"
         self.id = self.zmesh(0, "submit", "--restarts", str(restarts), "--", command).split()[-1]
 
-    def zmesh(self, host: int, *words: str, code: int = 0) -> str:
+    def zmesh(self, host: int, *arguments: str, code: int = 0) -> str:
         """Run `zmesh job` on a host."""
-        done = self.cluster.hosts.run(host, [ZMESH, "job", *words], timeout=120)
+        done = self.cluster.hosts.run(host, [ZMESH, "job", *arguments], timeout=120)
         assert done.returncode == code, done.stderr
-        told: str = done.stdout
-        return told
+        output: str = done.stdout
+        return output
 
     def row(self, host: int) -> dict[str, Any]:
-        """Return what a host says of the job."""
+        """Return the job's record as a host reports it."""
         return next(row for row in json.loads(self.zmesh(host, "list", "--json")) if row["id"] == self.id)
 
     def node(self) -> str:
-        """Return the node on which it runs, once the host knows that has submitted it."""
+        """Wait until the submitting host sees the job running, and return the job's node."""
         until(lambda: self.row(0)["state"] == "RUNNING")
-        found: str = self.row(0)["node"]
-        return found
+        node_id: str = self.row(0)["node"]
+        return node_id
 
     def pids(self) -> list[int]:
-        """Return the process of each attempt that has begun."""
+        """Return the PID of each attempt that has started."""
         file = self.folder / "pids"
         return [int(line) for line in file.read_text().split()] if file.exists() else []
 
 
-def test_two_of_three_hosts_that_know_a_job_die_together_with_its_submitter(four: Cluster) -> None:
-    told = [four.status(host) for host in range(4)]
-    nodes, pids = {one["node"]: host for host, one in enumerate(told)}, [one["pid"] for one in told]
+def test_a_job_survives_losing_its_submitter_and_two_of_three_record_holders(four: Cluster) -> None:
+    statuses = [four.status(host) for host in range(4)]
+    nodes, pids = {status["node"]: host for host, status in enumerate(statuses)}, [status["pid"] for status in statuses]
     job = Job(four, restarts=1)
     until(job.pids)
-    know = [nodes[node] for node in ranked(job.id, nodes)[:3]]
-    runner, last = nodes[job.node()], know[-1]
-    for host in {0, runner, *know} - {last}:
+    holders = [nodes[node] for node in ranked(job.id, nodes)[:3]]
+    runner, last = nodes[job.node()], holders[-1]
+    for host in {0, runner, *holders} - {last}:
         os.kill(pids[host], signal.SIGKILL)
     if runner != last:
         until(lambda: len(job.pids()) == 2)
@@ -75,7 +75,7 @@ def test_two_of_three_hosts_that_know_a_job_die_together_with_its_submitter(four
     assert all(map(gone, job.pids()))
 
 
-def test_a_cut_mesh_runs_a_job_on_both_sides_until_they_meet(four: Cluster) -> None:
+def test_a_partitioned_mesh_runs_a_job_on_both_sides_until_it_heals(four: Cluster) -> None:
     job = Job(four, restarts=1)
     until(job.pids)
     runner = [four.node_id(host) for host in range(4)].index(job.node())

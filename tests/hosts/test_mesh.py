@@ -1,4 +1,4 @@
-"""Real nodes on hosts of their own: join, steal, arrays, and every way to lose a host or the network between them."""
+"""Real nodes on separate hosts: joining, work stealing, object transfer, and host and network failures."""
 
 import json
 import os
@@ -27,16 +27,16 @@ def three() -> Iterator[Cluster]:
 
 
 @pytest.fixture(scope="module")
-def lasting() -> Iterator[Cluster]:
-    """Three hosts for tests that leave them as they were."""
+def shared_cluster() -> Iterator[Cluster]:
+    """Three shared hosts for tests that do not modify them."""
     with Cluster(3) as cluster:
         cluster.start()
         yield cluster
 
 
-def test_hosts_join_steal_and_exchange_arrays(lasting: Cluster) -> None:
-    ids = [lasting.node_id(host) for host in range(3)]
-    assert lasting.ask(1, "print(json.dumps(work_on(3, 10)))") == sorted(ids)
+def test_hosts_join_steal_work_and_exchange_arrays(shared_cluster: Cluster) -> None:
+    ids = [shared_cluster.node_id(host) for host in range(3)]
+    assert shared_cluster.ask(1, "print(json.dumps(work_on(3, 10)))") == sorted(ids)
     code = """
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy as On
 @zmesh.remote
@@ -49,18 +49,18 @@ summed = total.options(scheduling_strategy=On(near)).remote(there)
 print(json.dumps([float(zmesh.get(there).sum()), *zmesh.get(summed)]))
 """.replace("IDS", repr((ids[2], ids[0])))
     whole = 4_000_000 * 3_999_999 / 2
-    assert lasting.ask(1, code) == [whole, whole, ids[0]]
+    assert shared_cluster.ask(1, code) == [whole, whole, ids[0]]
 
 
-def test_a_command_runs_on_all_hosts_and_its_output_comes_back_whole(lasting: Cluster) -> None:
-    """Of the caller's host the others have neither the files nor the directory."""
-    directory = f"{lasting.hosts.directory_of(0)}/work"
+def test_map_runs_a_command_on_all_hosts_and_returns_its_complete_output(shared_cluster: Cluster) -> None:
+    """The other hosts have neither the caller's files nor its working directory."""
+    directory = f"{shared_cluster.hosts.directory_of(0)}/work"
     os.mkdir(directory)
-    met = f"{lasting.hosts.config_home}/met"  # which all hosts see: each has one job that waits for the others
+    met = f"{shared_cluster.hosts.config_home}/met"  # a shared barrier: one job on each host waits for the others
     wait = f"mkdir -p {met}; touch {met}/$(hostname); until [ $(ls {met} | wc -l) = 3 ]; do sleep 0.05; done"
     command = f"{wait}; hostname; pwd; seq 400000; : {{}}"
     argv = [ZMESH, "map", "--tag", command, ":::", *"abcdefghi"]
-    done = lasting.hosts.run(0, argv, timeout=60, cwd=directory)
+    done = shared_cluster.hosts.run(0, argv, timeout=60, cwd=directory)
     assert (done.returncode, done.stderr) == (0, "")
     lines = done.stdout.splitlines()
     jobs = [lines[at : at + 400_002] for at in range(0, len(lines), 400_002)]
@@ -70,15 +70,15 @@ def test_a_command_runs_on_all_hosts_and_its_output_comes_back_whole(lasting: Cl
     assert {job[0][2:] for job in jobs} == {"host-0", "host-1", "host-2"}
 
 
-def test_jobs_of_a_host_that_dies_run_again_elsewhere_and_the_log_says_so(three: Cluster) -> None:
-    directory, go_on, pid = three.hosts.directory_of(0), f"{three.hosts.config_home}/go-on", three.pid(2)
-    command = f"touch /tmp/runs-{{}}; until [ -e {go_on} ]; do sleep 0.05; done; hostname"
+def test_map_jobs_of_a_dead_host_are_rerun_and_logged(three: Cluster) -> None:
+    directory, release, pid = three.hosts.directory_of(0), f"{three.hosts.config_home}/go-on", three.pid(2)
+    command = f"touch /tmp/runs-{{}}; until [ -e {release} ]; do sleep 0.05; done; hostname"
     argv = [ZMESH, "map", "-k", "--joblog", f"{directory}/log", command, ":::", *"abcdef"]
     process = three.hosts.popen(0, argv, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, cwd=directory)
     there = f"{three.hosts.directory_of(2)}/tmp"
     until(lambda: [name for name in os.listdir(there) if name.startswith("runs-")])
     os.kill(pid, signal.SIGKILL)
-    pathlib.Path(go_on).touch()
+    pathlib.Path(release).touch()
     out, err = process.communicate(timeout=90)
     assert process.returncode == 0, err
     assert len(out.splitlines()) == 6
@@ -91,7 +91,7 @@ def test_jobs_of_a_host_that_dies_run_again_elsewhere_and_the_log_says_so(three:
     assert sorted(row[0] for row in rows if row[6] == "0") == list("123456")
 
 
-def test_eight_hosts_share_work_and_an_array_and_outlive_three() -> None:
+def test_eight_hosts_share_work_and_an_array_and_survive_three_failures() -> None:
     with Cluster(8, store="100M") as cluster:
         cluster.start()
         pids = [cluster.pid(host) for host in (0, 5, 6)]
@@ -119,7 +119,7 @@ print(json.dumps(zmesh.get([total.remote(ref, 0.2) for _ in range(80)], timeout=
 
 
 @pytest.mark.parametrize("victim", [0, 2], ids=["joined through", "another"])
-def test_a_killed_node_is_missed_everywhere_and_its_tasks_run_again(three: Cluster, victim: int) -> None:
+def test_a_killed_node_is_detected_everywhere_and_its_tasks_are_retried(three: Cluster, victim: int) -> None:
     code = """
 refs = [where.remote(0.1) for _ in range(80)]
 print('started', flush=True)
@@ -141,7 +141,7 @@ print(json.dumps(zmesh.get(refs, timeout=60)))
         three.await_members(host, 3)
 
 
-def test_a_worker_a_driver_and_a_forkserver_may_be_killed(lasting: Cluster) -> None:
+def test_a_killed_worker_is_reported_and_a_killed_driver_leaves_no_workers(shared_cluster: Cluster) -> None:
     code = """
 @zmesh.remote
 def suicide(): os.kill(os.getpid(), signal.SIGKILL)
@@ -150,14 +150,14 @@ try:
 except zmesh.exceptions.WorkerDiedError as error:
     print(json.dumps(error.signal_name))
 """
-    assert lasting.ask(0, code) == "SIGKILL"
-    with lasting.program(0, "refs = [where.remote(600) for _ in range(6)]; time.sleep(600)") as driver:
-        until(lambda: all(lasting.status(host)["workers"] for host in range(3)))
+    assert shared_cluster.ask(0, code) == "SIGKILL"
+    with shared_cluster.program(0, "refs = [where.remote(600) for _ in range(6)]; time.sleep(600)") as driver:
+        until(lambda: all(shared_cluster.status(host)["workers"] for host in range(3)))
         driver.kill()
-    until(lambda: not any(lasting.status(host)["workers"] for host in range(3)))
+    until(lambda: not any(shared_cluster.status(host)["workers"] for host in range(3)))
 
 
-def test_a_partition_heals_and_both_sides_went_on(three: Cluster) -> None:
+def test_both_sides_of_a_partition_keep_working_and_merge_again(three: Cluster) -> None:
     three.hosts.partition([0], [1, 2])
     three.await_members(0, 1)
     three.await_members(1, 2)
@@ -169,7 +169,7 @@ def test_a_partition_heals_and_both_sides_went_on(three: Cluster) -> None:
     assert len(three.ask(0, "print(json.dumps(work_on(3, 1)))")) == 3
 
 
-def test_a_blackout_of_four_seconds_costs_nothing(three: Cluster) -> None:
+def test_a_four_second_partition_loses_no_task_or_member(three: Cluster) -> None:
     code = """
 refs = [where.remote(0.1) for _ in range(150)]
 print('started', flush=True)
@@ -181,7 +181,7 @@ print(json.dumps(zmesh.get(refs)))
         three.hosts.partition([2], [0, 1])
         time.sleep(4.0)
         three.hosts.heal()
-        assert len(three.living(0)) == 3, "a false death"  # the dead are dialled again after 10 s
+        assert len(three.living(0)) == 3, "a false death"  # dead members are contacted again only after 10 s
         out, err = program.communicate(timeout=60)
     assert program.returncode == 0, err[-2000:]
     assert len(out) > 150 * 16
@@ -189,15 +189,15 @@ print(json.dumps(zmesh.get(refs)))
 
 
 @pytest.mark.skipif(bool(why_no_loss()), reason=why_no_loss() or "packet loss can be had")
-def test_ten_percent_of_packets_lost_lose_no_task_and_kill_nobody(three: Cluster) -> None:
+def test_ten_percent_packet_loss_loses_no_task_or_member(three: Cluster) -> None:
     for host in range(3):
         three.hosts.loss(host, 0.1)
-    found = three.ask(1, "print(json.dumps(zmesh.get([where.remote(0.05) for _ in range(100)])))", seconds=120)
-    assert len(found) == 100
+    results = three.ask(1, "print(json.dumps(zmesh.get([where.remote(0.05) for _ in range(100)])))", seconds=120)
+    assert len(results) == 100
     assert all(len(three.living(host)) == 3 for host in range(3))
 
 
-def test_what_lies_beside_a_script_travels_to_a_host_that_lacks_it(lasting: Cluster) -> None:
+def test_files_next_to_a_script_are_sent_to_a_host_that_lacks_them(shared_cluster: Cluster) -> None:
     code = """
 import beside
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy as On
@@ -212,21 +212,21 @@ try:
     zmesh.get(fails.options(scheduling_strategy=On(IDS[1])).remote())
 except ModuleNotFoundError as error:
     print(json.dumps([found, str(error.__cause__)]))
-""".replace("IDS", repr([lasting.node_id(0), lasting.node_id(2)]))
+""".replace("IDS", repr([shared_cluster.node_id(0), shared_cluster.node_id(2)]))
     files = {"beside.py": "VALUE = 7", "late.py": "VALUE = 8", "data.txt": "some data", "program.py": PREAMBLE + code}
     write = f"import os; os.mkdir('/tmp/job'); [open('/tmp/job/' + name, 'w').write(t) for name, t in {files}.items()]"
-    assert lasting.hosts.run(0, [sys.executable, "-c", write]).returncode == 0
-    done = lasting.hosts.run(0, ["sh", "-c", f"cd /tmp/job && {sys.executable} program.py"])
+    assert shared_cluster.hosts.run(0, [sys.executable, "-c", write]).returncode == 0
+    done = shared_cluster.hosts.run(0, ["sh", "-c", f"cd /tmp/job && {sys.executable} program.py"])
     assert done.returncode == 0, done.stderr
     (here, there), trace = json.loads(done.stdout)
     assert here == [7, 8, "some data", "/tmp/job"]
     assert there[:3] == here[:3]
-    assert there[3].startswith(lasting.hosts.home(2))
+    assert there[3].startswith(shared_cluster.hosts.home(2))
     assert "on the host host-2" in trace
 
 
-def test_a_guest_needs_one_member_at_a_time_and_nobody_reaches_it() -> None:
-    """Its host reaches the first member alone, then another; work and arrays go to and from all."""
+def test_a_guest_needs_to_reach_only_one_member_at_a_time() -> None:
+    """The guest can reach only the first member, then only another, yet its tasks and arrays reach all of them."""
     code = """
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy as On
 @zmesh.remote

@@ -1,4 +1,4 @@
-"""The hosts of tests/hosts/namespaces.py are apart, their faults are as said, and nothing of them is left."""
+"""The hosts of namespaces.py are isolated, inject the faults that they document, and leak nothing."""
 
 import contextlib
 import os
@@ -21,7 +21,7 @@ from tests.until import until
 
 pytestmark = pytest.mark.slow
 
-WAIT_S = 60.0  # only catches what hangs
+WAIT_S = 60.0  # only detects hangs
 ROOT = pathlib.Path(__file__).resolve().parent.parent.parent
 
 ECHO = """
@@ -45,14 +45,14 @@ def _permitted() -> None:
 
 @pytest.fixture
 def hosts(_permitted: None) -> Iterator[Hosts]:
-    with Hosts(3) as made:
-        yield made
-    assert left(made.name) == []
+    with Hosts(3) as created:
+        yield created
+    assert leftovers(created.name) == []
 
 
-def left(name: str) -> list[str]:
+def leftovers(name: str) -> list[str]:
     names = os.listdir("/run/netns") if os.path.isdir("/run/netns") else []
-    return [found for found in names + os.listdir("/tmp") if found.startswith(f"{name}-")]
+    return [entry for entry in names + os.listdir("/tmp") if entry.startswith(f"{name}-")]
 
 
 def serve_echo(hosts: Hosts, i: int) -> subprocess.Popen[str]:
@@ -89,7 +89,7 @@ def arrived(hosts: Hosts, i: int, j: int, count: int = 10) -> int:
     with hosts.inside(i):
         sender = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     with sender, receiver:
-        receiver.setsockopt(socket.SOL_SOCKET, 33, 16 << 20)  # SO_RCVBUFFORCE: what is lost is lost by the network
+        receiver.setsockopt(socket.SOL_SOCKET, 33, 16 << 20)  # SO_RCVBUFFORCE, so only the network drops packets
         receiver.bind((hosts.address(j), 0))
         for _ in range(count):
             with contextlib.suppress(OSError):  # a blackhole route
@@ -102,7 +102,7 @@ def arrived(hosts: Hosts, i: int, j: int, count: int = 10) -> int:
         return got
 
 
-def ways(hosts: Hosts) -> set[tuple[int, int]]:
+def reachable_pairs(hosts: Hosts) -> set[tuple[int, int]]:
     pairs = [(i, j) for i in range(hosts.count) for j in range(hosts.count) if i != j]
     return {(i, j) for i, j in pairs if arrived(hosts, i, j)}
 
@@ -117,10 +117,10 @@ def test_hosts_reach_each_other_and_themselves_and_not_this_machine(hosts: Hosts
             assert echo(connection, b"ping") == b"ping"
     with socket.create_server(("127.0.0.1", 0)) as listener, hosts.inside(0), pytest.raises(ConnectionRefusedError):
         socket.create_connection(listener.getsockname(), timeout=1)
-    assert ways(hosts) == ALL
+    assert reachable_pairs(hosts) == ALL
 
 
-def test_a_program_has_a_name_and_directories_of_its_host_and_its_own_pid(hosts: Hosts) -> None:
+def test_a_program_gets_its_hosts_name_and_directories_and_keeps_its_pid(hosts: Hosts) -> None:
     script = (
         "import os, socket\nfrom zmesh._runtime.host import rundir\n"
         "print(os.getpid(), socket.gethostname(), rundir.base())"
@@ -133,19 +133,24 @@ def test_a_program_has_a_name_and_directories_of_its_host_and_its_own_pid(hosts:
     assert socket.gethostname() == here
 
 
-def test_what_a_host_writes_no_other_sees(hosts: Hosts) -> None:
-    places = ("/tmp", "/var/tmp", "/dev/shm", "~")
+def test_files_written_on_one_host_are_invisible_to_others(hosts: Hosts) -> None:
+    directories = ("/tmp", "/var/tmp", "/dev/shm", "~")
     for i in range(2):
-        assert hosts.run(i, ["sh", "-ec", "; ".join(f"echo {i} > {place}/same" for place in places)]).returncode == 0
+        assert (
+            hosts.run(
+                i, ["sh", "-ec", "; ".join(f"echo {i} > {directory}/same" for directory in directories)]
+            ).returncode
+            == 0
+        )
     for i in range(2):
         assert hosts.run(i, ["sh", "-ec", "cat ~/same /tmp/same /var/tmp/same /dev/shm/same"]).stdout == f"{i}\n" * 4
         assert hosts.run(i, ["ls", hosts.directory]).stdout.split() == [str(i), "config"]
     assert hosts.run(2, ["ls", "/tmp/same"]).returncode == 2
 
 
-def test_a_program_has_the_working_directory_and_the_limit_of_files_of_a_login(hosts: Hosts) -> None:
-    told = hosts.run(1, ["sh", "-c", "pwd; ulimit -n; echo $TMPDIR"]).stdout.split()
-    assert told == [os.getcwd(), "1024", "/tmp"]
+def test_a_program_keeps_the_cwd_and_gets_the_open_file_limit_of_a_login(hosts: Hosts) -> None:
+    output = hosts.run(1, ["sh", "-c", "pwd; ulimit -n; echo $TMPDIR"]).stdout.split()
+    assert output == [os.getcwd(), "1024", "/tmp"]
     assert hosts.run(1, ["pwd"], cwd="/usr").stdout == "/usr\n"
 
 
@@ -167,7 +172,7 @@ def test_each_host_has_a_clock_of_its_own(hosts: Hosts) -> None:
     assert now[2] - now[1] > 50_000
 
 
-def test_the_environment_has_no_node_of_ours_and_a_shared_configuration(
+def test_the_environment_omits_zmesh_variables_and_shares_the_configuration(
     tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("ZMESH_NODE", "ours")
@@ -179,7 +184,7 @@ def test_the_environment_has_no_node_of_ours_and_a_shared_configuration(
     assert tmp_path.exists()
 
 
-def test_a_run_has_input_output_and_an_end_in_time(hosts: Hosts) -> None:
+def test_run_supports_input_output_and_a_timeout(hosts: Hosts) -> None:
     done = hosts.run(0, ["sh", "-c", "cat; echo oops >&2; exit 3"], input="in")
     assert (done.returncode, done.stdout, done.stderr) == (3, "in", "oops\n")
     begun = time.monotonic()
@@ -190,22 +195,22 @@ def test_a_run_has_input_output_and_an_end_in_time(hosts: Hosts) -> None:
 
 def test_a_one_way_partition_is_one_way(hosts: Hosts) -> None:
     hosts.partition([0], [1, 2], one_way=True)
-    assert ways(hosts) == ALL - {(0, 1), (0, 2)}
+    assert reachable_pairs(hosts) == ALL - {(0, 1), (0, 2)}
     hosts.heal()
-    assert ways(hosts) == ALL
+    assert reachable_pairs(hosts) == ALL
 
 
 @pytest.mark.parametrize("silent", [True, False])
-def test_a_partition_is_both_ways_and_adds_to_others_until_healed(hosts: Hosts, silent: bool) -> None:
+def test_partitions_are_symmetric_and_accumulate_until_healed(hosts: Hosts, silent: bool) -> None:
     hosts.partition([0], [1], one_way=True)
     hosts.partition([0], [1], silent=silent)
     hosts.partition([0], [1], silent=silent)
-    assert ways(hosts) == ALL - {(0, 1), (1, 0)}
+    assert reachable_pairs(hosts) == ALL - {(0, 1), (1, 0)}
     hosts.partition([2], [0, 1, 2], silent=silent)
-    assert ways(hosts) == set()
+    assert reachable_pairs(hosts) == set()
     hosts.heal()
     hosts.heal()
-    assert ways(hosts) == ALL
+    assert reachable_pairs(hosts) == ALL
 
 
 def test_a_silent_partition_is_a_timeout_and_a_blackhole_an_error_at_once(hosts: Hosts) -> None:
@@ -237,15 +242,15 @@ def test_a_pulled_cable_is_silent_and_can_be_plugged_in_again(hosts: Hosts) -> N
         assert echo(connection, b"before") == b"before"
         hosts.partition([1], [2], one_way=True)
         hosts.link_down(1)
-        assert ways(hosts) == {(0, 2), (2, 0)}
+        assert reachable_pairs(hosts) == {(0, 2), (2, 0)}
         connection.sendall(b"during")
         hosts.link_up(1)
         assert receive(connection, 6) == b"during"
-    assert until(lambda: ways(hosts) == ALL - {(1, 2)})
+    assert until(lambda: reachable_pairs(hosts) == ALL - {(1, 2)})
 
 
 @pytest.mark.parametrize("throttled", [0, 1])
-def test_a_throttled_link_holds_its_rate_each_way_until_it_is_free(hosts: Hosts, throttled: int) -> None:
+def test_throttling_limits_both_directions_until_removed(hosts: Hosts, throttled: int) -> None:
     serve_echo(hosts, 1)
     data, rate = bytes(400_000), 500_000
 
@@ -261,19 +266,19 @@ def test_a_throttled_link_holds_its_rate_each_way_until_it_is_free(hosts: Hosts,
     hosts.throttle(throttled, rate)
     hosts.throttle(throttled, rate)
     assert seconds() * rate / len(data) > 0.7
-    hosts.throttle(throttled, 1000)  # so it would take minutes
+    hosts.throttle(throttled, 1000)  # at this rate the transfer would take minutes
     hosts.throttle(throttled, None)
     hosts.throttle(throttled, None)
     seconds()
 
 
-def test_the_rate_given_at_the_start_holds_for_all() -> None:
+def test_the_initial_rate_applies_to_all_hosts() -> None:
     with Hosts(2, rate=100_000) as hosts:
         for i in range(2):
             assert "tbf" in hosts.run(i, ["tc", "qdisc", "show", "dev", "eth0"]).stdout
 
 
-def test_the_lost_fraction_is_lost_at_the_receiver_only() -> None:
+def test_packet_loss_applies_only_to_incoming_traffic() -> None:
     if reason := why_no_loss():
         pytest.skip(reason)
     with Hosts(2) as hosts:
@@ -287,7 +292,7 @@ def test_the_lost_fraction_is_lost_at_the_receiver_only() -> None:
         assert arrived(hosts, 1, 0, 1000) == 1000
 
 
-def test_tcp_gets_through_loss_in_packets_of_ethernet_size() -> None:
+def test_tcp_survives_packet_loss_and_uses_ethernet_sized_packets() -> None:
     if reason := why_no_loss():
         pytest.skip(reason)
     with Hosts(2) as hosts:
@@ -338,14 +343,14 @@ def test_nothing_is_left_after_close_also_when_the_body_raises() -> None:
     why_no_loss()
     with pytest.raises(ZeroDivisionError):
         body()
-    assert left(names[0]) == []
+    assert leftovers(names[0]) == []
     assert not os.path.exists(names[1])
     assert len(os.listdir("/proc/self/fd")) == fds
     assert until(lambda: all(gone(pid) for pid in pids))
 
 
 def test_nothing_is_left_when_the_start_fails(monkeypatch: pytest.MonkeyPatch) -> None:
-    before = set(left(f"zmt-{os.getpid()}"))
+    before = set(leftovers(f"zmt-{os.getpid()}"))
 
     def fail(*_: object) -> None:
         raise RuntimeError("no tbf")
@@ -353,10 +358,10 @@ def test_nothing_is_left_when_the_start_fails(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(Hosts, "throttle", fail)
     with pytest.raises(RuntimeError, match="no tbf"):
         Hosts(2, rate=1e6)
-    assert set(left(f"zmt-{os.getpid()}")) == before
+    assert set(leftovers(f"zmt-{os.getpid()}")) == before
 
 
-def test_what_a_killed_test_leaves_is_swept_by_the_next() -> None:
+def test_sweep_removes_the_leftovers_of_a_killed_test() -> None:
     script = """
 import sys, time
 from tests.hosts.namespaces import Hosts
@@ -369,19 +374,19 @@ time.sleep(600)
         assert test.stdout is not None
         name, pid = test.stdout.readline().split()
         namespaces.sweep()
-        assert len(left(name)) == 4  # a living test is let alone
+        assert len(leftovers(name)) == 4  # a running test is not swept
         test.send_signal(signal.SIGKILL)
-    assert left(name)
+    assert leftovers(name)
     namespaces.sweep()
-    assert left(name) == []
+    assert leftovers(name) == []
     assert until(lambda: gone(pid))
 
 
-def test_two_at_a_time_do_not_meet() -> None:
-    with Hosts(2) as one, Hosts(2) as other:
-        assert one.address(0) != other.address(0)
+def test_two_sets_of_hosts_are_isolated() -> None:
+    with Hosts(2) as first, Hosts(2) as other:
+        assert first.address(0) != other.address(0)
         with other.inside(0):
             sender = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         with sender, pytest.raises(OSError, match="unreachable"):
-            sender.sendto(b"x", (one.address(0), 5555))
-        assert ways(one) == ways(other) == {(0, 1), (1, 0)}
+            sender.sendto(b"x", (first.address(0), 5555))
+        assert reachable_pairs(first) == reachable_pairs(other) == {(0, 1), (1, 0)}

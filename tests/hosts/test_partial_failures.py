@@ -35,7 +35,7 @@ def shell(cluster, host, command):
         ("ip saddr {} tcp sport 27702", 27702, "member"),
     ],
 )
-def test_work_and_objects_take_a_detour(rule, port, client):
+def test_tasks_and_objects_are_routed_around_a_blocked_link(rule, port, client):
     with Cluster(3) as cluster:
         cluster.start()
         code = f"""{FIREWALL}
@@ -56,7 +56,7 @@ print(int(zmesh.get(double.remote(np.arange(500_000))).sum()))
 
 
 @pytest.mark.parametrize(("port", "unreachable"), [("dport", 0), ("sport", 1)])
-def test_a_member_that_no_route_reaches_is_named_and_its_tasks_move(port, unreachable):
+def test_an_unreachable_member_is_reported_and_its_tasks_move(port, unreachable):
     with Cluster(2) as cluster:
         cluster.start()
         code = f"""{FIREWALL}
@@ -126,7 +126,7 @@ def test_an_outdated_script_of_a_job_is_named():
 
 
 @pytest.mark.parametrize("port", ["sport 27702", "dport 27700"], ids=["objects", "messages"])
-def test_a_path_that_loses_large_packets_is_named(port):
+def test_a_path_that_drops_large_packets_is_reported(port):
     with Cluster(2) as cluster:
         cluster.start()
         code = f"""{FIREWALL}

@@ -1,4 +1,4 @@
-"""A pool whose hosts have a network between them: each is a namespace that the start command enters."""
+"""An autoscaling pool of separate hosts: each is a network namespace that the start command enters."""
 
 import json
 import pathlib
@@ -34,11 +34,11 @@ def test_hosts_of_a_pool_join_over_the_network_and_leave() -> None:
             pathlib.Path(shared, f"enter-{host}").write_text(f'exec {shlex.join(cluster.hosts.entry(host))} "$@"\n')
         pathlib.Path(shared, "pool.toml").write_text(POOL.format(enter=f"sh {shared}/enter-{{host}}"))
 
-        def zmesh(*words: str) -> str:
-            done = cluster.hosts.run(0, [ZMESH, "pool", *words], timeout=120)
+        def zmesh(*arguments: str) -> str:
+            done = cluster.hosts.run(0, [ZMESH, "pool", *arguments], timeout=120)
             assert done.returncode == 0, done.stderr
-            told: str = done.stdout
-            return told
+            output: str = done.stdout
+            return output
 
         assert zmesh("apply", f"{shared}/pool.toml") == "pool far: 0 to 2 hosts\n"
         assert set(cluster.ask(0, SHINE, seconds=120)) <= {"host-1", "host-2"}

@@ -133,5 +133,5 @@ def test_one_instance_of_a_detached_actor_remains_after_a_partition():
         until(lambda: len(instances()) == 2)
         assert add(1) == 4
         heal()
-        until(lambda: len(found := instances()) == 1 and found != original)
+        until(lambda: len(remaining := instances()) == 1 and remaining != original)
         assert [add(host) for host in range(3)] == [5, 6, 7]

@@ -11,10 +11,10 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_not()), reason=why_n
 
 
 def test_all_hosts_join_stay_alive_and_are_shared():
-    found = dict(measure(16))
-    assert found.keys() == ROWS.keys()
-    assert (found["failed"], found["false_deaths"], found["reach"]) == (0, 0, 100)
-    assert 25 <= found["share"] <= 75
+    measured = dict(measure(16))
+    assert measured.keys() == ROWS.keys()
+    assert (measured["failed"], measured["false_deaths"], measured["reach"]) == (0, 0, 100)
+    assert 25 <= measured["share"] <= 75
 
 
 TOO_LARGE = """

@@ -1,4 +1,4 @@
-"""An application on three hosts with a network between them: it is cut, each side goes on, and they meet again."""
+"""A Serve application on several hosts, through network partitions and the death of the leader."""
 
 import os
 import signal
@@ -40,12 +40,12 @@ def deploy(cluster: Cluster, host: int, version: str, replicas: int) -> None:
 
 
 def fetch(cluster: Cluster, host: int) -> str:
-    """Ask a host from itself."""
-    told: str = cluster.hosts.run(host, [sys.executable, "-c", FETCH], timeout=120).stdout.strip()
-    return told
+    """Send an HTTP request from a host to itself. Return the body, or the name of the error."""
+    output: str = cluster.hosts.run(host, [sys.executable, "-c", FETCH], timeout=120).stdout.strip()
+    return output
 
 
-def test_a_cut_mesh_serves_on_both_sides_and_the_later_version_wins(three: Cluster) -> None:
+def test_a_partitioned_mesh_serves_on_both_sides_and_the_later_version_wins(three: Cluster) -> None:
     deploy(three, 0, "first", 2)
     assert [fetch(three, host) for host in range(3)] == ["first"] * 3
     three.hosts.partition([0], [1, 2])
@@ -66,7 +66,7 @@ def test_a_cut_mesh_serves_on_both_sides_and_the_later_version_wins(three: Clust
     until(lambda: fetch(three, 0) == "HTTPError")  # 404
 
 
-def test_hosts_that_hear_only_a_few_others_serve_outlive_their_leader_and_delete():
+def test_deploy_leader_failover_and_delete_work_with_partial_gossip_views():
     with Cluster(6) as cluster:
         cluster.start()
         deploy(cluster, 0, "first", 1)

@@ -12,7 +12,7 @@ from tests.until import until
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.skipif(bool(why_not()) or not slurm.IS_THERE, reason="needs SLURM and root"),
+    pytest.mark.skipif(bool(why_not()) or not slurm.IS_AVAILABLE, reason="needs SLURM and root"),
 ]
 
 PROGRAM = """
@@ -69,8 +69,8 @@ def site():
         environment, folder = slurm_hosts.start(hosts, 2), pathlib.Path(hosts.config_home, "work")
         folder.mkdir()
 
-        def run(*words):
-            done = hosts.run(0, words, env=environment, cwd=folder, timeout=120)
+        def run(*argv):
+            done = hosts.run(0, argv, env=environment, cwd=folder, timeout=120)
             assert done.returncode == 0, done.stdout + done.stderr
             return done.stdout
 
@@ -86,9 +86,9 @@ def test_the_batch_script_runs_its_program_once_on_a_mesh_of_all_hosts(site):
     output = (folder / "job.out").read_text()
     results = [json.loads(line) for line in output.splitlines() if line.startswith("[[")]
     assert len(results) == 1, output
-    ((found, cpus),) = results
-    assert ([host for host, _ in found], cpus) == (["host-0", "host-1"], 64)
-    assert " CPUs=64 " in found[0][1], "SLURM has allocated what the nodes offer"
+    ((steps, cpus),) = results
+    assert ([host for host, _ in steps], cpus) == (["host-0", "host-1"], 64)
+    assert " CPUs=64 " in steps[0][1], "SLURM has allocated what the nodes offer"
 
 
 @pytest.mark.parametrize("script", [RAY_START, RAY_SYMMETRIC_RUN], ids=["start", "symmetric-run"])

@@ -30,13 +30,13 @@ def three(monkeypatch: pytest.MonkeyPatch) -> Iterator[pathlib.Path]:
             yield folder
 
 
-def command(*words: str) -> "subprocess.CompletedProcess[str]":
-    return subprocess.run([ZMESH, *words], capture_output=True, text=True, timeout=200, check=False)
+def command(*arguments: str) -> "subprocess.CompletedProcess[str]":
+    return subprocess.run([ZMESH, *arguments], capture_output=True, text=True, timeout=200, check=False)
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(SSHD is None, reason="there is no sshd")
-def test_one_command_makes_hosts_a_mesh_and_adds_what_is_missing(three: pathlib.Path) -> None:
+def test_up_forms_a_mesh_and_a_second_run_adds_the_missing_hosts(three: pathlib.Path) -> None:
     first = command("up", "--hosts", "a,nowhere.invalid,b", "--num-cpus", "1", "--store-memory", "100M")
     assert first.returncode == 1, "one host is not there"
     assert "nowhere.invalid: ssh: Could not resolve hostname" in first.stderr
@@ -62,8 +62,8 @@ def test_one_command_makes_hosts_a_mesh_and_adds_what_is_missing(three: pathlib.
 def test_a_pool_of_machines_that_are_reached_by_ssh(three: pathlib.Path) -> None:
     del three
     assert command("up", "--num-cpus", "1", "--store-memory", "100M").returncode == 0
-    made = pools.apply(recipes.pool("lab") | {"hosts": ["a", "b"], "min": 1, "idle_s": 2})
-    assert made["max"] == 2
+    applied = pools.apply(recipes.pool("lab") | {"hosts": ["a", "b"], "min": 1, "idle_s": 2})
+    assert applied["max"] == 2
     until(lambda: [host["state"] for host in pools.list_pools()[0]["members"]] == ["up"])
     assert [host["host"] for host in pools.list_pools()[0]["members"]] == ["a"]
     assert command("pool", "set", "lab", "--min", "2").returncode == 0
@@ -75,10 +75,10 @@ def test_a_pool_of_machines_that_are_reached_by_ssh(three: pathlib.Path) -> None
 
 
 @pytest.mark.parametrize(
-    ("text", "said"), [("a,a", "twice"), (",", "no host"), ("-oProxyCommand=x", "not a valid host")]
+    ("text", "message"), [("a,a", "twice"), (",", "no host"), ("-oProxyCommand=x", "not a valid host")]
 )
-def test_what_names_no_hosts_is_refused(text: str, said: str) -> None:
-    with pytest.raises(ConfigError, match=said):
+def test_an_invalid_host_list_is_rejected(text: str, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
         hosts.parse(text)
 
 
@@ -96,7 +96,7 @@ STATUS = '{"members": [{"address": "192.0.2.1:27700"}]}'
         ("export FAIL=1; RUN; echo bye >&2; exit 1", "", "no key"),
     ],
 )
-def test_what_the_shell_of_a_host_prints_is_ignored(tmp_path, monkeypatch, shell, zmesh_says, expected):
+def test_login_shell_output_is_ignored(tmp_path, monkeypatch, shell, zmesh_says, expected):
     scripts = {
         "ssh": "for last; do :; done; " + shell.replace("RUN", 'sh -c "$last"'),
         "zmesh": f"[ -z \"$FAIL\" ] || {{ echo no key >&2; exit 1; }}; case $1 in status) echo '{zmesh_says}';; "

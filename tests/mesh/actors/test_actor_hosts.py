@@ -22,7 +22,7 @@ from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 @zmesh.remote
 class Counter:
-    """Counts, and says where."""
+    """A counter that can report its node."""
 
     def __init__(self, start: int = 0) -> None:
         self.count = start
@@ -71,23 +71,23 @@ def serving(node: lifecycle.RunningNode) -> int:
 
 
 @pytest.mark.slow
-def test_an_actor_on_another_host_is_as_one_here(three: list[lifecycle.RunningNode]) -> None:  # noqa: F811
-    far = on(three[1]).remote(5)
-    assert zmesh.get(far.where.remote()) == three[1].id
-    assert zmesh.get([far.add.remote() for _ in range(300)]) == list(range(6, 306))
-    assert zmesh.get(far.total.remote(zmesh.put(numpy.ones(300_000)))) == 300_000
-    assert zmesh.get(far.make.remote(300_000)).sum() == 300_000
-    assert zmesh.get(list(far.items.remote(5))) == [0, 1, 2, 3, 4]
+def test_a_remote_actor_behaves_like_a_local_one(three: list[lifecycle.RunningNode]) -> None:  # noqa: F811
+    remote_actor = on(three[1]).remote(5)
+    assert zmesh.get(remote_actor.where.remote()) == three[1].id
+    assert zmesh.get([remote_actor.add.remote() for _ in range(300)]) == list(range(6, 306))
+    assert zmesh.get(remote_actor.total.remote(zmesh.put(numpy.ones(300_000)))) == 300_000
+    assert zmesh.get(remote_actor.make.remote(300_000)).sum() == 300_000
+    assert zmesh.get(list(remote_actor.items.remote(5))) == [0, 1, 2, 3, 4]
     third = on(three[2]).remote()
-    assert zmesh.get(third.call.remote([far])) == 306
-    assert zmesh.get(far.call.remote([third])) == 1
-    del far, third
+    assert zmesh.get(third.call.remote([remote_actor])) == 306
+    assert zmesh.get(remote_actor.call.remote([third])) == 1
+    del remote_actor, third
     gc.collect()
     assert until(lambda: sum(serving(node) for node in three) == 0)
 
 
 @pytest.mark.slow
-def test_a_host_that_dies_takes_its_actors_or_they_are_made_elsewhere(mesh: Nodes) -> None:
+def test_actors_on_a_dead_host_die_or_restart_elsewhere(mesh: Nodes) -> None:
     stays = on(mesh.all[1]).remote()
     moves = on(mesh.all[1], soft=True, max_restarts=1, max_task_retries=1).remote(7)
     borrower = on(mesh.all[2]).remote()
@@ -101,7 +101,7 @@ def test_a_host_that_dies_takes_its_actors_or_they_are_made_elsewhere(mesh: Node
 
 
 @pytest.mark.slow
-def test_names_are_found_from_every_host_and_survive_one(mesh: Nodes) -> None:
+def test_named_actors_resolve_from_every_host_and_survive_a_host_failure(mesh: Nodes) -> None:
     code = """
 import sys, zmesh
 zmesh.init(sys.argv[1])
@@ -126,16 +126,16 @@ print(zmesh.get(zmesh.get_actor(sys.argv[2]).add.remote()))
     assert "no actor named 'counter3'" in call_from(mesh.all[1], "counter3")
 
 
-def test_an_actor_ends_with_the_program_of_another_host(three: list[lifecycle.RunningNode]) -> None:  # noqa: F811
-    far = on(three[1]).remote()
-    assert zmesh.get(far.add.remote()) == 1
+def test_a_remote_actor_exits_with_its_driver(three: list[lifecycle.RunningNode]) -> None:  # noqa: F811
+    remote_actor = on(three[1]).remote()
+    assert zmesh.get(remote_actor.add.remote()) == 1
     assert serving(three[1]) == 1
     zmesh.shutdown()
     assert until(lambda: serving(three[1]) == 0)
 
 
 @pytest.mark.slow
-def test_a_guest_has_actors_and_finds_those_of_others(three: list[lifecycle.RunningNode]) -> None:  # noqa: F811
+def test_a_guest_creates_actors_and_finds_named_ones(three: list[lifecycle.RunningNode]) -> None:  # noqa: F811
     counter = on(three[1], name="shared").remote()
     assert zmesh.get(counter.add.remote()) == 1
     code = """

@@ -97,7 +97,7 @@ def test_init_of_an_async_actor_can_use_its_loop_and_run_others(any_mesh):
 
         async def check(self):
             loop = asyncio.get_running_loop()
-            return [one is loop for one in (*self.loops, await self.task, self.other)]
+            return [seen_loop is loop for seen_loop in (*self.loops, await self.task, self.other)]
 
     assert get(Actor.remote().check.remote()) == [True, True, True, False]
     with pytest.raises(RuntimeError, match="no running event loop"):
@@ -160,8 +160,8 @@ def test_a_blocked_group_does_not_stop_another(any_mesh, blocked, other, in_get,
 @with_processes
 def test_each_group_has_one_thread_and_one_loop(any_mesh):
     actor = Grouped.remote()
-    places = get([in_group(actor.where, group).remote() for group in ("", "health", "io") * 200])
-    assert len(set(places)) == len({thread for thread, _ in places}) == len({loop for _, loop in places}) == 3
+    contexts = get([in_group(actor.where, group).remote() for group in ("", "health", "io") * 200])
+    assert len(set(contexts)) == len({thread for thread, _ in contexts}) == len({loop for _, loop in contexts}) == 3
 
 
 @pytest.mark.parametrize(("waits", "sets"), [("", "io"), ("io", ""), ("io", "health")])
@@ -170,12 +170,12 @@ def test_an_event_that_another_group_sets_wakes_its_waiter(any_mesh, waits, sets
     actor = Grouped.remote()
     ref = in_group(actor.wait, waits).remote(tmp_path / "began")
     until((tmp_path / "began").exists)
-    get(in_group(actor.where, waits).remote())  # behind the first step of `wait`
+    get(in_group(actor.where, waits).remote())  # runs after `wait` has started
     assert get([ref, in_group(actor.set, sets).remote()]) == [True, None]
 
 
 @with_processes
-def test_calls_of_a_group_stream_are_cancelled_and_end_the_actor(any_mesh, tmp_path):
+def test_calls_in_a_concurrency_group_can_stream_be_cancelled_and_exit(any_mesh, tmp_path):
     actor = Grouped.remote()
     assert get(list(in_group(actor.count, "io").remote(3))) == [0, 1, 2]
     ref = in_group(actor.wait, "health").remote(tmp_path / "began")

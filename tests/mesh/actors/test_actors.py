@@ -1,4 +1,4 @@
-"""Actors with real processes on one host; the cores' own corners are in tests/core and tests/sim."""
+"""Actors with real processes on one host. Edge cases of the state machines are in tests/core and tests/sim."""
 
 import asyncio
 import gc
@@ -50,7 +50,7 @@ def _no_actor_is_left(request: pytest.FixtureRequest) -> Iterator[None]:
 
 
 def test_attributes_cannot_be_set_from_outside(mesh: None) -> None:
-    """It would only change the handle, and the user would wonder."""
+    """The assignment would silently change only the handle."""
     counter = Counter.remote()
     with pytest.raises(AttributeError, match=r"'count' of actor Counter .* add a method to Counter that sets it"):
         counter.count = 5
@@ -59,7 +59,7 @@ def test_attributes_cannot_be_set_from_outside(mesh: None) -> None:
 
 @zmesh.remote
 class Counter:
-    """Counts."""
+    """A counter with methods that block, fail and exit on request."""
 
     def __init__(self, start: int = 0) -> None:
         self.count = start
@@ -130,14 +130,14 @@ def slow(value: Any, seconds: float) -> Any:
     return value
 
 
-def test_calls_see_the_state_that_earlier_ones_left(mesh: None) -> None:
+def test_actor_state_persists_between_calls(mesh: None) -> None:
     counter = Counter.remote(10)
     assert zmesh.get([counter.add.remote(i) for i in range(5)]) == [10, 11, 13, 16, 20]
     assert zmesh.get(counter.add.remote(zmesh.put(1))) == 21
     assert zmesh.get(list(counter.items.remote(3))) == [0, 1, 2]
 
 
-def test_calls_start_in_order_also_behind_one_that_waits_for_its_argument(mesh: None) -> None:
+def test_calls_start_in_order_even_if_one_waits_for_its_argument(mesh: None) -> None:
     @zmesh.remote
     class Order:
         def __init__(self) -> None:
@@ -155,7 +155,7 @@ def test_calls_start_in_order_also_behind_one_that_waits_for_its_argument(mesh: 
     assert zmesh.get(order.all.remote()) == list(range(50))
 
 
-def test_an_exception_of_a_method_is_the_users_own_and_the_actor_lives_on(mesh: None) -> None:
+def test_a_method_exception_keeps_its_class_and_the_actor_survives(mesh: None) -> None:
     counter = Counter.remote()
     with pytest.raises(KeyError) as caught:
         zmesh.get(counter.fail.remote())
@@ -173,7 +173,7 @@ def test_retry_exceptions_runs_a_method_again(mesh: None) -> None:
         zmesh.get(counter.fail_until.options(max_task_retries=9, retry_exceptions=[OSError]).remote(99))
 
 
-def test_an_exception_in_init_comes_with_each_call_and_carries_the_traceback(mesh: None) -> None:
+def test_an_exception_in_init_fails_each_call_with_its_traceback(mesh: None) -> None:
     @zmesh.remote
     class Broken:
         def __init__(self) -> None:
@@ -192,7 +192,7 @@ def test_an_exception_in_init_comes_with_each_call_and_carries_the_traceback(mes
 
 @pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt, asyncio.CancelledError])
 @pytest.mark.parametrize("is_async", [False, True])
-def test_whatever_init_raises_the_actor_is_dead(mesh: None, kind: type[BaseException], is_async: bool) -> None:
+def test_a_base_exception_in_init_kills_the_actor(mesh: None, kind: type[BaseException], is_async: bool) -> None:
     class Plain:
         def __init__(self) -> None:
             raise kind("not today")
@@ -211,8 +211,8 @@ def test_whatever_init_raises_the_actor_is_dead(mesh: None, kind: type[BaseExcep
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-def test_an_actor_makes_others_of_its_own_class(mesh: None, is_async: bool) -> None:
-    """The class travels by value, with methods that name the actor class: that arrives before the class is whole."""
+def test_an_actor_creates_actors_of_its_own_class(mesh: None, is_async: bool) -> None:
+    """The class is pickled by value, so the ActorClass in its methods is unpickled before the class is complete."""
 
     @zmesh.remote(num_cpus=0)
     class Plain:
@@ -231,7 +231,7 @@ def test_an_actor_makes_others_of_its_own_class(mesh: None, is_async: bool) -> N
 
 
 @pytest.mark.parametrize("how", ["os._exit", "SIGKILL", "SIGSEGV"])
-def test_an_actor_that_dies_says_how_at_each_call(mesh: None, how: str) -> None:
+def test_every_call_to_a_crashed_actor_reports_the_cause(mesh: None, how: str) -> None:
     counter = Counter.remote()
     calls = [counter.end.remote(how), counter.add.remote()]
     for ref in calls:
@@ -239,15 +239,15 @@ def test_an_actor_that_dies_says_how_at_each_call(mesh: None, how: str) -> None:
             zmesh.get(ref)
         error = caught.value
         assert (error.exit_code, error.signal_name) == ((3, None) if how == "os._exit" else (None, how))
-        said = {"os._exit": "last words", "SIGKILL": "", "SIGSEGV": "Fatal Python error: Segmentation fault"}
-        assert error.stderr_tail.partition("\n")[0] == said[how]
+        expected_stderr = {"os._exit": "last words", "SIGKILL": "", "SIGSEGV": "Fatal Python error: Segmentation fault"}
+        assert error.stderr_tail.partition("\n")[0] == expected_stderr[how]
         assert error.actor_id == counter._actor_id.hex()
     with pytest.raises(ActorDiedError):
         zmesh.get(counter.add.remote())
 
 
 @pytest.mark.parametrize("how", ["exit_actor", "sys.exit"])
-def test_an_actor_that_exits_fails_what_is_behind(mesh: None, how: str) -> None:
+def test_an_actor_that_exits_fails_its_queued_calls(mesh: None, how: str) -> None:
     counter = Counter.options(max_restarts=5).remote()
     calls = [counter.add.remote(), counter.end.remote(how), counter.add.remote()]
     assert zmesh.get(calls[0]) == 1
@@ -257,7 +257,7 @@ def test_an_actor_that_exits_fails_what_is_behind(mesh: None, how: str) -> None:
         assert caught.value.may_have_run or ref is not calls[1]
 
 
-def test_an_actor_that_exits_with_a_code_has_crashed_and_is_restarted(mesh: None) -> None:
+def test_a_nonzero_exit_counts_as_a_crash_and_restarts_the_actor(mesh: None) -> None:
     counter = Counter.options(max_restarts=1).remote()
     assert zmesh.get(counter.add.remote()) == 1
     with pytest.raises(ActorUnavailableError):
@@ -273,7 +273,7 @@ def test_exit_actor_is_for_actors_only(mesh: None) -> None:
         zmesh.actor.exit_actor()
 
 
-def test_terminate_waits_for_what_came_before(mesh: None) -> None:
+def test_terminate_waits_for_earlier_calls(mesh: None) -> None:
     counter = Counter.remote()
     calls = [counter.nap.remote(0.05), counter.add.remote()]
     end = counter.__ray_terminate__.remote()
@@ -282,7 +282,7 @@ def test_terminate_waits_for_what_came_before(mesh: None) -> None:
         zmesh.get(end)
 
 
-def test_a_restarted_actor_starts_anew_and_says_what_may_have_run(mesh: None) -> None:
+def test_a_restart_resets_the_state_and_fails_the_call_in_flight(mesh: None) -> None:
     counter = Counter.options(max_restarts=1).remote(5)
     first = zmesh.get(counter.pid.remote())
     assert zmesh.get(counter.add.remote()) == 6
@@ -308,7 +308,7 @@ def test_calls_with_retries_are_sent_again_in_order(mesh: None) -> None:
     assert zmesh.get(calls) == [0.3, *range(1, 601)]
 
 
-def test_kill_ends_an_actor_whatever_it_does(mesh: None) -> None:
+def test_kill_stops_a_busy_actor_without_a_restart(mesh: None) -> None:
     counter = Counter.options(max_restarts=9).remote()
     pid = zmesh.get(counter.pid.remote())
     calls = [counter.nap.remote(60), counter.add.remote()]
@@ -319,7 +319,7 @@ def test_kill_ends_an_actor_whatever_it_does(mesh: None) -> None:
     assert until(lambda: not os.path.exists(f"/proc/{pid}"))
 
 
-def test_kill_of_an_actor_that_is_not_made_yet_ends_it(mesh: None) -> None:
+def test_kill_stops_an_actor_that_is_still_pending(mesh: None) -> None:
     many = [Counter.remote() for _ in range(6)]
     calls = [counter.nap.remote(600) for counter in many]
     for counter in many:
@@ -329,7 +329,7 @@ def test_kill_of_an_actor_that_is_not_made_yet_ends_it(mesh: None) -> None:
             zmesh.get(ref, timeout=60)
 
 
-def test_kill_with_restart_makes_the_actor_anew(mesh: None) -> None:
+def test_kill_with_no_restart_false_restarts_the_actor(mesh: None) -> None:
     counter = Counter.options(max_restarts=1, max_task_retries=-1).remote()
     assert zmesh.get(counter.add.remote()) == 1
     zmesh.kill(counter, no_restart=False)
@@ -337,7 +337,7 @@ def test_kill_with_restart_makes_the_actor_anew(mesh: None) -> None:
     assert zmesh.get(counter.add.remote()) == 1
 
 
-def test_handles_travel_and_keep_the_actor_alive(mesh: None) -> None:
+def test_handles_passed_to_tasks_keep_the_actor_alive(mesh: None) -> None:
     counter = Counter.remote()
     assert zmesh.get(add_to.remote(counter, 1)) == 1
     assert zmesh.get(add_to_first.remote([counter], 1)) == 2
@@ -351,7 +351,7 @@ def test_handles_travel_and_keep_the_actor_alive(mesh: None) -> None:
     assert zmesh.get(pending) == 7
 
 
-def test_an_actor_made_in_a_task_outlives_the_task(mesh: None) -> None:
+def test_an_actor_created_in_a_task_outlives_the_task(mesh: None) -> None:
     @zmesh.remote
     def make() -> Any:
         return Counter.remote(40)
@@ -383,7 +383,7 @@ def test_actors_call_each_other_and_themselves_by_handle(mesh: None) -> None:
 
 
 @pytest.mark.slow
-def test_two_actors_call_each_other_with_handles_that_come_and_go(mesh: None) -> None:
+def test_two_actors_call_each_other_through_short_lived_handles(mesh: None) -> None:
     @zmesh.remote
     class Peer:
         def call(self, others: list[Any], turns: int) -> int:
@@ -407,7 +407,7 @@ def test_two_actors_call_each_other_with_handles_that_come_and_go(mesh: None) ->
         assert zmesh.get(two.stream.remote([one], 20)) == list(range(20))
 
 
-def test_a_borrower_hears_of_a_restart_and_of_the_end(mesh: None) -> None:
+def test_a_borrowed_handle_observes_restart_and_death(mesh: None) -> None:
     @zmesh.remote
     class Caller:
         def __init__(self, target: Any) -> None:
@@ -440,7 +440,7 @@ def test_a_borrower_hears_of_a_restart_and_of_the_end(mesh: None) -> None:
         zmesh.get(counter.add.remote())
 
 
-def test_an_actor_lets_go_of_a_caller_that_died(mesh: None) -> None:
+def test_an_actor_releases_the_references_of_a_dead_caller(mesh: None) -> None:
     @zmesh.remote(max_retries=0)
     def call_and_die(counter: Any, values: list[Any]) -> None:
         counter.nap.remote(0.2)
@@ -458,8 +458,8 @@ def test_an_actor_lets_go_of_a_caller_that_died(mesh: None) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["exit_actor", "its handle goes"])
 @pytest.mark.parametrize("places", [1, 2])
-def test_the_actors_of_an_actor_that_ends_end_with_it(mesh: None, how: str, places: int) -> None:
-    """It has their handles in its variables, which nobody else can use."""
+def test_child_actors_exit_with_their_parent(mesh: None, how: str, places: int) -> None:
+    """Handles in the attributes of an actor that has exited must not keep its children alive."""
 
     @zmesh.remote
     class Parent:
@@ -491,7 +491,7 @@ def test_the_actors_of_an_actor_that_ends_end_with_it(mesh: None, how: str, plac
     assert until(lambda: not any(os.path.exists(f"/proc/{pid}") for pid in pids))
 
 
-def test_an_actor_dies_with_the_worker_that_made_it(mesh: None) -> None:
+def test_an_actor_dies_with_its_owner(mesh: None) -> None:
     @zmesh.remote
     class Parent:
         def pid(self) -> int:
@@ -513,7 +513,7 @@ def test_an_actor_dies_with_the_worker_that_made_it(mesh: None) -> None:
 
 
 @pytest.mark.slow
-def test_an_actor_whose_process_dies_in_init_is_made_again(mesh: None, tmp_path: pathlib.Path) -> None:
+def test_an_actor_that_crashes_in_init_is_restarted(mesh: None, tmp_path: pathlib.Path) -> None:
     @zmesh.remote
     class Shaky:
         def __init__(self, path: str) -> None:
@@ -548,7 +548,7 @@ def test_by_default_an_actor_needs_a_cpu_only_to_start(mesh: None) -> None:
 
 
 @pytest.mark.slow
-def test_arrays_reach_an_actor_without_a_copy_and_stay(mesh: None) -> None:
+def test_arrays_reach_an_actor_without_a_copy_and_remain_valid(mesh: None) -> None:
     @zmesh.remote
     class Keeper:
         def keep(self, array: Any) -> bool:
@@ -612,7 +612,7 @@ def test_async_actors_run_many_calls_at_once_and_await_refs(mesh: None) -> None:
     assert zmesh.get(gate.wait.remote([zmesh.put(7)])) == 7
 
 
-def test_threaded_actors_and_concurrency_groups_have_so_many_places(mesh: None) -> None:
+def test_threaded_actors_and_concurrency_groups_respect_their_limits(mesh: None) -> None:
     @zmesh.remote(max_concurrency=2, concurrency_groups={"io": 3})
     class Pool:
         def __init__(self) -> None:
@@ -645,7 +645,7 @@ def test_threaded_actors_and_concurrency_groups_have_so_many_places(mesh: None) 
         pool.io.options(concurrency_group="disk")
 
 
-def test_max_pending_calls_refuses_more(mesh: None, tmp_path: pathlib.Path) -> None:
+def test_calls_beyond_max_pending_calls_are_rejected(mesh: None, tmp_path: pathlib.Path) -> None:
     counter = Counter.options(max_pending_calls=2).remote()
     calls = [counter.stay.remote(tmp_path / "end") for _ in range(2)]
     with pytest.raises(
@@ -659,7 +659,7 @@ def test_max_pending_calls_refuses_more(mesh: None, tmp_path: pathlib.Path) -> N
 
 
 @pytest.mark.slow
-def test_cancel_drops_a_call_that_waits_and_cannot_be_forced(mesh: None, tmp_path: pathlib.Path) -> None:
+def test_cancel_drops_a_queued_call_and_rejects_force(mesh: None, tmp_path: pathlib.Path) -> None:
     counter = Counter.remote()
     running, behind = counter.stay.remote(tmp_path / "end"), counter.add.remote()
     zmesh.cancel(behind)
@@ -679,7 +679,7 @@ def test_the_built_in_methods_have_rays_names_too(mesh: None) -> None:
     assert zmesh.get(counter.__ray_call__.remote(lambda self, n: self.count + n, 40)) == 42
 
 
-def test_misuse_says_what_to_write(mesh: None) -> None:
+def test_misuse_errors_suggest_the_correct_usage(mesh: None) -> None:
     with pytest.raises(TypeError, match=r"Counter\.remote\("):
         Counter()
     with pytest.raises(TypeError, match="subclass the plain class"):
@@ -703,7 +703,7 @@ def test_misuse_says_what_to_write(mesh: None) -> None:
 
 
 @pytest.mark.slow
-def test_a_name_finds_the_actor_and_is_free_when_it_is_gone(mesh: None) -> None:
+def test_a_name_resolves_to_its_actor_and_is_released_when_it_dies(mesh: None) -> None:
     @zmesh.remote
     def add_by_name(n: int) -> int:
         return zmesh.get(zmesh.get_actor("counter").add.remote(n))
@@ -730,7 +730,7 @@ def test_a_name_finds_the_actor_and_is_free_when_it_is_gone(mesh: None) -> None:
 
 
 @pytest.mark.slow
-def test_of_many_who_want_a_name_one_gets_it(mesh: None) -> None:
+def test_concurrent_get_if_exists_creates_one_actor(mesh: None) -> None:
     @zmesh.remote
     def take() -> Any:
         return Counter.options(name="one", get_if_exists=True).remote()
@@ -740,8 +740,8 @@ def test_of_many_who_want_a_name_one_gets_it(mesh: None) -> None:
     assert sorted(zmesh.get([handle.add.remote() for handle in handles])) == [1, 2, 3, 4, 5, 6]
 
 
-def test_a_handle_is_of_no_use_in_a_forked_child(mesh: None) -> None:
-    """The sockets are its parent's: a call through them waited for ever. What the child makes itself works."""
+def test_an_inherited_handle_raises_in_a_forked_child(mesh: None) -> None:
+    """The handle's sockets belong to the parent, so a call through them would hang."""
     counter = Counter.remote()
     zmesh.get(counter.add.remote())
     child = os.fork()
@@ -760,7 +760,7 @@ def test_a_handle_is_of_no_use_in_a_forked_child(mesh: None) -> None:
     assert zmesh.get(counter.add.remote()) == 2
 
 
-def test_actors_end_with_their_program_whoever_holds_them() -> None:
+def test_actors_exit_when_their_driver_is_killed() -> None:
     code = """
 import os, time, zmesh
 @zmesh.remote
@@ -779,7 +779,7 @@ os.kill(os.getpid(), 9)
     assert until(lambda: not any(os.path.exists(f"/proc/{pid}") for pid in pids))
 
 
-def test_a_handle_of_a_session_that_is_over_says_so() -> None:
+def test_a_handle_raises_after_shutdown() -> None:
     zmesh.shutdown()
     zmesh.init("local", num_cpus=1)
     counter = Counter.remote()
@@ -821,7 +821,7 @@ def test_calls_fail_when_the_node_is_killed() -> None:
 
 
 @pytest.mark.slow
-def test_each_thread_of_an_actor_takes_call_after_call(mesh: None) -> None:
+def test_a_threaded_actor_reuses_its_threads(mesh: None) -> None:
     @zmesh.remote(max_concurrency=3, concurrency_groups={"io": 1})
     class Threads:
         def __init__(self) -> None:

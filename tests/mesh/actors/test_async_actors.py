@@ -1,4 +1,4 @@
-"""The event loop of an actor: one thread for the mesh and for what the actor's own coroutines wait for."""
+"""The event loop of an async actor, whose one thread handles both mesh messages and the actor's own I/O."""
 
 import asyncio
 import contextlib
@@ -60,10 +60,10 @@ class Loop:
         self.gate.set()
 
     async def read_pipe(self) -> bytes:
-        came: asyncio.Future[bytes] = self.loop.create_future()
-        self.loop.add_reader(self.read, lambda: came.set_result(os.read(self.read, 100)))
+        received: asyncio.Future[bytes] = self.loop.create_future()
+        self.loop.add_reader(self.read, lambda: received.set_result(os.read(self.read, 100)))
         try:
-            return await came
+            return await received
         finally:
             self.loop.remove_reader(self.read)
 
@@ -81,7 +81,7 @@ class Loop:
         time.sleep(seconds)
 
     async def call_and_compute(self, other: Any, path: str) -> bool:
-        """Call another actor, and compute until that has run."""
+        """Call another actor, and busy-wait until that call has run."""
         called = other.touch.remote(path)
         until = time.monotonic() + GET_S
         while not os.path.exists(path) and time.monotonic() < until:
@@ -99,7 +99,7 @@ class Loop:
             rounds += 1
         return rounds
 
-    async def looks_while_spinning(self, cpu_s: float) -> int:
+    async def polls_while_spinning(self, cpu_s: float) -> int:
         reactor = session.current().reactor
         before, until = reactor.pumps, time.thread_time() + cpu_s
         while time.thread_time() < until:
@@ -131,25 +131,25 @@ class Loop:
     async def gather_in_threads(self, count: int) -> list[int]:
         return await asyncio.gather(*[asyncio.to_thread(zmesh.get, same.remote(i)) for i in range(count)])
 
-    async def warned_of(self, refs: list[Any]) -> int:
-        with contextlib.redirect_stderr(io.StringIO()) as told:
+    async def count_warnings(self, refs: list[Any]) -> int:
+        with contextlib.redirect_stderr(io.StringIO()) as output:
             for ref in refs or [zmesh.put(1)]:
                 zmesh.get(ref)
-        return told.getvalue().count("use `await ref`")
+        return output.getvalue().count("use `await ref`")
 
     async def await_ref(self, refs: list[Any]) -> Any:
         return await refs[0]
 
     async def await_kinds(self, raising: Any) -> tuple[int, int, str]:
-        """Await values that are there and that are not, a large one, and an error."""
-        there = zmesh.put(1)
-        numbers = [await there, *await asyncio.gather(*[same.remote(number) for number in range(2, 40)])]
+        """Await a ready ref, pending refs, a large value and an error."""
+        ready_ref = zmesh.put(1)
+        numbers = [await ready_ref, *await asyncio.gather(*[same.remote(number) for number in range(2, 40)])]
         large = await zmesh.remote(lambda: bytes(10**6)).remote()
         try:
-            told = await raising.remote()
+            output = await raising.remote()
         except Exception as error:
-            told = repr(error)
-        return sum(numbers), len(large), told
+            output = repr(error)
+        return sum(numbers), len(large), output
 
     async def count(self, items: int) -> AsyncIterator[int]:
         for number in range(items):
@@ -200,7 +200,7 @@ def get(ref: Any) -> Any:
     return zmesh.get(ref, timeout=GET_S)
 
 
-def test_the_loop_runs_in_the_main_thread_and_is_there_in_init(actor: Any) -> None:
+def test_the_loop_runs_in_the_main_thread_and_is_available_in_init(actor: Any) -> None:
     assert get(actor.where.remote()) == ("MainThread", True, "early")
     assert get(actor.plain.remote()) == "MainThread"
 
@@ -218,13 +218,13 @@ def test_timers_and_descriptors_of_the_actor_wake_it(actor: Any) -> None:
     assert get(reading) == b"data"
 
 
-def test_threads_and_programs_of_the_actor_wake_it(actor: Any) -> None:
+def test_threads_and_subprocesses_wake_the_loop(actor: Any) -> None:
     assert get(actor.in_a_thread.remote()) == 7
     assert get(actor.run_a_program.remote()) == b"hello\n"
 
 
-def test_a_coroutine_that_never_waits_keeps_no_call_out(actor: Any) -> None:
-    """The loop always has something to do, so it never sleeps; it looks for calls all the same."""
+def test_a_spinning_coroutine_does_not_starve_incoming_calls(actor: Any) -> None:
+    """The loop always has a ready callback and never sleeps, but it must still poll for calls."""
     spinning = actor.spin.remote()
     get(actor.let_in.remote())
     assert get(spinning) > 0
@@ -235,7 +235,7 @@ def test_calls_made_while_the_loop_is_blocked_run_afterwards(actor: Any) -> None
     assert get(refs) == [None, *[0] * 50]
 
 
-def test_a_call_runs_while_the_loop_that_made_it_computes(actor: Any, tmp_path: pathlib.Path) -> None:
+def test_an_outgoing_call_is_sent_while_the_loop_is_busy(actor: Any, tmp_path: pathlib.Path) -> None:
     assert get(actor.call_and_compute.remote(Loop.remote(), str(tmp_path / "there")))
 
 
@@ -257,9 +257,9 @@ def test_refs_of_all_kinds_are_awaited(actor: Any) -> None:
     def wrong() -> Any:
         raise KeyError(7)
 
-    total, size, told = get(actor.await_kinds.remote(wrong))
+    total, size, output = get(actor.await_kinds.remote(wrong))
     assert (total, size) == (sum(range(40)), 10**6)
-    assert "KeyError" in told
+    assert "KeyError" in output
     assert "StopIteration" in get(actor.await_kinds.remote(nothing))[2], "asyncio refuses it"
 
 
@@ -268,12 +268,12 @@ def test_small_values_are_awaited_without_a_thread(actor: Any) -> None:
     class Caller:
         async def call(self, other: Any) -> list[str]:
             await asyncio.gather(*[other.nap.remote(0) for _ in range(100)])
-            return [one.name for one in threading.enumerate()]
+            return [thread.name for thread in threading.enumerate()]
 
     assert "zmesh-futures" not in get(Caller.remote().call.remote(actor))
 
 
-def test_a_call_is_cancelled_and_the_others_run_on(actor: Any) -> None:
+def test_cancelling_one_call_does_not_affect_the_others(actor: Any) -> None:
     waiting = [actor.wait.remote() for _ in range(3)]
     get(actor.nap.remote(0))
     zmesh.cancel(waiting[1])
@@ -283,37 +283,39 @@ def test_a_call_is_cancelled_and_the_others_run_on(actor: Any) -> None:
     assert get([waiting[0], waiting[2]]) == ["in", "in"]
 
 
-def test_a_call_whose_task_the_user_cancels_before_it_began_is_answered(actor: Any) -> None:
-    """All come while the loop is blocked, so none has made its first step when the first of them cancels the others.
-    One that comes later on a busy machine is not cancelled, and answered too."""
+def test_a_call_completes_if_its_asyncio_task_is_cancelled_before_starting(actor: Any) -> None:
+    """The calls arrive while the loop is blocked, so none has started when the first cancels the others.
+
+    On a busy machine a call may arrive later. It is then not cancelled, and completes normally.
+    """
     calls = [actor.block.remote(0.1), actor.cancel_all.remote(), *[actor.nap.remote(0.2) for _ in range(3)]]
     ready, waiting = zmesh.wait(calls, num_returns=len(calls), timeout=GET_S)
     assert (len(ready), waiting) == (5, [])
 
 
-def test_a_get_that_holds_up_the_loop_is_warned_of_once(actor: Any) -> None:
-    """A ref that has its value holds up nothing, nor does a get() in a thread."""
-    assert get(actor.warned_of.remote([])) == 0
+def test_a_get_that_blocks_the_loop_warns_once(actor: Any) -> None:
+    """A get() of a ready ref does not block the loop, nor does a get() in another thread."""
+    assert get(actor.count_warnings.remote([])) == 0
     assert get(actor.in_a_thread.remote()) == 7
     slow = zmesh.remote(lambda: time.sleep(0.05))
-    assert get(actor.warned_of.remote([slow.remote(), slow.remote()])) == 1
+    assert get(actor.count_warnings.remote([slow.remote(), slow.remote()])) == 1
 
 
-def test_threads_that_end_at_once_always_wake_the_loop(actor: Any) -> None:
-    """One was woken to lead, had what it waited for, and left: nobody slept on what the loop waits for."""
+def test_threads_that_finish_together_always_wake_the_loop(actor: Any) -> None:
+    """A thread that is woken to take over polling may already have its result. Another thread must then poll."""
     for _ in range(10):
         assert get([actor.gather_in_threads.remote(40) for _ in range(3)]) == [list(range(40))] * 3
 
 
 def test_a_thread_that_waits_sleeps_while_the_loop_is_blocked(actor: Any) -> None:
-    """It leads, and so is woken for what the loop should look at; once, and not for as long as the loop does not."""
-    looks, value = get(actor.block_beside_a_waiting_thread.remote(0.2))
+    """The thread polls the sockets, so an event for the loop wakes it. It must not spin until the loop handles it."""
+    polls, value = get(actor.block_beside_a_waiting_thread.remote(0.2))
     assert value == 7
-    assert looks < 1000
+    assert polls < 1000
 
 
 @pytest.mark.parametrize("how", ["a task", "a callback"])
-def test_a_keyboard_interrupt_of_the_users_own_ends_no_actor(actor: Any, how: str) -> None:
+def test_a_keyboard_interrupt_raised_by_user_code_does_not_kill_the_actor(actor: Any, how: str) -> None:
     ref = actor.interrupt_in.remote(how)
     if how == "a task":
         with pytest.raises(TaskError, match="KeyboardInterrupt"):
@@ -323,23 +325,23 @@ def test_a_keyboard_interrupt_of_the_users_own_ends_no_actor(actor: Any, how: st
     assert get(actor.nap.remote(0)) == 0
 
 
-def test_a_loop_of_short_rounds_that_never_sleeps_looks_for_calls(actor: Any) -> None:
-    assert get(actor.looks_while_spinning.remote(100 * LOOK_S)) >= 50
+def test_a_busy_loop_polls_for_calls_regularly(actor: Any) -> None:
+    assert get(actor.polls_while_spinning.remote(100 * LOOK_S)) >= 50
 
 
 def test_a_ref_that_was_awaited_leaves_no_garbage(actor: Any) -> None:
-    """Else its value stays in the store until Python collects."""
+    """A reference cycle would keep the value in the store until the next garbage collection."""
     get(actor.garbage_of_awaits.remote(1))
     assert get(actor.garbage_of_awaits.remote(100)) < 100
 
 
-def test_an_actor_goes_on_when_a_method_stops_the_loop(actor: Any) -> None:
+def test_an_actor_survives_a_method_that_stops_the_loop(actor: Any) -> None:
     assert get(actor.stop_the_loop.remote()) == "stopped"
     assert get(actor.nap.remote(0)) == 0
 
 
 @pytest.mark.parametrize("how", ["leave", "leave_by_callback", "leave_by_task"])
-def test_an_actor_that_ends_itself_fails_what_still_waits(actor: Any, how: str) -> None:
+def test_an_actor_that_exits_fails_its_pending_calls(actor: Any, how: str) -> None:
     waiting = actor.wait.remote()
     get(actor.nap.remote(0))
     ending = getattr(actor, how).remote()
@@ -348,7 +350,7 @@ def test_an_actor_that_ends_itself_fails_what_still_waits(actor: Any, how: str) 
             get(ref)
 
 
-def test_an_actor_without_handles_ends_after_its_last_call() -> None:
+def test_an_actor_without_handles_exits_after_its_last_call() -> None:
     actor = Loop.remote()
     pid = get(actor.__zmesh_call__.remote(lambda self: os.getpid()))
     last = actor.nap.remote(0.05)

@@ -1,4 +1,4 @@
-"""Actors that go on from the last state that was saved, after their death and in the next program."""
+"""Actors resume from their last checkpoint, after a restart and in a later program."""
 
 import os
 import pathlib
@@ -37,7 +37,7 @@ class AsyncCounter(Counter):
 
 
 @pytest.mark.slow
-def test_a_killed_actor_goes_on_from_its_last_state(tmp_path: pathlib.Path) -> None:
+def test_a_killed_actor_resumes_from_its_last_checkpoint(tmp_path: pathlib.Path) -> None:
     store = Store(tmp_path)
     with zmesh.init("local", num_cpus=2):
         for cls, options in ((Counter, {}), (Counter, {"max_concurrency": 2}), (AsyncCounter, {})):
@@ -51,7 +51,7 @@ def test_a_killed_actor_goes_on_from_its_last_state(tmp_path: pathlib.Path) -> N
             del counter
 
 
-def test_the_next_program_goes_on_with_a_named_actor_only(tmp_path: pathlib.Path) -> None:
+def test_only_a_named_actor_resumes_in_the_next_program(tmp_path: pathlib.Path) -> None:
     store = Store(tmp_path)
     remote = zmesh.remote(checkpoint=store)(Counter)
     for program in range(1, 3):
@@ -63,7 +63,7 @@ def test_the_next_program_goes_on_with_a_named_actor_only(tmp_path: pathlib.Path
     assert [file.name for file in tmp_path.iterdir()] == ["default%2Fnamed"]
 
 
-def test_a_class_that_does_not_tell_its_state_is_refused(tmp_path: pathlib.Path) -> None:
+def test_checkpointing_requires_a_save_method_and_a_store(tmp_path: pathlib.Path) -> None:
     with zmesh.testing.mesh(), pytest.raises(ConfigError, match="requires dict to define __zmesh_save__"):
         zmesh.remote(checkpoint=Store(tmp_path))(dict).remote()
     with pytest.raises(ConfigError, match="checkpoint must be a"):

@@ -1,4 +1,4 @@
-"""Threaded actors that end while other threads run: nothing waits for these, and nothing they hold keeps a process."""
+"""Exit and cancellation in threaded and async actors while other calls are running."""
 
 import atexit
 import os
@@ -69,20 +69,20 @@ def _read(stream: Any) -> None:
         zmesh.get(item)
 
 
-WHAT_RUNS = ["spin", "stream", "wait_for_a_task", "submit_for_ever"]
+BLOCKING_METHODS = ["spin", "stream", "wait_for_a_task", "submit_for_ever"]
 
 
-@pytest.mark.parametrize("method", WHAT_RUNS)
-def test_an_actor_that_exits_waits_for_none_of_its_threads(method: str, tmp_path: pathlib.Path) -> None:
+@pytest.mark.parametrize("method", BLOCKING_METHODS)
+def test_exit_actor_does_not_wait_for_other_threads(method: str, tmp_path: pathlib.Path) -> None:
     began, ended = tmp_path / "began", tmp_path / "ended"
     actor = Threaded.remote()
     pid = zmesh.get(actor.pid.remote(str(ended)))
     running = [getattr(actor, method).remote(str(began)) for _ in range(3)]
     assert until(began.exists)
-    over = [actor.leave.remote(), actor.pid.remote(), actor.pid.remote()]
+    failing = [actor.leave.remote(), actor.pid.remote(), actor.pid.remote()]
     if method != "stream":
-        over += running
-    for ref in over:
+        failing += running
+    for ref in failing:
         with pytest.raises(ActorDiedError, match=r"exit_actor\(\)"):
             zmesh.get(ref, timeout=60)
     for stream in running if method == "stream" else []:
@@ -92,7 +92,7 @@ def test_an_actor_that_exits_waits_for_none_of_its_threads(method: str, tmp_path
     assert ended.exists(), "handlers of atexit run"
 
 
-def test_the_tasks_of_one_thread_are_not_cancelled_with_the_call_of_another(tmp_path: pathlib.Path) -> None:
+def test_cancelling_a_threaded_call_spares_the_child_tasks_of_other_calls(tmp_path: pathlib.Path) -> None:
     actor = Threaded.remote()
     first = actor.nap.remote(str(tmp_path / "first"), 60.0)
     assert until((tmp_path / "first").exists)
@@ -104,7 +104,7 @@ def test_the_tasks_of_one_thread_are_not_cancelled_with_the_call_of_another(tmp_
         zmesh.get(first, timeout=60)
 
 
-def test_the_same_of_coroutines(tmp_path: pathlib.Path) -> None:
+def test_cancelling_an_async_call_spares_the_child_tasks_of_other_calls(tmp_path: pathlib.Path) -> None:
     @zmesh.remote
     class Loop:
         async def nap(self, path: str, seconds: float) -> str:

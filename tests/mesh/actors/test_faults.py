@@ -1,4 +1,4 @@
-"""Nodes and programs that are killed around actors, names and streams: several nodes on one machine, real processes."""
+"""Actors, names and streams when nodes and drivers are killed, with several real nodes on one machine."""
 
 import os
 import pathlib
@@ -25,8 +25,8 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def made(nodes: Nodes) -> list[lifecycle.RunningNode]:  # noqa: F811
-    """Three nodes that know each other; this program is a client of the first."""
+def hosts(nodes: Nodes) -> list[lifecycle.RunningNode]:  # noqa: F811
+    """A mesh of three nodes, with this process connected to the first."""
     for _ in range(3):
         nodes.start()
     for node in nodes.all:
@@ -36,12 +36,12 @@ def made(nodes: Nodes) -> list[lifecycle.RunningNode]:  # noqa: F811
 
 
 def at(node: lifecycle.RunningNode, **options: Any) -> dict[str, Any]:
-    """That node, or another when it is gone."""
+    """Return options for soft affinity to a node."""
     return {"scheduling_strategy": NodeAffinitySchedulingStrategy(node.id, soft=True), **options}
 
 
 def program(node: lifecycle.RunningNode, code: str, *args: str) -> "subprocess.Popen[str]":
-    """Start a program on a node; it says "ready" on its output when it is so far."""
+    """Start a driver on a node and wait until it prints `ready`."""
     head = "import os, sys, time, zmesh\nzmesh.init(sys.argv[1])\n"
     started = subprocess.Popen([sys.executable, "-c", head + code, node.name, *args], stdout=subprocess.PIPE, text=True)
     assert started.stdout is not None
@@ -49,7 +49,7 @@ def program(node: lifecycle.RunningNode, code: str, *args: str) -> "subprocess.P
     return started
 
 
-def killed(started: "subprocess.Popen[str]") -> None:
+def kill_program(started: "subprocess.Popen[str]") -> None:
     started.kill()
     started.wait()
     assert started.stdout is not None
@@ -62,7 +62,7 @@ def workers(node: lifecycle.RunningNode) -> list[str]:
 
 @zmesh.remote(num_cpus=0)
 class Log:
-    """Notes the calls it had, in a file that outlives it."""
+    """Records its calls in a file that outlives it."""
 
     def __init__(self, path: str, pause: float = 0.0) -> None:
         self.path = path
@@ -74,22 +74,22 @@ class Log:
         return number
 
 
-def noted(path: pathlib.Path) -> list[int]:
+def logged_calls(path: pathlib.Path) -> list[int]:
     return [int(line) for line in path.read_text().split()] if path.exists() else []
 
 
-def test_the_home_of_a_name_is_killed_and_the_name_stays_and_is_free_in_the_end(
-    made: list[lifecycle.RunningNode], tmp_path: pathlib.Path
+def test_a_name_survives_the_death_of_its_home_node_and_is_later_released(
+    hosts: list[lifecycle.RunningNode], tmp_path: pathlib.Path
 ) -> None:
-    ids = {node.id: node for node in made}
+    ids = {node.id: node for node in hosts}
     names = [f"n{i}" for i in range(12)]
     logs = {name: Log.options(name=name).remote(str(tmp_path / name)) for name in names}
     zmesh.get([log.note.remote(0) for log in logs.values()])
-    home = next(node for node in made[1:] if lifecycle.status(node.name)["names"])
+    home = next(node for node in hosts[1:] if lifecycle.status(node.name)["names"])
     theirs = [name for _, name in lifecycle.status(home.name)["names"]]
     os.kill(home.pid, signal.SIGKILL)
     assert [zmesh.get(zmesh.get_actor(name).note.remote(1), timeout=60) for name in names] == [1] * len(names)
-    for name in theirs:  # while the death of the home may not be known everywhere
+    for name in theirs:  # some nodes may not have detected the death yet
         zmesh.kill(logs.pop(name))
     for name in theirs:
         until(lambda name=name: _is_free(name))
@@ -106,24 +106,24 @@ def _is_free(name: str) -> bool:
     return False
 
 
-def test_the_node_of_an_actor_is_killed_and_its_calls_go_on_in_order(
-    made: list[lifecycle.RunningNode], tmp_path: pathlib.Path
+def test_calls_are_retried_in_order_after_the_actors_node_is_killed(
+    hosts: list[lifecycle.RunningNode], tmp_path: pathlib.Path
 ) -> None:
     path = tmp_path / "log"
-    log = Log.options(**at(made[1], max_restarts=2, max_task_retries=-1)).remote(str(path))
+    log = Log.options(**at(hosts[1], max_restarts=2, max_task_retries=-1)).remote(str(path))
     refs = [log.note.remote(i) for i in range(300)]
     zmesh.get(refs[50])
-    os.kill(made[1].pid, signal.SIGKILL)
+    os.kill(hosts[1].pid, signal.SIGKILL)
     refs += [log.note.remote(i) for i in range(300, 320)]
     assert zmesh.get(refs, timeout=60) == list(range(320))
-    lines = noted(path)
+    lines = logged_calls(path)
     first = list(dict.fromkeys(lines))
     assert first == list(range(320)), "in order, but for those that were sent again"
     assert len(lines) < 320 + 600
 
 
-def test_a_program_killed_while_its_actor_is_made_leaves_no_worker(
-    made: list[lifecycle.RunningNode], tmp_path: pathlib.Path
+def test_a_driver_killed_during_actor_creation_leaves_no_worker(
+    hosts: list[lifecycle.RunningNode], tmp_path: pathlib.Path
 ) -> None:
     code = """
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -139,20 +139,20 @@ slow = Slow.options(**options).remote(sys.argv[3])
 print("ready", flush=True)
 time.sleep(60)
 """
-    for node in made[1:]:
+    for node in hosts[1:]:
         path = tmp_path / node.id
-        started = program(made[1], code, node.id, str(path))
+        started = program(hosts[1], code, node.id, str(path))
         until(path.exists)
-        killed(started)
+        kill_program(started)
         until(lambda node=node: not workers(node))
         until(lambda: _is_free("slow"))
 
 
-def test_a_caller_killed_in_the_midst_of_its_calls_holds_up_nobody(
-    made: list[lifecycle.RunningNode], tmp_path: pathlib.Path
+def test_a_caller_killed_with_calls_in_flight_does_not_block_others(
+    hosts: list[lifecycle.RunningNode], tmp_path: pathlib.Path
 ) -> None:
     path = tmp_path / "log"
-    log = Log.options(**at(made[1], name="log")).remote(str(path))
+    log = Log.options(**at(hosts[1], name="log")).remote(str(path))
     zmesh.get(log.note.remote(-1))
     code = """
 log = zmesh.get_actor("log")
@@ -161,21 +161,21 @@ zmesh.get(refs[10])
 print("ready", flush=True)
 time.sleep(60)
 """
-    killed(program(made[2], code))
+    kill_program(program(hosts[2], code))
     assert zmesh.get(log.note.remote(-2), timeout=60) == -2
-    theirs = [number for number in noted(path) if number >= 0]
+    theirs = [number for number in logged_calls(path) if number >= 0]
     assert theirs == list(range(len(theirs))), "each once, and in order"
     del log
-    until(lambda: "serving" not in workers(made[1]))
+    until(lambda: "serving" not in workers(hosts[1]))
     assert current().core.actors.known == {}
 
 
-def test_a_stream_goes_on_elsewhere_when_the_node_of_its_generator_is_killed(
-    made: list[lifecycle.RunningNode], tmp_path: pathlib.Path
+def test_a_stream_resumes_elsewhere_when_the_generators_node_is_killed(
+    hosts: list[lifecycle.RunningNode], tmp_path: pathlib.Path
 ) -> None:
     log = tmp_path / "log"
     log.touch()
-    there, reader = at(made[1]), at(made[2])
+    there, reader = at(hosts[1]), at(hosts[2])
 
     @zmesh.remote
     def arrays(n: int) -> Iterator[Any]:
@@ -184,7 +184,7 @@ def test_a_stream_goes_on_elsewhere_when_the_node_of_its_generator_is_killed(
 
     @zmesh.remote
     def read(n: int, kill: int) -> list[float]:
-        """Read two streams that come from another host, whose node is killed in the midst."""
+        """Read two streams from another host, and kill its node partway through."""
         counter = Counter.options(**there, max_restarts=1, max_task_retries=1, num_cpus=0).remote()
         numbers = counter.count.options(generator_backpressure=2).remote(str(log), n)
         stream = arrays.options(**there, generator_backpressure=2).remote(n)
@@ -196,5 +196,5 @@ def test_a_stream_goes_on_elsewhere_when_the_node_of_its_generator_is_killed(
                 os.kill(kill, signal.SIGKILL)
         return seen
 
-    task = read.options(**reader).remote(10, made[1].pid)
+    task = read.options(**reader).remote(10, hosts[1].pid)
     assert zmesh.get(task, timeout=60) == [2.0 * i for i in range(10)]

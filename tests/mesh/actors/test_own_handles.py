@@ -1,4 +1,4 @@
-"""An actor's handle of itself: it passes it on, calls itself, and lives as long as others have it."""
+"""`current_actor`: an actor shares its own handle, calls itself, and lives as long as others hold the handle."""
 
 import gc
 import os
@@ -64,7 +64,7 @@ class Member:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kept", [True, False])
-def test_an_actor_passes_itself_on_and_ends_with_the_last_handle(kept: bool) -> None:
+def test_an_actor_shares_its_own_handle_and_exits_with_the_last_one(kept: bool) -> None:
     registry = Registry.remote()
     member = Member.remote()
     assert zmesh.get(member.join.remote(registry), timeout=60) == 1
@@ -91,7 +91,7 @@ def test_an_actor_calls_itself() -> None:
     assert until(lambda: not os.path.exists(f"/proc/{pid}"))
 
 
-def test_a_named_actor_and_a_detached_one_do_too() -> None:
+def test_named_and_detached_actors_call_themselves() -> None:
     named = Member.options(name="named").remote()
     detached = Member.options(name="detached", lifetime="detached").remote()
     for member in (named, detached):

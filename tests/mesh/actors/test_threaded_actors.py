@@ -28,7 +28,7 @@ def test_a_result_does_not_wait_for_a_later_call_that_blocks():
         assert all(zmesh.get(refs, timeout=60))
 
 
-def test_every_place_has_a_thread_while_others_report_results():
+def test_full_concurrency_is_available_while_results_are_being_sent():
     """Calls that meet at a barrier hang if one of them waits for a thread."""
 
     @zmesh.remote(max_concurrency=8, concurrency_groups={"other": 4})

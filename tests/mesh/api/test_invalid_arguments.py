@@ -1,4 +1,4 @@
-"""What no function takes: a clear error that is Ray's, and a mesh that goes on."""
+"""Invalid arguments raise a clear, Ray-compatible error and leave the mesh usable."""
 
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -50,7 +50,7 @@ class Idle:
         lambda ref: ZMESH.get_actor(5),
     ],
 )
-def test_what_is_no_ref_or_no_handle_is_an_error_of_any_type_that_is_caught_there(call: Callable[[Any], Any]) -> None:
+def test_a_non_ref_or_non_handle_raises_both_type_error_and_value_error(call: Callable[[Any], Any]) -> None:
     ref = same.remote(1)
     with pytest.raises(ArgumentError) as caught:
         call(ref)
@@ -62,7 +62,7 @@ def test_what_is_no_ref_or_no_handle_is_an_error_of_any_type_that_is_caught_ther
 
 
 @pytest.mark.parametrize("timeout", ["1", -1, float("nan"), [1]])
-def test_a_timeout_is_a_number(timeout: Any) -> None:
+def test_a_timeout_must_be_a_non_negative_number(timeout: Any) -> None:
     ref = same.remote(1)
     for call in (zmesh.get, lambda ref, timeout: zmesh.wait([ref], timeout=timeout)):
         with pytest.raises(ConfigError, match="timeout must be a non-negative number"):
@@ -95,13 +95,13 @@ def test_a_timeout_is_a_number(timeout: Any) -> None:
         {"scheduling_strategy": NodeAffinitySchedulingStrategy},
     ],
 )
-def test_what_no_message_holds_is_refused_where_it_is_given(options: dict[str, Any]) -> None:
+def test_task_options_that_cannot_be_encoded_are_rejected_immediately(options: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match=next(iter(options))):
         same.options(**options)
     assert zmesh.get(same.remote(2)) == 2
 
 
-def test_the_same_for_actors_and_placement_groups() -> None:
+def test_actor_and_group_options_that_cannot_be_encoded_are_rejected() -> None:
     for options in ({"memory": 10**18}, {"max_restarts": 10**20}, {"max_pending_calls": 10**20}):
         with pytest.raises(ConfigError, match=next(iter(options))):
             Idle.options(**options)
@@ -122,7 +122,7 @@ def test_the_same_for_actors_and_placement_groups() -> None:
         zmesh.put(1, replicas=10**20)
 
 
-def test_a_count_is_a_whole_number_that_a_message_holds() -> None:
+def test_a_count_must_be_a_positive_32_bit_integer() -> None:
     for call, name in (
         (lambda count: list(zmesh.util.as_completed([], chunk_size=count)), "chunk_size"),
         (lambda count: list(zmesh.util.map_unordered(same, [], backpressure_size=count)), "backpressure_size"),
@@ -137,7 +137,7 @@ def test_a_count_is_a_whole_number_that_a_message_holds() -> None:
                 call(count)
 
 
-def test_an_empty_zmesh_node_names_no_node(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_empty_zmesh_node_variable_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZMESH_NODE", "")
     zmesh.shutdown()
     assert zmesh.get(same.remote(3)) == 3
@@ -145,7 +145,7 @@ def test_an_empty_zmesh_node_names_no_node(monkeypatch: pytest.MonkeyPatch) -> N
     zmesh.init("local", num_cpus=1)
 
 
-def test_auto_takes_the_node_that_zmesh_node_names(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_init_auto_uses_the_zmesh_node_variable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZMESH_NODE", "gone")
     zmesh.shutdown()
     with pytest.raises(NotRunningError, match="'gone'"):
@@ -157,7 +157,7 @@ def test_auto_takes_the_node_that_zmesh_node_names(monkeypatch: pytest.MonkeyPat
     "settings",
     [{"address": 5}, {"namespace": 5}, {"key_file": 5}, {"spill_directory": 5}, {"resources": ["disk"]}],
 )
-def test_a_setting_of_init_of_another_type_is_named(settings: dict[str, Any]) -> None:
+def test_an_init_setting_of_the_wrong_type_is_named_in_the_error(settings: dict[str, Any]) -> None:
     zmesh.shutdown()
     with pytest.raises(ConfigError, match=next(iter(settings))):
         ZMESH.init(**settings)

@@ -1,4 +1,4 @@
-"""Options, settings and helpers that programs written for Ray use: what they do, and how the others are refused."""
+"""Ray's options, settings and helpers: the supported ones work, and the others are rejected with a hint."""
 
 import functools
 import io
@@ -38,7 +38,7 @@ def mesh() -> Iterator[None]:
 
 
 @zmesh.remote
-class Looking:
+class Inspector:
     def variables(self) -> tuple[str | None, str | None]:
         return os.environ.get("A"), os.environ.get("B")
 
@@ -55,7 +55,7 @@ class Looking:
 
 
 @zmesh.remote(num_cpus=0.5)
-def booked() -> dict[str, float]:
+def assigned_resources() -> dict[str, float]:
     return zmesh.get_runtime_context().get_assigned_resources()
 
 
@@ -64,17 +64,17 @@ def variables_of_task() -> tuple[str | None, str | None]:
     return os.environ.get("A"), os.environ.get("B")
 
 
-def test_an_actor_has_a_runtime_env_of_its_own_laid_over_the_programs() -> None:
-    plain = Looking.remote()
-    other = Looking.options(runtime_env={"env_vars": {"A": "actor"}}).remote()
+def test_an_actors_runtime_env_is_merged_over_the_jobs() -> None:
+    plain = Inspector.remote()
+    other = Inspector.options(runtime_env={"env_vars": {"A": "actor"}}).remote()
     assert zmesh.get([plain.variables.remote(), other.variables.remote()]) == [("job", "job"), ("actor", "job")]
     assert zmesh.get(other.environment.remote())["env_vars"] == {"A": "actor", "B": "job"}
     assert zmesh.get(other.child.remote()) == ("actor", "job")
 
 
-def test_the_modules_of_an_actors_runtime_env_travel_also_from_a_task(tmp_path: pathlib.Path) -> None:
+def test_py_modules_of_an_actor_work_when_a_task_creates_it(tmp_path: pathlib.Path) -> None:
     (tmp_path / "extra_of_actor.py").write_text("WORD = 'here'\n")
-    actor = Looking.options(runtime_env={"py_modules": [str(tmp_path / "extra_of_actor.py")]})
+    actor = Inspector.options(runtime_env={"py_modules": [str(tmp_path / "extra_of_actor.py")]})
 
     @zmesh.remote
     def make(cls: Any) -> str:
@@ -84,32 +84,34 @@ def test_the_modules_of_an_actors_runtime_env_travel_also_from_a_task(tmp_path: 
     assert zmesh.get(make.remote(actor)) == "here"
 
 
-def test_a_label_selector_finds_the_node_or_says_that_there_is_none() -> None:
+def test_a_label_selector_matches_a_node_or_is_unschedulable() -> None:
     here = variables_of_task.options(label_selector={"zone": "a"})
     assert zmesh.get(here.options(scheduling_strategy="SPREAD").remote()) == ("job", "job")
-    assert zmesh.get(Looking.options(label_selector={"zone": "a"}).remote().variables.remote()) == ("job", "job")
+    assert zmesh.get(Inspector.options(label_selector={"zone": "a"}).remote().variables.remote()) == ("job", "job")
     with pytest.raises(TaskUnschedulableError):
         zmesh.get(variables_of_task.options(label_selector={"zone": "b"}).remote())
-    assert zmesh.get(booked.options(label_selector={"zone": "a"}).remote()) == {"CPU": 0.5}, "a label is no resource"
+    assert zmesh.get(assigned_resources.options(label_selector={"zone": "a"}).remote()) == {"CPU": 0.5}, (
+        "a label is no resource"
+    )
     assert zmesh.get_runtime_context().get_node_labels() == {"zone": "a"}
     assert zmesh.nodes()[0]["Labels"] == {"zone": "a"}
 
 
 @pytest.mark.parametrize("selector", [{"zone": "in(b, a)"}, {"zone": "!b"}, {"zone": "!in(b,c)"}, {"color": "!red"}])
-def test_a_label_selector_takes_what_fits_several_values(selector: Any) -> None:
+def test_a_label_selector_supports_in_and_negation(selector: Any) -> None:
     assert zmesh.get(variables_of_task.options(label_selector=selector).remote()) == ("job", "job")
-    assert zmesh.get(Looking.options(label_selector=selector).remote().variables.remote()) == ("job", "job")
+    assert zmesh.get(Inspector.options(label_selector=selector).remote().variables.remote()) == ("job", "job")
 
 
-def test_what_no_label_fits_is_said_at_once_for_all_forms() -> None:
+def test_every_form_of_unmatched_selector_is_unschedulable() -> None:
     refs = [variables_of_task.options(label_selector={"zone": text}).remote() for text in ("in(b,c)", "!a", "!in(a,b)")]
     refs.append(
         variables_of_task.options(
             scheduling_strategy=NodeLabelSchedulingStrategy({"zone": DoesNotExist(), "color": NotIn("red")})
         ).remote()
     )
-    for ref, said in zip(refs, ("zone in", "zone not in", "zone not in", "lack of a label zone"), strict=True):
-        with pytest.raises(TaskUnschedulableError, match=said):
+    for ref, message in zip(refs, ("zone in", "zone not in", "zone not in", "lack of a label zone"), strict=True):
+        with pytest.raises(TaskUnschedulableError, match=message):
             zmesh.get(ref)
 
 
@@ -125,7 +127,7 @@ def test_a_strategy_compares_a_label_with_several_values() -> None:
 @pytest.mark.parametrize(
     "selector", [{"zone": ""}, {"zone": "in()"}, {"zone": "!!a"}, {"zone": "in(a"}, {"zone": 1}, ["z"]]
 )
-def test_what_is_no_label_selector_is_refused(selector: Any) -> None:
+def test_an_invalid_label_selector_is_rejected(selector: Any) -> None:
     with pytest.raises(ConfigError, match="label_selector"):
         variables_of_task.options(label_selector=selector)
 
@@ -139,11 +141,11 @@ def test_a_label_selector_is_refused_in_a_placement_group() -> None:
     zmesh.util.remove_placement_group(group)
 
 
-def test_a_fallback_strategy_is_taken_in_its_order() -> None:
+def test_fallback_strategies_are_tried_in_order() -> None:
     wanted = [{"label_selector": {"zone": "in(a,d)"}}, {"label_selector": {"zone": "c"}}]
     options: Any = {"label_selector": {"zone": "b"}, "fallback_strategy": wanted}
     refs = [variables_of_task.options(**options).remote() for _ in range(3)]
-    actor = Looking.options(**options).remote()
+    actor = Inspector.options(**options).remote()
     assert zmesh.get([*refs, actor.variables.remote()], timeout=60) == [("job", "job")] * 4
     group = zmesh.util.placement_group([{"CPU": 1}])
     for wrong in (
@@ -160,20 +162,20 @@ def test_a_fallback_strategy_is_taken_in_its_order() -> None:
 def test_an_accelerator_type_is_a_resource_of_its_nodes() -> None:
     here = variables_of_task.options(accelerator_type="L4", num_gpus=0)
     assert zmesh.get([here.remote() for _ in range(3)]) == [("job", "job")] * 3
-    actor = Looking.options(accelerator_type="L4").remote()
+    actor = Inspector.options(accelerator_type="L4").remote()
     assert zmesh.get(actor.variables.remote()) == ("job", "job")
     assert zmesh.cluster_resources()["accelerator_type:L4"] == 1.0
     with pytest.raises(TaskUnschedulableError, match="accelerator_type:A100"):
         zmesh.get(variables_of_task.options(accelerator_type="A100").remote())
     for wrong in ("", 1, "a@b"):
         with pytest.raises(ConfigError, match="accelerator_type"):
-            Looking.options(accelerator_type=wrong)
+            Inspector.options(accelerator_type=wrong)
 
 
 def test_none_stands_for_the_default_of_an_option() -> None:
     task = variables_of_task.options(num_cpus=None, num_gpus=None, memory=None, resources=None, max_retries=None)
     assert zmesh.get(task.options(name=None, retry_exceptions=None).remote()) == ("job", "job")
-    actor = Looking.options(num_cpus=None, num_gpus=None, max_restarts=None, max_task_retries=None, name=None)
+    actor = Inspector.options(num_cpus=None, num_gpus=None, max_restarts=None, max_task_retries=None, name=None)
     assert zmesh.get(actor.remote().variables.remote()) == ("job", "job")
 
 
@@ -185,13 +187,13 @@ def test_none_stands_for_the_default_of_an_option() -> None:
         ("numcpus", "valid options"),
     ],
 )
-def test_options_that_do_not_exist_say_what_does(option: str, text: str) -> None:
-    for target in (variables_of_task.options, Looking.options, zmesh.remote):
+def test_unsupported_options_suggest_an_alternative(option: str, text: str) -> None:
+    for target in (variables_of_task.options, Inspector.options, zmesh.remote):
         with pytest.raises(ConfigError, match=text):
             target(**{option: 1})
 
 
-def test_settings_of_init_that_do_not_exist_say_what_does() -> None:
+def test_unsupported_init_settings_suggest_an_alternative() -> None:
     zmesh.shutdown()
     for setting, text in {
         "dashboard_port": r"zmesh\.dashboard",
@@ -212,7 +214,7 @@ def test_settings_of_init_that_do_not_exist_say_what_does() -> None:
 
 
 @pytest.mark.parametrize("name", ["workflow", "java_function", "rllib"])
-def test_names_that_do_not_exist_say_what_does(name: str) -> None:
+def test_unsupported_attributes_suggest_an_alternative(name: str) -> None:
     with pytest.raises(AttributeError, match=f"{name}': "):
         getattr(zmesh, name)
     with pytest.raises(AttributeError, match=r"no attribute 'gett'$"):
@@ -235,7 +237,7 @@ def test_the_method_decorator_needs_no_parentheses() -> None:
         zmesh.method(2)
 
 
-def test_arguments_that_an_actor_cannot_be_made_of_are_refused_at_once() -> None:
+def test_invalid_constructor_arguments_are_rejected_at_submission() -> None:
     class Made:
         def __init__(self, value: int, *, name: str = "") -> None:
             self.value = value
@@ -250,15 +252,15 @@ def test_arguments_that_an_actor_cannot_be_made_of_are_refused_at_once() -> None
     assert zmesh.get(actor.remote(zmesh.put(3), name="three").get.remote()) == 3
 
     def with_seven(init: Any) -> Any:
-        return functools.wraps(init)(lambda self, **given: init(self, 7, **given))
+        return functools.wraps(init)(lambda self, **keywords: init(self, 7, **keywords))
 
     decorated = zmesh.remote(type("Decorated", (Made,), {"__init__": with_seven(Made.__init__)}))
     assert zmesh.get(decorated.remote(name="seven").get.remote()) == 7
-    unknown = zmesh.remote(type("Unknown", (dict,), {}))  # what builtins take nobody can say
+    unknown = zmesh.remote(type("Unknown", (dict,), {}))  # a builtin has no signature to check
     assert zmesh.get(unknown.remote(a=1).get.remote("a")) == 1
 
 
-def test_an_async_function_is_no_task() -> None:
+def test_an_async_function_cannot_be_a_task() -> None:
     async def function() -> None:
         pass
 
@@ -266,7 +268,7 @@ def test_an_async_function_is_no_task() -> None:
         zmesh.remote(function)
 
 
-def test_a_call_that_cannot_be_interrupted_may_look_whether_it_is_cancelled() -> None:
+def test_a_threaded_call_can_poll_is_canceled() -> None:
     @zmesh.remote(max_concurrency=2)
     class Patient:
         def __init__(self) -> None:
@@ -294,7 +296,7 @@ class Locked:
         self.lock = threading.Lock()
 
 
-def test_a_registered_serializer_is_used_until_it_is_taken_back() -> None:
+def test_a_custom_serializer_is_used_until_deregistered() -> None:
     @zmesh.remote
     def value_of(locked: Locked) -> int:
         return locked.value
@@ -319,15 +321,15 @@ def test_inspect_serializability_names_the_culprit() -> None:
     assert inspect_serializability(len, print_file=out) == (True, set())
 
 
-def test_map_unordered_takes_remote_functions_and_sizes_from_one() -> None:
-    for given in ({"backpressure_size": 0}, {"chunk_size": 0}):
+def test_map_unordered_requires_a_remote_function_and_positive_sizes() -> None:
+    for keywords in ({"backpressure_size": 0}, {"chunk_size": 0}):
         with pytest.raises(ConfigError):
-            next(map_unordered(variables_of_task, [], **given))
+            next(map_unordered(variables_of_task, [], **keywords))
     with pytest.raises(ConfigError, match="remote function"):
         next(map_unordered(len, []))  # type: ignore[arg-type]
 
 
-def test_a_wait_for_streams_refuses_what_a_wait_refuses() -> None:
+def test_wait_accepts_streams_and_validates_its_arguments() -> None:
     @zmesh.remote
     def items() -> Iterator[int]:
         yield 1
@@ -348,7 +350,7 @@ def test_a_wait_for_streams_refuses_what_a_wait_refuses() -> None:
     assert stream.is_finished()
 
 
-def test_a_stream_that_nobody_reads_any_more_leaves_its_worker_free() -> None:
+def test_a_dropped_stream_frees_its_worker() -> None:
     @zmesh.remote(generator_backpressure=2)
     def items() -> Iterator[int]:
         yield from range(20)
@@ -363,13 +365,13 @@ def test_a_stream_that_nobody_reads_any_more_leaves_its_worker_free() -> None:
     assert until(lambda: "attached" not in [w["state"] for w in zmesh.status()["workers"] if w["executing"]])
 
 
-def test_an_actor_of_a_removed_group_says_so() -> None:
+def test_an_actor_in_a_removed_group_raises_a_specific_error() -> None:
     group = zmesh.util.placement_group([{"CPU": 1}])
-    actor = Looking.options(scheduling_strategy=PlacementGroupSchedulingStrategy(group)).remote()
+    actor = Inspector.options(scheduling_strategy=PlacementGroupSchedulingStrategy(group)).remote()
     zmesh.get(actor.variables.remote())
     zmesh.util.remove_placement_group(group)
     with pytest.raises(zmesh.exceptions.ActorPlacementGroupRemovedError):
-        zmesh.get([actor.variables.remote() for _ in range(10_000)])  # it may answer some until its process is killed
+        zmesh.get([actor.variables.remote() for _ in range(10_000)])  # some calls may succeed before it is killed
 
 
 def test_a_wait_for_streams_and_an_actors_runtime_env_work_in_local_mode(tmp_path: pathlib.Path) -> None:
@@ -382,6 +384,6 @@ def test_a_wait_for_streams_and_an_actors_runtime_env_work_in_local_mode(tmp_pat
 
         stream = items.remote()
         assert zmesh.wait([stream]) == ([stream], [])
-        actor = Looking.options(runtime_env={"env_vars": {"A": "actor"}}).remote()
+        actor = Inspector.options(runtime_env={"env_vars": {"A": "actor"}}).remote()
         assert zmesh.get(actor.variables.remote()) == ("actor", None)
     zmesh.init("local", num_cpus=2)

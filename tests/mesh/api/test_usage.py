@@ -1,4 +1,4 @@
-"""What programs do with remote functions, classes, refs and handles, rightly or not: it works, or says what to do."""
+"""Correct and incorrect uses of remote functions, classes, refs and handles: each works or gives a helpful error."""
 
 import copy
 import os
@@ -88,7 +88,7 @@ def test_every_kind_of_method_is_called() -> None:
     assert zmesh.get(calls) == [30, 7, 4, 10, "Calculator", 6, 7]
 
 
-def test_a_class_has_its_constants_and_static_methods_also_here() -> None:
+def test_an_actor_class_exposes_its_constants_and_static_methods() -> None:
     cls: Any = Calculator
     assert (cls.unit, cls.kind, cls.twice(4), cls.name()) == (10, "base", 8, "Calculator")
     with pytest.raises(AttributeError, match=r"add is an instance method of Calculator: .*Calculator\.remote\(\)"):
@@ -113,12 +113,12 @@ def test_a_class_has_its_constants_and_static_methods_also_here() -> None:
         (lambda calculator: calculator.inherited.options(name="x").remote(), "missing a required"),
     ],
 )
-def test_arguments_that_do_not_fit_are_refused_where_the_call_is_made(call: Callable[[Any], Any], text: str) -> None:
+def test_arguments_are_checked_against_the_signature_at_submission(call: Callable[[Any], Any], text: str) -> None:
     with pytest.raises(TypeError, match=text):
         call(Calculator.remote())
 
 
-def test_a_handle_that_travelled_knows_what_its_methods_take() -> None:
+def test_a_deserialized_handle_still_checks_method_signatures() -> None:
     @zmesh.remote
     def wrong(calculator: Any) -> str:
         try:
@@ -130,7 +130,7 @@ def test_a_handle_that_travelled_knows_what_its_methods_take() -> None:
     assert "Calculator.add.remote(): " in zmesh.get(wrong.remote(Calculator.remote()))
 
 
-def test_functions_of_which_nobody_can_say_what_they_take_are_called_all_the_same() -> None:
+def test_builtins_without_a_signature_can_be_tasks() -> None:
     assert zmesh.get([REMOTE(max).remote(1, 2), REMOTE(dict.fromkeys).remote("a"), REMOTE(len).remote("b")])
 
 
@@ -145,7 +145,7 @@ def test_a_callable_object_takes_the_arguments_of_its_call() -> None:
 
 
 @pytest.mark.parametrize("target", [two, Calculator, 5])
-def test_what_is_remote_already_or_cannot_be_is_refused(target: Any) -> None:
+def test_remote_rejects_non_callables_and_targets_that_are_already_remote(target: Any) -> None:
     with pytest.raises(TypeError, match=r"is already remote|takes a function or a class"):
         zmesh.remote(target)
 
@@ -161,7 +161,7 @@ def test_what_is_remote_already_or_cannot_be_is_refused(target: Any) -> None:
         (lambda ref: stream.remote(), "ObjectRefGenerator. Iterate over it"),
     ],
 )
-def test_get_says_what_was_given_for_a_ref(wrong: Callable[[Any], Any], text: str) -> None:
+def test_get_of_a_non_ref_names_its_type_and_suggests_a_fix(wrong: Callable[[Any], Any], text: str) -> None:
     with pytest.raises(ArgumentError, match=text):
         zmesh.get(wrong(two.remote(1)))
 
@@ -174,14 +174,14 @@ def test_refs_and_handles_are_copied_as_themselves() -> None:
     assert zmesh.get(config["ref"]) == 5
 
 
-def test_a_stream_among_arguments_is_refused_with_what_to_pass() -> None:
+def test_a_stream_as_an_argument_is_rejected_with_a_hint() -> None:
     for call in (lambda: two.remote(stream.remote()), lambda: zmesh.put([stream.remote()])):
         with pytest.raises(SerializationError, match="pass the refs it yields"):
             call()
 
 
 @pytest.mark.parametrize("key", ["conda", "excludes", "nonsense"])
-def test_a_key_of_runtime_env_that_is_not_there_says_what_is(key: str) -> None:
+def test_an_unsupported_runtime_env_key_suggests_an_alternative(key: str) -> None:
     instead = {"conda": "pip=", "excludes": r"\.zmeshignore", "nonsense": "valid keys"}[key]
     with pytest.raises(ConfigError, match=instead):
         two.options(runtime_env={key: "x"})
@@ -192,27 +192,27 @@ def test_refs_of_a_mesh_that_was_shut_down_are_refused_as_arguments() -> None:
     old = [zmesh.put(1), zmesh.put(np.zeros(100_000)), Calculator.remote()]
     zmesh.shutdown()
     zmesh.init("local", num_cpus=2)
-    for one in (*old, [old[0]], [old[1]]):
+    for stale in (*old, [old[0]], [old[1]]):
         with pytest.raises(MeshError, match="shut down"):
-            two.remote(one)
+            two.remote(stale)
     with pytest.raises(MeshError, match="shut down"):
         zmesh.put([old[0]])
     assert zmesh.get(two.remote(1)) == (1, 2, 3)
 
 
-def test_whoever_waits_while_another_thread_shuts_down_is_told_so() -> None:
+def test_shutdown_raises_in_other_waiting_threads() -> None:
     @zmesh.remote
     def nap() -> None:
         time.sleep(60)
 
     ref = nap.remote()
-    told: list[BaseException] = []
+    errors: list[BaseException] = []
 
     def wait(call: Callable[[], Any]) -> None:
         try:
             call()
         except BaseException as error:
-            told.append(error)
+            errors.append(error)
 
     calls = (lambda: zmesh.get(ref), lambda: zmesh.wait([ref]), lambda: zmesh.get(ref, timeout=60))
     threads = [threading.Thread(target=wait, args=(call,)) for call in calls]
@@ -223,7 +223,7 @@ def test_whoever_waits_while_another_thread_shuts_down_is_told_so() -> None:
     for thread in threads:
         thread.join(60)
     zmesh.init("local", num_cpus=2)
-    assert [type(error) for error in told] == [NotRunningError] * len(calls)
+    assert [type(error) for error in errors] == [NotRunningError] * len(calls)
 
 
 def test_a_program_leaves_no_directory_behind(tmp_path: pathlib.Path) -> None:
@@ -235,14 +235,14 @@ def test_a_program_leaves_no_directory_behind(tmp_path: pathlib.Path) -> None:
     assert os.listdir(tmp_path / "zmesh") == []
 
 
-def test_debugging_shows_each_message_with_what_it_causes(tmp_path: pathlib.Path) -> None:
+def test_the_debug_log_shows_each_message_and_its_effects(tmp_path: pathlib.Path) -> None:
     code = "import zmesh; print(zmesh.get(zmesh.remote(abs).remote(-3)))"
     environment = os.environ | {"ZMESH_LOG": "debug"}
     with open(tmp_path / "log", "w") as log:
         subprocess.run([sys.executable, "-c", code], env=environment, stderr=log, check=True, stdout=subprocess.DEVNULL)
     lines = (tmp_path / "log").read_text().splitlines()
-    told = [line.split("(")[0].split(" ", 1)[1] for line in lines]
-    work = next(place for place, line in enumerate(told) if "Work" in line and line.startswith("worker"))
-    done = [place for place, line in enumerate(lines) if "message=Done" in line and " > Send" in line]
+    events = [line.split("(")[0].split(" ", 1)[1] for line in lines]
+    work = next(index for index, line in enumerate(events) if "Work" in line and line.startswith("worker"))
+    done = [index for index, line in enumerate(lines) if "message=Done" in line and " > Send" in line]
     assert done[0] > work
-    assert {line.split(" ")[0] for line in told} == {"program", "node", "worker"}
+    assert {line.split(" ")[0] for line in events} == {"program", "node", "worker"}

@@ -1,4 +1,4 @@
-"""A pool of this machine's own nodes: they come for the work that waits, and go when they idle."""
+"""Autoscaling with a pool of local nodes, which start for pending work and stop when idle."""
 
 import os
 import pathlib
@@ -44,18 +44,16 @@ def shine(seconds: float) -> str:
 
 
 def hosts(node: lifecycle.RunningNode) -> list[str]:
-    """Return the hosts of all pools, as that node tells."""
+    """Return the hosts of all pools, as reported by a node."""
     return [host["id"] for pool in pools.list_pools(node.name) for host in pool["members"]]
 
 
 @pytest.mark.slow
-def test_a_task_that_no_host_can_run_gets_one_though_the_deciding_node_is_killed(
-    nodes: Nodes, tmp_path: pathlib.Path
-) -> None:
+def test_an_infeasible_task_gets_a_host_even_if_the_leader_is_killed(nodes: Nodes, tmp_path: pathlib.Path) -> None:
     first, second, third = nodes.start(), nodes.start(), nodes.start()
     nodes.await_members(first, 3)
-    made = pools.apply(POOL | {"start": f"touch {tmp_path}/begun; {POOL['start']}"}, first.name)
-    assert (made["decides"], made["members"]) == (first.id, [])
+    applied = pools.apply(POOL | {"start": f"touch {tmp_path}/begun; {POOL['start']}"}, first.name)
+    assert (applied["decides"], applied["members"]) == (first.id, [])
     until(lambda: [pool["name"] for pool in pools.list_pools(third.name)] == ["local"])
     zmesh.init(second.name)
     ref = shine.remote(0.1)
@@ -73,7 +71,7 @@ def test_a_task_that_no_host_can_run_gets_one_though_the_deciding_node_is_killed
 
 
 @pytest.mark.slow
-def test_hosts_come_for_a_program_on_a_machine_without_a_node(nodes: Nodes) -> None:
+def test_demand_from_a_guest_starts_hosts(nodes: Nodes) -> None:
     first = nodes.start()
     pools.apply(POOL, first.name)
     zmesh.init(first.address)
@@ -87,7 +85,7 @@ def fill(number: int) -> Any:
 
 
 @pytest.mark.slow
-def test_hosts_that_are_taken_away_while_they_work_cost_no_task(nodes: Nodes) -> None:
+def test_scaling_down_busy_hosts_loses_no_task(nodes: Nodes) -> None:
     first = nodes.start()
     pools.apply(POOL | {"max": 0}, first.name)
     zmesh.init(first.name)
@@ -114,7 +112,7 @@ class Here:
 
 
 @pytest.mark.slow
-def test_a_class_starts_the_hosts_that_a_placement_group_lacks_and_they_go_with_the_last_node(
+def test_a_provider_starts_hosts_for_a_placement_group_and_they_stop_with_the_last_node(
     nodes: Nodes, tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "my_hosts.py").write_text(PROVIDER)
@@ -132,10 +130,10 @@ def test_a_class_starts_the_hosts_that_a_placement_group_lacks_and_they_go_with_
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not slurm.IS_THERE, reason="there is no SLURM")
+@pytest.mark.skipif(not slurm.IS_AVAILABLE, reason="there is no SLURM")
 def test_a_pool_of_slurm_jobs(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     with tempfile.TemporaryDirectory(prefix="zt-") as folder, slurm.cluster(pathlib.Path(folder)) as config:
-        monkeypatch.setenv("SLURM_CONF", config)  # of the node, too
+        monkeypatch.setenv("SLURM_CONF", config)  # the node inherits it
         first = nodes.start()
         job = "exec {up} --foreground --num-cpus 1 --store-memory 100M --resources '\\''{\"lamp\": 1}'\\''"
         start = f"sbatch -J {{id}} -o {folder}/out --signal=B:TERM@90 --wrap '{job}'"
@@ -148,7 +146,7 @@ def test_a_pool_of_slurm_jobs(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "message"),
     [
         ({"name": "Two Words"}, "a pool name must"),
         ({"maximum": 3}, "unknown pool setting 'maximum'"),
@@ -161,6 +159,6 @@ def test_a_pool_of_slurm_jobs(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> 
         ({"provider": "Spot", "start": "", "stop": ""}, "module:name"),
     ],
 )
-def test_settings_that_make_no_sense_are_refused(change: dict[str, Any], said: str) -> None:
-    with pytest.raises(ConfigError, match=said):
+def test_invalid_pool_settings_are_rejected(change: dict[str, Any], message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
         pools.apply(POOL | change)

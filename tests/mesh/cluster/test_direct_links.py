@@ -1,4 +1,4 @@
-"""A driver's own connections to the far nodes that serve it."""
+"""Direct links: connections from a driver to the remote nodes that run its tasks."""
 
 import gc
 import os
@@ -32,7 +32,7 @@ def two(nodes: Nodes) -> Nodes:
     return nodes
 
 
-def test_a_driver_dials_a_far_node_that_serves_it_and_listens_nowhere(two: Nodes) -> None:
+def test_a_driver_connects_to_a_remote_node_without_listening_on_a_port(two: Nodes) -> None:
     there = where.options(**on(two.all[1]))
     assert zmesh.get(there.remote()) == two.all[1].id
     until(opened)
@@ -42,7 +42,7 @@ def test_a_driver_dials_a_far_node_that_serves_it_and_listens_nowhere(two: Nodes
     assert listening(os.getpid()) == []
 
 
-def test_a_driver_that_has_no_key_goes_by_way_of_its_node(two: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_driver_without_the_key_routes_through_its_node(two: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     session: Any = current()
     monkeypatch.setattr(session, "_keyring", "/nowhere/keyring.json")
     there = where.options(**on(two.all[1]))
@@ -51,7 +51,7 @@ def test_a_driver_that_has_no_key_goes_by_way_of_its_node(two: Nodes, monkeypatc
 
 
 @pytest.mark.slow
-def test_a_direct_link_goes_with_the_node_it_leads_to(two: Nodes) -> None:
+def test_a_direct_link_closes_when_the_remote_node_dies(two: Nodes) -> None:
     there = where.options(
         scheduling_strategy=zmesh.util.scheduling_strategies.NodeAffinitySchedulingStrategy(two.all[1].id, soft=True)
     )
@@ -63,12 +63,12 @@ def test_a_direct_link_goes_with_the_node_it_leads_to(two: Nodes) -> None:
 
 
 @pytest.mark.slow
-def test_a_direct_link_survives_a_change_of_the_key(two: Nodes) -> None:
+def test_a_direct_link_survives_key_rotation(two: Nodes) -> None:
     there = where.options(**on(two.all[1]))
     assert zmesh.get(there.remote()) == two.all[1].id
     until(opened)
     keys.rotate()
-    end = time.monotonic() + 6.0  # nodes look at their keyring every 2 s
+    end = time.monotonic() + 6.0  # nodes reload their keyring every 2 s
     count = 0
     while time.monotonic() < end:
         assert zmesh.get(there.remote(), timeout=60) == two.all[1].id
@@ -82,7 +82,7 @@ def descriptors() -> int:
 
 
 @pytest.mark.slow
-def test_far_nodes_that_come_and_go_leave_no_descriptor_and_no_thread(nodes: Nodes) -> None:
+def test_node_churn_leaks_no_descriptors_or_links(nodes: Nodes) -> None:
     here = nodes.start()
     zmesh.init(here.name)
     counts = []
@@ -105,7 +105,7 @@ def test_far_nodes_that_come_and_go_leave_no_descriptor_and_no_thread(nodes: Nod
 
 
 @pytest.mark.slow
-def test_a_program_with_a_direct_link_shuts_down_and_begins_anew(two: Nodes) -> None:
+def test_a_driver_with_a_direct_link_can_shut_down_and_reconnect(two: Nodes) -> None:
     there = where.options(**on(two.all[1]))
     counts = []
     for _ in range(3):
@@ -118,7 +118,7 @@ def test_a_program_with_a_direct_link_shuts_down_and_begins_anew(two: Nodes) -> 
 
 
 @pytest.mark.slow
-def test_a_child_of_a_program_with_a_direct_link_leaves_it_alone(two: Nodes) -> None:
+def test_a_forked_child_does_not_disturb_a_direct_link(two: Nodes) -> None:
     there = where.options(**on(two.all[1]))
     assert zmesh.get(there.remote(), timeout=60) == two.all[1].id
     until(opened)

@@ -1,4 +1,4 @@
-"""Hosts that are about to go: what tells them, and what their tasks see of it."""
+"""Draining a host: what triggers it, and what happens to its tasks, actors and objects."""
 
 import asyncio
 import pathlib
@@ -32,9 +32,7 @@ def until_notice(begun: str) -> float:
 
 
 @pytest.mark.slow
-def test_a_command_or_zmesh_down_has_a_host_leave_in_time_and_its_tasks_know(
-    nodes: Nodes, tmp_path: pathlib.Path
-) -> None:
+def test_leave_when_and_zmesh_down_drain_a_host_and_notify_its_tasks(nodes: Nodes, tmp_path: pathlib.Path) -> None:
     first, notice = nodes.start(), tmp_path / "notice"
     second = nodes.start(leave_when=f"test -e {notice}", leave_within=40.0)
     third = nodes.start()
@@ -131,7 +129,7 @@ def test_refs_that_tasks_returned_survive_one_drain_after_another(nodes):
     refs = zmesh.get(create.options(**on(second)).remote(), timeout=60)
     assert lifecycle.stop(second.name).lost == 0
     third = nodes.start()
-    until(lambda: third.id in [one["NodeID"] for one in zmesh.nodes()])
+    until(lambda: third.id in [row["NodeID"] for row in zmesh.nodes()])
     assert lifecycle.stop(first.name).lost == 0
     sizes = zmesh.remote(lambda refs: [*map(len, zmesh.get(refs))]).remote(refs)
     assert zmesh.get(sizes, timeout=60) == [*map(len, zmesh.get(refs, timeout=60))] == [3, 500_000, 200_000]

@@ -1,4 +1,4 @@
-"""Programs on a machine without a node: guests of one member, and of another when that one is killed."""
+"""Guests: drivers on a machine without a node, which connect through one member and fail over to another."""
 
 import os
 import pathlib
@@ -42,14 +42,14 @@ def held_by(ref: Any, seconds: float) -> Any:
 
 @pytest.fixture(autouse=True)
 def _empty_directory(tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What lies in the directory of a guest travels, and lies in the store."""
+    """A guest uploads its working directory, which would add an object to the store."""
     (tmp_path / "empty").mkdir()
     monkeypatch.chdir(tmp_path / "empty")
 
 
 @pytest.fixture
-def lasting(mesh_of_three: Nodes) -> Iterator[Nodes]:  # noqa: F811
-    """A mesh for tests that leave it as it was."""
+def shared_mesh(mesh_of_three: Nodes) -> Iterator[Nodes]:  # noqa: F811
+    """A shared mesh for tests that do not modify it."""
     yield mesh_of_three
     zmesh.shutdown()
 
@@ -63,14 +63,14 @@ def mesh(nodes: Nodes) -> Iterator[Nodes]:  # noqa: F811
     zmesh.shutdown()
 
 
-def gone(node: lifecycle.RunningNode) -> None:
+def kill_node(node: lifecycle.RunningNode) -> None:
     """Kill a node as a power cut would."""
     os.kill(node.pid, signal.SIGKILL)
 
 
 @pytest.mark.slow
-def test_a_guest_runs_tasks_and_reads_arrays(lasting: Nodes) -> None:
-    assert zmesh.init(lasting.all[0].address)["relay"] == lasting.all[0].id
+def test_a_guest_runs_tasks_and_reads_arrays(shared_mesh: Nodes) -> None:
+    assert zmesh.init(shared_mesh.all[0].address)["relay"] == shared_mesh.all[0].id
     assert zmesh.get([double.remote(i) for i in range(300)]) == [2 * i for i in range(300)]
     array = numpy.arange(1 << 20, dtype=numpy.int64)
     ref = zmesh.put(array)
@@ -88,22 +88,22 @@ def status_of(node: lifecycle.RunningNode) -> dict[str, Any]:
     return lifecycle.status(node.name)
 
 
-def busy(told: dict[str, Any]) -> list[dict[str, Any]]:
-    return [worker for worker in told["workers"] if worker["state"] != "idle"]
+def busy(status: dict[str, Any]) -> list[dict[str, Any]]:
+    return [worker for worker in status["workers"] if worker["state"] != "idle"]
 
 
 @pytest.mark.slow
-def test_nobody_can_dial_a_guest_nor_is_it_shown_as_a_node(lasting: Nodes) -> None:
-    found = zmesh.init(lasting.all[0].address)
+def test_a_guest_listens_on_no_port_and_is_not_listed_as_a_node(shared_mesh: Nodes) -> None:
+    context = zmesh.init(shared_mesh.all[0].address)
     assert zmesh.get(double.remote(1)) == 2
-    assert listening(lasting.all[0].pid)
-    assert not listening(os.getpid(), found["pid"])
-    assert sorted(node["NodeID"] for node in zmesh.nodes()) == sorted(node.id for node in lasting.all)
+    assert listening(shared_mesh.all[0].pid)
+    assert not listening(os.getpid(), context["pid"])
+    assert sorted(node["NodeID"] for node in zmesh.nodes()) == sorted(node.id for node in shared_mesh.all)
     assert zmesh.cluster_resources()["CPU"] == 3
-    assert len(lasting.await_members(lasting.all[0], 3)) == 3
+    assert len(shared_mesh.await_members(shared_mesh.all[0], 3)) == 3
 
 
-def test_a_guest_that_leaves_or_is_killed_leaves_nothing(lasting: Nodes) -> None:
+def test_a_guest_that_exits_or_is_killed_leaks_nothing(shared_mesh: Nodes) -> None:
     code = """
 import os, sys, numpy, zmesh
 zmesh.init(sys.argv[1])
@@ -118,17 +118,17 @@ if sys.argv[2] == "killed":
 """
     for how in ("left", "killed"):
         done = subprocess.run(
-            [sys.executable, "-c", code, lasting.all[0].address, how],
+            [sys.executable, "-c", code, shared_mesh.all[0].address, how],
             capture_output=True,
             text=True,
             timeout=2 * HANGS_S,
         )
         assert done.stdout == "made\n", done.stderr
-        until(lambda: not any(told["objects"] or busy(told) for told in map(status_of, lasting.all)))
+        until(lambda: not any(status["objects"] or busy(status) for status in map(status_of, shared_mesh.all)))
 
 
 @pytest.mark.slow
-def test_a_guest_goes_on_at_another_member_when_its_own_is_killed(mesh: Nodes) -> None:
+def test_a_guest_fails_over_when_its_relay_is_killed(mesh: Nodes) -> None:
     zmesh.init(mesh.all[0].address)
     array = numpy.arange(1 << 18, dtype=numpy.int64)
     ref = zmesh.put(array)
@@ -137,8 +137,8 @@ def test_a_guest_goes_on_at_another_member_when_its_own_is_killed(mesh: Nodes) -
     pending = double.remote(refs[-1])
     held = held_by.remote([ref], 0.1)
     zmesh.get(refs[0])
-    gone(mesh.all[0])
-    results = zmesh.get(refs, timeout=HANGS_S)  # some had their result, which lay there, and is made again
+    kill_node(mesh.all[0])
+    results = zmesh.get(refs, timeout=HANGS_S)  # results stored on the killed node are reconstructed
     assert all((result == 2 * array).all() for result in results)
     assert (zmesh.get(pending, timeout=HANGS_S) == 4 * array).all()
     assert (before == 2 * array).all(), "what was read stays"
@@ -148,19 +148,19 @@ def test_a_guest_goes_on_at_another_member_when_its_own_is_killed(mesh: Nodes) -
 
 
 @pytest.mark.slow
-def test_a_guest_without_any_member_left_says_so(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
+def test_a_guest_raises_when_no_member_is_reachable(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
     monkeypatch.setattr(connect, "GIVE_UP_S", 5.0)
     node = nodes.start()
     zmesh.init(node.address)
     ref = double.remote(1, 60.0)
-    gone(node)
+    kill_node(node)
     with pytest.raises(MeshError, match="has reached no member of the mesh"):
         zmesh.get(ref, timeout=HANGS_S)
 
 
 @pytest.mark.slow
-def test_cut_connections_lose_nothing_of_a_guest(lasting: Nodes) -> None:
-    host, port = lifecycle.parse_address(lasting.all[0].address)
+def test_a_guest_loses_no_task_when_its_connections_are_cut(shared_mesh: Nodes) -> None:
+    host, port = lifecycle.parse_address(shared_mesh.all[0].address)
     with Relay(host, port) as relay:
         zmesh.init(f"127.0.0.1:{relay.port}")
         refs = [double.options(max_retries=0).remote(i, 0.002) for i in range(400)]
@@ -171,12 +171,12 @@ def test_cut_connections_lose_nothing_of_a_guest(lasting: Nodes) -> None:
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1:0", "host:port", "ray://", "a/b:1"])
-def test_what_is_no_address_is_refused(address: str, nodes: Nodes) -> None:  # noqa: F811
+def test_an_invalid_address_is_rejected(address: str, nodes: Nodes) -> None:  # noqa: F811
     with pytest.raises(ConfigError, match="is not an address"):
         zmesh.init(address)
 
 
-def test_no_key_wrong_key_and_nobody_there(nodes: Nodes, tmp_path: Any) -> None:  # noqa: F811
+def test_a_missing_key_a_wrong_key_and_a_closed_port_have_distinct_errors(nodes: Nodes, tmp_path: Any) -> None:  # noqa: F811
     from zmesh._runtime.network.keyring import Keyring
 
     with pytest.raises(ConfigError, match="key"):
@@ -191,48 +191,48 @@ def test_no_key_wrong_key_and_nobody_there(nodes: Nodes, tmp_path: Any) -> None:
     assert not zmesh.is_initialized()
 
 
-def test_status_of_a_member_elsewhere(lasting: Nodes) -> None:
+def test_status_accepts_the_address_of_a_member(shared_mesh: Nodes) -> None:
     done = subprocess.run(
-        [sys.executable, "-m", "zmesh_cli.main", "status", "--node", lasting.all[1].address],
+        [sys.executable, "-m", "zmesh_cli.main", "status", "--node", shared_mesh.all[1].address],
         capture_output=True,
         text=True,
         check=True,
         timeout=30,
     )
-    assert lasting.all[1].id in done.stdout
+    assert shared_mesh.all[1].id in done.stdout
     assert "members    3" in done.stdout
 
 
-def test_the_schemes_of_programs_written_for_others(lasting: Nodes) -> None:
-    zmesh.init(f"ray://{lasting.all[0].address}")
+def test_init_accepts_a_ray_url(shared_mesh: Nodes) -> None:
+    zmesh.init(f"ray://{shared_mesh.all[0].address}")
     assert zmesh.get(double.remote(2)) == 4
 
 
-def test_a_guest_keeps_results_that_lay_on_another_node_that_is_stopped(mesh: Nodes) -> None:
+def test_a_guest_keeps_results_stored_on_a_drained_node(mesh: Nodes) -> None:
     a, b = mesh.all
     zmesh.init(a.address)
     there = double.options(scheduling_strategy=NodeAffinitySchedulingStrategy(b.id))
     ref = there.remote(numpy.ones(1 << 17))
     zmesh.wait([ref], timeout=60)
-    told = lifecycle.stop(b.name)
-    assert (told.moved, told.lost, told.notes) == (1, 0, [])
+    report = lifecycle.stop(b.name)
+    assert (report.moved, report.lost, report.notes) == (1, 0, [])
     assert zmesh.get(ref).sum() == 2 << 17
 
 
 @pytest.mark.slow
-def test_a_guest_goes_on_when_its_relay_is_stopped(mesh: Nodes) -> None:
+def test_a_guest_fails_over_when_its_relay_is_drained(mesh: Nodes) -> None:
     a, _ = mesh.all
     zmesh.init(a.address)
     there = double.options(scheduling_strategy=NodeAffinitySchedulingStrategy(a.id))
     ref = there.remote(numpy.ones(1 << 17))
     zmesh.wait([ref], timeout=HANGS_S)
-    told = lifecycle.stop(a.name)
-    assert (told.moved, told.lost, told.notes) == (1, 0, [])
+    report = lifecycle.stop(a.name)
+    assert (report.moved, report.lost, report.notes) == (1, 0, [])
     assert zmesh.get(double.remote(21), timeout=HANGS_S) == 42
     assert zmesh.get(ref, timeout=HANGS_S).sum() == 2 << 17
 
 
 @pytest.mark.slow
-def test_a_guest_runs_a_first_task_that_needs_no_resources(lasting):  # its own node has no workers
-    assert zmesh.init(lasting.all[0].address)["address"] == lasting.all[0].address
+def test_a_guest_runs_a_first_task_that_needs_no_resources(shared_mesh):  # its own node has no workers
+    assert zmesh.init(shared_mesh.all[0].address)["address"] == shared_mesh.all[0].address
     assert zmesh.get(double.options(num_cpus=0).remote(2), timeout=HANGS_S) == 4

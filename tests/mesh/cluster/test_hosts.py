@@ -1,4 +1,4 @@
-"""Several nodes on one machine, each a host of its own to the others: real processes, TCP and CURVE on loopback."""
+"""Several nodes on one machine that act as separate hosts: real processes, TCP and CURVE on loopback."""
 
 import base64
 import contextlib
@@ -41,7 +41,7 @@ class Nodes:
         self.all: list[lifecycle.RunningNode] = []
 
     def start(self, **settings: Any) -> lifecycle.RunningNode:
-        """Start one more; it joins the first, unless told otherwise."""
+        """Start another node. It joins the first unless `join` is given."""
         if self.all and "join" not in settings:
             settings["join"] = [lifecycle.parse_address(self.all[0].address)]
         settings = {"num_cpus": 1, "store_bytes": 1 << 28} | settings
@@ -50,7 +50,7 @@ class Nodes:
         return node
 
     def await_members(self, node: lifecycle.RunningNode, count: int, seconds: float = HANGS_S) -> list[dict[str, Any]]:
-        """Wait until a node knows so many living members."""
+        """Wait until a node sees exactly `count` live members."""
         deadline = time.monotonic() + seconds
         while True:
             members = lifecycle.status(node.name)["members"]
@@ -61,7 +61,7 @@ class Nodes:
             time.sleep(0.02)
 
     def close(self) -> None:
-        """Stop all at once: each takes a second to say goodbye. None may have crashed: who ends well leaves no log."""
+        """Stop all nodes in parallel, since draining is slow, and check that none has logged a crash."""
 
         def stop(node: lifecycle.RunningNode) -> None:
             with contextlib.suppress(zmesh.exceptions.NotRunningError):
@@ -81,31 +81,31 @@ def nodes_in(folder: pathlib.Path) -> Iterator[Nodes]:
             directory = folder / name[4:7].lower()
             directory.mkdir(mode=0o700)
             patch.setenv(name, str(directory))
-        made = Nodes()
-        yield made
+        mesh = Nodes()
+        yield mesh
         zmesh.shutdown()
-        made.close()
+        mesh.close()
 
 
 @pytest.fixture
 def nodes(tmp_path: pathlib.Path) -> Iterator[Nodes]:
-    with nodes_in(tmp_path) as made:
-        yield made
+    with nodes_in(tmp_path) as mesh:
+        yield mesh
 
 
 @pytest.fixture(scope="module")
 def mesh_of_three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
-    with nodes_in(tmp_path_factory.mktemp("three")) as made:
+    with nodes_in(tmp_path_factory.mktemp("three")) as mesh:
         for index in range(3):
-            made.start(labels={"zone": str(index)})
-        for node in made.all:
-            made.await_members(node, 3)
-        yield made
+            mesh.start(labels={"zone": str(index)})
+        for node in mesh.all:
+            mesh.await_members(node, 3)
+        yield mesh
 
 
 @pytest.fixture
 def three(mesh_of_three: Nodes) -> Iterator[list[lifecycle.RunningNode]]:
-    """Three nodes that tests leave as they were; this program is a client of the first."""
+    """Three shared nodes that tests must not modify, with this process connected to the first."""
     zmesh.init(mesh_of_three.all[0].name)
     yield mesh_of_three.all
     zmesh.shutdown()
@@ -131,13 +131,13 @@ def on(node: lifecycle.RunningNode, **options: Any) -> dict[str, Any]:
     return {"scheduling_strategy": NodeAffinitySchedulingStrategy(node.id), **options}
 
 
-def test_a_backlog_is_worked_off_by_all_nodes(three: list[lifecycle.RunningNode]) -> None:
+def test_a_backlog_is_spread_over_all_nodes(three: list[lifecycle.RunningNode]) -> None:
     done = Counter({node.id: 0 for node in three})
     until(lambda: done.update(zmesh.get([where.remote(0.05) for _ in range(30)])) or min(done.values()) >= 8)  # type: ignore[func-returns-value]
 
 
 @pytest.mark.slow
-def test_nodes_that_start_at_once_choose_ports_of_their_own(nodes: Nodes) -> None:
+def test_nodes_that_start_concurrently_choose_distinct_ports(nodes: Nodes) -> None:
     def start(name: str) -> lifecycle.RunningNode:
         return lifecycle.start(name, {"num_cpus": 1, "store_bytes": 1 << 26})
 
@@ -163,34 +163,39 @@ def test_a_mesh_on_ipv6(nodes: Nodes) -> None:
     nodes.await_members(b, 2)
     zmesh.init(a.name)
     assert zmesh.get(where.options(**on(b)).remote()) == b.id
-    array, maker = zmesh.get(ones.options(**on(b)).remote(1_000_000))
-    assert (array.sum(), maker) == (1_000_000, b.id)
+    array, producer = zmesh.get(ones.options(**on(b)).remote(1_000_000))
+    assert (array.sum(), producer) == (1_000_000, b.id)
     assert zmesh.get(total.options(**on(b)).remote(numpy.ones(500_000))) == (500_000.0, b.id)
     zmesh.shutdown()
     zmesh.init(b.address)
     assert zmesh.get(where.options(**on(a)).remote()) == a.id
     for node in (b.name, b.address):
         for words in (["status"], ["doctor"]):
-            told = subprocess.run([*ZMESH, *words, "--node", node], capture_output=True, text=True, check=True)
-            assert f" {a.address}" in told.stdout
-            assert f" {b.address}" in told.stdout
+            done = subprocess.run([*ZMESH, *words, "--node", node], capture_output=True, text=True, check=True)
+            assert f" {a.address}" in done.stdout
+            assert f" {b.address}" in done.stdout
 
 
 @pytest.mark.slow
-def test_status_is_json_on_every_member_and_tells_the_same_of_each(nodes: Nodes) -> None:
-    made = [nodes.start(resources={"disk": 2}) for _ in range(3)]
-    for node in made:
+def test_all_members_report_the_same_membership_as_json(nodes: Nodes) -> None:
+    hosts = [nodes.start(resources={"disk": 2}) for _ in range(3)]
+    for node in hosts:
         nodes.await_members(node, 3)
-    zmesh.init(made[0].name)
-    assert zmesh.get(where.options(**on(made[1])).remote()) == made[1].id
+    zmesh.init(hosts[0].name)
+    assert zmesh.get(where.options(**on(hosts[1])).remote()) == hosts[1].id
 
-    def told(node: lifecycle.RunningNode) -> dict[str, Any]:
+    def membership(node: lifecycle.RunningNode) -> dict[str, Any]:
         done = subprocess.run([*ZMESH, "status", "--json", "--node", node.name], capture_output=True, check=True)
         members = json.loads(done.stdout)["members"]
         return {member["node"]: [member[key] for key in ("state", "address", "total", "store")] for member in members}
 
-    until(lambda: all(told(node) == told(made[0]) and all(row[3] for row in told(node).values()) for node in made))
-    for row in lifecycle.status(made[2].name)["members"]:
+    until(
+        lambda: all(
+            membership(node) == membership(hosts[0]) and all(row[3] for row in membership(node).values())
+            for node in hosts
+        )
+    )
+    for row in lifecycle.status(hosts[2].name)["members"]:
         assert row["store"][1] == 1 << 28
         assert row["total"]["disk"] == 2
         assert row["available"]["CPU"] <= 1
@@ -200,8 +205,8 @@ def test_status_is_json_on_every_member_and_tells_the_same_of_each(nodes: Nodes)
 
 
 @pytest.mark.slow
-def test_a_node_that_was_killed_comes_back_under_its_address(nodes: Nodes) -> None:
-    port = free_ports()  # nodes of other tests take none of these
+def test_a_killed_node_can_restart_at_the_same_address(nodes: Nodes) -> None:
+    port = free_ports()  # reserved, so nodes of other tests cannot take them
     a, b = nodes.start(), nodes.start(port=port)
     nodes.await_members(a, 2)
     os.kill(b.pid, signal.SIGKILL)
@@ -219,7 +224,7 @@ def test_a_node_that_was_killed_comes_back_under_its_address(nodes: Nodes) -> No
 
 
 @pytest.mark.slow
-def test_a_program_that_looks_at_a_node_keeps_its_own_session(nodes: Nodes) -> None:
+def test_querying_node_status_does_not_disturb_the_session(nodes: Nodes) -> None:
     node = nodes.start()
     zmesh.init(node.name)
     for name in (node.name, node.address):
@@ -228,25 +233,25 @@ def test_a_program_that_looks_at_a_node_keeps_its_own_session(nodes: Nodes) -> N
 
 
 def _await_health(node: lifecycle.RunningNode, members: int) -> None:
-    """Wait until `zmesh doctor` finds that so many members reach each other, and nothing to complain of."""
+    """Wait until `zmesh doctor` reports this number of healthy members and no problem."""
     deadline = time.monotonic() + 60
     while True:
-        told = subprocess.run([*ZMESH, "doctor", "--node", node.name], capture_output=True, text=True, check=False)
-        if told.returncode == 0 and told.stdout.count("ok       member") == members:
+        done = subprocess.run([*ZMESH, "doctor", "--node", node.name], capture_output=True, text=True, check=False)
+        if done.returncode == 0 and done.stdout.count("ok       member") == members:
             return
-        assert time.monotonic() < deadline, told.stdout + told.stderr
+        assert time.monotonic() < deadline, done.stdout + done.stderr
 
 
 def test_every_node_shows_the_same_mesh(three: list[lifecycle.RunningNode], mesh_of_three: Nodes) -> None:
     for node in three:
         members = mesh_of_three.await_members(node, 3)
         assert sorted(member["name"] for member in members) == ["n0", "n1", "n2"]
-        assert {member["address"] for member in members} == {one.address for one in three}
+        assert {member["address"] for member in members} == {host.address for host in three}
         assert all(member["version"] == zmesh.__version__ for member in members)
 
 
 @pytest.mark.slow
-def test_a_task_goes_to_the_node_or_the_label_it_names(three: list[lifecycle.RunningNode]) -> None:
+def test_node_affinity_and_labels_select_the_node(three: list[lifecycle.RunningNode]) -> None:
     for node in three:
         assert zmesh.get(where.options(**on(node)).remote()) == node.id
     labelled = where.options(scheduling_strategy=NodeLabelSchedulingStrategy(hard={"zone": "2"}))
@@ -260,13 +265,13 @@ def test_a_task_goes_to_the_node_or_the_label_it_names(three: list[lifecycle.Run
 
 
 @pytest.mark.slow
-def test_hosts_take_turns_with_what_is_to_be_spread(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
-    for wait in ("LOOK_S", "NO_ROOM_S"):  # for a host that is slow: then another would have its turn
+def test_spread_scheduling_is_round_robin(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    for wait in ("LOOK_S", "NO_ROOM_S"):  # otherwise a slow host would be skipped
         monkeypatch.setattr(spreading, wait, HANGS_S)
-    made = [nodes.start(num_cpus=2) for _ in range(3)]
-    nodes.await_members(made[0], 3)
-    zmesh.init(made[0].name)
-    evenly = sorted(node.id for node in made) * 2
+    hosts = [nodes.start(num_cpus=2) for _ in range(3)]
+    nodes.await_members(hosts[0], 3)
+    zmesh.init(hosts[0].name)
+    evenly = sorted(node.id for node in hosts) * 2
 
     @zmesh.remote(scheduling_strategy="SPREAD")
     class Resident:
@@ -278,18 +283,18 @@ def test_hosts_take_turns_with_what_is_to_be_spread(nodes: Nodes, monkeypatch: p
         return zmesh.get_runtime_context().get_node_id() if len(array) else ""
 
     residents = [Resident.remote() for _ in range(6)]
-    assert sorted(zmesh.get([one.where.remote() for one in residents])) == sorted(evenly)
-    there, _ = ones.options(num_returns=2, **on(made[1])).remote(1_000_000)
+    assert sorted(zmesh.get([actor.where.remote() for actor in residents])) == sorted(evenly)
+    there, _ = ones.options(num_returns=2, **on(hosts[1])).remote(1_000_000)
     assert sorted(zmesh.get([reads.remote(there) for _ in range(6)])) == sorted(evenly)
     assert sorted(zmesh.get(reads.remote(zmesh.put(numpy.ones(1_000_000)))) for _ in range(6)) == sorted(evenly)
 
 
 def test_arrays_cross_hosts_as_results_and_as_arguments(three: list[lifecycle.RunningNode]) -> None:
     a, b, _ = three
-    array, maker = zmesh.get(ones.options(**on(b)).remote(1_000_000))
-    assert maker == b.id
+    array, producer = zmesh.get(ones.options(**on(b)).remote(1_000_000))
+    assert producer == b.id
     assert array.sum() == 1_000_000
-    array += 1  # a change of ours alone
+    array += 1  # private to this process
     assert array.sum() == 2_000_000
     mine = zmesh.put(numpy.arange(1_000_000.0))
     assert zmesh.get(total.options(**on(b)).remote(mine)) == (499999500000.0, b.id)
@@ -304,7 +309,7 @@ def test_refs_inside_values_work_from_any_host(three: list[lifecycle.RunningNode
 
     @zmesh.remote
     def opened(box: list[Any]) -> float:
-        return float(sum(numpy.sum(one) for one in zmesh.get(box)))
+        return float(sum(numpy.sum(array) for array in zmesh.get(box)))
 
     @zmesh.remote
     def boxed() -> list[Any]:
@@ -318,7 +323,7 @@ def test_refs_inside_values_work_from_any_host(three: list[lifecycle.RunningNode
     assert values[1] == "small"
 
 
-def test_tasks_of_tasks_streams_and_cancels_cross_hosts(three: list[lifecycle.RunningNode]) -> None:
+def test_nested_tasks_streams_and_cancellation_work_across_hosts(three: list[lifecycle.RunningNode]) -> None:
     _, b, _ = three
 
     @zmesh.remote
@@ -341,27 +346,27 @@ def test_tasks_of_tasks_streams_and_cancels_cross_hosts(three: list[lifecycle.Ru
 
 
 @pytest.mark.slow
-def test_a_node_that_is_killed_is_missed_and_its_tasks_run_elsewhere(nodes: Nodes) -> None:
-    made = [nodes.start() for _ in range(3)]
-    nodes.await_members(made[0], 3)
-    zmesh.init(made[0].name)
+def test_a_killed_node_is_detected_and_its_tasks_run_elsewhere(nodes: Nodes) -> None:
+    hosts = [nodes.start() for _ in range(3)]
+    nodes.await_members(hosts[0], 3)
+    zmesh.init(hosts[0].name)
     refs = [where.remote(0.1) for _ in range(60)]
     time.sleep(0.8)
-    os.kill(made[1].pid, signal.SIGKILL)
-    nodes.await_members(made[0], 2)
-    found = zmesh.get(refs, timeout=60)
-    assert len(found) == 60
-    assert set(found) <= {node.id for node in made}
+    os.kill(hosts[1].pid, signal.SIGKILL)
+    nodes.await_members(hosts[0], 2)
+    node_ids = zmesh.get(refs, timeout=60)
+    assert len(node_ids) == 60
+    assert set(node_ids) <= {node.id for node in hosts}
 
 
 @pytest.mark.slow
-def test_the_node_that_was_joined_through_may_die_and_others_join_the_rest(nodes: Nodes) -> None:
-    made = [nodes.start() for _ in range(2)]
-    nodes.await_members(made[1], 2)
-    os.kill(made[0].pid, signal.SIGKILL)
-    third = nodes.start(join=[lifecycle.parse_address(made[1].address)])
+def test_nodes_can_join_after_the_seed_node_has_died(nodes: Nodes) -> None:
+    hosts = [nodes.start() for _ in range(2)]
+    nodes.await_members(hosts[1], 2)
+    os.kill(hosts[0].pid, signal.SIGKILL)
+    third = nodes.start(join=[lifecycle.parse_address(hosts[1].address)])
     nodes.await_members(third, 2)
-    nodes.await_members(made[1], 2)
+    nodes.await_members(hosts[1], 2)
 
 
 @pytest.mark.slow
@@ -384,7 +389,7 @@ def test_a_driver_that_is_killed_leaves_no_worker_on_other_nodes(nodes: Nodes) -
     until(lambda: not lifecycle.status(b.name)["workers"])
 
 
-def test_prints_and_errors_of_far_tasks_reach_the_driver(
+def test_prints_and_errors_of_remote_tasks_reach_the_driver(
     three: list[lifecycle.RunningNode], capfd: pytest.CaptureFixture[str]
 ) -> None:
     _, b, _ = three
@@ -411,9 +416,9 @@ def test_joining_needs_the_key(nodes: Nodes, tmp_path: pathlib.Path) -> None:
     keys.create(str(tmp_path / "other.json"))
     with pytest.raises(zmesh.exceptions.ConfigError, match=r"could not join the mesh.*has another key"):
         nodes.start(join=seed, key_file=str(tmp_path / "other.json"))
-    with pytest.raises(zmesh.exceptions.NotRunningError) as told:
+    with pytest.raises(zmesh.exceptions.NotRunningError) as caught:
         lifecycle.status("n1")
-    assert "killed" not in str(told.value)
+    assert "killed" not in str(caught.value)
     assert json.loads(json.dumps(nodes.await_members(first, 1)))[0]["node"] == first.id
 
 
@@ -427,8 +432,8 @@ def noted(path: str, index: int) -> int:
 
 
 @pytest.mark.slow
-def test_cutting_connections_under_load_loses_and_doubles_nothing(nodes: Nodes, tmp_path: pathlib.Path) -> None:
-    """Everything that reaches the second node passes a relay, which cuts and resets connections all the while."""
+def test_cutting_connections_under_load_neither_loses_nor_repeats_tasks(nodes: Nodes, tmp_path: pathlib.Path) -> None:
+    """All traffic to the second node passes through a proxy that keeps cutting and resetting connections."""
     first = nodes.start()
     base, outer = free_ports(), free_ports()
     with contextlib.ExitStack() as stack:
@@ -458,7 +463,7 @@ def test_cutting_connections_under_load_loses_and_doubles_nothing(nodes: Nodes, 
 
 
 @pytest.mark.slow
-def test_the_key_is_changed_while_work_goes_on(nodes: Nodes, tmp_path: pathlib.Path) -> None:
+def test_key_rotation_under_load(nodes: Nodes, tmp_path: pathlib.Path) -> None:
     files = [str(tmp_path / f"{name}.json") for name in "abc"]
     keys.create(files[0])
     for path in files[1:]:
@@ -482,8 +487,8 @@ def test_the_key_is_changed_while_work_goes_on(nodes: Nodes, tmp_path: pathlib.P
     until(changed)
     for path in files[:2]:
         keys.rotate(path, finish=True)
-    found = zmesh.get(refs, timeout=60)
-    assert len(set(found)) == 2
+    node_ids = zmesh.get(refs, timeout=60)
+    assert len(set(node_ids)) == 2
     time.sleep(3)
     until(lambda: len(set(zmesh.get([where.remote(0.05) for _ in range(20)], timeout=60))) == 2)
     assert all(len(nodes.await_members(node, 2)) == 2 for node in (first, second))
@@ -492,15 +497,15 @@ def test_the_key_is_changed_while_work_goes_on(nodes: Nodes, tmp_path: pathlib.P
 
 
 @pytest.mark.slow
-def test_by_default_a_node_listens_on_loopback_alone_and_shows_no_secret(nodes: Nodes) -> None:
+def test_by_default_a_node_listens_only_on_loopback_and_exposes_no_secret(nodes: Nodes) -> None:
     node = nodes.start()
     second = nodes.start()
     nodes.await_members(node, 2)
     zmesh.init(node.name)
-    zmesh.get([where.options(**on(one)).remote() for one in (node, second)])
-    pids = [pid for one in (node, second) for pid in family(one.pid)]
+    zmesh.get([where.options(**on(host)).remote() for host in (node, second)])
+    pids = [pid for host in (node, second) for pid in family(host.pid)]
     assert len(pids) >= 6
-    ports = [int(one.address.rpartition(":")[2]) for one in (node, second)]
+    ports = [int(host.address.rpartition(":")[2]) for host in (node, second)]
     expected = sorted(f"0100007F:{port + part:04X}" for port in ports for part in range(3))
     assert listening(*pids) == expected
     ring = Keyring.load(keyring_path())
@@ -548,19 +553,19 @@ def test_arguments_are_never_unpickled_in_a_node(three: list[lifecycle.RunningNo
 
 
 @pytest.mark.slow
-def test_doctor_says_who_reaches_whom_and_why_not(nodes: Nodes) -> None:
-    made = [nodes.start() for _ in range(3)]
-    nodes.await_members(made[0], 3)
-    nodes.await_members(made[2], 3)
-    command = [*ZMESH, "doctor", "--node", made[0].name]
+def test_doctor_reports_reachability_and_dead_members(nodes: Nodes) -> None:
+    hosts = [nodes.start() for _ in range(3)]
+    nodes.await_members(hosts[0], 3)
+    nodes.await_members(hosts[2], 3)
+    command = [*ZMESH, "doctor", "--node", hosts[0].name]
     well = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert well.returncode == 0, well.stdout
     assert well.stdout.count("reaches all others") == 3
-    os.kill(made[1].pid, signal.SIGKILL)
-    nodes.await_members(made[0], 2)
+    os.kill(hosts[1].pid, signal.SIGKILL)
+    nodes.await_members(hosts[0], 2)
     ill = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert ill.returncode == 1
-    assert f"{made[1].address} is dead" in ill.stdout
+    assert f"{hosts[1].address} is dead" in ill.stdout
 
 
 @zmesh.remote
@@ -574,7 +579,7 @@ def count_up(count: int) -> Any:
 
 
 @pytest.mark.slow
-def test_results_that_lay_on_a_node_that_goes_down_are_there_for_owner_and_borrower(nodes: Nodes) -> None:
+def test_results_on_a_drained_node_stay_available_to_owner_and_borrower(nodes: Nodes) -> None:
     a, b, c = (nodes.start() for _ in range(3))
     nodes.await_members(a, 3)
     zmesh.init(a.name)
@@ -583,8 +588,8 @@ def test_results_that_lay_on_a_node_that_goes_down_are_there_for_owner_and_borro
     expected = 125_000 * 124_999 / 2
     before = summed.options(**on(c)).remote([borrowed])  # counted by the owner's node from now on
     assert zmesh.get(before) == (expected, c.id)
-    told = lifecycle.stop(b.name)
-    assert (told.moved, told.lost, told.notes) == (3, 0, [])
+    report = lifecycle.stop(b.name)
+    assert (report.moved, report.lost, report.notes) == (3, 0, [])
     nodes.await_members(a, 2)
     nodes.await_members(c, 2)
     assert zmesh.get(own).sum() == expected
@@ -598,7 +603,7 @@ def test_results_that_lay_on_a_node_that_goes_down_are_there_for_owner_and_borro
 
 
 @pytest.mark.slow
-def test_what_a_node_that_goes_down_counted_for_others_is_handed_over(nodes: Nodes) -> None:
+def test_a_drained_node_hands_over_its_reference_counts(nodes: Nodes) -> None:
     a, b = nodes.start(), nodes.start()
     nodes.await_members(a, 2)
     zmesh.init(a.name)
@@ -619,23 +624,23 @@ def test_what_a_node_that_goes_down_counted_for_others_is_handed_over(nodes: Nod
 
 
 @pytest.mark.slow
-def test_an_object_that_finds_no_room_elsewhere_is_told_as_lost(nodes: Nodes) -> None:
+def test_a_drain_reports_an_object_that_fits_nowhere_as_lost(nodes: Nodes) -> None:
     a, b = nodes.start(store_bytes=8 << 20), nodes.start()
     nodes.await_members(a, 2)
     zmesh.init(a.name)
     fits, too_large = count_up.options(**on(b)).remote(100_000), count_up.options(**on(b)).remote(4_000_000)
     zmesh.wait([fits, too_large], num_returns=2, timeout=60)
-    told = lifecycle.stop(b.name)
-    assert (told.moved, told.lost) == (1, 1)
-    assert f"could not be moved to node {a.id}" in told.notes[0]
-    assert "do not fit into the store of this host" in told.notes[0]
+    report = lifecycle.stop(b.name)
+    assert (report.moved, report.lost) == (1, 1)
+    assert f"could not be moved to node {a.id}" in report.notes[0]
+    assert "do not fit into the store of this host" in report.notes[0]
     assert len(zmesh.get(fits)) == 100_000
     with pytest.raises(zmesh.exceptions.ObjectLostError):
         zmesh.get(too_large)
 
 
 @pytest.mark.slow
-def test_a_node_killed_while_it_leaves_takes_no_more_with_it_than_what_lay_there(nodes: Nodes) -> None:
+def test_a_node_killed_while_draining_loses_only_its_own_objects(nodes: Nodes) -> None:
     a, b = nodes.start(store_bytes=1 << 30), nodes.start(store_bytes=1 << 30)
     nodes.await_members(a, 2)
     zmesh.init(a.name)
@@ -645,18 +650,18 @@ def test_a_node_killed_while_it_leaves_takes_no_more_with_it_than_what_lay_there
     until(lambda: lifecycle.status(a.name)["copies"] >= 3)
     os.kill(b.pid, signal.SIGKILL)
     nodes.await_members(a, 1)
-    found = 0
+    survivors = 0
     for ref in refs:
         with contextlib.suppress(zmesh.exceptions.ObjectLostError):
             assert zmesh.get(ref, timeout=60)[-1] == (1 << 22) - 1
-            found += 1
+            survivors += 1
     assert zmesh.get(where.remote()) == a.id
     del refs
-    assert found < 12, "it was killed in time"
+    assert survivors < 12, "it was killed in time"
 
 
 @pytest.mark.slow
-def test_a_member_that_never_answers_holds_up_the_leaver_for_a_while_only(nodes: Nodes) -> None:
+def test_an_unresponsive_member_delays_a_drain_for_a_bounded_time(nodes: Nodes) -> None:
     a, b, c = (nodes.start() for _ in range(3))
     nodes.await_members(a, 3)
     nodes.await_members(b, 3)
@@ -666,17 +671,17 @@ def test_a_member_that_never_answers_holds_up_the_leaver_for_a_while_only(nodes:
     os.kill(c.pid, signal.SIGSTOP)
     try:
         started = time.monotonic()
-        told = lifecycle.stop(b.name)
+        report = lifecycle.stop(b.name)
         took = time.monotonic() - started
     finally:
         os.kill(c.pid, signal.SIGKILL)
-    assert told.moved == 1
+    assert report.moved == 1
     assert took < 2 * HANGS_S, took
     assert zmesh.get(result)[0].sum() == 200_000
 
 
 @pytest.mark.slow
-def test_a_program_that_never_answers_is_told_and_a_second_signal_ends_the_wait(nodes: Nodes) -> None:
+def test_a_second_signal_stops_a_drain_waiting_for_an_unresponsive_driver(nodes: Nodes) -> None:
     a, b = nodes.start(), nodes.start()
     nodes.await_members(a, 2)
     script = f"import time, zmesh; zmesh.init({a.name!r}); print('ready', flush=True); time.sleep(600)"
@@ -697,7 +702,7 @@ def test_a_program_that_never_answers_is_told_and_a_second_signal_ends_the_wait(
 
 
 @pytest.mark.slow
-def test_a_node_may_be_started_in_the_moment_in_which_it_is_killed(nodes: Nodes) -> None:
+def test_a_node_can_restart_immediately_after_being_killed(nodes: Nodes) -> None:
     node = nodes.start()
     for _ in range(8):
         os.kill(node.pid, signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""Detached actors and placement groups: real programs that come, go and are killed, on one node and on several."""
+"""Detached actors and placement groups, with drivers that exit or are killed, on one node and on several."""
 
 import contextlib
 import logging
@@ -53,7 +53,7 @@ class Counter:
 
 
 class Programs:
-    """Programs of their own, which use a node by its name."""
+    """Runs driver programs in subprocesses, each connected to a named node."""
 
     def __init__(self, directory: pathlib.Path) -> None:
         self.directory = directory
@@ -71,7 +71,7 @@ class Programs:
         return process
 
     def run(self, node: lifecycle.RunningNode, code: str) -> str:
-        """Let one run to its end; returns the last line it printed."""
+        """Run a program to completion and return its last line of output."""
         process = self.start(node, code)
         out, err = process.communicate(timeout=60)
         assert process.returncode == 0, err
@@ -85,9 +85,9 @@ class Programs:
 
 @pytest.fixture
 def programs(tmp_path: pathlib.Path) -> Iterator[Programs]:
-    made = Programs(tmp_path)
-    yield made
-    made.close()
+    runner = Programs(tmp_path)
+    yield runner
+    runner.close()
 
 
 @pytest.fixture
@@ -95,25 +95,25 @@ def node(nodes: Nodes) -> lifecycle.RunningNode:  # noqa: F811
     return nodes.start(num_cpus=2)
 
 
-def at_rest(one: lifecycle.RunningNode, supervisors: int = 0) -> bool:
-    """Whether a node keeps nothing, and nobody but us is there. A supervisor has an owner and a handle."""
-    told = lifecycle.status(one.name)
-    busy = [worker for worker in told["workers"] if worker["state"] != "idle"]
-    kinds = [client["kind"] for client in told["clients"] if client["kind"] in ("driver", "owner")]
+def is_idle(node: lifecycle.RunningNode, supervisors: int = 0) -> bool:
+    """Return whether a node has no busy workers, drivers, objects or names. A supervisor adds an owner and a handle."""
+    status = lifecycle.status(node.name)
+    busy = [worker for worker in status["workers"] if worker["state"] != "idle"]
+    kinds = [client["kind"] for client in status["clients"] if client["kind"] in ("driver", "owner")]
     expected = 2 * supervisors, ["owner"] * supervisors, supervisors
-    return (len(busy), kinds, told["objects"]) == expected and not (told["detached"] or told["names"])
+    return (len(busy), kinds, status["objects"]) == expected and not (status["detached"] or status["names"])
 
 
 def descendants(pid: int) -> list[int]:
-    """Return the processes below one."""
-    found = []
+    """Return the PIDs of all descendants of a process."""
+    pids = []
     for path in pathlib.Path("/proc").glob("[0-9]*/stat"):
         with contextlib.suppress(OSError):
             fields = path.read_text().rpartition(")")[2].split()
             if int(fields[1]) == pid:
                 child = int(path.parent.name)
-                found += [child, *descendants(child)]
-    return found
+                pids += [child, *descendants(child)]
+    return pids
 
 
 MAKE = 'counter = Counter.options(name="kept", lifetime="detached", max_restarts={restarts}).remote({arguments})'
@@ -124,9 +124,7 @@ def make(arguments: str = "", restarts: int = 0) -> str:
     return MAKE.format(arguments=arguments, restarts=restarts)
 
 
-def test_a_detached_actor_outlives_its_program_with_all_it_needs(
-    node: lifecycle.RunningNode, programs: Programs
-) -> None:
+def test_a_detached_actor_and_its_arguments_outlive_the_driver(node: lifecycle.RunningNode, programs: Programs) -> None:
     arguments = "numpy.full(300_000, 2.0).sum(), inside=[zmesh.put(numpy.ones(200_000))]"
     done = programs.run(node, f"{make(arguments, 1)}\nprint(zmesh.get(counter.add.remote()), flush=True)")
     assert done == "600001.0"
@@ -134,18 +132,23 @@ def test_a_detached_actor_outlives_its_program_with_all_it_needs(
     zmesh.init(node.name)
     kept = zmesh.get_actor("kept")
     assert zmesh.get([kept.add.remote(), kept.read.remote()]) == [600003.0, 200_000.0]
-    (told,) = zmesh.status()["detached"]
-    assert (told["name"], told["class_name"], told["state"], told["node"]) == ("kept", "Counter", "alive", node.id)
+    (record,) = zmesh.status()["detached"]
+    assert (record["name"], record["class_name"], record["state"], record["node"]) == (
+        "kept",
+        "Counter",
+        "alive",
+        node.id,
+    )
     assert list_named_actors() == ["kept"]
     shown = subprocess.run([*ZMESH, "status", "--node", node.name], capture_output=True, text=True, check=True).stdout
     assert "detached   1 actor(s)\n    kept  Counter  alive" in shown
     assert all(row["size"] for row in list_objects()), "a handle of an actor is no object"
-    assert list_objects()[0]["size"] >= 1_600_000, "an owner tells what it owns, as every client does"
-    os.kill(zmesh.get(kept.pid.remote()), signal.SIGKILL)  # it is made anew, with its arguments
-    until(lambda add=kept.add: answer(add) == 600001.0)  # type: ignore[misc]
+    assert list_objects()[0]["size"] >= 1_600_000, "an owner lists its objects like any client"
+    os.kill(zmesh.get(kept.pid.remote()), signal.SIGKILL)  # it restarts with its original arguments
+    until(lambda add=kept.add: result_or_none(add) == 600001.0)  # type: ignore[misc]
     assert zmesh.get(kept.read.remote(), timeout=60) == 200_000.0
-    zmesh.kill(kept)  # its owner is asked to: a call made at once may still come first
-    until(lambda add=kept.add: answer(add) is None)  # type: ignore[misc]
+    zmesh.kill(kept)  # the request goes through the owner, so an immediate call may overtake it
+    until(lambda add=kept.add: result_or_none(add) is None)  # type: ignore[misc]
     with pytest.raises(ActorDiedError, match="killed"):
         zmesh.get(kept.add.remote(), timeout=60)
     until(lambda: not zmesh.status()["detached"])
@@ -153,19 +156,17 @@ def test_a_detached_actor_outlives_its_program_with_all_it_needs(
         zmesh.get_actor("kept")
     del kept
     zmesh.shutdown()
-    until(lambda: at_rest(node, supervisors=1))
+    until(lambda: is_idle(node, supervisors=1))
 
 
-def answer(method: Any) -> Any:
-    """Return what a call gives, None if it fails."""
+def result_or_none(method: Any) -> Any:
+    """Return the result of an actor call, or None if the actor fails."""
     with contextlib.suppress(zmesh.exceptions.ActorError):
         return zmesh.get(method.remote(), timeout=60)
     return None
 
 
-def test_what_a_detached_actor_prints_goes_to_a_log_of_its_node(
-    node: lifecycle.RunningNode, programs: Programs
-) -> None:
+def test_output_of_a_detached_actor_goes_to_the_node_log(node: lifecycle.RunningNode, programs: Programs) -> None:
     assert programs.run(node, f"{make()}\nprint(zmesh.get(counter.add.remote()))") == "1"
     log = pathlib.Path(os.environ["XDG_RUNTIME_DIR"], "zmesh", node.name, "detached.log")
     until(lambda: log.exists() and "count is 1" in log.read_text())
@@ -173,7 +174,7 @@ def test_what_a_detached_actor_prints_goes_to_a_log_of_its_node(
 
 
 @pytest.mark.slow
-def test_an_actor_may_end_itself_and_its_name_is_free(node: lifecycle.RunningNode, programs: Programs) -> None:
+def test_exit_actor_releases_the_name(node: lifecycle.RunningNode, programs: Programs) -> None:
     programs.run(node, make())
     ended = """
 try:
@@ -185,7 +186,7 @@ except zmesh.exceptions.ActorDiedError as error:
     assert programs.run(node, f"{make('5')}\nprint(zmesh.get(counter.add.remote()))") == "6"
 
 
-def test_an_error_in_init_is_told_to_the_one_who_made_it(node: lifecycle.RunningNode) -> None:
+def test_an_error_in_init_reaches_the_creator(node: lifecycle.RunningNode) -> None:
     @zmesh.remote(lifetime="detached", name="broken")
     class Broken:
         def __init__(self) -> None:
@@ -200,11 +201,11 @@ def test_an_error_in_init_is_told_to_the_one_who_made_it(node: lifecycle.Running
         zmesh.get(broken.call.remote(), timeout=60)
     del broken
     zmesh.shutdown()
-    until(lambda: at_rest(node))
+    until(lambda: is_idle(node))
 
 
 @pytest.mark.slow
-def test_of_many_creators_at_once_one_makes_it(node: lifecycle.RunningNode, programs: Programs) -> None:
+def test_concurrent_drivers_create_only_one_actor(node: lifecycle.RunningNode, programs: Programs) -> None:
     code = """
 print("ready", flush=True)
 sys.stdin.readline()
@@ -215,7 +216,7 @@ try:
 except zmesh.exceptions.ActorAlreadyExistsError:
     print("taken")
 """
-    made = []
+    drivers = []
     for _ in range(3):
         process = subprocess.Popen(
             [sys.executable, "-c", f"{COUNTER}\nzmesh.init({node.name!r})\n{code}"],
@@ -224,19 +225,17 @@ except zmesh.exceptions.ActorAlreadyExistsError:
             text=True,
         )
         programs.running.append(process)
-        made.append(process)
-    for process in made:
+        drivers.append(process)
+    for process in drivers:
         assert process.stdout is not None
         assert process.stdout.readline() == "ready\n"
-    outs = [process.communicate("\n", timeout=60)[0].split() for process in made]
+    outs = [process.communicate("\n", timeout=60)[0].split() for process in drivers]
     assert sorted(int(out[-2]) for out in outs) == [1, 2, 3]
     assert [out[-1] for out in outs] == ["taken"] * 3
 
 
 @pytest.mark.slow
-def test_one_made_by_a_task_outlives_the_program_too_and_may_make_others(
-    node: lifecycle.RunningNode, programs: Programs
-) -> None:
+def test_tasks_and_detached_actors_can_create_detached_actors(node: lifecycle.RunningNode, programs: Programs) -> None:
     code = """
 @zmesh.remote
 class Maker:
@@ -252,34 +251,36 @@ zmesh.get(task.remote())
 """
     programs.run(node, code)
     assert programs.run(node, ADD) == "8"
-    told = lifecycle.status(node.name)
-    assert len({one["owner"] for one in told["detached"]}) == 2, "each process that makes some has an owner for them"
+    status = lifecycle.status(node.name)
+    assert len({row["owner"] for row in status["detached"]}) == 2, "each process that makes some has an owner for them"
     end = """
 for name in ("kept", "maker"):
     zmesh.kill(zmesh.get_actor(name))
 """
     programs.run(node, end)
-    until(lambda: at_rest(node))
+    until(lambda: is_idle(node))
 
 
-def test_it_ends_with_its_owner_and_its_program_makes_another(node: lifecycle.RunningNode, programs: Programs) -> None:
+def test_an_actor_dies_with_its_owner_process_and_can_be_recreated(
+    node: lifecycle.RunningNode, programs: Programs
+) -> None:
     zmesh.init(node.name)
-    made = zmesh.remote(Here).options(name="x", lifetime="detached", get_if_exists=True)
-    first = made.remote()
+    actor_class = zmesh.remote(Minimal).options(name="x", lifetime="detached", get_if_exists=True)
+    first = actor_class.remote()
     assert zmesh.get(first.call.remote(), timeout=30) == 7
     [owner] = [client["pid"] for client in zmesh.status()["clients"] if client["kind"] == "owner"]
     os.kill(owner, signal.SIGKILL)
-    until(lambda: answer(first.call) is None)
-    assert zmesh.get(made.remote().call.remote(), timeout=30) == 7
+    until(lambda: result_or_none(first.call) is None)
+    assert zmesh.get(actor_class.remote().call.remote(), timeout=30) == 7
     assert programs.run(node, 'print(zmesh.get(zmesh.get_actor("x").call.remote(), timeout=30))') == "7"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("after", [0, 300, 600, 2000, 8000])
-def test_a_creator_that_is_killed_leaves_the_whole_actor_or_nothing(
+def test_creation_is_atomic_if_the_creator_is_killed(
     node: lifecycle.RunningNode, programs: Programs, after: int
 ) -> None:
-    """It is killed as it asks for the actor, or so many lines of Python later: some 8,000 until it is answered."""
+    """The creator is killed `after` lines of Python into the request. The reply arrives after about 8,000 lines."""
     code = f"""
 lines = -1
 def count(frame, event, argument):
@@ -299,7 +300,7 @@ os.kill(os.getpid(), 9)
     process = programs.start(node, code)
     out, err = process.communicate(timeout=60)
     assert process.returncode == -9, err
-    until(lambda: not [one for one in lifecycle.status(node.name)["clients"] if one["kind"] == "driver"])
+    until(lambda: not [client for client in lifecycle.status(node.name)["clients"] if client["kind"] == "driver"])
     zmesh.init(node.name)
     try:
         kept = zmesh.get_actor("kept")
@@ -310,10 +311,10 @@ os.kill(os.getpid(), 9)
         zmesh.kill(kept)
         del kept
     zmesh.shutdown()
-    until(lambda: at_rest(node))
+    until(lambda: is_idle(node))
 
 
-def test_zmesh_down_ends_what_is_detached_and_leaves_no_process(
+def test_zmesh_down_stops_detached_actors_and_leaves_no_process(
     node: lifecycle.RunningNode, programs: Programs
 ) -> None:
     programs.run(node, f"{make()}\nprint(zmesh.get(counter.add.remote()))")
@@ -329,7 +330,7 @@ def test_zmesh_down_ends_what_is_detached_and_leaves_no_process(
     until(lambda: not [pid for pid in processes if os.path.exists(f"/proc/{pid}")])
 
 
-def test_a_detached_actor_must_have_a_name_and_a_lifetime_that_is_one(private: None) -> None:
+def test_a_detached_actor_requires_a_name_and_a_valid_lifetime(private: None) -> None:
     @zmesh.remote(lifetime="detached")
     class Plain:
         def __init__(self, value: Any = None) -> None:
@@ -353,7 +354,7 @@ def private() -> Iterator[None]:
     zmesh.shutdown()
 
 
-def test_a_program_with_a_node_of_its_own_is_warned_once(private: None, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_detached_lifetime_on_a_private_node_warns_once(private: None, caplog: pytest.LogCaptureFixture) -> None:
     @zmesh.remote(num_cpus=0)
     class Plain:
         def call(self) -> int:
@@ -361,8 +362,8 @@ def test_a_program_with_a_node_of_its_own_is_warned_once(private: None, caplog: 
 
     with caplog.at_level(logging.WARNING, "zmesh"):
         for name in "ab":
-            made = Plain.options(name=name, lifetime="detached").remote()
-            assert zmesh.get(made.call.remote()) == 7
+            actor = Plain.options(name=name, lifetime="detached").remote()
+            assert zmesh.get(actor.call.remote()) == 7
         assert placement_group([{"CPU": 1}], lifetime="detached").wait(60)
     assert [record.message.count("zmesh up") for record in caplog.records] == [1]
 
@@ -370,21 +371,21 @@ def test_a_program_with_a_node_of_its_own_is_warned_once(private: None, caplog: 
 def test_local_mode_has_detached_actors_too() -> None:
     zmesh.init(local=True)
     try:
-        made = zmesh.remote(Here).options(name="x", lifetime="detached").remote()
-        assert zmesh.get(made.call.remote()) == 7
+        actor = zmesh.remote(Minimal).options(name="x", lifetime="detached").remote()
+        assert zmesh.get(actor.call.remote()) == 7
         assert zmesh.get(zmesh.get_actor("x").call.remote()) == 7
     finally:
         zmesh.shutdown()
 
 
-class Here:
-    """An actor of local mode."""
+class Minimal:
+    """A minimal actor class."""
 
     def call(self) -> int:
         return 7
 
 
-def test_one_in_a_runtime_environment_is_made_anew_in_it_when_its_program_is_gone(
+def test_a_restart_keeps_the_runtime_env_after_the_driver_has_exited(
     node: lifecycle.RunningNode, programs: Programs
 ) -> None:
     (programs.directory / "theirs.py").write_text("VALUE = 11\n")
@@ -408,7 +409,7 @@ print(zmesh.get(there.value.remote()))
     before = zmesh.get(value.remote(), timeout=60)
     assert before[:2] == (11, "yes")
     os.kill(before[2], signal.SIGKILL)
-    until(lambda: answer(value) not in (None, before))
+    until(lambda: result_or_none(value) not in (None, before))
     assert zmesh.get(value.remote())[:2] == (11, "yes")
 
 
@@ -424,11 +425,11 @@ assert group.wait(60)
 zmesh.util.placement_group([{"CPU": 1}], name="gone")
 print(group.id.hex())
 """
-    made = programs.run(node, code)
+    group_id = programs.run(node, code)
     until(lambda: lifecycle.status(node.name)["resources"]["available"]["CPU"] == 1)
     zmesh.init(node.name)
     group = get_placement_group("g")
-    assert group.id.hex() == made
+    assert group.id.hex() == group_id
     assert placement_group_table(group)["state"] == "CREATED"
     with pytest.raises(ConfigError, match="named 'gone'"):
         get_placement_group("gone")
@@ -442,7 +443,7 @@ print(group.id.hex())
         zmesh.get(group.ready(), timeout=60)
     assert placement_group([{"CPU": 1}] * 2, name="g").wait(60), "its name and its CPU are free"
     zmesh.shutdown()
-    until(lambda: at_rest(node, supervisors=1))
+    until(lambda: is_idle(node, supervisors=1))
 
 
 def test_an_actor_in_a_group_ends_with_the_group(node: lifecycle.RunningNode, programs: Programs) -> None:
@@ -462,7 +463,7 @@ Counter.options(name="kept", lifetime="detached", scheduling_strategy=inside).re
         zmesh.get(kept.add.remote(), timeout=60)
     del kept
     zmesh.shutdown()
-    until(lambda: at_rest(node, supervisors=1))
+    until(lambda: is_idle(node, supervisors=1))
 
 
 # Three nodes.
@@ -472,13 +473,13 @@ Counter.options(name="kept", lifetime="detached", scheduling_strategy=inside).re
 def three(nodes: Nodes) -> list[lifecycle.RunningNode]:  # noqa: F811
     for index in range(3):
         nodes.start(resources={"disk": 1.0} if index == 2 else {})
-    for one in nodes.all:
-        nodes.await_members(one, 3)
+    for host in nodes.all:
+        nodes.await_members(host, 3)
     return nodes.all
 
 
 @pytest.mark.slow
-def test_on_a_mesh_it_lives_on_the_node_of_its_program_unless_told_otherwise(
+def test_a_detached_actor_runs_on_the_drivers_node_by_default(
     three: list[lifecycle.RunningNode], programs: Programs
 ) -> None:
     code = f"""
@@ -491,8 +492,8 @@ group = zmesh.util.placement_group([{{"CPU": 1}}], name="g", lifetime="detached"
 """
     programs.run(three[1], code)
     zmesh.init(three[0].name)
-    made = [zmesh.get_actor(name) for name in ("here", "there", "must")]
-    where = zmesh.get([one.where.remote() for one in made], timeout=60)
+    actors = [zmesh.get_actor(name) for name in ("here", "there", "must")]
+    where = zmesh.get([actor.where.remote() for actor in actors], timeout=60)
     assert where == [three[1].id, three[2].id, three[2].id], "the last needs what only that node has"
     assert list_named_actors() == ["here", "must", "there"]
     assert get_placement_group("g").wait(60)
@@ -500,14 +501,14 @@ group = zmesh.util.placement_group([{{"CPU": 1}}], name="g", lifetime="detached"
         placement_group([{"CPU": 1}], name="g")
     zmesh.util.remove_placement_group(get_placement_group("g"))
     assert placement_group([{"CPU": 1}], name="g").wait(60)
-    while made:
-        zmesh.kill(made.pop())
+    while actors:
+        zmesh.kill(actors.pop())
     zmesh.shutdown()
-    until(lambda: all(at_rest(one, supervisors=1) for one in three))
+    until(lambda: all(is_idle(host, supervisors=1) for host in three))
 
 
 @pytest.mark.slow
-def test_other_nodes_die_and_it_goes_on_but_with_its_own_it_ends(
+def test_a_detached_actor_survives_the_death_of_other_nodes_but_not_its_own(
     three: list[lifecycle.RunningNode], programs: Programs
 ) -> None:
     code = f"""
@@ -523,14 +524,14 @@ Counter.options(name="moves", lifetime="detached", num_cpus=0, scheduling_strate
     assert zmesh.get([here.add.remote(), moves.where.remote()], timeout=60) == [2, three[2].id]
     os.kill(three[2].pid, signal.SIGKILL)
     assert zmesh.get(here.add.remote(), timeout=60) == 3
-    assert zmesh.get(moves.add.remote(), timeout=60) == 6, "made anew"
+    assert zmesh.get(moves.add.remote(), timeout=60) == 6, "restarted"
     os.kill(three[1].pid, signal.SIGKILL)
     with pytest.raises(ActorDiedError, match="gone"):
         zmesh.get(here.add.remote(), timeout=60)
     until(lambda: "here" not in list_named_actors())
 
 
-FAR = """
+REMOTE_ARGUMENT = """
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 there = NodeAffinitySchedulingStrategy({there!r}, soft=False)
 @zmesh.remote(scheduling_strategy=there)
@@ -550,39 +551,41 @@ zmesh.wait([ref], fetch_local=False)
 
 
 @pytest.mark.slow
-def test_it_is_made_anew_though_its_argument_lay_on_a_node_that_is_gone(
+def test_a_restart_works_after_the_node_that_stored_an_argument_has_died(
     nodes: Nodes,  # noqa: F811
     programs: Programs,
 ) -> None:
-    home, far = nodes.start(num_cpus=2), nodes.start()
+    home, other = nodes.start(num_cpus=2), nodes.start()
     nodes.await_members(home, 2)
-    made = "Total.options(name='kept', lifetime='detached', max_restarts=-1, max_task_retries=-1).remote(ref)"
-    programs.run(home, FAR.format(there=far.id, nbytes=8_000_000) + made)
-    os.kill(far.pid, signal.SIGKILL)
+    create = "Total.options(name='kept', lifetime='detached', max_restarts=-1, max_task_retries=-1).remote(ref)"
+    programs.run(home, REMOTE_ARGUMENT.format(there=other.id, nbytes=8_000_000) + create)
+    os.kill(other.pid, signal.SIGKILL)
     nodes.await_members(home, 1)
     zmesh.init(home.name)
     kept = zmesh.get_actor("kept")
     assert zmesh.get(kept.add.remote(), timeout=60) == 1_000_000.0
     os.kill(zmesh.get(kept.pid.remote()), signal.SIGKILL)
-    assert zmesh.get(kept.add.remote(), timeout=60) == 1_000_000.0, "made again, of the copy"
+    assert zmesh.get(kept.add.remote(), timeout=60) == 1_000_000.0, "restarted from the local copy"
 
 
 @pytest.mark.slow
-def test_an_argument_that_does_not_fit_on_its_node_is_said_at_once(nodes: Nodes, programs: Programs) -> None:  # noqa: F811
-    home, far = nodes.start(num_cpus=2, store_bytes=1 << 24, spill_bytes_max=0), nodes.start()
+def test_creation_fails_immediately_if_an_argument_does_not_fit_in_the_store(nodes: Nodes, programs: Programs) -> None:  # noqa: F811
+    home, other = nodes.start(num_cpus=2, store_bytes=1 << 24, spill_bytes_max=0), nodes.start()
     nodes.await_members(home, 2)
-    made = """
+    create = """
 try:
     Total.options(name="kept", lifetime="detached").remote(ref)
 except zmesh.exceptions.StoreFullError as error:
     print(error)
 """
-    said = programs.run(home, FAR.format(there=far.id, nbytes=40_000_000) + made)
-    assert "the detached actor 'kept' cannot be created: " in said
+    output = programs.run(home, REMOTE_ARGUMENT.format(there=other.id, nbytes=40_000_000) + create)
+    assert "the detached actor 'kept' cannot be created: " in output
 
 
 @pytest.mark.slow
-def test_a_guest_makes_one_that_outlives_it(three: list[lifecycle.RunningNode], programs: Programs) -> None:
+def test_a_detached_actor_outlives_the_guest_that_created_it(
+    three: list[lifecycle.RunningNode], programs: Programs
+) -> None:
     code = f"""
 zmesh.shutdown()
 zmesh.init({three[2].address!r})
@@ -597,4 +600,4 @@ print(zmesh.get(kept.add.remote()))
     zmesh.kill(kept)
     del kept
     zmesh.shutdown()
-    until(lambda: all(at_rest(one) for one in three))
+    until(lambda: all(is_idle(host) for host in three))

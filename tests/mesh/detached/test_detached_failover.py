@@ -8,8 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import zmesh
-from tests.mesh.detached.test_detached import programs  # noqa: F401
 from tests.mesh.cluster.test_hosts import nodes  # noqa: F401
+from tests.mesh.detached.test_detached import programs  # noqa: F401
 from tests.processes import gone
 from tests.until import until
 from zmesh import lifecycle

@@ -1,4 +1,4 @@
-"""Detached actors that were killed, or never came to be: names are free, and somebody can read why."""
+"""Detached actors that are killed or fail to start: the name is released, and the cause is logged."""
 
 import os
 import pathlib
@@ -7,19 +7,19 @@ import signal
 import pytest
 
 import zmesh
-from tests.mesh.detached.test_detached import Here, Programs, node, programs  # noqa: F401  # fixtures
 from tests.mesh.cluster.test_hosts import nodes  # noqa: F401  # a fixture
+from tests.mesh.detached.test_detached import Minimal, Programs, node, programs  # noqa: F401  # fixtures
 from tests.until import until
 from zmesh import lifecycle
 from zmesh.exceptions import ActorNotFoundError
 
 
 @pytest.mark.slow
-def test_one_that_was_killed_is_not_found_and_its_name_can_be_taken(node: lifecycle.RunningNode) -> None:  # noqa: F811
-    """Though its owner, which is stopped here, has not heard of it."""
+def test_kill_releases_the_name_immediately(node: lifecycle.RunningNode) -> None:  # noqa: F811
+    """This holds even before the owner process, which is suspended here, has handled the kill."""
     zmesh.init(node.name)
-    made = zmesh.remote(Here).options(name="x", lifetime="detached", num_cpus=0)
-    first = made.remote()
+    actor_class = zmesh.remote(Minimal).options(name="x", lifetime="detached", num_cpus=0)
+    first = actor_class.remote()
     assert zmesh.get(first.call.remote(), timeout=60) == 7
     [owner] = [client["pid"] for client in zmesh.status()["clients"] if client["kind"] == "owner"]
     os.kill(owner, signal.SIGSTOP)
@@ -29,14 +29,14 @@ def test_one_that_was_killed_is_not_found_and_its_name_can_be_taken(node: lifecy
             zmesh.get_actor("x")
     finally:
         os.kill(owner, signal.SIGCONT)
-    second = made.remote()
+    second = actor_class.remote()
     assert zmesh.get(second.call.remote(), timeout=60) == 7
     zmesh.kill(second)
-    third = made.options(get_if_exists=True).remote()
+    third = actor_class.options(get_if_exists=True).remote()
     assert zmesh.get(third.call.remote(), timeout=60) == 7
 
 
-def test_an_error_in_init_is_in_the_log_of_the_node_though_the_program_has_ended(
+def test_an_error_in_init_is_logged_after_the_driver_has_exited(
     node: lifecycle.RunningNode,  # noqa: F811
     programs: Programs,  # noqa: F811
 ) -> None:

@@ -1,4 +1,4 @@
-"""The first and the last thing a program does with zmesh, and how an error looks that it gets in between."""
+"""`init`, `shutdown`, and the errors and tracebacks that a program sees."""
 
 import asyncio
 import os
@@ -30,7 +30,7 @@ def fail(value: int) -> float:
 
 
 @zmesh.remote
-def begin_again() -> str:
+def init_in_task() -> str:
     with zmesh.init() as context:
         pass
     with pytest.raises(LocalProtocolError, match="num_cpus=1, but this is a task"):
@@ -39,38 +39,38 @@ def begin_again() -> str:
 
 
 def test_a_second_init_with_the_same_settings_returns_the_context(mesh: None) -> None:
-    """So that the first cell of a notebook can run again, and a library may call it, too."""
+    """This lets a notebook rerun its first cell, and lets a library call `init` too."""
     node = zmesh.init("local", num_cpus=2)["node"]
     assert zmesh.init()["node"] == node
     with zmesh.init(num_cpus=2, logging_level="WARNING"):
         pass
-    assert zmesh.is_initialized(), "who found it running does not end it"
-    assert zmesh.get(begin_again.remote()) == node
+    assert zmesh.is_initialized(), "a nested init does not shut down the session"
+    assert zmesh.get(init_in_task.remote()) == node
 
 
-def test_a_second_init_with_other_settings_says_what_differs_and_who_was_first(mesh: None) -> None:
-    with pytest.raises(LocalProtocolError) as told:
+def test_a_conflicting_init_reports_the_settings_and_the_first_call_site(mesh: None) -> None:
+    with pytest.raises(LocalProtocolError) as caught:
         zmesh.init(num_cpus=4, labels={"a": "b"})
-    text = str(told.value)
+    text = str(caught.value)
     assert "init() was called with num_cpus=4, labels={'a': 'b'}, but zmesh is already running in this process" in text
     assert f"started at {__file__}:" in text
     assert "with address='local', num_cpus=2" in text
     assert zmesh.init(num_cpus=4, ignore_reinit_error=True)["private"]
 
 
-def test_a_setting_that_does_not_exist_is_refused_by_any_init(mesh: None) -> None:
-    """Also by one that finds zmesh running, and asks for nothing else."""
+def test_an_unknown_setting_is_rejected_by_a_second_init(mesh: None) -> None:
+    """Settings are validated even if zmesh is already running."""
     with pytest.raises(ConfigError, match="no setting 'num_cpu'"):
         zmesh.init(num_cpu=2)
     assert zmesh.init(include_dashboard=False)["private"]
 
 
-def test_a_debugger_that_reads_the_terminal_says_in_a_worker_which_one_works(mesh: None) -> None:
+def test_pdb_set_trace_in_a_worker_suggests_breakpoint(mesh: None) -> None:
     with pytest.raises(TaskError, match=r"use breakpoint\(\) and `zmesh debug`"):
         zmesh.get(zmesh.remote(lambda: pdb.set_trace()).remote())
 
 
-def test_a_first_call_without_init_is_said_to_have_started_zmesh() -> None:
+def test_a_conflicting_init_reports_where_auto_init_happened() -> None:
     zmesh.put(1)
     try:
         with pytest.raises(
@@ -81,8 +81,8 @@ def test_a_first_call_without_init_is_said_to_have_started_zmesh() -> None:
         zmesh.shutdown()
 
 
-def test_a_mesh_for_a_test_says_where_the_one_was_started_that_is_in_its_way() -> None:
-    """A test that forgot its fixture breaks another, which is innocent."""
+def test_testing_mesh_reports_where_the_running_session_was_started() -> None:
+    """A test that forgets its fixture makes a later, unrelated test fail."""
     zmesh.put(1)
     try:
         with pytest.raises(LocalProtocolError, match=r"started at .*test_init\.py:\d+"), zmesh.testing.mesh():
@@ -128,10 +128,10 @@ PACKAGE = os.path.join(os.path.dirname(zmesh.__file__), "")
     ],
 )
 def test_a_traceback_has_no_frames_of_zmesh(mesh: None, call: Callable[[], Any]) -> None:
-    """They say nothing that the text does not, and pytest and IPython print the source of each."""
-    with pytest.raises(zmesh.exceptions.MeshError) as told:
+    """Such frames add nothing to the message, and pytest and IPython print the source of each."""
+    with pytest.raises(zmesh.exceptions.MeshError) as caught:
         call()
-    frames = traceback.extract_tb(told.value.__traceback__)
+    frames = traceback.extract_tb(caught.value.__traceback__)
     assert [frame.filename for frame in frames if frame.filename.startswith(PACKAGE)] == []
 
 
@@ -162,7 +162,7 @@ zmesh.get(nap.remote(0))
 """
 
 
-def test_threads_that_a_program_leaves_behind_say_nothing() -> None:
+def test_daemon_threads_print_nothing_at_exit() -> None:
     done = subprocess.run([sys.executable, "-c", THREADS], capture_output=True, text=True, timeout=60, check=False)
     assert (done.returncode, done.stderr) == (0, "")
 
@@ -180,19 +180,21 @@ def test_threads_that_a_program_leaves_behind_say_nothing() -> None:
         (None, None),
     ],
 )
-def test_an_address_needs_no_port_and_a_name_is_none(text: str | None, address: tuple[str, int] | None) -> None:
+def test_the_port_is_optional_and_a_bare_name_is_not_an_address(
+    text: str | None, address: tuple[str, int] | None
+) -> None:
     assert far_address(text) == address
 
 
-def test_who_names_a_host_is_told_how_to_say_that(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_confusing_a_node_name_with_an_address_gives_a_hint(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(NotRunningError, match="If 'gpu-box' is another host, use 'gpu-box:27700'"):
         zmesh.init("gpu-box")
     with pytest.raises(ConfigError, match=r"'10\.0\.0\.2' is an address, not a name for a node"):
         zmesh.lifecycle.start("10.0.0.2", {})
 
 
-def test_a_node_that_cannot_import_a_module_says_which(tmp_path: pathlib.Path) -> None:
-    """A file beside the script hides the module that the node needs, and the program does not."""
+def test_a_node_reports_the_module_that_it_cannot_import(tmp_path: pathlib.Path) -> None:
+    """A file next to the script shadows a module that only the node imports."""
     (tmp_path / "lz4.py").write_text("raise ImportError('this is no compression')")
     (tmp_path / "program.py").write_text("import zmesh; zmesh.init('local')")
     ended = subprocess.run([sys.executable, tmp_path / "program.py"], capture_output=True, text=True, timeout=60)
@@ -213,7 +215,7 @@ zmesh.put(1)
 """
 
 
-def test_another_thread_may_ask_for_zmesh_while_its_modules_are_imported() -> None:
+def test_is_initialized_works_while_zmesh_is_importing_its_modules() -> None:
     subprocess.run([sys.executable, "-c", MEANWHILE], timeout=60, check=True)
 
 
@@ -229,8 +231,8 @@ else:
 """
 
 
-def test_a_program_with_a_node_of_its_own_can_be_watched(tmp_path: pathlib.Path) -> None:
-    """It is what runs there. Beside another program it must be named."""
+def test_status_finds_a_private_node(tmp_path: pathlib.Path) -> None:
+    """A single private node is the default. If there are several, `--node` must select one."""
     (tmp_path / "run").mkdir(mode=0o700)
     (tmp_path / "program.py").write_text(WATCHED)
     environment = os.environ | {"XDG_RUNTIME_DIR": str(tmp_path / "run")}
@@ -246,7 +248,7 @@ def test_a_program_with_a_node_of_its_own_can_be_watched(tmp_path: pathlib.Path)
     assert "2 programs run here, each with a node of its own: --node takes p-" in done.stdout, done.stderr
 
 
-def test_a_test_that_is_a_coroutine_has_its_mesh_until_it_ends() -> None:
+def test_testing_mesh_decorates_a_coroutine() -> None:
     @zmesh.testing.mesh(namespace="its own")
     async def case() -> str:
         ref = zmesh.put(1)

@@ -1,4 +1,4 @@
-"""Ctrl-C at any moment: it is raised once, outside of zmesh's own business, and leaves nothing half made."""
+"""Ctrl-C at any moment is raised once, outside zmesh's critical sections, and leaves no inconsistent state."""
 
 import functools
 import gc
@@ -44,10 +44,10 @@ class Echo:
 
 @pytest.fixture
 def alarm() -> Iterator[Callable[[float], Any]]:
-    """Return what interrupts this thread as Ctrl-C does, so many seconds later.
+    """Return a function that simulates Ctrl-C in this thread after a delay in seconds.
 
-    Python loses what is raised in a finalizer. Those of other tests' garbage (a thread's, say) and the collector's own
-    callbacks (Hypothesis has one) are not what is tested here, so nothing is collected meanwhile.
+    Python discards exceptions raised in finalizers. Garbage collection is disabled so that an interrupt cannot land in
+    a finalizer of another test's garbage, or in a collector callback such as that of Hypothesis.
     """
     gc.collect()
     gc.disable()
@@ -59,10 +59,10 @@ def alarm() -> Iterator[Callable[[float], Any]]:
 
 
 @pytest.mark.slow
-def test_ctrl_c_ends_a_wait_that_is_about_to_sleep(
+def test_ctrl_c_interrupts_a_wait_that_is_about_to_sleep(
     alarm: Callable[[float], Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Some 1 % came between the last look for signals and the sleep, and were noticed when something else woke us."""
+    """A signal that arrives between the last signal check and the sleep must still wake the thread."""
     never = same.options(num_cpus=1).remote(Echo.remote().sleep.remote(600))
     monkeypatch.setattr(type(never._session), "cancel_all", lambda session: None)
     rng = random.Random(2)
@@ -82,7 +82,7 @@ def test_ctrl_c_ends_a_wait_that_is_about_to_sleep(
 def test_ctrl_c_in_a_loop_that_submits_is_raised_each_time(
     kind: str, alarm: Callable[[float], Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Refs are made and dropped in that loop: one half made has no entry, and what a finalizer raises is lost."""
+    """The loop creates and drops refs, so an interrupt can hit a half-constructed ref or be lost in a finalizer."""
     echo = Echo.remote()
     submit = {"task": same, "method": echo.same, "stream": same.options(num_returns="streaming")}[kind].remote
     unraisable: list[Any] = []
@@ -105,38 +105,38 @@ def test_ctrl_c_in_a_loop_that_submits_is_raised_each_time(
 
 
 @pytest.mark.slow
-def test_ctrl_c_at_an_idle_prompt_says_one_word() -> None:
-    """As it does without zmesh: its signal handler is no news.
+def test_ctrl_c_at_an_idle_prompt_prints_no_traceback() -> None:
+    """The signal handler of zmesh must not change what the prompt prints.
 
-    A signal that comes between the prompt and the sleep behind it is kept by Python until the next key (20 of 40 on a
-    busy machine, without zmesh too): a user presses again, and so does this test.
+    With or without zmesh, Python defers a signal that arrives between printing the prompt and sleeping until the next
+    key press. A user would press Ctrl-C again, and so does this test.
     """
     pid, terminal = pty.fork()
     if not pid:
         os.execv(sys.executable, [sys.executable, "-q"])
-    told = b""
+    output = b""
 
-    def answers(prompts: int, seconds: float) -> bool:
-        nonlocal told
-        while told.count(b">>> ") < prompts:
+    def wait_for_prompts(prompts: int, seconds: float) -> bool:
+        nonlocal output
+        while output.count(b">>> ") < prompts:
             if not select.select([terminal], [], [], seconds)[0]:
                 return False
-            told += os.read(terminal, 4096)
+            output += os.read(terminal, 4096)
         return True
 
     try:
-        assert answers(1, 60), told
+        assert wait_for_prompts(1, 60), output
         os.write(terminal, b"import zmesh; it = zmesh.init('local', num_cpus=1)\n")
-        assert answers(2, 60), told
+        assert wait_for_prompts(2, 60), output
         presses = 0
-        while presses < 60 and not answers(3, 1 if presses else 0):
+        while presses < 60 and not wait_for_prompts(3, 1 if presses else 0):
             os.write(terminal, b"\x03")
             presses += 1
     finally:
-        os.close(terminal)  # it ends as if the user had closed the window
+        os.close(terminal)  # as if the user had closed the window
         os.waitpid(pid, 0)
-    assert b"KeyboardInterrupt" in told
-    assert b"Traceback" not in told
+    assert b"KeyboardInterrupt" in output
+    assert b"Traceback" not in output
 
 
 @pytest.mark.parametrize("call", ["get", "put", "put into a new segment"])

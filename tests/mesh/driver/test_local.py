@@ -1,4 +1,4 @@
-"""`zmesh.testing.mesh()`: the cores of a mesh in the thread of a test, with what tests of programs need."""
+"""`zmesh.testing.mesh()`: a whole mesh that runs in the thread of the test."""
 
 import asyncio
 import os
@@ -56,8 +56,8 @@ class Gate:
         yield from "ab"
 
     async def wait_at(self, other: Any) -> str:
-        told: str = await other.wait.remote()
-        return told
+        result: str = await other.wait.remote()
+        return result
 
 
 def test_a_task_runs_in_the_thread_that_calls_it_before_the_call_returns() -> None:
@@ -107,7 +107,7 @@ def test_an_error_has_the_frames_of_its_task() -> None:
     assert frames == [("test_an_error_has_the_frames_of_its_task", None), ("halve", 21)]
 
 
-def test_the_program_under_test_may_begin_and_end_the_mesh_as_ever(mesh: Any) -> None:
+def test_the_code_under_test_may_call_init_and_shutdown(mesh: Any) -> None:
     ref = add.remote(1, 1)
     with zmesh.init(num_cpus=3, namespace="its own"):
         assert zmesh.get(add.remote(1, ref)) == 3
@@ -115,12 +115,12 @@ def test_the_program_under_test_may_begin_and_end_the_mesh_as_ever(mesh: Any) ->
     assert zmesh.get(ref) == 2
 
 
-def test_one_mesh_begins_when_the_other_has_ended() -> None:
+def test_testing_meshes_cannot_be_nested() -> None:
     with pytest.raises(LocalProtocolError), zmesh.testing.mesh(num_cpus=3):
         pass
 
 
-def test_a_call_that_waits_for_another_goes_on_when_that_has_come() -> None:
+def test_a_task_runs_once_its_pending_argument_is_ready() -> None:
     gate = Gate.remote()
     inside = gate.wait.remote()
     after = add.remote(inside, "side")
@@ -130,9 +130,9 @@ def test_a_call_that_waits_for_another_goes_on_when_that_has_come() -> None:
     assert zmesh.get(after, timeout=GET_S) == "inside"
 
 
-def test_a_wait_for_what_can_never_come_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_wait_that_can_never_finish_raises(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zmesh._runtime.local.session.STUCK_S", 0.01)
-    monkeypatch.setattr(threading, "active_count", lambda: 1)  # whatever other tests have left behind
+    monkeypatch.setattr(threading, "active_count", lambda: 1)  # ignore threads left by other tests
     gate = Gate.remote()
     with pytest.raises(LocalProtocolError, match=r"forever.*Gate\.wait"):
         zmesh.get(gate.wait.remote())
@@ -148,7 +148,7 @@ def test_actors_await_each_other() -> None:
     assert zmesh.get(list(first.letters.remote())) == ["a", "b"]
 
 
-def test_an_actor_in_an_event_loop_makes_others_and_ends_them() -> None:
+def test_an_async_actor_creates_and_releases_other_actors() -> None:
     @zmesh.remote
     class Tree:
         async def grow(self, height: int) -> int:
@@ -157,7 +157,7 @@ def test_an_actor_in_an_event_loop_makes_others_and_ends_them() -> None:
     assert zmesh.get(Tree.remote().grow.remote(3), timeout=GET_S) == 15
 
 
-def test_a_program_with_an_event_loop_awaits_what_takes_time() -> None:
+def test_an_async_driver_awaits_pending_calls_and_streams() -> None:
     async def main() -> tuple[str, list[int]]:
         gate = Gate.remote()
         inside = gate.wait.remote()
@@ -168,14 +168,14 @@ def test_a_program_with_an_event_loop_awaits_what_takes_time() -> None:
     assert asyncio.run(main()) == ("in", [0, 1, 2])
 
 
-def test_a_task_runs_an_event_loop_of_its_own_below_that_of_the_program() -> None:
+def test_a_task_can_run_an_event_loop_inside_an_async_driver() -> None:
     async def main() -> int:
         return await zmesh.remote(lambda: asyncio.run(asyncio.sleep(0, 5))).remote()
 
     assert asyncio.run(main()) == 5
 
 
-def test_an_endless_generator_is_read_as_far_as_wanted() -> None:
+def test_an_infinite_generator_is_consumed_lazily() -> None:
     closed = []
 
     @zmesh.remote
@@ -239,7 +239,7 @@ def test_an_actor_ends_when_nobody_has_a_handle() -> None:
     zmesh.get(short.__zmesh_ready__.remote())
     assert not ended
     del short
-    zmesh.status()  # any call lets what is left go on
+    zmesh.status()  # any API call processes the pending work
     assert ended
 
 
@@ -274,7 +274,7 @@ def test_tasks_are_retried_calls_cancelled_and_actors_killed() -> None:
         zmesh.get(waits_too, timeout=GET_S)
 
 
-def test_what_pytest_and_ctrl_c_raise_in_a_task_reaches_the_test() -> None:
+def test_pytest_fail_in_a_task_reaches_the_test() -> None:
     @zmesh.remote
     def give_up() -> None:
         pytest.fail("inside")
@@ -284,14 +284,14 @@ def test_what_pytest_and_ctrl_c_raise_in_a_task_reaches_the_test() -> None:
     assert zmesh.get(add.remote(1, 1)) == 2
 
 
-def test_what_a_task_asks_for_is_there() -> None:
+def test_any_resource_request_is_satisfied() -> None:
     @zmesh.remote(num_gpus=2, resources={"disk": 1})
     def booked() -> tuple[Any, Any]:
         context = zmesh.get_runtime_context()
         return context.get_assigned_resources(), context.get_task_name()
 
-    told = {"CPU": 1.0, "GPU": 2.0, "disk": 1.0}, "test_what_a_task_asks_for_is_there.<locals>.booked"
-    assert zmesh.get(booked.remote(), timeout=GET_S) == told
+    expected = {"CPU": 1.0, "GPU": 2.0, "disk": 1.0}, "test_any_resource_request_is_satisfied.<locals>.booked"
+    assert zmesh.get(booked.remote(), timeout=GET_S) == expected
 
     @zmesh.remote(num_cpus=1)
     class Busy:
@@ -299,24 +299,24 @@ def test_what_a_task_asks_for_is_there() -> None:
             return zmesh.get_runtime_context().get_actor_id()
 
     many = [Busy.remote() for _ in range(10)]
-    assert len(dict.fromkeys(zmesh.get([one.me.remote() for one in many], timeout=GET_S))) == 10
+    assert len(dict.fromkeys(zmesh.get([actor.me.remote() for actor in many], timeout=GET_S))) == 10
 
 
-def test_nested_tasks_and_threads_of_the_program_get_what_is_theirs() -> None:
+def test_nested_tasks_work_from_several_threads() -> None:
     @zmesh.remote
     def fib(n: int) -> int:
         return n if n < 2 else sum(zmesh.get([fib.remote(n - 1), fib.remote(n - 2)]))
 
-    found: list[int] = []
-    threads = [threading.Thread(target=lambda: found.append(zmesh.get(fib.remote(6)))) for _ in range(4)]
+    results: list[int] = []
+    threads = [threading.Thread(target=lambda: results.append(zmesh.get(fib.remote(6)))) for _ in range(4)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join(60)
-    assert found == [8] * 4
+    assert results == [8] * 4
 
 
-def test_a_full_queue_says_so() -> None:
+def test_a_full_queue_raises_full() -> None:
     queue = Queue(maxsize=1)
     queue.put("one")
     with pytest.raises(Full):

@@ -1,4 +1,4 @@
-"""The end of a program: what its actors and workers had begun is finished, and what is lost is said."""
+"""Program exit: actors and workers shut down gracefully, and unhandled errors and dropped tasks are reported."""
 
 import os
 import pathlib
@@ -11,8 +11,8 @@ import pytest
 from tests.until import until
 
 
-def run(tmp_path: pathlib.Path, code: str, **more: str) -> "subprocess.CompletedProcess[str]":
-    """Run a program in an empty directory, with no node of the user's in reach. `log` is an actor that holds a file."""
+def run_program(tmp_path: pathlib.Path, code: str, **more: str) -> "subprocess.CompletedProcess[str]":
+    """Run a program in an empty directory, isolated from the user's nodes. Its actor class `Log` writes to a file."""
     (tmp_path / "run").mkdir(mode=0o700, exist_ok=True)
     (tmp_path / "program.py").write_text(
         f"""
@@ -39,7 +39,7 @@ class Log:
 
 
 def lines(tmp_path: pathlib.Path) -> list[str]:
-    """Return what the program's log has."""
+    """Return the lines that the `Log` actor wrote."""
     return (tmp_path / "out.txt").read_text().split()
 
 
@@ -47,9 +47,9 @@ def lines(tmp_path: pathlib.Path) -> list[str]:
 
 
 @pytest.mark.parametrize("end", ["", "zmesh.shutdown()", "del log; zmesh.get(task.remote()); zmesh.shutdown()"])
-def test_file_of_an_actor_has_all_lines(tmp_path: pathlib.Path, end: str) -> None:
-    """Also those that were only asked for when the program ended."""
-    done = run(
+def test_an_actors_open_file_is_flushed_at_exit(tmp_path: pathlib.Path, end: str) -> None:
+    """Calls that are still queued at exit run first."""
+    done = run_program(
         tmp_path,
         f"""
 @zmesh.remote
@@ -65,9 +65,9 @@ for i in range(100):
     assert lines(tmp_path) == [str(i) for i in range(100)]
 
 
-def test_actor_says_goodbye(tmp_path: pathlib.Path) -> None:
-    """What its finalizer and its exit handlers print is shown."""
-    done = run(
+def test_an_actor_runs_its_finalizer_and_exit_handlers(tmp_path: pathlib.Path) -> None:
+    """Their output reaches the driver."""
+    done = run_program(
         tmp_path,
         """
 @zmesh.remote
@@ -82,9 +82,9 @@ polite = Polite.remote()
     assert [line.partition(") ")[2] for line in done.stdout.splitlines()] == ["finalizer", "exit handler"]
 
 
-def test_actor_of_an_actor_writes_its_file(tmp_path: pathlib.Path) -> None:
-    """Its owner ends in good order, and so does it."""
-    run(
+def test_a_nested_actor_flushes_its_file(tmp_path: pathlib.Path) -> None:
+    """It exits gracefully because its owner does."""
+    run_program(
         tmp_path,
         """
 @zmesh.remote
@@ -101,12 +101,12 @@ kept = zmesh.get([outer.write.remote(i) for i in range(10)])
     assert lines(tmp_path) == [str(i) for i in range(10)]
 
 
-def test_file_of_a_module_is_written(tmp_path: pathlib.Path) -> None:
-    """A worker closes what its tasks left open."""
+def test_a_module_level_file_is_flushed_at_shutdown(tmp_path: pathlib.Path) -> None:
+    """A worker closes the files that its tasks left open."""
     (tmp_path / "journal.py").write_text(
         "import gzip, io\nfile = io.TextIOWrapper(gzip.open('out.gz', 'wb'))\ndef note(i): file.write(f'{i}\\n')\n"
     )
-    done = run(
+    done = run_program(
         tmp_path,
         """
 import journal
@@ -125,8 +125,8 @@ print(gzip.open("out.gz").read().split())
 
 @pytest.mark.slow
 def test_actor_that_never_ends_is_killed(tmp_path: pathlib.Path) -> None:
-    """A program waits for it, but not for ever."""
-    done = run(
+    """The driver waits for it only for a limited time."""
+    done = run_program(
         tmp_path,
         """
 @zmesh.remote
@@ -168,39 +168,41 @@ def begin(seconds):
     return running
 trainer = Trainer.remote()
 """
-GOODBYE = ["checkpoint", "finalizer", "exit handler"]
+CLEANUP_OUTPUT = ["checkpoint", "finalizer", "exit handler"]
 
 
-def test_method_ends_before_a_program_that_an_exception_ends(tmp_path: pathlib.Path) -> None:
-    """As before one that ends by itself."""
-    done = run(tmp_path, f"{TRAINER}running = begin(0.1)\nraise RuntimeError('x')")
+def test_a_running_method_finishes_when_the_driver_raises(tmp_path: pathlib.Path) -> None:
+    """This matches a normal exit."""
+    done = run_program(tmp_path, f"{TRAINER}running = begin(0.1)\nraise RuntimeError('x')")
     assert done.returncode == 1
-    assert [line.partition(") ")[2] for line in done.stdout.splitlines()] == GOODBYE
+    assert [line.partition(") ")[2] for line in done.stdout.splitlines()] == CLEANUP_OUTPUT
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("where", ["zmesh.get(running)", "time.sleep(60)"])
 def test_ctrl_c_interrupts_a_method_which_may_clean_up(tmp_path: pathlib.Path, where: str) -> None:
-    """In a wait for it, and elsewhere."""
+    """The driver may be waiting for the call or doing something else."""
     interrupt = "import signal, threading\nkey = lambda: os.kill(os.getpid(), signal.SIGINT)"
-    done = run(tmp_path, f"{TRAINER}{interrupt}\nrunning = begin(600)\nthreading.Timer(0.3, key).start()\n{where}")
+    done = run_program(
+        tmp_path, f"{TRAINER}{interrupt}\nrunning = begin(600)\nthreading.Timer(0.3, key).start()\n{where}"
+    )
     assert done.returncode == -signal.SIGINT
-    assert [line.partition(") ")[2] for line in done.stdout.splitlines()] == GOODBYE
+    assert [line.partition(") ")[2] for line in done.stdout.splitlines()] == CLEANUP_OUTPUT
 
 
 @pytest.mark.slow
-def test_ctrl_c_ends_an_actor_with_threads_in_good_order(tmp_path: pathlib.Path) -> None:
-    """Its threads cannot be interrupted, but what it has registered runs."""
+def test_ctrl_c_stops_a_threaded_actor_gracefully(tmp_path: pathlib.Path) -> None:
+    """Its threads cannot be interrupted, but its exit handlers run."""
     threads = TRAINER.replace("Trainer.remote()", "Trainer.options(max_concurrency=2).remote()")
-    done = run(tmp_path, f"{threads}import signal\nrunning = begin(600)\nos.kill(os.getpid(), signal.SIGINT)")
+    done = run_program(tmp_path, f"{threads}import signal\nrunning = begin(600)\nos.kill(os.getpid(), signal.SIGINT)")
     assert done.returncode == -signal.SIGINT
     assert [line.partition(") ")[2] for line in done.stdout.splitlines()] == ["exit handler"]
 
 
 @pytest.mark.slow
-def test_second_ctrl_c_waits_for_nobody(tmp_path: pathlib.Path) -> None:
-    """The method presses the keys: once when it runs, and once when it is interrupted and does not care."""
-    done = run(
+def test_a_second_ctrl_c_exits_immediately(tmp_path: pathlib.Path) -> None:
+    """The method sends SIGINT to the driver when it starts, and again after it has ignored the interrupt."""
+    done = run_program(
         tmp_path,
         """
 import signal
@@ -225,7 +227,7 @@ zmesh.get(stubborn.stay.remote(os.getpid()))
     assert until(lambda: not pathlib.Path(f"/proc/{pid}").exists())
 
 
-# Errors and tasks that nobody asked for.
+# Unhandled errors and dropped tasks.
 
 FAILING = """
 @zmesh.remote
@@ -244,9 +246,9 @@ def save(i):
 """
 
 
-def test_errors_that_nobody_looked_at_are_told_once(tmp_path: pathlib.Path) -> None:
-    """With the traceback of the first, and how many more there were; also of what is still in a variable."""
-    done = run(
+def test_unhandled_errors_are_reported_once(tmp_path: pathlib.Path) -> None:
+    """The report has the first traceback and a count of the rest, including refs that are still in scope."""
+    done = run_program(
         tmp_path,
         f"""{FAILING}
 zmesh.init(num_cpus=1)
@@ -276,33 +278,33 @@ zmesh.wait([kept])
         "try: zmesh.get(Crashing.remote().crash.remote())\nexcept Exception: pass",
     ],
 )
-def test_errors_that_somebody_looked_at_are_not(tmp_path: pathlib.Path, look: str) -> None:
-    done = run(tmp_path, FAILING + look)
+def test_retrieved_or_cancelled_errors_are_not_reported(tmp_path: pathlib.Path, look: str) -> None:
+    done = run_program(tmp_path, FAILING + look)
     assert done.stderr == ""
 
 
-def test_the_crash_of_an_actor_is_told_once(tmp_path: pathlib.Path) -> None:
-    done = run(tmp_path, f"{FAILING}\nactor = Crashing.remote()\nfor i in range(3): actor.crash.remote()")
+def test_an_actor_crash_is_reported_once(tmp_path: pathlib.Path) -> None:
+    done = run_program(tmp_path, f"{FAILING}\nactor = Crashing.remote()\nfor i in range(3): actor.crash.remote()")
     assert done.stderr.count("exited with code 3") == 1
 
 
-def test_actor_that_could_not_be_made_is_told(tmp_path: pathlib.Path) -> None:
-    """Once, whether it was called or not."""
-    done = run(tmp_path, f"{FAILING}\nbroken = Broken.remote()\nfor i in range(3): broken.say.remote(i)")
+def test_a_failed_actor_constructor_is_reported(tmp_path: pathlib.Path) -> None:
+    """It is reported once, however many calls were made."""
+    done = run_program(tmp_path, f"{FAILING}\nbroken = Broken.remote()\nfor i in range(3): broken.say.remote(i)")
     assert done.stderr.count("Traceback") == 1
     assert "no such model" in done.stderr
 
 
 @pytest.mark.slow
-def test_tasks_that_the_end_drops_are_told(tmp_path: pathlib.Path) -> None:
-    """And what to do about it; but not those that somebody has waited for, or still has in a list."""
+def test_unfinished_tasks_are_reported_at_exit(tmp_path: pathlib.Path) -> None:
+    """The report suggests a fix, and omits tasks that were waited for or whose refs are still held."""
     code = "zmesh.init(num_cpus=1)\nsleep = zmesh.remote(lambda s: time.sleep(s))\n"
-    done = run(tmp_path, f"{code}for i in range(4): sleep.options(name='save').remote(60)")
+    done = run_program(tmp_path, f"{code}for i in range(4): sleep.options(name='save').remote(60)")
     assert (done.returncode, done.stderr.count("\n")) == (0, 1)
     assert "4 of save" in done.stderr
     assert "zmesh.get(refs)" in done.stderr
     first = "refs = [sleep.remote(s) for s in (0, 60, 60)]\n    zmesh.wait(refs)"
-    assert run(tmp_path, f"{code}def main():\n    {first}\nmain()").stderr == ""
-    assert run(tmp_path, f"{code}refs = [sleep.remote(60)]").stderr == ""
-    broken = run(tmp_path, f"{code}sleep.remote(60)\nraise ValueError")
+    assert run_program(tmp_path, f"{code}def main():\n    {first}\nmain()").stderr == ""
+    assert run_program(tmp_path, f"{code}refs = [sleep.remote(60)]").stderr == ""
+    broken = run_program(tmp_path, f"{code}sleep.remote(60)\nraise ValueError")
     assert "dropped" not in broken.stderr

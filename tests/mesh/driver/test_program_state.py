@@ -1,4 +1,4 @@
-"""Tasks find the process of their program as it is when they are submitted: where it is, and how it logs."""
+"""Tasks inherit the driver's working directory, environment, import path and logging setup at submission."""
 
 import os
 import pathlib
@@ -37,7 +37,9 @@ class Looker:
         return zmesh.get(look_through_another.remote())
 
 
-def test_tasks_and_actors_follow_the_program(tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tasks_and_actors_inherit_cwd_environment_and_sys_path(
+    tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     first = zmesh.get([look.remote(), look_through_another.remote()])
     monkeypatch.chdir(tmp_path)
     assert zmesh.get(look.remote()) == [str(tmp_path), *first[0][1:]]
@@ -49,17 +51,17 @@ def test_tasks_and_actors_follow_the_program(tmp_path: pathlib.Path, monkeypatch
     assert zmesh.get([look.remote(), look_through_another.remote()]) == first
 
 
-def test_a_task_runs_where_the_program_was_when_it_was_submitted(tmp_path: pathlib.Path) -> None:
+def test_a_task_uses_the_working_directory_at_submission(tmp_path: pathlib.Path) -> None:
     refs = []
     for name in ("a", "b", "a"):
         (tmp_path / name).mkdir(exist_ok=True)
         with pytest.MonkeyPatch.context() as patch:
             patch.chdir(tmp_path / name)
             refs.append(look.remote())
-    assert [pathlib.Path(found[0]).name for found in zmesh.get(refs)] == ["a", "b", "a"]
+    assert [pathlib.Path(state[0]).name for state in zmesh.get(refs)] == ["a", "b", "a"]
 
 
-def test_the_next_task_is_where_the_program_is_though_the_last_one_went_elsewhere(tmp_path: pathlib.Path) -> None:
+def test_chdir_in_a_task_does_not_affect_the_next_task(tmp_path: pathlib.Path) -> None:
     @zmesh.remote
     def go(path: str) -> str:
         before = os.getcwd()
@@ -69,7 +71,7 @@ def test_the_next_task_is_where_the_program_is_though_the_last_one_went_elsewher
     assert zmesh.get([go.remote(str(tmp_path)) for _ in range(2)]) == [os.getcwd()] * 2
 
 
-def test_a_runtime_environment_wins(tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_runtime_env_overrides_the_drivers_state(tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> None:
     files = tmp_path / "files"
     files.mkdir()
     (files / "data.txt").write_text("data")
@@ -82,7 +84,7 @@ def test_a_runtime_environment_wins(tmp_path: pathlib.Path, monkeypatch: pytest.
     assert os.path.exists(os.path.join(first[0], "data.txt"))
 
 
-def test_functions_of_the_module_os_are_still_what_they_were() -> None:
+def test_wrapped_os_functions_behave_like_the_originals() -> None:
     assert pickle.loads(pickle.dumps(os.chdir)) is os.chdir
     assert os.chdir in os.supports_fd
     with pytest.raises(FileNotFoundError, match="/not/there"):
@@ -106,7 +108,7 @@ zmesh.get(zmesh.remote(arguments.function).remote())
 """
 
 
-def test_records_of_tasks_are_shown_as_the_program_shows_its_own(tmp_path: pathlib.Path) -> None:
+def test_task_log_records_use_the_drivers_format_and_level(tmp_path: pathlib.Path) -> None:
     script = tmp_path / "script.py"
     script.write_text(SCRIPT)
     done = subprocess.run(
@@ -144,8 +146,8 @@ for step in range(3):
 """
 
 
-def test_records_of_tasks_are_in_the_log_file_of_the_program(tmp_path: pathlib.Path) -> None:
-    """In their order, although each process has opened it; with the levels of all loggers."""
+def test_task_log_records_reach_the_drivers_log_file(tmp_path: pathlib.Path) -> None:
+    """Records stay in order although each process opens the file, and the level of every logger applies."""
     (tmp_path / "script.py").write_text(LOGGING)
     done = subprocess.run(
         [sys.executable, "script.py"], cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False
@@ -154,12 +156,12 @@ def test_records_of_tasks_are_in_the_log_file_of_the_program(tmp_path: pathlib.P
     expected = [text for step in range(3) for text in (f"DEBUG:work:step {step}", f"WARNING:root:after {step}")]
     assert (tmp_path / "run.log").read_text().splitlines() == expected
     shown = [line.partition(") ")[2] for line in done.stdout.splitlines() if line.startswith("(")]
-    assert shown == [f"- work step {step}" for step in range(3)]  # what a filter adds is not there
+    assert shown == [f"- work step {step}" for step in range(3)]  # fields added by a filter are missing
 
 
 @pytest.mark.slow
-def test_tasks_have_the_variables_with_which_their_program_was_started(tmp_path: pathlib.Path) -> None:
-    """Also on a node that was started before, without them."""
+def test_tasks_inherit_the_drivers_initial_environment_variables(tmp_path: pathlib.Path) -> None:
+    """This holds even on a node that was started earlier, without them."""
     (tmp_path / "run").mkdir(mode=0o700)
     bare = {name: value for name, value in os.environ.items() if name != "STAGE"}
     bare |= {"XDG_RUNTIME_DIR": str(tmp_path / "run"), "ZMESH_NODE": "variables"}
@@ -167,11 +169,11 @@ def test_tasks_have_the_variables_with_which_their_program_was_started(tmp_path:
     subprocess.run(command, env=bare, timeout=60, check=True)
     try:
         ask = "import os, zmesh; print(zmesh.get(zmesh.remote(lambda: os.environ.get('STAGE')).remote()))"
-        found = [
+        runs = [
             subprocess.run([sys.executable, "-c", ask], env=env, capture_output=True, text=True, timeout=60, check=True)
             for env in (bare | {"STAGE": "test"}, bare)
         ]
-        assert [done.stdout.strip() for done in found] == ["test", "None"]
+        assert [done.stdout.strip() for done in runs] == ["test", "None"]
     finally:
         command[-1] = "from zmesh import lifecycle; lifecycle.stop('variables')"
         subprocess.run(command, env=bare, timeout=60, check=True)

@@ -1,4 +1,4 @@
-"""A program in a terminal: what its keys and its end mean for a private node, which is in the same session."""
+"""Ctrl-C, hang-up and progress bars for a program in a terminal, whose private node shares its session."""
 
 import os
 import pathlib
@@ -69,15 +69,15 @@ class Window:
             termios.tcsetwinsize(0, (24, 80))
             signal.signal(signal.SIGHUP, signal.SIG_DFL)  # also if the tests run under nohup
             os.execv(command[0], command)
-        self._told = b""
+        self._buffer = b""
 
     def read_until(self, mark: bytes) -> bytes:
-        """Return what came up to a mark."""
-        while mark not in self._told:
-            assert select.select([self.terminal], [], [], 60)[0], self._told
-            self._told += os.read(self.terminal, 4096)
-        told, _, self._told = self._told.partition(mark)
-        return told
+        """Return the output up to a marker."""
+        while mark not in self._buffer:
+            assert select.select([self.terminal], [], [], 60)[0], self._buffer
+            self._buffer += os.read(self.terminal, 4096)
+        output, _, self._buffer = self._buffer.partition(mark)
+        return output
 
     def close(self) -> None:
         if self.terminal >= 0:
@@ -87,16 +87,16 @@ class Window:
 
 
 @pytest.mark.slow
-def test_lines_of_tasks_stand_above_the_progress_bar_of_the_program(tmp_path: pathlib.Path) -> None:
+def test_task_output_appears_above_the_drivers_progress_bar(tmp_path: pathlib.Path) -> None:
     script = tmp_path / "program.py"
     script.write_text(BAR)
     window = Window(sys.executable, str(script))
-    told = window.read_until(b"!")
+    output = window.read_until(b"!")
     window.close()
-    # On an empty line: the last one has ended, or was overwritten with blanks. Lines that come together erase once.
-    lines = re.findall(rb"(?:\n(?:\x1b\[K)?|\r +\r\x1b\[K)\(\w+ pid=\d+\) (\w+ \d)(?=\r\n)", told)
-    assert sorted(lines) == [b"begun 0", b"line 0", b"line 1", b"line 2"], told
-    assert b"4/4" in told.splitlines()[-1]
+    # Each starts on an empty line, after a newline or an erased bar. Lines that arrive together erase it only once.
+    lines = re.findall(rb"(?:\n(?:\x1b\[K)?|\r +\r\x1b\[K)\(\w+ pid=\d+\) (\w+ \d)(?=\r\n)", output)
+    assert sorted(lines) == [b"begun 0", b"line 0", b"line 1", b"line 2"], output
+    assert b"4/4" in output.splitlines()[-1]
 
 
 @pytest.fixture
@@ -109,7 +109,7 @@ def window(tmp_path: pathlib.Path) -> Iterator[Window]:
 
 
 @pytest.mark.slow
-def test_ctrl_c_reaches_the_program_alone_and_a_closed_window_ends_all(window: Window) -> None:
+def test_ctrl_c_reaches_only_the_driver_and_a_hang_up_stops_everything(window: Window) -> None:
     _, node, worker, *why = window.read_until(b"!").split()
     assert b" ".join(why) == b"No such device or address", "a task that could ask for a password would be stopped"
     os.write(window.terminal, b"\x03")

@@ -1,4 +1,4 @@
-"""dask with the workers of the mesh: its own tests for schedulers of others, its collections, and what stays there."""
+"""dask on the mesh: its conformance tests for third-party schedulers, its collections, and `persist`."""
 
 import os
 import pathlib
@@ -60,17 +60,17 @@ def a_call() -> Any:
 
 
 @pytest.mark.parametrize("make", [an_array, a_bag, a_frame, a_call])
-def test_collections_have_the_values_that_threads_compute_also_once_they_are_persisted(make: Any) -> None:
+def test_collections_match_the_threaded_scheduler_before_and_after_persist(make: Any) -> None:
     collection = make()
-    want = collection.compute(scheduler="threads")
+    expected = collection.compute(scheduler="threads")
     kept = collection.persist()
     for value in (collection.compute(), kept.compute(), kept.compute(scheduler="threads")):
-        assert type(value) is type(want)
-        assert str(value) == str(want)
+        assert type(value) is type(expected)
+        assert str(value) == str(expected)
 
 
-class OfWorkers:
-    """A result that only workers may unpack."""
+class WorkerOnly:
+    """A result that only workers may unpickle."""
 
     def __init__(self, driver: int) -> None:
         self.driver = driver
@@ -80,11 +80,11 @@ class OfWorkers:
         assert os.getpid() != self.driver
 
 
-def test_only_what_is_asked_for_comes_back() -> None:
-    part = dask.delayed(OfWorkers)(os.getpid())
-    assert dask.delayed(lambda one: one.driver)(part).compute() == os.getpid()
+def test_intermediate_results_do_not_reach_the_driver() -> None:
+    part = dask.delayed(WorkerOnly)(os.getpid())
+    assert dask.delayed(lambda result: result.driver)(part).compute() == os.getpid()
     kept = part.persist()
-    assert dask.delayed(lambda one: one.driver)(kept).compute() == os.getpid()
+    assert dask.delayed(lambda result: result.driver)(kept).compute() == os.getpid()
     with pytest.raises(AssertionError):
         kept.compute()
 
@@ -94,7 +94,7 @@ def note(folder: pathlib.Path) -> int:
     return 1
 
 
-def test_what_is_persisted_is_computed_once(tmp_path: pathlib.Path) -> None:
+def test_a_persisted_value_is_computed_once(tmp_path: pathlib.Path) -> None:
     kept = dask.delayed(note)(tmp_path).persist()
     assert [(kept + number).compute() for number in range(3)] == [1, 2, 3]
     assert len(list(tmp_path.iterdir())) == 1
@@ -113,13 +113,13 @@ def fail(folder: pathlib.Path) -> None:
     raise LookupError("of a task")
 
 
-def test_an_error_is_that_of_the_task_and_ends_the_others(tmp_path: pathlib.Path) -> None:
+def test_a_task_error_propagates_and_cancels_the_other_tasks(tmp_path: pathlib.Path) -> None:
     with pytest.raises(LookupError, match="of a task"):
         dask.compute(dask.delayed(stay)(tmp_path), dask.delayed(fail)(tmp_path))
     until((tmp_path / "ended").exists)
 
 
-def test_a_call_may_book_resources_and_be_tried_again(tmp_path: pathlib.Path) -> None:
+def test_annotations_set_resources_and_retries(tmp_path: pathlib.Path) -> None:
     def second(folder: pathlib.Path) -> Any:
         note(folder)
         assert len(list(folder.iterdir())) == 2
@@ -130,7 +130,7 @@ def test_a_call_may_book_resources_and_be_tried_again(tmp_path: pathlib.Path) ->
     assert call.compute()["CPU"] == 2
 
 
-def test_the_bar_of_dask_shows_how_many_tasks_have_ended(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_dask_progress_bar_counts_finished_tasks(capsys: pytest.CaptureFixture[str]) -> None:
     with ProgressBar():
         an_array().compute()
     assert "100% Completed" in capsys.readouterr().out
@@ -147,7 +147,7 @@ def test_a_range_of_dates_over_several_partitions():
     assert frame.loc[days].value.sum().compute() == table.loc[days].value.sum()
 
 
-def test_nodes_may_be_filed_under_another_key_than_their_own():
+def test_a_graph_key_may_differ_from_the_key_of_its_node():
     from dask.task_spec import Alias, DataNode, Task, TaskRef
 
     graph = {"a": DataNode("x", -1), "b": Alias("a"), "c": Task("y", abs, TaskRef("b")), "d": Alias("c")}
@@ -168,7 +168,7 @@ def test_storing_into_memory_warns(size, recwarn, tmp_path):
     source = dask.array.from_array(numpy.ones(size), chunks=size // 2) + 1
     source.store(FileTarget(tmp_path), lock=False)
     assert len(list(tmp_path.iterdir())) == 2
-    assert not [one for one in recwarn if "dask.array.store" in str(one.message)]
+    assert not [warning for warning in recwarn if "dask.array.store" in str(warning.message)]
     with pytest.warns(RuntimeWarning, match="leaves it unchanged"):
         source.store(numpy.zeros(size))
 
@@ -206,8 +206,8 @@ def test_shuffles_share_an_actor_but_no_rows_and_outlive_it():
     import dask.bag
 
     def groups(count):
-        found = dask.bag.range(count, npartitions=2).groupby(lambda number: number % 2, shuffle="disk").compute()
-        return sorted(number for _, numbers in found for number in numbers), StoreLease._idle[0][1]
+        grouped = dask.bag.range(count, npartitions=2).groupby(lambda number: number % 2, shuffle="disk").compute()
+        return sorted(number for _, numbers in grouped for number in numbers), StoreLease._idle[0][1]
 
     (first, actor), (again, same), (other, _) = groups(6), groups(6), groups(4)
     assert (first, again, other) == (list(range(6)), list(range(6)), list(range(4)))

@@ -44,15 +44,15 @@ def call(function: Callable[..., Any], *args: Any) -> Any:
 
 
 @pytest.mark.usefixtures("here")
-def test_results_come_as_a_list_or_one_by_one() -> None:
-    want = [square(value) for value in range(500)]
-    assert joblib.Parallel()(call(square, value) for value in range(500)) == want
-    assert list(joblib.Parallel(return_as="generator")(call(square, value) for value in range(500))) == want
+def test_results_are_returned_as_a_list_or_a_generator() -> None:
+    expected = [square(value) for value in range(500)]
+    assert joblib.Parallel()(call(square, value) for value in range(500)) == expected
+    assert list(joblib.Parallel(return_as="generator")(call(square, value) for value in range(500))) == expected
     unordered = joblib.Parallel(return_as="generator_unordered")(call(square, value) for value in range(500))
-    assert sorted(unordered) == want
+    assert sorted(unordered) == expected
 
 
-def test_programs_for_ray_find_their_backend() -> None:
+def test_register_ray_provides_the_ray_backend() -> None:
     from zmesh.util.joblib import register_ray
 
     register_ray()
@@ -60,14 +60,14 @@ def test_programs_for_ray_find_their_backend() -> None:
         assert os.getpid() not in joblib.Parallel()(joblib.delayed(os.getpid)() for _ in range(4))
 
 
-def test_all_cpus_work_if_the_number_of_jobs_is_not_given() -> None:
+def test_n_jobs_defaults_to_all_cpus() -> None:
     with joblib.parallel_config(backend="zmesh"):
         assert joblib.effective_n_jobs() == 2
         assert joblib.effective_n_jobs(-2) == 1
 
 
 @pytest.mark.usefixtures("here")
-def test_calls_may_be_parallel_themselves() -> None:
+def test_parallel_calls_can_be_nested() -> None:
     def total(count: int) -> int:
         return sum(joblib.Parallel(n_jobs=2)(call(square, value) for value in range(count)))
 
@@ -97,7 +97,7 @@ def test_an_error_or_a_timeout_stops_the_calls_that_run(error: type[Exception], 
 def copies(array: Any, _: int) -> tuple[float, int]:
     from zmesh.util.state import list_objects
 
-    return float(array[0]), sum(one["size"] > 8e6 for one in list_objects())
+    return float(array[0]), sum(row["size"] > 8e6 for row in list_objects())
 
 
 @pytest.mark.usefixtures("here")
@@ -127,12 +127,12 @@ def scores() -> list[Any]:
     ]
 
 
-def test_scikit_learn_computes_what_it_does_with_loky() -> None:
+def test_scikit_learn_results_match_loky() -> None:
     pytest.importorskip("sklearn", reason="in the extra `libraries`")
     with joblib.parallel_config(backend="loky"):
-        want = scores()
+        expected = scores()
     with joblib.parallel_config(backend="zmesh"):
-        assert scores() == want
+        assert scores() == expected
 
 
 def assign(array, index, value):

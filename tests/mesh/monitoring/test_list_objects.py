@@ -1,4 +1,4 @@
-"""What the list of objects says: whose they are, where they lie, who reads them, and which line made them."""
+"""`list_objects` reports the owner, location, readers and call site of each object."""
 
 import pathlib
 from collections.abc import Iterator
@@ -47,7 +47,7 @@ def here(offset: int = 0) -> int:
     return sys._getframe(1).f_lineno + offset
 
 
-def test_a_put_names_its_line_and_its_reader(mesh: None) -> None:
+def test_a_put_object_lists_its_call_site_and_readers(mesh: None) -> None:
     ref, line = zmesh.put(numpy.zeros(ITEMS)), here()
     (row,) = list_objects()
     assert row["made_at"] == f"{__file__}:{line}"
@@ -67,7 +67,7 @@ def test_a_put_names_its_line_and_its_reader(mesh: None) -> None:
     assert list_objects() == []
 
 
-def test_a_result_names_the_line_of_its_call(mesh: None) -> None:
+def test_a_task_result_lists_its_call_site(mesh: None) -> None:
     first, line = zeros.remote(), here()
     zmesh.get(first)
     second, later = zeros.remote(ITEMS + 1), here()
@@ -79,7 +79,7 @@ def test_a_result_names_the_line_of_its_call(mesh: None) -> None:
     assert {row["function"] for row in rows} == {"zeros"}
 
 
-def test_what_a_task_reads_and_what_it_owns_is_listed(mesh: None, tmp_path: pathlib.Path) -> None:
+def test_objects_borrowed_and_owned_by_tasks_are_listed(mesh: None, tmp_path: pathlib.Path) -> None:
     end = tmp_path / "end"
     ref = zmesh.put(numpy.zeros(ITEMS))
     reader, owner = keep.remote([ref], end), put_and_wait.remote(end)
@@ -95,7 +95,7 @@ def test_what_a_task_reads_and_what_it_owns_is_listed(mesh: None, tmp_path: path
     assert len(list_objects(limit=1)) == 1
 
 
-def test_what_lies_on_disk_is_said(mesh: None) -> None:
+def test_spilled_objects_are_listed_as_on_disk(mesh: None) -> None:
     refs = [zmesh.put(numpy.zeros(10 * ITEMS)) for _ in range(20)]
     states = [row["state"] for row in list_objects()]
     assert len(states) == len(refs)
@@ -109,15 +109,15 @@ def test_a_guest_sees_the_objects_of_all_hosts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     (tmp_path / "empty").mkdir()
-    monkeypatch.chdir(tmp_path / "empty")  # files beside a guest's program would be an object, too
+    monkeypatch.chdir(tmp_path / "empty")  # a guest's working directory would be an object too
     a, b = nodes.start(), nodes.start()
     nodes.await_members(a, 2)
     zmesh.init(a.address)
-    made, put = zeros.options(**on(b)).remote(), zmesh.put(numpy.zeros(2 * ITEMS))
-    zmesh.wait([made])
-    first, second = (row for row in list_objects() if row["object_id"] in (put.hex(), made.hex()))
+    result, put = zeros.options(**on(b)).remote(), zmesh.put(numpy.zeros(2 * ITEMS))
+    zmesh.wait([result])
+    first, second = (row for row in list_objects() if row["object_id"] in (put.hex(), result.hex()))
     assert (first["object_id"], first["state"], first["made_at"]) == (put.hex(), "memory", f"{__file__}:{here(-3)}")
-    assert (second["object_id"], second["state"]) == (made.hex(), "elsewhere")
+    assert (second["object_id"], second["state"]) == (result.hex(), "elsewhere")
 
 
 @pytest.mark.slow
@@ -125,10 +125,10 @@ def test_copies_on_other_hosts_are_counted(nodes: Nodes) -> None:  # noqa: F811
     a, b = nodes.start(), nodes.start()
     nodes.await_members(a, 2)
     zmesh.init(a.name)
-    made, put = zeros.options(**on(b)).remote(), zmesh.put(numpy.zeros(2 * ITEMS))
+    result, put = zeros.options(**on(b)).remote(), zmesh.put(numpy.zeros(2 * ITEMS))
     assert zmesh.get(keep.options(**on(b)).remote([put])) == 1
-    zmesh.wait([made])
+    zmesh.wait([result])
     first, second = list_objects()
     assert (first["object_id"], first["state"], first["copies"]) == (put.hex(), "memory", 2)
-    assert (second["object_id"], second["state"], second["copies"]) == (made.hex(), "elsewhere", 1)
+    assert (second["object_id"], second["state"], second["copies"]) == (result.hex(), "elsewhere", 1)
     assert first["node"] == second["node"] == a.id

@@ -1,4 +1,4 @@
-"""What tasks print: every line reaches the user, in order, under the right name, however slowly the user reads."""
+"""Task output: every line reaches the driver, in order and with the right prefix, however slowly it is read."""
 
 import contextlib
 import os
@@ -23,7 +23,7 @@ MIB = 1 << 20
 
 @pytest.fixture(autouse=True)
 def runtime(tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """No node of the user is met."""
+    """Isolate the test from the user's own nodes."""
     directory = tmp_path / "own"
     directory.mkdir(mode=0o700)
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(directory))
@@ -32,7 +32,7 @@ def runtime(tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> Iterator
 
 
 def program(tmp_path: pathlib.Path, code: str) -> list[str]:
-    """Return the command line of a program. `say` is a task, `Sayer` an actor class: both print what they are told."""
+    """Return the command line of a program in which the task `say` and the actor `Sayer` print their arguments."""
     script = tmp_path / "program.py"
     script.write_text(
         f"""
@@ -50,24 +50,24 @@ class Sayer:
 
 
 def output(tmp_path: pathlib.Path, code: str) -> list[str]:
-    """Run a program; returns the lines of its stdout, with the pids replaced."""
+    """Run a program and return its stdout lines, with PIDs masked."""
     done = subprocess.run(program(tmp_path, code), stdout=subprocess.PIPE, text=True, timeout=120, check=True)
     return re.sub(r"pid=\d+", "pid=N", done.stdout).splitlines()
 
 
-# All of it.
+# Completeness.
 
 
 def test_characters_that_the_program_cannot_print_are_escaped(
     tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PYTHONIOENCODING", "ascii")
-    found = output(tmp_path, 'zmesh.get(say.remote("caf\u00e9 \u20ac"))')
-    assert found == ["(say pid=N) caf\\xe9 \\u20ac"]
+    lines = output(tmp_path, 'zmesh.get(say.remote("caf\u00e9 \u20ac"))')
+    assert lines == ["(say pid=N) caf\\xe9 \\u20ac"]
 
 
 @pytest.mark.slow
-def test_programs_that_print_once_and_end_show_it(nodes: Nodes, tmp_path: pathlib.Path) -> None:  # noqa: F811
+def test_output_of_short_sessions_is_not_lost(nodes: Nodes, tmp_path: pathlib.Path) -> None:  # noqa: F811
     nodes.start()
     lines = output(
         tmp_path,
@@ -84,8 +84,8 @@ for number in range(200):
     assert lines == [f"(say pid=N) {number}" for number in range(200)]
 
 
-def test_what_every_kind_of_work_printed_is_there_at_the_end(tmp_path: pathlib.Path) -> None:
-    """Results are taken or not; the program ends by itself, with work under way."""
+def test_output_of_tasks_actors_and_maps_is_flushed_at_exit(tmp_path: pathlib.Path) -> None:
+    """The program exits normally, with unread results and running tasks."""
     lines = output(
         tmp_path,
         """
@@ -115,7 +115,7 @@ while not os.path.exists(path):
     )
 
 
-def test_what_a_task_printed_comes_before_its_result(tmp_path: pathlib.Path) -> None:
+def test_task_output_is_printed_before_get_returns(tmp_path: pathlib.Path) -> None:
     lines = output(
         tmp_path,
         """
@@ -136,7 +136,7 @@ for number in range(10):
     assert lines == expected
 
 
-def test_what_a_killed_worker_had_printed_is_shown(tmp_path: pathlib.Path) -> None:
+def test_output_of_a_killed_worker_is_shown(tmp_path: pathlib.Path) -> None:
     lines = output(
         tmp_path,
         """
@@ -153,7 +153,7 @@ except zmesh.exceptions.WorkerCrashedError:
     assert lines == ["(die pid=N) last words"]
 
 
-def test_a_task_that_replaces_or_closes_stdout_mutes_no_other(tmp_path: pathlib.Path) -> None:
+def test_replacing_or_closing_stdout_does_not_affect_later_tasks(tmp_path: pathlib.Path) -> None:
     lines = output(
         tmp_path,
         """
@@ -172,7 +172,7 @@ for what in (replace, close):
 
 
 @pytest.mark.slow
-def test_output_of_other_hosts_is_there_too(nodes: Nodes, tmp_path: pathlib.Path) -> None:  # noqa: F811
+def test_output_from_other_hosts_is_forwarded(nodes: Nodes, tmp_path: pathlib.Path) -> None:  # noqa: F811
     a, b = nodes.start(), nodes.start()
     nodes.await_members(a, 2)
     lines = output(
@@ -198,10 +198,10 @@ with zmesh.init({a.address!r}):
     assert lines == [*expected, "(say pid=N) guest"]
 
 
-# Under the right name.
+# Attribution.
 
 
-def test_lines_bear_the_name_of_who_wrote_them_whatever_wrote_them(tmp_path: pathlib.Path) -> None:
+def test_print_subprocess_and_raw_output_are_prefixed_with_the_task_name(tmp_path: pathlib.Path) -> None:
     lines = output(
         tmp_path,
         """
@@ -226,7 +226,7 @@ zmesh.wait([last])
     assert lines == ["(say pid=N) hello", *once * 20]
 
 
-def test_threads_do_not_break_each_others_lines(tmp_path: pathlib.Path) -> None:
+def test_lines_of_threads_are_not_interleaved(tmp_path: pathlib.Path) -> None:
     lines = output(
         tmp_path,
         """
@@ -242,11 +242,11 @@ zmesh.get([talker.talk.remote(number) for number in range(4)])
     assert Counter(lines) == Counter({f"(Talker pid=N) thread {number} says so": 500 for number in range(4)})
 
 
-# As fast as it is read.
+# Backpressure.
 
 
 def test_a_flood_arrives_whole_and_in_order(tmp_path: pathlib.Path) -> None:
-    """Far more than pipes hold, of two workers at once; 16 MB in short lines and long ones."""
+    """Two workers write 16 MB in short and long lines, far more than the pipes hold."""
     code = """
 @zmesh.remote
 def flood(name):
@@ -257,12 +257,12 @@ def flood(name):
 zmesh.init(num_cpus=2)
 zmesh.get([flood.remote(name) for name in "ab"])
 """
-    found: dict[str, list[str]] = {"a": [], "b": []}
+    lines: dict[str, list[str]] = {"a": [], "b": []}
     for line in output(tmp_path, code):
         _, _, name, *rest = line.split(" ")
-        found[name].append(" ".join(rest))
+        lines[name].append(" ".join(rest))
     expected = [text for n in range(40) for text in (f"{n} {'x' * 200_000}", *[str(n)] * 50)]
-    assert found == {"a": expected, "b": expected}
+    assert lines == {"a": expected, "b": expected}
 
 
 @pytest.mark.slow
@@ -305,8 +305,8 @@ zmesh.wait(refs, num_returns=2, timeout=60)
 
 
 @pytest.mark.parametrize("stopped", [True, False], ids=["suspended", "not read"])
-def test_who_is_not_read_makes_its_tasks_wait(tmp_path: pathlib.Path, stopped: bool) -> None:
-    """A program is suspended, or its output is not read: its tasks wait, and nobody keeps 200 MB."""
+def test_unread_output_applies_backpressure_to_tasks(tmp_path: pathlib.Path, stopped: bool) -> None:
+    """If the driver is suspended or its stdout is not read, tasks block and no process buffers the 200 MB."""
     process = subprocess.Popen(program(tmp_path, FLOOD), stdout=subprocess.PIPE)
     assert process.stdout is not None
     try:
@@ -322,7 +322,7 @@ def test_who_is_not_read_makes_its_tasks_wait(tmp_path: pathlib.Path, stopped: b
         if stopped:
             process.send_signal(signal.SIGSTOP)
         written, since = 0, time.monotonic()
-        while time.monotonic() - since < 0.5:  # until nobody has written for so long
+        while time.monotonic() - since < 0.5:  # until the writers have stalled
             assert time.monotonic() < deadline
             now = sum(path.stat().st_size for path in counts)
             if now != written:
@@ -336,8 +336,8 @@ def test_who_is_not_read_makes_its_tasks_wait(tmp_path: pathlib.Path, stopped: b
         process.wait()
 
 
-def test_a_program_whose_output_nobody_reads_still_serves_its_mesh(tmp_path: pathlib.Path) -> None:
-    """Its stdout is a pipe that is full; results are got all the same, and the rest of the output once it is read."""
+def test_a_driver_with_blocked_stdout_still_gets_results(tmp_path: pathlib.Path) -> None:
+    """Its stdout is a full pipe. The remaining output arrives once the pipe is read."""
     code = """
 zmesh.init(num_cpus=2)
 refs = [say.remote("x" * 50_000) for _ in range(3)]
@@ -356,14 +356,14 @@ print("total", total, file=sys.stderr, flush=True)
 
 
 @pytest.mark.slow
-def test_a_terminal_shows_it_too(tmp_path: pathlib.Path) -> None:
+def test_output_reaches_a_terminal(tmp_path: pathlib.Path) -> None:
     code = 'zmesh.get([say.remote("line", number) for number in range(200)])\nprint("done")\n'
     pid, terminal = pty.fork()
     if not pid:
         command = program(tmp_path, code)
         os.execv(command[0], command)
     data = b""
-    with contextlib.suppress(OSError):  # so ends a terminal
+    with contextlib.suppress(OSError):  # reading a closed terminal raises EIO
         while True:
             assert select.select([terminal], [], [], 60)[0]
             data += os.read(terminal, 4096)
@@ -374,8 +374,8 @@ def test_a_terminal_shows_it_too(tmp_path: pathlib.Path) -> None:
     assert lines[-2:] == ["done", ""]
 
 
-def test_a_reader_that_goes_ends_the_matter(tmp_path: pathlib.Path) -> None:
-    """As with `| head -1`: the tasks run on, and nobody waits for what cannot be shown."""
+def test_a_closed_stdout_pipe_does_not_block_tasks(tmp_path: pathlib.Path) -> None:
+    """As with `| head -1`: tasks keep running, and their output is discarded."""
     code = """
 zmesh.init(num_cpus=1)
 @zmesh.remote
@@ -389,10 +389,10 @@ sys.exit(zmesh.get(much.remote()))
     assert process.stdout is not None
     process.stdout.readline()
     process.stdout.close()
-    assert process.wait(60) in (7, 120)  # Python's own code for a stdout that it could not flush
+    assert process.wait(60) in (7, 120)  # Python exits with 120 if it cannot flush stdout
 
 
-def test_nobody_sees_what_is_not_wanted(tmp_path: pathlib.Path) -> None:
+def test_log_to_driver_false_suppresses_output(tmp_path: pathlib.Path) -> None:
     code = """
 zmesh.init("local", num_cpus=1, log_to_driver=False)
 zmesh.get([say.remote("x" * 100_000) for _ in range(10)])
@@ -400,7 +400,7 @@ zmesh.get([say.remote("x" * 100_000) for _ in range(10)])
     assert output(tmp_path, code) == []
 
 
-# Before a line ends.
+# Partial lines.
 
 GROWING = """
 zmesh.init("local", num_cpus=2)
@@ -419,14 +419,14 @@ def test_a_line_that_was_flushed_is_shown_before_it_ends(tmp_path: pathlib.Path)
     command = program(tmp_path, GROWING.format(how='[("..", ".\\n")]'))
     with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
-        told = b""
+        received = b""
         for step, end in enumerate((b") ..", b") ...\n")):
-            while not told.endswith(end):
-                assert select.select([process.stdout], [], [], 60)[0], told
-                told += os.read(process.stdout.fileno(), 4096)
+            while not received.endswith(end):
+                assert select.select([process.stdout], [], [], 60)[0], received
+                received += os.read(process.stdout.fileno(), 4096)
             (tmp_path / f"program.py.{step}").touch()
         assert process.stdout.read() == b"over\n"
-    assert re.fullmatch(rb"\(grow pid=\d+\) \.\.\.\n", told)
+    assert re.fullmatch(rb"\(grow pid=\d+\) \.\.\.\n", received)
 
 
 @pytest.mark.slow
@@ -436,7 +436,7 @@ def test_progress_bars_move_in_a_terminal_and_are_gone_when_the_program_prints(t
     if not pid:
         os.execv(command[0], command)
     data = b""
-    with contextlib.suppress(OSError):  # so ends a terminal
+    with contextlib.suppress(OSError):  # reading a closed terminal raises EIO
         while True:
             assert select.select([terminal], [], [], 60)[0], data
             data += os.read(terminal, 4096)

@@ -1,4 +1,4 @@
-"""Who waits for long for what cannot happen soon reads a line about it; who only waits for work reads nothing."""
+"""A long wait for work that cannot progress logs a warning. A wait for running work logs nothing."""
 
 import asyncio
 import time
@@ -16,7 +16,7 @@ LINE = "short waits for CPU 1: 1 of 1 CPUs are held by actors Holder (1)"
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """A program for which a moment is long, on a node with one CPU."""
+    """A driver with a very short stall check interval, on a node with one CPU."""
     monkeypatch.setattr(stalls, "LOOK_S", 0.02)
     zmesh.init(num_cpus=1)
     yield
@@ -38,8 +38,8 @@ def plain(value: int) -> int:
     return value
 
 
-def waits_until_told(caplog: pytest.LogCaptureFixture, wait: Callable[[], Any]) -> None:
-    """Wait again and again, for a short time each, until there is a line."""
+def wait_until_warned(caplog: pytest.LogCaptureFixture, wait: Callable[[], Any]) -> None:
+    """Repeat a short wait until a warning is logged."""
     deadline = time.monotonic() + 60
     while not caplog.messages:
         assert time.monotonic() < deadline
@@ -47,7 +47,7 @@ def waits_until_told(caplog: pytest.LogCaptureFixture, wait: Callable[[], Any]) 
 
 
 @pytest.mark.slow
-def test_each_way_to_wait_tells_what_holds_the_cpus(caplog: pytest.LogCaptureFixture) -> None:
+def test_every_kind_of_wait_reports_what_holds_the_cpus(caplog: pytest.LogCaptureFixture) -> None:
     holder = Holder.remote()
     zmesh.get(holder.there.remote())
     refs = [short.remote(number) for number in range(3)]
@@ -68,10 +68,10 @@ def test_each_way_to_wait_tells_what_holds_the_cpus(caplog: pytest.LogCaptureFix
     for way in ways:
         zmesh_stalls()._told.clear()
         caplog.clear()
-        waits_until_told(caplog, way)
-        (told,) = caplog.messages
-        assert LINE in told
-        assert "num_cpus=0" in told
+        wait_until_warned(caplog, way)
+        (warning,) = caplog.messages
+        assert LINE in warning
+        assert "num_cpus=0" in warning
     assert LINE in zmesh.explain(refs[1])
     with pytest.raises(zmesh.exceptions.GetTimeoutError, match="held by actors Holder"):
         zmesh.get(refs, timeout=1.0)
@@ -98,7 +98,7 @@ def zmesh_stalls() -> stalls.Stalls:
     return current().core.stalls
 
 
-def test_a_program_that_only_waits_for_its_work_reads_nothing(caplog: pytest.LogCaptureFixture) -> None:
+def test_waiting_for_running_tasks_logs_nothing(caplog: pytest.LogCaptureFixture) -> None:
     @zmesh.remote
     def nap() -> None:
         time.sleep(0.2)
@@ -109,7 +109,7 @@ def test_a_program_that_only_waits_for_its_work_reads_nothing(caplog: pytest.Log
     assert caplog.messages == []
 
 
-def test_an_actor_that_takes_long_to_be_made_is_named_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_slow_actor_constructor_is_reported_once(caplog: pytest.LogCaptureFixture) -> None:
     @zmesh.remote
     class Slow:
         def __init__(self) -> None:
@@ -119,7 +119,7 @@ def test_an_actor_that_takes_long_to_be_made_is_named_once(caplog: pytest.LogCap
             return True
 
     slow = [Slow.remote() for _ in range(2)]
-    assert all(zmesh.get([one.there.remote() for one in slow]))
-    (told,) = caplog.messages
-    assert "there waits for its actor: " in told
-    assert "Slow.__init__ has not returned yet" in told
+    assert all(zmesh.get([actor.there.remote() for actor in slow]))
+    (warning,) = caplog.messages
+    assert "there waits for its actor: " in warning
+    assert "Slow.__init__ has not returned yet" in warning

@@ -1,4 +1,4 @@
-"""What the user sees of real workers: runs that are over, failures, deaths, waits, output, stacks and debuggers."""
+"""Monitoring of real workers: finished tasks, failures, crashes, waits, logs, metrics, stacks and debuggers."""
 
 import os
 import pathlib
@@ -33,15 +33,15 @@ def run(number: int, end: pathlib.Path | None = None) -> int:
     return number
 
 
-def only(**wanted: Any) -> list[Any]:
+def tasks_with(**wanted: Any) -> list[Any]:
     return list(list_tasks(filters=[(key, "=", value) for key, value in wanted.items()]))
 
 
-def test_runs_failures_and_deaths_are_listed_with_their_own_errors() -> None:
+def test_finished_failed_and_crashed_tasks_are_listed_with_their_errors() -> None:
     refs = [run.remote(number) for number in (1, -2, -3, 9, 4)]
     zmesh.wait(refs, num_returns=len(refs))
-    until(lambda: len(only(function="run", state="FAILED")) == 3)  # the node hears of a death a moment after the owner
-    rows = {row["task_id"]: row for row in only(function="run")}
+    until(lambda: len(tasks_with(function="run", state="FAILED")) == 3)  # the node learns of a crash after the owner
+    rows = {row["task_id"]: row for row in tasks_with(function="run")}
     states = [(rows[ref.task_id()]["state"], rows[ref.task_id()]["error_type"]) for ref in refs]
     assert states == [
         ("FINISHED", ""),
@@ -62,52 +62,52 @@ def test_runs_failures_and_deaths_are_listed_with_their_own_errors() -> None:
     assert counts == {"FINISHED": 2, "FAILED": 3}
 
 
-def test_what_waits_says_for_what_and_what_runs_since_when(tmp_path: pathlib.Path) -> None:
+def test_pending_tasks_report_a_reason_and_running_tasks_a_duration(tmp_path: pathlib.Path) -> None:
     end = tmp_path / "end"
     refs = [run.remote(number, end) for number in range(5)]
     after = run.remote(refs[0])
-    until(lambda: len(only(state="RUNNING")) == 2)
+    until(lambda: len(tasks_with(state="RUNNING")) == 2)
     rows = {row["task_id"]: row for row in list_tasks()}
     waiting = [rows[ref.task_id()] for ref in refs if rows[ref.task_id()]["state"] == "QUEUED"]
     assert len(waiting) == 3
     assert all("CPU 1" in row["waits_for"] for row in waiting)
-    told = get_task(waiting[0]["task_id"])
-    assert told is not None
-    assert re.search("^run [0-9a-f]{48} has run for", told["why"][-1])
-    told = get_task(refs[0].task_id())
-    assert told is not None
-    assert told["next"] == [{"function": "run", "count": 1, "task_id": after.task_id()}]
-    assert f"was sent to pid {told['pid']} of " in told["why"][0], "as `zmesh workers` names it"
-    told = get_task(after.task_id())
-    assert told is not None
-    assert told["state"] == "WAITING"
-    assert "arguments" in told["why"][0]
+    task = get_task(waiting[0]["task_id"])
+    assert task is not None
+    assert re.search("^run [0-9a-f]{48} has run for", task["why"][-1])
+    task = get_task(refs[0].task_id())
+    assert task is not None
+    assert task["next"] == [{"function": "run", "count": 1, "task_id": after.task_id()}]
+    assert f"was sent to pid {task['pid']} of " in task["why"][0], "as `zmesh workers` names it"
+    task = get_task(after.task_id())
+    assert task is not None
+    assert task["state"] == "WAITING"
+    assert "arguments" in task["why"][0]
     last = zmesh.remote(abs).remote(refs[-1])
-    told = get_task(last.task_id())
-    assert told is not None
-    assert re.search("^run [0-9a-f]{48} has run for", told["why"][-1]), "what it waits for is behind others"
+    task = get_task(last.task_id())
+    assert task is not None
+    assert re.search("^run [0-9a-f]{48} has run for", task["why"][-1]), "what it waits for is behind others"
     now = Watch().now()
-    (functions,) = [one for one in now["functions"] if one["function"] == "run"]
+    (functions,) = [entry for entry in now["functions"] if entry["function"] == "run"]
     assert (functions["running"], functions["queued"], functions["waiting"]) == (2, 3, 1)
-    assert {(one["count"], one["what"]) for one in now["waits"]} == {(3, "CPU 1"), (1, "its arguments")}
+    assert {(entry["count"], entry["what"]) for entry in now["waits"]} == {(3, "CPU 1"), (1, "its arguments")}
     assert Watch().logs(task=waiting[0]["task_id"])["rows"] == [], "it has not run"
     end.touch()
     zmesh.get([*refs, after, last])
     assert Watch().now()["waits"] == []
 
 
-def test_an_actor_says_which_call_it_runs(tmp_path: pathlib.Path) -> None:
+def test_an_actor_reports_its_running_call(tmp_path: pathlib.Path) -> None:
     actor = zmesh.remote(Slow).options(name="zähler").remote()
     calls = [actor.wait.remote(tmp_path / "end") for _ in range(3)]
     until(lambda: [row["runs"] for row in list_actors(filters=[("class_name", "=", "Slow")])] == ["Slow.wait"])
     (row,) = list_actors(filters=[("class_name", "=", "Slow")])
     assert (row["state"], row["calls"], row["name"]) == ("ALIVE", 3, "zähler")
-    assert [one["state"] for one in only(function="Slow.wait")] == ["RUNNING", "QUEUED", "QUEUED"]
-    assert row["pid"] in [one["pid"] for one in list_workers()]
+    assert [entry["state"] for entry in tasks_with(function="Slow.wait")] == ["RUNNING", "QUEUED", "QUEUED"]
+    assert row["pid"] in [entry["pid"] for entry in list_workers()]
     (tmp_path / "end").touch()
     zmesh.get(calls)
-    assert {one["actor_id"] for one in only(function="Slow.wait")} == {row["actor_id"]}
-    assert {one["function"] for one in only(function="Slow")} == {"Slow.__init__", "Slow.wait"}
+    assert {entry["actor_id"] for entry in tasks_with(function="Slow.wait")} == {row["actor_id"]}
+    assert {entry["function"] for entry in tasks_with(function="Slow")} == {"Slow.__init__", "Slow.wait"}
 
 
 class Slow:
@@ -120,14 +120,14 @@ def say(text: str) -> None:
     print(text)
 
 
-def test_lines_are_found_by_task_and_by_text() -> None:
+def test_logs_can_be_filtered_by_function_and_pattern() -> None:
     refs = [say.remote(f"line {number}\nsecond") for number in range(3)]
     zmesh.get(refs)
     watch = Watch()
     until(lambda: len(watch.logs(function="say")["rows"]) == 6)
     assert [row["text"] for row in watch.logs(grep="line [12]", tail=1)["rows"]] in (["line 1"], ["line 2"])
-    told = watch.logs(function="say")
-    assert watch.logs(cursor=told["cursor"])["rows"] == []
+    reply = watch.logs(function="say")
+    assert watch.logs(cursor=reply["cursor"])["rows"] == []
 
 
 @zmesh.remote
@@ -140,30 +140,30 @@ def count(number: int) -> int:
 @zmesh.remote
 class Replica:
     def answer(self) -> None:
-        """Count as the code of a replica does."""
+        """Increment a counter as a Serve replica would."""
         from zmesh.serve import context, metrics
 
         context.current.replica = context.ReplicaContext("shop", "Price", "Price#1")
         metrics.Counter("answered", tag_keys=("kind",)).inc(tags={"kind": "a"})
 
 
-def test_what_a_replica_counts_says_which_replica_it_was() -> None:
+def test_replica_metrics_are_tagged_with_the_replica() -> None:
     zmesh.get(Replica.remote().answer.remote())
-    (found,) = [family["samples"] for family in Watch().metrics() if family["name"] == "answered_total"]
-    ((_, labels, value),) = found
+    (samples,) = [family["samples"] for family in Watch().metrics() if family["name"] == "answered_total"]
+    ((_, labels, value),) = samples
     assert value == 1.0
     assert labels.items() >= {"kind": "a", "application": "shop", "deployment": "Price", "replica": "Price#1"}.items()
 
 
-def test_what_tasks_count_is_added_up_and_outlives_their_workers() -> None:
+def test_task_metrics_are_aggregated_and_outlive_their_workers() -> None:
     pids = zmesh.get([count.remote(number) for number in (1, 2, 30)])
     os.kill(pids[0], 9)
     until(lambda: pids[0] not in [row["pid"] for row in list_workers()])
     Gauge("level").set(-2)
-    found = {family["name"]: family["samples"] for family in Watch().metrics()}
-    assert [(labels["kind"], value) for _, labels, value in found["seen_total"]] == [("a", 33.0)]
-    assert [value for _, _, value in found["size"]] == [1.0, 2.0, 3.0, 33.0, 3.0]
-    assert [value for _, _, value in found["level"]] == [-2.0]
+    samples = {family["name"]: family["samples"] for family in Watch().metrics()}
+    assert [(labels["kind"], value) for _, labels, value in samples["seen_total"]] == [("a", 33.0)]
+    assert [value for _, _, value in samples["size"]] == [1.0, 2.0, 3.0, 33.0, 3.0]
+    assert [value for _, _, value in samples["level"]] == [-2.0]
 
 
 def total(name: str) -> float:
@@ -171,7 +171,7 @@ def total(name: str) -> float:
 
 
 @pytest.mark.parametrize("how", ["exit", "signal"])
-def test_what_a_worker_counts_before_it_crashes_is_counted_once(how: str) -> None:
+def test_increments_before_a_worker_crash_are_counted_once(how: str) -> None:
     @zmesh.remote(max_retries=0, runtime_env={"env_vars": {"NEW_WORKER": "1"}})
     def crash(amount: int) -> None:
         Counter(f"before_{how}").inc(amount)
@@ -184,7 +184,7 @@ def test_what_a_worker_counts_before_it_crashes_is_counted_once(how: str) -> Non
         assert total(f"before_{how}_total") == expected
 
 
-def test_a_metric_that_was_used_in_one_worker_counts_right_in_another() -> None:
+def test_a_metric_can_be_passed_between_workers() -> None:
     @zmesh.remote(max_calls=1)
     def make() -> Counter:
         passed = Counter("passed")
@@ -201,13 +201,13 @@ def test_a_metric_that_was_used_in_one_worker_counts_right_in_another() -> None:
     assert (total("passed_total"), total("unrelated_total")) == (11, 5)
 
 
-def test_the_charts_for_grafana_ask_for_metrics_that_there_are() -> None:
+def test_the_grafana_dashboard_queries_only_existing_metrics() -> None:
     zmesh.get(run.remote(1))
-    there = {family["name"] for family in Watch().metrics()}
+    exported = {family["name"] for family in Watch().metrics()}
     charts = (pathlib.Path(__file__).parents[3] / "docs" / "examples" / "grafana.json").read_text()
     asked = set(re.findall(r"zmesh_\w+", charts))
     assert len(asked) > 4
-    assert asked <= there
+    assert asked <= exported
 
 
 @zmesh.remote
@@ -217,17 +217,17 @@ def stop(number: int) -> int:
     return doubled
 
 
-def test_a_breakpoint_waits_for_a_debugger_that_may_change_things() -> None:
+def test_a_breakpoint_waits_for_a_debugger_that_can_set_variables() -> None:
     ref = stop.remote(4)
     watch = Watch()
     until(watch.debuggers)
-    assert any("zmesh debug" in one["why"] for one in watch.now()["waits"])
-    one = watch.debuggers()[0]
-    assert one["function"] == "stop"
+    assert any("zmesh debug" in wait["why"] for wait in watch.now()["waits"])
+    debugger = watch.debuggers()[0]
+    assert debugger["function"] == "stop"
     shown = ""
     for line in ("p doubled\n", "doubled = 5\n", "c\n"):
-        until(lambda: watch.debug(one)["state"] == "asks")
-        shown += watch.debug(one, line).get("output", "")
+        until(lambda: watch.debug(debugger)["state"] == "asks")
+        shown += watch.debug(debugger, line).get("output", "")
     assert zmesh.get(ref) == 5
     assert "return doubled" in shown
 
@@ -236,9 +236,9 @@ def test_a_task_whose_debugger_is_quit_fails_at_its_own_line() -> None:
     ref = stop.remote(4)
     watch = Watch()
     until(watch.debuggers)
-    one = watch.debuggers()[0]
-    until(lambda: watch.debug(one)["state"] == "asks")
-    watch.debug(one, "q\n")
+    debugger = watch.debuggers()[0]
+    until(lambda: watch.debug(debugger)["state"] == "asks")
+    watch.debug(debugger, "q\n")
     with pytest.raises(zmesh.exceptions.TaskError) as raised:
         zmesh.get(ref)
     assert "return doubled" in str(raised.value.__cause__)
@@ -247,16 +247,16 @@ def test_a_task_whose_debugger_is_quit_fails_at_its_own_line() -> None:
 
 @zmesh.remote
 def hold_the_gil() -> None:
-    re.match(r"(a+)+$", "a" * 60 + "b")  # for years, in one call of C
+    re.match(r"(a+)+$", "a" * 60 + "b")  # practically endless, within a single C call
 
 
 @pytest.mark.slow
 def test_a_process_that_holds_the_gil_is_listed_and_shows_its_stack() -> None:
     ref = hold_the_gil.remote()
     until(lambda: Watch().tasks(function="hold_the_gil", state="RUNNING")["silent"])
-    told = Watch().tasks(function="hold_the_gil", state="RUNNING")
-    (row,) = told["rows"]
-    assert f"process {row['pid']} of node {row['node']} did not respond in time" in told["silent"]
+    reply = Watch().tasks(function="hold_the_gil", state="RUNNING")
+    (row,) = reply["rows"]
+    assert f"process {row['pid']} of node {row['node']} did not respond in time" in reply["silent"]
     text = Watch().stack(node=row["node"], pid=row["pid"])["text"]
     zmesh.cancel(ref, force=True)
     assert "in hold_the_gil" in text

@@ -1,4 +1,4 @@
-"""What tasks do to those that watch them: errors without a text, endless lines, names that are made to confuse."""
+"""Monitoring copes with awkward tasks: broken exception messages, endless lines and misleading names."""
 
 import json
 import os
@@ -42,7 +42,7 @@ def fail(kind: type[Exception]) -> None:
     raise kind
 
 
-def test_errors_are_listed_whatever_their_text_does() -> None:
+def test_errors_are_listed_even_if_str_fails_or_is_huge() -> None:
     refs = [fail.remote(kind) for kind in (Mute, Talkative)]
     zmesh.wait(refs, num_returns=2)
     rows = {row["task_id"]: row for row in list_tasks(filters=[("state", "=", "FAILED")])}
@@ -53,7 +53,7 @@ def test_errors_are_listed_whatever_their_text_does() -> None:
 
 
 class Endless(Exception):
-    """Its text never ends. The argument is a file that tells when it has begun."""
+    """Its `__str__` never returns. The argument is a file that is created when `__str__` starts."""
 
     def __str__(self) -> str:
         self.args[0].touch()
@@ -61,27 +61,27 @@ class Endless(Exception):
             time.sleep(0.01)
 
 
-def test_a_task_whose_error_has_an_endless_text_is_seen_to_run_and_can_be_cancelled(tmp_path: pathlib.Path) -> None:
+def test_a_task_stuck_formatting_its_error_is_listed_as_running_and_can_be_cancelled(tmp_path: pathlib.Path) -> None:
     def work() -> None:
         raise Endless(tmp_path / "began")
 
     ref = zmesh.remote(max_retries=0)(work).remote()
     until((tmp_path / "began").exists)
-    (row,) = [one for one in list_tasks() if one["task_id"] == ref.task_id()]
+    (row,) = [entry for entry in list_tasks() if entry["task_id"] == ref.task_id()]
     assert row["state"] == "RUNNING"
     zmesh.cancel(ref)
     with pytest.raises(TaskCancelledError):
         zmesh.get(ref)
 
 
-def test_a_list_says_how_many_more_pass_its_filter(tmp_path: pathlib.Path) -> None:
+def test_a_truncated_list_counts_the_remaining_matches(tmp_path: pathlib.Path) -> None:
     zmesh.get([write.remote(b"", 1) for _ in range(20)])
     task = zmesh.remote(lambda: until((tmp_path / "end").exists)).options(name="waits")
     refs = [task.remote() for _ in range(12)]
     watch = Watch()
     until(lambda: len(watch.tasks(state="running", function="waits")["rows"]) == 2)
-    told = watch.tasks(state="queued", limit=5)
-    assert len(told["rows"]) + told["more"] == 10
+    reply = watch.tasks(state="queued", limit=5)
+    assert len(reply["rows"]) + reply["more"] == 10
     (tmp_path / "end").touch()
     zmesh.get(refs)
 
@@ -106,7 +106,7 @@ def test_a_function_has_one_name_everywhere(name: str, tmp_path: pathlib.Path) -
     assert len(watch.tasks(function=shown)["rows"]) >= 5
     end.touch()
     zmesh.wait(refs, num_returns=5)
-    (counts,) = [one for one in now["functions"] if one["function"] == shown]
+    (counts,) = [entry for entry in now["functions"] if entry["function"] == shown]
     assert (counts["failed"], counts["running"], counts["queued"]) == (1, 2, 2)
     json.dumps(now).encode()
     exposition(watch.metrics()).encode()
@@ -120,7 +120,7 @@ def write(data: bytes, times: int) -> None:
 
 def test_endless_and_binary_lines_are_kept_in_pieces() -> None:
     watch = Watch()
-    zmesh.get(write.remote(b"x" * 65536, 320))  # 20 MB without an end, of which 8 are kept
+    zmesh.get(write.remote(b"x" * 65536, 320))  # 20 MB without a newline, of which 8 MB are kept
     zmesh.get(write.remote(b"\nhalf \xe2\x82\n\x00\xff\x1b[2J\nend\n", 1))
     until(lambda: any(row["text"] == "end" for row in watch.logs(tail=5)["rows"]))
     rows = watch.logs(tail=100)["rows"]
@@ -130,15 +130,15 @@ def test_endless_and_binary_lines_are_kept_in_pieces() -> None:
 
 
 @pytest.mark.parametrize("limit", [-1, 0, 1.5, "many"])
-def test_a_limit_that_makes_no_sense_is_refused(limit: Any) -> None:
+def test_an_invalid_limit_is_rejected(limit: Any) -> None:
     for ask in (list_tasks, list_failures, Watch().actors, Watch().workers, Watch().objects):
         with pytest.raises((ConfigError, ValueError, TypeError), match="limit"):
             ask(limit=limit)
 
 
-def test_many_that_watch_at_once_get_the_same_answer() -> None:
+def test_concurrent_observers_get_the_same_counts() -> None:
     with ThreadPoolExecutor(50) as threads:
         answers = list(threads.map(lambda _: Watch().now(), range(50)))
     answers.append(Watch().now())
-    # On a busy machine a process may not reply in time, which the answer then says.
+    # On a busy machine a process may not reply in time. It is then listed under "silent".
     assert len({answer["tasks"]["done"] for answer in answers if not answer["silent"]}) == 1

@@ -1,4 +1,4 @@
-"""A node whose directory is on a full disk: it says so when it starts, and outlives what it cannot log."""
+"""A full or read-only run directory: start-up reports it, and a running node survives failed log writes."""
 
 import pathlib
 import subprocess
@@ -24,7 +24,7 @@ fill
 "$PYTHON" -c "import zmesh; zmesh.init('default'); print('it answers', zmesh.get(zmesh.remote(abs).remote(-7)))"
 "$ZMESH" down
 """
-# What is no message is logged, and who sent it dropped.
+# A malformed frame makes the node write to its log and disconnect the sender.
 SPOIL = """
 import time, zmesh
 zmesh.init("default")
@@ -57,30 +57,30 @@ needs_mounts = pytest.mark.skipif(
 
 
 def run(script: str, tmp_path: pathlib.Path, **variables: str) -> "tuple[subprocess.CompletedProcess[str], str]":
-    """Return what a script did in name spaces of its own, and its runtime directory."""
-    names = {"XDG_RUNTIME_DIR": "r", "XDG_CONFIG_HOME": "c", "ZMESH_CACHE_DIR": "z"}  # paths of sockets are short
-    places = {name: str(tmp_path / directory) for name, directory in names.items()}
-    for place in places.values():
-        pathlib.Path(place).mkdir(mode=0o700)
+    """Run a script in its own namespaces. Return the completed process and its runtime directory."""
+    names = {"XDG_RUNTIME_DIR": "r", "XDG_CONFIG_HOME": "c", "ZMESH_CACHE_DIR": "z"}  # socket paths must be short
+    paths = {name: str(tmp_path / directory) for name, directory in names.items()}
+    for path in paths.values():
+        pathlib.Path(path).mkdir(mode=0o700)
     environment = {"ZMESH": ZMESH[0], "PYTHON": sys.executable, "PATH": "/usr/sbin:/usr/bin:/sbin:/bin"} | variables
-    done = subprocess.run([*UNSHARE, script], env=environment | places, capture_output=True, text=True, timeout=60)
-    return done, places["XDG_RUNTIME_DIR"]
+    done = subprocess.run([*UNSHARE, script], env=environment | paths, capture_output=True, text=True, timeout=60)
+    return done, paths["XDG_RUNTIME_DIR"]
 
 
 @needs_mounts
-def test_a_read_only_directory_is_said_and_a_program_goes_without(tmp_path: pathlib.Path) -> None:
-    done, place = run(READ_ONLY, tmp_path, PROGRAM=PROGRAM)
+def test_a_read_only_directory_fails_commands_but_not_programs(tmp_path: pathlib.Path) -> None:
+    done, path = run(READ_ONLY, tmp_path, PROGRAM=PROGRAM)
     assert done.stderr == ""
-    told = f"'{place}/zmesh'. A node keeps its sockets and log in {place}: make that writable"
-    assert done.stdout.count(told) == done.stdout.count("exit code 2") == 4, done.stdout
+    message = f"'{path}/zmesh'. A node keeps its sockets and log in {path}: make that writable"
+    assert done.stdout.count(message) == done.stdout.count("exit code 2") == 4, done.stdout
     assert done.stdout.count("it computes 7") == 2
 
 
 @needs_mounts
-def test_a_full_disk_is_said_at_the_start_and_ends_no_node_that_runs(tmp_path: pathlib.Path) -> None:
-    done, place = run(SCRIPT, tmp_path, SPOIL=SPOIL)
+def test_a_full_disk_fails_start_up_but_not_a_running_node(tmp_path: pathlib.Path) -> None:
+    done, path = run(SCRIPT, tmp_path, SPOIL=SPOIL)
     assert "No space left on device" in done.stdout
-    assert f"A node keeps its sockets and log in {place}" in done.stdout
+    assert f"A node keeps its sockets and log in {path}" in done.stdout
     assert "exit code 2" in done.stdout
     assert "the node dropped this process" in done.stdout
     assert "it answers 7" in done.stdout, done.stderr

@@ -1,4 +1,4 @@
-"""What a node that outlives many programs, and its restart, must not leave behind."""
+"""A long-running node accumulates nothing from its drivers, and rejoins the mesh after a restart."""
 
 import os
 import pathlib

@@ -1,4 +1,4 @@
-"""Processes that send a node what is no message: they are dropped, and all others are served."""
+"""A node disconnects a process that sends a malformed message, and keeps serving the others."""
 
 import os
 import pathlib
@@ -9,13 +9,13 @@ import msgpack
 import pytest
 
 import zmesh
-from tests.mesh.detached.test_detached import ADD, Programs, make, node, programs  # noqa: F401  # fixtures
 from tests.mesh.cluster.test_hosts import nodes  # noqa: F401  # a fixture
+from tests.mesh.detached.test_detached import ADD, Programs, make, node, programs  # noqa: F401  # fixtures
 from tests.until import until
 from zmesh import lifecycle
 from zmesh._wire import messages as m
 
-# As a process of the same user that has found the socket of a node.
+# Sends a raw frame, as any process of the same user could through the node's socket.
 ROGUE = """
 from zmesh._api.connection import _session as session
 def send(frame):
@@ -37,7 +37,7 @@ def frame(kind: Any, *fields: object) -> bytes:
         (b"\xc1", "frame of 1 bytes is not a message"),
     ],
 )
-def test_a_program_that_breaks_the_protocol_is_dropped_and_told_why(
+def test_a_driver_that_violates_the_protocol_is_disconnected_with_the_reason(
     node: lifecycle.RunningNode,  # noqa: F811
     programs: Programs,  # noqa: F811
     bad: bytes,

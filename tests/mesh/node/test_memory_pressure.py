@@ -1,4 +1,4 @@
-"""Tasks that use more memory than there is: one goes, the others and the node go on."""
+"""Under memory pressure one worker is killed, and the other workers and the node survive."""
 
 import os
 import threading
@@ -39,7 +39,7 @@ def small(nodes: Nodes) -> lifecycle.RunningNode:  # noqa: F811
 
 
 @pytest.mark.slow
-def test_a_task_that_uses_too_much_is_retried_once_and_fails_with_a_table(small: Any) -> None:
+def test_an_out_of_memory_task_is_retried_once_and_fails_with_a_usage_table(small: Any) -> None:
     with pytest.raises(OutOfMemoryError) as caught:
         zmesh.get(use.options(name="the glutton").remote(600, 30.0))
     text = str(caught.value)
@@ -53,13 +53,13 @@ def test_a_task_that_uses_too_much_is_retried_once_and_fails_with_a_table(small:
 
 
 @pytest.mark.slow
-def test_two_that_do_not_fit_together_run_one_after_the_other(small: Any) -> None:
+def test_two_tasks_that_do_not_fit_together_run_sequentially(small: Any) -> None:
     both = [use.options(oom_retries=-1).remote(300, 3.0) for _ in range(2)]
     assert zmesh.get(both, timeout=60) == [300 * MB // 8] * 2
 
 
 @pytest.mark.slow
-def test_one_that_uses_more_than_it_asked_for_goes_first(small: Any) -> None:
+def test_a_task_that_exceeds_its_memory_request_is_killed_first(small: Any) -> None:
     honest = use.options(memory=400 * MB, oom_retries=0).remote(250, 5.0)
     glutton = use.options(memory=100 * MB, oom_retries=0).remote(300, 30.0)
     with pytest.raises(OutOfMemoryError):
@@ -83,7 +83,7 @@ def fill_cache_later(megabytes, other):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("megabytes", [425, 600])
-def test_an_idle_worker_that_holds_the_memory_goes_before_an_actor(small, megabytes):
+def test_an_idle_worker_that_holds_memory_is_killed_before_an_actor(small, megabytes):
     actor = Bystander.remote()
     before = zmesh.get(actor.pid.remote())
     holder = zmesh.get(fill_cache_later.remote(megabytes, before))
@@ -92,7 +92,7 @@ def test_an_idle_worker_that_holds_the_memory_goes_before_an_actor(small, megaby
 
 
 @pytest.mark.slow
-def test_nested_tasks_that_do_not_fit_in_memory_say_so(capfd, nodes, tmp_path):  # noqa: F811
+def test_nested_tasks_blocked_by_low_memory_are_reported(capfd, nodes, tmp_path):  # noqa: F811
     zmesh.init(nodes.start(memory_limit=LIMIT).name)
 
     @zmesh.remote

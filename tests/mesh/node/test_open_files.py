@@ -1,4 +1,4 @@
-"""A node that may open few files: it does less, and lives. Each connection, worker and segment takes some."""
+"""A node with a low open-file limit degrades but survives. Each connection, worker and segment uses descriptors."""
 
 import importlib
 import os
@@ -20,7 +20,7 @@ LIMIT = 256
 
 @pytest.fixture
 def limited(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., str]]:  # noqa: F811
-    """Start a node that may have so many files open; returns what `zmesh up` says on stderr."""
+    """Return a function that starts a node with an open-file limit and returns the stderr of `zmesh up`."""
     monkeypatch.setenv("ZMESH_NODE", "limited")
 
     def start(*options: str, files: int = LIMIT) -> str:
@@ -53,7 +53,7 @@ def test_a_node_short_of_descriptors_starts_no_more_workers_until_some_end(limit
     zmesh.get(waiting[0], timeout=60)
 
 
-def test_strangers_who_hold_connections_open_do_not_end_a_node(limited: Callable[..., str]) -> None:
+def test_a_node_survives_many_unauthenticated_connections(limited: Callable[..., str]) -> None:
     limited(files=512)
     port = int(zmesh.lifecycle.status("limited")["members"][0]["address"].rpartition(":")[2])
     strangers: list[socket.socket] = []
@@ -69,7 +69,7 @@ def test_strangers_who_hold_connections_open_do_not_end_a_node(limited: Callable
             stranger.close()
 
 
-def test_arrays_that_a_node_has_no_descriptors_for_are_refused_and_it_lives(limited: Callable[..., str]) -> None:
+def test_put_fails_and_the_node_survives_when_descriptors_run_out(limited: Callable[..., str]) -> None:
     limited("--spill-max", "0")
     zmesh.init("limited")
     refs = []

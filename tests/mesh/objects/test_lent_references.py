@@ -1,4 +1,4 @@
-"""What a program gave an actor outlives the program, however that ends: real processes, on one node and on two."""
+"""Refs passed to an actor outlive the driver that passed them, on one node and on two."""
 
 import pathlib
 import signal
@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 import zmesh
-from tests.mesh.detached.test_detached import Programs, programs  # noqa: F401  # fixtures
 from tests.mesh.cluster.test_hosts import Nodes, nodes  # noqa: F401  # a fixture
+from tests.mesh.detached.test_detached import Programs, programs  # noqa: F401  # fixtures
 from tests.until import until
 from zmesh import lifecycle
 
@@ -24,8 +24,8 @@ RUNNING = "while not os.path.exists({path!r}):\n    time.sleep(0.001)"
 ANSWERED = "open({go_on!r}, 'w').close()\nzmesh.get(call)"
 
 
-def drivers(one: lifecycle.RunningNode) -> int:
-    return [client["kind"] for client in lifecycle.status(one.name)["clients"]].count("driver")
+def drivers(node: lifecycle.RunningNode) -> int:
+    return [client["kind"] for client in lifecycle.status(node.name)["clients"]].count("driver")
 
 
 @pytest.mark.parametrize(
@@ -37,7 +37,7 @@ def drivers(one: lifecycle.RunningNode) -> int:
         pytest.param(2, ANSWERED, id="on another host, as it is answered", marks=pytest.mark.slow),
     ],
 )
-def test_a_program_that_is_killed_with_its_call_leaves_the_actor_what_it_gave(
+def test_an_actor_keeps_the_refs_passed_by_a_killed_driver(
     nodes: Nodes,  # noqa: F811
     programs: Programs,  # noqa: F811
     tmp_path: pathlib.Path,
@@ -67,4 +67,4 @@ def test_a_program_that_is_killed_with_its_call_leaves_the_actor_what_it_gave(
     until(lambda: drivers(all_nodes[-1]) == (1 if hosts == 1 else 0))
     assert zmesh.get(kept.read.remote(), timeout=60) == [200_000.0] * 2
     del kept
-    until(lambda: all(lifecycle.status(one.name)["objects"] == 0 for one in all_nodes), 30.0)
+    until(lambda: all(lifecycle.status(node.name)["objects"] == 0 for node in all_nodes), 30.0)

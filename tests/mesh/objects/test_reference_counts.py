@@ -1,4 +1,4 @@
-"""References that go through values, functions and actors, and what of them is left: nothing."""
+"""References held through values, functions and actors are counted, and none leaks."""
 
 import gc
 import os
@@ -18,7 +18,7 @@ from tests.until import HANGS_S
 from zmesh import lifecycle
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-ITEMS = 30_000  # numbers: too many to travel inline
+ITEMS = 30_000  # array elements: too many to send inline
 
 
 @pytest.fixture
@@ -66,7 +66,7 @@ def test_a_ref_taken_out_of_a_borrowed_value_outlives_that_value(mesh: None, lar
     assert until(lambda: objects() == 0)
 
 
-def test_what_a_function_captured_is_held_as_long_as_it_can_be_called_or_runs(mesh: None) -> None:
+def test_a_captured_ref_lives_while_its_function_is_referenced_or_running(mesh: None) -> None:
     def make(ref: Any) -> Any:
         @zmesh.remote
         def late(seconds: float) -> int:
@@ -82,11 +82,11 @@ def test_what_a_function_captured_is_held_as_long_as_it_can_be_called_or_runs(me
     assert zmesh.get(slow) == 6, "a call holds it too"
     del slow
     [worker] = [worker["pid"] for worker in zmesh.status()["workers"] if worker["pid"]][:1]
-    os.kill(worker, signal.SIGKILL)  # it lets go of a function that it was not asked for by and by
+    os.kill(worker, signal.SIGKILL)  # a live worker evicts an unused function only after a delay
     assert until(lambda: objects() == 0)
 
 
-def test_the_status_tells_how_much_the_node_keeps_in_each_table(mesh: None) -> None:
+def test_status_reports_the_size_of_each_node_table(mesh: None) -> None:
     before = zmesh.status()["tables"]
     assert before["_pidfds"] == 1
     assert before["core.directory._records"] == 0
@@ -97,7 +97,7 @@ def test_the_status_tells_how_much_the_node_keeps_in_each_table(mesh: None) -> N
 
 
 @pytest.mark.slow
-def test_a_node_keeps_no_descriptor_of_programs_that_said_goodbye(nodes: Nodes) -> None:  # noqa: F811
+def test_a_node_closes_the_pidfds_of_disconnected_clients(nodes: Nodes) -> None:  # noqa: F811
     node = nodes.start()
     counts = [lifecycle.status(node.name)["tables"]["_pidfds"] for _ in range(5)]
     assert counts == [1] * 5, "only of the one that asks"
@@ -105,7 +105,7 @@ def test_a_node_keeps_no_descriptor_of_programs_that_said_goodbye(nodes: Nodes) 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 3])
-def test_programs_workers_actors_and_nodes_that_are_killed_leave_nothing(
+def test_killed_drivers_workers_actors_and_nodes_leak_nothing(
     count: int, tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("XDG_RUNTIME_DIR", "XDG_CONFIG_HOME"):
@@ -122,18 +122,18 @@ def hold(refs: list[Any]) -> Any:
 
 
 @pytest.mark.slow
-def test_a_value_holds_objects_of_another_host_though_whoever_made_it_is_gone(nodes: Nodes) -> None:  # noqa: F811
-    made = [nodes.start(), nodes.start()]
-    nodes.await_members(made[0], 2)
-    zmesh.init(made[0].name)
+def test_a_stored_value_keeps_nested_refs_of_another_host_alive(nodes: Nodes) -> None:  # noqa: F811
+    hosts = [nodes.start(), nodes.start()]
+    nodes.await_members(hosts[0], 2)
+    zmesh.init(hosts[0].name)
     ours = zmesh.put(numpy.arange(ITEMS))
-    there = hold.options(scheduling_strategy=NodeAffinitySchedulingStrategy(made[1].id)).remote([ours])
+    there = hold.options(scheduling_strategy=NodeAffinitySchedulingStrategy(hosts[1].id)).remote([ours])
     box = zmesh.get(there)
     del there, ours
     assert zmesh.status()["objects"] == 1, "ours, for the value on the other node"
-    found = zmesh.get(box)
+    nested_refs = zmesh.get(box)
     del box
     assert until(lambda: objects() == 1)
-    assert [int(zmesh.get(ref)[-1]) for ref in found] == [ITEMS - 1] * 2
-    del found
+    assert [int(zmesh.get(ref)[-1]) for ref in nested_refs] == [ITEMS - 1] * 2
+    del nested_refs
     assert until(lambda: objects() == 0)

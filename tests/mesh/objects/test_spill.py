@@ -1,4 +1,4 @@
-"""Work larger than the store: everything comes back, whoever asks, and nothing is left behind, whoever dies."""
+"""Object spilling: workloads larger than the store stay readable, and killed processes leak nothing."""
 
 import contextlib
 import os
@@ -22,12 +22,12 @@ from zmesh import lifecycle
 from zmesh.exceptions import ConfigError, ObjectLostError, SpillError, StoreFullError
 
 STORE_BYTES = 64 << 20
-ITEMS = 250_000  # of 8 bytes: 2 MB, of which 100 are three times the store
+ITEMS = 250_000  # 2 MB per array, so 100 arrays are three times the store's capacity
 
 
 @pytest.fixture
 def start(tmp_path: pathlib.Path) -> Iterator[Callable[..., pathlib.Path]]:
-    """Start a private node with a store of 64 MB; returns its spill directory."""
+    """Return a function that starts a private node with a 64 MB store and returns its spill directory."""
 
     def begin(**settings: Any) -> pathlib.Path:
         directory = tmp_path / "spill"
@@ -60,57 +60,57 @@ def put(number: int, items: int = ITEMS) -> Any:
 
 
 def fill(refs: list[Any]) -> None:
-    """Put three times the store."""
+    """Put three times the store's capacity."""
     for number in range(100):
         refs.append(put(number))  # noqa: PERF401  # those before the error count
 
 
 def store() -> dict[str, int]:
-    found: dict[str, int] = zmesh.status()["store"]
-    return found
+    usage: dict[str, int] = zmesh.status()["store"]
+    return usage
 
 
-def intact(ref: Any, number: int) -> None:
+def assert_intact(ref: Any, number: int) -> None:
     values = zmesh.get(ref)
     assert (values[0], values[-1], len(values)) == (number, number, ITEMS)
 
 
 def node_descriptors() -> list[str]:
-    """Return what the node's descriptors are."""
+    """Return the targets of the node's file descriptors."""
     return list(descriptors(zmesh.status()["pid"]).values())
 
 
 @pytest.mark.parametrize("compression", ["none", "lz4"])
-def test_a_program_puts_three_times_the_store_and_gets_it_back(start: Any, compression: str) -> None:
+def test_puts_of_three_times_the_store_capacity_are_restored(start: Any, compression: str) -> None:
     directory = start(spill_compression=compression)
     refs = [put(number) for number in range(100)]
     assert store()["used"] <= STORE_BYTES
     assert store()["spilled"] > (100 << 20 if compression == "none" else 0)
     for number, ref in enumerate(refs):
-        intact(ref, number)
+        assert_intact(ref, number)
     assert os.listdir(directory) == []
     del ref, refs
     until(lambda: store()["spilled"] == 0)
-    until(lambda: not [one for one in node_descriptors() if str(directory) in one])
+    until(lambda: not [target for target in node_descriptors() if str(directory) in target])
 
 
 @pytest.mark.slow
-def test_a_map_gives_three_times_the_store(start: Any) -> None:
+def test_results_of_three_times_the_store_capacity_are_restored(start: Any) -> None:
     start()
     refs = [array.remote(number) for number in range(100)]
     zmesh.wait(refs, num_returns=100, timeout=60)
     for number, ref in reversed(list(enumerate(refs))):
-        intact(ref, number)
+        assert_intact(ref, number)
 
 
-def test_tasks_read_what_lies_on_disk(start: Any) -> None:
+def test_tasks_read_spilled_objects(start: Any) -> None:
     start()
     refs = [put(number) for number in range(60)]
     assert zmesh.get(sums.remote(refs)) == [number * ITEMS for number in range(60)]
     assert zmesh.get([ends.remote(ref) for ref in refs]) == [(number, number) for number in range(60)]
 
 
-def test_arrays_in_use_stay_as_they_are(start: Any) -> None:
+def test_spilling_does_not_change_arrays_in_use(start: Any) -> None:
     start()
     refs = [put(number) for number in range(5)]
     held = [zmesh.get(ref) for ref in refs]
@@ -123,21 +123,21 @@ def test_arrays_in_use_stay_as_they_are(start: Any) -> None:
     assert private[0] == -1
     assert (private[1:] == 0).all()
     for number, ref in enumerate(more):
-        intact(ref, 100 + number if number < 60 else 140 + number)
+        assert_intact(ref, 100 + number if number < 60 else 140 + number)
 
 
-def test_what_is_freed_makes_room_on_disk_and_in_memory(start: Any) -> None:
+def test_freed_objects_release_disk_and_memory(start: Any) -> None:
     start(spill_bytes_max=100 << 20)
     for round_ in range(4):
         refs = [put(round_) for _ in range(60)]
-        intact(refs[0], round_)
-        intact(refs[-1], round_)
+        assert_intact(refs[0], round_)
+        assert_intact(refs[-1], round_)
         del refs
     until(lambda: store()["spilled"] == 0)
 
 
 def test_a_program_keeps_more_arrays_than_the_store_holds(start: Any) -> None:
-    """They are its own memory then. Tasks still return values, and actors keep their arguments."""
+    """The arrays then count as the driver's own memory, and tasks can still return values."""
     start()
     kept = zmesh.get([put(number) for number in range(60)])
     kept += zmesh.get([array.remote(60 + number) for number in range(20)])
@@ -146,7 +146,7 @@ def test_a_program_keeps_more_arrays_than_the_store_holds(start: Any) -> None:
     assert store()["used"] <= STORE_BYTES + 2 * 8 * ITEMS
 
 
-def test_a_used_up_quota_is_an_error_of_the_put_that_needed_it(start: Any) -> None:
+def test_put_fails_when_the_spill_quota_is_exhausted(start: Any) -> None:
     start(spill_bytes_max=10 << 20)
     refs: list[Any] = []
     with pytest.raises(SpillError, match="spill_bytes_max"):
@@ -155,12 +155,12 @@ def test_a_used_up_quota_is_an_error_of_the_put_that_needed_it(start: Any) -> No
     with pytest.raises(SpillError, match="spill_bytes_max"):
         zmesh.get(array.remote(1, 3_000_000))
     for number, ref in enumerate(refs):
-        intact(ref, number)
+        assert_intact(ref, number)
     del refs, ref
-    intact(put(7), 7)
+    assert_intact(put(7), 7)
 
 
-def test_without_spilling_a_full_store_says_so(start: Any) -> None:
+def test_a_full_store_raises_if_spilling_is_disabled(start: Any) -> None:
     start(spill_bytes_max=0)
     with pytest.raises(StoreFullError, match="Delete refs and arrays") as caught:
         refs = [put(number) for number in range(100)]  # noqa: F841  # they fill it
@@ -182,28 +182,28 @@ def small_disk(tmp_path: pathlib.Path) -> Iterator[str]:
     subprocess.run(["umount", "--lazy", str(directory)], check=True)
 
 
-def test_a_full_disk_is_an_error_of_the_put_that_needed_it(start: Any, small_disk: str) -> None:
+def test_put_fails_when_the_spill_disk_is_full(start: Any, small_disk: str) -> None:
     start(spill_directory=small_disk)
     refs: list[Any] = []
     with pytest.raises(SpillError, match="bytes are free"):
         fill(refs)
     for number, ref in enumerate(refs):
-        intact(ref, number)
+        assert_intact(ref, number)
     del refs, ref
-    intact(put(7), 7)
+    assert_intact(put(7), 7)
 
 
 def test_a_damaged_file_loses_one_object_only(start: Any) -> None:
     directory = start(spill_compression="lz4")
     refs = [put(number) for number in range(60)]
     pid = zmesh.status()["pid"]
-    found = [one for one, path in descriptors(pid).items() if path.startswith(str(directory))]
-    with open(f"/proc/{pid}/fd/{found[0]}", "r+b") as file:
+    spill_fds = [fd for fd, path in descriptors(pid).items() if path.startswith(str(directory))]
+    with open(f"/proc/{pid}/fd/{spill_fds[0]}", "r+b") as file:
         file.write(b"\xff" * 50)
     lost = []
     for number, ref in enumerate(refs):
         try:
-            intact(ref, number)
+            assert_intact(ref, number)
         except ObjectLostError:
             lost.append(number)
     assert len(lost) == 1
@@ -212,7 +212,7 @@ def test_a_damaged_file_loses_one_object_only(start: Any) -> None:
 
 
 @pytest.mark.parametrize("setting", [{"spill_compression": "zip"}, {"spill_bytes_max": -1}, {"spill_directory": "/no"}])
-def test_a_setting_that_makes_no_sense_is_refused(start: Any, setting: Any) -> None:
+def test_an_invalid_spill_setting_is_rejected(start: Any, setting: Any) -> None:
     if os.geteuid() == 0 and "spill_directory" in setting:
         setting = {"spill_directory": "/proc/no"}
     with pytest.raises(ConfigError, match=next(iter(setting))):
@@ -227,7 +227,7 @@ def test_threads_put_and_get_at_once(start: Any) -> None:
         try:
             refs = [put(first + number) for number in range(25)]
             for number, ref in enumerate(refs):
-                intact(ref, first + number)
+                assert_intact(ref, first + number)
         except BaseException as error:
             failed.append(error)
             raise
@@ -244,7 +244,7 @@ def test_threads_put_and_get_at_once(start: Any) -> None:
 
 
 @pytest.mark.slow
-def test_objects_of_another_host_come_from_its_disk(nodes: Nodes) -> None:  # noqa: F811
+def test_objects_spilled_on_another_host_are_readable(nodes: Nodes) -> None:  # noqa: F811
     a, b = nodes.start(store_bytes=STORE_BYTES), nodes.start(store_bytes=STORE_BYTES)
     nodes.await_members(a, 2)
     zmesh.init(a.name)
@@ -252,27 +252,27 @@ def test_objects_of_another_host_come_from_its_disk(nodes: Nodes) -> None:  # no
     zmesh.wait(refs, num_returns=60, timeout=60)
     assert lifecycle.status(b.name)["store"]["spilled"] > 40 << 20
     for number, ref in enumerate(refs):
-        intact(ref, number)
+        assert_intact(ref, number)
     for number, ref in enumerate(refs):
-        intact(ref, number)
+        assert_intact(ref, number)
     assert zmesh.get(sums.options(**on(b)).remote(refs)) == [number * ITEMS for number in range(60)]
 
 
 @pytest.mark.slow
-def test_three_times_the_store_is_read_on_another_host(nodes: Nodes) -> None:  # noqa: F811
-    """What was served a moment ago took all the room, and what came next was told to be lost."""
+def test_another_host_reads_three_times_the_store_capacity(nodes: Nodes) -> None:  # noqa: F811
+    """Recently served objects must not fill the store and cause later ones to be reported as lost."""
     a, b = nodes.start(store_bytes=STORE_BYTES // 4), nodes.start(store_bytes=STORE_BYTES // 4)
     nodes.await_members(a, 2)
     zmesh.init(a.name)
     refs = [put(number, ITEMS // 2) for number in range(50)]
-    far = ends.options(**on(b))
-    assert zmesh.get([far.remote(ref) for ref in refs]) == [(number, number) for number in range(50)]
+    remote_ends = ends.options(**on(b))
+    assert zmesh.get([remote_ends.remote(ref) for ref in refs]) == [(number, number) for number in range(50)]
     assert zmesh.get([ends.remote(ref) for ref in refs]) == [(number, number) for number in range(50)]
 
 
 @zmesh.remote
 def sum_of_ends(*values: Any) -> int:
-    return sum(int(one[0]) + int(one[-1]) for one in values)
+    return sum(int(argument[0]) + int(argument[-1]) for argument in values)
 
 
 @zmesh.remote
@@ -282,29 +282,29 @@ def sum_after_a_wait(refs: list[Any]) -> int:
 
 @pytest.mark.slow
 def test_tasks_with_several_arguments_share_two_full_stores(nodes: Nodes) -> None:  # noqa: F811
-    """Those that had some of them waited for each other, and there were ever more of them."""
+    """Tasks that each hold only some of their arguments must not deadlock."""
     a, _ = (nodes.start(store_bytes=STORE_BYTES // 4, num_cpus=2) for _ in range(2))
     nodes.await_members(a, 2)
     zmesh.init(a.name)
     refs = [array.options(scheduling_strategy="SPREAD").remote(number, ITEMS // 2) for number in range(60)]
     parts = [refs[first::6] for first in range(6)]
-    want = [2 * sum(range(first, 60, 6)) for first in range(6)]
-    assert zmesh.get([sum_after_a_wait.remote(part) for part in parts]) == want
+    expected = [2 * sum(range(first, 60, 6)) for first in range(6)]
+    assert zmesh.get([sum_after_a_wait.remote(part) for part in parts]) == expected
     for _ in range(3):
         threes = [refs[number : number + 3] for number in range(0, 60, 3)]
-        want = [6 * number + 6 for number in range(0, 60, 3)]
-        assert zmesh.get([sum_of_ends.remote(*three) for three in threes]) == want
+        expected = [6 * number + 6 for number in range(0, 60, 3)]
+        assert zmesh.get([sum_of_ends.remote(*three) for three in threes]) == expected
 
 
 @pytest.mark.slow
-def test_a_guest_puts_three_times_the_store(nodes: Nodes) -> None:  # noqa: F811
+def test_a_guest_puts_more_than_the_store_capacity(nodes: Nodes) -> None:  # noqa: F811
     nodes.start(store_bytes=STORE_BYTES)
     zmesh.init(nodes.all[0].address)
     refs = [put(number) for number in range(60)]
     assert zmesh.get([ends.remote(ref) for ref in refs]) == [(number, number) for number in range(60)]
 
 
-# Deaths.
+# Process and host failures.
 
 PROGRAM = """
 import sys, numpy, zmesh
@@ -334,7 +334,7 @@ def running_program(address: str, settings: dict[str, Any]) -> Iterator[tuple[su
 
 
 @pytest.mark.parametrize("victim", ["node", "driver"])
-def test_a_kill_while_it_spills_leaves_nothing(tmp_path: pathlib.Path, victim: str) -> None:
+def test_a_kill_during_spilling_leaves_no_files(tmp_path: pathlib.Path, victim: str) -> None:
     settings = {"num_cpus": 1, "object_store_memory": STORE_BYTES, "spill_directory": str(tmp_path)}
     with running_program("local", settings) as (program, node):
         os.kill(node if victim == "node" else program.pid, signal.SIGKILL)
@@ -348,8 +348,8 @@ def total(ref: Any, number: int) -> Any:
 
 
 @pytest.mark.slow
-def test_workers_that_die_while_they_spill_cost_no_value(start: Any) -> None:
-    """Their slabs and mappings go with them; what they made is made again, or is still there."""
+def test_workers_killed_during_spilling_lose_no_value(start: Any) -> None:
+    """Their segments and mappings are released, and each result either survives or is reconstructed."""
     start(num_cpus=3)
     first = [array.options(max_retries=20).remote(number) for number in range(60)]
     second = [total.remote(ref, number) for number, ref in enumerate(first)]
@@ -361,32 +361,32 @@ def test_workers_that_die_while_they_spill_cost_no_value(start: Any) -> None:
                 os.kill(pid, signal.SIGKILL)
         zmesh.wait(second, num_returns=len(second), timeout=0.2)
         assert time.monotonic() < deadline
-    for number, (one, two) in enumerate(zip(first, second, strict=True)):
-        intact(one, number)
-        intact(two, 2 * number)
+    for number, (first_ref, second_ref) in enumerate(zip(first, second, strict=True)):
+        assert_intact(first_ref, number)
+        assert_intact(second_ref, 2 * number)
 
 
-def test_a_process_that_stands_still_holds_up_nobody(start: Any) -> None:
+def test_a_suspended_process_does_not_block_spilling(start: Any) -> None:
     start()
     refs = [put(number) for number in range(10)]
-    pid, _ = zmesh.get(look_at.remote(refs))
+    pid, _ = zmesh.get(map_objects.remote(refs))
     os.kill(pid, signal.SIGSTOP)
     try:
         refs += [put(10 + number) for number in range(50)]
         for number, ref in enumerate(refs):
-            intact(ref, number)
+            assert_intact(ref, number)
     finally:
         os.kill(pid, signal.SIGCONT)
 
 
 @zmesh.remote
-def look_at(refs: list[Any]) -> tuple[int, int]:
-    """Map them all, and go; the mappings stay for a while."""
+def map_objects(refs: list[Any]) -> tuple[int, int]:
+    """Map all the objects and return. The worker keeps the mappings for a while."""
     return os.getpid(), sum(int(zmesh.get(ref)[0]) for ref in refs)
 
 
 @pytest.mark.slow
-def test_a_host_that_dies_takes_only_its_own_objects(nodes: Nodes, tmp_path: pathlib.Path) -> None:  # noqa: F811
+def test_a_host_failure_loses_only_that_hosts_objects(nodes: Nodes, tmp_path: pathlib.Path) -> None:  # noqa: F811
     directory = tmp_path / "spill"
     directory.mkdir()
     settings = {"store_bytes": STORE_BYTES, "spill_directory": str(directory)}
@@ -396,25 +396,25 @@ def test_a_host_that_dies_takes_only_its_own_objects(nodes: Nodes, tmp_path: pat
     theirs = [array.options(**on(b)).remote(number) for number in range(50)]
     ours = [put(number) for number in range(50)]
     zmesh.wait(theirs, num_returns=50, timeout=60)
-    intact(theirs[0], 0)
+    assert_intact(theirs[0], 0)
     os.kill(b.pid, signal.SIGKILL)
     with pytest.raises(ObjectLostError):
         zmesh.get(theirs[1:], timeout=60)
     for number, ref in enumerate(ours):
-        intact(ref, number)
+        assert_intact(ref, number)
     assert os.listdir(directory) == []
 
 
 @pytest.mark.slow
-def test_what_a_dead_driver_put_goes_from_memory_and_disk(nodes: Nodes) -> None:  # noqa: F811
+def test_objects_of_a_dead_driver_are_freed_from_memory_and_disk(nodes: Nodes) -> None:  # noqa: F811
     node = nodes.start(store_bytes=STORE_BYTES)
     with running_program(node.name, {}):
-        pass  # and kill it
+        pass  # leaving the block kills it
     until(lambda: lifecycle.status(node.name)["store"]["spilled"] == 0)
     until(lambda: lifecycle.status(node.name)["store"]["used"] == 0)
     zmesh.init(node.name)
     refs = [put(number) for number in range(60)]
-    intact(refs[0], 0)
+    assert_intact(refs[0], 0)
 
 
 def test_a_value_that_nearly_fills_the_store_fits():
@@ -430,5 +430,5 @@ def test_two_hosts_read_each_others_spilled_objects_at_once(nodes):  # noqa: F81
     nodes.await_members(hosts[0], 2)
     zmesh.init(hosts[0].name)
     refs = [array.options(**on(hosts[number % 2])).remote(number) for number in range(80)]
-    firsts = zmesh.remote(lambda *arrays: [one[0] for one in arrays])
+    firsts = zmesh.remote(lambda *arrays: [argument[0] for argument in arrays])
     assert zmesh.get([firsts.options(**on(host)).remote(*refs) for host in hosts], timeout=120) == [list(range(80))] * 2

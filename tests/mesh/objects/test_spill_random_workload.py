@@ -1,4 +1,4 @@
-"""Programs that put, make, combine, pass on, read and drop objects at random, in more room than the store has."""
+"""Random workloads that put, create, combine, forward, read and drop more objects than the store holds."""
 
 import pathlib
 import random
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 STORE_BYTES = 48 << 20
 SIZES = (9_000, 50_000, 250_000, 600_000)  # items of 8 bytes
 SECONDS = 6.0
-Live = list[tuple[Any, int]]  # (ref, what each of its items is)
+Live = list[tuple[Any, int]]  # (ref, the expected value of every element)
 
 
 @zmesh.remote(scheduling_strategy="SPREAD")
@@ -26,17 +26,17 @@ def make(value: int, items: int) -> Any:
 
 
 @zmesh.remote(scheduling_strategy="SPREAD")
-def combine(one: Any, other: Any) -> Any:
-    assert (one == one[0]).all()
-    assert (other == other[0]).all()
-    return numpy.full(min(len(one), len(other)), one[0] + other[0])
+def combine(left: Any, right: Any) -> Any:
+    assert (left == left[0]).all()
+    assert (right == right[0]).all()
+    return numpy.full(min(len(left), len(right)), left[0] + right[0])
 
 
 @zmesh.remote(scheduling_strategy="SPREAD")
 def pass_on(refs: list[Any]) -> Any:
     values = [zmesh.get(ref) for ref in refs]
-    assert all((one == one[0]).all() for one in values)
-    return zmesh.put(numpy.full(100_000, sum(int(one[0]) for one in values)))
+    assert all((array == array[0]).all() for array in values)
+    return zmesh.put(numpy.full(100_000, sum(int(array[0]) for array in values)))
 
 
 def step(rng: random.Random, live: Live) -> None:
@@ -46,8 +46,8 @@ def step(rng: random.Random, live: Live) -> None:
     elif choice < 0.55 or len(live) < 4:
         live.append((make.remote(value, items), value))
     elif choice < 0.7:
-        one, other = rng.sample(live, 2)
-        live.append((combine.remote(one[0], other[0]), one[1] + other[1]))
+        left, right = rng.sample(live, 2)
+        live.append((combine.remote(left[0], right[0]), left[1] + right[1]))
     elif choice < 0.76:
         some = rng.sample(live, 3)
         live.append((zmesh.get(pass_on.remote([ref for ref, _ in some])), sum(value for _, value in some)))
@@ -75,7 +75,7 @@ def work(rng: random.Random, failed: list[BaseException]) -> None:
 
 
 @pytest.mark.parametrize("where", ["one host", "two hosts", "a guest"])
-def test_every_value_is_what_it_was(nodes: Nodes, tmp_path: pathlib.Path, where: str) -> None:  # noqa: F811
+def test_every_value_survives_a_random_workload(nodes: Nodes, tmp_path: pathlib.Path, where: str) -> None:  # noqa: F811
     for _ in range(1 if where == "one host" else 2):
         nodes.start(store_bytes=STORE_BYTES, num_cpus=2, spill_directory=str(tmp_path))
     if where != "one host":

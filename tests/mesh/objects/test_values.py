@@ -1,4 +1,4 @@
-"""What comes back belongs to whoever got it: it may be changed, and nobody else sees that."""
+"""Fetched values are writable, and changes are private to the reader."""
 
 import os
 from collections.abc import Iterator
@@ -27,9 +27,9 @@ def add(value: Any) -> Any:
 
 @zmesh.remote
 def make(size: int, frozen: bool = False) -> Any:
-    made = np.zeros(size)
-    made.flags.writeable = not frozen
-    return made
+    array = np.zeros(size)
+    array.flags.writeable = not frozen
+    return array
 
 
 @zmesh.remote
@@ -56,7 +56,7 @@ def changed(array: Any) -> bool:
 
 
 @pytest.mark.parametrize("size", [SMALL, LARGE])
-def test_all_that_comes_back_may_be_changed(mesh: Any, size: int) -> None:
+def test_every_fetched_array_is_writable(mesh: Any, size: int) -> None:
     put = zmesh.put({"deep": [np.zeros(size)]})
     assert changed(zmesh.get(put)["deep"][0])
     assert changed(zmesh.get(make.remote(size)))
@@ -71,7 +71,7 @@ def test_all_that_comes_back_may_be_changed(mesh: Any, size: int) -> None:
 
 
 @pytest.mark.parametrize("size", [SMALL, LARGE])
-def test_nobody_sees_what_another_changed(mesh: Any, size: int) -> None:
+def test_changes_are_invisible_to_other_readers(mesh: Any, size: int) -> None:
     ref = zmesh.put(np.zeros(size))
     mine, other = zmesh.get([ref, ref])
     third = zmesh.get(ref)
@@ -87,16 +87,16 @@ def test_nobody_sees_what_another_changed(mesh: Any, size: int) -> None:
 
 
 @pytest.mark.parametrize("size", [SMALL, LARGE])
-def test_an_actor_may_change_what_it_was_given(mesh: Any, size: int) -> None:
+def test_an_actor_may_mutate_its_arguments(mesh: Any, size: int) -> None:
     state, step = zmesh.put(np.zeros(size)), zmesh.put(np.ones(size))
-    for given in (state, np.zeros(size)):
-        counter = Counter.remote(given)
+    for original in (state, np.zeros(size)):
+        counter = Counter.remote(original)
         assert [zmesh.get(counter.add.remote(step))[-1] for _ in range(3)] == [1, 2, 3]
     assert (zmesh.get(state).sum(), zmesh.get(step).sum()) == (0, size)
 
 
-def test_a_forked_child_reads_what_its_parent_let_go_of(mesh: Any) -> None:
-    """As workers of multiprocessing do, e.g. those of a DataLoader."""
+def test_a_forked_child_reads_arrays_that_its_parent_has_released(mesh: Any) -> None:
+    """multiprocessing workers, such as those of a DataLoader, rely on this."""
     arrays = [zmesh.get(make.remote(LARGE)), zmesh.get(zmesh.put(np.zeros(LARGE)))]
     reader, writer = os.pipe()
     child = os.fork()
@@ -113,7 +113,7 @@ def test_a_forked_child_reads_what_its_parent_let_go_of(mesh: Any) -> None:
     os.close(writer)
 
 
-# Libraries that change their values in place. CI installs them (`.[libraries]`), but for torch, which is large.
+# Libraries that mutate their values in place. CI installs them (`.[libraries]`), except torch, which is large.
 
 
 @zmesh.remote
@@ -123,22 +123,22 @@ def call(function: Any, *args: Any) -> Any:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rows", [SMALL, LARGE])
-def test_tables_of_pandas(mesh: Any, rows: int) -> None:
+def test_pandas_frames_are_writable(mesh: Any, rows: int) -> None:
     pandas = pytest.importorskip("pandas")
-    given = pandas.DataFrame({"a": np.arange(rows), "b": np.ones(rows), "c": ["x"] * rows})
-    frame = zmesh.get(call.remote(pandas.DataFrame.copy, zmesh.put(given)))
+    original = pandas.DataFrame({"a": np.arange(rows), "b": np.ones(rows), "c": ["x"] * rows})
+    frame = zmesh.get(call.remote(pandas.DataFrame.copy, zmesh.put(original)))
     frame.loc[0, "a"] = 5
     frame["b"] *= 2
     frame.iloc[0, 2] = "y"
     assert (frame["b"].sum(), frame["a"].iloc[0], frame["c"].iloc[0]) == (2 * rows, 5, "y")
-    column = zmesh.get(call.remote(pandas.Series.to_numpy, given["a"]))
+    column = zmesh.get(call.remote(pandas.Series.to_numpy, original["a"]))
     column += 1
-    assert column.sum() == given["a"].sum() + rows
+    assert column.sum() == original["a"].sum() + rows
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("side", [SMALL, 1000])
-def test_sparse_matrices_of_scipy(mesh: Any, side: int) -> None:
+def test_scipy_sparse_matrices_are_writable(mesh: Any, side: int) -> None:
     sparse = pytest.importorskip("scipy.sparse")
     matrix = zmesh.get(call.remote(sparse.random, side, side, 0.1, "csr"))
     count = matrix.nnz
@@ -150,7 +150,7 @@ def test_sparse_matrices_of_scipy(mesh: Any, side: int) -> None:
 
 
 @pytest.mark.slow
-def test_figures_of_matplotlib(mesh: Any, tmp_path: Any) -> None:
+def test_matplotlib_figures_can_be_saved(mesh: Any, tmp_path: Any) -> None:
     figures = pytest.importorskip("matplotlib.figure")
 
     def draw(size: int) -> Any:
@@ -164,7 +164,7 @@ def test_figures_of_matplotlib(mesh: Any, tmp_path: Any) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [SMALL, LARGE])
-def test_tensors_of_torch(mesh: Any, size: int) -> None:
+def test_torch_tensors_are_writable(mesh: Any, size: int) -> None:
     torch = pytest.importorskip("torch")
     tensor = torch.from_numpy(zmesh.get(make.remote(size, frozen=True)))  # it warns of read-only arrays
     tensor += 1

@@ -66,11 +66,11 @@ def imports(name: str) -> tuple[Any, str, int]:
 
 
 def unpacked(cache: pathlib.Path, kind: str = "files") -> list[str]:
-    found = sorted(os.listdir(cache)) if cache.exists() else []
-    return [name for name in found if name.startswith(kind) and "." not in name]
+    names = sorted(os.listdir(cache)) if cache.exists() else []
+    return [name for name in names if name.startswith(kind) and "." not in name]
 
 
-def test_variables_of_a_task_are_laid_over_those_of_the_program(start: Callable[..., None]) -> None:
+def test_task_env_vars_are_merged_over_the_jobs(start: Callable[..., None]) -> None:
     start(runtime_env={"env_vars": {"A": "job", "B": "job"}})
     own = variables.options(runtime_env={"env_vars": {"B": "task", "C": "task"}})
     assert zmesh.get(variables.remote("A", "B", "C")) == ["job", "job", None]
@@ -80,7 +80,7 @@ def test_variables_of_a_task_are_laid_over_those_of_the_program(start: Callable[
 
 
 @pytest.mark.slow
-def test_a_task_without_an_environment_finds_nothing_of_one(start: Callable[..., None]) -> None:
+def test_a_runtime_env_does_not_leak_into_other_tasks(start: Callable[..., None]) -> None:
     start()
     own = variables.options(runtime_env={"env_vars": {"OF_ENV": "1", "OMP_NUM_THREADS": "5"}})
     for _ in range(3):
@@ -92,7 +92,7 @@ def test_a_task_without_an_environment_finds_nothing_of_one(start: Callable[...,
     assert zmesh.get(who.remote())[0] != first
 
 
-def test_tasks_that_tasks_submit_inherit(start: Callable[..., None], tree: pathlib.Path) -> None:
+def test_child_tasks_inherit_the_runtime_env(start: Callable[..., None], tree: pathlib.Path) -> None:
     @zmesh.remote
     def parent() -> Any:
         more = variables.options(runtime_env={"env_vars": {"B": "child"}})
@@ -105,7 +105,7 @@ def test_tasks_that_tasks_submit_inherit(start: Callable[..., None], tree: pathl
     assert (text, value) == ("some data", 7)
 
 
-def test_a_working_dir_is_where_tasks_are_and_travels_by_content(
+def test_working_dir_becomes_the_cwd_and_is_cached_by_content(
     start: Callable[..., None], tree: pathlib.Path, cache: pathlib.Path
 ) -> None:
     start()
@@ -116,30 +116,30 @@ def test_a_working_dir_is_where_tasks_are_and_travels_by_content(
     again = reads.options(runtime_env={"working_dir": tree})
     assert zmesh.get(again.remote("data.txt")) == results[0]
     (tree / "data.txt").write_text("other data")
-    assert zmesh.get(task.remote("data.txt")) == results[0]  # what was captured first counts, as for functions
+    assert zmesh.get(task.remote("data.txt")) == results[0]  # the first snapshot applies, as for functions
     changed = reads.options(runtime_env={"working_dir": tree})
     assert zmesh.get(changed.remote("data.txt"))[0] == "other data"
     assert len(unpacked(cache)) == 2
 
 
-def test_modules_travel_as_directories_files_and_modules(
+def test_py_modules_accepts_directories_files_and_modules(
     start: Callable[..., None], tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    places = {
+    paths = {
         "pack_of_env": "pack_of_env/__init__.py",
         "file_of_env": "file_of_env.py",
         "live_of_env": "live_of_env.py",
     }
-    for name, place in places.items():
-        (tmp_path / place).parent.mkdir(exist_ok=True)
-        (tmp_path / place).write_text(f"VALUE = {name!r}\n")
+    for name, path in paths.items():
+        (tmp_path / path).parent.mkdir(exist_ok=True)
+        (tmp_path / path).write_text(f"VALUE = {name!r}\n")
     start()
     monkeypatch.syspath_prepend(str(tmp_path))
     live = __import__("live_of_env")
-    sys.path.remove(str(tmp_path))  # workers take over what is in it
-    given = {"py_modules": [str(tmp_path / "pack_of_env"), tmp_path / "file_of_env.py", live]}
-    task = imports.options(runtime_env=given)
-    for name in places:
+    sys.path.remove(str(tmp_path))  # workers inherit sys.path
+    runtime_env = {"py_modules": [str(tmp_path / "pack_of_env"), tmp_path / "file_of_env.py", live]}
+    task = imports.options(runtime_env=runtime_env)
+    for name in paths:
         value, file, _ = zmesh.get(task.remote(name))
         assert value == name
         assert "/cache/files-" in file
@@ -147,8 +147,8 @@ def test_modules_travel_as_directories_files_and_modules(
         zmesh.get(imports.remote("pack_of_env"))
 
 
-def test_a_remote_function_takes_its_files_along(start: Callable[..., None], tree: pathlib.Path) -> None:
-    """What another task submits later does not look for the directory again: it may run elsewhere."""
+def test_a_serialized_remote_function_carries_its_working_dir(start: Callable[..., None], tree: pathlib.Path) -> None:
+    """A task that submits the function must not read the directory again, since it may run on another host."""
     start()
     own = reads.options(runtime_env={"working_dir": str(tree)})
 
@@ -161,7 +161,7 @@ def test_a_remote_function_takes_its_files_along(start: Callable[..., None], tre
     assert zmesh.get(submits.remote([own]))[0] == "some data"
 
 
-def test_what_tasks_share_they_cannot_change(start: Callable[..., None], tree: pathlib.Path) -> None:
+def test_shared_working_dir_files_are_read_only(start: Callable[..., None], tree: pathlib.Path) -> None:
     @zmesh.remote
     def writes() -> int:
         pathlib.Path("new.txt").write_text("may be")
@@ -172,7 +172,7 @@ def test_what_tasks_share_they_cannot_change(start: Callable[..., None], tree: p
 
 
 @pytest.mark.slow
-def test_pip_installs_once_whoever_asks(
+def test_pip_installs_once_for_concurrent_tasks(
     start: Callable[..., None], tmp_path: pathlib.Path, cache: pathlib.Path
 ) -> None:
     built = wheel(tmp_path, "tiny_of_env")
@@ -188,7 +188,7 @@ def test_pip_installs_once_whoever_asks(
 
 
 @pytest.mark.slow
-def test_a_failed_installation_fails_the_tasks_that_need_it_with_pips_text(
+def test_a_failed_installation_fails_its_tasks_with_pips_output(
     start: Callable[..., None], tmp_path: pathlib.Path, cache: pathlib.Path
 ) -> None:
     (tmp_path / "broken-1.0-py3-none-any.whl").write_text("no zip")
@@ -202,7 +202,7 @@ def test_a_failed_installation_fails_the_tasks_that_need_it_with_pips_text(
     assert zmesh.get(who.remote())[1] == {}
 
 
-def test_what_makes_no_sense_is_refused_before_anything_starts(cache: pathlib.Path) -> None:
+def test_an_invalid_runtime_env_is_rejected_before_anything_starts(cache: pathlib.Path) -> None:
     with pytest.raises(ValueError, match="valid keys are: env_vars, working_dir, py_modules, pip"):
         zmesh.init("local", runtime_env={"envvars": {}})
     assert not zmesh.is_initialized()
@@ -220,7 +220,7 @@ def test_an_init_that_cannot_pack_leaves_nothing_running(
 
 
 def slow_fetch(cache: pathlib.Path, tree: pathlib.Path) -> Any:
-    """Hold the lock of a package, so that workers which need it wait; returns its descriptor."""
+    """Lock a package so that workers which need it block. Return the lock's descriptor."""
     import fcntl
 
     from zmesh._options import archives
@@ -236,7 +236,7 @@ def executing() -> list[int]:
     return [worker["pid"] for worker in zmesh.status()["workers"] if worker["executing"]]
 
 
-def test_a_worker_killed_while_it_sets_up_costs_nothing(
+def test_a_task_survives_a_worker_killed_during_setup(
     start: Callable[..., None], tree: pathlib.Path, cache: pathlib.Path
 ) -> None:
     fd = slow_fetch(cache, tree)
@@ -272,13 +272,13 @@ def test_two_hosts_get_a_package_once_each(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     (tree / "large.bin").write_bytes(os.urandom(3 << 20))
-    made = []
+    hosts = []
     for name in ("one", "two"):
         monkeypatch.setenv("ZMESH_CACHE_DIR", str(tmp_path / name))
-        made.append(nodes.start(num_cpus=2))
-    nodes.await_members(made[0], 2)
-    zmesh.init(made[0].name, runtime_env={"working_dir": str(tree)})
-    for node, name in zip(made, ("one", "two"), strict=True):
+        hosts.append(nodes.start(num_cpus=2))
+    nodes.await_members(hosts[0], 2)
+    zmesh.init(hosts[0].name, runtime_env={"working_dir": str(tree)})
+    for node, name in zip(hosts, ("one", "two"), strict=True):
         refs = [reads.options(**on(node)).remote("data.txt") for _ in range(4)]
         (directory,) = unpacked(tmp_path / name, "work") if zmesh.get(refs, timeout=60) else ()
         assert zmesh.get(refs) == [("some data", str(tmp_path / name / directory), 7)] * 4
@@ -286,38 +286,38 @@ def test_two_hosts_get_a_package_once_each(
 
 
 @pytest.mark.slow
-def test_a_guest_takes_its_packages_to_another_node(
+def test_packages_of_a_guest_survive_failover(
     nodes: Nodes,  # noqa: F811
     tree: pathlib.Path,
     tmp_path: pathlib.Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     (tree / "large.bin").write_bytes(os.urandom(1 << 20))
-    made = []
+    hosts = []
     for name in ("one", "two"):
         monkeypatch.setenv("ZMESH_CACHE_DIR", str(tmp_path / name))
-        made.append(nodes.start())
-    nodes.await_members(made[0], 2)
-    zmesh.init(made[0].address, runtime_env={"working_dir": tree})
+        hosts.append(nodes.start())
+    nodes.await_members(hosts[0], 2)
+    zmesh.init(hosts[0].address, runtime_env={"working_dir": tree})
 
     @zmesh.remote
     def works(seconds: float) -> int:
         time.sleep(seconds)
         return os.path.getsize("large.bin")
 
-    here = {"scheduling_strategy": NodeAffinitySchedulingStrategy(made[0].id, soft=True)}
+    here = {"scheduling_strategy": NodeAffinitySchedulingStrategy(hosts[0].id, soft=True)}
     assert zmesh.get(works.options(**here).remote(0)) == 1 << 20
     assert unpacked(tmp_path / "two") == []
     refs = [works.options(**here).remote(0.2) for _ in range(10)]
     zmesh.get(refs[0])
-    os.kill(made[0].pid, signal.SIGKILL)
+    os.kill(hosts[0].pid, signal.SIGKILL)
     assert zmesh.get(refs, timeout=60) == [1 << 20] * 10
     assert zmesh.get(works.remote(0), timeout=60) == 1 << 20
     assert len(unpacked(tmp_path / "two")) == 1
 
 
 @pytest.mark.slow
-def test_a_program_elsewhere_that_is_killed_leaves_only_the_cache(
+def test_a_killed_driver_leaves_only_the_cache(
     nodes: Nodes,  # noqa: F811
     tree: pathlib.Path,
     tmp_path: pathlib.Path,
@@ -347,7 +347,7 @@ import time; time.sleep(60)
     assert len(unpacked(cache)) == 1
 
 
-def test_a_local_session_takes_it_on_inline_and_off_again(
+def test_local_mode_applies_and_restores_the_runtime_env(
     tree: pathlib.Path, tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("KEPT", "before")

@@ -49,7 +49,7 @@ def hashed():
     return hash("key")
 
 
-def test_the_hash_seed_holds_for_tasks_actors_and_their_tasks_only(mesh, seeded):
+def test_the_hash_seed_applies_only_to_the_task_or_actor_and_its_children(mesh, seeded):
     plain = zmesh.get(call.remote(hashed))
     assert in_task(hashed, SEED) == seeded != plain
     assert in_task(lambda: zmesh.get(call.remote(hashed)), SEED) == seeded
@@ -57,7 +57,7 @@ def test_the_hash_seed_holds_for_tasks_actors_and_their_tasks_only(mesh, seeded)
     assert zmesh.get(call.remote(hashed)) == plain
 
 
-def test_the_variables_of_init_hold_on_other_hosts(nodes, seeded):  # noqa: F811
+def test_env_vars_of_init_apply_on_other_hosts(nodes, seeded):  # noqa: F811
     for _ in range(2):
         nodes.start()
     nodes.await_members(nodes.all[0], 2)
@@ -98,13 +98,13 @@ def test_the_dynamic_linker_sees_its_variables(mesh, tmp_path):
     assert copy in in_task(mapped, {"LD_PRELOAD": copy})
 
 
-def test_the_crash_of_such_a_worker_is_charged_to_its_task(mesh):
+def test_a_crash_of_a_worker_with_start_variables_counts_against_its_task(mesh):
     with pytest.raises(WorkerDiedError) as caught:
         in_task(lambda: os._exit(3), SEED, max_retries=1)
     assert (caught.value.exit_code, caught.value.attempts) == (3, 2)
 
 
-def test_variables_with_which_python_does_not_start_are_an_error(mesh):
+def test_variables_that_prevent_python_from_starting_raise(mesh):
     with pytest.raises(RuntimeEnvError, match="PYTHONHASHSEED must be"):
         in_task(hashed, {"PYTHONHASHSEED": "many"})
     with pytest.raises(ConfigError, match="PYTHONPATH must total at most"):

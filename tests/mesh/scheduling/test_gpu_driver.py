@@ -1,4 +1,4 @@
-"""Tasks, actors and training ranks see the GPUs that they have booked, through a driver that reads its list once."""
+"""Tasks, actors and training ranks see their assigned GPUs, with a GPU driver that reads the device list only once."""
 
 import os
 import pathlib
@@ -41,7 +41,7 @@ def look():
     return devices(), zmesh.get_runtime_context().get_accelerator_ids()["GPU"], os.getpid()
 
 
-def test_each_task_sees_what_it_booked_whatever_ran_before(names):
+def test_each_task_sees_its_assigned_gpus_whatever_ran_before(names):
     assert zmesh.cluster_resources()["GPU"] == 2
     for count in (0, 1, 2, 0, 2, 1):
         for seen, booked, _ in zmesh.get([zmesh.remote(num_gpus=count)(look).remote() for _ in range(4)]):
@@ -60,7 +60,9 @@ def test_actors_see_one_gpu_each_and_idle_workers_release_theirs(names):
             return look()
 
     models = [Model.remote() for _ in names]
-    assert sorted(seen for seen, *_ in zmesh.get([model.look.remote() for model in models])) == [[one] for one in names]
+    assert sorted(seen for seen, *_ in zmesh.get([model.look.remote() for model in models])) == [
+        [name] for name in names
+    ]
     until(lambda: not pathlib.Path(f"/proc/{pid}").exists())
     for model in models:
         zmesh.kill(model)
@@ -71,7 +73,7 @@ def variables():
 
 
 @pytest.mark.parametrize("count", [0, 2])
-def test_a_task_that_changes_the_variables_affects_neither_its_booking_nor_later_tasks(names, count):
+def test_changing_visible_devices_affects_neither_gpu_ids_nor_later_tasks(names, count):
     @zmesh.remote(num_cpus=2, num_gpus=count)
     def script(change):
         before = variables()
@@ -86,7 +88,7 @@ def test_a_task_that_changes_the_variables_affects_neither_its_booking_nor_later
     assert later == [first] * 3
 
 
-def test_a_runtime_environment_does_not_override_the_booking(names, capfd):
+def test_a_runtime_env_does_not_override_the_gpu_assignment(names, capfd):
     everything = {"env_vars": dict.fromkeys(["CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES"], ",".join(names))}
 
     @zmesh.remote(num_gpus=1, runtime_env=everything)
@@ -118,12 +120,12 @@ def ranks(trainer, loaded=None):
 
     class Collect(train.UserCallback):
         def after_report(self, run_context, metrics, checkpoint):
-            found.extend((one["seen"], one["own"]) for one in metrics)
+            reports.extend((report["seen"], report["own"]) for report in metrics)
 
-    found = []
+    reports = []
     scaling = train.ScalingConfig(num_workers=2, use_gpu=True)
     trainer(lambda: function(), scaling_config=scaling, run_config=train.RunConfig(callbacks=[Collect()])).fit()
-    return found
+    return reports
 
 
 class WithoutTorch(TorchTrainer):

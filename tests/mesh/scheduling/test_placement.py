@@ -36,7 +36,7 @@ from zmesh.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 @pytest.fixture
 def private() -> Iterator[None]:
-    """A node with three CPUs and two GPUs that do not exist."""
+    """A private node with three CPUs and two fake GPUs."""
     zmesh.init("local", num_cpus=3, num_gpus=2, resources={"disk": 4})
     yield
     zmesh.shutdown()
@@ -62,7 +62,7 @@ def who(seconds: float = 0.0) -> tuple[str, str | None, dict[str, float], list[i
 
 @zmesh.remote
 def parent() -> list[str | None]:
-    """Return the groups of this task, of a child, of a grandchild, and of a child that wants none."""
+    """Return the group IDs of this task, a child, a grandchild, and a child that opts out."""
     free = who.options(num_cpus=0.1, **inside(None))
     child, alone = zmesh.get([family.options(num_cpus=0.1).remote(), free.remote()])
     current = get_current_placement_group()
@@ -83,8 +83,8 @@ def test_a_group_is_reserved_used_and_removed(private: None) -> None:
     assert zmesh.available_resources()["CPU"] == 1
     assert zmesh.cluster_resources()["CPU"] == 3
     assert 0 < zmesh.available_resources()["object_store_memory"] <= zmesh.cluster_resources()["object_store_memory"]
-    found = zmesh.get(who.options(resources={"disk": 1}, **inside(group, 1)).remote(), timeout=60)
-    assert found[1:3] == (group.id.hex(), {"CPU": 1.0, "disk": 1.0})
+    result = zmesh.get(who.options(resources={"disk": 1}, **inside(group, 1)).remote(), timeout=60)
+    assert result[1:3] == (group.id.hex(), {"CPU": 1.0, "disk": 1.0})
     assert zmesh.get(who.remote(), timeout=60)[1] is None, "a task beside it"
     assert get_placement_group("mine") == group
     assert placement_group_table(group)["state"] == "CREATED"
@@ -96,7 +96,7 @@ def test_a_group_is_reserved_used_and_removed(private: None) -> None:
     until(lambda: zmesh.available_resources()["CPU"] >= 2)  # a worker may be parked outside of it
 
 
-def test_as_many_tasks_run_at_once_as_a_bundle_holds(private: None, tmp_path: pathlib.Path) -> None:
+def test_bundle_resources_limit_task_concurrency(private: None, tmp_path: pathlib.Path) -> None:
     log = tmp_path / "log"
 
     @zmesh.remote
@@ -104,7 +104,7 @@ def test_as_many_tasks_run_at_once_as_a_bundle_holds(private: None, tmp_path: pa
         with log.open("a") as file:
             file.write("+")
         until(lambda: log.read_text().count("+") >= 2)
-        time.sleep(0.05)  # a third could begin
+        time.sleep(0.05)  # time for a third task to start, if it could
         with log.open("a") as file:
             file.write("-")
 
@@ -117,26 +117,26 @@ def test_tasks_get_the_gpus_of_their_bundle(private: None) -> None:
     group = placement_group([{"GPU": 1, "CPU": 1}, {"GPU": 0.5}])
     first = who.options(num_gpus=1, num_cpus=0, **inside(group, 0))
     second = who.options(num_gpus=0.5, num_cpus=0, **inside(group, 1))
-    ids = [found[3] for found in zmesh.get([first.remote(), second.remote(), first.remote()], timeout=60)]
+    ids = [result[3] for result in zmesh.get([first.remote(), second.remote(), first.remote()], timeout=60)]
     assert ids[0] == ids[2]
     assert sorted(ids[0] + ids[1]) == [0, 1]
 
 
 def test_a_group_passes_through_tasks_and_its_readiness_is_a_ref(private: None) -> None:
     @zmesh.remote
-    def made() -> PlacementGroup:
+    def create() -> PlacementGroup:
         return placement_group([{"CPU": 1}], name="within")
 
     @zmesh.remote
-    def told(group: PlacementGroup, given: PlacementGroup, nested: list[Any]) -> bool:
-        return group.wait(60) and zmesh.get(nested[0]) == given == group
+    def check(group: PlacementGroup, resolved: PlacementGroup, nested: list[Any]) -> bool:
+        return group.wait(60) and zmesh.get(nested[0]) == resolved == group
 
-    group = zmesh.get(made.remote(), timeout=60)
-    assert zmesh.get(told.remote(group, group.ready(), [group.ready()]), timeout=60)
+    group = zmesh.get(create.remote(), timeout=60)
+    assert zmesh.get(check.remote(group, group.ready(), [group.ready()]), timeout=60)
     assert get_placement_group("within") == group, "it belongs to the program, not to the task"
 
 
-def test_children_of_a_task_are_in_its_group_if_that_captures_them(private: None) -> None:
+def test_child_tasks_inherit_the_group_with_capture_child_tasks(private: None) -> None:
     group = placement_group([{"CPU": 1}])
     me = group.id.hex()
     captured = inside(group, 0, placement_group_capture_child_tasks=True)
@@ -156,7 +156,7 @@ def test_a_child_that_fits_into_no_bundle_is_refused(private: None) -> None:
         zmesh.get(large.options(**captured).remote(), timeout=60)
 
 
-def test_removal_kills_what_runs_and_fails_what_waits(private: None) -> None:
+def test_removal_kills_running_tasks_and_fails_pending_ones(private: None) -> None:
     group = placement_group([{"CPU": 1}])
     running, waiting = [who.options(**inside(group, 0)).remote(60) for _ in range(2)]
     beside = who.remote(1.0)
@@ -174,7 +174,7 @@ def test_removal_kills_what_runs_and_fails_what_waits(private: None) -> None:
 
 
 @pytest.mark.slow
-def test_what_can_never_be_placed_says_so_and_what_can_waits(private: None) -> None:
+def test_an_infeasible_group_fails_and_a_feasible_one_waits(private: None) -> None:
     begun = time.monotonic()
     never = placement_group([{"CPU": 1}, {"CPU": 4}])
     with pytest.raises(PlacementGroupUnschedulableError, match="bundle 1 needs CPU 4, and no node"):
@@ -231,13 +231,13 @@ def test_a_worker_that_dies_in_its_bundle_is_replaced_there(private: None, tmp_p
         ([{"CPU": 1}], {"lifetime": 7}, "lifetime must be None or .detached."),
     ],
 )
-def test_a_group_that_makes_no_sense_is_refused(bundles: Any, more: dict[str, Any], text: str) -> None:
+def test_invalid_group_arguments_are_rejected(bundles: Any, more: dict[str, Any], text: str) -> None:
     with pytest.raises(ValueError, match=text):
         placement_group(bundles, **more)
     assert not zmesh.is_initialized(), "before anything was started"
 
 
-def test_options_that_make_no_sense_in_a_group_are_refused() -> None:
+def test_invalid_task_options_for_a_group_are_rejected() -> None:
     group = PlacementGroup(b"g" * 16, [{"CPU": 1}, {"disk": 2}])
     for index in (2, -2, "0", True):
         with pytest.raises(ValueError, match="between 0 and 1, or -1"):
@@ -285,57 +285,57 @@ def test_local_mode_has_groups_too() -> None:
 # Three nodes.
 
 
-def spread_over(made: list[lifecycle.RunningNode], group: PlacementGroup) -> list[str]:
+def spread_over(hosts: list[lifecycle.RunningNode], group: PlacementGroup) -> list[str]:
     assert group.wait(60), placement_group_table(group)
     assert placement_group_table(group)["state"] == "CREATED"
     return list(placement_group_table(group)["bundles_to_node_id"].values())
 
 
 @pytest.mark.slow
-def test_bundles_lie_where_the_strategy_wants_them_and_tasks_with_them(nodes: Nodes) -> None:  # noqa: F811
-    made = [nodes.start(num_cpus=2, labels={"zone": str(index)}) for index in range(3)]
-    for node in made:
+def test_bundles_and_their_tasks_are_placed_by_the_strategy(nodes: Nodes) -> None:  # noqa: F811
+    hosts = [nodes.start(num_cpus=2, labels={"zone": str(index)}) for index in range(3)]
+    for node in hosts:
         nodes.await_members(node, 3)
-    zmesh.init(made[0].name)
-    told = {node["NodeID"]: node for node in zmesh.nodes()}
-    assert {node["Labels"]["zone"] for node in told.values()} == {"0", "1", "2"}
-    assert all(node["Alive"] and node["Resources"]["CPU"] == 2 for node in told.values())
-    assert all(node["NodeManagerAddress"] == "127.0.0.1" and node["NodeManagerPort"] for node in told.values())
+    zmesh.init(hosts[0].name)
+    node_table = {node["NodeID"]: node for node in zmesh.nodes()}
+    assert {node["Labels"]["zone"] for node in node_table.values()} == {"0", "1", "2"}
+    assert all(node["Alive"] and node["Resources"]["CPU"] == 2 for node in node_table.values())
+    assert all(node["NodeManagerAddress"] == "127.0.0.1" and node["NodeManagerPort"] for node in node_table.values())
     assert zmesh.cluster_resources()["CPU"] == 6
     until(lambda: zmesh.available_resources()["CPU"] == 6)
     apart = placement_group([{"CPU": 1}] * 3, strategy="STRICT_SPREAD", name="apart")
-    places = spread_over(made, apart)
-    assert sorted(places) == sorted(node.id for node in made)
-    found: set[tuple[str, str | None]] = set()
+    bundle_nodes = spread_over(hosts, apart)
+    assert sorted(bundle_nodes) == sorted(node.id for node in hosts)
+    seen: set[tuple[str, str | None]] = set()
 
     def have_all_worked() -> bool:
         tasks = [who.options(num_cpus=0.5, **inside(apart)).remote(0.1) for _ in range(12)]
-        found.update(told[:2] for told in zmesh.get(tasks, timeout=60))
-        return len(found) == 3
+        seen.update(result[:2] for result in zmesh.get(tasks, timeout=60))
+        return len(seen) == 3
 
     until(have_all_worked)
-    assert found == {(place, apart.id.hex()) for place in places}
+    assert seen == {(node_id, apart.id.hex()) for node_id in bundle_nodes}
     tasks = [who.options(**inside(apart, index)).remote() for index in range(3)]
-    assert [found[0] for found in zmesh.get(tasks, timeout=60)] == places
+    assert [node_id for node_id, *_ in zmesh.get(tasks, timeout=60)] == bundle_nodes
     together = placement_group([{"CPU": 0.5}] * 2, strategy="STRICT_PACK")
-    assert len(set(spread_over(made, together))) == 1
+    assert len(set(spread_over(hosts, together))) == 1
     packed = placement_group([{"CPU": 1}] * 2, strategy="PACK")
     assert packed.wait(60)
     zmesh.shutdown()
-    until(lambda: all(lifecycle.status(node.name)["resources"]["available"]["CPU"] == 2 for node in made))
+    until(lambda: all(lifecycle.status(node.name)["resources"]["available"]["CPU"] == 2 for node in hosts))
 
 
 @pytest.mark.slow
 def test_another_program_finds_a_group_by_its_name_and_removes_it(nodes: Nodes) -> None:  # noqa: F811
-    made = [nodes.start() for _ in range(2)]
-    nodes.await_members(made[0], 2)
-    zmesh.init(made[0].name)
+    hosts = [nodes.start() for _ in range(2)]
+    nodes.await_members(hosts[0], 2)
+    zmesh.init(hosts[0].name)
     group = placement_group([{"CPU": 1}] * 2, strategy="STRICT_SPREAD", name="shared")
     assert group.wait(60)
     script = f"""
 import zmesh
 from zmesh.util.scheduling_strategies import PlacementGroupSchedulingStrategy
-zmesh.init({made[1].name!r})
+zmesh.init({hosts[1].name!r})
 group = zmesh.util.get_placement_group("shared")
 assert group.wait(60)
 f = zmesh.remote(lambda: zmesh.get_runtime_context().get_placement_group_id())
@@ -352,18 +352,18 @@ zmesh.util.remove_placement_group(group)
 
 @pytest.mark.slow
 def test_bundles_of_a_killed_node_move_and_their_tasks_run_again(nodes: Nodes) -> None:  # noqa: F811
-    made = [nodes.start() for _ in range(3)]
-    for node in made:
+    hosts = [nodes.start() for _ in range(3)]
+    for node in hosts:
         nodes.await_members(node, 3)
-    zmesh.init(made[0].name)
+    zmesh.init(hosts[0].name)
     group = placement_group([{"CPU": 1}] * 2, strategy="STRICT_SPREAD")
-    places = spread_over(made, group)
-    index = 1 if places[0] == made[0].id else 0
+    bundle_nodes = spread_over(hosts, group)
+    index = 1 if bundle_nodes[0] == hosts[0].id else 0
     task = who.options(**inside(group, index)).remote(1.5)
     until(lambda: "was sent" in zmesh.explain(task))
-    victim = next(node for node in made if node.id == places[index])
+    victim = next(node for node in hosts if node.id == bundle_nodes[index])
     os.kill(victim.pid, signal.SIGKILL)
-    spare = next(node for node in made if node.id not in places)
+    spare = next(node for node in hosts if node.id not in bundle_nodes)
     assert zmesh.get(task, timeout=60)[0] == spare.id
     until(lambda: placement_group_table(group)["state"] == "CREATED")
     dead = next(node for node in zmesh.nodes() if node["NodeID"] == victim.id)
@@ -371,12 +371,12 @@ def test_bundles_of_a_killed_node_move_and_their_tasks_run_again(nodes: Nodes) -
 
 
 @pytest.mark.slow
-def test_a_killed_coordinator_takes_its_groups_along(nodes: Nodes) -> None:  # noqa: F811
-    made = [nodes.start() for _ in range(2)]
-    nodes.await_members(made[0], 2)
+def test_groups_are_removed_when_their_coordinator_node_is_killed(nodes: Nodes) -> None:  # noqa: F811
+    hosts = [nodes.start() for _ in range(2)]
+    nodes.await_members(hosts[0], 2)
     script = f"""
 import time, zmesh
-zmesh.init({made[1].name!r})
+zmesh.init({hosts[1].name!r})
 group = zmesh.util.placement_group([{{"CPU": 1}}] * 2, strategy="STRICT_SPREAD", name="doomed")
 print(group.wait(60), flush=True)
 time.sleep(60)
@@ -385,16 +385,16 @@ time.sleep(60)
     try:
         assert program.stdout is not None
         assert program.stdout.readline() == "True\n"
-        zmesh.init(made[0].name)
+        zmesh.init(hosts[0].name)
         group = get_placement_group("doomed")
         task = who.options(**inside(group)).remote(60)
         until(lambda: "was sent" in zmesh.explain(task))
-        os.kill(made[1].pid, signal.SIGKILL)
+        os.kill(hosts[1].pid, signal.SIGKILL)
         with pytest.raises((TaskPlacementGroupRemovedError, zmesh.exceptions.NodeDiedError)):
             zmesh.get(task, timeout=60)
         with pytest.raises(TaskPlacementGroupRemovedError, match="is gone"):
             zmesh.get(group.ready(), timeout=60)
-        until(lambda: lifecycle.status(made[0].name)["resources"]["available"]["CPU"] == 1)
+        until(lambda: lifecycle.status(hosts[0].name)["resources"]["available"]["CPU"] == 1)
         assert placement_group_table(group)["state"] == "REMOVED"
         remove_placement_group(group)
     finally:
@@ -403,13 +403,13 @@ time.sleep(60)
 
 
 @pytest.mark.slow
-def test_a_killed_program_takes_its_groups_along(nodes: Nodes) -> None:  # noqa: F811
-    made = [nodes.start() for _ in range(2)]
-    nodes.await_members(made[0], 2)
+def test_groups_are_removed_when_their_driver_is_killed(nodes: Nodes) -> None:  # noqa: F811
+    hosts = [nodes.start() for _ in range(2)]
+    nodes.await_members(hosts[0], 2)
     script = f"""
 import time, zmesh
 from zmesh.util.scheduling_strategies import PlacementGroupSchedulingStrategy
-zmesh.init({made[1].name!r})
+zmesh.init({hosts[1].name!r})
 group = zmesh.util.placement_group([{{"CPU": 1}}] * 2, strategy="STRICT_SPREAD")
 nap = zmesh.remote(time.sleep)
 tasks = [nap.options(scheduling_strategy=PlacementGroupSchedulingStrategy(group, i)).remote(60) for i in range(2)]
@@ -426,17 +426,17 @@ time.sleep(60)
         with contextlib.suppress(ProcessLookupError):
             program.kill()
         program.communicate()
-    until(lambda: all(lifecycle.status(node.name)["resources"]["available"]["CPU"] == 1 for node in made))
+    until(lambda: all(lifecycle.status(node.name)["resources"]["available"]["CPU"] == 1 for node in hosts))
 
 
 @pytest.mark.slow
-def test_a_guest_makes_and_uses_groups(nodes: Nodes) -> None:  # noqa: F811
-    made = [nodes.start() for _ in range(2)]
-    nodes.await_members(made[0], 2)
-    zmesh.init(made[0].address)
+def test_a_guest_creates_and_uses_groups(nodes: Nodes) -> None:  # noqa: F811
+    hosts = [nodes.start() for _ in range(2)]
+    nodes.await_members(hosts[0], 2)
+    zmesh.init(hosts[0].address)
     group = placement_group([{"CPU": 1}] * 2, strategy="STRICT_SPREAD")
-    places = spread_over(made, group)
+    bundle_nodes = spread_over(hosts, group)
     tasks = [who.options(**inside(group, index)).remote() for index in range(2)]
-    assert [found[0] for found in zmesh.get(tasks, timeout=60)] == places
+    assert [node_id for node_id, *_ in zmesh.get(tasks, timeout=60)] == bundle_nodes
     remove_placement_group(group)
-    until(lambda: all(lifecycle.status(node.name)["resources"]["available"]["CPU"] == 1 for node in made))
+    until(lambda: all(lifecycle.status(node.name)["resources"]["available"]["CPU"] == 1 for node in hosts))

@@ -1,4 +1,4 @@
-"""Scheduling promises that take seconds to check, with real processes; tests/sim checks the same ones in no time."""
+"""Scheduling guarantees with real processes. These tests are slow; tests/sim checks the same in simulated time."""
 
 import os
 import pathlib
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def runtime(tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[pathlib.Path]:
-    """A runtime directory of the test's own, so that no node of the user is met."""
+    """A separate runtime directory, which isolates the test from the user's nodes."""
     path = pathlib.Path(f"/tmp/zs-{os.getpid()}-{time.monotonic_ns() % 10**6}")
     path.mkdir(mode=0o700)
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(path))
@@ -34,9 +34,9 @@ def nap(seconds: float) -> float:
     return seconds
 
 
-def test_tasks_that_go_on_after_a_wait_leave_no_less_than_nothing(runtime: pathlib.Path) -> None:
+def test_available_cpus_stay_non_negative_when_blocked_tasks_resume(runtime: pathlib.Path) -> None:
     zmesh.init("local", num_cpus=2)
-    over = runtime / "over"
+    release = runtime / "over"
 
     @zmesh.remote
     def gate() -> None:
@@ -47,38 +47,38 @@ def test_tasks_that_go_on_after_a_wait_leave_no_less_than_nothing(runtime: pathl
         (runtime / f"waits-{number}").touch()
         zmesh.get(refs)
         (runtime / f"goes-on-{number}").touch()
-        until(over.exists)
+        until(release.exists)
 
     opens = gate.remote()
     refs = [wait_and_go_on.remote(number, [opens]) for number in range(4)]
     until(lambda: len([*runtime.glob("goes-on-*")]) == 4)  # twice as many as there are CPUs
     assert zmesh.available_resources()["CPU"] == 0
-    over.touch()
+    release.touch()
     zmesh.get(refs)
 
 
 @pytest.mark.parametrize("position", [0, 500, 1000])
-def test_a_long_call_holds_up_nobody(runtime: pathlib.Path, position: int) -> None:
-    """One call that lasts and 1,000 calls of 1 ms of the same function on 2 workers: none waits for the long one."""
+def test_a_long_task_does_not_block_short_ones(runtime: pathlib.Path, position: int) -> None:
+    """One long call and 1,000 calls of 1 ms of the same function share 2 workers. None waits for the long call."""
     zmesh.init("local", num_cpus=2)
-    over = runtime / "over"
+    release = runtime / "over"
 
     @zmesh.remote
     def call(long: bool) -> None:
         time.sleep(0.001)
-        while long and not over.exists():
+        while long and not release.exists():
             time.sleep(0.01)
 
     zmesh.get([call.remote(False) for _ in range(20)])
     refs = [call.remote(i == position) for i in range(1001)]
     others = [ref for ref in refs if ref is not refs[position]]
     assert len(zmesh.wait(others, num_returns=len(others), timeout=60)[0]) == len(others)
-    over.touch()
+    release.touch()
     zmesh.get(refs[position])
 
 
-def test_a_second_driver_starts_within_100_ms_beside_a_million_queued_tasks(runtime: pathlib.Path) -> None:
-    """Counted in tasks of 1 ms that end meanwhile, as a busy machine is slower for all."""
+def test_a_second_driver_is_not_starved_by_a_million_queued_tasks(runtime: pathlib.Path) -> None:
+    """The delay is counted in completed 1 ms tasks, so that it does not depend on the machine's load."""
     from zmesh import lifecycle
 
     node = lifecycle.start("shared", {"num_cpus": 2})
@@ -116,7 +116,7 @@ print(zmesh.get(started.remote()) - asked)
                 [sys.executable, "-c", second], capture_output=True, text=True, timeout=60, check=True
             )
             waits.append(int(done.stdout))
-        assert min(waits) < 200, waits  # the others may have met other work of the machine
+        assert min(waits) < 200, waits  # other load on the machine may have delayed the other runs
     finally:
         first.kill()
         first.communicate()
@@ -133,8 +133,8 @@ def test_fifty_levels_of_tasks_need_one_cpu(runtime: pathlib.Path) -> None:
     assert zmesh.get(nest.remote(50), timeout=60) == 50
 
 
-def test_a_task_may_wait_for_one_after_the_other_on_one_cpu(runtime: pathlib.Path) -> None:
-    """It waited for ever, when the worker that came meanwhile stood by for the program."""
+def test_a_task_waits_for_children_sequentially_on_one_cpu(runtime: pathlib.Path) -> None:
+    """This would deadlock if the worker that took the released CPU stayed reserved for the driver."""
     zmesh.init("local", num_cpus=1)
 
     @zmesh.remote
@@ -162,18 +162,18 @@ def test_a_thousand_blocked_parents_stay_under_sixteen_processes(runtime: pathli
         return int(zmesh.get(child.remote()))
 
     refs = [parent.remote() for _ in range(1000)]
-    most = 0
+    peak = 0
     begun = time.monotonic()
     while zmesh.wait(refs, num_returns=len(refs), timeout=0.2)[1]:
-        most = max(most, len(zmesh.status()["workers"]))
+        peak = max(peak, len(zmesh.status()["workers"]))
         assert time.monotonic() - begun < 120
     assert sum(zmesh.get(refs)) == 1000
-    assert 0 < most < 16
+    assert 0 < peak < 16
 
 
 def _wakes(pids: list[int]) -> int:
-    told = "".join(status for pid in pids for status in of_threads(pid, "status"))
-    return sum(map(int, re.findall(r"^voluntary_ctxt_switches:\s+(\d+)", told, re.MULTILINE)))
+    statuses = "".join(status for pid in pids for status in of_threads(pid, "status"))
+    return sum(map(int, re.findall(r"^voluntary_ctxt_switches:\s+(\d+)", statuses, re.MULTILINE)))
 
 
 def test_an_idle_mesh_hardly_ever_wakes_and_its_workers_end(runtime: pathlib.Path) -> None:

@@ -1,4 +1,4 @@
-"""Refs and streams in an event loop: nothing blocks it, no ref takes a thread, and a cancelled wait ends the task."""
+"""Refs and streams in asyncio: awaiting neither blocks nor needs a thread per ref, and cancellation propagates."""
 
 import asyncio
 import pathlib
@@ -20,7 +20,7 @@ def mesh() -> Iterator[None]:
 
 @zmesh.remote(num_cpus=0)
 def after(path: pathlib.Path, value: int) -> int:
-    """Return the value once there is a file."""
+    """Return the value once the file exists."""
     try:
         path.with_suffix(".began").touch()  # from here on it may be cancelled
         until(path.exists)
@@ -29,20 +29,20 @@ def after(path: pathlib.Path, value: int) -> int:
     return value
 
 
-def test_refs_come_in_the_order_in_which_they_are_ready(tmp_path: pathlib.Path) -> None:
+def test_async_as_completed_yields_in_completion_order(tmp_path: pathlib.Path) -> None:
     async def main() -> list[int]:
         refs = [after.remote(tmp_path / str(index), index) for index in range(3)]
-        found = []
+        values = []
         (tmp_path / "2").touch()
         async for ref in zmesh.as_completed(refs):
-            found.append(await ref)
-            (tmp_path / str(found[-1] - 1)).touch()
-        return found
+            values.append(await ref)
+            (tmp_path / str(values[-1] - 1)).touch()
+        return values
 
     assert asyncio.run(main()) == [2, 1, 0]
 
 
-def test_a_loop_over_refs_that_are_late_says_how_many(tmp_path: pathlib.Path) -> None:
+def test_async_as_completed_timeout_reports_the_number_of_refs(tmp_path: pathlib.Path) -> None:
     async def main() -> None:
         late = [after.remote(tmp_path / "never", 0)]
         async for _ in zmesh.as_completed([zmesh.put(1), *late], timeout=0.05):
@@ -52,7 +52,7 @@ def test_a_loop_over_refs_that_are_late_says_how_many(tmp_path: pathlib.Path) ->
         asyncio.run(main())
 
 
-def test_many_waits_take_one_thread(tmp_path: pathlib.Path) -> None:
+def test_many_awaits_share_one_thread(tmp_path: pathlib.Path) -> None:
     async def main() -> list[int]:
         refs = [after.remote(tmp_path / "go", 1)]
         refs += [zmesh.remote(abs).remote(refs[0]) for _ in range(500)]
@@ -66,7 +66,7 @@ def test_many_waits_take_one_thread(tmp_path: pathlib.Path) -> None:
     assert asyncio.run(main()) == [1] * 501
 
 
-def test_a_wait_that_is_cancelled_ends_the_task(tmp_path: pathlib.Path) -> None:
+def test_cancelling_an_await_cancels_the_task(tmp_path: pathlib.Path) -> None:
     async def main() -> None:
         ref = after.remote(tmp_path / "a", 1)
         while not (tmp_path / "a.began").exists():
@@ -78,7 +78,7 @@ def test_a_wait_that_is_cancelled_ends_the_task(tmp_path: pathlib.Path) -> None:
     asyncio.run(main())
 
 
-def test_items_of_a_stream_come_one_by_one() -> None:
+def test_a_stream_supports_async_iteration() -> None:
     @zmesh.remote
     def count(limit: int) -> Iterator[int]:
         yield from range(limit)
@@ -129,9 +129,9 @@ def run(request):
 
 
 @pytest.mark.parametrize("other", OTHERS)
-def test_a_cancelled_wait_leaves_a_task_that_something_else_waits_for(run, other, tmp_path):
+def test_cancelling_an_await_spares_a_task_with_other_waiters(run, other, tmp_path):
     assert run(give_up_beside, other, tmp_path / "go") == 1
 
 
-def test_the_last_cancelled_wait_ends_the_task(run, tmp_path):
+def test_cancelling_the_last_await_cancels_the_task(run, tmp_path):
     run(give_up_twice, tmp_path / "never")

@@ -56,7 +56,7 @@ def assert_cancelled(ref):
 
 
 @pytest.mark.parametrize("force", [False, True])
-def test_the_program_cancels_what_a_task_submitted(there, force, tmp_path):
+def test_the_driver_cancels_a_task_submitted_by_a_task(there, force, tmp_path):
     began = tmp_path / "began"
     [ref] = zmesh.get(call.options(**there).remote(lambda: sleep.remote(began, stubborn=force)))
     until(began.exists)
@@ -64,7 +64,7 @@ def test_the_program_cancels_what_a_task_submitted(there, force, tmp_path):
     assert_cancelled(ref)
 
 
-def test_a_task_cancels_what_the_program_submitted(there, tmp_path):
+def test_a_task_cancels_a_task_submitted_by_the_driver(there, tmp_path):
     running = sleep.remote(tmp_path / "began", stubborn=True)
     waiting = sleep.options(num_returns=2).remote(running)[1]
     until((tmp_path / "began").exists)
@@ -73,7 +73,7 @@ def test_a_task_cancels_what_the_program_submitted(there, tmp_path):
         assert_cancelled(ref)
 
 
-def test_force_on_the_call_of_another_process_leaves_the_actor_alive(there, tmp_path):
+def test_force_cancelling_a_borrowed_actor_call_leaves_the_actor_alive(there, tmp_path):
     actor = Sleeper.remote()
     ref = actor.sleep.remote(tmp_path / "began")
     until((tmp_path / "began").exists)

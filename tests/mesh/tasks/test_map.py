@@ -1,4 +1,4 @@
-"""`zmesh.map` and `map_unordered`: what one bad item, or an input that ends in an error, leaves of the results."""
+"""`zmesh.map` and `map_unordered`: partial results when an item or the input iterator fails, and progress bars."""
 
 import itertools
 import os
@@ -29,70 +29,72 @@ def invert(value: int) -> float:
 
 
 def taken(results: Iterator[Any], error: type[BaseException]) -> tuple[list[Any], BaseException]:
-    """Return the results before an error, and that."""
-    found: list[Any] = []
-    with pytest.raises(error) as told:
-        found.extend(results)
-    return found, told.value
+    """Return the results yielded before an error, and the error."""
+    values: list[Any] = []
+    with pytest.raises(error) as caught:
+        values.extend(results)
+    return values, caught.value
 
 
 @pytest.mark.parametrize("function", [invert, zmesh.remote(invert)])
 @pytest.mark.parametrize("many", MAPS)
-def test_all_results_before_a_bad_item_come_and_the_error_says_which_it_was(many: Any, function: Any) -> None:
-    found, error = taken(many(function, range(2 * BAD)), ZeroDivisionError)
-    assert {1 / (value - BAD) for value in range(BAD)} <= set(found)
+def test_earlier_results_are_yielded_and_the_error_names_the_failed_item(many: Any, function: Any) -> None:
+    values, error = taken(many(function, range(2 * BAD)), ZeroDivisionError)
+    assert {1 / (value - BAD) for value in range(BAD)} <= set(values)
     if many is zmesh.map:
-        assert found == [1 / (value - BAD) for value in range(BAD)]
+        assert values == [1 / (value - BAD) for value in range(BAD)]
     assert error.__notes__ == ["zmesh.map: raised for item 700 of the input: 700 (counted from 0)"]
     assert isinstance(error, TaskError)
     assert (error.function, "return 1 / (value - BAD)" in error.traceback_text) == ("invert", True)
 
 
-def test_results_before_a_bad_item_come_in_whatever_order_their_chunks_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_earlier_results_are_yielded_whatever_order_chunks_finish_in(monkeypatch: pytest.MonkeyPatch) -> None:
     ends = iter([2, 0, 0])  # the last of three chunks, which fails, then the first, then the second
 
     def wait(refs: list[Any]) -> tuple[list[Any], list[Any]]:
         return [refs.pop(next(ends))], refs
 
     monkeypatch.setattr("zmesh._parallel.parallel_map.api.wait", wait)
-    found, _ = taken(zmesh.map_unordered(invert, [BAD - 1, BAD - 2, BAD], chunksize=1, buffersize=3), ZeroDivisionError)
-    assert found == [-1.0, -0.5]
+    values, _ = taken(
+        zmesh.map_unordered(invert, [BAD - 1, BAD - 2, BAD], chunksize=1, buffersize=3), ZeroDivisionError
+    )
+    assert values == [-1.0, -0.5]
 
 
 @pytest.mark.parametrize("many", MAPS)
-def test_all_results_come_before_the_error_of_the_input(many: Any) -> None:
+def test_all_results_are_yielded_before_an_error_of_the_input_iterator(many: Any) -> None:
     def numbers() -> Iterator[int]:
         yield from range(BAD)
         raise OSError("the disk is gone")
 
-    found, error = taken(many(abs, numbers()), OSError)
-    assert sorted(found) == list(range(BAD))
+    values, error = taken(many(abs, numbers()), OSError)
+    assert sorted(values) == list(range(BAD))
     names = [frame.name for frame in traceback.extract_tb(error.__traceback__)]
-    assert names == ["taken", "numbers"], "of whoever asked, and of the input itself"
+    assert names == ["taken", "numbers"], "the frames of the caller and of the input"
 
 
 def test_all_results_come_before_an_item_that_cannot_be_pickled() -> None:
-    found, error = taken(zmesh.map(bool, [0, 1, 0, (one for one in ()), 1], chunksize=5), SerializationError)
-    assert found == [False, True, False]
+    values, error = taken(zmesh.map(bool, [0, 1, 0, (item for item in ()), 1], chunksize=5), SerializationError)
+    assert values == [False, True, False]
     assert error.__notes__ == ["zmesh.map: raised for item 3 of the input (counted from 0)"]
 
 
-def test_a_worker_that_dies_is_said_to_have_had_which_items() -> None:
+def test_a_worker_crash_names_the_items_in_progress() -> None:
     def die(value: int) -> int:
         if value == 25:
             os.kill(os.getpid(), signal.SIGKILL)
         return value
 
     fragile = zmesh.remote(max_retries=0)(die)
-    found, error = taken(zmesh.map(fragile, range(100), chunksize=10), WorkerDiedError)
-    assert found == list(range(20))
+    values, error = taken(zmesh.map(fragile, range(100), chunksize=10), WorkerDiedError)
+    assert values == list(range(20))
     assert "one of items 20 to 29 of the input" in error.__notes__[0]
-    found, error = taken(zmesh.map(fragile.options(max_retries=1), range(100), chunksize=10), WorkerDiedError)
-    assert found == list(range(25))
+    values, error = taken(zmesh.map(fragile.options(max_retries=1), range(100), chunksize=10), WorkerDiedError)
+    assert values == list(range(25))
     assert "item 25 of the input: 25" in error.__notes__[0]
 
 
-def test_an_item_that_may_be_tried_again_is_alone(tmp_path: pathlib.Path) -> None:
+def test_only_the_failed_item_of_a_chunk_is_retried(tmp_path: pathlib.Path) -> None:
     def shaky(value: int) -> int:
         mark = tmp_path / f"{value}"
         tries = int(mark.read_text()) if mark.exists() else 0
@@ -123,7 +125,7 @@ def test_a_bar_counts_the_results(many: Any, capsys: pytest.CaptureFixture[str])
     bar = capsys.readouterr().err
     assert "abs" in bar
     assert "20/20" in bar
-    assert sorted(many(abs, (one for one in [1]), progress=True)) == [1]  # the number of items is unknown
+    assert sorted(many(abs, (item for item in [1]), progress=True)) == [1]  # the number of items is unknown
     assert "1it" in capsys.readouterr().err
 
 

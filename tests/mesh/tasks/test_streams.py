@@ -1,4 +1,4 @@
-"""Streams of real processes: readers and generators that die, are dropped, are cancelled."""
+"""Streaming generators whose reader or producer dies, is dropped or is cancelled."""
 
 import gc
 import os
@@ -29,13 +29,13 @@ def log(tmp_path: pathlib.Path) -> pathlib.Path:
     return path
 
 
-def rest(stream: Any) -> list[Any]:
+def read_remaining(stream: Any) -> list[Any]:
     """Read a stream to its end."""
     return [zmesh.get(ref, timeout=60) for ref in stream]
 
 
 def _count(log: str, n: int, seconds: float = 0.0, die_at: int = -1) -> Iterator[int]:
-    """Yield numbers; the first of all attempts dies before it yields `die_at`."""
+    """Yield numbers. The first attempt dies before it yields `die_at`."""
     path = pathlib.Path(log)
     first = not path.read_text()
     try:
@@ -66,18 +66,18 @@ class Counter:
 @pytest.mark.parametrize("backpressure", [-1, 1, 3])
 def test_a_retried_stream_gives_each_item_once(mesh: None, log: pathlib.Path, backpressure: int) -> None:
     stream = count.options(generator_backpressure=backpressure).remote(str(log), 8, 0.0, 5)
-    assert rest(stream) == list(range(8))
+    assert read_remaining(stream) == list(range(8))
     assert len(dict.fromkeys(log.read_text().split())) == 3  # two attempts, and "closed"
 
 
 def test_a_retried_stream_of_an_actor_gives_each_item_once(mesh: None, log: pathlib.Path) -> None:
     counter = Counter.options(max_restarts=1, max_task_retries=1).remote()
     stream = counter.count.options(generator_backpressure=1).remote(str(log), 8, 0.0, 5)
-    assert rest(stream) == list(range(8))
+    assert read_remaining(stream) == list(range(8))
     assert zmesh.get(counter.answer.remote(), timeout=60) == 42
 
 
-def test_a_stream_that_is_another_when_it_is_retried_is_an_error(mesh: None, log: pathlib.Path) -> None:
+def test_a_retry_that_yields_fewer_items_raises(mesh: None, log: pathlib.Path) -> None:
     read = log.with_name("read")
 
     @zmesh.remote
@@ -94,7 +94,7 @@ def test_a_stream_that_is_another_when_it_is_retried_is_an_error(mesh: None, log
     assert [zmesh.get(next(stream)) for _ in range(5)] == list(range(5))
     read.touch()
     with pytest.raises(StreamReplayError, match="5 items, but 2"):
-        rest(stream)
+        read_remaining(stream)
 
 
 @pytest.mark.slow
@@ -110,7 +110,7 @@ def test_a_generator_that_is_dropped_half_read_is_closed(mesh: None, log: pathli
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["drop", "cancel"])
 @pytest.mark.parametrize("backpressure", [-1, 2])
-def test_an_actor_goes_on_after_a_stream_that_nobody_reads(
+def test_an_actor_stays_usable_after_its_stream_is_abandoned(
     mesh: None, log: pathlib.Path, how: str, backpressure: int
 ) -> None:
     counter = Counter.remote()
@@ -119,7 +119,7 @@ def test_an_actor_goes_on_after_a_stream_that_nobody_reads(
     if how == "cancel":
         zmesh.cancel(stream)
         with pytest.raises(TaskCancelledError):
-            rest(stream)
+            read_remaining(stream)
     del stream
     gc.collect()
     assert zmesh.get(counter.answer.remote(), timeout=60) == 42
@@ -131,7 +131,7 @@ def test_a_cancelled_generator_that_waits_for_its_reader_ends(mesh: None, log: p
     assert zmesh.get(next(stream)) == 0
     zmesh.cancel(stream)
     with pytest.raises(TaskCancelledError):
-        rest(stream)
+        read_remaining(stream)
     until(lambda: "closed" in log.read_text())
 
 

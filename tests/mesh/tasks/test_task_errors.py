@@ -90,7 +90,7 @@ def sleep(began):
 
 
 @pytest.mark.parametrize("kind", ["task", "call"])
-def test_only_the_cancellation_of_what_had_started_is_also_a_task_error(kind, tmp_path):
+def test_a_cancellation_is_a_task_error_only_if_the_task_had_started(kind, tmp_path):
     function = sleep.options(num_cpus=2) if kind == "task" else Sleeper.remote().sleep
     running = function.remote(tmp_path / "began")
     until((tmp_path / "began").exists)
@@ -103,7 +103,7 @@ def test_only_the_cancellation_of_what_had_started_is_also_a_task_error(kind, tm
     assert isinstance(caught.value.cause, TaskCancelledError)
 
 
-def test_an_error_that_is_made_again_from_its_type_has_the_new_text():
+def test_an_error_rebuilt_from_its_type_has_the_new_message():
     with pytest.raises(ValueError, match="invalid literal") as caught:
         zmesh.get(zmesh.remote(lambda: int("x")).remote())
     assert str(type(caught.value)("with context")) == "with context"

@@ -1,4 +1,4 @@
-"""Tasks, objects and their failures with real processes; the cores' own corners are in tests/core and tests/sim."""
+"""Tasks, objects and their failures with real processes. State machine edge cases are in tests/core and tests/sim."""
 
 import asyncio
 import contextlib
@@ -52,10 +52,10 @@ def _nothing_is_left() -> Iterator[None]:
 
 
 def _nodes() -> list[str]:
-    found = subprocess.run(
+    done = subprocess.run(
         ["pgrep", "-P", str(os.getpid()), "-f", "node_start"], capture_output=True, text=True, check=False
     )
-    return found.stdout.split()
+    return done.stdout.split()
 
 
 @zmesh.remote
@@ -83,7 +83,7 @@ def end_badly(how: str) -> None:
 
 
 @pytest.mark.parametrize("how", ["exit", "SIGKILL", "SIGSEGV", "SIGABRT"])
-def test_a_worker_that_dies_is_named_with_how_and_its_last_words(mesh: Any, how: str) -> None:
+def test_a_worker_crash_reports_exit_status_and_stderr(mesh: Any, how: str) -> None:
     neighbours = [same.remote(i) for i in range(50)]
     with pytest.raises(WorkerDiedError) as caught:
         zmesh.get(end_badly.options(max_retries=1).remote(how))
@@ -97,13 +97,13 @@ def test_a_worker_that_dies_is_named_with_how_and_its_last_words(mesh: Any, how:
     assert zmesh.get(neighbours) == list(range(50))
 
 
-def test_a_worker_that_closes_its_descriptors_dies_and_harms_nobody(mesh: Any) -> None:
+def test_a_worker_that_closes_its_descriptors_fails_only_its_task(mesh: Any) -> None:
     with pytest.raises(WorkerDiedError):
         zmesh.get(end_badly.options(max_retries=0, timeout=2).remote("fds"))
     assert zmesh.get(same.remote(1)) == 1
 
 
-def test_what_a_task_starts_inherits_none_of_our_descriptors(mesh: Any) -> None:
+def test_subprocesses_of_a_task_inherit_no_zmesh_descriptors(mesh: Any) -> None:
     @zmesh.remote
     def inherited() -> list[str]:
         listing = subprocess.run(["ls", "/proc/self/fd"], capture_output=True, text=True, close_fds=False, check=True)
@@ -112,7 +112,7 @@ def test_what_a_task_starts_inherits_none_of_our_descriptors(mesh: Any) -> None:
     assert zmesh.get(inherited.remote()) == ["0", "1", "2", "3"], "the fourth is the directory it lists"
 
 
-def test_a_task_that_forks_gives_one_result_and_leaves_nobody(mesh: Any) -> None:
+def test_a_task_that_forks_returns_once_and_leaves_no_orphan(mesh: Any) -> None:
     @zmesh.remote
     def fork() -> int:
         pid = os.fork()
@@ -129,13 +129,13 @@ def test_a_task_that_forks_gives_one_result_and_leaves_nobody(mesh: Any) -> None
         zmesh.get([end_badly.options(max_retries=0).remote("SIGKILL") for _ in range(3)])
     for worker in mesh.status()["workers"]:
         if worker["pid"]:
-            with contextlib.suppress(ProcessLookupError):  # one of those that end badly may not be reaped yet
+            with contextlib.suppress(ProcessLookupError):  # a crashed worker may still be listed
                 os.kill(worker["pid"], signal.SIGKILL)
     assert until(lambda: not pathlib.Path(f"/proc/{pid}").exists())
 
 
 @pytest.mark.slow
-def test_os_exit_in_the_middle_of_ten_thousand_is_charged_to_one_task(mesh: Any, tmp_path: pathlib.Path) -> None:
+def test_a_crash_among_ten_thousand_tasks_uses_a_retry_of_only_one(mesh: Any, tmp_path: pathlib.Path) -> None:
     log = os.open(tmp_path / "log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     path = str(tmp_path / "log")
 
@@ -174,7 +174,7 @@ def test_without_retries_no_task_starts_twice(mesh: Any, tmp_path: pathlib.Path)
 
 
 class OwnError(ValueError):
-    """A user's class with a signature of its own."""
+    """A user-defined exception with a custom constructor."""
 
     def __init__(self, code: int) -> None:
         super().__init__(f"code {code}")
@@ -184,7 +184,7 @@ class OwnError(ValueError):
         return OwnError, (self.code,)
 
 
-def test_an_exception_is_the_users_class_and_ours_and_travels_on(mesh: Any) -> None:
+def test_an_exception_keeps_its_class_is_a_task_error_and_propagates(mesh: Any) -> None:
     @zmesh.remote
     def fail() -> None:
         raise OwnError(7)
@@ -218,7 +218,7 @@ def test_exceptions_are_retried_only_if_asked(mesh: Any, tmp_path: pathlib.Path)
         zmesh.get(flaky.options(retry_exceptions=[ValueError]).remote(KeyError))
 
 
-def test_a_task_past_its_time_is_killed(mesh: Any) -> None:
+def test_a_task_that_exceeds_its_timeout_is_killed(mesh: Any) -> None:
     with pytest.raises(TaskTimeoutError):
         zmesh.get(nap.options(timeout=0.3, max_retries=0).remote(600), timeout=60)
 
@@ -247,32 +247,32 @@ def one():
 
 
 @pytest.mark.parametrize("where", ["function", "inside"])
-def test_a_task_that_is_cancelled_during_an_import_leaves_the_module_whole(
+def test_cancellation_does_not_interrupt_an_import(
     mesh: Any, tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch, where: str
 ) -> None:
-    """A package whose import was cut off, such as asyncio, could not be imported by later tasks of that worker."""
+    """An interrupted import of a package such as asyncio would break it for later tasks of that worker."""
     imports, name = tmp_path / "imports", f"slow_{where}"
     (tmp_path / f"{name}.py").write_text(IMPORTED_UNTIL_CANCELLED.format(imports=str(imports)))
     monkeypatch.syspath_prepend(tmp_path)
     function = importlib.import_module(name).one
 
     def inside() -> int:
-        found: int = importlib.import_module(name).one()
+        pid: int = importlib.import_module(name).one()
         until((tmp_path / "cancelled").exists)
-        return found
+        return pid
 
-    one = zmesh.remote(inside if where == "inside" else function).options(num_cpus=2)
-    ref = one.remote()
+    task = zmesh.remote(inside if where == "inside" else function).options(num_cpus=2)
+    ref = task.remote()
     until(lambda: len(imports.read_text().split()) == 2)
     zmesh.cancel(ref)
     with pytest.raises(TaskCancelledError):
         zmesh.get(ref, timeout=60)
     (tmp_path / "cancelled").touch()
-    assert str(zmesh.get(one.remote(), timeout=60)) == imports.read_text().split()[1]
+    assert str(zmesh.get(task.remote(), timeout=60)) == imports.read_text().split()[1]
     assert len(imports.read_text().split()) == 2
 
 
-def test_cancel_ends_queued_running_and_stubborn_tasks(mesh: Any) -> None:
+def test_cancel_stops_queued_running_and_uninterruptible_tasks(mesh: Any) -> None:
     @zmesh.remote
     def stubborn() -> None:
         while True:
@@ -294,7 +294,7 @@ def test_cancel_ends_queued_running_and_stubborn_tasks(mesh: Any) -> None:
     assert zmesh.get(same.remote(1)) == 1
 
 
-def test_get_waits_in_time_and_raises_the_first_error_that_happens(mesh: Any, tmp_path: pathlib.Path) -> None:
+def test_get_respects_its_timeout_and_raises_the_earliest_error(mesh: Any, tmp_path: pathlib.Path) -> None:
     slow = zmesh.remote(until).remote((tmp_path / "end").exists)
     with pytest.raises(GetTimeoutError, match="until"):
         zmesh.get(slow, timeout=0.05)
@@ -306,7 +306,7 @@ def test_get_waits_in_time_and_raises_the_first_error_that_happens(mesh: Any, tm
     assert zmesh.get(slow)
 
 
-def test_wait_and_as_completed_give_what_is_ready(mesh: Any, tmp_path: pathlib.Path) -> None:
+def test_wait_and_as_completed_return_ready_refs(mesh: Any, tmp_path: pathlib.Path) -> None:
     @zmesh.remote
     def late(go: pathlib.Path) -> str:
         until(go.exists)
@@ -317,17 +317,17 @@ def test_wait_and_as_completed_give_what_is_ready(mesh: Any, tmp_path: pathlib.P
     (tmp_path / "go").touch()
     assert zmesh.wait([slow, fast], num_returns=2) == ([slow, fast], [])
     slow, fast = late.remote(tmp_path / "again"), nap.remote(0.01)
-    found = []
+    values = []
     for ref in zmesh.as_completed([slow, fast, fast]):
-        found.append(zmesh.get(ref))
-        if len(found) == 2:
+        values.append(zmesh.get(ref))
+        if len(values) == 2:
             (tmp_path / "again").touch()
-    assert found == [0.01, 0.01, "late"]
+    assert values == [0.01, 0.01, "late"]
     with pytest.raises(ConfigError):
         zmesh.wait([fast, fast])
 
 
-def test_results_by_number_and_by_stream(mesh: Any) -> None:
+def test_multiple_returns_and_streaming_returns(mesh: Any) -> None:
     @zmesh.remote(num_returns=2)
     def two(values: Any) -> Any:
         return values
@@ -344,7 +344,7 @@ def test_results_by_number_and_by_stream(mesh: Any) -> None:
         zmesh.get(two.remote((1, 2, 3)))
     with pytest.raises(TypeError, match="two has num_returns=2, but returned a single int") as raised:
         zmesh.get(two.remote(1))
-    assert "File" not in str(raised.value.__cause__)  # frames of zmesh would say nothing
+    assert "File" not in str(raised.value.__cause__)  # zmesh's own frames would not help
     assert two.options(num_returns=0).remote((1, 2)) is None
     refs = list(count.remote(5))
     assert zmesh.get(refs[:3]) == [0, 1, 2]
@@ -353,7 +353,7 @@ def test_results_by_number_and_by_stream(mesh: Any) -> None:
     assert len(refs) == 4
 
 
-def test_an_item_is_there_while_the_generator_sleeps_and_waits_for_its_reader(
+def test_stream_items_arrive_immediately_and_backpressure_pauses_the_generator(
     mesh: Any, tmp_path: pathlib.Path
 ) -> None:
     path, read = tmp_path / "yielded", tmp_path / "read"
@@ -380,7 +380,7 @@ def test_an_item_is_there_while_the_generator_sleeps_and_waits_for_its_reader(
     assert [zmesh.get(first), *(zmesh.get(ref) for ref in held)] == [0, 1, 2, 3]
 
 
-def test_refs_resolve_on_top_and_stay_refs_inside(mesh: Any) -> None:
+def test_top_level_refs_are_resolved_and_nested_refs_are_not(mesh: Any) -> None:
     @zmesh.remote
     def look(value: Any, box: list[Any]) -> Any:
         return value, type(box[0]).__name__, zmesh.get(box[0]), box
@@ -394,7 +394,7 @@ def test_refs_resolve_on_top_and_stay_refs_inside(mesh: Any) -> None:
     del box
 
 
-def test_objects_outlive_their_makers_and_are_freed_with_their_last_ref(mesh: Any) -> None:
+def test_objects_outlive_their_creator_and_are_freed_with_their_last_ref(mesh: Any) -> None:
     @zmesh.remote
     def make() -> Any:
         return [zmesh.put(np.full(200_000, 7.0)), os.getpid()]
@@ -440,7 +440,7 @@ def test_a_stopped_reader_never_sees_its_array_change(mesh: Any, tmp_path: pathl
     assert zmesh.get(result) == (1_500_000.0, 1_500_000.0)
 
 
-def test_nothing_lies_in_shared_memory_under_a_name(mesh: Any) -> None:
+def test_shared_memory_is_anonymous(mesh: Any) -> None:
     zmesh.put(np.zeros(1_000_000))
     assert not [name for name in os.listdir("/dev/shm") if "zmesh" in name]
 
@@ -455,7 +455,7 @@ def test_nested_tasks_need_no_cpu_while_they_wait(mesh: Any, depth: int) -> None
 
 
 @pytest.mark.slow
-def test_resources_are_booked_masked_and_missed(mesh: Any, tmp_path: pathlib.Path) -> None:
+def test_gpu_fractional_custom_and_infeasible_resource_requests(mesh: Any, tmp_path: pathlib.Path) -> None:
     @zmesh.remote
     def meet(count: int, index: int) -> list[int]:
         (tmp_path / f"{count}-{index}").touch()
@@ -471,7 +471,7 @@ def test_resources_are_booked_masked_and_missed(mesh: Any, tmp_path: pathlib.Pat
     assert zmesh.get([same.options(num_cpus=0).remote(i) for i in range(20)]) == list(range(20))
 
 
-def test_with_the_node_stopped_an_attached_driver_goes_on(mesh: Any) -> None:
+def test_a_driver_with_workers_keeps_running_while_the_node_is_suspended(mesh: Any) -> None:
     zmesh.get([same.remote(i) for i in range(1000)])
     os.kill(mesh.information["pid"], signal.SIGSTOP)
     try:
@@ -481,7 +481,7 @@ def test_with_the_node_stopped_an_attached_driver_goes_on(mesh: Any) -> None:
 
 
 def test_a_warm_call_is_two_messages_and_one_thread(mesh: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """In most bursts: where a busy machine stops this process for a while, it looks around when it goes on."""
+    """Only most bursts must qualify: a driver that was descheduled does periodic work when it resumes."""
     begun = time.monotonic()
     while time.monotonic() - begun < 0.5:  # the demand of earlier bursts is forgotten
         zmesh.get(same.remote())
@@ -503,7 +503,7 @@ def test_a_warm_call_is_two_messages_and_one_thread(mesh: Any, monkeypatch: pyte
     assert bursts.count((20, False, {threading.get_ident()})) > 10, bursts
 
 
-def test_what_cannot_be_sent_is_named_by_its_path(mesh: Any) -> None:
+def test_a_serialization_error_names_the_path_of_the_value(mesh: Any) -> None:
     with pytest.raises(SerializationError, match=r"args\[0\]\['a'\]\[1\]"):
         same.remote({"a": [1, threading.Lock()]})
     with pytest.raises(ConfigError, match="valid options are: num_returns"):
@@ -525,7 +525,7 @@ def test_futures_and_asyncio(mesh: Any) -> None:
 def test_the_background_thread_does_not_sleep_for_long_while_futures_wait(
     mesh: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It left the sockets to this thread, which does not poll them for a future: each `await` took 20 ms."""
+    """The calling thread does not poll the sockets for a future, so a long sleep would delay every `await`."""
     assert same.remote(1).future().result(timeout=60) == 1
     gate, pauses = mesh.reactor._back_gate, []
 
@@ -560,20 +560,20 @@ def test_prints_reach_the_driver_with_name_and_pid(mesh: Any, capfd: pytest.Capt
         return os.getpid()
 
     pid = zmesh.get(talk.remote())
-    found = ["", ""]
+    output = ["", ""]
 
     def seen() -> bool:
         out, err = capfd.readouterr()
-        found[0] += out
-        found[1] += err
-        return "to stdout" in found[0] and "to stderr" in found[1]
+        output[0] += out
+        output[1] += err
+        return "to stdout" in output[0] and "to stderr" in output[1]
 
-    assert until(seen), found
-    assert f"(talker pid={pid}) to stdout\n" in found[0]
-    assert f"(talker pid={pid}) to stderr\n" in found[1]
+    assert until(seen), output
+    assert f"(talker pid={pid}) to stdout\n" in output[0]
+    assert f"(talker pid={pid}) to stderr\n" in output[1]
 
 
-# What ends a mesh: each with a mesh, or a program, of its own.
+# Shutdown and crashes. Each test has its own mesh or program.
 
 
 def run(code: str, tmp_path: pathlib.Path, **how: Any) -> subprocess.Popen[str]:
@@ -585,16 +585,16 @@ def run(code: str, tmp_path: pathlib.Path, **how: Any) -> subprocess.Popen[str]:
 
 
 @pytest.mark.slow
-def test_when_the_node_dies_every_waiting_thread_is_told(tmp_path: pathlib.Path) -> None:
+def test_node_death_raises_in_every_waiting_thread(tmp_path: pathlib.Path) -> None:
     zmesh.shutdown()
     context = zmesh.init("local", num_cpus=1)
-    found: list[type] = []
+    errors: list[type] = []
 
     def wait() -> None:
         try:
             zmesh.get(nap.remote(60))
         except NodeDiedError as error:
-            found.append(type(error))
+            errors.append(type(error))
 
     threads = [threading.Thread(target=wait) for _ in range(2)]
     for thread in threads:
@@ -603,13 +603,13 @@ def test_when_the_node_dies_every_waiting_thread_is_told(tmp_path: pathlib.Path)
     os.kill(context["pid"], signal.SIGKILL)
     for thread in threads:
         thread.join(60)
-    assert found == [NodeDiedError] * 2
+    assert errors == [NodeDiedError] * 2
     zmesh.init("local", num_cpus=1)
     assert zmesh.get(same.remote(2)) == 2
     zmesh.shutdown()
 
 
-def test_the_end_of_a_program_does_not_wait_for_a_node_that_has_died(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shutdown_does_not_wait_for_a_dead_node(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shutdown, "ANSWER_S", 600.0)
     zmesh.shutdown()
     context = zmesh.init("local", num_cpus=1)
@@ -620,7 +620,7 @@ def test_the_end_of_a_program_does_not_wait_for_a_node_that_has_died(monkeypatch
     zmesh.shutdown()
 
 
-def test_a_node_without_its_forkserver_ends_and_says_why() -> None:
+def test_a_node_exits_with_the_reason_if_its_forkserver_dies() -> None:
     zmesh.shutdown()
     context = zmesh.init("local", num_cpus=1)
     forkserver = zmesh.get(zmesh.remote(os.getppid).remote())
@@ -648,7 +648,7 @@ time.sleep(60)
     assert until(lambda: not any(pathlib.Path(f"/proc/{pid}").exists() for pid in pids))
 
 
-def test_ctrl_c_gives_the_prompt_back_at_once(tmp_path: pathlib.Path) -> None:
+def test_ctrl_c_exits_without_waiting_for_tasks(tmp_path: pathlib.Path) -> None:
     code = """
 zmesh.init("local", num_cpus=2)
 def nap():
@@ -661,10 +661,10 @@ zmesh.get([zmesh.remote(nap).remote() for _ in range(4)])
     assert "napping" in process.stdout.readline()
     process.send_signal(signal.SIGINT)
     process.communicate(timeout=60)  # the tasks sleep for far longer
-    assert process.returncode == -signal.SIGINT, "by which a shell sees that its loop is to end, too"
+    assert process.returncode == -signal.SIGINT, "so that a shell loop stops too"
 
 
-def test_ctrl_c_in_any_wait_cancels_what_was_submitted(tmp_path: pathlib.Path) -> None:
+def test_ctrl_c_in_any_wait_cancels_submitted_tasks(tmp_path: pathlib.Path) -> None:
     code = """
 import threading
 from zmesh._runtime.reactor.reactor import Reactor
@@ -707,7 +707,7 @@ for wait in (
     process = run(code, tmp_path, stdin=subprocess.PIPE)
     assert process.stdin is not None
     assert process.stdout is not None
-    for tasks in (2, 3, 2, 2, 2, 2):  # all run: one that waited for a CPU could begin while the others are cancelled
+    for tasks in (2, 3, 2, 2, 2, 2):  # wait for all: a queued task could start while the others are cancelled
         assert all("napping" in process.stdout.readline() for _ in range(tasks))
         process.stdin.write("its tasks run: press Ctrl-C when it waits for them\n")
         process.stdin.flush()
@@ -716,7 +716,7 @@ for wait in (
     assert process.returncode == 0
 
 
-def test_a_script_of_ray_runs_with_one_import_changed(tmp_path: pathlib.Path) -> None:
+def test_a_ray_script_runs_with_only_the_import_changed(tmp_path: pathlib.Path) -> None:
     code = """
 import zmesh as ray
 ray.init()
@@ -745,7 +745,7 @@ print("fine")
     assert out == "fine\n", err
 
 
-def test_a_local_session_runs_everything_here() -> None:
+def test_local_mode_runs_everything_in_the_driver() -> None:
     zmesh.shutdown()
     zmesh.init(local=True)
     try:

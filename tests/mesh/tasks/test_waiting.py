@@ -1,4 +1,4 @@
-"""`wait` and `as_completed` over many refs, in loops: right, and no slower for each ref if there are more of them."""
+"""Loops of `wait` and `as_completed` over many refs are correct, and have a constant cost per ref."""
 
 import heapq
 import pathlib
@@ -41,20 +41,20 @@ def give_after(event: pathlib.Path) -> None:
 
 
 def ended(count: int, start: int = 0) -> list[Any]:
-    """Refs that have their value."""
+    """Return refs that are ready."""
     refs = [give.remote(number) for number in range(start, start + count)]
     zmesh.get(refs)
     return refs
 
 
-def looping(refs: list[Any]) -> tuple[list[Any], list[Any]]:
-    """Wait twice, so that the rest is waited for in rounds; returns the two taken and the rest."""
+def start_wait_loop(refs: list[Any]) -> tuple[list[Any], list[Any]]:
+    """Wait twice, which enables the fast path for wait loops. Return the two ready refs and the rest."""
     first, rest = zmesh.wait(refs)
     second, rest = zmesh.wait(rest)
     return first + second, rest
 
 
-def test_a_loop_takes_each_ref_once_in_the_order_given() -> None:
+def test_a_wait_loop_returns_each_ref_once_in_input_order() -> None:
     refs = rest = ended(50)
     taken = []
     while rest:
@@ -66,7 +66,7 @@ def test_a_loop_takes_each_ref_once_in_the_order_given() -> None:
 
 
 @pytest.mark.parametrize("size", [1, 3, 40])
-def test_a_loop_takes_several_at_once(size: int) -> None:
+def test_a_wait_loop_respects_num_returns(size: int) -> None:
     rest = [give.remote(number, 0.001 * (number % 3)) for number in range(100)]
     order = {ref: number for number, ref in enumerate(rest)}
     seen = 0
@@ -79,10 +79,10 @@ def test_a_loop_takes_several_at_once(size: int) -> None:
     assert seen == 100
 
 
-def test_what_ends_while_a_round_waits_is_found(tmp_path: pathlib.Path) -> None:
-    there = ended(2)
+def test_a_wait_loop_notices_a_task_that_finishes_while_it_blocks(tmp_path: pathlib.Path) -> None:
+    ready = ended(2)
     slow, fast = (give_after.remote(tmp_path / name) for name in ("slow", "fast"))
-    _, rest = looping([*there, slow, fast])
+    _, rest = start_wait_loop([*ready, slow, fast])
     assert zmesh.wait(rest, timeout=0) == ([], [slow, fast])
     threading.Timer(0.1, (tmp_path / "fast").touch).start()
     assert zmesh.wait(rest) == ([fast], [slow])
@@ -90,14 +90,14 @@ def test_what_ends_while_a_round_waits_is_found(tmp_path: pathlib.Path) -> None:
     assert zmesh.wait([slow, fast], num_returns=2) == ([slow, fast], [])
 
 
-def test_a_round_counts_a_failure_as_ready() -> None:
-    there = ended(2)
+def test_a_wait_loop_counts_a_failure_as_ready() -> None:
+    ready = ended(2)
     failing = give.remote(ValueError("no"), 0.05)
-    _, rest = looping([*there, failing])
+    _, rest = start_wait_loop([*ready, failing])
     assert zmesh.wait(rest) == ([failing], [])
 
 
-def test_refs_may_be_added_while_a_loop_goes_on() -> None:
+def test_refs_can_be_appended_during_a_wait_loop() -> None:
     rest = ended(5)
     added = taken = 0
     while rest:
@@ -110,7 +110,7 @@ def test_refs_may_be_added_while_a_loop_goes_on() -> None:
     assert taken == 35
 
 
-def test_a_list_that_was_changed_is_looked_at_anew() -> None:
+def test_a_mutated_list_is_rescanned() -> None:
     one, two, three, four, five = ended(5, 10)
     for change in (
         lambda rest: rest.pop(1),
@@ -118,21 +118,21 @@ def test_a_list_that_was_changed_is_looked_at_anew() -> None:
         lambda rest: rest.insert(0, rest.pop()),
         lambda rest: rest.__setitem__(0, five),
     ):
-        _, rest = looping([*ended(2), one, two, three, four])
+        _, rest = start_wait_loop([*ended(2), one, two, three, four])
         change(rest)
         before = list(rest)
         assert zmesh.wait(rest) == (before[:1], before[1:])
 
 
-def test_an_older_list_of_the_loop_is_still_right() -> None:
-    _, older = looping(ended(6))
+def test_a_list_from_an_earlier_iteration_remains_valid() -> None:
+    _, older = start_wait_loop(ended(6))
     _, newer = zmesh.wait(older)
     assert zmesh.wait(older) == (older[:1], older[1:])
     assert zmesh.wait(newer) == (newer[:1], newer[1:])
 
 
-def test_a_loop_refuses_what_a_wait_refuses() -> None:
-    _, rest = looping(ended(5))
+def test_a_wait_loop_validates_its_arguments() -> None:
+    _, rest = start_wait_loop(ended(5))
     with pytest.raises(ConfigError, match="num_returns must be an integer between 1 and the number of refs"):
         zmesh.wait(rest, num_returns=4)
     with pytest.raises(ConfigError, match="unique"):
@@ -145,8 +145,8 @@ def test_a_loop_refuses_what_a_wait_refuses() -> None:
         zmesh.wait(rest)
 
 
-def test_the_rest_is_a_list_like_any_other() -> None:
-    _, rest = looping(ended(4))
+def test_the_not_ready_list_behaves_like_a_plain_list() -> None:
+    _, rest = start_wait_loop(ended(4))
     assert isinstance(rest, list)
     assert rest == [*rest]
     assert heapq.nsmallest(1, rest, key=id) == [min(rest, key=id)]  # C code that reads lists finds the refs, too
@@ -160,7 +160,7 @@ def test_the_rest_is_a_list_like_any_other() -> None:
     assert type(pickle.loads(pickle.dumps(RestList([1], None)))) is list
 
 
-def test_an_array_of_refs_is_no_loop() -> None:
+def test_wait_accepts_a_numpy_array_of_refs() -> None:
     refs = ended(3)
     array = numpy.array([None] * 3, object)
     array[:] = refs
@@ -168,7 +168,7 @@ def test_an_array_of_refs_is_no_loop() -> None:
 
 
 def test_two_threads_may_wait_for_the_same_list() -> None:
-    _, rest = looping([*ended(2), *(give.remote(number, 0.2) for number in range(4))])
+    _, rest = start_wait_loop([*ended(2), *(give.remote(number, 0.2) for number in range(4))])
     results: list[Any] = []
     threads = [threading.Thread(target=lambda: results.append(zmesh.wait(rest, num_returns=4))) for _ in range(3)]
     for thread in threads:
@@ -178,10 +178,10 @@ def test_two_threads_may_wait_for_the_same_list() -> None:
     assert results == [(list(rest), [])] * 3
 
 
-def test_a_loop_that_is_given_up_keeps_nothing() -> None:
+def test_an_abandoned_wait_loop_leaves_no_waiter() -> None:
     large = [zmesh.put(numpy.zeros(100_000)) for _ in range(6)]
     never = give.remote(1, 60)
-    _, rest = looping([*large, never])
+    _, rest = start_wait_loop([*large, never])
     del large
     assert zmesh.status()["store"]["used"] > 0
     del rest, _
@@ -190,7 +190,7 @@ def test_a_loop_that_is_given_up_keeps_nothing() -> None:
     zmesh.cancel(never, force=True)
 
 
-def test_a_task_may_loop_too() -> None:
+def test_a_wait_loop_works_in_a_task() -> None:
     @zmesh.remote
     def parent() -> list[int]:
         rest, values = [give.remote(number, 0.01) for number in range(20)], []
@@ -202,7 +202,7 @@ def test_a_task_may_loop_too() -> None:
     assert zmesh.get(parent.remote(), timeout=60) == list(range(20))
 
 
-# Many.
+# Scalability.
 
 
 def test_many_objects_go_through_one_task_and_one_get() -> None:
@@ -222,7 +222,7 @@ def test_many_objects_go_through_one_task_and_one_get() -> None:
 
 
 def lines_per_ref(count: int, loop: Callable[[list[Any]], None], make: Callable[[int], list[Any]] = ended) -> float:
-    """Return how many lines of Python run in `loop`, for each ref: the same on a fast machine and a slow one."""
+    """Return the lines of Python that `loop` executes per ref, a cost that is independent of the machine's speed."""
     refs, lines = make(count), 0
 
     def trace(frame: FrameType, event: str, arg: Any) -> Any:
@@ -255,9 +255,7 @@ def running(count: int) -> list[Any]:
 
 @pytest.mark.parametrize("loop", [wait_for_all, take_all])
 @pytest.mark.parametrize("make", [ended, running])
-def test_more_refs_cost_each_of_them_no_more(
-    loop: Callable[[list[Any]], None], make: Callable[[int], list[Any]]
-) -> None:
+def test_the_cost_per_ref_is_constant(loop: Callable[[list[Any]], None], make: Callable[[int], list[Any]]) -> None:
     few, many = (lines_per_ref(count, loop, make) for count in (250, 2_000))
     assert many < 2 * few, (few, many)
 

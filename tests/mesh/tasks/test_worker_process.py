@@ -1,4 +1,4 @@
-"""A worker behaves like any Python process: signals, buffers of C, threads at exit, gevent, and its thread count."""
+"""A worker behaves like any Python process: signals, C stdio buffers, threads at exit, gevent and BLAS threads."""
 
 import multiprocessing
 import os
@@ -9,7 +9,7 @@ import time
 import pytest
 
 import zmesh
-from tests.mesh.driver.test_program_exit import run
+from tests.mesh.driver.test_program_exit import run_program
 from tests.until import HANGS_S, until
 from zmesh.exceptions import TaskCancelledError
 
@@ -79,7 +79,7 @@ def test_blas_has_as_many_threads_as_each_task_has_cpus(mesh):
 
 
 @pytest.mark.parametrize("end", ["pass", "sys.exit(3)"])
-def test_buffers_of_c_are_written(tmp_path, monkeypatch, end):
+def test_c_stdio_buffers_are_flushed_at_exit(tmp_path, monkeypatch, end):
     monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
     code = f"""
 import ctypes
@@ -93,11 +93,11 @@ class Solver:
         {end}
 zmesh.wait([Solver.remote().solve.remote()])
 """
-    assert "no newline" in run(tmp_path, code).stdout
+    assert "no newline" in run_program(tmp_path, code).stdout
     assert (tmp_path / "solver.log").read_text() == "42"
 
 
-def test_lines_of_c_are_printed_before_the_worker_ends(tmp_path, monkeypatch):
+def test_c_stdout_is_line_buffered(tmp_path, monkeypatch):
     monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
     code = """
 import ctypes
@@ -108,7 +108,7 @@ def crash():
     os._exit(1)
 zmesh.wait([crash.remote()])
 """
-    printed = run(tmp_path, code).stdout
+    printed = run_program(tmp_path, code).stdout
     assert "from C" in printed
     assert "from Python" in printed
 
@@ -128,7 +128,7 @@ class Writer:
         threading.Thread(target=threading.Event().wait, name="endless").start()
 zmesh.get(Writer.remote().start.remote())
 """
-    done = run(tmp_path, code)
+    done = run_program(tmp_path, code)
     assert (tmp_path / "of_pool").exists()
     assert (tmp_path / "of_thread").exists()
     assert "actor or worker exited: endless. Stop" in done.stdout + done.stderr
@@ -140,7 +140,7 @@ def patch():
     monkey.patch_all()
 
 
-def test_a_worker_with_the_patches_of_gevent_lends_its_cpu_and_can_be_cancelled(mesh, tmp_path):
+def test_a_gevent_patched_worker_releases_its_cpu_and_can_be_cancelled(mesh, tmp_path):
     pytest.importorskip("gevent")
     inner = zmesh.remote(abs)
 
@@ -205,7 +205,7 @@ def test_a_loop_of_waits_lends_the_cpu_even_if_an_earlier_task_has_applied_geven
 
 
 @pytest.mark.parametrize("kind", ["plain", "threaded", "async"])
-def test_a_worker_with_the_patches_of_gevent_can_become_an_actor(kind):
+def test_a_gevent_patched_worker_can_become_an_actor(kind):
     pytest.importorskip("gevent")
 
     class Plain:

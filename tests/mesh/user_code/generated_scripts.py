@@ -98,7 +98,7 @@ CALLABLES = {
     "class method": "class KN:\n    @classmethod\n    def run(cls, _):\n        return BODY\nfN = KN.run",
 }
 
-# {route: expression for a function that returns the result}. The script goes on changing its state before it asks.
+# {route: expression for a function that returns the result}. The script keeps changing its state before it calls that.
 ROUTES = {
     "task": "later_ref(tN.remote(0))",
     "task with options": "later_ref(tN.options(name='other').remote(0))",

@@ -1,7 +1,7 @@
-"""A program as users write them: test_script.py runs it, and looks at what it prints.
+"""A typical user script. test_script.py runs it and checks the report that it prints.
 
-Tasks are given values of the script's own classes and functions, and do with them what VALUES says; so does the script
-itself. Then tasks and actors write files and start processes in which names of the script are looked up.
+Tasks receive instances of the script's own classes and functions and apply the probes in VALUES, as does the script
+itself. Then tasks and actors write pickles and start processes that must resolve the script's names.
 """
 
 import abc
@@ -61,7 +61,7 @@ Wrapped.x = Default(Wrapped.x)
 
 
 class Named:
-    __slots__ = {"x": "what it is"}  # with texts for help()
+    __slots__ = {"x": "what it is"}  # with docstrings for help()
 
 
 @dataclass(slots=True, order=True)
@@ -121,7 +121,7 @@ def _(value: int) -> str:
     return "int"
 
 
-class GossipSender(typing.Protocol):
+class HasArea(typing.Protocol):
     def area(self) -> int: ...
 
 
@@ -155,7 +155,7 @@ VALUES: dict[str, tuple[Any, Callable[[Any], Any]]] = {
     "lru_cache on a method": (Square(), lambda v: (v.twice(2), type(v).twice.cache_parameters())),
     "cache": (fibonacci, lambda f: (f(50), f.cache_info().currsize, f.__name__, f is fibonacci)),
     "singledispatch": (kind, lambda f: (f(1), f("x"), f(True))),
-    "protocol": (GossipSender, lambda c: c._is_protocol),
+    "protocol": (HasArea, lambda c: c._is_protocol),
     "typed dict": (MoreOptions, lambda c: (c(x=1), sorted(c.__optional_keys__), typing.is_typeddict(c))),
     "layout of bytes": (struct.Struct("<IH"), lambda v: v.unpack(bytes(6))),
     "new type": (UserID, lambda c: (c(3), c.__name__)),
@@ -172,13 +172,13 @@ def scaled(data: Data) -> Data:
 
 
 @zmesh.remote
-def look(name: str, value: Any) -> str:
+def run_probe(name: str, value: Any) -> str:
     return repr(VALUES[name][1](value))
 
 
 @zmesh.remote
 def spread(method: str, function: Callable[[int], int] = double) -> Any:
-    """What existing code does: processes of its own."""
+    """Start a process pool inside a task, as existing code often does."""
     context = multiprocessing.get_context(method)
     with concurrent.futures.ProcessPoolExecutor(1, mp_context=context) as pool:
         return [*pool.map(function, range(3)), *pool.map(double, range(3)), *pool.map(scaled, [Data(1)])]
@@ -186,7 +186,7 @@ def spread(method: str, function: Callable[[int], int] = double) -> Any:
 
 @zmesh.remote
 def source() -> list[int]:
-    return [len(inspect.getsource(one)) for one in (double, Data)]
+    return [len(inspect.getsource(definition)) for definition in (double, Data)]
 
 
 @zmesh.remote
@@ -273,52 +273,54 @@ def open_once() -> None:
 
 
 def sweep() -> list[Any]:
-    """Change variables in place, and then none."""
+    """Mutate variables in place, then check that an unchanged function is not registered again."""
     step = {"size": 1}
 
     @zmesh.remote
     def taken() -> int:
         return step["size"]
 
-    found: list[Any] = [zmesh.get(price.remote()) for PARAMETERS["volume"] in (1, 2)]
-    found += [zmesh.get(price.remote())[1] for Settings.factor in (3, 4)]
-    found += [zmesh.get(taken.remote()) for step["size"] in (5, 6)]
+    results: list[Any] = [zmesh.get(price.remote()) for PARAMETERS["volume"] in (1, 2)]
+    results += [zmesh.get(price.remote())[1] for Settings.factor in (3, 4)]
+    results += [zmesh.get(taken.remote()) for step["size"] in (5, 6)]
     spec = price._spec
     price.remote()
-    return [*found, price._spec is spec]
+    return [*results, price._spec is spec]
 
 
 def main() -> dict[str, Any]:
-    told: dict[str, Any] = {}
-    told["values"] = {
-        name: [repr(probe(value)), zmesh.get(look.remote(name, value))] for name, (value, probe) in VALUES.items()
+    report: dict[str, Any] = {}
+    report["values"] = {
+        name: [repr(probe(value)), zmesh.get(run_probe.remote(name, value))] for name, (value, probe) in VALUES.items()
     }
     path = os.path.join(sys.argv[-1], "checkpoint")
     trainer = Trainer.remote()
     zmesh.get(trainer.save.remote(path))
     with open(path, "rb") as file:
-        told["checkpoint"] = [pickle.load(file) == [Data(5), Pair(1), Square.Kind.BIG, double, fibonacci]]
-    told["checkpoint"].append(zmesh.get(trainer.load.remote(path)))
-    told["same function"] = [zmesh.get(trainer.has.remote(double)), zmesh.get(back_again.remote(double)) is double]
-    told["fork"] = zmesh.get([spread.remote("fork"), spread.remote("fork", double)])
-    told["spawn"] = zmesh.get(spread.remote("spawn"))
-    if os.path.exists(__file__):  # not of a script on standard input
-        told["source"] = zmesh.get(source.remote()) == [len(inspect.getsource(one)) for one in (double, Data)]
+        report["checkpoint"] = [pickle.load(file) == [Data(5), Pair(1), Square.Kind.BIG, double, fibonacci]]
+    report["checkpoint"].append(zmesh.get(trainer.load.remote(path)))
+    report["same function"] = [zmesh.get(trainer.has.remote(double)), zmesh.get(back_again.remote(double)) is double]
+    report["fork"] = zmesh.get([spread.remote("fork"), spread.remote("fork", double)])
+    report["spawn"] = zmesh.get(spread.remote("spawn"))
+    if os.path.exists(__file__):  # false for a script on standard input
+        report["source"] = zmesh.get(source.remote()) == [
+            len(inspect.getsource(definition)) for definition in (double, Data)
+        ]
     method = Settings.scaled
     back = zmesh.get(change.remote())
-    told["class that came back"] = [type(back) is Settings, Settings.factor, Settings.scaled is method]
-    told["changed in place"] = []
+    report["class that came back"] = [type(back) is Settings, Settings.factor, Settings.scaled is method]
+    report["changed in place"] = []
     for factor in (1, 2, 1):
         Settings.factor = factor
         notes.append(f"note {factor}")
-        told["changed in place"].append(zmesh.get([factor_of.remote(Settings()), call.remote(last_note)]))
-    told["swept"] = sweep()
-    told["opened"] = list(zmesh.map(lambda value: (opened or open_once() or opened)(value), [-1, -2]))
+        report["changed in place"].append(zmesh.get([factor_of.remote(Settings()), call.remote(last_note)]))
+    report["swept"] = sweep()
+    report["opened"] = list(zmesh.map(lambda value: (opened or open_once() or opened)(value), [-1, -2]))
     refs = [words.remote(), Speaking.remote().words.remote()]
     globals().update(word=lambda: "new", SCALE=4)
     refs += [words.remote(), Speaking.remote().words.remote()]
-    told["redefined"] = zmesh.get(refs)
-    return told
+    report["redefined"] = zmesh.get(refs)
+    return report
 
 
-print(json.dumps(main(), default=repr))  # without a guard: who ran the script once more would print once more
+print(json.dumps(main(), default=repr))  # no main guard, so a second run of the script would print twice

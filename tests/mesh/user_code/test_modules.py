@@ -1,4 +1,4 @@
-"""Functions and classes of modules run in workers as they do in the program, however the module came there."""
+"""Functions and classes of modules behave in workers as in the driver, however the module was loaded."""
 
 import json
 import pathlib
@@ -60,24 +60,25 @@ SCRIPT = """
 import importlib.util, json, os, sys
 import library, zmesh
 
-told = {"state": zmesh.get([library.use.remote(), library.User.remote().use.remote()]), "rates": []}
+report = {"state": zmesh.get([library.use.remote(), library.User.remote().use.remote()]), "rates": []}
 for library.rate in (1, 5, 1):
-    told["rates"].append(zmesh.get(library.rates.remote()))
+    report["rates"].append(zmesh.get(library.rates.remote()))
 
 spec = importlib.util.spec_from_file_location("plugin", os.path.join("plugins", "plugin.py"))
 plugin = sys.modules["plugin"] = importlib.util.module_from_spec(spec)
 spec.loader.exec_module(plugin)
 sys.modules["ray"] = zmesh
-told["alias"] = zmesh.get(zmesh.put(zmesh.exceptions.TaskError)) is zmesh.exceptions.TaskError
+report["alias"] = zmesh.get(zmesh.put(zmesh.exceptions.TaskError)) is zmesh.exceptions.TaskError
 point = zmesh.get(zmesh.remote(plugin.moved).remote(plugin.Point(1)))
-told["plugin"] = [type(point) is plugin.Point, point.x, zmesh.get(zmesh.remote(lambda: plugin.moved(point).x).remote())]
-print(json.dumps(told))
+x_from_closure = zmesh.get(zmesh.remote(lambda: plugin.moved(point).x).remote())
+report["plugin"] = [type(point) is plugin.Point, point.x, x_from_closure]
+print(json.dumps(report))
 """
 
 
 @pytest.fixture(scope="module")
-def told(tmp_path_factory: pytest.TempPathFactory) -> Any:
-    """What the script says of itself."""
+def report(tmp_path_factory: pytest.TempPathFactory) -> Any:
+    """Run the script and return its JSON report."""
     folder: pathlib.Path = tmp_path_factory.mktemp("modules")
     (folder / "plugins").mkdir()
     for name, text in {"library": LIBRARY, "plugins/plugin": PLUGIN, "script": SCRIPT}.items():
@@ -89,19 +90,19 @@ def told(tmp_path_factory: pytest.TempPathFactory) -> Any:
     return json.loads(done.stdout)
 
 
-def test_remote_functions_of_a_module_share_its_variables_with_its_other_functions(told: Any) -> None:
-    """And find what cannot be pickled, such as a lock."""
-    assert told["state"] == ["there", "there"]
+def test_remote_functions_of_a_module_share_its_variables_with_its_other_functions(report: Any) -> None:
+    """This includes unpicklable variables, such as a lock."""
+    assert report["state"] == ["there", "there"]
 
 
-def test_they_find_what_the_program_has_set_in_their_module(told: Any) -> None:
-    assert told["rates"] == [[1, 2], [5, 10], [1, 2]]
+def test_tasks_see_module_variables_set_by_the_driver(report: Any) -> None:
+    assert report["rates"] == [[1, 2], [5, 10], [1, 2]]
 
 
-def test_a_module_that_no_import_finds_travels_by_value(told: Any) -> None:
-    assert told["plugin"] == [True, 2, 3]
+def test_a_module_that_cannot_be_imported_is_pickled_by_value(report: Any) -> None:
+    assert report["plugin"] == [True, 2, 3]
 
 
-def test_a_module_with_a_second_name_travels_by_its_own(told: Any) -> None:
+def test_an_aliased_module_is_pickled_by_its_real_name(report: Any) -> None:
     """`sys.modules["ray"] = zmesh` runs programs for Ray unchanged."""
-    assert told["alias"]
+    assert report["alias"]

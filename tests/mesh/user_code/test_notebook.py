@@ -1,4 +1,4 @@
-"""In a notebook, tasks and actors run what the cells have defined last; what they print has its place."""
+"""In a notebook, tasks and actors use the latest definitions, and their output appears under the right cell."""
 
 import ast
 import pathlib
@@ -66,27 +66,27 @@ zmesh.get(say.remote("first"))
 
 @pytest.fixture(scope="module")
 def printed(tmp_path_factory: pytest.TempPathFactory) -> list[Any]:
-    """What the cells print that do."""
+    """Run the notebook and return the values that its cells print."""
     directory = tmp_path_factory.mktemp("notebook")
     pathlib.Path(directory, "beside.py").write_text("def imported(): return 'old'")
     cells = [nbformat.v4.new_code_cell(source) for source in (FIRST + RUN, EDIT, RUN, AGAIN, FAILS)]
     notebook = nbformat.v4.new_notebook(cells=cells)
-    places = {"metadata": {"path": str(directory)}}
-    nbclient.NotebookClient(notebook, timeout=60, kernel_name="python3", resources=places).execute()
+    resources = {"metadata": {"path": str(directory)}}
+    nbclient.NotebookClient(notebook, timeout=60, kernel_name="python3", resources=resources).execute()
     return [ast.literal_eval(text) for text in map(stdout_of, cells) if text]
 
 
 def stdout_of(cell: Any) -> str:
     """Return what is shown under a cell."""
-    return "".join(one.text for one in cell.outputs if one.get("name") == "stdout")
+    return "".join(output.text for output in cell.outputs if output.get("name") == "stdout")
 
 
-def test_a_call_uses_what_was_edited_since_the_last_one(printed: list[Any]) -> None:
+def test_a_call_uses_definitions_edited_since_the_previous_call(printed: list[Any]) -> None:
     assert printed[0] == ["old"] * 7 + [True]
     assert printed[1] == ["new", "new", "new", "a new one", "a new one", "new", "a new one", True]
 
 
-def test_a_cell_that_edits_nothing_sends_nothing_anew(printed: list[Any]) -> None:
+def test_an_unchanged_function_is_not_sent_again(printed: list[Any]) -> None:
     assert printed[2] is True
 
 
@@ -95,7 +95,7 @@ def test_the_error_of_a_task_shows_the_line_of_its_cell(printed: list[Any]) -> N
 
 
 @pytest.mark.slow
-def test_what_tasks_print_is_shown_under_the_cell_that_runs() -> None:
+def test_task_output_appears_under_the_running_cell() -> None:
     """Some versions of ipykernel show what a thread prints under the cell that has started the thread."""
     cells = [nbformat.v4.new_code_cell(source) for source in (PRINTS, 'zmesh.get(say.remote("second"))')]
     nbclient.NotebookClient(nbformat.v4.new_notebook(cells=cells), timeout=60, kernel_name="python3").execute()
@@ -141,16 +141,18 @@ zmesh.get(stay.remote())
 
 
 @pytest.mark.slow
-def test_a_cell_shows_states_and_bars_and_ends_its_tasks_when_it_is_interrupted(tmp_path: pathlib.Path) -> None:
+def test_a_cell_shows_reprs_and_progress_and_an_interrupt_cancels_its_tasks(tmp_path: pathlib.Path) -> None:
     states, bar, long = cells = [nbformat.v4.new_code_cell(source) for source in (STATES, BAR, LONG)]
-    places = {"metadata": {"path": str(tmp_path)}}
+    resources = {"metadata": {"path": str(tmp_path)}}
     notebook = nbformat.v4.new_notebook(cells=cells)
-    nbclient.NotebookClient(notebook, timeout=60, kernel_name="python3", resources=places, allow_errors=True).execute()
-    (shown,) = (one["data"]["text/plain"] for one in states.outputs if one["output_type"] == "execute_result")
+    nbclient.NotebookClient(
+        notebook, timeout=60, kernel_name="python3", resources=resources, allow_errors=True
+    ).execute()
+    (shown,) = (output["data"]["text/plain"] for output in states.outputs if output["output_type"] == "execute_result")
     assert shown.replace("\n", "").replace("  ", " ") == (
         "[<ObjectRef: double, ready>, <ObjectRef: double, ready>, <ObjectRef: double, failed with TypeError>, "
         "<ActorHandle: Counter, alive>]"
     )
-    assert "2/2" in "".join(one.get("text", "") for one in bar.outputs if one.get("name") == "stderr")
-    assert [one["ename"] for one in long.outputs if one["output_type"] == "error"] == ["KeyboardInterrupt"]
+    assert "2/2" in "".join(output.get("text", "") for output in bar.outputs if output.get("name") == "stderr")
+    assert [output["ename"] for output in long.outputs if output["output_type"] == "error"] == ["KeyboardInterrupt"]
     assert (tmp_path / "ended").exists()

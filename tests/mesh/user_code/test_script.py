@@ -20,8 +20,8 @@ SCRIPT = pathlib.Path(__file__).resolve().with_name("script.py")
         pytest.param("module", marks=pytest.mark.slow),
     ],
 )
-def told(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Any:
-    """What the script says of itself."""
+def report(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Any:
+    """Run the script and return its JSON report."""
     how = {"file": [str(SCRIPT)], "stdin": ["-"], "module": ["-m", "tests.mesh.user_code.script"]}[request.param]
     done = subprocess.run(
         [sys.executable, *how, str(tmp_path_factory.mktemp("script"))],
@@ -36,49 +36,49 @@ def told(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
     return json.loads(done.stdout)  # one line: nothing ran the script again
 
 
-def test_its_classes_and_functions_arrive_whole(told: Any) -> None:
-    assert len(told["values"]) > 15
-    assert {name: there for name, (_, there) in told["values"].items()} == {
-        name: here for name, (here, _) in told["values"].items()
+def test_script_classes_and_functions_behave_the_same_in_workers(report: Any) -> None:
+    assert len(report["values"]) > 15
+    assert {name: there for name, (_, there) in report["values"].items()} == {
+        name: here for name, (here, _) in report["values"].items()
     }
 
 
-def test_what_an_actor_pickles_is_read_by_the_program_and_by_the_actor(told: Any) -> None:
-    assert told["checkpoint"] == [True, True]
+def test_a_pickle_written_by_an_actor_loads_in_the_driver_and_the_actor(report: Any) -> None:
+    assert report["checkpoint"] == [True, True]
 
 
-def test_tasks_start_processes_that_find_the_functions_of_the_script(told: Any) -> None:
+def test_tasks_start_processes_that_find_the_functions_of_the_script(report: Any) -> None:
     expected = [0, 2, 4, 0, 2, 4, "Data(a=3, b=[])"]
-    assert told["fork"] == [expected, expected]
-    assert told["spawn"] == expected
+    assert report["fork"] == [expected, expected]
+    assert report["spawn"] == expected
 
 
-def test_a_class_that_comes_back_is_that_of_the_program_and_unchanged(told: Any) -> None:
-    assert told["class that came back"] == [True, 1, True]
+def test_a_returned_class_is_the_drivers_own_and_unchanged(report: Any) -> None:
+    assert report["class that came back"] == [True, 1, True]
 
 
-def test_a_call_uses_what_the_script_defines_when_it_is_made(told: Any) -> None:
-    assert told["redefined"] == [["old", 3], ["old", 3], ["new", 4], ["new", 4]]
+def test_a_call_uses_the_definitions_at_submission(report: Any) -> None:
+    assert report["redefined"] == [["old", 3], ["old", 3], ["new", 4], ["new", 4]]
 
 
-def test_a_call_uses_what_is_in_variables_when_it_is_made(told: Any) -> None:
-    assert told["swept"] == [[1, 1], [2, 1], 3, 4, 5, 6, True]
+def test_a_call_uses_the_variable_values_at_submission(report: Any) -> None:
+    assert report["swept"] == [[1, 1], [2, 1], 3, 4, 5, 6, True]
 
 
-def test_a_lambda_sees_what_the_functions_it_calls_have_set(told: Any) -> None:
-    assert told["opened"] == [1, 2]
+def test_a_lambda_sees_what_the_functions_it_calls_have_set(report: Any) -> None:
+    assert report["opened"] == [1, 2]
 
 
-def test_arguments_bring_their_classes_and_functions_as_they_are_now(told: Any) -> None:
-    assert told["changed in place"] == [[1, "note 1"], [2, "note 2"], [1, "note 1"]]
+def test_arguments_carry_the_current_state_of_their_classes_and_functions(report: Any) -> None:
+    assert report["changed in place"] == [[1, "note 1"], [2, "note 2"], [1, "note 1"]]
 
 
-def test_a_function_that_arrives_twice_is_the_same_there_and_back_here(told: Any) -> None:
-    assert told["same function"] == [True, True]
+def test_function_identity_survives_a_round_trip(report: Any) -> None:
+    assert report["same function"] == [True, True]
 
 
-def test_the_source_of_classes_is_found(told: Any) -> None:
-    assert told.get("source", True)
+def test_the_source_of_classes_is_found(report: Any) -> None:
+    assert report.get("source", True)
 
 
 def test_processes_that_a_script_spawns_submit_its_functions(tmp_path: pathlib.Path) -> None:

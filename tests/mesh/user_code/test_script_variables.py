@@ -34,13 +34,13 @@ def agree(kind, first, count, *routes):
 
 
 @pytest.mark.parametrize(("first", "count"), [(0, 10), pytest.param(10, 120, marks=pytest.mark.slow)])
-def test_calls_see_what_the_script_would_when_they_are_submitted(first, count):
+def test_calls_see_the_scripts_state_at_submission(first, count):
     agree("readers", first, count)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("library", "count"), [("joblib", 15), ("data", 10), ("tune", 3)])
-def test_libraries_see_what_the_script_would(library, count):
+def test_libraries_see_the_scripts_state_at_submission(library, count):
     pytest.importorskip({"joblib": "joblib", "data": "polars", "tune": "pandas"}[library])
     agree("readers", 1000, count, library)
 
@@ -50,7 +50,7 @@ def test_an_executor_shares_variables_between_calls_as_process_pool_executor_doe
     agree("pools", first, count)
 
 
-def test_what_a_call_changes_in_the_callable_of_an_executor_is_private(run):
+def test_executor_calls_do_not_share_changes_to_their_callable(run):
     run("""
         import functools
 
@@ -70,7 +70,7 @@ def test_what_a_call_changes_in_the_callable_of_an_executor_is_private(run):
     """)
 
 
-def test_what_an_initializer_sets_wins_and_never_travels_back(run):
+def test_globals_set_by_an_initializer_take_precedence_and_stay_in_the_worker(run):
     run("""
         import threading
 
@@ -208,7 +208,7 @@ def test_a_trial_starts_with_the_variables_and_classes_of_the_script(run):
     """)
 
 
-def test_global_generators_are_those_of_the_worker(run):
+def test_global_random_generators_are_per_worker(run):
     run("""
         import functools, random as module
         from random import Random, gauss, random

@@ -1,4 +1,4 @@
-"""ActorPool and Queue, as programs of the other system use them."""
+"""`ActorPool` and `Queue`, as Ray programs use them."""
 
 import asyncio
 import threading
@@ -46,13 +46,13 @@ def pool(count: int = 2) -> ActorPool:
 def test_map_gives_results_in_order_and_map_unordered_gives_them_all() -> None:
     actors = pool()
     assert list(actors.map(lambda actor, x: actor.square.remote(x), range(50))) == [x * x for x in range(50)]
-    found = actors.map_unordered(lambda actor, x: actor.square.remote(x), range(50))
-    assert sorted(found) == [x * x for x in range(50)]
+    values = actors.map_unordered(lambda actor, x: actor.square.remote(x), range(50))
+    assert sorted(values) == [x * x for x in range(50)]
     assert not actors.has_next()
     assert actors.has_free()
 
 
-def test_map_unordered_gives_what_is_ready_first() -> None:
+def test_map_unordered_yields_in_completion_order() -> None:
     actors = pool()
     zmesh.get([actor.square.remote(1) for actor in actors._idle_actors])
     assert list(actors.map_unordered(lambda actor, x: actor.slow.remote(x), [0.4, 0.01, 0.02])) == [0.01, 0.02, 0.4]
@@ -71,14 +71,14 @@ def test_results_are_taken_one_by_one() -> None:
             take()
 
 
-def test_a_call_that_raises_raises_at_its_turn_and_the_pool_goes_on() -> None:
+def test_a_failed_call_raises_in_result_order() -> None:
     results = pool(1).map(lambda actor, x: actor.fail.remote(x), [1, 2, 3])
     assert next(results) == 1
     with pytest.raises(KeyError):
         next(results)
 
 
-def test_a_timeout_leaves_the_call_or_gives_it_up() -> None:
+def test_a_timeout_keeps_the_call_unless_ignore_if_timedout() -> None:
     actors = pool(1)
     actors.submit(lambda actor, x: actor.slow.remote(x), 0.5)
     with pytest.raises(GetTimeoutError):
@@ -91,16 +91,16 @@ def test_a_timeout_leaves_the_call_or_gives_it_up() -> None:
     assert actors.has_free()
 
 
-def test_actors_come_and_go() -> None:
+def test_pop_idle_and_push_remove_and_add_actors() -> None:
     actors = pool(1)
-    one = actors.pop_idle()
+    idle_actor = actors.pop_idle()
     assert not actors.has_free()
     actors.submit(lambda actor, x: actor.square.remote(x), 5)
     assert not actors.has_next()
-    actors.push(one)
+    actors.push(idle_actor)
     assert actors.get_next() == 25
     with pytest.raises(ConfigError, match="already"):
-        actors.push(one)
+        actors.push(idle_actor)
 
 
 def test_a_queue_is_first_in_first_out_and_bounded() -> None:
@@ -123,7 +123,7 @@ def test_a_queue_is_first_in_first_out_and_bounded() -> None:
     queue.shutdown()
 
 
-def test_batches_are_taken_whole_or_not_at_all() -> None:
+def test_batch_operations_are_atomic() -> None:
     queue = Queue(maxsize=4)
     queue.put_nowait_batch([1, 2, 3])
     with pytest.raises(Full):
@@ -135,14 +135,14 @@ def test_batches_are_taken_whole_or_not_at_all() -> None:
     queue.shutdown(force=True)
 
 
-def test_who_waits_for_an_item_gets_the_one_that_is_put() -> None:
+def test_a_blocked_get_receives_the_next_item() -> None:
     queue = Queue()
-    found: list[Any] = []
-    thread = threading.Thread(target=lambda: found.append(queue.get(timeout=60)))
+    values: list[Any] = []
+    thread = threading.Thread(target=lambda: values.append(queue.get(timeout=60)))
     thread.start()
     queue.put("late")
     thread.join(timeout=60)
-    assert found == ["late"]
+    assert values == ["late"]
 
 
 def test_tasks_share_a_queue() -> None:
@@ -153,10 +153,10 @@ def test_tasks_share_a_queue() -> None:
 
     queue = Queue(maxsize=5)
     done = [produce.remote(queue, start) for start in (0, 100)]
-    found = [queue.get(timeout=60) for _ in range(40)]
+    values = [queue.get(timeout=60) for _ in range(40)]
     zmesh.get(done)
-    assert sorted(found) == [*range(20), *range(100, 120)]
-    assert [number for number in found if number < 20] == list(range(20))
+    assert sorted(values) == [*range(20), *range(100, 120)]
+    assert [number for number in values if number < 20] == list(range(20))
 
 
 def test_coroutines_use_a_queue() -> None:
@@ -176,9 +176,9 @@ def test_coroutines_use_a_queue() -> None:
     assert asyncio.run(both()) == "item"
 
 
-def test_a_node_that_does_not_say_which_actors_it_knows_is_named() -> None:
+def test_listing_named_actors_reports_an_unresponsive_node() -> None:
     class Mesh:
-        """Two nodes, of which the other is silent."""
+        """Two nodes, of which the remote one does not respond."""
 
         core = mock.Mock()
 
@@ -207,7 +207,7 @@ def divide(actor, value):
     return actor.divide.remote(value)
 
 
-def test_a_pool_returns_all_results_of_a_method_with_several():
+def test_a_pool_supports_methods_with_multiple_returns():
     pool = ActorPool([Divider.remote(), Divider.remote()])
     assert list(pool.map(divide, [3, 4, 5])) == [[3, 1], [2, 2], [2, 0]]
     assert sorted(pool.map_unordered(divide, [3, 4, 5])) == [[2, 0], [2, 2], [3, 1]]

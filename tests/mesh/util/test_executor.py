@@ -1,4 +1,4 @@
-"""`zmesh.Executor`: what programs written for ProcessPoolExecutor find, and what they do not have to fear any more."""
+"""`zmesh.Executor` behaves like ProcessPoolExecutor, and survives failures that would break one."""
 
 import asyncio
 import functools
@@ -40,7 +40,7 @@ def double(value: int) -> int:
     return 2 * value
 
 
-def given(*args: Any, **kwargs: Any) -> Any:
+def echo_arguments(*args: Any, **kwargs: Any) -> Any:
     return args, kwargs
 
 
@@ -53,25 +53,28 @@ def die(_: object = None) -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def test_arguments_arrive_whatever_their_names_are(pool: zmesh.Executor) -> None:
-    assert pool.submit(given, 1, self=2, fn=3, function=4).result() == ((1,), {"self": 2, "fn": 3, "function": 4})
+def test_keyword_arguments_may_have_any_name(pool: zmesh.Executor) -> None:
+    assert pool.submit(echo_arguments, 1, self=2, fn=3, function=4).result() == (
+        (1,),
+        {"self": 2, "fn": 3, "function": 4},
+    )
     with pytest.raises(TypeError):
-        pool.submit(fn=given)  # type: ignore[call-arg]
+        pool.submit(fn=echo_arguments)  # type: ignore[call-arg]
 
 
 def test_a_ref_arrives_as_its_value(pool: zmesh.Executor) -> None:
     ref = zmesh.put([1, 2])
-    assert pool.submit(given, ref, named=ref).result() == (([1, 2],), {"named": [1, 2]})
+    assert pool.submit(echo_arguments, ref, named=ref).result() == (([1, 2],), {"named": [1, 2]})
 
 
 def test_a_call_whose_argument_was_cancelled_fails(pool: zmesh.Executor) -> None:
     ref = zmesh.remote(wait_for).remote(pathlib.Path("/never"))
     zmesh.cancel(ref)
-    assert isinstance(pool.submit(given, ref).exception(timeout=60), TaskCancelledError)
-    assert isinstance(pool.submit(given, ref).exception(timeout=60), TaskCancelledError)
+    assert isinstance(pool.submit(echo_arguments, ref).exception(timeout=60), TaskCancelledError)
+    assert isinstance(pool.submit(echo_arguments, ref).exception(timeout=60), TaskCancelledError)
 
 
-def test_the_error_of_a_call_is_the_same_with_the_traceback_of_the_worker_as_its_cause(pool: zmesh.Executor) -> None:
+def test_an_error_keeps_its_type_and_has_the_remote_traceback_as_its_cause(pool: zmesh.Executor) -> None:
     error = pool.submit(int, "x").exception()
     assert type(error) is ValueError
     assert type(error.__cause__) is _RemoteTraceback
@@ -79,11 +82,11 @@ def test_the_error_of_a_call_is_the_same_with_the_traceback_of_the_worker_as_its
     assert type(pool.submit(sys.exit, 3).exception()) is SystemExit
 
 
-def test_what_cannot_be_pickled_fails_its_call_only(pool: zmesh.Executor) -> None:
+def test_an_unpicklable_value_fails_only_its_call(pool: zmesh.Executor) -> None:
     bad, good = pool.submit(double, threading.Lock()), pool.submit(double, 1)  # type: ignore[arg-type]
     assert isinstance(bad.exception(), SerializationError)
     with pytest.raises(SerializationError, match=r"multiprocessing\.Manager"):
-        pool.submit(given, multiprocessing.Lock()).result()
+        pool.submit(echo_arguments, multiprocessing.Lock()).result()
     assert isinstance(pool.submit(threading.Lock).exception(), SerializationError)
     assert good.result() == 2
 
@@ -95,9 +98,9 @@ def test_a_dead_worker_breaks_its_call_only() -> None:
         assert executor.submit(double, 1).result() == 2
 
 
-def test_short_calls_that_were_sent_behind_one_that_kills_the_worker_run_elsewhere(tmp_path: pathlib.Path) -> None:
+def test_calls_batched_behind_a_crashing_call_run_on_another_worker(tmp_path: pathlib.Path) -> None:
     with zmesh.Executor(max_workers=1) as executor:
-        assert len(list(executor.map(double, range(2000)))) == 2000  # many are sent at once from now on
+        assert len(list(executor.map(double, range(2000)))) == 2000  # later calls are sent in batches
         busy = executor.submit(wait_for, tmp_path / "go")
         killer = executor.submit(lambda: die() if wait_for(tmp_path / "die") == 0 else None)
         others = [executor.submit(double, number) for number in range(100)]
@@ -108,7 +111,7 @@ def test_short_calls_that_were_sent_behind_one_that_kills_the_worker_run_elsewhe
         assert isinstance(killer.exception(), BrokenProcessPool)
 
 
-def test_map_yields_in_order_and_raises_in_its_place(pool: zmesh.Executor) -> None:
+def test_map_yields_results_and_errors_in_input_order(pool: zmesh.Executor) -> None:
     assert list(pool.map(pow, range(40), range(40))) == list(map(pow, range(40), range(40)))
     assert list(pool.map(pow, range(40), range(40), chunksize=7)) == list(map(pow, range(40), range(40)))
     results = pool.map(divmod, [1, 1, 1], [2, 0, 5])
@@ -120,10 +123,8 @@ def test_map_yields_in_order_and_raises_in_its_place(pool: zmesh.Executor) -> No
             pool.map(double, [1], **wrong)
 
 
-def test_map_calls_a_submit_that_was_put_in_the_place_of_its_own(
-    pool: zmesh.Executor, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """As tqdm does, to see the futures."""
+def test_map_uses_a_patched_submit(pool: zmesh.Executor, monkeypatch: pytest.MonkeyPatch) -> None:
+    """tqdm patches `submit` to observe the futures."""
     submit = pool.submit
     seen: list[futures.Future[int]] = []
 
@@ -135,7 +136,7 @@ def test_map_calls_a_submit_that_was_put_in_the_place_of_its_own(
     assert list(pool.map(double, range(3))) == [future.result() for future in seen] == [0, 2, 4]
 
 
-def test_a_map_whose_calls_are_cancelled_by_shutdown_says_so(tmp_path: pathlib.Path) -> None:
+def test_map_raises_cancelled_error_after_shutdown_cancels_its_calls(tmp_path: pathlib.Path) -> None:
     executor = zmesh.Executor(max_workers=1)
     results = executor.map(wait_for, [tmp_path / "go"] * 3)
     executor.shutdown(wait=False, cancel_futures=True)
@@ -144,7 +145,7 @@ def test_a_map_whose_calls_are_cancelled_by_shutdown_says_so(tmp_path: pathlib.P
         list(results)
 
 
-def test_map_cancels_what_has_not_started_at_a_timeout(tmp_path: pathlib.Path) -> None:
+def test_a_map_timeout_cancels_pending_calls(tmp_path: pathlib.Path) -> None:
     with zmesh.Executor(max_workers=1) as executor:
         busy = executor.submit(wait_for, tmp_path / "go")
         with pytest.raises(TimeoutError):
@@ -162,8 +163,8 @@ def test_map_reads_an_endless_input_as_results_are_taken(pool: zmesh.Executor, c
     assert next(numbers) <= 12 + 4 * chunksize
 
 
-def test_a_long_call_holds_up_no_short_one(pool: zmesh.Executor, tmp_path: pathlib.Path) -> None:
-    """Short calls are sent many at once. Here two of them meet, and one waits for all that were submitted after it."""
+def test_a_long_call_does_not_block_short_ones(pool: zmesh.Executor, tmp_path: pathlib.Path) -> None:
+    """Short calls are batched. Here one call of a batch waits for all the calls that were submitted after it."""
     assert sum(pool.map(double, range(2000))) == 1999 * 2000
     results = pool.map(wait_for, [tmp_path / "last", tmp_path], [1, 2])
     after = [pool.submit(double, number) for number in range(200)]
@@ -183,7 +184,7 @@ def test_shutdown_finishes_the_calls_and_refuses_others() -> None:
     executor.shutdown()
 
 
-def test_workers_end_with_their_executor_but_after_its_calls() -> None:
+def test_workers_of_a_deleted_executor_exit_after_its_last_call() -> None:
     executor = zmesh.Executor(max_workers=2)
     pid, last = executor.submit(os.getpid), executor.submit(double, 1)
     del executor
@@ -191,7 +192,7 @@ def test_workers_end_with_their_executor_but_after_its_calls() -> None:
     until(lambda: gone(pid.result()))
 
 
-def test_shutdown_can_cancel_what_has_not_started(tmp_path: pathlib.Path) -> None:
+def test_shutdown_can_cancel_pending_calls(tmp_path: pathlib.Path) -> None:
     executor = zmesh.Executor(max_workers=1)
     submitted = [executor.submit(wait_for, tmp_path / "go", number) for number in range(20)]
     until(submitted[0].running)
@@ -203,7 +204,7 @@ def test_shutdown_can_cancel_what_has_not_started(tmp_path: pathlib.Path) -> Non
     assert [future.cancelled() for future in submitted] == [False, *[True] * 19]
 
 
-def test_kill_workers_ends_calls_that_run_and_drops_the_others(tmp_path: pathlib.Path) -> None:
+def test_kill_workers_fails_running_calls_and_cancels_pending_ones(tmp_path: pathlib.Path) -> None:
     executor = zmesh.Executor(max_workers=1)
     running, waiting = executor.submit(wait_for, tmp_path / "never"), executor.submit(double, 1)
     until(running.running)
@@ -243,7 +244,7 @@ with zmesh.Executor(max_workers=1, initializer=begin, initargs=(7,)) as executor
 """
 
 
-def test_functions_of_the_script_find_what_the_initializer_has_set() -> None:
+def test_script_functions_see_globals_set_by_the_initializer() -> None:
     done = subprocess.run([sys.executable, "-c", INITIALIZED], capture_output=True, text=True, timeout=60, check=True)
     assert done.stdout == "[(7, {'limit': 7}), 14, 21]\n"
 
@@ -256,13 +257,13 @@ def test_a_failed_initializer_breaks_the_pool() -> None:
             executor.submit(double, 1)
 
 
-def test_a_worker_is_replaced_after_its_calls() -> None:
+def test_a_worker_is_replaced_after_max_tasks_per_child() -> None:
     with zmesh.Executor(max_workers=1, max_tasks_per_child=3) as executor:
         pids = [executor.submit(os.getpid).result() for _ in range(7)]
     assert [len(list(same)) for _, same in itertools.groupby(pids)] == [3, 3, 1]
 
 
-def test_max_workers_is_the_number_of_cpus_or_what_is_given() -> None:
+def test_max_workers_defaults_to_the_cpu_count_and_must_be_positive() -> None:
     assert zmesh.Executor()._max_workers == 2
     with pytest.raises(ValueError, match="max_workers must be greater than 0"):
         zmesh.Executor(max_workers=0)
@@ -288,7 +289,7 @@ def test_workers_open_the_queues_of_a_manager(pool: zmesh.Executor) -> None:
         assert queue.get() == 3
 
 
-def test_asyncio_runs_functions_in_it(pool: zmesh.Executor) -> None:
+def test_it_works_with_asyncio_run_in_executor(pool: zmesh.Executor) -> None:
     async def main() -> list[int]:
         loop = asyncio.get_running_loop()
         return await asyncio.gather(*(loop.run_in_executor(pool, double, number) for number in range(5)))
@@ -328,7 +329,7 @@ def test_ctrl_c_in_a_with_block_ends_all_calls(tmp_path: pathlib.Path) -> None:
     assert submitted[2].cancelled()
 
 
-def test_calls_end_before_the_program_does_and_later_ones_are_refused() -> None:
+def test_pending_calls_finish_at_exit_and_later_ones_are_rejected() -> None:
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=60, check=True)
     assert [line.rpartition(") ")[2] for line in done.stdout.splitlines()][:2] == ["first", "last"]
     assert "cannot schedule new futures" in done.stdout

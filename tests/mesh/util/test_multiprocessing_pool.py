@@ -1,4 +1,4 @@
-"""`zmesh.util.multiprocessing.Pool` beside the Pool of the standard library: the same calls, the same answers."""
+"""`zmesh.util.multiprocessing.Pool` gives the same results as the standard library's Pool."""
 
 import itertools
 import multiprocessing
@@ -60,11 +60,11 @@ def answers() -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("name", CALLS)
-def test_answers_are_those_of_the_standard_library(pool: Pool, answers: dict[str, Any], name: str) -> None:
+def test_results_match_the_standard_library(pool: Pool, answers: dict[str, Any], name: str) -> None:
     assert CALLS[name](pool) == answers[name]
 
 
-def test_errors_are_raised_where_their_results_would_come(pool: Pool) -> None:
+def test_errors_are_raised_in_result_order(pool: Pool) -> None:
     with pytest.raises(ZeroDivisionError):
         pool.map(invert, [1, 0, 2])
     results = pool.imap(invert, [1, 0, 2])
@@ -87,7 +87,7 @@ def test_callbacks_get_the_result_or_the_error_before_get_returns(pool: Pool) ->
     assert isinstance(seen[1], ZeroDivisionError)
 
 
-def test_a_timeout_is_that_of_multiprocessing_and_loses_nothing(pool: Pool, tmp_path: pathlib.Path) -> None:
+def test_a_timeout_raises_the_multiprocessing_error_and_keeps_the_result(pool: Pool, tmp_path: pathlib.Path) -> None:
     result, results = pool.apply_async(wait_for, (tmp_path / "go",)), pool.imap(wait_for, [tmp_path / "go"])
     for late in (result.get, results.next):  # type: ignore[attr-defined]
         with pytest.raises(multiprocessing.TimeoutError):
@@ -99,7 +99,7 @@ def test_a_timeout_is_that_of_multiprocessing_and_loses_nothing(pool: Pool, tmp_
     assert list(results) == [None]
 
 
-def test_imap_goes_on_without_a_reader_and_its_input_may_be_endless(tmp_path: pathlib.Path) -> None:
+def test_imap_runs_without_a_reader_and_accepts_an_infinite_input(tmp_path: pathlib.Path) -> None:
     with Pool(1) as pool:
         results = pool.imap(str, itertools.count())
         assert [next(results) for _ in range(3)] == ["0", "1", "2"]
@@ -129,7 +129,7 @@ def test_terminate_ends_calls_that_run(tmp_path: pathlib.Path) -> None:
         result.get(timeout=60)
 
 
-def test_workers_begin_with_the_initializer_and_end_after_their_calls() -> None:
+def test_initializer_and_maxtasksperchild_take_effect() -> None:
     with Pool(1, begin, ("yes",), maxtasksperchild=2) as pool:
         assert pool.apply(os.getenv, ("BEGUN",)) == "yes"
         assert len({pool.apply(os.getpid) for _ in range(3)}) == 2

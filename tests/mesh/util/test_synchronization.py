@@ -24,7 +24,7 @@ def mesh() -> Iterator[None]:
 
 @zmesh.remote(num_cpus=0)
 class Log:
-    """Counts who is inside."""
+    """Counts the concurrent holders."""
 
     def __init__(self) -> None:
         self.inside = self.most = self.times = 0
@@ -39,7 +39,7 @@ class Log:
     def leave(self) -> None:
         self.inside -= 1
 
-    def told(self) -> tuple[int, int, list[int]]:
+    def summary(self) -> tuple[int, int, list[int]]:
         return self.most, self.times, self.pids
 
 
@@ -64,15 +64,15 @@ def queue_up(semaphore: Semaphore, log: zmesh.ActorHandle) -> None:
     semaphore.acquire()
 
 
-def test_no_more_hold_a_semaphore_at_once_than_it_has_permits() -> None:
+def test_a_semaphore_limits_concurrent_holders() -> None:
     semaphore, log = Semaphore(2), Log.remote()
     zmesh.get([work.remote(semaphore, log, 5) for _ in range(4)])
-    most, times, _ = zmesh.get(log.told.remote())
+    most, times, _ = zmesh.get(log.summary.remote())
     assert times == 20
     assert most <= 2
 
 
-def test_a_permit_is_waited_for_as_long_as_one_likes() -> None:
+def test_acquire_respects_its_timeout() -> None:
     semaphore = Semaphore()
     assert semaphore.acquire()
     assert not semaphore.acquire(timeout=0)
@@ -90,7 +90,7 @@ def test_coroutines_share_a_semaphore() -> None:
     inside: list[int] = []
     most = 0
 
-    async def one(number: int) -> None:
+    async def use_permit(number: int) -> None:
         nonlocal most
         async with semaphore:
             inside.append(number)
@@ -99,7 +99,7 @@ def test_coroutines_share_a_semaphore() -> None:
             inside.remove(number)
 
     async def all_of_them() -> None:
-        await asyncio.gather(*[one(number) for number in range(8)])
+        await asyncio.gather(*[use_permit(number) for number in range(8)])
 
     asyncio.run(all_of_them())
     assert most <= 2
@@ -123,8 +123,8 @@ def test_a_coroutine_that_is_cancelled_while_it_waits_takes_no_permit() -> None:
 
 
 def pid_in(log: zmesh.ActorHandle) -> int:
-    assert until(lambda: bool(zmesh.get(log.told.remote())[2]))
-    pid: int = zmesh.get(log.told.remote())[2][-1]
+    assert until(lambda: bool(zmesh.get(log.summary.remote())[2]))
+    pid: int = zmesh.get(log.summary.remote())[2][-1]
     return pid
 
 
@@ -137,7 +137,7 @@ def test_a_holder_that_is_killed_gives_its_permit_back() -> None:
         zmesh.get(ref)
 
 
-def test_one_that_is_killed_while_it_waits_gets_no_permit() -> None:
+def test_a_killed_waiter_takes_no_permit() -> None:
     semaphore, log = Semaphore(), Log.remote()
     assert semaphore.acquire()
     ref = queue_up.remote(semaphore, log)
@@ -154,7 +154,7 @@ def meet(barrier: Barrier, log: zmesh.ActorHandle) -> int:
     return barrier.wait()
 
 
-def test_all_who_meet_at_a_barrier_go_on_together_again_and_again() -> None:
+def test_a_barrier_releases_all_parties_and_is_reusable() -> None:
     barrier, log = Barrier(3), Log.remote()
     for _ in range(2):
         refs = [meet.remote(barrier, log) for _ in range(2)]
@@ -163,19 +163,19 @@ def test_all_who_meet_at_a_barrier_go_on_together_again_and_again() -> None:
         assert sorted([mine, *zmesh.get(refs)]) == [0, 1, 2]
 
 
-def test_a_barrier_is_broken_for_all_when_somebody_waits_too_long() -> None:
+def test_a_timeout_breaks_the_barrier_for_all_parties() -> None:
     barrier = Barrier(3)
 
     async def two() -> list[object]:
         waits = barrier.wait_async(), barrier.wait_async(timeout=0.05)
         return await asyncio.gather(*waits, return_exceptions=True)
 
-    assert [type(one) for one in asyncio.run(two())] == [BrokenBarrierError] * 2
+    assert [type(error) for error in asyncio.run(two())] == [BrokenBarrierError] * 2
     with pytest.raises(BrokenBarrierError, match="fewer than 3 callers"):
         barrier.wait(timeout=0)
 
 
-def test_one_that_is_killed_while_it_waits_has_not_come() -> None:
+def test_a_killed_waiter_does_not_count_towards_the_barrier() -> None:
     barrier, log = Barrier(2), Log.remote()
     ref = meet.remote(barrier, log)
     os.kill(pid_in(log), signal.SIGKILL)
@@ -186,14 +186,14 @@ def test_one_that_is_killed_while_it_waits_has_not_come() -> None:
 
 
 @pytest.mark.parametrize("count", [0, -1, 1.5, "2"])
-def test_counts_are_whole_numbers_from_one(count: int) -> None:
+def test_counts_must_be_positive_integers(count: int) -> None:
     with pytest.raises(ConfigError):
         Semaphore(count)
     with pytest.raises(ConfigError):
         Barrier(count)
 
 
-def test_both_work_in_one_thread() -> None:
+def test_semaphores_and_barriers_work_in_local_mode() -> None:
     async def meet(barrier: Barrier) -> list[int]:
         return list(await asyncio.gather(barrier.wait_async(), barrier.wait_async()))
 
