@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import zmesh
-from tests.data.test_processes import growth_below
+from tests.data.memory_usage import growth_below
 
 pytestmark = pytest.mark.slow  # pyarrow and polars are in the extra `libraries`, which CI installs for slow tests
 pytest.importorskip("polars", reason="in the extra `data`")

@@ -18,7 +18,8 @@ import numpy as np
 import pytest
 
 import zmesh
-from tests.mesh.cluster.test_hosts import Nodes, nodes  # noqa: F401  # a fixture
+from tests.data.memory_usage import growth_below
+from tests.mesh.nodes import Nodes, nodes  # noqa: F401  # a fixture
 from tests.until import until
 from zmesh.exceptions import ActorError, OwnerDiedError
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -113,42 +114,6 @@ def test_a_reader_that_dies_is_an_error_of_the_others_and_no_wait() -> None:
     with pytest.raises(OwnerDiedError) as caught:
         zmesh.get(refs[0])
     assert "reader 1 of streaming_split has died" in "".join(traceback.format_exception(caught.value))
-
-
-def memory() -> int:
-    """Return the bytes of this process and its descendants that do not lie in the store."""
-    children: dict[str, list[str]] = {}
-    for path in pathlib.Path("/proc").glob("[0-9]*/stat"):
-        with contextlib.suppress(OSError):
-            children.setdefault(path.read_text().rpartition(")")[2].split()[1], []).append(path.parent.name)
-    total, waiting = 0, [str(os.getpid())]
-    while waiting:
-        pid = waiting.pop()
-        waiting += children.get(pid, [])
-        with contextlib.suppress(OSError):
-            lines = pathlib.Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()[1:]
-            told = {line.split()[0]: int(line.split()[1]) << 10 for line in lines}
-            total += told["Pss_Anon:"]  # the share of library files changes as unrelated processes come and go
-    return total
-
-
-@contextlib.contextmanager
-def growth_below(most: int) -> Iterator[None]:
-    """Fail if all processes together take so many bytes more than now, beside the store."""
-    before = memory()
-    peak, ended = [before], threading.Event()
-
-    def watch() -> None:
-        while not ended.wait(0.1):
-            peak[0] = max(peak[0], memory())
-
-    threading.Thread(target=watch, daemon=True).start()
-    try:
-        yield
-    finally:
-        ended.set()
-    print(f"{before >> 20} MiB before, {peak[0] >> 20} MiB at most")
-    assert peak[0] - before < most
 
 
 def test_ten_times_the_store_is_mapped_sorted_joined_and_written_in_little_memory(tmp_path: pathlib.Path) -> None:

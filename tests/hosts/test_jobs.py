@@ -1,16 +1,14 @@
 """Jobs survive a partition, and the death of their submitter together with hosts that store their record."""
 
-import json
 import os
-import pathlib
 import signal
 from collections.abc import Iterator
-from typing import Any
 
 import pytest
 
-from tests.hosts.cluster import ZMESH, Cluster
+from tests.hosts.cluster import Cluster
 from tests.hosts.namespaces import why_not
+from tests.hosts.workloads import Job
 from tests.processes import gone
 from tests.until import until
 from zmesh._jobs.record import ranked
@@ -23,39 +21,6 @@ def four() -> Iterator[Cluster]:
     with Cluster(4, store="100M") as cluster:
         cluster.start()
         yield cluster
-
-
-class Job:
-    """A job that logs the PID of each attempt in a shared directory, and exits once the file `end` exists there."""
-
-    def __init__(self, cluster: Cluster, restarts: int) -> None:
-        self.cluster = cluster
-        self.folder = pathlib.Path(cluster.hosts.config_home)
-        wait = f"while [ ! -e {self.folder}/end ]; do sleep 0.1; done; exit 7"
-        command = f"echo $$ >> {self.folder}/pids; {wait}"
-        self.id = self.zmesh(0, "submit", "--restarts", str(restarts), "--", command).split()[-1]
-
-    def zmesh(self, host: int, *arguments: str, code: int = 0) -> str:
-        """Run `zmesh job` on a host."""
-        done = self.cluster.hosts.run(host, [ZMESH, "job", *arguments], timeout=120)
-        assert done.returncode == code, done.stderr
-        output: str = done.stdout
-        return output
-
-    def row(self, host: int) -> dict[str, Any]:
-        """Return the job's record as a host reports it."""
-        return next(row for row in json.loads(self.zmesh(host, "list", "--json")) if row["id"] == self.id)
-
-    def node(self) -> str:
-        """Wait until the submitting host sees the job running, and return the job's node."""
-        until(lambda: self.row(0)["state"] == "RUNNING")
-        node_id: str = self.row(0)["node"]
-        return node_id
-
-    def pids(self) -> list[int]:
-        """Return the PID of each attempt that has started."""
-        file = self.folder / "pids"
-        return [int(line) for line in file.read_text().split()] if file.exists() else []
 
 
 def test_a_job_survives_losing_its_submitter_and_two_of_three_record_holders(four: Cluster) -> None:

@@ -8,8 +8,7 @@ import pytest
 
 from tests.hosts.cluster import ZMESH, Cluster
 from tests.hosts.namespaces import why_not
-from tests.hosts.test_jobs import Job
-from tests.hosts.test_serving import deploy, fetch
+from tests.hosts.workloads import Job, deploy, fetch
 from tests.processes import gone
 from tests.until import until
 

@@ -2,29 +2,17 @@
 
 import os
 import signal
-import sys
 from collections.abc import Iterator
 
 import pytest
 
 from tests.hosts.cluster import Cluster
 from tests.hosts.namespaces import why_not
+from tests.hosts.workloads import deploy, fetch
 from tests.until import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_not()), reason=why_not() or "namespaces are permitted")]
 pytest.importorskip("uvicorn", reason="in the extra `libraries`")
-
-DEPLOY = """
-from zmesh import serve
-async def version(request): return "VERSION"
-serve.run(version, num_replicas=REPLICAS)
-print(json.dumps(serve.status().applications["default"].status))
-"""
-FETCH = """
-import urllib.request
-try: print(urllib.request.urlopen("http://127.0.0.1:8000/", timeout=60).read().decode())
-except OSError as error: print(type(error).__name__)
-"""
 
 
 @pytest.fixture
@@ -32,17 +20,6 @@ def three() -> Iterator[Cluster]:
     with Cluster(3) as cluster:
         cluster.start()
         yield cluster
-
-
-def deploy(cluster: Cluster, host: int, version: str, replicas: int) -> None:
-    code = DEPLOY.replace("VERSION", version).replace("REPLICAS", str(replicas))
-    assert cluster.ask(host, code, seconds=120) == "RUNNING"
-
-
-def fetch(cluster: Cluster, host: int) -> str:
-    """Send an HTTP request from a host to itself. Return the body, or the name of the error."""
-    output: str = cluster.hosts.run(host, [sys.executable, "-c", FETCH], timeout=120).stdout.strip()
-    return output
 
 
 def test_a_partitioned_mesh_serves_on_both_sides_and_the_later_version_wins(three: Cluster) -> None:

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import zmesh
-from tests.mesh.cluster.test_hosts import nodes  # noqa: F401  # a fixture
+from tests.mesh.nodes import nodes  # noqa: F401  # a fixture
 from tests.until import until
 from zmesh.util import collective
 from zmesh.util.collective.types import ReduceOp

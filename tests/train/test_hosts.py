@@ -11,8 +11,8 @@ import time
 import pytest
 
 import zmesh
-from tests.mesh.cluster.test_hosts import Nodes, nodes  # noqa: F401  # a fixture
-from tests.tune.test_hosts import kept_by_others
+from tests.mesh.nodes import Nodes, nodes  # noqa: F401  # a fixture
+from tests.tune.backups import kept_by_others
 from tests.until import until
 from zmesh import lifecycle, train
 

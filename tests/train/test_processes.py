@@ -17,7 +17,8 @@ from typing import Any
 import pytest
 
 import zmesh
-from tests.mesh.cluster.test_hosts import Nodes, nodes  # noqa: F401  # a fixture
+from tests.mesh.nodes import Nodes, nodes  # noqa: F401  # a fixture
+from tests.train.loops import count
 from tests.until import until
 from zmesh import train, tune
 from zmesh.exceptions import ActorDiedError, PlacementGroupUnschedulableError, SerializationError, WorkerGroupError
@@ -31,23 +32,6 @@ TWO = ScalingConfig(num_workers=2)
 def mesh() -> Iterator[None]:
     with zmesh.init("local", num_cpus=2):
         yield
-
-
-def count(config: dict[str, Any]) -> list[int]:
-    """Report the steps from the last checkpoint on; ranks or hosts are killed from outside or by `kill`."""
-    context, checkpoint = train.get_context(), train.get_checkpoint()
-    first = checkpoint.to_dict()["step"] + 1 if checkpoint is not None else 0
-    for step in range(first, config["steps"]):
-        if (context.get_world_rank(), step) == config.get("kill") and first == 0:
-            os.kill(os.getpid(), signal.SIGKILL)
-        log = pathlib.Path(config["log"], f"{step}-{context.get_world_rank()}-{context.get_world_size()}")
-        log.write_text(f"{os.getpid()} {zmesh.get_runtime_context().get_node_id()}")
-        saved = train.Checkpoint.from_dict({"step": step}) if context.get_world_rank() == 0 else None
-        train.report({"step": step, "size": context.get_world_size()}, checkpoint=saved)
-        while (waits := pathlib.Path(config["log"], f"wait-{step}")).exists():
-            time.sleep(0.01)
-        del waits
-    return [first, context.get_world_size()]
 
 
 @pytest.mark.slow
@@ -220,7 +204,7 @@ def test_a_gang_grows_though_tasks_wait_for_the_new_host(
 PROGRAM = """
 import sys, time
 import zmesh
-from tests.train.test_processes import count
+from tests.train.loops import count
 from zmesh.train import DataParallelTrainer, RunConfig, ScalingConfig
 
 zmesh.init("local", num_cpus=2)

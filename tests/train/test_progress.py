@@ -6,8 +6,7 @@ import sys
 import pytest
 
 import zmesh.testing
-from tests.mesh.driver.test_terminal import Window
-from tests.tune.test_terminal import seen
+from tests.terminal import Window, rendered_lines
 from zmesh import train, tune
 from zmesh.tune import progress
 
@@ -74,7 +73,7 @@ def test_what_ranks_and_callbacks_print_on_a_terminal_is_intact(tmp_path):
     script = tmp_path / "program.py"
     script.write_text(PROGRAM)
     window = Window(sys.executable, str(script))
-    *lines, _ = seen(window.read_until(b"!").decode())
+    *lines, _ = rendered_lines(window.read_until(b"!").decode())
     window.close()
     lines = sorted(re.sub(r"^\(loop\S* pid=\d+\) |\d+ s; ", "", line) for line in lines)
     assert lines == ["1 rank, 3 reports, step 2", *(f"{word} {n}" for word in ("heard", "step") for n in range(3))]

@@ -8,13 +8,13 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Mapping
 from typing import Any
 
 import pytest
 
 import zmesh
-from tests.mesh.cluster.test_hosts import Nodes, nodes  # noqa: F401  # a fixture
+from tests.mesh.nodes import Nodes, nodes  # noqa: F401  # a fixture
+from tests.tune.backups import kept_by_others
 from tests.until import until
 from zmesh.exceptions import ConfigError
 from zmesh.tune._storage import backups
@@ -75,16 +75,6 @@ def program(folder: pathlib.Path, node: str) -> "subprocess.Popen[str]":
 def begun(folder: pathlib.Path) -> list[list[str]]:
     """Return [trial, first step] of each trial that began."""
     return [line.split() for line in (folder / "log").read_text().splitlines()]
-
-
-def kept_by_others(run: pathlib.Path) -> list[Mapping[int, Any]]:
-    """Return what each of the two other hosts keeps of a run: {trial: its checkpoints by step}, {} at first."""
-    found: list[Mapping[int, Any]] = [{}, {}]
-    for number in range(2):
-        with contextlib.suppress(zmesh.exceptions.ActorNotFoundError, zmesh.exceptions.ActorError):  # it is replaced
-            content, checkpoints = zmesh.get(zmesh.get_actor(f"tune:{run}:{number}").read.remote())
-            found[number] = checkpoints if content else {}
-    return found
 
 
 def is_kept(folder: pathlib.Path) -> bool:

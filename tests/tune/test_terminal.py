@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.mesh.driver.test_terminal import Window
+from tests.terminal import Window, rendered_lines
 
 PROGRAM = """
 import zmesh
@@ -30,27 +30,12 @@ print("!", flush=True)
 """
 
 
-def seen(told: str) -> list[str]:
-    """Return the lines that a terminal shows."""
-    lines, at = [""], 0
-    for part in re.findall(r"\x1b\[K|.|\n", told):
-        if part == "\n":
-            lines.append("")
-        elif part == "\r":
-            at = 0
-        elif part == "\x1b[K":
-            lines[-1] = lines[-1][:at]
-        else:
-            lines[-1], at = lines[-1][:at] + part + lines[-1][at + 1 :], at + 1
-    return lines
-
-
 @pytest.mark.slow
 def test_what_trials_and_callbacks_print_stands_above_the_line_of_the_search(tmp_path: pathlib.Path) -> None:
     script = tmp_path / "program.py"
     script.write_text(PROGRAM)
     window = Window(sys.executable, str(script))
-    *printed, last, _ = seen(window.read_until(b"!").decode())
+    *printed, last, _ = rendered_lines(window.read_until(b"!").decode())
     window.close()
     expected = [f"{word} {step}" for word in ("heard", "step") for step in range(3)]
     assert sorted(re.sub(r"^\(train\S* pid=\d+\) ", "", line) for line in printed) == expected

@@ -13,7 +13,7 @@ import numpy
 import pytest
 
 import zmesh
-from tests.mesh.cluster.test_hosts import Nodes, mesh_of_three, nodes, three  # noqa: F401  # fixtures
+from tests.mesh.nodes import Nodes
 from tests.until import HANGS_S, until
 from zmesh import lifecycle
 from zmesh.exceptions import ActorDiedError, ActorNotFoundError
@@ -51,7 +51,7 @@ class Counter:
 
 
 @pytest.fixture
-def mesh(nodes: Nodes) -> Iterator[Nodes]:  # noqa: F811
+def mesh(nodes: Nodes) -> Iterator[Nodes]:
     for _ in range(3):
         nodes.start()
     for node in nodes.all:
@@ -71,7 +71,7 @@ def serving(node: lifecycle.RunningNode) -> int:
 
 
 @pytest.mark.slow
-def test_a_remote_actor_behaves_like_a_local_one(three: list[lifecycle.RunningNode]) -> None:  # noqa: F811
+def test_a_remote_actor_behaves_like_a_local_one(three: list[lifecycle.RunningNode]) -> None:
     remote_actor = on(three[1]).remote(5)
     assert zmesh.get(remote_actor.where.remote()) == three[1].id
     assert zmesh.get([remote_actor.add.remote() for _ in range(300)]) == list(range(6, 306))
@@ -126,7 +126,7 @@ print(zmesh.get(zmesh.get_actor(sys.argv[2]).add.remote()))
     assert "no actor named 'counter3'" in call_from(mesh.all[1], "counter3")
 
 
-def test_a_remote_actor_exits_with_its_driver(three: list[lifecycle.RunningNode]) -> None:  # noqa: F811
+def test_a_remote_actor_exits_with_its_driver(three: list[lifecycle.RunningNode]) -> None:
     remote_actor = on(three[1]).remote()
     assert zmesh.get(remote_actor.add.remote()) == 1
     assert serving(three[1]) == 1
@@ -135,7 +135,7 @@ def test_a_remote_actor_exits_with_its_driver(three: list[lifecycle.RunningNode]
 
 
 @pytest.mark.slow
-def test_a_guest_creates_actors_and_finds_named_ones(three: list[lifecycle.RunningNode]) -> None:  # noqa: F811
+def test_a_guest_creates_actors_and_finds_named_ones(three: list[lifecycle.RunningNode]) -> None:
     counter = on(three[1], name="shared").remote()
     assert zmesh.get(counter.add.remote()) == 1
     code = """

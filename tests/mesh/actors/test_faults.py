@@ -13,8 +13,8 @@ import numpy
 import pytest
 
 import zmesh
-from tests.mesh.cluster.test_hosts import Nodes, nodes  # noqa: F401  # a fixture
-from tests.mesh.tasks.test_streams import Counter
+from tests.mesh.actor_classes import StreamingCounter
+from tests.mesh.nodes import Nodes
 from tests.until import until
 from zmesh import lifecycle
 from zmesh._runtime.session.session import current
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def hosts(nodes: Nodes) -> list[lifecycle.RunningNode]:  # noqa: F811
+def hosts(nodes: Nodes) -> list[lifecycle.RunningNode]:
     """A mesh of three nodes, with this process connected to the first."""
     for _ in range(3):
         nodes.start()
@@ -185,7 +185,7 @@ def test_a_stream_resumes_elsewhere_when_the_generators_node_is_killed(
     @zmesh.remote
     def read(n: int, kill: int) -> list[float]:
         """Read two streams from another host, and kill its node partway through."""
-        counter = Counter.options(**there, max_restarts=1, max_task_retries=1, num_cpus=0).remote()
+        counter = StreamingCounter.options(**there, max_restarts=1, max_task_retries=1, num_cpus=0).remote()
         numbers = counter.count.options(generator_backpressure=2).remote(str(log), n)
         stream = arrays.options(**there, generator_backpressure=2).remote(n)
         seen = []

@@ -6,7 +6,6 @@ import signal
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator
 from typing import Any
 
 import numpy
@@ -14,7 +13,7 @@ import pytest
 
 import zmesh
 from tests.hosts import slurm
-from tests.mesh.cluster.test_hosts import Nodes, nodes_in
+from tests.mesh.nodes import Nodes
 from tests.until import until
 from zmesh import lifecycle, pools
 from zmesh.exceptions import ConfigError
@@ -29,12 +28,6 @@ POOL: dict[str, Any] = {
     "boot_s": 60,
     "idle_s": 2,
 }
-
-
-@pytest.fixture
-def nodes(tmp_path: pathlib.Path) -> Iterator[Nodes]:
-    with nodes_in(tmp_path) as made:
-        yield made
 
 
 @zmesh.remote(resources={"lamp": 1})

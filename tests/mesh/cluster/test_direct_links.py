@@ -9,8 +9,7 @@ import numpy
 import pytest
 
 import zmesh
-from tests.mesh.cluster.test_hosts import Nodes, on, total, where
-from tests.mesh.cluster.test_hosts import nodes as nodes  # the fixture
+from tests.mesh.nodes import Nodes, on, total, where
 from tests.processes import listening
 from tests.until import until
 from zmesh import keys

@@ -3,22 +3,15 @@
 import asyncio
 import pathlib
 import time
-from collections.abc import Iterator
 
 import pytest
 
 import zmesh
-from tests.mesh.cluster.test_hosts import Nodes, nodes_in, on
+from tests.mesh.nodes import Nodes, on
 from tests.until import until
 from zmesh import lifecycle
 from zmesh.util.checkpoint import Store
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
-
-
-@pytest.fixture
-def nodes(tmp_path: pathlib.Path) -> Iterator[Nodes]:
-    with nodes_in(tmp_path) as made:
-        yield made
 
 
 @zmesh.remote(max_retries=0)

@@ -8,7 +8,7 @@ import time
 import pytest
 
 import zmesh
-from tests.mesh.cluster.test_hosts import ZMESH, nodes_in
+from tests.mesh.nodes import ZMESH, nodes_in
 from tests.until import until
 from zmesh import lifecycle
 from zmesh.watch.watch import Watch

@@ -13,7 +13,7 @@ import numpy
 import pytest
 
 import zmesh
-from tests.mesh.cluster.test_hosts import Nodes, mesh_of_three, nodes  # noqa: F401  # fixtures
+from tests.mesh.nodes import Nodes
 from tests.processes import listening
 from tests.relay import Relay
 from tests.until import HANGS_S, until
@@ -48,14 +48,14 @@ def _empty_directory(tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.fixture
-def shared_mesh(mesh_of_three: Nodes) -> Iterator[Nodes]:  # noqa: F811
+def shared_mesh(mesh_of_three: Nodes) -> Iterator[Nodes]:
     """A shared mesh for tests that do not modify it."""
     yield mesh_of_three
     zmesh.shutdown()
 
 
 @pytest.fixture
-def mesh(nodes: Nodes) -> Iterator[Nodes]:  # noqa: F811
+def mesh(nodes: Nodes) -> Iterator[Nodes]:
     nodes.start()
     nodes.start()
     nodes.await_members(nodes.all[0], 2)
@@ -148,7 +148,7 @@ def test_a_guest_fails_over_when_its_relay_is_killed(mesh: Nodes) -> None:
 
 
 @pytest.mark.slow
-def test_a_guest_raises_when_no_member_is_reachable(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
+def test_a_guest_raises_when_no_member_is_reachable(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connect, "GIVE_UP_S", 5.0)
     node = nodes.start()
     zmesh.init(node.address)
@@ -171,12 +171,12 @@ def test_a_guest_loses_no_task_when_its_connections_are_cut(shared_mesh: Nodes) 
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1:0", "host:port", "ray://", "a/b:1"])
-def test_an_invalid_address_is_rejected(address: str, nodes: Nodes) -> None:  # noqa: F811
+def test_an_invalid_address_is_rejected(address: str, nodes: Nodes) -> None:
     with pytest.raises(ConfigError, match="is not an address"):
         zmesh.init(address)
 
 
-def test_a_missing_key_a_wrong_key_and_a_closed_port_have_distinct_errors(nodes: Nodes, tmp_path: Any) -> None:  # noqa: F811
+def test_a_missing_key_a_wrong_key_and_a_closed_port_have_distinct_errors(nodes: Nodes, tmp_path: Any) -> None:
     from zmesh._runtime.network.keyring import Keyring
 
     with pytest.raises(ConfigError, match="key"):

@@ -14,7 +14,9 @@ from typing import Any
 import pytest
 
 import zmesh
-from tests.mesh.cluster.test_hosts import ZMESH, Nodes, nodes  # noqa: F401  # a fixture
+from tests.mesh.actor_classes import Minimal
+from tests.mesh.nodes import ZMESH, Nodes
+from tests.mesh.programs import COUNTER, Programs
 from tests.until import until
 from zmesh import lifecycle
 from zmesh.exceptions import (
@@ -27,72 +29,6 @@ from zmesh.exceptions import (
 from zmesh.util import get_placement_group, list_named_actors, placement_group, placement_group_table
 from zmesh.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 from zmesh.util.state import list_objects
-
-COUNTER = """
-import os, sys, time
-import numpy
-import zmesh
-
-@zmesh.remote
-class Counter:
-    def __init__(self, start=0, inside=None):
-        self.count, self.inside = start, inside
-    def add(self, n=1):
-        self.count += n
-        print("count is", self.count)
-        return self.count
-    def where(self):
-        return zmesh.get_runtime_context().get_node_id()
-    def pid(self):
-        return os.getpid()
-    def read(self):
-        return float(zmesh.get(self.inside[0]).sum())
-    def end(self):
-        zmesh.actor.exit_actor()
-"""
-
-
-class Programs:
-    """Runs driver programs in subprocesses, each connected to a named node."""
-
-    def __init__(self, directory: pathlib.Path) -> None:
-        self.directory = directory
-        self.running: list[subprocess.Popen[str]] = []
-
-    def start(self, node: lifecycle.RunningNode, code: str) -> "subprocess.Popen[str]":
-        process = subprocess.Popen(
-            [sys.executable, "-c", f"{COUNTER}\nzmesh.init({node.name!r})\n{code}"],
-            cwd=self.directory,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            text=True,
-        )
-        self.running.append(process)
-        return process
-
-    def run(self, node: lifecycle.RunningNode, code: str) -> str:
-        """Run a program to completion and return its last line of output."""
-        process = self.start(node, code)
-        out, err = process.communicate(timeout=60)
-        assert process.returncode == 0, err
-        return (out.strip().splitlines() or [""])[-1]
-
-    def close(self) -> None:
-        for process in self.running:
-            process.kill()
-            process.communicate()
-
-
-@pytest.fixture
-def programs(tmp_path: pathlib.Path) -> Iterator[Programs]:
-    runner = Programs(tmp_path)
-    yield runner
-    runner.close()
-
-
-@pytest.fixture
-def node(nodes: Nodes) -> lifecycle.RunningNode:  # noqa: F811
-    return nodes.start(num_cpus=2)
 
 
 def is_idle(node: lifecycle.RunningNode, supervisors: int = 0) -> bool:
@@ -378,13 +314,6 @@ def test_local_mode_has_detached_actors_too() -> None:
         zmesh.shutdown()
 
 
-class Minimal:
-    """A minimal actor class."""
-
-    def call(self) -> int:
-        return 7
-
-
 def test_a_restart_keeps_the_runtime_env_after_the_driver_has_exited(
     node: lifecycle.RunningNode, programs: Programs
 ) -> None:
@@ -470,7 +399,7 @@ Counter.options(name="kept", lifetime="detached", scheduling_strategy=inside).re
 
 
 @pytest.fixture
-def three(nodes: Nodes) -> list[lifecycle.RunningNode]:  # noqa: F811
+def three(nodes: Nodes) -> list[lifecycle.RunningNode]:
     for index in range(3):
         nodes.start(resources={"disk": 1.0} if index == 2 else {})
     for host in nodes.all:
@@ -551,10 +480,7 @@ zmesh.wait([ref], fetch_local=False)
 
 
 @pytest.mark.slow
-def test_a_restart_works_after_the_node_that_stored_an_argument_has_died(
-    nodes: Nodes,  # noqa: F811
-    programs: Programs,
-) -> None:
+def test_a_restart_works_after_the_node_that_stored_an_argument_has_died(nodes: Nodes, programs: Programs) -> None:
     home, other = nodes.start(num_cpus=2), nodes.start()
     nodes.await_members(home, 2)
     create = "Total.options(name='kept', lifetime='detached', max_restarts=-1, max_task_retries=-1).remote(ref)"
@@ -569,7 +495,7 @@ def test_a_restart_works_after_the_node_that_stored_an_argument_has_died(
 
 
 @pytest.mark.slow
-def test_creation_fails_immediately_if_an_argument_does_not_fit_in_the_store(nodes: Nodes, programs: Programs) -> None:  # noqa: F811
+def test_creation_fails_immediately_if_an_argument_does_not_fit_in_the_store(nodes: Nodes, programs: Programs) -> None:
     home, other = nodes.start(num_cpus=2, store_bytes=1 << 24, spill_bytes_max=0), nodes.start()
     nodes.await_members(home, 2)
     create = """

@@ -8,15 +8,11 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import zmesh
-from tests.mesh.cluster.test_hosts import nodes  # noqa: F401
-from tests.mesh.detached.test_detached import programs  # noqa: F401
 from tests.processes import gone
 from tests.until import until
 from zmesh import lifecycle
 from zmesh.exceptions import ActorDiedError, ActorNotFoundError
 from zmesh.util import get_placement_group, placement_group_table, remove_placement_group
-
-# ruff: noqa: F811
 
 pytestmark = pytest.mark.slow
 

@@ -7,15 +7,15 @@ import signal
 import pytest
 
 import zmesh
-from tests.mesh.cluster.test_hosts import nodes  # noqa: F401  # a fixture
-from tests.mesh.detached.test_detached import Minimal, Programs, node, programs  # noqa: F401  # fixtures
+from tests.mesh.actor_classes import Minimal
+from tests.mesh.programs import Programs
 from tests.until import until
 from zmesh import lifecycle
 from zmesh.exceptions import ActorNotFoundError
 
 
 @pytest.mark.slow
-def test_kill_releases_the_name_immediately(node: lifecycle.RunningNode) -> None:  # noqa: F811
+def test_kill_releases_the_name_immediately(node: lifecycle.RunningNode) -> None:
     """This holds even before the owner process, which is suspended here, has handled the kill."""
     zmesh.init(node.name)
     actor_class = zmesh.remote(Minimal).options(name="x", lifetime="detached", num_cpus=0)
@@ -37,8 +37,7 @@ def test_kill_releases_the_name_immediately(node: lifecycle.RunningNode) -> None
 
 
 def test_an_error_in_init_is_logged_after_the_driver_has_exited(
-    node: lifecycle.RunningNode,  # noqa: F811
-    programs: Programs,  # noqa: F811
+    node: lifecycle.RunningNode, programs: Programs
 ) -> None:
     code = """
 @zmesh.remote

@@ -3,39 +3,11 @@
 import os
 import pathlib
 import signal
-import subprocess
-import sys
 
 import pytest
 
+from tests.mesh.programs import run_program
 from tests.until import until
-
-
-def run_program(tmp_path: pathlib.Path, code: str, **more: str) -> "subprocess.CompletedProcess[str]":
-    """Run a program in an empty directory, isolated from the user's nodes. Its actor class `Log` writes to a file."""
-    (tmp_path / "run").mkdir(mode=0o700, exist_ok=True)
-    (tmp_path / "program.py").write_text(
-        f"""
-import atexit, os, sys, time, zmesh
-@zmesh.remote
-class Log:
-    def __init__(self):
-        self.file = open("out.txt", "w")
-    def write(self, line):
-        self.file.write(f"{{line}}\\n")
-    def pid(self):
-        return os.getpid()
-{code}"""
-    )
-    return subprocess.run(
-        [sys.executable, "program.py"],
-        cwd=tmp_path,
-        env=os.environ | {"XDG_RUNTIME_DIR": str(tmp_path / "run")} | more,
-        capture_output=True,
-        text=True,
-        timeout=120,
-        check=False,
-    )
 
 
 def lines(tmp_path: pathlib.Path) -> list[str]:

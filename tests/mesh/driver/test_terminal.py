@@ -2,17 +2,14 @@
 
 import os
 import pathlib
-import pty
 import re
-import select
-import signal
 import sys
-import termios
 from collections.abc import Iterator
 
 import pytest
 
-from tests.runtime.host.test_processes import gone
+from tests.processes import gone
+from tests.terminal import Window
 from tests.until import until
 
 PROGRAM = """
@@ -58,32 +55,6 @@ with zmesh.init("local", num_cpus=2):
     bar.close()
 print("!", flush=True)
 """
-
-
-class Window:
-    """A terminal in which a program runs."""
-
-    def __init__(self, *command: str) -> None:
-        self.pid, self.terminal = pty.fork()
-        if not self.pid:
-            termios.tcsetwinsize(0, (24, 80))
-            signal.signal(signal.SIGHUP, signal.SIG_DFL)  # also if the tests run under nohup
-            os.execv(command[0], command)
-        self._buffer = b""
-
-    def read_until(self, mark: bytes) -> bytes:
-        """Return the output up to a marker."""
-        while mark not in self._buffer:
-            assert select.select([self.terminal], [], [], 60)[0], self._buffer
-            self._buffer += os.read(self.terminal, 4096)
-        output, _, self._buffer = self._buffer.partition(mark)
-        return output
-
-    def close(self) -> None:
-        if self.terminal >= 0:
-            os.close(self.terminal)
-            os.waitpid(self.pid, 0)
-        self.terminal = -1
 
 
 @pytest.mark.slow

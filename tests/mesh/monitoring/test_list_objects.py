@@ -8,7 +8,7 @@ import numpy
 import pytest
 
 import zmesh
-from tests.mesh.cluster.test_hosts import Nodes, nodes, on  # noqa: F401  # a fixture
+from tests.mesh.nodes import Nodes, on
 from tests.until import until
 from zmesh.util.state import list_objects
 
@@ -104,9 +104,7 @@ def test_spilled_objects_are_listed_as_on_disk(mesh: None) -> None:
 
 @pytest.mark.slow
 def test_a_guest_sees_the_objects_of_all_hosts(
-    nodes: Nodes,  # noqa: F811
-    tmp_path: pathlib.Path,
-    monkeypatch: pytest.MonkeyPatch,
+    nodes: Nodes, tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "empty").mkdir()
     monkeypatch.chdir(tmp_path / "empty")  # a guest's working directory would be an object too
@@ -121,7 +119,7 @@ def test_a_guest_sees_the_objects_of_all_hosts(
 
 
 @pytest.mark.slow
-def test_copies_on_other_hosts_are_counted(nodes: Nodes) -> None:  # noqa: F811
+def test_copies_on_other_hosts_are_counted(nodes: Nodes) -> None:
     a, b = nodes.start(), nodes.start()
     nodes.await_members(a, 2)
     zmesh.init(a.name)

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 import pytest
 
 import zmesh
-from tests.mesh.cluster.test_hosts import Nodes, nodes, on  # noqa: F401  # a fixture
+from tests.mesh.nodes import Nodes
 
 MIB = 1 << 20
 
@@ -67,7 +67,7 @@ def test_characters_that_the_program_cannot_print_are_escaped(
 
 
 @pytest.mark.slow
-def test_output_of_short_sessions_is_not_lost(nodes: Nodes, tmp_path: pathlib.Path) -> None:  # noqa: F811
+def test_output_of_short_sessions_is_not_lost(nodes: Nodes, tmp_path: pathlib.Path) -> None:
     nodes.start()
     lines = output(
         tmp_path,
@@ -172,7 +172,7 @@ for what in (replace, close):
 
 
 @pytest.mark.slow
-def test_output_from_other_hosts_is_forwarded(nodes: Nodes, tmp_path: pathlib.Path) -> None:  # noqa: F811
+def test_output_from_other_hosts_is_forwarded(nodes: Nodes, tmp_path: pathlib.Path) -> None:
     a, b = nodes.start(), nodes.start()
     nodes.await_members(a, 2)
     lines = output(

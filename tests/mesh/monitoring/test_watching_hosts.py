@@ -3,14 +3,14 @@
 import pytest
 
 import zmesh
-from tests.mesh.cluster.test_hosts import mesh_of_three, on, three, where  # noqa: F401  # fixtures
+from tests.mesh.nodes import on, where
 from zmesh import lifecycle
 from zmesh.watch.watch import Watch
 
 pytestmark = pytest.mark.slow
 
 
-def test_each_member_lists_the_tasks_and_hosts_of_the_whole_mesh(three: list[lifecycle.RunningNode]) -> None:  # noqa: F811
+def test_each_member_lists_the_tasks_and_hosts_of_the_whole_mesh(three: list[lifecycle.RunningNode]) -> None:
     zmesh.get([where.options(**on(node)).remote(0.0) for node in three])
     for node in three:
         watch = Watch(node.name)

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.mesh.cluster.test_hosts import ZMESH
+from tests.mesh.nodes import ZMESH
 
 pytestmark = pytest.mark.slow
 UNSHARE = ["unshare", "--user", "--map-root-user", "--mount", "--net", "sh", "-c"]

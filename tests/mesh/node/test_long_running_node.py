@@ -7,7 +7,6 @@ import sys
 
 import pytest
 
-from tests.mesh.cluster.test_hosts import nodes  # noqa: F401  # a fixture
 from tests.ports import free_ports
 from tests.until import until
 from zmesh import lifecycle
@@ -26,7 +25,7 @@ print([zmesh.get(ref) for stream in streams for ref in stream])
 """
 
 
-def test_a_program_leaves_no_socket_files_and_its_generators_no_traceback(nodes):  # noqa: F811
+def test_a_program_leaves_no_socket_files_and_its_generators_no_traceback(nodes):
     directory = pathlib.Path(os.environ["XDG_RUNTIME_DIR"], "zmesh", nodes.start().name)
     before = {path for path in directory.iterdir() if path.is_socket()}
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=120)
@@ -35,7 +34,7 @@ def test_a_program_leaves_no_socket_files_and_its_generators_no_traceback(nodes)
 
 
 @pytest.mark.slow
-def test_the_first_node_is_found_when_it_restarts_without_join(nodes):  # noqa: F811
+def test_the_first_node_is_found_when_it_restarts_without_join(nodes):
     port = free_ports()
     first, _ = nodes.start(port=port), nodes.start()
     lifecycle.stop(first.name)

@@ -9,8 +9,7 @@ import msgpack
 import pytest
 
 import zmesh
-from tests.mesh.cluster.test_hosts import nodes  # noqa: F401  # a fixture
-from tests.mesh.detached.test_detached import ADD, Programs, make, node, programs  # noqa: F401  # fixtures
+from tests.mesh.programs import Programs
 from tests.until import until
 from zmesh import lifecycle
 from zmesh._wire import messages as m
@@ -38,10 +37,7 @@ def frame(kind: Any, *fields: object) -> bytes:
     ],
 )
 def test_a_driver_that_violates_the_protocol_is_disconnected_with_the_reason(
-    node: lifecycle.RunningNode,  # noqa: F811
-    programs: Programs,  # noqa: F811
-    bad: bytes,
-    why: str,
+    node: lifecycle.RunningNode, programs: Programs, bad: bytes, why: str
 ) -> None:
     zmesh.init(node.name)
     counted = zmesh.put("held")
@@ -61,7 +57,7 @@ except zmesh.exceptions.NodeDiedError as error:
     until(lambda: f"is dropped: {why}" in log.read_text())
 
 
-def test_a_worker_that_breaks_the_protocol_is_killed_and_its_task_fails(node: lifecycle.RunningNode) -> None:  # noqa: F811
+def test_a_worker_that_breaks_the_protocol_is_killed_and_its_task_fails(node: lifecycle.RunningNode) -> None:
     zmesh.init(node.name)
 
     @zmesh.remote(max_retries=0)

@@ -9,7 +9,7 @@ import numpy
 import pytest
 
 import zmesh
-from tests.mesh.cluster.test_hosts import Nodes, nodes  # noqa: F401  # a fixture
+from tests.mesh.nodes import Nodes
 from tests.until import until
 from zmesh import _system, lifecycle
 from zmesh.exceptions import OutOfMemoryError
@@ -32,7 +32,7 @@ def pid() -> int:
 
 
 @pytest.fixture
-def small(nodes: Nodes) -> lifecycle.RunningNode:  # noqa: F811
+def small(nodes: Nodes) -> lifecycle.RunningNode:
     node = nodes.start(memory_limit=LIMIT, num_cpus=2)
     zmesh.init(node.name)
     return node
@@ -92,7 +92,7 @@ def test_an_idle_worker_that_holds_memory_is_killed_before_an_actor(small, megab
 
 
 @pytest.mark.slow
-def test_nested_tasks_blocked_by_low_memory_are_reported(capfd, nodes, tmp_path):  # noqa: F811
+def test_nested_tasks_blocked_by_low_memory_are_reported(capfd, nodes, tmp_path):
     zmesh.init(nodes.start(memory_limit=LIMIT).name)
 
     @zmesh.remote

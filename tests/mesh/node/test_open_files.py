@@ -10,7 +10,7 @@ import numpy
 import pytest
 
 import zmesh
-from tests.mesh.cluster.test_hosts import ZMESH, Nodes, nodes  # noqa: F401  # a fixture
+from tests.mesh.nodes import ZMESH, Nodes
 from tests.until import until
 from zmesh import lifecycle, serve
 
@@ -19,7 +19,7 @@ LIMIT = 256
 
 
 @pytest.fixture
-def limited(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., str]]:  # noqa: F811
+def limited(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., str]]:
     """Return a function that starts a node with an open-file limit and returns the stderr of `zmesh up`."""
     monkeypatch.setenv("ZMESH_NODE", "limited")
 

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 import zmesh
-from tests.mesh.cluster.test_hosts import Nodes, nodes  # noqa: F401  # a fixture
-from tests.mesh.detached.test_detached import Programs, programs  # noqa: F401  # fixtures
+from tests.mesh.nodes import Nodes
+from tests.mesh.programs import Programs
 from tests.until import until
 from zmesh import lifecycle
 
@@ -38,11 +38,7 @@ def drivers(node: lifecycle.RunningNode) -> int:
     ],
 )
 def test_an_actor_keeps_the_refs_passed_by_a_killed_driver(
-    nodes: Nodes,  # noqa: F811
-    programs: Programs,  # noqa: F811
-    tmp_path: pathlib.Path,
-    hosts: int,
-    wait: str,
+    nodes: Nodes, programs: Programs, tmp_path: pathlib.Path, hosts: int, wait: str
 ) -> None:
     @zmesh.remote
     class Keeper:

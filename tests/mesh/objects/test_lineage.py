@@ -11,7 +11,7 @@ import numpy
 import pytest
 
 import zmesh
-from tests.mesh.cluster.test_hosts import Nodes, nodes  # noqa: F401  # a fixture
+from tests.mesh.nodes import Nodes
 from zmesh import lifecycle
 from zmesh.exceptions import ObjectLostError
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -71,7 +71,7 @@ def runs(log: str) -> list[str]:
     return pathlib.Path(log).read_text().split()
 
 
-def test_a_chain_of_results_on_a_killed_node_is_reconstructed(nodes: Nodes, log: str) -> None:  # noqa: F811
+def test_a_chain_of_results_on_a_killed_node_is_reconstructed(nodes: Nodes, log: str) -> None:
     hosts = [nodes.start() for _ in range(3)]
     nodes.await_members(hosts[0], 3)
     zmesh.init(hosts[0].name)
@@ -88,7 +88,7 @@ def test_a_chain_of_results_on_a_killed_node_is_reconstructed(nodes: Nodes, log:
     assert len(runs(log)) == 6
 
 
-def test_remote_tasks_and_borrowers_get_reconstructed_results(nodes: Nodes, log: str) -> None:  # noqa: F811
+def test_remote_tasks_and_borrowers_get_reconstructed_results(nodes: Nodes, log: str) -> None:
     hosts = [nodes.start() for _ in range(3)]
     nodes.await_members(hosts[0], 3)
     zmesh.init(hosts[0].name)
@@ -107,7 +107,7 @@ def test_remote_tasks_and_borrowers_get_reconstructed_results(nodes: Nodes, log:
     assert len(runs(log)) == 6
 
 
-def test_a_task_in_flight_survives_the_loss_of_its_argument(nodes: Nodes, log: str) -> None:  # noqa: F811
+def test_a_task_in_flight_survives_the_loss_of_its_argument(nodes: Nodes, log: str) -> None:
     hosts = [nodes.start() for _ in range(3)]
     nodes.await_members(hosts[0], 3)
     zmesh.init(hosts[0].name)
@@ -118,7 +118,7 @@ def test_a_task_in_flight_survives_the_loss_of_its_argument(nodes: Nodes, log: s
     assert zmesh.get(results, timeout=60) == [float(numpy.arange(SIZE).sum())] * 2
 
 
-def test_actor_call_arguments_are_reconstructed_but_actor_results_are_not(nodes: Nodes, log: str) -> None:  # noqa: F811
+def test_actor_call_arguments_are_reconstructed_but_actor_results_are_not(nodes: Nodes, log: str) -> None:
     hosts = [nodes.start() for _ in range(2)]
     nodes.await_members(hosts[0], 2)
     zmesh.init(hosts[0].name)
@@ -138,7 +138,7 @@ def test_actor_call_arguments_are_reconstructed_but_actor_results_are_not(nodes:
     assert runs(log) == ["ramp"] * 2
 
 
-def test_an_actor_restarts_with_a_reconstructed_argument(nodes: Nodes, log: str) -> None:  # noqa: F811
+def test_an_actor_restarts_with_a_reconstructed_argument(nodes: Nodes, log: str) -> None:
     hosts = [nodes.start() for _ in range(2)]
     nodes.await_members(hosts[0], 2)
     zmesh.init(hosts[0].name)
@@ -159,7 +159,7 @@ def test_an_actor_restarts_with_a_reconstructed_argument(nodes: Nodes, log: str)
     assert runs(log) == ["ramp"] * 2
 
 
-def test_a_surviving_copy_avoids_reconstruction(nodes: Nodes, log: str) -> None:  # noqa: F811
+def test_a_surviving_copy_avoids_reconstruction(nodes: Nodes, log: str) -> None:
     hosts = [nodes.start() for _ in range(2)]
     nodes.await_members(hosts[0], 2)
     zmesh.init(hosts[0].name)
@@ -170,7 +170,7 @@ def test_a_surviving_copy_avoids_reconstruction(nodes: Nodes, log: str) -> None:
     assert runs(log) == ["ramp"]
 
 
-def test_a_failed_reconstruction_reports_the_dependency_chain(nodes: Nodes, log: str) -> None:  # noqa: F811
+def test_a_failed_reconstruction_reports_the_dependency_chain(nodes: Nodes, log: str) -> None:
     hosts = [nodes.start() for _ in range(2)]
     nodes.await_members(hosts[0], 2)
     zmesh.init(hosts[0].name)
@@ -195,7 +195,7 @@ def test_a_failed_reconstruction_reports_the_dependency_chain(nodes: Nodes, log:
     assert len(runs(log)) == 2
 
 
-def test_reconstruction_is_limited_by_max_retries(nodes: Nodes, log: str) -> None:  # noqa: F811
+def test_reconstruction_is_limited_by_max_retries(nodes: Nodes, log: str) -> None:
     a = nodes.start(num_cpus=0)
     zmesh.init(a.name)
     ref: Any = None
@@ -212,7 +212,7 @@ def test_reconstruction_is_limited_by_max_retries(nodes: Nodes, log: str) -> Non
         zmesh.get(ref)
 
 
-def test_results_of_a_guest_are_reconstructed_after_its_relay_is_killed(nodes: Nodes, log: str) -> None:  # noqa: F811
+def test_results_of_a_guest_are_reconstructed_after_its_relay_is_killed(nodes: Nodes, log: str) -> None:
     hosts = [nodes.start() for _ in range(3)]
     for node in hosts:
         nodes.await_members(node, 3)
@@ -226,7 +226,7 @@ def test_results_of_a_guest_are_reconstructed_after_its_relay_is_killed(nodes: N
     assert sorted(runs(log)) == ["double", "double", "ramp", "ramp"]
 
 
-def test_reconstruction_survives_a_second_host_failure(nodes: Nodes, log: str) -> None:  # noqa: F811
+def test_reconstruction_survives_a_second_host_failure(nodes: Nodes, log: str) -> None:
     hosts = [nodes.start() for _ in range(3)]
     nodes.await_members(hosts[0], 3)
     zmesh.init(hosts[0].name)
@@ -247,7 +247,7 @@ def test_reconstruction_survives_a_second_host_failure(nodes: Nodes, log: str) -
     assert [float(array.sum()) for array in zmesh.get(ends, timeout=60)] == expected
 
 
-def test_a_replica_is_read_when_the_host_that_put_the_object_is_gone(nodes: Nodes) -> None:  # noqa: F811
+def test_a_replica_is_read_when_the_host_that_put_the_object_is_gone(nodes: Nodes) -> None:
     hosts = [nodes.start() for _ in range(3)]
     for node in hosts:
         nodes.await_members(node, 3)
@@ -267,8 +267,7 @@ def test_a_replica_is_read_when_the_host_that_put_the_object_is_gone(nodes: Node
 
 
 def test_missing_replicas_warn_and_replicas_are_freed_with_the_object(
-    nodes: Nodes,  # noqa: F811
-    caplog: pytest.LogCaptureFixture,
+    nodes: Nodes, caplog: pytest.LogCaptureFixture
 ) -> None:
     hosts = [nodes.start() for _ in range(2)]
     nodes.await_members(hosts[0], 2)

@@ -13,7 +13,7 @@ import pytest
 
 import zmesh
 from perf import soak
-from tests.mesh.cluster.test_hosts import Nodes, nodes  # noqa: F401  # a fixture
+from tests.mesh.nodes import Nodes
 from tests.until import HANGS_S
 from zmesh import lifecycle
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -97,7 +97,7 @@ def test_status_reports_the_size_of_each_node_table(mesh: None) -> None:
 
 
 @pytest.mark.slow
-def test_a_node_closes_the_pidfds_of_disconnected_clients(nodes: Nodes) -> None:  # noqa: F811
+def test_a_node_closes_the_pidfds_of_disconnected_clients(nodes: Nodes) -> None:
     node = nodes.start()
     counts = [lifecycle.status(node.name)["tables"]["_pidfds"] for _ in range(5)]
     assert counts == [1] * 5, "only of the one that asks"
@@ -122,7 +122,7 @@ def hold(refs: list[Any]) -> Any:
 
 
 @pytest.mark.slow
-def test_a_stored_value_keeps_nested_refs_of_another_host_alive(nodes: Nodes) -> None:  # noqa: F811
+def test_a_stored_value_keeps_nested_refs_of_another_host_alive(nodes: Nodes) -> None:
     hosts = [nodes.start(), nodes.start()]
     nodes.await_members(hosts[0], 2)
     zmesh.init(hosts[0].name)

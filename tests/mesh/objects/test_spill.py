@@ -15,7 +15,7 @@ import numpy
 import pytest
 
 import zmesh
-from tests.mesh.cluster.test_hosts import Nodes, nodes, on  # noqa: F401  # a fixture
+from tests.mesh.nodes import Nodes, on
 from tests.processes import descriptors, gone
 from tests.until import until
 from zmesh import lifecycle
@@ -244,7 +244,7 @@ def test_threads_put_and_get_at_once(start: Any) -> None:
 
 
 @pytest.mark.slow
-def test_objects_spilled_on_another_host_are_readable(nodes: Nodes) -> None:  # noqa: F811
+def test_objects_spilled_on_another_host_are_readable(nodes: Nodes) -> None:
     a, b = nodes.start(store_bytes=STORE_BYTES), nodes.start(store_bytes=STORE_BYTES)
     nodes.await_members(a, 2)
     zmesh.init(a.name)
@@ -259,7 +259,7 @@ def test_objects_spilled_on_another_host_are_readable(nodes: Nodes) -> None:  # 
 
 
 @pytest.mark.slow
-def test_another_host_reads_three_times_the_store_capacity(nodes: Nodes) -> None:  # noqa: F811
+def test_another_host_reads_three_times_the_store_capacity(nodes: Nodes) -> None:
     """Recently served objects must not fill the store and cause later ones to be reported as lost."""
     a, b = nodes.start(store_bytes=STORE_BYTES // 4), nodes.start(store_bytes=STORE_BYTES // 4)
     nodes.await_members(a, 2)
@@ -281,7 +281,7 @@ def sum_after_a_wait(refs: list[Any]) -> int:
 
 
 @pytest.mark.slow
-def test_tasks_with_several_arguments_share_two_full_stores(nodes: Nodes) -> None:  # noqa: F811
+def test_tasks_with_several_arguments_share_two_full_stores(nodes: Nodes) -> None:
     """Tasks that each hold only some of their arguments must not deadlock."""
     a, _ = (nodes.start(store_bytes=STORE_BYTES // 4, num_cpus=2) for _ in range(2))
     nodes.await_members(a, 2)
@@ -297,7 +297,7 @@ def test_tasks_with_several_arguments_share_two_full_stores(nodes: Nodes) -> Non
 
 
 @pytest.mark.slow
-def test_a_guest_puts_more_than_the_store_capacity(nodes: Nodes) -> None:  # noqa: F811
+def test_a_guest_puts_more_than_the_store_capacity(nodes: Nodes) -> None:
     nodes.start(store_bytes=STORE_BYTES)
     zmesh.init(nodes.all[0].address)
     refs = [put(number) for number in range(60)]
@@ -386,7 +386,7 @@ def map_objects(refs: list[Any]) -> tuple[int, int]:
 
 
 @pytest.mark.slow
-def test_a_host_failure_loses_only_that_hosts_objects(nodes: Nodes, tmp_path: pathlib.Path) -> None:  # noqa: F811
+def test_a_host_failure_loses_only_that_hosts_objects(nodes: Nodes, tmp_path: pathlib.Path) -> None:
     directory = tmp_path / "spill"
     directory.mkdir()
     settings = {"store_bytes": STORE_BYTES, "spill_directory": str(directory)}
@@ -406,7 +406,7 @@ def test_a_host_failure_loses_only_that_hosts_objects(nodes: Nodes, tmp_path: pa
 
 
 @pytest.mark.slow
-def test_objects_of_a_dead_driver_are_freed_from_memory_and_disk(nodes: Nodes) -> None:  # noqa: F811
+def test_objects_of_a_dead_driver_are_freed_from_memory_and_disk(nodes: Nodes) -> None:
     node = nodes.start(store_bytes=STORE_BYTES)
     with running_program(node.name, {}):
         pass  # leaving the block kills it
@@ -425,7 +425,7 @@ def test_a_value_that_nearly_fills_the_store_fits():
 
 
 @pytest.mark.slow
-def test_two_hosts_read_each_others_spilled_objects_at_once(nodes):  # noqa: F811
+def test_two_hosts_read_each_others_spilled_objects_at_once(nodes):
     hosts = [nodes.start(store_bytes=16 << 20) for _ in range(2)]
     nodes.await_members(hosts[0], 2)
     zmesh.init(hosts[0].name)

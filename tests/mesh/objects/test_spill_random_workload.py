@@ -10,7 +10,7 @@ import numpy
 import pytest
 
 import zmesh
-from tests.mesh.cluster.test_hosts import Nodes, nodes  # noqa: F401  # a fixture
+from tests.mesh.nodes import Nodes
 
 pytestmark = pytest.mark.slow
 
@@ -75,7 +75,7 @@ def work(rng: random.Random, failed: list[BaseException]) -> None:
 
 
 @pytest.mark.parametrize("where", ["one host", "two hosts", "a guest"])
-def test_every_value_survives_a_random_workload(nodes: Nodes, tmp_path: pathlib.Path, where: str) -> None:  # noqa: F811
+def test_every_value_survives_a_random_workload(nodes: Nodes, tmp_path: pathlib.Path, where: str) -> None:
     for _ in range(1 if where == "one host" else 2):
         nodes.start(store_bytes=STORE_BYTES, num_cpus=2, spill_directory=str(tmp_path))
     if where != "one host":

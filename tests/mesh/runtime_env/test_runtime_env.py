@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import zmesh
-from tests.mesh.cluster.test_hosts import Nodes, nodes, on  # noqa: F401  # a fixture
+from tests.mesh.nodes import Nodes, on
 from tests.runtime.worker.test_environments import wheel
 from tests.until import until
 from zmesh.exceptions import ConfigError, RuntimeEnvError, TaskCancelledError
@@ -266,10 +266,7 @@ def test_a_task_can_be_cancelled_while_its_worker_sets_up(
 
 @pytest.mark.slow
 def test_two_hosts_get_a_package_once_each(
-    nodes: Nodes,  # noqa: F811
-    tree: pathlib.Path,
-    tmp_path: pathlib.Path,
-    monkeypatch: pytest.MonkeyPatch,
+    nodes: Nodes, tree: pathlib.Path, tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tree / "large.bin").write_bytes(os.urandom(3 << 20))
     hosts = []
@@ -287,10 +284,7 @@ def test_two_hosts_get_a_package_once_each(
 
 @pytest.mark.slow
 def test_packages_of_a_guest_survive_failover(
-    nodes: Nodes,  # noqa: F811
-    tree: pathlib.Path,
-    tmp_path: pathlib.Path,
-    monkeypatch: pytest.MonkeyPatch,
+    nodes: Nodes, tree: pathlib.Path, tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tree / "large.bin").write_bytes(os.urandom(1 << 20))
     hosts = []
@@ -318,10 +312,7 @@ def test_packages_of_a_guest_survive_failover(
 
 @pytest.mark.slow
 def test_a_killed_driver_leaves_only_the_cache(
-    nodes: Nodes,  # noqa: F811
-    tree: pathlib.Path,
-    tmp_path: pathlib.Path,
-    cache: pathlib.Path,
+    nodes: Nodes, tree: pathlib.Path, tmp_path: pathlib.Path, cache: pathlib.Path
 ) -> None:
     import subprocess
 

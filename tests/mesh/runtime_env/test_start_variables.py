@@ -12,7 +12,7 @@ import warnings
 import pytest
 
 import zmesh
-from tests.mesh.cluster.test_hosts import nodes, on  # noqa: F401  # a fixture
+from tests.mesh.nodes import on
 from tests.until import HANGS_S
 from zmesh.exceptions import ConfigError, RuntimeEnvError, WorkerDiedError
 
@@ -57,7 +57,7 @@ def test_the_hash_seed_applies_only_to_the_task_or_actor_and_its_children(mesh, 
     assert zmesh.get(call.remote(hashed)) == plain
 
 
-def test_env_vars_of_init_apply_on_other_hosts(nodes, seeded):  # noqa: F811
+def test_env_vars_of_init_apply_on_other_hosts(nodes, seeded):
     for _ in range(2):
         nodes.start()
     nodes.await_members(nodes.all[0], 2)

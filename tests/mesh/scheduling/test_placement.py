@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import zmesh
-from tests.mesh.cluster.test_hosts import Nodes, nodes  # noqa: F401  # a fixture
+from tests.mesh.nodes import Nodes
 from tests.until import until
 from zmesh import lifecycle
 from zmesh.exceptions import (
@@ -292,7 +292,7 @@ def spread_over(hosts: list[lifecycle.RunningNode], group: PlacementGroup) -> li
 
 
 @pytest.mark.slow
-def test_bundles_and_their_tasks_are_placed_by_the_strategy(nodes: Nodes) -> None:  # noqa: F811
+def test_bundles_and_their_tasks_are_placed_by_the_strategy(nodes: Nodes) -> None:
     hosts = [nodes.start(num_cpus=2, labels={"zone": str(index)}) for index in range(3)]
     for node in hosts:
         nodes.await_members(node, 3)
@@ -326,7 +326,7 @@ def test_bundles_and_their_tasks_are_placed_by_the_strategy(nodes: Nodes) -> Non
 
 
 @pytest.mark.slow
-def test_another_program_finds_a_group_by_its_name_and_removes_it(nodes: Nodes) -> None:  # noqa: F811
+def test_another_program_finds_a_group_by_its_name_and_removes_it(nodes: Nodes) -> None:
     hosts = [nodes.start() for _ in range(2)]
     nodes.await_members(hosts[0], 2)
     zmesh.init(hosts[0].name)
@@ -351,7 +351,7 @@ zmesh.util.remove_placement_group(group)
 
 
 @pytest.mark.slow
-def test_bundles_of_a_killed_node_move_and_their_tasks_run_again(nodes: Nodes) -> None:  # noqa: F811
+def test_bundles_of_a_killed_node_move_and_their_tasks_run_again(nodes: Nodes) -> None:
     hosts = [nodes.start() for _ in range(3)]
     for node in hosts:
         nodes.await_members(node, 3)
@@ -371,7 +371,7 @@ def test_bundles_of_a_killed_node_move_and_their_tasks_run_again(nodes: Nodes) -
 
 
 @pytest.mark.slow
-def test_groups_are_removed_when_their_coordinator_node_is_killed(nodes: Nodes) -> None:  # noqa: F811
+def test_groups_are_removed_when_their_coordinator_node_is_killed(nodes: Nodes) -> None:
     hosts = [nodes.start() for _ in range(2)]
     nodes.await_members(hosts[0], 2)
     script = f"""
@@ -403,7 +403,7 @@ time.sleep(60)
 
 
 @pytest.mark.slow
-def test_groups_are_removed_when_their_driver_is_killed(nodes: Nodes) -> None:  # noqa: F811
+def test_groups_are_removed_when_their_driver_is_killed(nodes: Nodes) -> None:
     hosts = [nodes.start() for _ in range(2)]
     nodes.await_members(hosts[0], 2)
     script = f"""
@@ -430,7 +430,7 @@ time.sleep(60)
 
 
 @pytest.mark.slow
-def test_a_guest_creates_and_uses_groups(nodes: Nodes) -> None:  # noqa: F811
+def test_a_guest_creates_and_uses_groups(nodes: Nodes) -> None:
     hosts = [nodes.start() for _ in range(2)]
     nodes.await_members(hosts[0], 2)
     zmesh.init(hosts[0].address)

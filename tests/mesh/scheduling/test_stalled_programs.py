@@ -8,7 +8,6 @@ import sys
 import pytest
 
 import zmesh
-from tests.mesh.cluster.test_hosts import nodes  # noqa: F401  # a fixture
 from tests.until import until
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -32,7 +31,7 @@ assert zmesh.get([step.remote(number) for number in range(3000)]) == list(range(
 
 
 @pytest.mark.parametrize("how", ["suspended", "suspended with GPUs", "unread"])
-def test_a_stalled_program_yields_all_resources_and_finishes_later(nodes, how, tmp_path):  # noqa: F811
+def test_a_stalled_program_yields_all_resources_and_finishes_later(nodes, how, tmp_path):
     hosts = [nodes.start(num_cpus=2, num_gpus=1) for _ in range(2)]
     (folder := tmp_path / "work").mkdir()
     with subprocess.Popen([sys.executable, "-c", SWEEP, how], cwd=folder, stdout=subprocess.PIPE) as sweep:

@@ -7,7 +7,7 @@ import time
 import pytest
 
 import zmesh
-from tests.mesh.cluster.test_hosts import nodes_in, on
+from tests.mesh.nodes import nodes_in, on
 from tests.until import HANGS_S, until
 from zmesh.exceptions import TaskCancelledError
 

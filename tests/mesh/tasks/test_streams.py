@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 import zmesh
+from tests.mesh.actor_classes import StreamingCounter, logged_count
 from tests.until import until
 from zmesh.exceptions import StreamReplayError, TaskCancelledError
 
@@ -34,33 +35,7 @@ def read_remaining(stream: Any) -> list[Any]:
     return [zmesh.get(ref, timeout=60) for ref in stream]
 
 
-def _count(log: str, n: int, seconds: float = 0.0, die_at: int = -1) -> Iterator[int]:
-    """Yield numbers. The first attempt dies before it yields `die_at`."""
-    path = pathlib.Path(log)
-    first = not path.read_text()
-    try:
-        for i in range(n):
-            if first and i == die_at:
-                os.kill(os.getpid(), signal.SIGKILL)
-            with path.open("a") as file:
-                file.write(f"{os.getpid()} ")
-            yield i
-            time.sleep(seconds)
-    finally:
-        with path.open("a") as file:
-            file.write("closed ")
-
-
-count = zmesh.remote(_count)
-
-
-@zmesh.remote
-class Counter:
-    def count(self, log: str, n: int, seconds: float = 0.0, die_at: int = -1) -> Iterator[int]:
-        yield from _count(log, n, seconds, die_at)
-
-    def answer(self) -> int:
-        return 42
+count = zmesh.remote(logged_count)
 
 
 @pytest.mark.parametrize("backpressure", [-1, 1, 3])
@@ -71,7 +46,7 @@ def test_a_retried_stream_gives_each_item_once(mesh: None, log: pathlib.Path, ba
 
 
 def test_a_retried_stream_of_an_actor_gives_each_item_once(mesh: None, log: pathlib.Path) -> None:
-    counter = Counter.options(max_restarts=1, max_task_retries=1).remote()
+    counter = StreamingCounter.options(max_restarts=1, max_task_retries=1).remote()
     stream = counter.count.options(generator_backpressure=1).remote(str(log), 8, 0.0, 5)
     assert read_remaining(stream) == list(range(8))
     assert zmesh.get(counter.answer.remote(), timeout=60) == 42
@@ -113,7 +88,7 @@ def test_a_generator_that_is_dropped_half_read_is_closed(mesh: None, log: pathli
 def test_an_actor_stays_usable_after_its_stream_is_abandoned(
     mesh: None, log: pathlib.Path, how: str, backpressure: int
 ) -> None:
-    counter = Counter.remote()
+    counter = StreamingCounter.remote()
     stream = counter.count.options(generator_backpressure=backpressure).remote(str(log), 10**9, 0.001)
     assert [zmesh.get(next(stream)) for _ in range(3)] == [0, 1, 2]
     if how == "cancel":
@@ -143,7 +118,7 @@ def test_the_death_of_a_reader_ends_the_stream_and_frees_the_actor(mesh: None, l
             zmesh.get(next(stream))
         os.kill(os.getpid(), signal.SIGKILL)
 
-    counter = Counter.remote()
+    counter = StreamingCounter.remote()
     with pytest.raises(zmesh.exceptions.WorkerDiedError):
         zmesh.get(read.remote(counter), timeout=60)
     assert zmesh.get(counter.answer.remote(), timeout=60) == 42

@@ -9,7 +9,7 @@ import time
 import pytest
 
 import zmesh
-from tests.mesh.driver.test_program_exit import run_program
+from tests.mesh.programs import run_program
 from tests.until import HANGS_S, until
 from zmesh.exceptions import TaskCancelledError
 
