@@ -23,3 +23,10 @@ def save(tmp_path):
         return tmp_path / name
 
     return save
+
+
+@pytest.fixture
+def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make sorts, groupings and joins of a few hundred rows partition their input."""
+    options = zmesh.data.DataContext.get_current().execution_options
+    monkeypatch.setattr(options, "resource_limits", options.resource_limits.copy(object_store_memory=2000))

@@ -993,3 +993,18 @@ def test_pieces_are_small_unless_they_become_files_or_would_be_very_many(
     assert len(list((tmp_path / "out").iterdir())) == 4
     monkeypatch.setattr(files, "PIECES_MAX", 8)
     assert source.num_blocks() == 8
+
+
+@pytest.mark.parametrize(("rows", "share", "last"), [(100, 0.29, 29), (6, 0.25, 2)])
+def test_the_share_for_a_test_is_rounded_up(rows: int, share: float, last: int) -> None:
+    assert data.range(rows).train_test_split(share)[1].count() == last
+
+
+def test_whole_numbers_of_numpy_are_whole_numbers() -> None:
+    two: Any = np.int64(2)
+    source = data.range(5, override_num_blocks=1)
+    assert len(source.take(two)) == 2
+    sizes = source.map_batches(lambda batch: {"size": [len(batch["id"])]}, batch_size=two, name="mine")
+    assert [row["size"] for row in sizes.take_all()] == [2, 2, 1]
+    assert [part.count() for part in source.train_test_split(two)] == [3, 2]
+    assert [part.count() for part in source.split_at_indices(np.array([1, 3]))] == [1, 2, 2]

@@ -3,6 +3,8 @@
 import gzip
 import io
 import lzma
+import pathlib
+import tarfile
 
 import pytest
 
@@ -108,3 +110,29 @@ def test_an_invalid_url_is_reported_without_its_secret():
     with pytest.raises(ValueError, match="typo") as caught:
         data.read_csv("s3://key:hush@bucket/x?region=us-east-1&scheme=http&endpoint_override=127.0.0.1:9&typo=1")
     assert "hush" not in str(caught.value)
+
+
+def test_packed_bytes_are_unpacked(tmp_path: pathlib.Path) -> None:
+    (tmp_path / "a.gz").write_bytes(gzip.compress(b"abc"))
+    assert data.read_binary_files(tmp_path).take_all() == [{"bytes": b"abc"}]
+
+
+def test_files_that_hold_several(save, tmp_path, caplog):
+    image = pytest.importorskip("PIL.Image").new("L", (2, 2))
+    image.save(tmp_path / "a.tif", save_all=True, append_images=[image])
+    assert len(data.read_images(tmp_path / "a.tif").take_all()) == 1
+    assert "only the first was read" in caplog.text
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w:gz") as archive:
+        archive.add(save("a,b\n1,2\n"), "a.csv")
+    with pytest.raises(ValueError, match="tar archive"):
+        data.read_csv(save(buffer.getvalue(), "a.tar.gz")).take_all()
+
+
+@pytest.mark.parametrize("kind", ["parquet", "csv", "json"])
+def test_a_file_that_is_listed_twice_keeps_both_places(kind, tmp_path):
+    for number in (1, 2):
+        getattr(data.from_items([number]), f"write_{kind}")(tmp_path / str(number))
+    for order in ([1, 2, 1], [1, 1, 2, 1, 2, 2]):
+        source = getattr(data, f"read_{kind}")([tmp_path / str(number) for number in order])
+        assert [row["item"] for row in source.take_all()] == order

@@ -1,6 +1,9 @@
 """`read_sql` with the row types and cursors of different drivers."""
 
+import contextlib
 import datetime
+import functools
+import pathlib
 import sqlite3
 from unittest import mock
 
@@ -80,3 +83,13 @@ def test_psycopg_streams_single_queries(query, is_streamed):
 def test_a_url_in_place_of_the_factory_is_rejected():
     with pytest.raises(TypeError, match=r"connection_factory must be a function .* got str$"):
         data.read_sql("SELECT 1", "sqlite:///data.db")
+
+
+@pytest.mark.slow
+def test_a_statement_gets_values_in_one_order_whatever_that_of_the_keys(tmp_path: pathlib.Path) -> None:
+    connect = functools.partial(sqlite3.connect, tmp_path / "a.db")
+    with contextlib.closing(connect()) as base:
+        base.execute("create table t (a int, b int)")
+        first, *others = (data.from_items([row]) for row in ({"a": 1, "b": 2}, {"b": 2, "a": 1}, {"b": 3}))
+        first.union(*others).write_sql("insert into t values (?, ?)", connect)
+        assert base.execute("select * from t order by b").fetchall() == [(1, 2), (1, 2), (None, 3)]

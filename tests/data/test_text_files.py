@@ -7,6 +7,7 @@ import io
 import json
 import lzma
 import math
+import pathlib
 import random
 import zipfile
 
@@ -473,3 +474,8 @@ def test_written_files_are_read_back_unchanged(tmp_path, kind, seed):
         f"write_{kind}",
     )(tmp_path)
     assert getattr(data, f"read_{kind}")(tmp_path, override_num_blocks=rng.randrange(1, 20)).take_all() == rows
+
+
+def test_a_text_whose_line_ends_have_two_bytes_is_not_cut(tmp_path: pathlib.Path) -> None:
+    (tmp_path / "a.txt").write_text("line\n" * 100, "utf-16")
+    assert data.read_text(tmp_path, encoding="utf-16", override_num_blocks=4).unique("text") == ["line"]
