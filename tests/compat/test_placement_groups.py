@@ -28,7 +28,7 @@ class Rank:
         return self.rank, None if group is None else group.id.hex()
 
 
-def call_for_20_s(rank: Any) -> None:
+def call_until_failure(rank: Any) -> None:
     """Removing a group does not wait until its actors are gone."""
     deadline = time.monotonic() + 60
     while time.monotonic() < deadline:
@@ -54,7 +54,7 @@ def test_a_gang_starts_in_its_bundles_and_ends_with_its_group() -> None:
     remove_placement_group(pg)
     for rank in ranks:
         with pytest.raises(ray.exceptions.ActorDiedError):
-            call_for_20_s(rank)
+            call_until_failure(rank)
 
 
 def test_children_are_captured_unless_they_say_where() -> None:

@@ -82,7 +82,7 @@ def test_asha_spends_few_reports_on_many_trials_and_keeps_a_good_one() -> None:
 
 
 @pytest.mark.slow
-def test_plays_100_000_trials_in_seconds() -> None:
+def test_a_study_of_100_000_trials_finishes() -> None:
     study = study_of(100_000, scheduler=ASHAScheduler(max_t=64, grace_period=1, reduction_factor=4))
     play(study, length=64, slots=100)
     assert study.ended_count == 100_000
