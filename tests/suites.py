@@ -33,7 +33,7 @@ LIBRARIES = {
     "shell": (
         "cli/map/",
         "docs/shell.md",
-        *(f"tests/cli/test_{name}" for name in ("map", "like_parallel", "shell_guide")),
+        *(f"tests/cli/test_{one}" for one in ("map", "like_parallel", "shell_guide")),
     ),
     "integrations": (
         *("zmesh/util/dask.py", "zmesh/util/joblib.py", "docs/integrations.md", "tests/hosts/test_integrations.py"),
@@ -146,8 +146,8 @@ SAMPLES = {
         "tests/mesh/driver/test_forked_children.py",
         "tests/mesh/monitoring/test_watching.py",
         "tests/mesh/runtime_env/test_start_variables.py",
-        *(f"tests/serve/test_{name}.py" for name in ("draining", "handles", "http")),
-        *(f"tests/{name}/test_processes.py" for name in ("data", "train", "tune", "web")),
+        *(f"tests/serve/test_{one}.py" for one in ("draining", "handles", "http")),
+        *(f"tests/{one}/test_processes.py" for one in ("data", "train", "tune", "web")),
         *("tests/cli/test_cli.py", "tests/jobs/test_jobs.py", "tests/rl/test_training.py"),
         "tests/cli/test_shell_guide.py",
     ),
@@ -165,7 +165,7 @@ def suite_of_item(item):
     path = item.nodeid.partition("::")[0]
     if path in SHARED:
         examples = re.findall(r'"(\w+\.py)"', inspect.getsource(item.function))
-        for subject in (*re.findall(r"docs/[\w-]+\.md", item.name), *(f"docs/examples/{name}" for name in examples)):
+        for subject in (*re.findall(r"docs/[\w-]+\.md", item.name), *(f"docs/examples/{one}" for one in examples)):
             for name, prefixes in LIBRARIES.items():
                 if subject.startswith(prefixes):
                     return name

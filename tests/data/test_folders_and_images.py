@@ -3,7 +3,6 @@
 import gzip
 import io
 import lzma
-import pathlib
 import tarfile
 
 import pytest
@@ -112,11 +111,6 @@ def test_an_invalid_url_is_reported_without_its_secret():
     assert "hush" not in str(caught.value)
 
 
-def test_packed_bytes_are_unpacked(tmp_path: pathlib.Path) -> None:
-    (tmp_path / "a.gz").write_bytes(gzip.compress(b"abc"))
-    assert data.read_binary_files(tmp_path).take_all() == [{"bytes": b"abc"}]
-
-
 def test_files_that_hold_several(save, tmp_path, caplog):
     image = pytest.importorskip("PIL.Image").new("L", (2, 2))
     image.save(tmp_path / "a.tif", save_all=True, append_images=[image])
@@ -127,12 +121,3 @@ def test_files_that_hold_several(save, tmp_path, caplog):
         archive.add(save("a,b\n1,2\n"), "a.csv")
     with pytest.raises(ValueError, match="tar archive"):
         data.read_csv(save(buffer.getvalue(), "a.tar.gz")).take_all()
-
-
-@pytest.mark.parametrize("kind", ["parquet", "csv", "json"])
-def test_a_file_that_is_listed_twice_keeps_both_places(kind, tmp_path):
-    for number in (1, 2):
-        getattr(data.from_items([number]), f"write_{kind}")(tmp_path / str(number))
-    for order in ([1, 2, 1], [1, 1, 2, 1, 2, 2]):
-        source = getattr(data, f"read_{kind}")([tmp_path / str(number) for number in order])
-        assert [row["item"] for row in source.take_all()] == order

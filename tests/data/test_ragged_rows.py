@@ -8,7 +8,6 @@ pytestmark = pytest.mark.usefixtures("two_cpus")
 pa = pytest.importorskip("pyarrow", reason="in the extra `data`")
 pytest.importorskip("polars", reason="in the extra `data`")
 
-
 from zmesh import data  # noqa: E402
 from zmesh.data._engine.formats import streams  # noqa: E402
 

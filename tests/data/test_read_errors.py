@@ -11,7 +11,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("two_cpus")]  # CI insta
 pa = pytest.importorskip("pyarrow", reason="in the extra `data`")
 pytest.importorskip("polars", reason="in the extra `data`")
 
-
 from zmesh import data  # noqa: E402
 
 

@@ -7,7 +7,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("two_cpus")]  # CI insta
 pa = pytest.importorskip("pyarrow", reason="in the extra `data`")
 pytest.importorskip("polars", reason="in the extra `data`")
 
-
 from zmesh import data  # noqa: E402
 from zmesh.data import aggregate as agg  # noqa: E402
 from zmesh.data.expressions import col  # noqa: E402

@@ -479,3 +479,17 @@ def test_written_files_are_read_back_unchanged(tmp_path, kind, seed):
 def test_a_text_whose_line_ends_have_two_bytes_is_not_cut(tmp_path: pathlib.Path) -> None:
     (tmp_path / "a.txt").write_text("line\n" * 100, "utf-16")
     assert data.read_text(tmp_path, encoding="utf-16", override_num_blocks=4).unique("text") == ["line"]
+
+
+def test_packed_bytes_are_unpacked(tmp_path: pathlib.Path) -> None:
+    (tmp_path / "a.gz").write_bytes(gzip.compress(b"abc"))
+    assert data.read_binary_files(tmp_path).take_all() == [{"bytes": b"abc"}]
+
+
+@pytest.mark.parametrize("kind", ["parquet", "csv", "json"])
+def test_a_file_that_is_listed_twice_keeps_both_places(kind, tmp_path):
+    for number in (1, 2):
+        getattr(data.from_items([number]), f"write_{kind}")(tmp_path / str(number))
+    for order in ([1, 2, 1], [1, 1, 2, 1, 2, 2]):
+        source = getattr(data, f"read_{kind}")([tmp_path / str(number) for number in order])
+        assert [row["item"] for row in source.take_all()] == order

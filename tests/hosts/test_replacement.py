@@ -13,6 +13,7 @@ from tests.processes import gone
 from tests.until import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_not()), reason=why_not() or "namespaces are permitted")]
+pytest.importorskip("uvicorn", reason="in the extra `libraries`")
 
 HOSTS = 4
 CREATE = """
