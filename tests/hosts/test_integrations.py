@@ -153,8 +153,8 @@ x, y = make_classification(1000, random_state=0)
 def search(n_jobs, through):
     forest = RandomForestClassifier(5, random_state=0)
     scoring = lambda model, x, y: through(model.score(x, y))
-    found = GridSearchCV(forest, {"max_depth": [2, 6]}, scoring=scoring, cv=3, n_jobs=n_jobs).fit(x, y)
-    return [found.cv_results_["mean_test_score"].tolist(), found.predict(x).tolist()]
+    grid = GridSearchCV(forest, {"max_depth": [2, 6]}, scoring=scoring, cv=3, n_jobs=n_jobs).fit(x, y)
+    return [grid.cv_results_["mean_test_score"].tolist(), grid.predict(x).tolist()]
 print(json.dumps([search(2, spread), search(1, float)]))
 """
     on_the_mesh, local = run(two, JOBLIB + code)

@@ -207,11 +207,11 @@ def reads():
     return beside.VALUE, late.VALUE, open("data.txt").read(), os.getcwd()
 @zmesh.remote
 def fails(): import not_there
-found = [zmesh.get(reads.options(scheduling_strategy=On(node)).remote()) for node in IDS]
+results = [zmesh.get(reads.options(scheduling_strategy=On(node)).remote()) for node in IDS]
 try:
     zmesh.get(fails.options(scheduling_strategy=On(IDS[1])).remote())
 except ModuleNotFoundError as error:
-    print(json.dumps([found, str(error.__cause__)]))
+    print(json.dumps([results, str(error.__cause__)]))
 """.replace("IDS", repr([shared_cluster.node_id(0), shared_cluster.node_id(2)]))
     files = {"beside.py": "VALUE = 7", "late.py": "VALUE = 8", "data.txt": "some data", "program.py": PREAMBLE + code}
     write = f"import os; os.mkdir('/tmp/job'); [open('/tmp/job/' + name, 'w').write(t) for name, t in {files}.items()]"
@@ -242,12 +242,12 @@ array = zmesh.put(np.ones(2_000_000))
 counter = Counter.options(scheduling_strategy=On(NODES[2])).remote()
 def everywhere(nodes):
     there = [total.options(scheduling_strategy=On(node)).remote(array) for node in nodes]
-    return [sum(found[0] for found in zmesh.get(there)), [found[1] for found in zmesh.get(there)] == nodes]
+    return [sum(value for value, _ in zmesh.get(there)), [node for _, node in zmesh.get(there)] == nodes]
 print(json.dumps([everywhere(NODES), zmesh.get(counter.add.remote())]), flush=True)
 late = [total.remote(array, 0.1) for _ in range(40)]
 sys.stdin.readline()
-found = zmesh.get(late)
-print(json.dumps([sum(one[0] for one in found), everywhere(NODES[1:]), zmesh.get(counter.add.remote())]), flush=True)
+results = zmesh.get(late)
+print(json.dumps([sum(n for n, _ in results), everywhere(NODES[1:]), zmesh.get(counter.add.remote())]), flush=True)
 """
     with Cluster(4) as cluster:
         cluster.up(0)
@@ -268,4 +268,4 @@ print(json.dumps([sum(one[0] for one in found), everywhere(NODES[1:]), zmesh.get
             os.kill(cluster.pid(0), signal.SIGKILL)
             out, err = program.communicate("go on\n", timeout=HANGS_S)
         assert program.returncode == 0, err
-        assert json.loads(out) == [80e6, [4e6, True], 2], "an actor on a host that lives is the same"
+        assert json.loads(out) == [80e6, [4e6, True], 2], "the actor on a surviving host keeps its state"

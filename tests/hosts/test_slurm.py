@@ -24,8 +24,8 @@ while len(zmesh.nodes()) < 2:
     time.sleep(0.1)
 look = zmesh.remote(lambda: (os.uname().nodename, os.popen("scontrol -o show step $SLURM_JOB_ID.0").read()))
 on = [NodeAffinitySchedulingStrategy(node["NodeID"]) for node in zmesh.nodes()]
-found = zmesh.get([look.options(scheduling_strategy=one).remote() for one in on])
-print(json.dumps([sorted(found), zmesh.cluster_resources()["CPU"]]))
+steps = zmesh.get([look.options(scheduling_strategy=host).remote() for host in on])
+print(json.dumps([sorted(steps), zmesh.cluster_resources()["CPU"]]))
 """
 
 RAY_PROGRAM = """
@@ -34,7 +34,7 @@ import os, ray
 ray.init(address=os.environ["ip_head"])
 look = ray.remote(lambda: os.uname().nodename + ":" + os.environ.get("WORD", ""))
 on = [{"node:" + node["NodeManagerAddress"]: 0.01} for node in ray.nodes()]
-print("driver", os.uname().nodename, "tasks", *sorted(ray.get([look.options(resources=one).remote() for one in on])))
+print("driver", os.uname().nodename, "tasks", *sorted(ray.get([look.options(resources=host).remote() for host in on])))
 """
 RAY_PREAMBLE = """#!/bin/bash
 #SBATCH --nodes=2 --ntasks-per-node=1 --cpus-per-task=4

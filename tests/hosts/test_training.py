@@ -21,7 +21,7 @@ from zmesh.train.xgboost import XGBoostTrainer
 
 def listening():
     sockets = psutil.Process().net_connections()
-    return sorted({one.laddr.ip.removeprefix("::ffff:") for one in sockets if one.status == "LISTEN"})
+    return sorted({sock.laddr.ip.removeprefix("::ffff:") for sock in sockets if sock.status == "LISTEN"})
 
 def with_torch():
     import torch

@@ -88,7 +88,7 @@ def test_exit_actor_does_not_wait_for_other_threads(method: str, tmp_path: pathl
     for stream in running if method == "stream" else []:
         with pytest.raises(ActorDiedError, match=r"exit_actor\(\)"):
             _read(stream)
-    assert until(lambda: not os.path.exists(f"/proc/{pid}")), "also when what it gave was read, and let go of"
+    assert until(lambda: not os.path.exists(f"/proc/{pid}")), "it exits once its results are released"
     assert ended.exists(), "handlers of atexit run"
 
 

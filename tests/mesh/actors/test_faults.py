@@ -118,7 +118,7 @@ def test_calls_are_retried_in_order_after_the_actors_node_is_killed(
     assert zmesh.get(refs, timeout=60) == list(range(320))
     lines = logged_calls(path)
     first = list(dict.fromkeys(lines))
-    assert first == list(range(320)), "in order, but for those that were sent again"
+    assert first == list(range(320)), "in order, apart from retries"
     assert len(lines) < 320 + 600
 
 

@@ -55,7 +55,7 @@ def test_an_infeasible_task_gets_a_host_even_if_the_leader_is_killed(nodes: Node
     os.kill(first.pid, signal.SIGKILL)
     assert zmesh.get(ref, timeout=120) not in (first.id, second.id, third.id)
     until(lambda: [pool["decides"] for pool in pools.list_pools(third.name)] in ([second.id], [third.id]))
-    assert hosts(second) in (ordered, []), "no other was ordered"
+    assert hosts(second) in (ordered, []), "no second host was requested"
     zmesh.shutdown()
     until(lambda: not [name for name in lifecycle.running() if name.startswith("local")])
     until(lambda: not hosts(second))

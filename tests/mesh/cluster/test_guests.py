@@ -141,9 +141,9 @@ def test_a_guest_fails_over_when_its_relay_is_killed(mesh: Nodes) -> None:
     results = zmesh.get(refs, timeout=HANGS_S)  # results stored on the killed node are reconstructed
     assert all((result == 2 * array).all() for result in results)
     assert (zmesh.get(pending, timeout=HANGS_S) == 4 * array).all()
-    assert (before == 2 * array).all(), "what was read stays"
+    assert (before == 2 * array).all(), "a fetched array stays valid"
     assert (zmesh.get(double.remote(ref)) == 2 * array).all()
-    assert (zmesh.get(zmesh.get(held, timeout=HANGS_S)[0]) == array).all(), "what was shared stays shared"
+    assert (zmesh.get(zmesh.get(held, timeout=HANGS_S)[0]) == array).all(), "a nested ref stays valid"
     assert zmesh.get(double.remote(4)) == 8
 
 

@@ -78,7 +78,7 @@ def test_a_detached_actor_and_its_arguments_outlive_the_driver(node: lifecycle.R
     assert list_named_actors() == ["kept"]
     shown = subprocess.run([*ZMESH, "status", "--node", node.name], capture_output=True, text=True, check=True).stdout
     assert "detached   1 actor(s)\n    kept  Counter  alive" in shown
-    assert all(row["size"] for row in list_objects()), "a handle of an actor is no object"
+    assert all(row["size"] for row in list_objects()), "actor handles are not listed as objects"
     assert list_objects()[0]["size"] >= 1_600_000, "an owner lists its objects like any client"
     os.kill(zmesh.get(kept.pid.remote()), signal.SIGKILL)  # it restarts with its original arguments
     until(lambda add=kept.add: result_or_none(add) == 600001.0)  # type: ignore[misc]
@@ -188,7 +188,7 @@ zmesh.get(task.remote())
     programs.run(node, code)
     assert programs.run(node, ADD) == "8"
     status = lifecycle.status(node.name)
-    assert len({row["owner"] for row in status["detached"]}) == 2, "each process that makes some has an owner for them"
+    assert len({row["owner"] for row in status["detached"]}) == 2, "one owner per creating process"
     end = """
 for name in ("kept", "maker"):
     zmesh.kill(zmesh.get_actor(name))

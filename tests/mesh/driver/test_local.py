@@ -202,7 +202,7 @@ def test_workers_that_have_ended_leave_no_descriptor_open() -> None:
         return len(os.listdir("/proc/self/fd"))
 
     before = count()
-    assert [count() for _ in range(8)][-1] < before + 8, "each worker had two"
+    assert [count() for _ in range(8)][-1] < before + 8, "each worker opens two descriptors"
 
 
 def test_arguments_results_and_put_values_are_copies() -> None:

@@ -328,7 +328,7 @@ def test_unread_output_applies_backpressure_to_tasks(tmp_path: pathlib.Path, sto
             if now != written:
                 written, since = now, time.monotonic()
             time.sleep(0.02)
-        assert written < 4_000, "each worker fills a pipe and what is under way"
+        assert written < 4_000, "output is limited to the pipes and the messages in flight"
         assert all(resident(pid) - old < 8 * MIB for pid, old in zip(pids, before, strict=True))
     finally:
         process.kill()

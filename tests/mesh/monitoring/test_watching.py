@@ -85,7 +85,7 @@ def test_pending_tasks_report_a_reason_and_running_tasks_a_duration(tmp_path: pa
     last = zmesh.remote(abs).remote(refs[-1])
     task = get_task(last.task_id())
     assert task is not None
-    assert re.search("^run [0-9a-f]{48} has run for", task["why"][-1]), "what it waits for is behind others"
+    assert re.search("^run [0-9a-f]{48} has run for", task["why"][-1]), "its argument is queued behind others"
     now = Watch().now()
     (functions,) = [entry for entry in now["functions"] if entry["function"] == "run"]
     assert (functions["running"], functions["queued"], functions["waiting"]) == (2, 3, 1)

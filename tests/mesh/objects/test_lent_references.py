@@ -13,9 +13,9 @@ from tests.until import until
 from zmesh import lifecycle
 
 CALLER = """
-made = numpy.ones(200_000)
+array = numpy.ones(200_000)
 kept = zmesh.get_actor("kept")
-boxed = [zmesh.put(made), zmesh.put([zmesh.put(made)])]
+boxed = [zmesh.put(array), zmesh.put([zmesh.put(array)])]
 call = kept.keep.remote([boxed[0], zmesh.get(boxed[1])[0]], {path!r}, {go_on!r})
 {wait}
 os.kill(os.getpid(), 9)

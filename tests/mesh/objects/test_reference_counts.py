@@ -100,7 +100,7 @@ def test_status_reports_the_size_of_each_node_table(mesh: None) -> None:
 def test_a_node_closes_the_pidfds_of_disconnected_clients(nodes: Nodes) -> None:
     node = nodes.start()
     counts = [lifecycle.status(node.name)["tables"]["_pidfds"] for _ in range(5)]
-    assert counts == [1] * 5, "only of the one that asks"
+    assert counts == [1] * 5, "only the pidfd of the querying client"
 
 
 @pytest.mark.slow
@@ -130,7 +130,7 @@ def test_a_stored_value_keeps_nested_refs_of_another_host_alive(nodes: Nodes) ->
     there = hold.options(scheduling_strategy=NodeAffinitySchedulingStrategy(hosts[1].id)).remote([ours])
     box = zmesh.get(there)
     del there, ours
-    assert zmesh.status()["objects"] == 1, "ours, for the value on the other node"
+    assert zmesh.status()["objects"] == 1, "the value on the other node keeps our object alive"
     nested_refs = zmesh.get(box)
     del box
     assert until(lambda: objects() == 1)

@@ -85,7 +85,7 @@ def test_a_group_is_reserved_used_and_removed(private: None) -> None:
     assert 0 < zmesh.available_resources()["object_store_memory"] <= zmesh.cluster_resources()["object_store_memory"]
     result = zmesh.get(who.options(resources={"disk": 1}, **inside(group, 1)).remote(), timeout=60)
     assert result[1:3] == (group.id.hex(), {"CPU": 1.0, "disk": 1.0})
-    assert zmesh.get(who.remote(), timeout=60)[1] is None, "a task beside it"
+    assert zmesh.get(who.remote(), timeout=60)[1] is None, "a task outside the group"
     assert get_placement_group("mine") == group
     assert placement_group_table(group)["state"] == "CREATED"
     remove_placement_group(group)

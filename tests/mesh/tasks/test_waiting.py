@@ -186,7 +186,7 @@ def test_an_abandoned_wait_loop_leaves_no_waiter() -> None:
     assert zmesh.status()["store"]["used"] > 0
     del rest, _
     zmesh.wait([never], timeout=0.05)
-    assert never._entry.waiter is WAITED, "nobody listens any more"
+    assert never._entry.waiter is WAITED, "no waiter is registered"
     zmesh.cancel(never, force=True)
 
 

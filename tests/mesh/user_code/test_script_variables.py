@@ -341,8 +341,8 @@ def test_classes_behave_as_in_the_script(run):
         zmesh.init(num_cpus=1)
         for index, check in enumerate(checks):
             with zmesh.Executor(1) as executor:
-                found = [zmesh.get(zmesh.remote(check).remote()), executor.submit(check).result()]
-            assert found == [check()] * 2, (index, found, check())
+                results = [zmesh.get(zmesh.remote(check).remote()), executor.submit(check).result()]
+            assert results == [check()] * 2, (index, results, check())
         """,
         library="UNSET = object()\nclass Plugin: ...",
     )
