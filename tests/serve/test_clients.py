@@ -13,7 +13,7 @@ import subprocess
 import numpy
 import pytest
 
-from tests.serve.test_limits import App, ask, serving
+from tests.serve.in_process_server import App, ask, serving
 from zmesh.serve._server import accept_loop
 from zmesh.serve._server.response_encoding import encode_body
 

@@ -21,6 +21,7 @@ import pytest
 import zmesh
 from tests.mesh.test_hosts import Nodes, nodes_in
 from tests.processes import family
+from tests.serve.http_client import ask
 from tests.until import HANGS_S, until
 from zmesh import serve
 from zmesh.exceptions import TaskUnschedulableError
@@ -29,8 +30,6 @@ from zmesh.serve._controller.replica_set import CAPACITY_RETRY_S, PLACEMENT_TIME
 
 pytestmark = pytest.mark.slow  # uvicorn, starlette and FastAPI are in the extra `libraries`
 pytest.importorskip("fastapi", reason="in the extra `libraries`")
-
-from tests.serve.test_http import ask  # noqa: E402  # needs them
 
 DEPLOY = """
 import sys, zmesh

@@ -18,6 +18,7 @@ from urllib.parse import urlsplit
 import pytest
 
 import zmesh
+from tests.serve.http_client import ask
 from tests.until import until
 from zmesh import serve
 from zmesh.exceptions import ConfigError
@@ -46,17 +47,6 @@ def client() -> Iterator[http.client.HTTPConnection]:
     connection = http.client.HTTPConnection(place.hostname, place.port, timeout=60)
     yield connection
     connection.close()
-
-
-def ask(client: http.client.HTTPConnection, path: str, body: Any = None, **headers: str) -> tuple[int, Any]:
-    """Return (status, answer) of a request in the same connection as those before."""
-    told = {name.replace("_", "-"): value for name, value in headers.items()}
-    client.request("GET" if body is None else "POST", path, None if body is None else json.dumps(body), told)
-    answer = client.getresponse()
-    data = answer.read()
-    return answer.status, json.loads(data) if answer.headers.get(
-        "content-type"
-    ) == "application/json" else data.decode()
 
 
 def test_methods_of_a_class_are_routes_of_its_fastapi_app(client: http.client.HTTPConnection) -> None:

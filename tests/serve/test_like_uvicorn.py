@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from tests.serve.test_limits import serving
+from tests.serve.in_process_server import serving
 from tests.until import HANGS_S
 
 uvicorn = pytest.importorskip("uvicorn")

@@ -9,18 +9,16 @@ import random
 import socket
 import weakref
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from tests.serve.in_process_server import App, Client, answer, ask, serving
 from zmesh.exceptions import ConfigError
-from zmesh.serve._routing.load_reports import RequestMetrics
 from zmesh.serve._server import failover, journal, request_cycle
-from zmesh.serve._server.admission import ConcurrencyLimiter
-from zmesh.serve._server.listener import FAILOVER_SOCKET, LISTEN
-from zmesh.serve._server.user_callable import UserCallable
+from zmesh.serve._server.listener import FAILOVER_SOCKET
+from zmesh.serve._server.route_table import Route, RouteTable
 from zmesh.serve.config import HTTPOptions
 from zmesh.serve.exceptions import DeploymentUnavailableError
 
@@ -28,77 +26,6 @@ pytestmark = pytest.mark.slow  # uvicorn and starlette are in the extra `librari
 web = pytest.importorskip("zmesh.serve._server.http_server", reason="uvicorn is in the extra `libraries`")
 protocol = pytest.importorskip("zmesh.serve._server.connection")
 StreamingResponse = pytest.importorskip("starlette.responses").StreamingResponse
-
-SETTINGS = {"name": "app", "idempotent": False, "backpressure": {"retry_after_s": 7}, "queued_max": 0, "prefix": "/"}
-Client = tuple[asyncio.StreamReader, asyncio.StreamWriter]
-
-
-class App:
-    def __init__(self) -> None:
-        self.running = 0
-        self.go_on = asyncio.Event()
-
-    async def __call__(self, request: Any) -> Any:
-        self.running += 1
-        try:
-            if request.url.path == "/wait":
-                await self.go_on.wait()
-            return (await request.json())["number"] if request.method == "POST" else "ok"
-        finally:
-            self.running -= 1
-
-
-@asynccontextmanager
-async def serving(folder: pathlib.Path, app: Any, asgi: Any = None, **http: Any) -> AsyncIterator[Any]:
-    """Run a replica's web server with two places. Gives a function that connects a client."""
-    servable = UserCallable(app, (), {})
-    servable.asgi = asgi or servable.asgi
-    path = str(folder / "replica")
-    router: Any = SimpleNamespace(table={"app": {"prefix": "/", "sockets": [path], "created_at": 0.0}})
-    server = web.HTTPServer(
-        "app",
-        servable,
-        ConcurrencyLimiter(2),
-        router,
-        HTTPOptions(**http),
-        SETTINGS,
-        path,
-        RequestMetrics("app", "app"),
-    )
-    await server.start()
-    with (
-        socket.create_server(("127.0.0.1", 0)) as listening,
-        socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener,
-    ):
-        listening.setblocking(False)
-        listener.connect(path)
-        socket.send_fds(listener, [LISTEN], [listening.fileno()])
-        clients: list[Client] = []
-
-        async def connect() -> Client:
-            clients.append(await asyncio.open_connection(*listening.getsockname()))
-            return clients[-1]
-
-        connect.address, connect.server = listening.getsockname(), server
-        try:
-            yield connect
-        finally:
-            for _, writer in clients:
-                writer.close()
-            if not server.retiring:
-                await server.stop(0.0, [])
-
-
-async def ask(client: Client, head: str, body: bytes = b"") -> tuple[int, dict[str, str], bytes]:
-    """Send a request, and return (status, headers, body) of the answer."""
-    client[1].write(head.encode() + b"\r\nhost: x\r\ncontent-length: %d\r\n\r\n" % len(body) + body)
-    return await answer(client)
-
-
-async def answer(client: Client) -> tuple[int, dict[str, str], bytes]:
-    lines = (await client[0].readuntil(b"\r\n\r\n")).decode().split("\r\n")
-    headers = dict(line.lower().split(": ", 1) for line in lines[1:] if line)
-    return int(lines[0].split()[1]), headers, await client[0].readexactly(int(headers["content-length"]))
 
 
 def test_what_is_too_large_or_too_slow_is_refused(tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -594,7 +521,7 @@ def test_a_connection_for_a_replica_that_has_just_died_goes_to_the_listener_thou
 
     refused = asyncio.Event()
     monkeypatch.setattr(web, "send_connection", refuse)
-    monkeypatch.setattr(web.HTTPServer, "other_app_socket", lambda self, path: str(tmp_path / "dead"))
+    monkeypatch.setattr(RouteTable, "find_other_app", lambda self, path: Route("/", "other", [str(tmp_path / "dead")]))
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:
         listener.bind(str(tmp_path / FAILOVER_SOCKET))
         listener.setblocking(False)

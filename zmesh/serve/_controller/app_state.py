@@ -62,6 +62,12 @@ class HostReport:
     acknowledged: tuple[str, int] = ("", 0)
     deployments: dict[str, DeploymentReport] = field(default_factory=dict)
 
+    @property
+    def config_number(self) -> int:
+        """The version number of the options."""
+        number, _ = self.config
+        return number
+
     def summary(self) -> "HostReport":
         """Return the report without the fields that only the leader reads, which change most often."""
         return replace(
@@ -108,7 +114,7 @@ class ReportFeed:
             name: {host: number for host, number in shared.items() if number or host == watcher}
             for name, shared in report.shares.items()
         }
-        config = report.config if report.config[0] > config_number else (report.config[0], None)
+        config = report.config if report.config_number > config_number else (report.config_number, None)
         return self._version, replace(report, config=config, shares=shares)
 
 
@@ -178,7 +184,7 @@ class AppState:
         self.own.live = self.own.live or report.live
         self.own.replaced = self.own.replaced or report.replaced
         self.own.deleted = self.own.deleted or report.deleted
-        if report.config[0] > self.own.config[0]:
+        if report.config_number > self.own.config_number:
             self.own.config = report.config
         if host == self.leader and report.desired:
             self.own.desired = dict(report.desired)

@@ -2,8 +2,16 @@
 
 import math
 from collections import deque
+from typing import NamedTuple
 
 from zmesh.serve.config import AutoscalingConfig
+
+
+class _Reading(NamedTuple):
+    """A sampled number of requests, which holds until the next reading."""
+
+    since: float
+    requests: int
 
 
 class Autoscaler:
@@ -19,7 +27,7 @@ class Autoscaler:
         self._higher_since: float | None = None
         self._lower_since: float | None = None
         self._peak = 0  # the highest demand for replicas since the load dropped
-        self._readings: deque[tuple[float, int]] = deque([(-math.inf, 0)])  # (since when, requests); only changes
+        self._readings = deque([_Reading(-math.inf, 0)])  # only changes are recorded
         self._next_reading = -math.inf
 
     def record(self, source: str, count: int, until: float = math.inf) -> None:
@@ -45,7 +53,7 @@ class Autoscaler:
             now: The time in seconds, from a monotonic clock.
         """
         config = self._config
-        self._counts = {source: noted for source, noted in self._counts.items() if now <= noted[1]}
+        self._counts = {source: (count, until) for source, (count, until) in self._counts.items() if now <= until}
         total = sum(count for count, _ in self._counts.values())
         ideal = max(min(total, 1), math.ceil(self._mean(total, now) / config.target_ongoing_requests))
         ideal = min(config.max_replicas, max(config.min_replicas, ideal))
@@ -83,12 +91,12 @@ class Autoscaler:
         readings, period = self._readings, self._config.look_back_period_s or 0.0
         if now >= self._next_reading:
             self._next_reading = now + (self._config.metrics_interval_s or 0.0)
-            if total != readings[-1][1]:
-                readings.append((now, total))
-        while len(readings) > 1 and readings[1][0] <= now - period:
+            if total != readings[-1].requests:
+                readings.append(_Reading(now, total))
+        while len(readings) > 1 and readings[1].since <= now - period:
             readings.popleft()
         if len(readings) == 1:
-            return readings[0][1]
+            return readings[0].requests
         area, end = 0.0, now
         for since, count in reversed(readings):
             area += count * (end - max(since, now - period))

@@ -20,6 +20,7 @@ from zmesh.serve._controller.autoscaling import Autoscaler
 from zmesh.serve._controller.bootstrap import AppSpec
 from zmesh.serve._controller.peers import Peers
 from zmesh.serve._controller.replica_set import CALLS_MAX, OTHER_HOSTS, RETRY_DELAY_S, HostContext, ReplicaSet
+from zmesh.serve._routing.app_table import AppEntry
 from zmesh.serve._server import forwarding
 from zmesh.serve._server.listener import WAITING_CLIENT
 from zmesh.serve._server.user_callable import wait_forever
@@ -71,7 +72,7 @@ class Controller:
         self._update_report()
         self._feed = ReportFeed(self._state.own)
         self._counted: dict[str, int] = {}  # {deployment: the last value of its gauge}
-        self._announced: dict[str, Any] | None = None
+        self._announced: AppEntry | None = None
         self._successors: Sequence[str] = ()
         self._updated = asyncio.Event()
         self._change = asyncio.Event()
@@ -99,8 +100,8 @@ class Controller:
     async def _begin(self) -> None:
         """Contact the other hosts, then start replicas."""
         self._context.controller = runtime_context.get_runtime_context().current_actor
-        self._context.directory = (await self._listener.settings.remote())[1]
-        known = await self._listener.lookup.remote(self._name, None)
+        _, self._context.directory = await self._listener.settings.remote()
+        known: AppEntry | None = await self._listener.lookup.remote(self._name, None)
         if known is not None and known["created_at"] == self._spec.created_at:  # this actor was restarted
             self._state.own.config, self._state.own.desired = known["config"], known["desired"]
         elif known is not None and self._spec.scarce:
@@ -243,7 +244,7 @@ class Controller:
     def _reconcile(self) -> None:
         """Bring this host in line with the shared state, and publish its report. Called after every change."""
         own = self._state.own
-        if own.config[0] > self._taken:
+        if own.config_number > self._taken:
             self._take_options()
         if self._peers_known and not self._context.retiring:
             if own.deleted or not (own.live or self._spec.origin in self._state.reports):
@@ -324,7 +325,7 @@ class Controller:
                 return [f"{self._context.directory}/none"]
         return list(self._successors or self._sockets)
 
-    def entry(self) -> dict[str, Any]:
+    def entry(self) -> AppEntry:
         """Return the application's entry in the listener's table: its replicas and their routing settings."""
         return {
             "prefix": self._context.prefix,
@@ -346,7 +347,7 @@ class Controller:
             },
         }
 
-    async def entry_with(self, deployment: str) -> dict[str, Any]:
+    async def entry_with(self, deployment: str) -> AppEntry:
         """Return `entry()` once a deployment has a replica, for constructors that call it during the start."""
         replica_set = self._replica_sets.get(deployment)
         if replica_set is not None and replica_set.options.first_replicas:
@@ -437,7 +438,7 @@ class Controller:
         if not self._spec.on_every_host:  # first add hosts, so that new replicas start where they will stay
             with contextlib.suppress(ActorError):
                 await self.add_hosts(self._peers.hosts_needed(max(one.first_replicas for one in options.values())))
-        prefix_before, options_before = self._state.own.config[1]
+        _, (prefix_before, options_before) = self._state.own.config
         try:
             await self._configure(options, prefix)
         except Exception:
@@ -446,7 +447,7 @@ class Controller:
             raise
 
     async def _configure(self, options: dict[str, DeploymentOptions], prefix: str | None) -> None:
-        number = self._state.own.config[0] + 1
+        number = self._state.own.config_number + 1
         self._state.own.config = (number, (prefix, options))
         self._reconcile()
         others = [one.wait_until_configured.remote(number) for one in await self._peers.all_controllers()]

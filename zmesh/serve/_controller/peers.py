@@ -197,7 +197,7 @@ class Peers:
         version, poll = -1, controller.next_report.options(max_task_retries=0)
         try:
             while True:
-                version, report = await poll.remote(self._state.me, version, self._state.own.config[0])
+                version, report = await poll.remote(self._state.me, version, self._state.own.config_number)
                 self.controllers[host] = controller
                 self._state.merge_report(host, report)
                 if host == self._state.leader:

@@ -7,7 +7,7 @@ import os
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 from zmesh import actor as actors
 from zmesh import remote_function
@@ -16,6 +16,7 @@ from zmesh.serve._controller.app_state import DeploymentReport
 from zmesh.serve._controller.autoscaling import Autoscaler
 from zmesh.serve._controller.placement import UNLIMITED
 from zmesh.serve._routing import event_loop
+from zmesh.serve._routing.app_table import DeploymentSettings
 from zmesh.serve._server.replica import Replica
 from zmesh.serve.config import DeploymentOptions, _removes_setting
 from zmesh.serve.exceptions import RayServeException
@@ -209,13 +210,13 @@ class ReplicaSet:
         elif TAG not in source:
             self.autoscaler.record(source, count, time.monotonic() + LOAD_REPORT_TTL_S)
 
-    def settings(self) -> dict[str, Any]:
+    def settings(self) -> DeploymentSettings:
         """Return the settings that replicas and routers need."""
         options = self.options
         return {
             "name": options.name,
             "prefix": self._context.prefix,
-            "ongoing_max": options.max_ongoing_requests,
+            "ongoing_max": cast(int, options.max_ongoing_requests),  # the default is filled in before deploying
             "queued_max": options.max_queued_requests,
             "backpressure": options.backpressure_config,
             "idempotent": options.idempotent,

@@ -240,8 +240,8 @@ class Connection(asyncio.BufferedProtocol):
         self._framing_bytes = 0
         scope = self._scope()
         # otherwise the server forwards it
-        other = self.server.other_app_socket(scope["path"]) if self.journal_entry.is_transferable else None
-        if other is None:
+        route = self.server.routes.find_other_app(scope["path"]) if self.journal_entry.is_transferable else None
+        if route is None:
             self._in_head = False
             if self._parser.should_upgrade():  # also true for CONNECT, which has no such header
                 self._upgrade = next((value.lower() for name, value in self._headers if name == b"upgrade"), b"")
@@ -252,8 +252,8 @@ class Connection(asyncio.BufferedProtocol):
             self._pending.append(self._read)
             if len(self._pending) > 1:
                 self._set_paused(paused=True)  # until the earlier requests have their responses
-        elif other:
-            self.transfer(other)
+        elif route.sockets:
+            self.transfer(self.server.routes.next_socket(route))
         else:
             self._detached = True
             self.transport.pause_reading()
@@ -302,7 +302,7 @@ class Connection(asyncio.BufferedProtocol):
 
     def _ignore_upgrade(self, rest: bytes) -> None:
         """Parse the request again without its Upgrade header, for an unsupported protocol. Source: RFC 9110, 7.8."""
-        self._headers = [one for one in self._headers if one[0] != b"upgrade"]
+        self._headers = [(name, value) for name, value in self._headers if name != b"upgrade"]
         head = self._head()
         self._parser, self._upgrade, self._used = _parser_of(self), b"", False
         self._feed(head + rest)
@@ -492,7 +492,7 @@ class Connection(asyncio.BufferedProtocol):
 
     async def _wait_for_replica(self, path: str) -> None:
         """Hold a request until its application has a replica."""
-        other = await self.server.wait_for_replica(path)
+        other = await self.server.routes.wait_for_replica(path)
         self._detached = False
         if other:
             self.transfer(other)

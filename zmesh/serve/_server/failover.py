@@ -18,7 +18,7 @@ import os
 import socket
 import struct
 from collections.abc import Callable
-from typing import BinaryIO
+from typing import BinaryIO, NamedTuple
 
 from zmesh import _system
 from zmesh.serve._server import journal
@@ -95,6 +95,22 @@ def receive(inbox: socket.socket) -> tuple[bytes, list[int]]:
         return file.read(), descriptors
 
 
+class _SlotKey(NamedTuple):
+    """Identifies a connection by its slot in a replica's journal."""
+
+    replica: str  # path of the replica's socket
+    slot: int
+
+
+class _Transfer(NamedTuple):
+    """A connection that is to be handed to a replica of an application."""
+
+    app: str
+    connection: socket.socket
+    head: bytes  # the bytes read of its next request
+    kind: bytes  # CONNECTION or RETRY
+
+
 class FailoverManager:
     """The listener's side of failover: tracks connections and recovers them. Use it only from the event loop.
 
@@ -114,21 +130,21 @@ class FailoverManager:
         self._loop.add_reader(self._closed.fileno(), self._forget_closed)
         self._apps: dict[str, str] = {}  # {path of a replica: its application}
         self._processes: dict[int, str] = {}  # {descriptor of a replica's process: path of the replica}
-        self._tracked: dict[tuple[str, int], socket.socket] = {}  # {(path of a replica, slot): connection}
-        self._keys: dict[int, tuple[str, int]] = {}  # {descriptor: key in _kept}
+        self._tracked: dict[_SlotKey, socket.socket] = {}
+        self._keys: dict[int, _SlotKey] = {}  # {descriptor: key in _tracked}
         self._sockets: dict[str, list[str]] = {}  # {application: paths of its replicas}
         # {inode of a connection: (receiving replica, the transfer)}, until the receiver confirms it. If several
         # replicas die together, one of them may be sent a connection that it never reads.
-        self._in_flight: dict[int, tuple[str, str, socket.socket, bytes, bytes]] = {}
+        self._in_flight: dict[int, tuple[str, _Transfer]] = {}
         # {application: transfers that wait for a replica}
-        self._orphans: dict[str, list[tuple[socket.socket, bytes, bytes]]] = {}
+        self._orphans: dict[str, list[_Transfer]] = {}
 
     def set_replicas(self, app: str, sockets: list[str]) -> None:
         """Set the sockets of an application's replicas, and deliver the connections that were waiting for one."""
         self._sockets[app] = sockets
         if sockets:
             for orphan in self._orphans.pop(app, []):
-                self._transfer(app, *orphan)
+                self._transfer(orphan)
 
     def close(self) -> None:
         """Close all sockets and descriptors."""
@@ -138,8 +154,10 @@ class FailoverManager:
         for process in self._processes:
             self._loop.remove_reader(process)
             os.close(process)
-        for connection in (*self._tracked.values(), *(one[2] for one in self._in_flight.values())):
+        for connection in self._tracked.values():
             connection.close()
+        for _, transfer in self._in_flight.values():
+            transfer.connection.close()
 
     def _receive(self) -> None:
         with contextlib.suppress(BlockingIOError):
@@ -159,30 +177,33 @@ class FailoverManager:
                     for listening in descriptors[1:]:
                         self._on_socket(socket.socket(fileno=listening))
                 elif kind == KEEP and descriptors:
-                    given = self._in_flight.pop(os.fstat(descriptors[0]).st_ino, None)
-                    if given is not None:
-                        given[2].close()
+                    confirmed = self._in_flight.pop(os.fstat(descriptors[0]).st_ino, None)
+                    if confirmed is not None:
+                        _, transfer = confirmed
+                        transfer.connection.close()
                     if not slot:
                         os.close(descriptors[0])
                         continue
-                    self._drop((path, slot))
-                    connection = self._tracked[path, slot] = socket.socket(fileno=descriptors[0])
-                    self._keys[connection.fileno()] = (path, slot)
+                    key = _SlotKey(path, slot)
+                    self._drop(key)
+                    connection = self._tracked[key] = socket.socket(fileno=descriptors[0])
+                    self._keys[connection.fileno()] = key
                     self._closed.register(connection.fileno(), 0)
                 elif kind == FORGET:
-                    self._drop((path, slot))
+                    self._drop(_SlotKey(path, slot))
                 elif kind == MOVE:
                     path, _, other = path.partition("\n")
-                    moving = self._take((path, slot))
+                    moving = self._take(_SlotKey(path, slot))
                     if moving is not None:
-                        self._transfer(self._apps.get(other) or self._apps[path], moving, head, CONNECTION, other)
+                        app = self._apps.get(other) or self._apps[path]
+                        self._transfer(_Transfer(app, moving, head, CONNECTION), other)
 
-    def _drop(self, key: tuple[str, int]) -> None:
+    def _drop(self, key: _SlotKey) -> None:
         connection = self._take(key)
         if connection is not None:
             connection.close()
 
-    def _take(self, key: tuple[str, int]) -> socket.socket | None:
+    def _take(self, key: _SlotKey) -> socket.socket | None:
         connection = self._tracked.pop(key, None)
         if connection is not None:
             del self._keys[connection.fileno()]
@@ -201,22 +222,23 @@ class FailoverManager:
         self._receive()  # its last messages
         app = self._apps.pop(path)
         self._sockets[app] = [one for one in self._sockets.get(app, []) if one != path]
-        keys = [key for key in self._tracked if key[0] == path]
+        keys = [key for key in self._tracked if key.replica == path]
         with contextlib.suppress(FileNotFoundError):
-            slots = journal.read(f"{path}.board", [slot for _, slot in keys])
+            slots = journal.read(f"{path}.board", [key.slot for key in keys])
             for key in keys:
                 connection = self._take(key)
                 assert connection is not None
-                self._recover(app, connection, slots[key[1]])
+                self._recover(app, connection, slots[key.slot])
             journal.remove(f"{path}.board")
             os.unlink(path)
         for key in keys:
             self._drop(key)
-        for inode, (receiver, app, connection, head, kind) in list(self._in_flight.items()):
+        for inode, (receiver, transfer) in list(self._in_flight.items()):
             if receiver == path:
                 del self._in_flight[inode]
+                app, connection, head, kind = transfer
                 if not head or kind == RETRY or head.partition(b" ")[0].decode("latin-1") in IDEMPOTENT_METHODS:
-                    self._transfer(app, connection, head, kind)
+                    self._transfer(transfer)
                 else:  # it was probably never read, but that is not certain
                     self._abort(app, connection, head, begun=False)
 
@@ -228,9 +250,10 @@ class FailoverManager:
         received, sent = _system.tcp_byte_counts(connection)
         size = received - slot.received
         if slot.response_end and sent == slot.response_end:
-            self._transfer(app, connection, b"", CONNECTION)
+            self._transfer(_Transfer(app, connection, b"", CONNECTION))
         elif sent == slot.sent and slot.state in (WAITING, RETRYABLE) and size <= len(slot.data):
-            self._transfer(app, connection, slot.data[:size], RETRY if slot.state == RETRYABLE else CONNECTION)
+            kind = RETRY if slot.state == RETRYABLE else CONNECTION
+            self._transfer(_Transfer(app, connection, slot.data[:size], kind))
         else:
             self._abort(app, connection, slot.data, begun=sent != slot.sent)
 
@@ -244,17 +267,18 @@ class FailoverManager:
             connection.shutdown(socket.SHUT_RDWR)
         connection.close()
 
-    def _transfer(self, app: str, connection: socket.socket, head: bytes, kind: bytes, first: str = "") -> None:
+    def _transfer(self, transfer: _Transfer, first: str | None = None) -> None:
         """Transfer a connection to a replica of an application, preferably to `first`."""
+        app, connection, head, kind = transfer
         paths = self._sockets.get(app, [])
         for path in [first, *paths] if first else list(paths):
             with contextlib.suppress(OSError):
                 send_connection(path, connection.fileno(), head, kind)
                 if path != first:
                     paths.append(paths.pop(0))  # round robin
-                self._in_flight[os.fstat(connection.fileno()).st_ino] = path, app, connection, head, kind
+                self._in_flight[os.fstat(connection.fileno()).st_ino] = path, transfer
                 return
-        self._orphans.setdefault(app, []).append((connection, head, kind))
+        self._orphans.setdefault(app, []).append(transfer)
 
 
 class FailoverClient:

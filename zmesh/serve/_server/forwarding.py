@@ -71,22 +71,23 @@ class Relay:
         is_socket = scope["type"] == "websocket"
         first = await receive() if is_socket else {"type": "http.request", "body": await _body(receive)}
         forward_id = random.getrandbits(64)
-        used: list[Any] = []
+        actor: Any = None  # the replica that was called last
 
         def ask(replica: RunningReplica) -> Any:
-            used[:] = [replica.actor]
+            nonlocal actor
+            actor = replica.actor
             return replica.actor.handle_forwarded.remote(forwarded_scope, first, forward_id)
 
         pool = await (await router.get_router("")).pool(self._app, self._deployment)
         messages, is_complete = await pool.call(
             ask, idempotent=scope.get("method") in IDEMPOTENT_METHODS or None, prefer_remote=self._prefer_remote
         )
-        feeding = asyncio.ensure_future(_feed(used[0], forward_id, receive)) if is_socket else None
+        feeding = asyncio.ensure_future(_feed(actor, forward_id, receive)) if is_socket else None
         try:
             await _send(messages, send)
             if not is_complete:
                 await _follow(
-                    used[0].stream_forwarded.options(generator_backpressure=BUFFERED_MESSAGES_MAX).remote(forward_id),
+                    actor.stream_forwarded.options(generator_backpressure=BUFFERED_MESSAGES_MAX).remote(forward_id),
                     send,
                 )
         finally:
@@ -113,7 +114,7 @@ async def _body(receive: Any) -> bytes:
 async def _send(messages: list[Any], send: Any) -> None:
     for message in messages:
         if message["type"] == "http.response.start":  # this host adds the ID, too
-            message["headers"] = [one for one in message["headers"] if one[0] != _ID]
+            message["headers"] = [(name, value) for name, value in message["headers"] if name != _ID]
         await send(message)
 
 

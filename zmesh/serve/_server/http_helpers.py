@@ -2,7 +2,8 @@
 
 import asyncio
 import hmac
-from typing import Any
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 
 from starlette.exceptions import HTTPException
 from starlette.middleware.cors import CORSMiddleware
@@ -71,8 +72,17 @@ def is_request_error(error: BaseException) -> bool:
     return False
 
 
-async def send_text(kind: str, send: Any, status: int, text: str, headers: list[Any]) -> None:
+class TextResponse(NamedTuple):
+    """A response that the server generates itself."""
+
+    status: int
+    text: str
+    headers: Sequence[tuple[bytes, bytes]] = ()
+
+
+async def send_text(kind: str, send: Any, response: TextResponse) -> None:
     """Send a plain-text response, or close a WebSocket with the text as the reason."""
+    status, text, headers = response
     if kind == "websocket":
         await send({"type": "websocket.close", "code": 1011, "reason": text[:100]})
         return

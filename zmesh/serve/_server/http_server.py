@@ -1,7 +1,7 @@
 """The HTTP server inside a replica.
 
-It accepts connections from the host's shared listening socket, routes each request, applies admission control, and
-calls the user's code. Requests for another application, or that find no free slot, move to another replica.
+It accepts connections from the host's shared listening socket, applies admission control, and calls the user's code.
+Requests for another application (see route_table.py), or that find no free slot, move to another replica.
 """
 
 import asyncio
@@ -24,8 +24,8 @@ from zmesh import _system
 from zmesh._base.escaping import escape_unprintable
 from zmesh.exceptions import MeshError
 from zmesh.serve import context
+from zmesh.serve._routing.app_table import DeploymentSettings
 from zmesh.serve._routing.load_reports import RequestMetrics
-from zmesh.serve._routing.replica_pool import affinity_key
 from zmesh.serve._routing.router import Router
 from zmesh.serve._server import failover, forwarding
 from zmesh.serve._server.accept_loop import accept
@@ -36,6 +36,7 @@ from zmesh.serve._server.failover import RETRY, FailoverClient, send_connection
 from zmesh.serve._server.http_helpers import (
     AsgiResponder,
     LimitedReceive,
+    TextResponse,
     content_length,
     find_cors_middleware,
     has_bearer_token,
@@ -45,26 +46,22 @@ from zmesh.serve._server.http_helpers import (
     send_text,
 )
 from zmesh.serve._server.journal import IDEMPOTENT_METHODS, read_capacity
-from zmesh.serve._server.listener import FAILOVER_SOCKET, LISTEN, WAITING_CLIENT
+from zmesh.serve._server.listener import FAILOVER_SOCKET, LISTEN
 from zmesh.serve._server.request_cycle import RequestCycle, log_failure
 from zmesh.serve._server.response_encoding import JSON
+from zmesh.serve._server.route_table import Route, RouteTable
 from zmesh.serve._server.user_callable import UserCallable
-from zmesh.serve._system_actors import this_host
 from zmesh.serve.config import HTTPOptions
 from zmesh.serve.context import RequestContext
 from zmesh.serve.exceptions import BackPressureError, DeploymentUnavailableError, ElsewhereError, RayServeException
 from zmesh.util._private_api import private_api
 
-REPLICA_START_TIMEOUT_S = 60.0  # how long a client waits for the first replica of an application
 TRANSFER_DELAY_S = 0.01  # a request queued for this long moves to a replica with a free slot
 TRANSFERS_MAX = 16  # requests that other replicas may transfer to this one at a time
-ROUTE_CACHE_MAX = 256  # the number of cached paths, and the length of each
 READ_BYTES_MAX = 256 * 1024  # per read
 _RARE_HEADERS = frozenset(  # checked together, to keep the common case fast
     (b"serve_multiplexed_model_id", b"serve-multiplexed-model-id", b"x-request-timeout-seconds", b"transfer-encoding")
 )
-
-Route = tuple[str, str, list[str]]  # (prefix, application, the sockets of its replicas)
 
 _log = logging.getLogger("zmesh.serve")
 
@@ -74,7 +71,7 @@ class HTTPServer:
 
     Args:
         app: Name of the application.
-        settings: The deployment's settings; see `ReplicaSet.settings`.
+        settings: The deployment's settings.
         path: Path of the Unix socket on which this replica receives connections from other processes.
         metrics: Records the requests that this replica handles itself.
         is_draining: Returns whether this host is leaving the mesh.
@@ -87,7 +84,7 @@ class HTTPServer:
         limiter: ConcurrencyLimiter,
         router: Router,
         http: HTTPOptions,
-        settings: Any,
+        settings: DeploymentSettings,
         path: str,
         metrics: RequestMetrics,
         is_draining: Callable[[], bool] = lambda: False,
@@ -96,6 +93,7 @@ class HTTPServer:
         self.connections: set[Any] = set()  # HTTP connections, and uvicorn's WebSockets
         self.running: set[Any] = set()  # the tasks of requests: the event loop holds only weak references
         self.app_state: dict[str, Any] = {}
+        self.routes = RouteTable(router, app, settings["prefix"])
         self.retiring = False
         self.buffer = memoryview(bytearray(READ_BYTES_MAX))  # shared: connections copy what they read immediately
         self.failover: FailoverClient | None = None  # None with TLS, whose connections cannot move
@@ -112,20 +110,14 @@ class HTTPServer:
         self._servable = servable
         self._asgi = servable.handle_http if servable.asgi is None else servable.asgi
         self._limiter = limiter
-        self._router = router
         self._http = http
         self._token = http.token and http.token.encode()
         self._backpressure = settings["backpressure"]
         self._queued_max = settings["queued_max"]
-        self._prefix = settings["prefix"]
         self._queue: dict[Connection, None] = {}  # connections whose request waits for a slot
         self._moving: asyncio.TimerHandle | None = None
         self._asking: asyncio.Task[None] | None = None
         self._path = path
-        self._routes: dict[str, Route] = {}  # {prefix without a slash at its end: route}
-        self._route_cache: dict[str, Route | None] = {}  # {path that was asked for: its route}
-        self._prefix_max = 0  # characters
-        self._table: Any = None
         self._rng = random.Random()  # user code may seed `random` identically in every replica
         self._ssl = http.ssl_context()
         self._listening: socket.socket | None = None
@@ -307,56 +299,6 @@ class HTTPServer:
                 return False
         return True
 
-    # Choosing a replica.
-
-    def _refresh(self) -> None:
-        table = self._table = self._router.table
-        # if two share a prefix, the newer one wins
-        by_age = sorted(table.items(), key=lambda item: item[1]["created_at"])
-        found = [(entry["prefix"], app, entry["sockets"]) for app, entry in by_age if entry["prefix"] is not None]
-        if self._app not in table:  # other processes may learn of it before this replica does
-            found.insert(0, (self._prefix, self._app, []))
-        self._routes = {route[0].rstrip("/"): route for route in found}
-        self._prefix_max = max(map(len, self._routes), default=0)
-        self._route_cache = {}
-
-    def _find(self, path: str) -> Route | None:
-        """Return the route with the longest prefix that matches a path."""
-        if self._router.table is not self._table:
-            self._refresh()
-        if path not in self._route_cache:
-            prefix = path[: self._prefix_max + 1]  # a client may send thousands of slashes
-            while prefix and prefix not in self._routes:
-                prefix = prefix.rpartition("/")[0]
-            if len(self._route_cache) >= ROUTE_CACHE_MAX or len(path) > ROUTE_CACHE_MAX:
-                return self._routes.get(prefix)
-            self._route_cache[path] = self._routes.get(prefix)
-        return self._route_cache[path]
-
-    def other_app_socket(self, path: str) -> str | None:
-        """If another application owns a path, return one of its sockets, or "" if it has no replica. Else None."""
-        route = self._find(path)
-        if route is None or route[1] == self._app:
-            return None
-        if not route[2]:
-            return ""
-        self._turn += 1
-        return route[2][self._turn % len(route[2])]
-
-    async def wait_for_replica(self, path: str) -> str | None:
-        """Ask the application that owns a path for a replica, and return its socket, or None after a timeout."""
-        route = self._find(path)
-        if route is None:
-            return None
-        entry = self._router.table[route[1]]
-        entry["controller"].report_load.remote(entry["ingress"], WAITING_CLIENT, 1)
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(REPLICA_START_TIMEOUT_S):
-                while (found := self.other_app_socket(path)) == "":
-                    await self._router.next_table()
-                return found
-        return None
-
     def successor(self) -> str | None:
         """Return the socket of the replica that gets the next connection from this stopping one."""
         self._turn += 1
@@ -394,25 +336,25 @@ class HTTPServer:
         context.request.set(RequestContext(request_id, model_id, method in IDEMPOTENT_METHODS))
         if passed_here:
             path = path.removeprefix(http.root_path)  # added by the forwarding host
-        route = self._find(path)
+        route = self.routes.find(path)
         run = self._run
-        if route is not None and route[1] != self._app:
-            run = functools.partial(self._relay, route[1])
+        if route is not None and route.app != self._app:
+            run = functools.partial(self._relay, route.app)
             route = None if passed_here else route
         refusal = self._builtin_response(path, headers, route)
-        if refusal is not None and refusal[0] == 401 and route is not None and is_preflight(method, headers):
-            if route[1] != self._app or isinstance(self._servable.asgi, forwarding.Relay):
+        if refusal is not None and refusal.status == 401 and route is not None and is_preflight(method, headers):
+            if route.app != self._app or isinstance(self._servable.asgi, forwarding.Relay):
                 refusal = None  # the replica to which it is relayed decides in the same way
             elif (cors := find_cors_middleware(self._servable.asgi)) is not None:
                 await cors(scope, receive, response.send)  # the middleware responds; the application does not run
                 return
         if refusal is not None:
-            await send_text(kind, response.send, *refusal)
-            return
-        if model_id and connection is not None and self._transfer_to_model(connection, model_id, route):
+            await send_text(kind, response.send, refusal)
             return
         assert route is not None, "a request without a route was rejected above"
-        scope["root_path"] = http.root_path if route[0] == "/" else http.root_path + route[0]
+        if model_id and connection is not None and self._transfer_to_model(connection, model_id, route):
+            return
+        scope["root_path"] = http.root_path if route.prefix == "/" else http.root_path + route.prefix
         if http.root_path:
             scope["path"] = http.root_path + path
         try:
@@ -429,18 +371,18 @@ class HTTPServer:
                 return
             if response.status:
                 raise  # the caller logs it
-            await send_text(kind, response.send, *self._error_response(error, request_id, path))
+            await send_text(kind, response.send, self._error_response(error, request_id, path))
         finally:
             # otherwise the receiving replica counts it
             if response.status and passed_here == (forwarding.FORWARDED in scope):
                 self._metrics.record(method, path, response.status, time.perf_counter() - began)
 
-    def _transfer_to_model(self, connection: Connection, model_id: str, route: Any) -> bool:
+    def _transfer_to_model(self, connection: Connection, model_id: str, route: Route) -> bool:
         """Transfer a request to the local replica that owns its model, if that one has a free slot."""
-        if route[1] != self._app or not connection.is_untried:
+        if route.app != self._app or not connection.is_untried:
             return False
-        path = max(route[2], key=lambda one: affinity_key(model_id, os.path.basename(one)), default=self._path)
-        if path == self._path or read_capacity(f"{path}.board") <= 0:
+        path = route.socket_for_model(model_id)
+        if path is None or path == self._path or read_capacity(f"{path}.board") <= 0:
             return False
         connection.transfer(path)
         return True
@@ -499,7 +441,7 @@ class HTTPServer:
         """Forward a request to another application, because its connection cannot move there, as with TLS."""
         if connection is not None:
             connection.mark_running(scope["method"])
-        await forwarding.Relay(app, self._router.table[app]["ingress"])(scope, receive, send)
+        await forwarding.Relay(app, self.routes.ingress_of(app))(scope, receive, send)
 
     def _transfer_queued(self) -> None:
         """Transfer queued requests to local replicas that have free slots."""
@@ -507,7 +449,7 @@ class HTTPServer:
             self._moving.cancel()
             self._moving = None
         waiting = [one for one in self._queue if one.may_move]
-        for path in next((sockets for _, app, sockets in self._routes.values() if app == self._app), []):
+        for path in self.routes.own_sockets():
             if path != self._path and waiting:
                 slots = read_capacity(f"{path}.board")
                 for connection in waiting[:slots]:
@@ -521,31 +463,28 @@ class HTTPServer:
 
     async def _offload_to_other_host(self) -> None:
         """Evict as many queued requests as a replica on another host has free slots."""
-        known = self._router.table.get(self._app, {}).get("deployments", {}).get(self._deployment, {})
-        remote = [actor for host, actor in known.get("replicas", {}).values() if host != this_host()]
+        remote = self.routes.remote_replicas(self._deployment)
         if remote:
             with contextlib.suppress(MeshError):
                 self._limiter.evict(await random.choice(remote).free_slots.remote())
 
-    def _builtin_response(
-        self, path: str, headers: dict[bytes, bytes], route: Any
-    ) -> tuple[int, str, list[Any]] | None:
-        """Return (status, text, headers) if the server responds itself, without calling user code."""
+    def _builtin_response(self, path: str, headers: dict[bytes, bytes], route: Route | None) -> TextResponse | None:
+        """Return the response if the server responds itself, without calling user code."""
         if path == "/-/healthz":
-            return (503, "this host is draining", []) if self._is_draining() else (200, "success", [])
+            return TextResponse(503, "this host is draining") if self._is_draining() else TextResponse(200, "success")
         if self._token and not has_bearer_token(headers.get(b"authorization", b""), self._token):
-            return (
+            return TextResponse(
                 401,
                 "authentication required: send the header Authorization: Bearer <token>",
                 [(b"www-authenticate", b"Bearer")],
             )
         if path == "/-/routes":
-            return 200, json.dumps({prefix: app for prefix, app, _ in self._routes.values()}), [(b"content-type", JSON)]
+            return TextResponse(200, json.dumps(self.routes.apps_by_prefix()), [(b"content-type", JSON)])
         if route is None:
-            known = ", ".join(prefix for prefix, *_ in self._routes.values())
-            return 404, f"Path '{path}' not found. Applications: {known or 'none'}", []
+            prefixes = ", ".join(self.routes.apps_by_prefix())
+            return TextResponse(404, f"Path '{path}' not found. Applications: {prefixes or 'none'}")
         if self.is_too_large(headers):
-            return (
+            return TextResponse(
                 413,
                 f"the request body exceeds the limit of {self._http.max_body_bytes} bytes",
                 [(b"connection", b"close")],
@@ -554,35 +493,36 @@ class HTTPServer:
 
     def rejects(self, scope: Any) -> bool:
         """Return whether the server responds to a request itself, so that its body is not needed."""
-        return self._builtin_response(scope["path"], dict(scope["headers"]), self._find(scope["path"])) is not None
+        path = scope["path"]
+        return self._builtin_response(path, dict(scope["headers"]), self.routes.find(path)) is not None
 
     def is_too_large(self, headers: dict[bytes, bytes]) -> bool:
         """Return whether a request's Content-Length exceeds the limit."""
         return content_length(headers) > self._http.max_body_bytes
 
-    def _error_response(self, error: Exception, request_id: str, path: str) -> tuple[int, str, list[Any]]:
-        """Return (status, text, headers) for an exception, and log it if it comes from user code."""
+    def _error_response(self, error: Exception, request_id: str, path: str) -> TextResponse:
+        """Return the response for an exception, and log it if it comes from user code."""
         path = escape_unprintable(path)
         if isinstance(error, BackPressureError):
             wait = max(1, round(self._backpressure.get("retry_after_s", 1)))
-            return (
+            return TextResponse(
                 self._backpressure.get("status_code", 503),
                 "all replicas are busy; retry later",
                 [(b"retry-after", b"%d" % wait)],
             )
         if isinstance(error, DeploymentUnavailableError):
             _log.error("request %s to %s failed: %s", request_id, path, error)  # may quote a replica's stderr
-            return 502, f"a deployment died or was deleted. Request {request_id} may have run", []
+            return TextResponse(502, f"a deployment died or was deleted. Request {request_id} may have run")
         if isinstance(error, ValueError | RecursionError) and is_request_error(error):
-            return 400, f"the request body is not valid JSON: {error}", []
+            return TextResponse(400, f"the request body is not valid JSON: {error}")
         if isinstance(error, HTTPException):
             text = error.detail if isinstance(error.detail, str) else json.dumps(error.detail)
             response_headers = [
                 (name.encode("latin-1"), value.encode("latin-1")) for name, value in (error.headers or {}).items()
             ]
-            return error.status_code, "" if error.status_code in (204, 304) else text, response_headers
+            return TextResponse(error.status_code, "" if error.status_code in (204, 304) else text, response_headers)
         log_failure(f"request {request_id} to {path} failed", error)
-        return 500, f"Internal Server Error. Request {request_id}", []
+        return TextResponse(500, f"Internal Server Error. Request {request_id}")
 
 
 def _behind_proxies(response: Any, proxies: list[str] | str) -> Any:
@@ -605,7 +545,10 @@ def _behind_proxies(response: Any, proxies: list[str] | str) -> Any:
 def _is_from_this_process(scope: Any) -> bool:
     """Return whether this process holds the client's end of a request's connection."""
     client, server = scope.get("client"), scope.get("server")
-    if not client or not server or client[0] != server[0]:
+    if not client or not server:
+        return False
+    (client_host, client_port), (server_host, server_port) = client, server
+    if client_host != server_host:
         return False
     for descriptor in _system.open_descriptors():
         with contextlib.suppress(OSError):  # it is not a connected socket
@@ -614,7 +557,7 @@ def _is_from_this_process(scope: Any) -> bool:
             try:
                 if candidate.gettimeout() is not None:  # a default timeout has made it non-blocking
                     os.set_blocking(descriptor, was_blocking)
-                if (candidate.getsockname()[1:2], candidate.getpeername()[1:2]) == ((client[1],), (server[1],)):
+                if (candidate.getsockname()[1:2], candidate.getpeername()[1:2]) == ((client_port,), (server_port,)):
                     return True
             finally:
                 candidate.detach()

@@ -32,7 +32,8 @@ class InputFiles:
 
         def on_event(event: str, details: tuple[Any, ...]) -> None:
             if event == "open":
-                self._add(details[0], details[2])
+                file, _mode, flags = details
+                self._add(file, flags)
 
         if not self._has_hook:  # it cannot be removed, and runs for each audited call, such as id()
             self._has_hook = True

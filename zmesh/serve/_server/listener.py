@@ -20,6 +20,7 @@ from zmesh._api import cluster, internal
 from zmesh.exceptions import ConfigError, MeshError
 from zmesh.runtime_context import get_runtime_context
 from zmesh.serve._routing import event_loop
+from zmesh.serve._routing.app_table import AppEntry, AppTable
 from zmesh.serve._server.accept_loop import accept
 from zmesh.serve._server.failover import FailoverManager
 from zmesh.serve._server.request_cycle import closing_response
@@ -60,7 +61,7 @@ class Listener:
         self._listening: socket.socket | None = None
         self._opening = asyncio.Lock()
         self._offered = asyncio.Event()
-        self._table: dict[str, Any] = {}  # {application: its entry}; see Controller.entry
+        self._table: AppTable = {}
         self._starting: dict[str, Any] = {}  # {application: the controller of its starting version}
         self._failed: set[str] = set()  # applications whose last start failed
         self._opened_port = False  # also False if replicas returned it after a restart
@@ -142,7 +143,7 @@ class Listener:
             sender.connect(path)
             socket.send_fds(sender, [LISTEN], [self._listening.fileno()])
 
-    async def table(self, version: int, reader: str = "") -> tuple[int, dict[str, Any]]:
+    async def table(self, version: int, reader: str = "") -> tuple[int, AppTable]:
         """Long poll: return (version, table) as soon as the version differs. `reader` identifies a repeated caller."""
         async with self._changed:
             if reader:
@@ -159,7 +160,7 @@ class Listener:
                     await self._changed.wait_for(lambda: set(self._readers.values()) <= {self._version})
             self._readers = {reader: known for reader, known in self._readers.items() if known == self._version}
 
-    async def lookup(self, name: str, prefix: str | None, others: Collection[str] = ()) -> dict[str, Any] | None:
+    async def lookup(self, name: str, prefix: str | None, others: Collection[str] = ()) -> AppEntry | None:
         """Return the entry of an application, or None if it is not running. Also check that `prefix` is available.
 
         Args:
@@ -221,7 +222,7 @@ class Listener:
         return max(time.time(), self._latest(name) + 0.001)
 
     def _latest(self, name: str) -> float:
-        return max(self._table.get(name, {}).get("created_at", 0.0), self._ended.get(name, 0.0))
+        return max(self._table[name]["created_at"] if name in self._table else 0.0, self._ended.get(name, 0.0))
 
     async def version_state(self, name: str, created_at: float) -> str:
         """Return "deleted" or "replaced" for an obsolete version of an application, or "" for the latest."""
@@ -229,21 +230,21 @@ class Listener:
             return "deleted"
         return "replaced" if created_at < self._latest(name) else ""
 
-    async def publish(self, name: str, entry: dict[str, Any]) -> None:
+    async def publish(self, name: str, entry: AppEntry) -> None:
         """Store an application's entry in the table. Of two versions, the older one is asked to retire.
 
         The listener sends that request, because the newer controller might itself be replaced at any moment.
         """
         if await self.version_state(name, entry["created_at"]):
-            entry["controller"].retire.remote(self._table.get(name, {}).get("sockets", ()))
+            entry["controller"].retire.remote(self._table[name]["sockets"] if name in self._table else ())
             return
-        before = self._table.get(name, {}).get("controller")
+        before = self._table[name]["controller"] if name in self._table else None
         async with self._changed:
             self._table = {**self._table, name: entry}
             self._version += 1
             self._changed.notify_all()
         self._update_accepting()
-        if before not in (None, entry["controller"]):
+        if before is not None and before != entry["controller"]:
             before.retire.remote(entry["sockets"])
 
     async def unpublish(self, name: str) -> Any:
@@ -284,7 +285,7 @@ class Listener:
         elif not entries and (self._opened_port or self._ended):
             loop.add_reader(self._listening.fileno(), self._respond_without_app)
 
-    def _on_waiting_client(self, entries: list[dict[str, Any]]) -> None:
+    def _on_waiting_client(self, entries: list[AppEntry]) -> None:
         """Ask for replicas because a client is waiting. One of them will accept the connection."""
         assert self._listening is not None
         asyncio.get_running_loop().remove_reader(self._listening.fileno())

@@ -13,6 +13,7 @@ from zmesh._api import internal
 from zmesh.actor import exit_actor
 from zmesh.serve import context
 from zmesh.serve._routing import event_loop, router
+from zmesh.serve._routing.app_table import DeploymentSettings
 from zmesh.serve._routing.load_reports import LoadReporter, RequestMetrics
 from zmesh.serve._server import forwarding
 from zmesh.serve._server.admission import ConcurrencyLimiter
@@ -42,13 +43,13 @@ class Replica:
         app: Name of the application.
         tag: Name of the replica.
         blob: The user's class or function and its arguments, serialized.
-        settings: The deployment's settings; see `ReplicaSet.settings`.
+        settings: The deployment's settings.
         refs: The refs inside the arguments, held to keep their objects alive.
     """
 
     __preload__: tuple[str, ...] = PRELOAD_MODULES
 
-    def __init__(self, app: str, tag: str, blob: bytes, settings: dict[str, Any], refs: list[Any]) -> None:
+    def __init__(self, app: str, tag: str, blob: bytes, settings: DeploymentSettings, refs: list[Any]) -> None:
         self._blob = blob
         self._settings = settings
         self._refs = refs
@@ -222,7 +223,8 @@ class Replica:
     async def receive_forwarded(self, forward_id: int, message: Any) -> None:
         """Deliver a client's message to a forwarded WebSocket."""
         if forward_id in self._unfinished:
-            self._unfinished[forward_id][0].put_message(message)
+            forwarded, _ = self._unfinished[forward_id]
+            forwarded.put_message(message)
 
     def _limiter_for(self, request_id: str) -> ConcurrencyLimiter:
         """Let calls from `reconfigure` bypass the pause, which would otherwise wait for them."""

@@ -167,7 +167,8 @@ async def iterate(items: Any) -> AsyncIterator[Any]:
 async def _send_stream(items: AsyncIterator[Any], send: Any) -> None:
     await send({"type": "http.response.start", "status": 200, "headers": [(b"content-type", TEXT)]})
     async for item in items:
-        await send({"type": "http.response.body", "body": encode_body(item)[0], "more_body": True})
+        body, _ = encode_body(item)
+        await send({"type": "http.response.body", "body": body, "more_body": True})
     await send({"type": "http.response.body", "body": b""})
 
 
