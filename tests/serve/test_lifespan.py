@@ -1,0 +1,55 @@
+"""The ASGI lifespan protocol."""
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from zmesh.serve._server.asgi_app import Lifespan
+from zmesh.serve.exceptions import RayServeException
+
+
+def live(app: Any) -> dict[str, Any]:
+    """Start and end an app, and return its state."""
+
+    async def steps() -> dict[str, Any]:
+        lifespan = Lifespan(app)
+        await lifespan.send_event("startup")
+        await lifespan.send_event("shutdown")
+        return lifespan.state
+
+    return asyncio.run(steps())
+
+
+def test_an_app_begins_and_ends_and_keeps_a_state() -> None:
+    async def app(scope: Any, receive: Any, send: Any) -> None:
+        for event in ("startup", "shutdown"):
+            scope["state"][event] = await receive()
+            await send({"type": f"lifespan.{event}.complete"})
+
+    assert live(app) == {event: {"type": f"lifespan.{event}"} for event in ("startup", "shutdown")}
+
+
+def test_an_app_may_have_no_lifespan() -> None:
+    async def app(scope: Any, receive: Any, send: Any) -> None:
+        assert scope["type"] == "http"
+
+    assert live(app) == {}
+
+
+def test_an_app_that_does_not_start_says_why() -> None:
+    async def says(scope: Any, receive: Any, send: Any) -> None:
+        await receive()
+        await send({"type": "lifespan.startup.failed", "message": "no database"})
+
+    async def raises(scope: Any, receive: Any, send: Any) -> None:
+        await receive()
+        raise OSError("no database")
+
+    async def is_cancelled(scope: Any, receive: Any, send: Any) -> None:
+        await receive()
+        raise asyncio.CancelledError("no database")
+
+    for app in (says, raises, is_cancelled):
+        with pytest.raises(RayServeException, match=r"startup of the ASGI app failed: .*no database"):
+            live(app)

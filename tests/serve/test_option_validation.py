@@ -1,0 +1,78 @@
+"""How the options of a deployment are converted, checked and read back."""
+
+import logging
+from typing import Any
+
+import pytest
+
+from zmesh import serve
+from zmesh.exceptions import ConfigError
+from zmesh.serve import config
+from zmesh.serve.config import AutoscalingConfig, DeploymentOptions
+
+
+class Empty:
+    pass
+
+
+def test_a_deployment_tells_its_options() -> None:
+    @serve.deployment(user_config=3)
+    class Model:
+        pass
+
+    assert (Model.num_replicas, Model.user_config, Model.options(num_replicas=2).num_replicas) == (1, 3, 2)
+    with pytest.raises(AttributeError, match="no attribute or option 'url'"):
+        _ = Model.url
+
+
+def test_numbers_may_be_texts_as_in_the_arguments_of_a_command() -> None:
+    scaling = {"max_replicas": "4", "target_num_ongoing_requests_per_replica": "1.5"}  # the name in older programs
+    options = DeploymentOptions("7", max_ongoing_requests=3, autoscaling_config=scaling)  # type: ignore[arg-type]
+    assert options.name == "7"
+    assert options.autoscaling_config == AutoscalingConfig(max_replicas=4, target_ongoing_requests=1.5)
+    assert serve.deployment(num_replicas="2")(Empty).num_replicas == 2
+
+
+def test_a_configuration_is_changed_in_a_copy_and_checked_when_it_is_used() -> None:
+    two = AutoscalingConfig().copy(update={"min_replicas": 2})
+    assert two.copy(update={"max_replicas": 3}) == AutoscalingConfig(min_replicas=2, max_replicas=3)
+    with pytest.raises(ConfigError, match="max_replicas must be an integer of at least 2"):
+        DeploymentOptions(autoscaling_config=two)
+
+
+def test_an_automatic_number_of_replicas_has_its_own_defaults() -> None:
+    for given in ({"target_ongoing_requests": 7}, AutoscalingConfig(target_ongoing_requests=7)):
+        made = DeploymentOptions(num_replicas="auto", autoscaling_config=given).autoscaling_config  # type: ignore[arg-type]
+        assert made == AutoscalingConfig(max_replicas=100, target_ongoing_requests=7)
+
+
+@pytest.mark.parametrize(
+    ("given", "told"),
+    [
+        ({"name": 3}, "name must be a string"),
+        ({"ray_actor_options": 3}, "ray_actor_options must be a dict"),
+        ({"backpressure_config": {"retry_after_s": "soon"}}, "retry_after_s must be a non-negative number"),
+        (
+            {"autoscaling_config": {"initial_replicas": 3, "max_replicas": 2}},
+            "max_replicas must be an integer of at least 3",
+        ),
+        ({"rolling_update_percentage": 20}, "greater than 0 and at most 1"),
+        ({"autoscaling_config": {"look_back_period_s": 0}}, "look_back_period_s must be a number greater than 0"),
+        ({"placement_group_strategy": "PACK"}, "requires placement_group_bundles"),
+        ({"placement_group_bundles": [{"CPU": 1}], "placement_group_strategy": "TIGHT"}, "strategy must be one of"),
+        ({"placement_group_bundles": [{"CPU": 1}], "ray_actor_options": {"num_cpus": 2}}, "not fit in bundle 0"),
+    ],
+)
+def test_an_option_of_the_wrong_kind_is_named(given: dict[str, Any], told: str) -> None:
+    with pytest.raises(ConfigError, match=told):
+        serve.deployment(Empty, **given)
+
+
+def test_a_surge_is_accepted_with_one_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+    warnings: list[str] = []
+    monkeypatch.setattr(logging.getLogger("zmesh.serve"), "warning", lambda text, *args: warnings.append(text % args))
+    config._warn_ignored.cache_clear()
+    made = serve.deployment(max_surge_percent=None)(Empty)
+    assert not warnings
+    made.options(max_surge_percent=20).options(max_surge_percent=0)
+    assert ["max_surge_percent has no effect" in one for one in warnings] == [True]
