@@ -17,10 +17,10 @@ def parse_slots(text: str | None, cpus: float) -> int:
         return max(1, int(cpus))
     if text == "0":
         return max(DEFAULT_MAX_SLOTS, int(cpus))
-    found = re.fullmatch(r"([+-]?)(\d+)(%?)", text)
-    if found is None:
+    match = re.fullmatch(r"([+-]?)(\d+)(%?)", text)
+    if match is None:
         raise ConfigError(f"--jobs must be a value such as 8, 50%, +2, -1 or 0; got {text}")
-    sign, number, percent = found.groups()
+    sign, number, percent = match.groups()
     amount = cpus * int(number) / 100 if percent else int(number)
     if amount > SLOTS_MAX:
         raise ConfigError(f"--jobs {text} exceeds the limit of {SLOTS_MAX:,}; use -j0 to run many jobs at once")

@@ -28,10 +28,10 @@ class MapCommand(click.Command):
         self.format_usage(ctx, formatter)
         self.format_help_text(ctx, formatter)
         formatter.write(f"\n{EXAMPLES}")
-        shown = {option.name: option.get_help_record(ctx) for option in self.params}
+        help_records = {option.name: option.get_help_record(ctx) for option in self.params}
         for topic, names in topics().items():
             with formatter.section(topic):
-                formatter.write_dl([record for name in names if (record := shown[name]) is not None])
+                formatter.write_dl([record for name in names if (record := help_records[name]) is not None])
 
 
 @click.command(

@@ -17,8 +17,8 @@ from .submit import Submitter, capture_environment, display_names, job_function,
 
 def show(words: Sequence[str], settings: Settings) -> int:
     """Print the commands for --dry-run, and return the exit code."""
-    for one in Plan(words, settings, parse_slots(settings.jobs, os.cpu_count() or 1)).jobs():
-        sys.stdout.buffer.write(os.fsencode((one.tag + one.task.command).replace(SLOT, "1")) + b"\n")
+    for job in Plan(words, settings, parse_slots(settings.jobs, os.cpu_count() or 1)).jobs():
+        sys.stdout.buffer.write(os.fsencode((job.tag + job.task.command).replace(SLOT, "1")) + b"\n")
     return 0
 
 
@@ -26,42 +26,45 @@ def run_commands(words: Sequence[str], settings: Settings, submitter: Submitter)
     """Run all jobs, and return the exit code."""
     runner: Runner | None = None
     plan = Plan(words, settings, submitter.slots, lambda: runner is not None and runner.on_idle())
-    timeout, share_of_median = parse_timeout(settings.timeout)
+    timeout, median_factor = parse_timeout(settings.timeout)
     one_by_one = (
         settings.delay or settings.timeout or settings.load or settings.memfree or settings.pipe or settings.pipe_part
     )
     options = RunOptions(
         slots=submitter.slots,
-        ahead=not (plan.template.needs_slot or settings.delay or settings.jobs or settings.halt != "never"),
+        queue_ahead=not (plan.template.needs_slot or settings.delay or settings.jobs or settings.halt != "never"),
         # If a remote host dies, there is no way to know which jobs of a batch had started.
         batches=settings.halt == "never" and not one_by_one and not submitter.live and submitter.on_origin,
         keep_order=settings.keep_order,
         live=submitter.live,
         whole_lines=not settings.ungroup,
-        tries=settings.retries,
+        attempts=settings.retries,
         delay=parse_seconds("--delay", settings.delay) if settings.delay else 0.0,
         verbose=settings.verbose,
         timeout=timeout,
-        timeout_share=share_of_median,
+        timeout_factor=median_factor,
     )
-    more = settings.resume or settings.resume_failed or settings.retry_failed
-    log = JobLog(settings.joblog, more=more) if settings.joblog else None
+    is_resuming = settings.resume or settings.resume_failed or settings.retry_failed
+    log = JobLog(settings.joblog, append=is_resuming) if settings.joblog else None
     jobs, results, progress = plan.jobs(), None, None
     if settings.results:
         from .results import open_results
 
-        results = open_results(settings.results, plan.names, marker=settings.replace, more=more)
+        results = open_results(settings.results, plan.names, marker=settings.replace, append=is_resuming)
     if settings.bar or settings.progress:
         from .reporting.progress import Progress
 
-        listed = list(jobs) if settings.bar else None
-        jobs, progress = jobs if listed is None else iter(listed), Progress(None if listed is None else len(listed))
+        total = None
+        if settings.bar:
+            all_jobs = list(jobs)
+            jobs, total = iter(all_jobs), len(all_jobs)
+        progress = Progress(total)
     runner = Runner(
         jobs,
         options,
         HaltPolicy(settings.halt),
         submitter.submit,
-        submitter.ended,
+        submitter.journal,
         log,
         results,
         progress,
@@ -76,19 +79,19 @@ def run_once(command: str, on: Sequence[str]) -> int:
     """Run a command once on the named member or on all. Returns its exit code, or the number of failures."""
     nodes = select_nodes(on)
     function = job_function(capture_environment(holds_cpu=False), command, live=True).options(num_cpus=0)
-    there = iter([pinned(function, node["NodeID"]) for node in nodes])
+    pinned_functions = iter([pinned(function, node["NodeID"]) for node in nodes])
     names = display_names(nodes)
-    jobs = (Job(at, [], Task(command), tag="" if on else f"{name}\t") for at, name in enumerate(names, 1))
-    options = RunOptions(slots=len(nodes), live=True, whole_lines=not on, close_lines=not on, again=False)
-    ends = MemoryJobLog()
+    jobs = (Job(number, [], Task(command), tag="" if on else f"{name}\t") for number, name in enumerate(names, 1))
+    options = RunOptions(slots=len(nodes), live=True, whole_lines=not on, close_lines=not on, rerun_lost=False)
+    log = MemoryJobLog()
     failed = Runner(
-        jobs, options, HaltPolicy("never"), lambda tasks: next(there).remote(tasks), BatchJournal(), ends
+        jobs, options, HaltPolicy("never"), lambda tasks: next(pinned_functions).remote(tasks), BatchJournal(), log
     ).run()
-    last = ends.entries[-1]
+    last = log.entries[-1]
     if on:
         return last.code or (128 + last.signal if last.signal else 0)
-    for name, entry in zip(names, sorted(ends.entries), strict=True):
+    for name, entry in zip(names, sorted(log.entries), strict=True):
         if entry.failed:
-            how = f"was killed by signal {entry.signal}" if entry.signal else f"failed with exit code {entry.code}"
-            print(f"zmesh: {name}: the command {how}", file=sys.stderr)
+            reason = f"was killed by signal {entry.signal}" if entry.signal else f"failed with exit code {entry.code}"
+            print(f"zmesh: {name}: the command {reason}", file=sys.stderr)
     return failed

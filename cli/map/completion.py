@@ -19,8 +19,8 @@ def members(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> 
 
     before, comma, last = incomplete.rpartition(",")
     with contextlib.suppress(Exception):
-        known = lifecycle.status("default")["members"]
-        names = [member["name"] or member["address"] for member in known if member["state"] == "alive"]
+        all_members = lifecycle.status("default")["members"]
+        names = [member["name"] or member["address"] for member in all_members if member["state"] == "alive"]
         return [CompletionItem(f"{before}{comma}{name}") for name in names if name.startswith(last)]
     return []
 
@@ -40,10 +40,11 @@ def functions(ctx: click.Context, parameter: click.Parameter, incomplete: str) -
 
     module, colon, name = incomplete.partition(":")
     if not colon:
-        return [CompletionItem(f"{one.name}:") for one in pkgutil.iter_modules(["."]) if one.name.startswith(module)]
+        modules = [info.name for info in pkgutil.iter_modules(["."])]
+        return [CompletionItem(f"{candidate}:") for candidate in modules if candidate.startswith(module)]
     sys.path.insert(0, "")  # modules in the current directory
     with contextlib.suppress(Exception):
-        found = vars(importlib.import_module(module))
-        fitting = [one for one, value in found.items() if callable(value) and one.startswith(name) and one[0] != "_"]
-        return [CompletionItem(f"{module}:{one}") for one in fitting]
+        namespace = vars(importlib.import_module(module))
+        public = [key for key, value in namespace.items() if callable(value) and not key.startswith("_")]
+        return [CompletionItem(f"{module}:{function}") for function in public if function.startswith(name)]
     return []

@@ -1,14 +1,22 @@
 """--halt: decides when a run stops early and with which exit code, as GNU parallel does."""
 
+import enum
 import re
 
 from zmesh.exceptions import ConfigError
 
 FAILED_MAX = 101  # exit codes above 125 mean other things to shells
-_FORM = r"(now|soon),(fail|success|done)=(\d+)(%?)"
-_WORDS = {"fail": "failed", "success": "succeeded", "done": "finished"}
-_SHORT = {"0": "never", "1": "soon,fail=1", "2": "now,fail=1"}
-PERCENT_MIN_JOBS = 3  # jobs; a percentage of fewer is not meaningful
+PERCENT_MIN_JOBS = 3  # a percentage of fewer jobs is not meaningful
+_SYNTAX = r"(now|soon),(fail|success|done)=(\d+)(%?)"
+_ALIASES = {"0": "never", "1": "soon,fail=1", "2": "now,fail=1"}
+
+
+class _Trigger(enum.Enum):
+    """The jobs that count towards the threshold. The value describes such a job in messages."""
+
+    FAIL = "failed"
+    SUCCESS = "succeeded"
+    DONE = "finished"
 
 
 class HaltPolicy:
@@ -19,14 +27,19 @@ class HaltPolicy:
     """
 
     def __init__(self, when: str) -> None:
-        when = _SHORT.get(when, when)
-        found = None if when == "never" else re.fullmatch(_FORM, when)
-        if found is None and when != "never":
-            raise ConfigError(f"--halt must be never, or now|soon,fail|success|done=N or N%; got {when}")
-        self._how, self._what, many, self._percent = found.groups() if found else ("", "", "0", "")
-        self._many = int(many)
+        when = _ALIASES.get(when, when)
+        self._trigger: _Trigger | None = None  # None for "never"
+        self._threshold = 0
+        self._is_percentage = self._kills_jobs = False
+        if when != "never":
+            match = re.fullmatch(_SYNTAX, when)
+            if match is None:
+                raise ConfigError(f"--halt must be never, or now|soon,fail|success|done=N or N%; got {when}")
+            urgency, trigger, threshold, percent = match.groups()
+            self._trigger, self._threshold = _Trigger[trigger.upper()], int(threshold)
+            self._is_percentage, self._kills_jobs = bool(percent), urgency == "now"
         self.done = self.failed = 0
-        self._code: int | None = None
+        self._code: int | None = None  # the exit code of the run, once it is halted
 
     @property
     def soon(self) -> bool:
@@ -36,23 +49,33 @@ class HaltPolicy:
     @property
     def now(self) -> bool:
         """Whether running jobs must be killed too."""
-        return self._code is not None and self._how == "now"
+        return self._code is not None and self._kills_jobs
 
-    def ended(self, code: int) -> str | None:
+    def record_exit(self, code: int) -> str | None:
         """Record a job's exit code, and return the message to print about it, if any."""
         self.done += 1
         self.failed += code != 0
-        counted = {"fail": self.failed, "success": self.done - self.failed, "done": self.done}.get(self._what, 0)
-        if not self._what or not (self._what == "done" or (code != 0) == (self._what == "fail")):
+        trigger = self._trigger
+        if trigger is None:
             return None
+        if trigger is _Trigger.DONE:
+            count = self.done
+        elif trigger is _Trigger.FAIL and code != 0:
+            count = self.failed
+        elif trigger is _Trigger.SUCCESS and code == 0:
+            count = self.done - self.failed
+        else:
+            return None
+        message = f"this job {trigger.value}"
         if self.soon:  # jobs that were still running do not change the exit code
-            return f"this job {_WORDS[self._what]}"
-        if self._percent:
-            if self.done >= PERCENT_MIN_JOBS and counted * 100 >= self._many * self.done:
-                self._code = counted * 100 // self.done
-        elif counted >= self._many:
-            self._code = self.failed if self._what == "done" or (self._what == "fail" and self._many > 1) else code
-        return f"this job {_WORDS[self._what]}"
+            return message
+        if self._is_percentage:
+            if self.done >= PERCENT_MIN_JOBS and count * 100 >= self._threshold * self.done:
+                self._code = count * 100 // self.done
+        elif count >= self._threshold:
+            counts_failures = trigger is _Trigger.DONE or (trigger is _Trigger.FAIL and self._threshold > 1)
+            self._code = self.failed if counts_failures else code
+        return message
 
     @property
     def exit_code(self) -> int:

@@ -24,7 +24,7 @@ from .settings import Settings
 
 T = TypeVar("T")
 
-_NOTHING = [""]  # the argument list for the command of a block
+_BLOCK_ARGUMENTS = [""]  # the argument list for the command of a block
 _ESCAPES = {"n": "\n", "t": "\t", "0": "\0", "r": "\r", "\\": "\\"}
 
 
@@ -42,8 +42,8 @@ class Plan:
         self, words: Sequence[str], settings: Settings, slots: int, on_idle: Callable[[], bool] = lambda: False
     ) -> None:
         self._settings, self._slots = settings, slots
-        self.names: list[str] = []  # of the arguments
-        self._done = None
+        self.names: list[str] = []  # the column names from --header
+        self._completed = None
         if settings.resume or settings.resume_failed or settings.retry_failed:
             if not settings.joblog:
                 raise ConfigError("--resume, --resume-failed and --retry-failed require a job log: add --joblog FILE")
@@ -56,9 +56,9 @@ class Plan:
                     "--retry-failed cannot be used with --results or file transfers, because the job log does not "
                     "record arguments: give the arguments again and use --resume-failed"
                 )
-            self._done = joblog.CompletedJobs(joblog.read(settings.joblog), failed_again=not settings.resume)
+            self._completed = joblog.CompletedJobs(joblog.read(settings.joblog), rerun_failed=not settings.resume)
         command, sources = split_command_line(words)
-        self._files = [*settings.arg_file, *(one.file for one in sources if one.file is not None)]
+        self._files = [*settings.arg_file, *(source.file for source in sources if source.file is not None)]
         if not settings.replace:
             raise ConfigError("-I requires a non-empty placeholder, e.g. -I @")
         if any(
@@ -72,7 +72,8 @@ class Plan:
         pipe = settings.pipe or settings.pipe_part
         if pipe and not command:
             raise ConfigError("--pipe needs a command that reads its standard input, e.g. zmesh map --pipe wc -l")
-        if (pipe and any(one.words for one in sources)) or (settings.pipe and not settings.pipe_part and self._files):
+        has_arguments = any(source.words for source in sources)
+        if (pipe and has_arguments) or (settings.pipe and not settings.pipe_part and self._files):
             raise ConfigError(
                 "--pipe and --pipepart pass blocks to jobs, not arguments: --pipe splits standard input, and "
                 "--pipepart -a FILE splits a file"
@@ -87,46 +88,48 @@ class Plan:
             repeat=repeat and not settings.several,
             append=not pipe,
         )
-        tag = _printed(settings.tagstring) if settings.tagstring else "{}" if settings.tag else None
-        self._tag = None if tag is None else self._plain(tag)
-        self._needed = [
-            self._plain(name) for name in (*settings.transferfile, *([settings.replace] if settings.trc else []))
+        tag = _expand_escapes(settings.tagstring) if settings.tagstring else "{}" if settings.tag else None
+        self._tag = None if tag is None else self._unquoted_template(tag)
+        self._input_files = [
+            self._unquoted_template(name)
+            for name in (*settings.transferfile, *([settings.replace] if settings.trc else []))
         ]
-        self._made = [self._plain(name) for name in (*settings.returned, *settings.trc)]
+        self._output_files = [self._unquoted_template(name) for name in (*settings.returned, *settings.trc)]
 
     def jobs(self) -> Iterator[Job]:
         """Return an iterator over the jobs."""
         settings = self._settings
         if settings.retry_failed:
             assert settings.joblog is not None
-            return (Job(one.number, [], Task(one.command)) for one in joblog.failed(joblog.read(settings.joblog)))
+            return (Job(entry.number, [], Task(entry.command)) for entry in joblog.failed(joblog.read(settings.joblog)))
         if settings.pipe_part:
-            return self._parts()
+            return self._pipepart_jobs()
         if settings.pipe:
-            return self._blocks(sys.stdin.buffer if sys.stdin is not None else open(os.devnull, "rb"))
-        return self._each()
+            return self._pipe_jobs(sys.stdin.buffer if sys.stdin is not None else open(os.devnull, "rb"))
+        return self._argument_jobs()
 
-    def _plain(self, text: str) -> Template:
+    def _unquoted_template(self, text: str) -> Template:
         return Template([text], marker=self._settings.replace, names=self.names, quoting="nothing", append=False)
 
     def _read(self, sources: Sequence[Source], on_idle: Callable[[], bool]) -> Iterator[Command]:
         """Return the arguments of each job."""
         settings = self._settings
-        found = read_inputs(sources, settings, on_idle)
-        self.names = found.names
-        most = next(
+        inputs = read_inputs(sources, settings, on_idle)
+        self.names = inputs.names
+        records_max = next(
             (n for n in (settings.max_args, settings.max_replace_args, settings.max_lines) if n is not None), None
         )
-        shared = settings.context or settings.several
+        is_spread = settings.context or settings.several
+        may_overflow = bool(records_max and (settings.max_chars or (settings.max_args or 0) > 1))
         grouping = Grouping(
-            most=most,
-            fill=shared or settings.xargs or bool(most and (settings.max_chars or (settings.max_args or 0) > 1)),
-            spread=self._slots if shared else 1,
+            records_max=records_max,
+            fill=is_spread or settings.xargs or may_overflow,
+            spread=self._slots if is_spread else 1,
             length_max=settings.max_chars or LINE_MAX,
         )
-        return group(found.records, grouping, lambda: self.template)
+        return group(inputs.records, grouping, lambda: self.template)
 
-    def _each(self) -> Iterator[Job]:
+    def _argument_jobs(self) -> Iterator[Job]:
         """Yield a job for each group of arguments."""
         commands, warned = self._commands, False
         if self._settings.shuf:
@@ -141,9 +144,9 @@ class Plan:
                         "NUL-delimited input",
                         file=sys.stderr,
                     )
-                arguments = [one.replace("\0", "\\0") for one in arguments]
+                arguments = [argument.replace("\0", "\\0") for argument in arguments]
                 text = self.template.fill(arguments, number)
-            if self._done is not None and any(map(self._done.take, self._as_logged(text))):
+            if self._completed is not None and any(map(self._completed.take, self._as_logged(text))):
                 continue
             task = self._with_files(Task(text), arguments, number)
             yield Job(number, arguments, task, tag=self._tag_of(arguments, number))
@@ -153,25 +156,26 @@ class Plan:
 
     def _with_files(self, task: Task, arguments: Sequence[str], number: int) -> Task:
         """Return the task with its input files and the names of its output files."""
-        if not (self._needed or self._made):
+        if not (self._input_files or self._output_files):
             return task
-        names = _names(self._needed, arguments, number)
+        names = _file_names(self._input_files, arguments, number)
         files = {name: copy_of(name) for name in names if os.path.isfile(name)}
         for name in names:
             if name not in files:
                 print(f"zmesh: job {number} runs without {name}, which is not a file on this host", file=sys.stderr)
-        made = _names(self._made, arguments, number)
-        folders = tuple(filter(os.path.isdir, {*map(os.path.dirname, made)}))
+        outputs = _file_names(self._output_files, arguments, number)
+        folders = tuple(filter(os.path.isdir, {*map(os.path.dirname, outputs)}))
         cleanup = self._settings.cleanup or bool(self._settings.trc)
-        return task._replace(files=files, made=made, cleanup=cleanup, folders=folders)
+        return task._replace(files=files, made=outputs, cleanup=cleanup, folders=folders)
 
     # Blocks of standard input, or of a file.
 
     @property
-    def _records(self) -> blocks.RecordFormat:
+    def _record_format(self) -> blocks.RecordFormat:
         settings = self._settings
-        start = os.fsencode(_unescape(settings.recstart or ""))
-        end = os.fsencode(_unescape(settings.recend)) if settings.recend is not None else b"" if start else b"\n"
+        start = os.fsencode(_unescape_separator(settings.recstart or ""))
+        default_end = b"" if start else b"\n"
+        end = default_end if settings.recend is None else os.fsencode(_unescape_separator(settings.recend))
         return blocks.RecordFormat(end=end, start=start, lines=settings.max_lines or 1)
 
     def _take_header(self, file: BinaryIO) -> tuple[bytes, BinaryIO]:
@@ -184,63 +188,65 @@ class Plan:
         except re.error as error:
             raise ConfigError(f"--header {header} is not a valid regular expression: {error}") from None
 
-    def _blocks(self, file: BinaryIO) -> Iterator[Job]:
-        records = self._records
+    def _pipe_jobs(self, file: BinaryIO) -> Iterator[Job]:
+        records = self._record_format
         header, file = self._take_header(file)
         count = self._settings.max_replace_args or self._settings.max_args
-        found: Iterator[bytes | memoryview]
+        stream: Iterator[bytes | memoryview]
         if count:
             if not records.end + records.start:
                 raise ConfigError("-N counts records, but with --recend '' the input has none: use --block instead")
-            found = blocks.by_count(file, count, records)
+            stream = blocks.by_count(file, count, records)
         else:
             size = parse_bytes(self._settings.block)
             if size < 1:
                 raise ConfigError(f"--pipe --block {self._settings.block}: the block size must be at least 1 byte")
             if size > os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"):
                 raise ConfigError(f"--pipe --block {self._settings.block}: a block must fit in memory; see --pipepart")
-            found = blocks.by_size(file, size, records)
-        numbered: Iterator[tuple[int, bytes | memoryview]] = enumerate(found, 1)
+            stream = blocks.by_size(file, size, records)
+        numbered: Iterator[tuple[int, bytes | memoryview]] = enumerate(stream, 1)
         for number, block in numbered:
             if self._was_done(number):
                 continue
             if self._settings.remove_rec_sep or header:
-                block = header + (records.bare(bytes(block)) if self._settings.remove_rec_sep else bytes(block))
-            # A buffer, other than bytes, is written to the store and read there without a copy between.
-            small = len(block) <= INLINE_BYTES
-            data: Data = bytes(block) if small else [zmesh.put(pickle.PickleBuffer(block))]
+                block = header + (
+                    records.without_separators(bytes(block)) if self._settings.remove_rec_sep else bytes(block)
+                )
+            # Unlike bytes, a PickleBuffer is written to the object store and read from it without an extra copy.
+            is_inline = len(block) <= INLINE_BYTES
+            data: Data = bytes(block) if is_inline else [zmesh.put(pickle.PickleBuffer(block))]
             yield self._block_job(number, data, len(block))
 
-    def _parts(self) -> Iterator[Job]:
+    def _pipepart_jobs(self) -> Iterator[Job]:
         if self._settings.max_replace_args or self._settings.max_args or self._settings.max_lines:
             raise ConfigError("--pipepart splits by size, not by -N records or -L lines: use --block or --pipe")
         if not self._files:
             raise ConfigError("--pipepart requires a file to split: name it with -a FILE")
-        each = [self._parts_of(os.path.abspath(name)) for name in self._files]
-        for number, part in enumerate(itertools.chain(*each), 1):
+        ranges_by_file = [self._ranges_of(os.path.abspath(name)) for name in self._files]
+        for number, part in enumerate(itertools.chain(*ranges_by_file), 1):
             if not self._was_done(number):
                 yield self._block_job(number, part, len(part.header) + part.length)
 
-    def _parts_of(self, path: str) -> Iterator[FileRange]:
+    def _ranges_of(self, path: str) -> Iterator[FileRange]:
         try:
-            found = os.stat(path)
+            stat = os.stat(path)
         except OSError as error:
             raise ConfigError(f"--pipepart {path}: {error.strerror}") from None
         if not os.path.isfile(path):
             raise ConfigError(f"--pipepart {path}: not a regular file; use --pipe to read it from standard input")
         size = parse_bytes(self._settings.block.removeprefix("-"))
         if size and self._settings.block.startswith("-"):  # a number of blocks for each job slot
-            size = found.st_size // (size * self._slots) + 1
+            size = stat.st_size // (size * self._slots) + 1
         with open(path, "rb") as file:
             header, _ = self._take_header(file)
-        places = blocks.parts(path, size, self._records, begin=len(header))
-        return (FileRange(path, begin, length, found.st_size, found.st_mtime_ns, header) for begin, length in places)
+        ranges = blocks.parts(path, size, self._record_format, begin=len(header))
+        return (FileRange(path, begin, length, stat.st_size, stat.st_mtime_ns, header) for begin, length in ranges)
 
     def _was_done(self, number: int) -> bool:
         """Return whether a block is already done. Blocks share one command, so they are identified by number."""
-        done = self._done
+        done = self._completed
         return done is not None and any(
-            done.has(number, one) for one in self._as_logged(self.template.fill(_NOTHING, number))
+            done.has(number, command) for command in self._as_logged(self.template.fill(_BLOCK_ARGUMENTS, number))
         )
 
     def _as_logged(self, command: str) -> Iterable[str]:
@@ -249,17 +255,19 @@ class Plan:
             return (command,)
         return (command.replace(SLOT, str(slot)) for slot in range(1, max(self._slots, DEFAULT_MAX_SLOTS) + 1))
 
-    def _block_job(self, number: int, given: Data | FileRange, sent: int) -> Job:
-        task = self._with_files(Task(self.template.fill(_NOTHING, number), given=given), _NOTHING, number)
-        return Job(number, [], task, sent=sent, tag=self._tag_of(_NOTHING, number))
+    def _block_job(self, number: int, stdin: Data | FileRange, sent: int) -> Job:
+        task = self._with_files(
+            Task(self.template.fill(_BLOCK_ARGUMENTS, number), given=stdin), _BLOCK_ARGUMENTS, number
+        )
+        return Job(number, [], task, sent=sent, tag=self._tag_of(_BLOCK_ARGUMENTS, number))
 
 
 def read_inputs(sources: Sequence[Source], settings: Settings, on_idle: Callable[[], bool] = lambda: False) -> Inputs:
     """Read the arguments as the flags specify."""
-    delimiter = "\0" if settings.null else _printed(settings.delimiter) if settings.delimiter else "\n"
+    delimiter = "\0" if settings.null else _expand_escapes(settings.delimiter) if settings.delimiter else "\n"
     columns = "\t" if settings.colsep is None and settings.header is not None else settings.colsep
     is_python = settings.py is not None or settings.call is not None
-    how = ReadOptions(
+    options = ReadOptions(
         delimiter=os.fsencode(delimiter),
         columns=columns,
         trim=settings.trim or ("n" if settings.colsep is None else "lr"),
@@ -269,15 +277,15 @@ def read_inputs(sources: Sequence[Source], settings: Settings, on_idle: Callable
         decoded=is_python,
         on_idle=on_idle,
     )
-    return read([*(Source(file=name) for name in settings.arg_file), *sources], how)
+    return read([*(Source(file=name) for name in settings.arg_file), *sources], options)
 
 
-def _names(templates: Sequence[Template], arguments: Sequence[str], number: int) -> tuple[str, ...]:
+def _file_names(templates: Sequence[Template], arguments: Sequence[str], number: int) -> tuple[str, ...]:
     """Expand file name templates for a job. If `{}` stands for several arguments, each gives one name."""
     names: list[str] = []
-    for one in templates:
-        each = [arguments] if one.has_positions or not arguments else [[argument] for argument in arguments]
-        names += [one.fill(some, number) for some in each]
+    for template in templates:
+        groups = [arguments] if template.has_positions or not arguments else [[argument] for argument in arguments]
+        names += [template.fill(values, number) for values in groups]
     return tuple(filter(None, dict.fromkeys(names)))
 
 
@@ -285,16 +293,16 @@ def shuffled(items: Iterable[T]) -> list[T]:
     """Return the items in random order."""
     import random
 
-    kept = list(items)
-    random.shuffle(kept)
-    return kept
+    result = list(items)
+    random.shuffle(result)
+    return result
 
 
-def _printed(text: str) -> str:
+def _expand_escapes(text: str) -> str:
     """Expand the escapes in --delimiter or --tagstring, such as `\\t` and octal byte values."""
-    text = re.sub(r"\\([ntr])", lambda found: _ESCAPES[found[1]], text)
-    return re.sub(r"\\([0-7]{3}|[0-7])", lambda found: os.fsdecode(bytes([int(found[1], 8) & 255])), text)
+    text = re.sub(r"\\([ntr])", lambda match: _ESCAPES[match[1]], text)
+    return re.sub(r"\\([0-7]{3}|[0-7])", lambda match: os.fsdecode(bytes([int(match[1], 8) & 255])), text)
 
 
-def _unescape(text: str) -> str:
-    return re.sub(r"\\([nt0r\\])", lambda found: _ESCAPES[found[1]], text)
+def _unescape_separator(text: str) -> str:
+    return re.sub(r"\\([nt0r\\])", lambda match: _ESCAPES[match[1]], text)

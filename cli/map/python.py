@@ -52,13 +52,13 @@ def expression(text: str) -> Callable[[Any], Any]:
 def _is_module(path: str) -> bool:
     """Return whether a dotted name is a module. If not, it is an attribute, or evaluation will report it."""
     try:
-        _imported(path, "--py")
+        _import_module(path, "--py")
     except ModuleNotFoundError:
         return False
     return True
 
 
-def _imported(name: str, flag: str) -> types.ModuleType:
+def _import_module(name: str, flag: str) -> types.ModuleType:
     """Import a module for a flag.
 
     Raises:
@@ -89,53 +89,55 @@ def import_function(text: str) -> Callable[[Any], Any]:
     if module.endswith(".py") and os.path.isfile(module):
         raise ConfigError(f"--call {text}: name the module, not its file: {module[:-3].replace('/', '.')}:{name}")
     try:
-        found: Any = functools.reduce(getattr, name.split("."), _imported(module, "--call"))
+        target: Any = functools.reduce(getattr, name.split("."), _import_module(module, "--call"))
     except (ImportError, AttributeError) as error:
         raise ConfigError(f"--call {text}: {error}") from None
-    if not callable(found):
+    if not callable(target):
         raise ConfigError(f"--call {text}: the object is not callable")
-    function: Callable[[Any], Any] = found
+    function: Callable[[Any], Any] = target
     return function
 
 
-def run(out: Any, function: Any, found: Inputs, *, keep_order: bool, batch: int | None, at_once: int | None) -> int:
+def run(
+    out: Any, function: Any, inputs: Inputs, *, keep_order: bool, batch: int | None, concurrency: int | None
+) -> int:
     """Apply the function to all inputs, and return the number of failures, up to 101.
 
     Args:
         out: The binary stream for the results.
         function: The result of `wrap_function`, as a remote function.
-        found: The inputs.
+        inputs: The input records.
         keep_order: Write the results in input order.
         batch: The number of inputs per call, or None to pass them one by one.
-        at_once: The number of concurrent tasks. None means one per CPU, plus some queued ones.
+        concurrency: The number of concurrent tasks. None means one per CPU, plus some queued ones.
     """
-    each_one: Iterator[Any] = (_value(one, found.names) for one in _checked(found))
-    inputs = iter(lambda: list(itertools.islice(each_one, batch)), []) if batch else each_one
-    failed, watched = 0, os.isatty(1)
+    values: Iterator[Any] = (_value(record, inputs.names) for record in _checked_records(inputs))
+    items = iter(lambda: list(itertools.islice(values, batch)), []) if batch else values
+    failed, is_terminal = 0, os.isatty(1)
     try:
-        for text, wrong in (zmesh.map if keep_order else zmesh.map_unordered)(function, inputs, buffersize=at_once):
-            out.write(_bytes(text))
-            if watched:
+        for text, error in (zmesh.map if keep_order else zmesh.map_unordered)(function, items, buffersize=concurrency):
+            out.write(_encode(text))
+            if is_terminal:
                 out.flush()
-            if wrong:
+            if error:
                 failed += 1
-                print(f"zmesh: {wrong}", file=sys.stderr)
+                print(f"zmesh: {error}", file=sys.stderr)
     finally:
         out.flush()
     return min(FAILED_MAX, failed)
 
 
-def _bytes(text: str) -> bytes:
+def _encode(text: str) -> bytes:
     try:
         return text.encode(errors="surrogateescape")
     except UnicodeEncodeError:  # JSON may contain a lone surrogate
         return text.encode(errors="surrogatepass")
 
 
-def _checked(found: Inputs) -> Iterator[Record]:
+def _checked_records(inputs: Inputs) -> Iterator[Record]:
     """Yield the records, with a warning for the first one that has more fields than the header."""
-    for record in found.records:
-        is_too_long = found.names and any(record[len(found.names) :])
+    for record in inputs.records:
+        is_too_long = inputs.names and any(record[len(inputs.names) :])
         if is_too_long:
             print(
                 f"zmesh: {record!r} has more fields than the header; extra fields are dropped. --colsep also splits "
@@ -145,7 +147,7 @@ def _checked(found: Inputs) -> Iterator[Record]:
         yield record
         if is_too_long:
             break
-    yield from found.records
+    yield from inputs.records
 
 
 def _value(record: Record, names: list[str]) -> Any:
@@ -158,35 +160,37 @@ def _value(record: Record, names: list[str]) -> Any:
 def _local_modules() -> list[str]:
     """Return the files and directories of the modules and packages that were imported from this directory.
 
-    Those with a file that its ignore files exclude are left out: they travel, without that file, in its copy.
+    A module is omitted if the directory's ignore files exclude any of its files. It then reaches other hosts, without
+    those files, as part of the copy of the directory.
     """
-    here = os.getcwd()
+    directory = os.getcwd()
     files = (getattr(module, "__file__", None) or "" for name, module in sys.modules.copy().items() if "." not in name)
     paths = (path.removesuffix("/__init__.py") for path in files if path.endswith(".py"))
-    local, excluded = [path for path in paths if os.path.dirname(path) == here], Exclusions(here).excludes
+    local, excluded = [path for path in paths if os.path.dirname(path) == directory], Exclusions(directory).excludes
     return [path for path in local if not any(excluded(file.name) for file in files_of(path, module=True))]
 
 
 def run_lines(words: Sequence[str], settings: Settings) -> int:
     """Run --py or --call."""
-    out, sys.stdout = streams()[0], sys.stderr  # what modules and workers print is no result
+    out, _ = streams()
+    sys.stdout = sys.stderr  # keep the output of imports and workers out of the results
     command, sources = split_command_line(words)
     if command:
         raise ConfigError(
             f"--py and --call cannot be used with a command; got {' '.join(command)!r}. Put arguments after :::"
         )
-    if others := [name for name in changed(settings) if name not in WITH_PYTHON]:
-        flags = ", ".join("/".join(FLAGS[name].names[:2]) for name in others)
+    if unsupported := [name for name in changed(settings) if name not in WITH_PYTHON]:
+        flags = ", ".join("/".join(FLAGS[name].names[:2]) for name in unsupported)
         raise ConfigError(f"--py and --call cannot be used with flags that apply only to commands: {flags}")
     if settings.py is not None and settings.call is not None:
         raise ConfigError("give --py or --call, not both; an expression may call a function: --py 'module.f(x)'")
-    sys.path.insert(0, "")  # modules of this directory count, as with python -m; other hosts get a copy of it
-    do = expression(settings.py) if settings.py is not None else import_function(settings.call or "")
-    function = wrap_function(do, as_json=settings.json, many=settings.batch is not None)
-    found = read_inputs(sources, settings)
+    sys.path.insert(0, "")  # import from the current directory, as `python -m` does; other hosts get a copy of it
+    user_function = expression(settings.py) if settings.py is not None else import_function(settings.call or "")
+    function = wrap_function(user_function, as_json=settings.json, is_batch=settings.batch is not None)
+    inputs = read_inputs(sources, settings)
     if settings.shuf:
-        found.records = iter(shuffled(found.records))
-    # Another host may have a directory of this name, as for the files of earlier jobs, but not the modules.
+        inputs.records = iter(shuffled(inputs.records))
+    # Send the modules explicitly: earlier jobs may have created this directory on another host, without them.
     modules = _local_modules() if len(zmesh.nodes()) > 1 else []
     cpus = zmesh.cluster_resources().get("CPU", 0)
     slots = parse_slots(settings.jobs, cpus)
@@ -198,8 +202,8 @@ def run_lines(words: Sequence[str], settings: Settings) -> int:
             max_retries=1,
             runtime_env={"py_modules": modules} if modules else None,
         ),
-        found,
+        inputs,
         keep_order=settings.keep_order,
         batch=settings.batch,
-        at_once=slots if settings.jobs else None,
+        concurrency=slots if settings.jobs else None,
     )

@@ -9,11 +9,11 @@ from pathlib import Path
 
 from .arguments.template import Template
 from .jobs.task import Data, parts
-from .reporting.joblog import HEADER, Entry, naming, writing
+from .reporting.joblog import HEADER, Entry, closing_on_error, errors_with_path
 
 NAME_BYTES_MAX = 255
 _SPACE = re.compile(r"\s")
-_IN_NAMES = str.maketrans({"/": "\\_", "\\": "\\\\", "\t": "\\t", "\0": "\\0"})
+_NAME_ESCAPES = str.maketrans({"/": "\\_", "\\": "\\\\", "\t": "\\t", "\0": "\\0"})
 
 
 class DirectoryResults:
@@ -24,17 +24,20 @@ class DirectoryResults:
 
     def add(self, entry: Entry, arguments: Sequence[str], out: Data, err: Data) -> None:
         """Write the files of a job."""
-        named = [(self._names[at] if at < len(self._names) else str(at + 1), one) for at, one in enumerate(arguments)]
+        named = [
+            (self._names[index] if index < len(self._names) else str(index + 1), argument)
+            for index, argument in enumerate(arguments)
+        ]
         levels = itertools.chain.from_iterable(sorted(named) if self._names else named)
-        folder = Path(self._directory, *(_cut(_escaped(level)) for level in levels))
+        folder = Path(self._directory, *(_truncated(_escaped(level)) for level in levels))
         _write_folder(entry, out, err, folder)
 
 
 def _escaped(text: str) -> str:
-    return "\\.." if text == ".." else text.translate(_IN_NAMES)
+    return "\\.." if text == ".." else text.translate(_NAME_ESCAPES)
 
 
-def _cut(name: str) -> str:
+def _truncated(name: str) -> str:
     """Truncate a name to the file system's length limit."""
     return os.fsdecode(os.fsencode(name)[:NAME_BYTES_MAX])
 
@@ -66,7 +69,7 @@ def _write_folder(entry: Entry, out: Data, err: Data, folder: Path) -> None:
 
 def _write_files(entry: Entry, files: dict[str, Data], seq: Path, folder: Path) -> None:
     for name, data in files.items():
-        with naming(str(folder / name)), open(folder / name, "wb") as file:
+        with errors_with_path(str(folder / name)), open(folder / name, "wb") as file:
             file.writelines(parts(data))
     seq.write_text(str(entry.number))
 
@@ -75,59 +78,65 @@ class TableResults:
     """--results FILE.csv or FILE.tsv: one row per job."""
 
     def __init__(self, path: str, names: Sequence[str], mode: str) -> None:
-        self._file = open(path, mode, newline="", errors="surrogateescape")  # noqa: SIM115  # for the run
-        self._between = "\t" if path.endswith(".tsv") else ","
+        self._file = open(path, mode, newline="", errors="surrogateescape")  # noqa: SIM115  # closed at exit
+        self._separator = "\t" if path.endswith(".tsv") else ","
         self._names = names
-        self._begun = self._file.seekable() and self._file.tell() > 0
+        self._has_header = self._file.seekable() and self._file.tell() > 0
 
     def add(self, entry: Entry, arguments: Sequence[str], out: Data, err: Data) -> None:
         """Write the row of a job."""
-        if not self._begun:
-            self._begun = True
-            columns = [self._names[at] if at < len(self._names) else f"V{at + 1}" for at in range(len(arguments))]
+        if not self._has_header:
+            self._has_header = True
+            columns = [
+                self._names[index] if index < len(self._names) else f"V{index + 1}" for index in range(len(arguments))
+            ]
             self._write([*HEADER.rstrip("\n").split("\t"), *columns, "Stdout", "Stderr"])
         fields = (entry.number, entry.host, f"{entry.began:.3f}", f"{entry.seconds:.3f}", entry.sent, entry.received)
-        said = _texts(out, err)
-        with writing(self._file):
-            self._write([*map(str, (*fields, entry.code, entry.signal)), entry.command, *arguments, *said])
+        outputs = _decoded(out, err)
+        with closing_on_error(self._file):
+            self._write([*map(str, (*fields, entry.code, entry.signal)), entry.command, *arguments, *outputs])
             self._file.flush()
 
     def _write(self, fields: Sequence[str]) -> None:
         """Write a row. Fields that contain whitespace are quoted too, as GNU parallel does."""
-        shown = (
-            '"' + text.replace('"', '""') + '"' if self._between in text or '"' in text or _SPACE.search(text) else text
+        quoted = (
+            '"' + text.replace('"', '""') + '"'
+            if self._separator in text or '"' in text or _SPACE.search(text)
+            else text
             for text in fields
         )
-        self._file.write(self._between.join(shown) + "\n")
+        self._file.write(self._separator.join(quoted) + "\n")
 
 
 class JsonResults:
     """--results FILE.json: one JSON line per job, with the columns of `TableResults`. "V" holds the arguments."""
 
     def __init__(self, path: str, mode: str) -> None:
-        self._file = open(path, mode)  # noqa: SIM115  # as long as we run
+        self._file = open(path, mode)  # noqa: SIM115  # closed at exit
 
     def add(self, entry: Entry, arguments: Sequence[str], out: Data, err: Data) -> None:
         """Write the line of a job."""
-        row = dict(zip([*HEADER.split(), "V", "Stdout", "Stderr"], (*entry, arguments, *_texts(out, err)), strict=True))
-        with writing(self._file):
+        row = dict(
+            zip([*HEADER.split(), "V", "Stdout", "Stderr"], (*entry, arguments, *_decoded(out, err)), strict=True)
+        )
+        with closing_on_error(self._file):
             print(json.dumps(row), file=self._file, flush=True)
 
 
-def _texts(*written: Data) -> list[str]:
-    return [b"".join(parts(data)).decode(errors="surrogateescape") for data in written]
+def _decoded(*outputs: Data) -> list[str]:
+    return [b"".join(parts(data)).decode(errors="surrogateescape") for data in outputs]
 
 
 Results = DirectoryResults | TemplateResults | TableResults | JsonResults
 
 
-def open_results(where: str, names: Sequence[str], *, marker: str, more: bool) -> Results:
-    """Return the writer that the value of --results selects. With `more`, an existing table is appended to."""
-    mode = "a" if more else "w"
-    if where.endswith((".csv", ".tsv")):
-        return TableResults(where, names, mode)
-    if "{" in where or marker in where:
+def open_results(destination: str, names: Sequence[str], *, marker: str, append: bool) -> Results:
+    """Return the writer that the value of --results selects. With `append`, an existing table is appended to."""
+    mode = "a" if append else "w"
+    if destination.endswith((".csv", ".tsv")):
+        return TableResults(destination, names, mode)
+    if "{" in destination or marker in destination:
         return TemplateResults(
-            Template([where], marker=marker, names=names, quoting="nothing", append=False, escape=_escaped)
+            Template([destination], marker=marker, names=names, quoting="nothing", append=False, escape=_escaped)
         )
-    return JsonResults(where, mode) if where.endswith(".json") else DirectoryResults(where, names)
+    return JsonResults(destination, mode) if destination.endswith(".json") else DirectoryResults(destination, names)

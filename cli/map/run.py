@@ -27,9 +27,9 @@ def run(words: Sequence[str], settings: Settings) -> int:
         return show(words, settings)
     signal.signal(signal.SIGTERM, _interrupt)
     # A job of an outer run holds a CPU while it waits for this run, so this run must not need the same CPU.
-    inside = INSIDE in os.environb and not settings.on
+    is_nested = INSIDE in os.environb and not settings.on
     # A private node would have no members to choose from.
-    return _connected(lambda: _run(words, settings), "local" if inside else "auto" if settings.on else None)
+    return _connected(lambda: _run(words, settings), "local" if is_nested else "auto" if settings.on else None)
 
 
 def once(command: str, on: Sequence[str]) -> int:
@@ -54,8 +54,8 @@ def _run(words: Sequence[str], settings: Settings) -> int:
     return run_commands(words, settings, submitter)
 
 
-def _connected(do: Callable[[], int], address: str | None = None) -> int:
-    """Call `do` while connected to the mesh. Returns its exit code, or the code for Ctrl-C or a closed pipe."""
+def _connected(action: Callable[[], int], address: str | None = None) -> int:
+    """Call `action` while connected to the mesh. Returns its exit code, or the code for Ctrl-C or a closed pipe."""
     gc.disable()  # imports create many objects, and no garbage
     try:
         zmesh.init(address)
@@ -64,9 +64,9 @@ def _connected(do: Callable[[], int], address: str | None = None) -> int:
         gc.enable()
     try:
         with _blocking(0), _blocking(1), _blocking(2):
-            return do()
+            return action()
     except BrokenPipeError:
-        # The reader has gone: end as `cat` would. The descriptor is replaced so that the interpreter's flush is quiet.
+        # The reader has closed the pipe, so exit as `cat` would. Redirect stdout, or the flush at exit would fail too.
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
         return 128 + signal.SIGPIPE
     except KeyboardInterrupt:
@@ -87,15 +87,15 @@ def _blocking(descriptor: int) -> Iterator[None]:
     if was_blocking:
         yield
         return
-    shared = os.dup(descriptor)  # with the program that has set the flag, and gets it back
-    os.set_blocking(shared, True)
+    duplicate = os.dup(descriptor)  # the flag is shared with the program that set it, so it must be restored
+    os.set_blocking(duplicate, True)
     try:
         yield
     finally:
-        os.set_blocking(shared, False)
-        os.close(shared)
+        os.set_blocking(duplicate, False)
+        os.close(duplicate)
 
 
 def _interrupt(number: int, frame: object) -> None:
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # `timeout` sends two: we are ending
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # `timeout` sends it twice; do not interrupt the clean-up
     raise KeyboardInterrupt

@@ -2,13 +2,19 @@
 
 Each worker receives a batch of jobs and runs them sequentially. A batch is a single job, or as many short jobs as take
 about `BATCH_S` in total.
+
+A worker reports outcomes from the front of its batch and hands unstarted jobs back from the end, so `_Batch.jobs` is
+always the contiguous range that it still owes. Outcomes are reported in groups, but each is written to the
+`BatchJournal` before the next job starts. If the worker dies, the journal therefore supplies the unreported outcomes.
+The job after them may have been running and counts as killed; the rest had not started and are queued again. The
+journal exists only on this host, so workers on other hosts run one job per batch.
 """
 
 import os
 import sys
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
 import zmesh
@@ -18,35 +24,50 @@ from zmesh.exceptions import MeshError, NodeDiedError, ObjectLostError, TaskUnsc
 from .arguments.template import SLOT
 from .halt import HaltPolicy
 from .jobs import files
-from .jobs.task import TIMED_OUT, BatchJournal, Data, Outcome, Task, parts, size
-from .reporting.joblog import Entry, JobLog, MemoryJobLog, naming
+from .jobs.task import STDOUT, TIMED_OUT, BatchJournal, Data, Outcome, Task, WorkerReport, parts, size
+from .reporting.joblog import Entry, JobLog, MemoryJobLog, errors_with_path
 from .reporting.output import LineWriter, streams
 
 if TYPE_CHECKING:
+    from zmesh import ObjectRefGenerator
+
     from .reporting.progress import Progress
     from .results import Results
+    from .submit import Submit
 
 HELD_JOBS = 100_000  # finished jobs that wait for an earlier one; beyond this, no more jobs start
 HELD_BYTES = 32 << 20
-MEDIAN_MIN_JOBS = 3  # jobs; the median of fewer is not meaningful
+MEDIAN_MIN_JOBS = 3  # the median of fewer jobs is not meaningful
 BATCH_S = 0.05  # target duration of a batch
 BATCH_MAX = 100  # jobs
 INPUT_POLL_S = 0.02  # between checks for input while jobs are running
-KILLED = 9
+KILLED = 9  # SIGKILL, logged for a job whose worker or host died
 LOST = -1  # the exit code of a job whose host died
 
 
 class Job:
     """A job and, once it has finished, its outcome."""
 
-    __slots__ = ("arguments", "command", "err", "number", "out", "outcome", "sent", "shown_tag", "tag", "task", "tries")
+    __slots__ = (
+        "arguments",
+        "attempts_left",
+        "command",
+        "err",
+        "number",
+        "out",
+        "outcome",
+        "sent",
+        "shown_tag",
+        "tag",
+        "task",
+    )
 
     def __init__(self, number: int, arguments: list[str], task: Task, *, sent: int = 0, tag: str = "") -> None:
         self.number, self.arguments, self.task, self.tag = number, arguments, task, tag
         self.sent = sent  # bytes of standard input
         self.command = task.command  # with the slot number filled in
         self.shown_tag = b""  # likewise for the tag
-        self.tries = 1
+        self.attempts_left = 1  # including the current one; 0 or less means no limit
         self.outcome: Outcome | None = None
         self.out: LineWriter | None = None  # with live output
         self.err: LineWriter | None = None
@@ -62,7 +83,7 @@ class _Batch:
 
     slot: int
     jobs: deque[Job]  # those not yet known to have finished
-    ended: int = 0
+    finished: int = 0  # the number of outcomes received
 
 
 @dataclass(slots=True, frozen=True)
@@ -70,17 +91,17 @@ class RunOptions:
     """Settings that determine how jobs run and how their output is shown."""
 
     slots: int  # the number of concurrent jobs
-    ahead: bool = False  # queue extra batches, so that no CPU waits for this process
+    queue_ahead: bool = False  # queue extra batches, so that no CPU waits for this process
     batches: bool = False  # send short jobs in batches
     keep_order: bool = False
     live: bool = False  # show output as it comes
     whole_lines: bool = True  # show only complete lines of live output
     close_lines: bool = False  # terminate an incomplete last line of a job's live output
-    tries: int = 1
+    attempts: int = 1  # per job; 0 means no limit
     timeout: float | None = None  # seconds
-    timeout_share: float | None = None  # as a multiple of the median run time
+    timeout_factor: float | None = None  # as a multiple of the median run time
     delay: float = 0.0  # seconds between starts
-    again: bool = True  # rerun a job elsewhere if its host dies
+    rerun_lost: bool = True  # rerun a job elsewhere if its host dies
     verbose: bool = False
 
 
@@ -89,7 +110,7 @@ class Runner:
 
     Args:
         submit: Starts a batch on the mesh, and returns the generator of its results.
-        ended: The journal from which outcomes are recovered if a worker dies.
+        journal: The journal from which outcomes are recovered if a worker dies.
         exclude_dead_nodes: See `Submitter.exclude_dead_nodes`.
     """
 
@@ -98,27 +119,27 @@ class Runner:
         jobs: Iterator[Job],
         options: RunOptions,
         halt: HaltPolicy,
-        submit: Callable[[Sequence[Task]], Any],
-        ended: BatchJournal,
+        submit: "Submit",
+        journal: BatchJournal,
         log: JobLog | MemoryJobLog | None = None,
         results: "Results | None" = None,
         progress: "Progress | None" = None,
         exclude_dead_nodes: Callable[[], bool] = bool,
     ) -> None:
         self._exclude_dead_nodes = exclude_dead_nodes
-        self._jobs, self._options, self._halt, self._submit, self._ended = jobs, options, halt, submit, ended
+        self._jobs, self._options, self._halt, self._submit, self._journal = jobs, options, halt, submit, journal
         self._log, self._results, self._progress = log, results, progress
         self._out, self._err = streams()
-        self._more = True  # the input is not exhausted
-        self._next: deque[Job] = deque()  # not yet submitted
-        self._in_flight: dict[Any, _Batch] = {}
-        self._slots = list(range(options.slots * (1 + options.ahead), 0, -1))
-        self._batch = 1  # jobs
-        self._usual = BATCH_S  # moving average of the jobs' run time, in seconds
-        self._order: deque[Job] = deque()  # jobs whose output has not been shown yet, with keep_order
-        self._held = 0  # bytes of output that wait for their turn
+        self._has_input = True  # the input is not exhausted
+        self._pending: deque[Job] = deque()  # not yet submitted
+        self._in_flight: dict[ObjectRefGenerator, _Batch] = {}
+        self._free_slots = list(range(options.slots * (1 + options.queue_ahead), 0, -1))
+        self._batch_size = 1
+        self._mean_duration = BATCH_S  # moving average of the jobs' run time, in seconds
+        self._unshown: deque[Job] = deque()  # jobs whose output has not been shown yet, with keep_order
+        self._held_bytes = 0  # output that is held back until earlier jobs have finished
         self._returned: dict[tuple[str, str], int] = {}  # see _write_files
-        self._seconds: list[float] = []  # that each job took, with timeout_share
+        self._durations: list[float] = []  # of finished jobs in seconds; recorded only with timeout_factor
 
     def run(self) -> int:
         """Run all jobs, and return the exit code."""
@@ -142,23 +163,23 @@ class Runner:
 
     def _start_jobs(self) -> None:
         """Submit jobs while there are both jobs and free slots."""
-        while self._slots and not self._halt.soon:
-            while self._more and len(self._next) < self._batch and self._has_capacity:
+        while self._free_slots and not self._halt.soon:
+            while self._has_input and len(self._pending) < self._batch_size and self._has_capacity:
                 job = self._read()
                 if job is None:
-                    self._more = False
+                    self._has_input = False
                     break
-                job.tries = self._options.tries
+                job.attempts_left = self._options.attempts
                 if self._options.keep_order:
-                    self._order.append(job)
-                self._next.append(job)
-            if not self._next:
+                    self._unshown.append(job)
+                self._pending.append(job)
+            if not self._pending:
                 return
             self._send()
 
     @property
     def _has_capacity(self) -> bool:
-        return self._held < HELD_BYTES and len(self._order) < HELD_JOBS
+        return self._held_bytes < HELD_BYTES and len(self._unshown) < HELD_JOBS
 
     def _read(self) -> Job | None:
         """Return the next job, or None if the input is exhausted or the run is halted."""
@@ -169,15 +190,15 @@ class Runner:
 
     def _send(self) -> None:
         """Submit one batch if a slot is free."""
-        if not self._next or not self._slots or self._halt.soon:
+        if not self._pending or not self._free_slots or self._halt.soon:
             return
-        slot, options = self._slots.pop(), self._options
-        jobs = deque(self._next.popleft() for _ in range(min(self._batch, len(self._next))))
+        slot, options = self._free_slots.pop(), self._options
+        jobs = deque(self._pending.popleft() for _ in range(min(self._batch_size, len(self._pending))))
         tasks = []
         for job in jobs:
             job.command = job.task.command.replace(SLOT, str(slot))
             job.shown_tag = os.fsencode(job.tag.replace(SLOT, str(slot)))
-            tasks.append(Task(job.command, job.number, slot, self._limit(), *job.task[4:]))
+            tasks.append(job.task._replace(command=job.command, number=job.number, slot=slot, timeout=self._timeout()))
             if options.live:
                 job.out, job.err = (
                     LineWriter(stream.write, job.shown_tag, whole=options.whole_lines)
@@ -185,47 +206,48 @@ class Runner:
                 )
             if options.verbose:
                 print(job.command, file=sys.stderr, flush=True)
-        self._ended.forget(slot)
+        self._journal.clear(slot)
         self._in_flight[self._submit(tasks)] = _Batch(slot, jobs)
         if options.delay:
             time.sleep(options.delay)
 
     def _wait(self, seconds: float | None) -> None:
         """Wait until any batch has results, and process them."""
-        found = list(self._in_flight)
-        if self._options.live and self._options.keep_order:  # the others wait with their output
-            found = [min(found, key=lambda one: self._in_flight[one].jobs[0].number)]
-        if zmesh.wait(found, timeout=seconds)[0]:
-            for one in found:
-                if one in self._in_flight and one.next_ready():
-                    self._drain(one)
+        generators = list(self._in_flight)
+        if self._options.live and self._options.keep_order:  # read only the earliest job; later output waits
+            generators = [min(generators, key=lambda generator: self._in_flight[generator].jobs[0].number)]
+        ready, _ = zmesh.wait(generators, timeout=seconds)
+        if ready:
+            for generator in generators:
+                if generator in self._in_flight and generator.next_ready():
+                    self._drain(generator)
                     if self._halt.now:
                         return
 
-    def _drain(self, found: Any) -> None:
+    def _drain(self, generator: "ObjectRefGenerator") -> None:
         """Process the available results of one batch."""
-        batch = self._in_flight[found]
+        batch = self._in_flight[generator]
         try:
-            while batch.jobs and found.next_ready():
-                self._take(zmesh.get(next(found)), batch)
+            while batch.jobs and generator.next_ready():
+                self._handle_report(zmesh.get(next(generator)), batch)
                 if self._halt.now:
                     return
         except (NodeDiedError, ObjectLostError, TaskUnschedulableError) as error:
-            zmesh.nodes()  # raises the same if it was our node: then no job can run
+            zmesh.nodes()  # raises if this process's own node has died, in which case no job can run
             has_died = not isinstance(error, TaskUnschedulableError)
-            if self._options.again and (self._exclude_dead_nodes() or has_died):
+            if self._options.rerun_lost and (self._exclude_dead_nodes() or has_died):
                 for job in batch.jobs if has_died else ():
-                    self._lose(job, error)
+                    self._report_lost(job, error)
                 self._requeue(batch, len(batch.jobs))
             else:
                 for job in batch.jobs:
-                    job.tries = 1  # a member that has died does not come back
+                    job.attempts_left = 1  # a member that has died does not come back
                 self._fail(batch, error)
         except WorkerDiedError as error:
-            self._take(self._ended.of(batch.slot)[batch.ended :], batch)
+            self._handle_report(self._journal.outcomes(batch.slot)[batch.finished :], batch)
             if batch.jobs and not self._halt.now:
                 print(f"zmesh: job {batch.jobs[0].number}: {error}", file=sys.stderr)
-                self._take([Outcome(0, KILLED, "?", time.time(), 0.0)], batch)
+                self._handle_report([_unreported_outcome(code=0, signal=KILLED)], batch)
             self._requeue(batch, len(batch.jobs))
         except MeshError as error:
             self._fail(batch, error)
@@ -234,34 +256,34 @@ class Runner:
             if self._progress is not None:
                 self._progress.show(self._halt.done, self._halt.failed)
         if not batch.jobs:
-            del self._in_flight[found]
-            self._slots.append(batch.slot)
+            del self._in_flight[generator]
+            self._free_slots.append(batch.slot)
 
     def _fail(self, batch: _Batch, error: MeshError) -> None:
         """Fail the first job of a batch, and requeue the rest."""
         print(f"zmesh: job {batch.jobs[0].number}: {error}", file=sys.stderr)
-        self._take([Outcome(1, 0, "?", time.time(), 0.0)], batch)
+        self._handle_report([_unreported_outcome(code=1, signal=0)], batch)
         self._requeue(batch, len(batch.jobs))
 
-    def _take(self, item: Any, batch: _Batch) -> None:
-        """Process one item from a worker: a number of jobs handed back, a list of outcomes, or live output."""
-        if isinstance(item, int):
-            self._requeue(batch, item)
-        elif isinstance(item, list):
-            for outcome in item:
-                batch.ended += 1
+    def _handle_report(self, report: WorkerReport, batch: _Batch) -> None:
+        """Process one report from a worker: a number of jobs handed back, a list of outcomes, or live output."""
+        if isinstance(report, int):
+            self._requeue(batch, report)
+        elif isinstance(report, list):
+            for outcome in report:
+                batch.finished += 1
                 job = batch.jobs.popleft()
                 try:
                     _write_files(job, outcome, self._returned)
-                    self._end(job, self._fetched(outcome))
+                    self._finish(job, self._fetched(outcome))
                 except ObjectLostError as error:
-                    self._lose(job, f"its output is lost: {error}")
-                    self._next.appendleft(job)
+                    self._report_lost(job, f"its output is lost: {error}")
+                    self._pending.appendleft(job)
                 if self._halt.now:
                     return
         else:
-            which, text = item
-            lines = batch.jobs[0].out if which == 1 else batch.jobs[0].err
+            descriptor, text = report
+            lines = batch.jobs[0].out if descriptor == STDOUT else batch.jobs[0].err
             assert lines is not None
             if self._progress is not None:
                 self._progress.clear()
@@ -270,19 +292,19 @@ class Runner:
     def _requeue(self, batch: _Batch, count: int) -> None:
         """Requeue the last `count` jobs of a batch, which have not started."""
         for _ in range(count):
-            self._next.appendleft(batch.jobs.pop())
+            self._pending.appendleft(batch.jobs.pop())
 
-    def _lose(self, job: Job, why: object) -> None:
+    def _report_lost(self, job: Job, reason: object) -> None:
         """Report and log that a job's result was lost with its host, and that the job will be rerun."""
-        print(f"zmesh: rerunning job {job.number}: {why}", file=sys.stderr)
+        print(f"zmesh: rerunning job {job.number}: {reason}", file=sys.stderr)
         if self._log is not None:
-            self._log.add(_entry(job, Outcome(LOST, KILLED, "?", time.time(), 0.0)))
+            self._log.add(_entry(job, _unreported_outcome(code=LOST, signal=KILLED)))
 
     def _fetched(self, outcome: Outcome) -> Outcome:
         """Fetch a job's output now, while the job can still be rerun, unless it exceeds the buffer limit."""
         if isinstance(outcome.out, bytes) and isinstance(outcome.err, bytes):
             return outcome
-        if self._held + size(outcome.out) + size(outcome.err) > HELD_BYTES:
+        if self._held_bytes + size(outcome.out) + size(outcome.err) > HELD_BYTES:
             return outcome
         return outcome._replace(out=b"".join(parts(outcome.out)), err=b"".join(parts(outcome.err)))
 
@@ -290,38 +312,39 @@ class Runner:
         self._out.flush()
         self._err.flush()
 
-    def _end(self, job: Job, outcome: Outcome) -> None:
+    def _finish(self, job: Job, outcome: Outcome) -> None:
         """Retry a failed job, or record its outcome and show any output that is now due."""
         if job.out is not None and job.err is not None:
             for lines in (job.out, job.err):
-                lines.end()
+                lines.flush()
                 if self._options.close_lines:
-                    lines.break_off()
-        if (outcome.code or outcome.signal) and job.tries != 1:
-            job.tries -= 1
-            self._next.appendleft(job)
+                    lines.terminate_line()
+        if (outcome.code or outcome.signal) and job.attempts_left != 1:
+            job.attempts_left -= 1
+            self._pending.appendleft(job)
             return
         job.outcome = outcome
         self._record_duration(outcome.seconds)
         if self._options.keep_order:
-            self._held += outcome.written
+            self._held_bytes += outcome.written
         else:
             self._show(job)
-        while self._order and (first := self._order[0]).outcome is not None:
-            self._held -= first.outcome.written
-            self._show(self._order.popleft())
-        if said := self._halt.ended(outcome.code or (outcome.signal and 128 + outcome.signal)):
-            print(f"zmesh: {said}:\n{job.command}", file=sys.stderr, flush=True)
+        while self._unshown and (first := self._unshown[0]).outcome is not None:
+            self._held_bytes -= first.outcome.written
+            self._show(self._unshown.popleft())
+        if message := self._halt.record_exit(outcome.code or (outcome.signal and 128 + outcome.signal)):
+            print(f"zmesh: {message}:\n{job.command}", file=sys.stderr, flush=True)
         if self._progress is not None:
             self._progress.show(self._halt.done, self._halt.failed)
 
     def _record_duration(self, seconds: float) -> None:
         """Record a job's run time, and adapt the batch size."""
-        if self._options.timeout_share is not None:
-            self._seconds.append(seconds)
+        if self._options.timeout_factor is not None:
+            self._durations.append(seconds)
         if self._options.batches:
-            self._usual += (seconds - self._usual) / 4
-            self._batch = max(1, min(BATCH_MAX, 2 * self._batch, int(BATCH_S / max(self._usual, 1e-6))))
+            self._mean_duration += (seconds - self._mean_duration) / 4
+            target = int(BATCH_S / max(self._mean_duration, 1e-6))
+            self._batch_size = max(1, min(BATCH_MAX, 2 * self._batch_size, target))
 
     def _show(self, job: Job) -> None:
         """Write a finished job's output and its log entry."""
@@ -345,14 +368,19 @@ class Runner:
         if outcome.code == TIMED_OUT:
             print(f"zmesh: this job was killed because it timed out:\n{job.command}", file=sys.stderr, flush=True)
 
-    def _limit(self) -> float | None:
+    def _timeout(self) -> float | None:
         """Return the timeout for the next job, in seconds."""
-        share = self._options.timeout_share
-        if share is None or len(self._seconds) < MEDIAN_MIN_JOBS:
+        factor = self._options.timeout_factor
+        if factor is None or len(self._durations) < MEDIAN_MIN_JOBS:
             return self._options.timeout
         import statistics
 
-        return share * statistics.median(self._seconds)
+        return factor * statistics.median(self._durations)
+
+
+def _unreported_outcome(*, code: int, signal: int) -> Outcome:
+    """Return the outcome to record for a job whose worker did not report one."""
+    return Outcome(code, signal, host="?", began=time.time(), seconds=0.0)
 
 
 def _write_files(job: Job, outcome: Outcome, returned: dict[tuple[str, str], int]) -> None:
@@ -365,10 +393,10 @@ def _write_files(job: Job, outcome: Outcome, returned: dict[tuple[str, str], int
     for name, copy in outcome.files.items():
         if copy is None:
             print(f"zmesh: job {job.number} did not create {name} on {outcome.host}", file=sys.stderr)
-        elif copy.stamp[2] >= returned.get((outcome.host, name), 0):
+        elif copy.mtime_ns >= returned.get((outcome.host, name), 0):
             if name not in job.task.made:
-                returned[outcome.host, name] = copy.stamp[2]
-            with naming(name):
+                returned[outcome.host, name] = copy.mtime_ns
+            with errors_with_path(name):
                 files.write(name, copy)
 
 
@@ -381,7 +409,7 @@ def _write(stream: Any, tag: bytes, data: Data) -> None:
         for text in parts(data):
             lines.add(text)
     except MeshError:
-        lines.break_off()
+        lines.terminate_line()
         raise
     finally:
         stream.flush()

@@ -22,18 +22,18 @@ class Flag(NamedTuple):
     topic: str
     names: tuple[str, ...]
     default: Any
-    more: dict[str, Any]  # keyword arguments for click.option
+    click_options: dict[str, Any]  # keyword arguments for click.option
 
 
-def flag(topic: str, *names: str, help: str, default: Any = None, **more: Any) -> Any:  # noqa: A002
+def flag(topic: str, *names: str, help: str, default: Any = None, **click_options: Any) -> Any:  # noqa: A002
     """Declare a flag. Without a `metavar` or a `type`, it takes no value."""
-    if more.get("metavar") in ("FILE", "DIR", "WHERE"):
-        more["shell_complete"] = files
-    if "metavar" not in more and "type" not in more:
-        more["is_flag"], default = True, default or False
-    elif more.get("multiple"):
+    if click_options.get("metavar") in ("FILE", "DIR", "WHERE"):
+        click_options["shell_complete"] = files
+    if "metavar" not in click_options and "type" not in click_options:
+        click_options["is_flag"], default = True, default or False
+    elif click_options.get("multiple"):
         default = ()
-    return Flag(topic, names, default, {"help": help, "default": default, **more})
+    return Flag(topic, names, default, {"help": help, "default": default, **click_options})
 
 
 COUNT = click.IntRange(min=0)
@@ -42,11 +42,11 @@ COUNT = click.IntRange(min=0)
 class Settings:
     """The values of all flags.
 
-    This is not a dataclass, because creating one with about 50 fields would double this module's import time.
+    This is not a dataclass, because creating one with about 50 fields would slow down the start of every run.
     """
 
     def __init__(self, **settings: Any) -> None:
-        vars(self).update({name: one.default for name, one in FLAGS.items()}, **settings)
+        vars(self).update({name: declaration.default for name, declaration in FLAGS.items()}, **settings)
 
     arg_file: tuple[str, ...] = flag(
         INPUT,
@@ -302,7 +302,9 @@ class Settings:
     )
 
 
-FLAGS: dict[str, Flag] = {name: one for name, one in vars(Settings).items() if isinstance(one, Flag)}
+FLAGS: dict[str, Flag] = {
+    name: declaration for name, declaration in vars(Settings).items() if isinstance(declaration, Flag)
+}
 
 # The flags that can be used with --py and --call.
 WITH_PYTHON = (
@@ -327,19 +329,19 @@ WITH_PYTHON = (
 
 def changed(settings: Settings) -> list[str]:
     """Return the names of the settings that differ from their defaults."""
-    return [name for name, one in FLAGS.items() if getattr(settings, name) != one.default]
+    return [name for name, declaration in FLAGS.items() if getattr(settings, name) != declaration.default]
 
 
 def options(function: Any) -> Any:
     """Add all flags to a click command, which receives them under the names of the settings."""
-    for name, one in reversed(FLAGS.items()):
-        function = click.option(*one.names, name, **one.more)(function)
+    for name, declaration in reversed(FLAGS.items()):
+        function = click.option(*declaration.names, name, **declaration.click_options)(function)
     return function
 
 
 def topics() -> dict[str, list[str]]:
     """Return the names of the settings under each help topic."""
-    found: dict[str, list[str]] = {}
-    for name, one in FLAGS.items():
-        found.setdefault(one.topic, []).append(name)
-    return found
+    names_by_topic: dict[str, list[str]] = {}
+    for name, declaration in FLAGS.items():
+        names_by_topic.setdefault(declaration.topic, []).append(name)
+    return names_by_topic

@@ -30,7 +30,8 @@ SHELLS = ("ash", "bash", "csh", "dash", "fish", "ksh", "ksh93", "mksh", "rbash",
 AHEAD_MAX = 64  # unread chunks of live output; beyond this the job blocks, and others may use its CPU
 NAME_MAX = 40  # characters
 
-Submit = Callable[[Sequence[Task]], Any]  # starts a batch, and returns the generator of its results
+# Starts a batch, and returns the generator of its results.
+Submit = Callable[[Sequence[Task]], "zmesh.ObjectRefGenerator"]
 
 
 class Submitter:
@@ -39,30 +40,32 @@ class Submitter:
     def __init__(self, words: Sequence[str], settings: Settings) -> None:
         self._settings = settings
         # Live output is not stored. With -k, it would also hide a job's failure until that job's turn.
-        is_kept = settings.results or (settings.keep_order and settings.halt != "never")
-        self.live = (settings.line_buffer or settings.ungroup) and not is_kept
-        self.ended = BatchJournal()
+        must_store = settings.results or (settings.keep_order and settings.halt != "never")
+        self.live = (settings.line_buffer or settings.ungroup) and not must_store
+        self.journal = BatchJournal()
         self._dead: set[str] = set()  # IDs of members
-        is_held_back = self.live and not settings.keep_order  # with -k a job would wait until all before it have ended
-        carried = {name for names in settings.env for name in names.split(",")}
-        carried |= {f"BASH_FUNC_{name}%%" for name in carried}  # by `export -f`
+        # With -k, back-pressure would block each job until all earlier ones have finished.
+        has_backpressure = self.live and not settings.keep_order
+        exported = {name for names in settings.env for name in names.split(",")}
+        exported |= {f"BASH_FUNC_{name}%%" for name in exported}  # the names under which `export -f` stores functions
         self._job_env = capture_environment(
             settings.workdir,
-            carried=frozenset(os.environb if "_" in carried else map(os.fsencode, carried)),
+            carried=frozenset(os.environb if "_" in exported else map(os.fsencode, exported)),
             nice=settings.nice,
             load=parse_load(settings.load) if settings.load else None,
             memory_free=parse_bytes(settings.memfree) if settings.memfree else 0,
-            ended=self.ended.path,
-            piece_bytes=INLINE_BYTES - 1024 if is_held_back else INLINE_BYTES,
+            ended=self.journal.path,
+            piece_bytes=INLINE_BYTES - 1024 if has_backpressure else INLINE_BYTES,
         )
         command, sources = split_command_line(words)
-        if self._job_env.inherited.openings(" ".join(itertools.chain(command, *(one.words for one in sources)))):
+        command_line = " ".join(itertools.chain(command, *(source.words for source in sources)))
+        if self._job_env.inherited.reopen_actions(command_line):
             settings.on = settings.on or (self._job_env.node,)  # other hosts cannot open the descriptors of `<(...)`
         self._function = job_function(self._job_env, " ".join(command), live=self.live)
-        if is_held_back:
+        if has_backpressure:
             self._function = self._function.options(generator_backpressure=AHEAD_MAX)
         # An empty batch starts a worker while this process continues importing and lists the members.
-        self._first = None if settings.jobs or settings.on else self._function.remote([])
+        self._warm_up = None if settings.jobs or settings.on else self._function.remote([])
 
     @functools.cached_property
     def _nodes(self) -> list[dict[str, Any]]:
@@ -81,31 +84,31 @@ class Submitter:
     def submit(self) -> Submit:
         """The function that submits a batch."""
         # With --on inside another job: that job holds a CPU, possibly the last one there, while it waits for these.
-        inside = self._settings.on and INSIDE in os.environb
-        function, share = self._function, 0 if inside else cpus_per_job(self.slots, self._cpus)
-        if share != 1:
-            function = function.options(num_cpus=share)
+        is_nested = self._settings.on and INSIDE in os.environb
+        function, num_cpus = self._function, 0 if is_nested else cpus_per_job(self.slots, self._cpus)
+        if num_cpus != 1:
+            function = function.options(num_cpus=num_cpus)
         if not self._settings.on:
             return lambda tasks: function.remote(tasks)
-        there = itertools.cycle([(node["NodeID"], pinned(function, node["NodeID"])) for node in self._nodes])
-        return lambda tasks: next(one for node, one in there if node not in self._dead).remote(tasks)
+        targets = itertools.cycle([(node["NodeID"], pinned(function, node["NodeID"])) for node in self._nodes])
+        return lambda tasks: next(target for node, target in targets if node not in self._dead).remote(tasks)
 
     def exclude_dead_nodes(self) -> bool:
         """Stop using the --on members that have died. Returns whether some have died and others remain."""
         chosen = {node["NodeID"] for node in self._nodes} if self._settings.on else set()
-        living = {node["NodeID"] for node in select_nodes(()) if node["Resources"].get("CPU")}
-        self._dead = chosen - living if chosen & living else set()
+        alive = {node["NodeID"] for node in select_nodes(()) if node["Resources"].get("CPU")}
+        self._dead = chosen - alive if chosen & alive else set()
         return bool(self._dead)
 
     def wait(self) -> None:
         """Wait until the first worker has started. A job submitted earlier would start a second worker."""
-        if self._first is not None:
-            zmesh.wait([self._first])
+        if self._warm_up is not None:
+            zmesh.wait([self._warm_up])
 
     def warn_if_overloaded(self) -> None:
         """Warn if jobs have to wait because of --load or --memfree. GNU parallel waits silently."""
-        if (self.on_origin or not self._settings.on) and (why := process.overload_reason(self._job_env)):
-            print(f"zmesh: no job will start {why}", file=sys.stderr)
+        if (self.on_origin or not self._settings.on) and (reason := process.overload_reason(self._job_env)):
+            print(f"zmesh: no job will start {reason}", file=sys.stderr)
 
     @property
     def on_origin(self) -> bool:
@@ -122,14 +125,14 @@ def select_nodes(on: Sequence[str]) -> list[dict[str, Any]]:
         return nodes
     if not names:
         raise ConfigError("the member name is empty; `zmesh status` lists the members")
-    found = []
+    selected = []
     for name in names:
-        fitting = [node for node in nodes if name in (*_names(node), node["NodeID"])]
-        if not fitting:
-            there = ", ".join(display_names(nodes))
-            raise ConfigError(f"no live, compatible member has the name or address {name}; choose from: {there}")
-        found += fitting
-    return found
+        matches = [node for node in nodes if name in (*_names(node), node["NodeID"])]
+        if not matches:
+            choices = ", ".join(display_names(nodes))
+            raise ConfigError(f"no live, compatible member has the name or address {name}; choose from: {choices}")
+        selected += matches
+    return selected
 
 
 def display_names(nodes: Sequence[dict[str, Any]]) -> list[str]:
@@ -144,7 +147,7 @@ def _names(node: dict[str, Any]) -> tuple[str, ...]:
     return node["NodeName"], address, f"{address}:{node['NodeManagerPort']}"
 
 
-def capture_environment(directory: str | None = None, **more: Any) -> JobEnvironment:
+def capture_environment(directory: str | None = None, **attributes: Any) -> JobEnvironment:
     """Capture this process's environment for its jobs."""
     if directory == "...":
         raise ConfigError(
@@ -166,18 +169,18 @@ def capture_environment(directory: str | None = None, **more: Any) -> JobEnviron
         environment={name: value for name, value in os.environb.items() if name},  # `env =x` sets an unnamed one
         inherited=InheritedState.of_this_process(),
         shell=os.environ.get("PARALLEL_SHELL") or _calling_shell() or os.environ.get("SHELL") or "/bin/sh",
-        **more,
+        **attributes,
     )
 
 
-def _calling_shell() -> str:
-    """Return the path of the nearest ancestor process that is a shell, or "" if there is none."""
+def _calling_shell() -> str | None:
+    """Return the path of the nearest ancestor process that is a shell, or None if there is none."""
     process = os.getpid()
     while process > 1 and (path := _system.executable_of(process)):
         if os.path.basename(path) in SHELLS:
             return path
         process = _system.parent_of(process)
-    return ""
+    return None
 
 
 def job_function(job_env: JobEnvironment, command: str, *, live: bool) -> Any:
@@ -189,7 +192,7 @@ def job_function(job_env: JobEnvironment, command: str, *, live: bool) -> Any:
         live: Stream output as it is written.
     """
 
-    # Workers import these functions by name. Pickling a local function would take 10 ms longer.
+    # Workers import these functions by name. Pickling a local function would delay the first job.
     work = functools.partial(worker.stream if live else worker.run, job_env)
     name = os.fsencode(command).decode(errors="replace").replace("\n", " ")
     name = name if len(name) <= NAME_MAX else f"{name[:NAME_MAX]}..."

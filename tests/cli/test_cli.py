@@ -41,7 +41,7 @@ def private_runtime(tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.fixture(scope="module")
-def runtime_of_a_node() -> Iterator[str]:
+def shared_node_runtime() -> Iterator[str]:
     with tempfile.TemporaryDirectory(prefix="zt-") as runtime:
         environment = os.environ | {"XDG_RUNTIME_DIR": runtime}
         subprocess.run([*ZMESH, "up", "--num-cpus", "2"], env=environment, capture_output=True, timeout=60, check=True)
@@ -50,9 +50,9 @@ def runtime_of_a_node() -> Iterator[str]:
 
 
 @pytest.fixture
-def node(runtime_of_a_node: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def node(shared_node_runtime: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A node that is already running: `zmesh map` need not start one of its own."""
-    monkeypatch.setenv("XDG_RUNTIME_DIR", runtime_of_a_node)
+    monkeypatch.setenv("XDG_RUNTIME_DIR", shared_node_runtime)
 
 
 def zmesh(*words: str, stdin: str = "", timeout: float = HANGS_S) -> Any:
@@ -72,31 +72,31 @@ def zmesh(*words: str, stdin: str = "", timeout: float = HANGS_S) -> Any:
         ("echo {.}", "noext", "echo noext"),
     ],
 )
-def test_marks_are_replaced_and_arguments_quoted(template: str, argument: str, expected: str) -> None:
+def test_placeholders_are_replaced_and_arguments_quoted(template: str, argument: str, expected: str) -> None:
     assert Template([template]).fill([argument], 7) == expected
 
 
 def test_map_runs_a_command_for_each_line_and_keeps_their_order(node: None) -> None:
-    done = zmesh("map", "-k", "--tag", "sleep 0.{}; echo end {}", stdin="3\n1\n2\n")
-    assert done.stdout == "3\tend 3\n1\tend 1\n2\tend 2\n"
-    assert done.returncode == 0
+    result = zmesh("map", "-k", "--tag", "sleep 0.{}; echo end {}", stdin="3\n1\n2\n")
+    assert result.stdout == "3\tend 3\n1\tend 1\n2\tend 2\n"
+    assert result.returncode == 0
 
 
 def test_map_takes_arguments_after_three_colons_and_counts_failures(node: None) -> None:
-    done = zmesh("map", "exit {}", ":::", "0", "1", "0", "7")
-    assert done.returncode == 2
+    result = zmesh("map", "exit {}", ":::", "0", "1", "0", "7")
+    assert result.returncode == 2
     assert zmesh("map", "true", ":::").returncode == 0
 
 
 @pytest.mark.slow
-def test_map_ends_with_101_at_most(node: None) -> None:
+def test_map_caps_its_exit_code_at_101(node: None) -> None:
     assert zmesh("map", "false", ":::", *map(str, range(120))).returncode == 101
 
 
-def test_map_counts_a_job_whose_output_is_lost_among_those_that_failed(capfd: pytest.CaptureFixture[str]) -> None:
+def test_map_counts_a_job_with_lost_output_as_failed(capfd: pytest.CaptureFixture[str]) -> None:
     class Lost(list[Any]):
         def __iter__(self) -> Iterator[Any]:
-            raise ObjectLostError("it lay on a host that is gone")
+            raise ObjectLostError("its host has died")
 
     halt, job = HaltPolicy("never"), Job(1, ["a"], Task("true"))
     job.outcome = Outcome(0, 0, ":", 0.0, 0.0, out=Lost())
@@ -105,7 +105,7 @@ def test_map_counts_a_job_whose_output_is_lost_among_those_that_failed(capfd: py
     assert "the rest of its output is lost" in capfd.readouterr().err
 
 
-def test_map_keeps_the_output_of_a_job_whole_also_if_it_is_much(node: None) -> None:
+def test_map_does_not_interleave_large_outputs(node: None) -> None:
     command = "for i in $(seq 60000); do echo {}{}{}{}{}{}{}{}; done"
     lines = zmesh("map", "-j2", command, ":::", "a", "b").stdout.splitlines()
     assert len(lines) == 120_000
@@ -114,7 +114,7 @@ def test_map_keeps_the_output_of_a_job_whole_also_if_it_is_much(node: None) -> N
 
 
 @pytest.mark.slow
-def test_a_key_file_that_is_not_there_is_an_error_that_says_how_to_make_it(tmp_path: pathlib.Path) -> None:
+def test_a_missing_key_file_error_explains_how_to_create_it(tmp_path: pathlib.Path) -> None:
     path = tmp_path / "a typo.json"
     up = zmesh("up", "--key-file", str(path))
     assert up.returncode == 2
@@ -125,21 +125,21 @@ def test_a_key_file_that_is_not_there_is_an_error_that_says_how_to_make_it(tmp_p
 
 
 @pytest.mark.slow
-def test_a_node_that_was_killed_is_told_from_one_that_never_was() -> None:
+def test_a_killed_node_is_reported_differently_from_a_stopped_one() -> None:
     assert zmesh("up").returncode == 0
     pid = json.loads(zmesh("status", "--json").stdout)["pid"]
     os.kill(pid, signal.SIGKILL)
     for words in (["status"], ["down"]):
-        told = zmesh(*words)
-        assert told.returncode == 1
-        assert f"the last one (pid {pid}) was killed, or crashed; see " in told.stderr
+        result = zmesh(*words)
+        assert result.returncode == 1
+        assert f"the last one (pid {pid}) was killed, or crashed; see " in result.stderr
     assert zmesh("up").returncode == 0
     assert zmesh("down").returncode == 0
     assert "killed" not in zmesh("status").stderr
 
 
 @pytest.mark.slow
-def test_map_ends_with_the_node_of_its_host_and_says_so() -> None:
+def test_map_exits_with_an_error_when_its_node_dies() -> None:
     assert zmesh("up").returncode == 0
     process = subprocess.Popen([*ZMESH, "map", "-u", "echo begun; sleep 60", ":::", "1"], stdout=-1, stderr=-1)
     assert process.stdout is not None
@@ -148,12 +148,12 @@ def test_map_ends_with_the_node_of_its_host_and_says_so() -> None:
     _, err = process.communicate(timeout=60)
     assert process.returncode == 1
     assert b"the node of this program died" in err
-    assert zmesh("up").returncode == 0  # in the place of what was left
+    assert zmesh("up").returncode == 0  # replaces the dead node's run directory
 
 
 @pytest.mark.slow
-def test_a_node_whose_directory_was_removed_ends_and_leaves_the_next_of_its_name_alone() -> None:
-    """As systemd-logind does at the last logout: nobody would find that node, and a second would start beside it."""
+def test_a_node_exits_when_its_run_directory_is_deleted_without_disturbing_its_successor() -> None:
+    """systemd-logind deletes it at the last logout. The node would be unreachable, and a second one would start."""
     assert zmesh("up").returncode == 0
     runtime = pathlib.Path(os.environ["XDG_RUNTIME_DIR"])
     first = json.loads((runtime / "zmesh/default/node.json").read_text())["pid"]
@@ -167,16 +167,16 @@ def test_a_node_whose_directory_was_removed_ends_and_leaves_the_next_of_its_name
 
 
 @pytest.mark.slow
-def test_a_node_that_does_not_answer_is_said_to_do_so() -> None:
+def test_an_unresponsive_node_is_reported() -> None:
     assert zmesh("up").returncode == 0
     pid = json.loads(zmesh("status", "--json").stdout)["pid"]
     os.kill(pid, signal.SIGSTOP)
     try:
         assert f"suspended by SIGSTOP or a debugger: `kill -CONT {pid}`" in zmesh("stack").stdout
-        with ThreadPoolExecutor() as pool:  # as each waits for 10 s
-            for told in pool.map(zmesh, ("status", "up")):
-                assert told.returncode == 1
-                assert f"(pid {pid}) did not respond within 10 s" in told.stderr
+        with ThreadPoolExecutor() as pool:  # in parallel, because each waits for 10 s
+            for result in pool.map(zmesh, ("status", "up")):
+                assert result.returncode == 1
+                assert f"(pid {pid}) did not respond within 10 s" in result.stderr
     finally:
         os.kill(pid, signal.SIGCONT)
 
@@ -188,7 +188,7 @@ def test_a_node_that_does_not_answer_is_said_to_do_so() -> None:
         (["--memory-limit", "1"], "memory_limit must be at least 16,777,216 bytes"),
     ],
 )
-def test_settings_of_up_that_make_no_sense_say_what_would(words: list[str], text: str) -> None:
+def test_up_explains_invalid_settings(words: list[str], text: str) -> None:
     up = zmesh("up", *words)
     assert up.returncode == 2
     assert text in up.stderr
@@ -196,25 +196,25 @@ def test_settings_of_up_that_make_no_sense_say_what_would(words: list[str], text
 
 def test_the_list_of_commands_fits_into_80_columns() -> None:
     for words in (["--help"], ["key", "--help"]):
-        told = zmesh(*words).stdout
-        assert "..." not in told.partition("Options:")[2]
-        assert max(map(len, told.splitlines())) <= 80
+        help_text = zmesh(*words).stdout
+        assert "..." not in help_text.partition("Options:")[2]
+        assert max(map(len, help_text.splitlines())) <= 80
 
 
 def test_map_shows_stderr_on_stderr(node: None) -> None:
-    done = zmesh("map", "echo out; echo err >&2; : {}", ":::", "1")
-    assert (done.stdout, done.stderr) == ("out\n", "err\n")
+    result = zmesh("map", "echo out; echo err >&2; : {}", ":::", "1")
+    assert (result.stdout, result.stderr) == ("out\n", "err\n")
 
 
-def test_map_reads_its_input_as_it_goes() -> None:
-    """`yes` never ends: neither does the input, yet the first outputs come and a closed pipe ends everything."""
+def test_map_reads_its_input_lazily() -> None:
+    """The input is infinite, but output appears, and closing the output pipe stops the run."""
     shell = f"yes x | {' '.join(ZMESH)} map 'echo {{}}' | head -3"
-    done = subprocess.run(["bash", "-c", shell], capture_output=True, text=True, timeout=60, check=False)
-    assert done.stdout == "x\nx\nx\n"
-    assert "Traceback" not in done.stderr
+    result = subprocess.run(["bash", "-c", shell], capture_output=True, text=True, timeout=60, check=False)
+    assert result.stdout == "x\nx\nx\n"
+    assert "Traceback" not in result.stderr
 
 
-def test_an_interrupt_ends_map_and_every_child(tmp_path: pathlib.Path) -> None:
+def test_sigint_stops_map_and_all_its_jobs(tmp_path: pathlib.Path) -> None:
     mark = f"{os.getpid()}.{time.monotonic_ns() % 10**9}"
     process = subprocess.Popen([*ZMESH, "map", f"sleep {mark[-6:]}00", ":::", "1", "2"], stdout=subprocess.PIPE)
     until(lambda: len(_sleepers(mark)) >= 2)
@@ -226,8 +226,8 @@ def test_an_interrupt_ends_map_and_every_child(tmp_path: pathlib.Path) -> None:
 
 
 def _sleepers(mark: str) -> list[str]:
-    found = subprocess.run(["pgrep", "-f", f"sleep {mark[-6:]}00"], capture_output=True, text=True, check=False)
-    return [pid for pid in found.stdout.split() if _is_sleep(pid)]
+    pgrep = subprocess.run(["pgrep", "-f", f"sleep {mark[-6:]}00"], capture_output=True, text=True, check=False)
+    return [pid for pid in pgrep.stdout.split() if _is_sleep(pid)]
 
 
 def _is_sleep(pid: str) -> bool:
@@ -237,45 +237,45 @@ def _is_sleep(pid: str) -> bool:
         return False
 
 
-def test_up_status_and_down_are_a_nodes_life() -> None:
+def test_node_lifecycle_with_up_status_and_down() -> None:
     assert "no node named" in zmesh("status").stderr
     up = zmesh("up", "--num-cpus", "3", "--resources", '{"disk": 2}')
     assert up.returncode == 0
     assert "zmesh down" in up.stdout
     for words in ([], ["--num-cpus", "3"], ["--resources", '{"disk": 2}', "--host", "127.0.0.1"]):
         again = zmesh("up", *words)
-        assert (again.returncode, again.stderr) == (0, ""), "a script that wants a node has one"
+        assert (again.returncode, again.stderr) == (0, ""), "up is idempotent"
         assert "node default is already running: id " in again.stdout
     other = zmesh("up", "--num-cpus", "4", "--label", "a=b")
-    assert other.returncode == 3, "which is no mistake of the command line"
+    assert other.returncode == 3, "not 2, which is for usage errors"
     assert (
         "with different settings: labels is {}, not {'a': 'b'}; num_cpus is 3.0, not 4.0. Stop it first" in other.stderr
     )
     assert zmesh("up", "--foreground").returncode == 3
-    told = json.loads(zmesh("status", "--json").stdout)
-    assert told["resources"]["total"]["CPU"] == 3
-    assert told["resources"]["total"]["disk"] == 2
-    shown = zmesh("status").stdout
-    assert "3 reserved" in shown
-    assert f"address {told['members'][0]['address']}\n" in shown, "where others can join"
+    status = json.loads(zmesh("status", "--json").stdout)
+    assert status["resources"]["total"]["CPU"] == 3
+    assert status["resources"]["total"]["disk"] == 2
+    status_text = zmesh("status").stdout
+    assert "3 reserved" in status_text
+    assert f"address {status['members'][0]['address']}\n" in status_text, "the address for --join"
     down = zmesh("down")
     assert (down.returncode, down.stdout) == (0, "node default is down\n")
     assert zmesh("down").returncode == 1
 
 
 @pytest.mark.slow
-def test_two_nodes_of_one_user_do_not_meet() -> None:
+def test_two_nodes_of_one_user_are_independent() -> None:
     zmesh("up", "--name", "one", "--num-cpus", "1")
     zmesh("up", "--name", "two", "--num-cpus", "2")
     code = "import zmesh; zmesh.init(); print(zmesh.cluster_resources()['CPU'])"
     for name, cpus in (("one", "1.0"), ("two", "2.0")):
         env = os.environ | {"ZMESH_NODE": name}
-        done = subprocess.run([sys.executable, "-c", code], env=env, capture_output=True, text=True, check=True)
-        assert done.stdout.strip() == cpus
+        result = subprocess.run([sys.executable, "-c", code], env=env, capture_output=True, text=True, check=True)
+        assert result.stdout.strip() == cpus
     assert sorted(zmesh("down", "--all").stdout.splitlines()) == ["node one is down", "node two is down"]
 
 
-def _in_the_foreground() -> "subprocess.Popen[str]":
+def _start_foreground_node() -> "subprocess.Popen[str]":
     process = subprocess.Popen(
         [*ZMESH, "up", "--foreground"], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
     )
@@ -285,8 +285,8 @@ def _in_the_foreground() -> "subprocess.Popen[str]":
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_node_in_the_foreground_ends_with_ctrl_c(number: int) -> None:
-    process = _in_the_foreground()
+def test_a_foreground_node_exits_cleanly_on_a_signal(number: int) -> None:
+    process = _start_foreground_node()
     process.send_signal(number)
     out, err = process.communicate(timeout=60)
     assert process.returncode == 0
@@ -307,27 +307,27 @@ print(lifecycle.run("default", dict(num_cpus=1), announce).name)
 
 
 @pytest.mark.parametrize("name", ["SIGINT", "SIGTERM", "SIGHUP"])
-def test_a_node_in_the_foreground_notices_a_signal_that_does_not_interrupt_its_wait(name):
+def test_a_foreground_node_handles_a_signal_delivered_to_another_thread(name):
     argv = [sys.executable, "-c", SIGNAL_TO_ANOTHER_THREAD.format(name)]
     assert subprocess.run(argv, capture_output=True, text=True, timeout=60).stdout == "default\n"
 
 
 @pytest.mark.slow
-def test_a_node_in_the_foreground_ends_when_it_is_stopped_elsewhere_or_killed() -> None:
-    process = _in_the_foreground()
+def test_a_foreground_node_exits_when_it_is_stopped_or_killed_externally() -> None:
+    process = _start_foreground_node()
     assert zmesh("down").returncode == 0
     out, _ = process.communicate(timeout=60)
     assert (process.returncode, out.splitlines()[-1]) == (0, "node default is down")
-    process = _in_the_foreground()
+    process = _start_foreground_node()
     os.kill(json.loads(zmesh("status", "--json").stdout)["pid"], signal.SIGKILL)
     _, err = process.communicate(timeout=60)
     assert process.returncode == 1
     assert "was killed" in err
-    process = _in_the_foreground()
+    process = _start_foreground_node()
     shutil.rmtree(os.environ["XDG_RUNTIME_DIR"] + "/zmesh")
     _, err = process.communicate(timeout=60)
     assert (process.returncode, "was deleted, so programs" in err) == (0, True)
-    process = _in_the_foreground()  # nothing is in its way
+    process = _start_foreground_node()  # the previous nodes left nothing that prevents a start
     process.send_signal(signal.SIGINT)
     process.communicate(timeout=60)
 
@@ -375,15 +375,15 @@ def test_a_node_in_the_foreground_ends_when_it_is_stopped_elsewhere_or_killed() 
         (["mpa"], 2, "Did you mean map?"),
     ],
 )
-def test_wrong_words_are_answered_in_one_line_that_says_what_to_do(
+def test_invalid_arguments_give_advice_without_a_traceback(
     words: list[str], code: int, text: str, request: pytest.FixtureRequest
 ) -> None:
     if words[0] == "map":
         request.getfixturevalue("node")
-    done = zmesh(*words)
-    assert done.returncode == code, done.stderr
-    assert text in done.stderr
-    assert "Traceback" not in done.stderr
+    result = zmesh(*words)
+    assert result.returncode == code, result.stderr
+    assert text in result.stderr
+    assert "Traceback" not in result.stderr
 
 
 @pytest.mark.slow
@@ -409,25 +409,25 @@ def test_objects_are_listed_as_a_table_and_as_json(tmp_path: pathlib.Path) -> No
     assert lines[1].split()[-4:] == [str(driver.pid), "put", "at", "<string>:1"]
     assert lines[-1].startswith("1 object(s), 977 KiB")
     assert "0 object(s), 0 B" in later
-    assert "1 MiB of 64 MiB used by objects, or kept for the next" in later, "pages of objects that are gone"
+    assert "1 MiB of 64 MiB used by objects, or kept for the next" in later, "freed pages are kept for reuse"
 
 
 def test_a_spill_directory_that_cannot_be_used_is_refused(tmp_path: pathlib.Path) -> None:
     (tmp_path / "file").touch()
-    for directory in (str(tmp_path / "file"), "/proc"):  # where root may write, but make no file
-        done = zmesh("up", "--spill-dir", directory)
-        assert done.returncode == 2
-        assert "spill_directory" in done.stderr
+    for directory in (str(tmp_path / "file"), "/proc"):  # root has write access to /proc, but cannot create files
+        result = zmesh("up", "--spill-dir", directory)
+        assert result.returncode == 2
+        assert "spill_directory" in result.stderr
 
 
-def test_a_node_that_may_open_too_few_files_says_so() -> None:
-    done = subprocess.run(["sh", "-c", f"ulimit -n 20; {' '.join(ZMESH)} up"], capture_output=True, text=True)
-    assert done.returncode == 2
-    assert "a node needs at least 64 open files, and the limit is 20" in done.stderr
+def test_up_reports_an_open_file_limit_that_is_too_low() -> None:
+    result = subprocess.run(["sh", "-c", f"ulimit -n 20; {' '.join(ZMESH)} up"], capture_output=True, text=True)
+    assert result.returncode == 2
+    assert "a node needs at least 64 open files, and the limit is 20" in result.stderr
 
 
 @pytest.mark.slow
-def test_a_relative_path_is_one_of_the_directory_the_user_is_in(
+def test_relative_paths_are_resolved_against_the_current_directory(
     tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -440,13 +440,15 @@ def test_a_relative_path_is_one_of_the_directory_the_user_is_in(
     assert zmesh("up").returncode == 0
     assert (tmp_path / "xdg_config_home/zmesh/default/keyring.json").is_file()
     assert (tmp_path / "xdg_cache_home/zmesh").is_dir()
-    where = "import zmesh, os; zmesh.init('auto'); print(zmesh.get(zmesh.remote(os.getenv).remote('ZMESH_CACHE_DIR')))"
-    told = subprocess.run([sys.executable, "-c", where], capture_output=True, text=True, timeout=60, check=True)
-    assert told.stdout.strip() == str(tmp_path / "zmesh_cache_dir")
+    program = (
+        "import zmesh, os; zmesh.init('auto'); print(zmesh.get(zmesh.remote(os.getenv).remote('ZMESH_CACHE_DIR')))"
+    )
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
+    assert result.stdout.strip() == str(tmp_path / "zmesh_cache_dir")
 
 
 @pytest.mark.slow
-def test_a_directory_that_was_deleted_is_no_hindrance(tmp_path: pathlib.Path) -> None:
+def test_commands_handle_a_deleted_working_directory(tmp_path: pathlib.Path) -> None:
     program = "import zmesh; print(zmesh.get(zmesh.remote(abs).remote(-3)))"
     script = f"""
         mkdir {tmp_path}/gone; cd {tmp_path}/gone; rmdir {tmp_path}/gone
@@ -454,10 +456,10 @@ def test_a_directory_that_was_deleted_is_no_hindrance(tmp_path: pathlib.Path) ->
         {" ".join(ZMESH)} up --key-file mesh.json
         {" ".join(ZMESH)} map echo ::: 1
     """
-    done = subprocess.run(["bash", "-c", script], capture_output=True, text=True, timeout=60, check=False)
-    assert done.stdout.startswith("3\nnode default is up")
-    assert done.stdout.endswith("node default is down\n")
-    assert done.stderr.splitlines() == [
+    result = subprocess.run(["bash", "-c", script], capture_output=True, text=True, timeout=60, check=False)
+    assert result.stdout.startswith("3\nnode default is up")
+    assert result.stdout.endswith("node default is down\n")
+    assert result.stderr.splitlines() == [
         "zmesh: the relative path 'mesh.json' cannot be used, as the working directory of this program was deleted: "
         "give an absolute path",
         "zmesh: the current directory has been deleted, so jobs cannot run in it: change to another directory",
@@ -467,13 +469,13 @@ def test_a_directory_that_was_deleted_is_no_hindrance(tmp_path: pathlib.Path) ->
 @pytest.mark.slow
 @pytest.mark.parametrize("closed", ["<&- >&- 2>&-", "<&-", ">&- 2>&-"])
 def test_a_node_starts_whichever_standard_streams_are_closed(closed: str) -> None:
-    """Some supervisors close them; the numbers are given to the next files that are opened."""
-    done = subprocess.run(["bash", "-c", f"{' '.join(ZMESH)} up {closed}"], timeout=60, check=False)
-    assert done.returncode == 0
+    """Some supervisors close them, so the next files that are opened reuse descriptors 0 to 2."""
+    result = subprocess.run(["bash", "-c", f"{' '.join(ZMESH)} up {closed}"], timeout=60, check=False)
+    assert result.returncode == 0
     assert zmesh("down").returncode == 0
 
 
-def test_stack_shows_what_a_worker_does_that_holds_the_interpreters_lock(tmp_path: pathlib.Path) -> None:
+def test_stack_shows_a_worker_that_holds_the_gil(tmp_path: pathlib.Path) -> None:
     script = tmp_path / "program.py"
     script.write_text(
         "import zmesh, pathlib\n@zmesh.remote\ndef busy():\n    pathlib.Path('begun').touch()\n"
@@ -486,13 +488,13 @@ def test_stack_shows_what_a_worker_does_that_holds_the_interpreters_lock(tmp_pat
             while not (tmp_path / "begun").exists():
                 assert time.monotonic() < deadline
                 time.sleep(0.01)
-            done = zmesh("stack")
+            result = zmesh("stack")
         finally:
             program.kill()
-    assert done.returncode == 0, done.stderr
-    stacks = {one.split(" ")[0]: one for one in done.stdout.removeprefix("== ").split("\n== ")}
+    assert result.returncode == 0, result.stderr
+    stacks = {section.split(" ")[0]: section for section in result.stdout.removeprefix("== ").split("\n== ")}
     assert {"node", "forkserver", "worker"} <= set(stacks)
-    assert f'File "{script}", line 5 in busy' in done.stdout
+    assert f'File "{script}", line 5 in busy' in result.stdout
     assert "node/main.py" in stacks["node"]
 
 
@@ -512,40 +514,40 @@ def test_stack_shows_what_a_worker_does_that_holds_the_interpreters_lock(tmp_pat
         ("key import </bin/sh", 2, "zmesh: this is not a key: "),
     ],
 )
-def test_streams_that_are_closed_full_or_no_text_are_answered_in_one_line(
+def test_closed_full_or_binary_streams_give_at_most_one_line_of_error(
     line: str, code: int, text: str, request: pytest.FixtureRequest
 ) -> None:
     if line.startswith("map"):
         request.getfixturevalue("node")
-    done = subprocess.run(["sh", "-c", f"{' '.join(ZMESH)} {line}"], capture_output=True, text=True, timeout=60)
-    assert done.returncode == code, done.stderr
-    assert done.stderr.startswith(text)
-    assert len(done.stderr.splitlines()) == bool(text)
+    result = subprocess.run(["sh", "-c", f"{' '.join(ZMESH)} {line}"], capture_output=True, text=True, timeout=60)
+    assert result.returncode == code, result.stderr
+    assert result.stderr.startswith(text)
+    assert len(result.stderr.splitlines()) == bool(text)
 
 
-def test_map_takes_names_that_are_no_text(node: None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_map_accepts_arguments_that_are_not_utf8(node: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONIOENCODING", "utf-8:strict")  # as in most locales
-    done = subprocess.run([*ZMESH, "map", "--tag", "echo"], input=b"a\xff\n", capture_output=True, timeout=60)
-    assert done.stdout == b"a\xff\ta\xff\n", done.stderr
+    result = subprocess.run([*ZMESH, "map", "--tag", "echo"], input=b"a\xff\n", capture_output=True, timeout=60)
+    assert result.stdout == b"a\xff\ta\xff\n", result.stderr
 
 
-def test_stack_says_that_there_is_no_node() -> None:
+def test_stack_reports_that_no_node_is_running() -> None:
     assert zmesh("stack").stdout == "you have no running nodes on this host\n"
-    done = zmesh("stack", "--node", "x")
-    assert done.returncode == 1
-    assert "no node" in done.stderr
+    result = zmesh("stack", "--node", "x")
+    assert result.returncode == 1
+    assert "no node" in result.stderr
 
 
 @pytest.mark.slow
-def test_of_several_starts_at_once_one_makes_the_node_and_all_succeed() -> None:
+def test_concurrent_up_commands_all_succeed_and_start_one_node() -> None:
     starts = [subprocess.Popen([*ZMESH, "up"], stdout=subprocess.PIPE, text=True) for _ in range(4)]
-    told = [start.communicate(timeout=60)[0] for start in starts]
+    outputs = [start.communicate(timeout=60)[0] for start in starts]
     assert [start.returncode for start in starts] == [0] * 4
-    assert sorted("is already running" in text for text in told) == [False, True, True, True]
+    assert sorted("is already running" in text for text in outputs) == [False, True, True, True]
 
 
 @pytest.mark.slow
-def test_a_node_that_was_suspended_ends_when_it_is_told_to() -> None:
+def test_down_stops_a_suspended_node() -> None:
     assert zmesh("up").returncode == 0
     os.kill(json.loads(zmesh("status", "--json").stdout)["pid"], signal.SIGSTOP)
     down = zmesh("down")

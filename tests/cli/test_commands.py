@@ -1,4 +1,4 @@
-"""What `zmesh` offers besides its commands: completion, a manual page, quick help."""
+"""Shell completion, the manual page and --help."""
 
 import os
 import re
@@ -17,14 +17,14 @@ ROOT = Path(__file__).parents[2]
 
 
 def completed(line: str, cwd: Path) -> list[str]:
-    """Return what bash is offered for the last word of a line."""
+    """Return the bash completions for the last word of a line."""
     words = line.split(" ")
-    asked = {"_ZMESH_COMPLETE": "bash_complete", "COMP_WORDS": line, "COMP_CWORD": str(len(words) - 1)}
+    variables = {"_ZMESH_COMPLETE": "bash_complete", "COMP_WORDS": line, "COMP_CWORD": str(len(words) - 1)}
     zmesh = Path(sys.executable).with_name("zmesh")
-    done = subprocess.run(
-        [zmesh], env=os.environ | asked, cwd=cwd, capture_output=True, text=True, timeout=60, check=True
+    result = subprocess.run(
+        [zmesh], env=os.environ | variables, cwd=cwd, capture_output=True, text=True, timeout=60, check=True
     )
-    return [offer.partition(",")[2] for offer in done.stdout.split()]
+    return [offer.partition(",")[2] for offer in result.stdout.split()]
 
 
 @pytest.mark.parametrize(
@@ -44,38 +44,38 @@ def test_a_shell_completes_commands_flags_and_functions(tmp_path: Path, line: st
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
 def test_each_shell_has_its_completion(shell: str) -> None:
     zmesh = Path(sys.executable).with_name("zmesh")
-    done = subprocess.run([zmesh, "completion", shell], capture_output=True, text=True, timeout=60, check=True)
-    assert "_ZMESH_COMPLETE" in done.stdout
+    result = subprocess.run([zmesh, "completion", shell], capture_output=True, text=True, timeout=60, check=True)
+    assert "_ZMESH_COMPLETE" in result.stdout
 
 
 def test_the_manual_page_has_all_commands_and_flags() -> None:
-    written = (ROOT / "docs" / "zmesh.1").read_text()
-    assert flags_of(written) == flags_of(page()), "python -m cli.manual > docs/zmesh.1"
+    manual = (ROOT / "docs" / "zmesh.1").read_text()
+    assert flags_of(manual) == flags_of(page()), "python -m cli.manual > docs/zmesh.1"
     for name in main.list_commands(click.Context(main)):
-        assert f".SH ZMESH {name.upper()}\n" in written
+        assert f".SH ZMESH {name.upper()}\n" in manual
 
 
 def flags_of(text: str) -> list[str]:
-    """Return the headings and flags, without what versions of click word differently."""
+    """Return the headings and flags, without the text that differs between versions of click."""
     return re.findall(r"^(?:\.SH .*|\.B \\-[\w\\-]+)", text, re.MULTILINE)
 
 
-def test_help_tells_the_whole_of_each_command() -> None:
-    """Click cuts a sentence that is too long for a line; such a command needs a short one."""
+def test_help_truncates_no_command_summary() -> None:
+    """Click truncates a summary that does not fit on a line, so such a command needs a `short_help`."""
     names = main.list_commands(click.Context(main))
     groups = [name for name in names if isinstance(main.get_command(click.Context(main), name), click.Group)]
     for words in ([], *([name] for name in groups)):
-        shown = CliRunner().invoke(main, [*words, "--help"], terminal_width=80).output
-        assert not re.search(r"\.\.\.$", shown.partition("Options:")[2], re.MULTILINE), words
+        help_text = CliRunner().invoke(main, [*words, "--help"], terminal_width=80).output
+        assert not re.search(r"\.\.\.$", help_text.partition("Options:")[2], re.MULTILINE), words
 
     assert "job" in groups
 
 
 def test_help_groups_the_commands() -> None:
-    shown = CliRunner().invoke(main, ["--help"], terminal_width=80).output
+    help_text = CliRunner().invoke(main, ["--help"], terminal_width=80).output
     sections = {
         title: re.findall(r"^  (\w[\w-]*)", body, re.MULTILINE)
-        for title, body in re.findall(r"^(\w+):\n((?:  .*\n)+)", shown, re.MULTILINE)
+        for title, body in re.findall(r"^(\w+):\n((?:  .*\n)+)", help_text, re.MULTILINE)
     }
     assert list(sections) == ["Options", "Cluster", "Run", "Monitor", "Data"]
     for title, name in (("Cluster", "up"), ("Run", "map"), ("Monitor", "dashboard"), ("Data", "put")):
@@ -95,8 +95,8 @@ def test_every_command_and_flag_has_help() -> None:
 
 
 def test_help_imports_no_session() -> None:
-    """It is what people type first: nothing that takes time is imported for it."""
+    """--help must be fast, so it imports no heavy module."""
     code = "import sys; from zmesh_cli.main import main; main(['--help'], standalone_mode=False); print(*sys.modules)"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
-    heavy = re.findall(r"\b(?:zmq|numpy|msgpack|cloudpickle|asyncio|zmesh\.core\S*|zmesh\.runtime\S*)\b", done.stdout)
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
+    heavy = re.findall(r"\b(?:zmq|numpy|msgpack|cloudpickle|asyncio|zmesh\.core\S*|zmesh\.runtime\S*)\b", result.stdout)
     assert heavy == []

@@ -37,13 +37,18 @@ def fresh_host(tmp_path, monkeypatch):
 
 def run(*options):
     """Return (exit code, {name: check}), after comparing the text with the JSON."""
-    text, as_json = (CliRunner().invoke(main, ["doctor", *options, *more]) for more in ([], ["--json"]))
+    text, as_json = (CliRunner().invoke(main, ["doctor", *options, *format_flags]) for format_flags in ([], ["--json"]))
     report = json.loads(as_json.stdout[as_json.stdout.index("{") :])
     checks = {check["name"]: check for check in (*report["host"], *report["mesh"])}
     assert text.exit_code == as_json.exit_code == (not report["ok"])
     assert all(f"{check['status']:7}  {name}" in text.stdout for name, check in checks.items())
     assert all(check["advice"] in text.stdout for check in checks.values())
     return text.exit_code, checks
+
+
+def checks_of(*options):
+    _, checks = run(*options)
+    return checks
 
 
 def problems(checks):
@@ -61,7 +66,7 @@ def test_on_a_fresh_host_the_only_problem_is_that_no_node_runs():
 
 def test_a_key_that_others_can_read_is_a_problem():
     Keyring.load_or_create(keyring_path())
-    assert run()[1]["key"]["status"] == "ok"
+    assert checks_of()["key"]["status"] == "ok"
     os.chmod(keyring_path(), 0o644)
     code, checks = run()
     assert (code, checks["key"]["advice"]) == (1, f"run chmod 600 {keyring_path()}")
@@ -97,7 +102,7 @@ def test_a_member_that_cannot_reach_another_is_a_problem():
 
 
 @pytest.mark.slow
-def test_a_notice_command_that_cannot_run_is_reported():
+def test_a_leave_when_command_that_cannot_run_is_reported():
     lifecycle.start("default", {"num_cpus": 1, "store_bytes": 1 << 26, "leave_when": "no-such-curl | grep -q TRUE"})
     try:
         until(lambda: lifecycle.check_host()[-1]["name"] == "notice")
@@ -115,7 +120,7 @@ def test_a_node_starts_without_the_variable_home():
     assert subprocess.check_output([sys.executable, "-c", program], env=environment, timeout=60) == b"2\n"
 
 
-def test_a_user_without_a_home_directory_is_told_what_to_set(tmp_path, monkeypatch):
+def test_a_missing_home_directory_gives_advice(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for name in ("HOME", "XDG_CACHE_HOME"):
         monkeypatch.delenv(name, raising=False)
@@ -130,7 +135,7 @@ def test_a_user_without_a_home_directory_is_told_what_to_set(tmp_path, monkeypat
 def test_members_with_another_minor_version_of_python_are_a_warning(monkeypatch):
     common = {"name": "", "state": "alive", "link": "connected", "version": doctor.__version__}
     members = [common | {"node": node, "address": f"{node}:1", "python": "3.11.2"} for node in "ab"]
-    monkeypatch.setattr(lifecycle, "ask_all", lambda *_: [(one, {"members": members}) for one in members])
+    monkeypatch.setattr(lifecycle, "ask_all", lambda *_: [(member, {"members": members}) for member in members])
     monkeypatch.setattr(doctor.pools, "list_pools", lambda node: [])
     members[1]["python"] = "3.11.9"
     assert {check["status"] for check in doctor._check_mesh("default")} == {"ok"}
@@ -155,8 +160,8 @@ def test_a_named_node_is_mentioned_and_its_own_limit_is_checked():
     lifecycle.start("other", {"num_cpus": 1, "store_bytes": 1 << 26})
     try:
         resource.prlimit(rundir.find("other")["pid"], resource.RLIMIT_NOFILE, (1024, 1024))
-        assert "one that runs: other" in run()[1]["node"]["found"]
-        assert "1,024 for the running node" in run("--node", "other")[1]["open files"]["found"]
+        assert "one that runs: other" in checks_of()["node"]["found"]
+        assert "1,024 for the running node" in checks_of("--node", "other")["open files"]["found"]
     finally:
         lifecycle.stop("other")
 
@@ -170,9 +175,9 @@ def test_a_failed_start_command_of_a_pool_is_a_warning():
 
 @pytest.mark.parametrize(("limit", "status"), [(1 << 30, "warning"), (1 << 16, "problem")])
 def test_a_limit_on_file_sizes_is_reported(monkeypatch, limit, status):
-    assert "file size" not in run()[1]
+    assert "file size" not in checks_of()
     real = resource.getrlimit
     monkeypatch.setattr(resource, "getrlimit", lambda of: (limit, limit) if of == resource.RLIMIT_FSIZE else real(of))
-    check = run()[1]["file size"]
+    check = checks_of()["file size"]
     assert check["status"] == status
     assert "ulimit -f" in check["advice"]

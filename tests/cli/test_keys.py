@@ -1,4 +1,4 @@
-"""`zmesh key`: exit codes, what is printed where, and that a key never stands on a command line."""
+"""`zmesh key`: exit codes, output streams, and that a key never appears on a command line."""
 
 import os
 import pathlib
@@ -16,10 +16,10 @@ Run = Callable[..., "subprocess.CompletedProcess[str]"]
 
 @pytest.fixture
 def run(tmp_path: pathlib.Path) -> Run:
-    def call(*argv: str, home: str = "a", given: str = "") -> Any:
+    def call(*argv: str, home: str = "a", stdin: str = "") -> Any:
         environment = {"PATH": os.environ["PATH"], "XDG_CONFIG_HOME": str(tmp_path / home)}
         return subprocess.run(
-            [ZMESH, "key", *argv], env=environment, input=given, capture_output=True, text=True, timeout=60, check=False
+            [ZMESH, "key", *argv], env=environment, input=stdin, capture_output=True, text=True, timeout=60, check=False
         )
 
     return call
@@ -35,13 +35,13 @@ def test_create_path_export_and_import_carry_a_key_to_another_host(run: Run) -> 
     assert exported.stdout.startswith("zmesh-key-1:")
     assert "shell access to every node" in exported.stderr
     for _ in range(2):
-        imported = run("import", home="b", given=exported.stdout)
+        imported = run("import", home="b", stdin=exported.stdout)
         assert imported.returncode == 0, imported.stderr
         assert imported.stdout.split()[1] == created.stdout.split()[1]
     assert run("export", home="b").stdout == exported.stdout
 
 
-def test_what_goes_wrong_is_one_line_and_exit_code_2(run: Run) -> None:
+def test_errors_are_one_line_with_exit_code_2(run: Run) -> None:
     run("create")
     run("create", home="b")
     other = run("export", home="b").stdout
@@ -49,14 +49,14 @@ def test_what_goes_wrong_is_one_line_and_exit_code_2(run: Run) -> None:
         (run("create"), "a key already exists"),
         (run("export", home="none"), "there is no key"),
         (run("rotate", home="none"), "there is no key"),
-        (run("import", given="rubbish"), "this is not a key"),
-        (run("import", given=other), "another mesh"),
+        (run("import", stdin="rubbish"), "this is not a key"),
+        (run("import", stdin=other), "another mesh"),
     ):
         assert result.returncode == 2
         assert words in result.stderr
         assert result.stderr.count("\n") == 1
         assert other.strip() not in result.stderr
-    assert run("import", "--force", given=other).returncode == 0
+    assert run("import", "--force", stdin=other).returncode == 0
 
 
 def test_rotate_and_finish(run: Run) -> None:
@@ -67,10 +67,10 @@ def test_rotate_and_finish(run: Run) -> None:
     assert second != first
     line = run("export").stdout
     assert run("rotate", "--finish").stdout.split("accepted: ")[1].split()[0] == second
-    assert run("import", home="b", given=line).returncode == 0
+    assert run("import", home="b", stdin=line).returncode == 0
 
 
-def test_a_key_is_written_for_this_user_alone(run: Run, tmp_path: pathlib.Path) -> None:
+def test_an_exported_key_file_is_readable_only_by_its_owner(run: Run, tmp_path: pathlib.Path) -> None:
     run("create")
     target = tmp_path / "key.txt"
     assert run("export", "--output", str(target)).returncode == 0

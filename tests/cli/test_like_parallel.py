@@ -1,9 +1,10 @@
-"""`zmesh map` writes what GNU parallel writes, byte for byte: both run side by side, when that is installed."""
+"""`zmesh map` produces the same output as GNU parallel, byte for byte. Skipped unless that is installed."""
 
 import os
 import shlex
 import shutil
 import subprocess
+import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,13 +15,13 @@ from hypothesis import HealthCheck, assume, given, settings
 from hypothesis import strategies as st
 
 from cli.map.command import map_command
-from tests.mesh.test_hosts import ZMESH
 
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(shutil.which("parallel") is None, reason="GNU parallel is not installed"),
 ]
 
+ZMESH = [str(Path(sys.executable).with_name("zmesh"))]
 TEXT = b"1.c\n2 x\n\n a/b.d\n'q'\"\nlast"
 NUMBERS = b"".join(b"%d\n" % number for number in range(1, 14))
 COLUMNS = b"a,b.c\nd\n,e,f\n"
@@ -30,8 +31,8 @@ PATHS = b"a/b.c.gz\n/x\nx.\n.x\na/\n/\na//b.c\nsp ace/f.t\n../up.x\n"
 # (flags and command, standard input), run with -k --dry-run
 COMMANDS: list[tuple[str, bytes]] = [
     *[
-        (f"echo {{{place}}}", PATHS)
-        for place in ("", ".", "/", "//", "/.", "#", "1", "1.", "1/", "1//", "1/.", "-1", "2")
+        (f"echo {{{placeholder}}}", PATHS)
+        for placeholder in ("", ".", "/", "//", "/.", "#", "1", "1.", "1/", "1//", "1/.", "-1", "2")
     ],
     *[
         (f"{flags} echo", TEXT)
@@ -133,7 +134,7 @@ COMMANDS: list[tuple[str, bytes]] = [
     ("--max-args=2 echo", NUMBERS),
 ]
 
-# Run for real: what comes out, and the exit code
+# These are executed, and their output and exit codes are compared.
 RUNS: list[tuple[str, bytes]] = [
     *[
         (f"-k {command} ::: 1 2 3", b"")
@@ -167,7 +168,7 @@ RUNS: list[tuple[str, bytes]] = [
                 "--tagstring 'x\\t{}\\101\\\\'",
                 "--line-buffer",
                 "--line-buffer --tag",
-                "-u -j1",  # two at once mix as they come
+                "-u -j1",  # concurrent jobs would interleave their output
                 "--retries 2",
                 "--delay 0.01",
                 "-j1",
@@ -191,7 +192,7 @@ RUNS: list[tuple[str, bytes]] = [
             ),
         )
         for codes in ("0 3 2 0", "1 0 0 2", "5 0 7 1", "0 0 0")
-        if (when, codes) != ("now,done=2", "0 0 0")  # GNU parallel ends with 101 though no job failed
+        if (when, codes) != ("now,done=2", "0 0 0")  # GNU parallel exits with 101 although no job failed
     ],
     *[
         (f"-k --pipe {flags} 'cat; echo -- {{#}}'", NUMBERS)
@@ -248,8 +249,8 @@ RUNS: list[tuple[str, bytes]] = [
 
 
 @pytest.fixture(scope="module")
-def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """A directory with some files, and a node."""
+def workdir(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """A working directory with input files, and an isolated environment."""
     directory = tmp_path_factory.mktemp("like")
     (directory / "f1").write_text("a\nb\n")
     (directory / "f2").write_text("1\n2\n3\n")
@@ -268,43 +269,45 @@ def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 
 def words_of(line: str) -> list[str]:
-    """Return the words of a command line; of the shell's expansions it knows `$(seq N)`."""
-    before, found, after = line.partition("$(seq 120)")
-    return [*shlex.split(before), *(map(str, range(1, 121)) if found else ()), *shlex.split(after)]
+    """Split a command line into words. The only supported expansion is `$(seq 120)`."""
+    before, expansion, after = line.partition("$(seq 120)")
+    return [*shlex.split(before), *(map(str, range(1, 121)) if expansion else ()), *shlex.split(after)]
 
 
 def gnu(words: list[str], text: bytes) -> tuple[bytes, int]:
-    done = subprocess.run(["parallel", *words], input=text, capture_output=True, timeout=60)
-    return done.stdout, done.returncode
+    result = subprocess.run(["parallel", *words], input=text, capture_output=True, timeout=60)
+    return result.stdout, result.returncode
 
 
-def planned(words: list[str], text: bytes) -> bytes:
-    done = CliRunner().invoke(map_command, words, input=text)
-    assert done.exit_code == 0, (done.output, done.exception)
-    return done.stdout_bytes
+def dry_run(words: list[str], text: bytes) -> bytes:
+    result = CliRunner().invoke(map_command, words, input=text)
+    assert result.exit_code == 0, (result.output, result.exception)
+    return result.stdout_bytes
 
 
 @pytest.mark.parametrize(("line", "text"), COMMANDS)
-def test_commands_are_those_of_gnu_parallel(place: Path, line: str, text: bytes) -> None:
+def test_commands_are_those_of_gnu_parallel(workdir: Path, line: str, text: bytes) -> None:
     words = ["-k", "--dry-run", *words_of(line)]
-    assert planned(words, text) == gnu(words, text)[0]
+    expected, _ = gnu(words, text)
+    assert dry_run(words, text) == expected
 
 
-def test_results_lie_in_the_same_folders(place: Path, tmp_path: Path) -> None:
+def test_results_have_the_same_directory_layout(workdir: Path, tmp_path: Path) -> None:
     for words in (["--header", ":", "echo", ":::", "b", "1", ":::", "a", "", "2"], ["echo", ":::", "x/y", "q" * 300]):
-        found = []
+        trees = []
         for command in ("parallel", *ZMESH), (*ZMESH, "map"):
             command = command[:1] if command[0] == "parallel" else command
             folder = tmp_path / str(len(words)) / command[-1]
             subprocess.run([*command, "--results", str(folder), *words], check=True, capture_output=True, timeout=60)
-            found.append(
+            trees.append(
                 {str(path.relative_to(folder)): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
             )
-        assert found[0] == found[1]
+        theirs, ours = trees
+        assert ours == theirs
 
 
 @pytest.fixture(scope="module")
-def node(place: Path) -> Iterator[None]:
+def node(workdir: Path) -> Iterator[None]:
     subprocess.run([*ZMESH, "up", "--num-cpus", "2"], check=True, capture_output=True, timeout=60)
     yield
     subprocess.run([*ZMESH, "down"], check=True, capture_output=True, timeout=60)
@@ -314,8 +317,8 @@ def node(place: Path) -> Iterator[None]:
 @pytest.mark.parametrize(("line", "text"), RUNS)
 def test_output_and_exit_code_are_those_of_gnu_parallel(line: str, text: bytes) -> None:
     words = words_of(line)
-    done = subprocess.run([*ZMESH, "map", *words], input=text, capture_output=True, timeout=60)
-    assert (done.stdout, done.returncode) == gnu(words, text), done.stderr
+    result = subprocess.run([*ZMESH, "map", *words], input=text, capture_output=True, timeout=60)
+    assert (result.stdout, result.returncode) == gnu(words, text), result.stderr
 
 
 ARGUMENT = st.text(st.characters(codec="utf-8", exclude_characters="\n\0\r", exclude_categories=["Cs"]), max_size=6)
@@ -330,9 +333,11 @@ PIECES = st.sampled_from(
     max_examples=150, derandomize=True, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
 def test_commands_are_those_of_gnu_parallel_for_any_flags_and_arguments(
-    place: Path, flags: str, command: list[str], arguments: list[str]
+    workdir: Path, flags: str, command: list[str], arguments: list[str]
 ) -> None:
-    assume("-L" not in flags or all(one == one.rstrip() for one in arguments))  # there a blank joins two lines
+    # With -L, GNU parallel joins a line that ends in a blank with the next one.
+    assume("-L" not in flags or all(argument == argument.rstrip() for argument in arguments))
     words = ["-k", "--dry-run", *flags.split(), "echo", *command]
-    text = "".join(f"{one}\n" for one in arguments).encode()
-    assert planned(words, text) == gnu(words, text)[0]
+    text = "".join(f"{argument}\n" for argument in arguments).encode()
+    expected, _ = gnu(words, text)
+    assert dry_run(words, text) == expected

@@ -1,4 +1,4 @@
-"""`zmesh map` beyond GNU parallel: Python for each line, resuming by content, terminals, full disks, data by name."""
+"""`zmesh map` beyond GNU parallel: --py and --call, resuming by command, terminals, full disks and stored files."""
 
 import csv
 import itertools
@@ -43,8 +43,10 @@ def node() -> Iterator[None]:
         subprocess.run([ZMESH, "down"], check=True, capture_output=True, timeout=60)
 
 
-def zmesh(*words: str, text: str = "", **more: Any) -> Any:
-    return subprocess.run([ZMESH, *words], input=text, capture_output=True, text=True, timeout=60, check=False, **more)
+def zmesh(*words: str, text: str = "", **options: Any) -> Any:
+    return subprocess.run(
+        [ZMESH, *words], input=text, capture_output=True, text=True, timeout=60, check=False, **options
+    )
 
 
 @pytest.mark.parametrize(
@@ -69,54 +71,54 @@ def zmesh(*words: str, text: str = "", **more: Any) -> Any:
     ],
 )
 def test_python_for_each_line(words: list[str], text: str, out: str) -> None:
-    done = zmesh("map", "-k", *words, text=text)
-    assert (done.stdout, done.stderr, done.returncode) == (out, "", 0)
+    result = zmesh("map", "-k", *words, text=text)
+    assert (result.stdout, result.stderr, result.returncode) == (out, "", 0)
 
 
 def test_the_first_job_of_a_worker_imports_nothing() -> None:
-    """The worker has what commands need before it is forked, and no part of the command line."""
-    done = zmesh("map", "--py", "['zmesh_cli.map.jobs.shell' in sys.modules, 'click' in sys.modules]", text="x\n")
-    assert done.stdout == "[True, False]\n"
+    """The fork server preloads the modules that run jobs, but not the command-line parser."""
+    result = zmesh("map", "--py", "['zmesh_cli.map.jobs.shell' in sys.modules, 'click' in sys.modules]", text="x\n")
+    assert result.stdout == "[True, False]\n"
 
 
-def test_streams_that_do_not_block_lose_nothing() -> None:
+def test_nonblocking_streams_lose_no_data() -> None:
     """Node.js hands such pipes to its children."""
-    (source, given), (taken, target) = os.pipe(), os.pipe()
+    (source, input_writer), (output_reader, target) = os.pipe(), os.pipe()
     os.set_blocking(source, False)
     os.set_blocking(target, False)
     unbuffered = os.environ | {"PYTHONUNBUFFERED": "1"}
     with subprocess.Popen([ZMESH, "map", "-k", "seq"], stdin=source, stdout=target, env=unbuffered) as process:
         os.close(target)
-        with open(taken, "rb") as output:
-            os.write(given, b"1\n")
+        with open(output_reader, "rb") as output:
+            os.write(input_writer, b"1\n")
             assert output.readline() == b"1\n"
-            os.write(given, b"100000\n")
-            os.close(given)
+            os.write(input_writer, b"100000\n")
+            os.close(input_writer)
             assert len(output.read().split()) == 100_000
     assert process.returncode == 0
     assert not os.get_blocking(source)
     os.close(source)
 
 
-def test_a_write_that_is_cut_short_fails_also_without_buffers(tmp_path: Path) -> None:
+def test_a_short_write_fails_even_with_unbuffered_output(tmp_path: Path) -> None:
     line = f"ulimit -f 1000; head -c 1023900 /dev/zero > out; {ZMESH} map --dry-run {'x' * 200} ::: a >> out"
-    how = {"env": os.environ | {"PYTHONUNBUFFERED": "1", "ZMESH_NODE": "local"}, "cwd": tmp_path, "timeout": 60}
-    done = subprocess.run(["bash", "-c", line], capture_output=True, check=False, **how)
-    assert (done.stderr, done.returncode) == (b"zmesh: write error: File too large\n", 1)
+    options = {"env": os.environ | {"PYTHONUNBUFFERED": "1", "ZMESH_NODE": "local"}, "cwd": tmp_path, "timeout": 60}
+    result = subprocess.run(["bash", "-c", line], capture_output=True, check=False, **options)
+    assert (result.stderr, result.returncode) == (b"zmesh: write error: File too large\n", 1)
 
 
-def test_columns_have_the_names_of_a_header() -> None:
+def test_the_header_names_the_columns() -> None:
     assert zmesh("map", "--header", ":", "-C", ",", "--py", "x['b'] * 2", text="a,b\n1,2\n").stdout == "22\n"
 
 
-def test_each_part_of_a_file_begins_with_its_header(tmp_path: Path) -> None:
+def test_pipepart_repeats_the_header_in_each_block(tmp_path: Path) -> None:
     (tmp_path / "table").write_text("h\n" + "".join(f"{number}\n" for number in range(1, 7)))
     words = ["--pipepart", "--header", ":", "-a", "table", "--block", "4", "tr '\\n' ' '; echo"]
     assert zmesh("map", "-k", *words, cwd=tmp_path).stdout == "h 1 2 3 \nh 4 5 6 \n"
 
 
 @pytest.mark.parametrize(
-    ("words", "text", "said"),
+    ("words", "text", "message"),
     [
         (["--py", "x", "--timeout", "1", "--tag"], "", "only to commands: --timeout, --tag"),
         (["--py", "x", "-N2"], "", "only to commands: -N"),
@@ -137,46 +139,46 @@ def test_each_part_of_a_file_begins_with_its_header(tmp_path: Path) -> None:
         (["-C", "[[:space:]]", "echo"], "a b\n", "do not support [:classes:]"),
     ],
 )
-def test_what_cannot_be_is_refused(words: list[str], text: str, said: str) -> None:
-    done = zmesh("map", *words, text=text)
-    assert done.returncode == 2
-    assert said in done.stderr
+def test_invalid_flags_are_rejected(words: list[str], text: str, message: str) -> None:
+    result = zmesh("map", *words, text=text)
+    assert result.returncode == 2
+    assert message in result.stderr
 
 
-def test_a_job_that_takes_too_long_is_named() -> None:
-    done = zmesh("map", "--timeout", "0.2", "sleep {}", ":::", "99")
-    assert (done.returncode, done.stderr) == (1, "zmesh: this job was killed because it timed out:\nsleep 99\n")
+def test_a_job_that_times_out_is_reported() -> None:
+    result = zmesh("map", "--timeout", "0.2", "sleep {}", ":::", "99")
+    assert (result.returncode, result.stderr) == (1, "zmesh: this job was killed because it timed out:\nsleep 99\n")
 
 
-def test_a_job_that_always_has_output_is_ended_in_time() -> None:
-    around = JobEnvironment(on_origin=True, environment=dict(os.environb), inherited=InheritedState.of_this_process())
+def test_a_job_that_writes_continuously_still_times_out() -> None:
+    job_env = JobEnvironment(on_origin=True, environment=dict(os.environb), inherited=InheritedState.of_this_process())
     reader, writer = os.pipe()
-    with open(reader, "rb"), open(writer, "wb"), Process(Task("yes", timeout=0.05), around, writer, writer) as process:
-        give_up = time.monotonic() + 5
+    with open(reader, "rb"), open(writer, "wb"), Process(Task("yes", timeout=0.05), job_env, writer, writer) as process:
+        deadline = time.monotonic() + 5
         for _ in process.follow({reader: 1}):
             select.select([reader], [], [], 1)  # the job is faster than its reader
-            assert time.monotonic() < give_up
+            assert time.monotonic() < deadline
         assert process.outcome(0).code == TIMED_OUT
 
 
-def test_an_error_names_its_line_and_the_others_are_done() -> None:
-    done = zmesh("map", "-k", "--py", "1 / int(x)", text="1\n0\n2\n")
-    assert (done.stdout, done.returncode) == ("1.0\n0.5\n", 1)
-    assert done.stderr == "zmesh: '0': ZeroDivisionError: division by zero\n"
+def test_an_exception_reports_its_input_line_and_the_run_continues() -> None:
+    result = zmesh("map", "-k", "--py", "1 / int(x)", text="1\n0\n2\n")
+    assert (result.stdout, result.returncode) == ("1.0\n0.5\n", 1)
+    assert result.stderr == "zmesh: '0': ZeroDivisionError: division by zero\n"
 
 
-def test_a_line_that_exits_costs_only_itself() -> None:
-    done = zmesh("map", "-k", "--py", "sys.exit(int(x)) if x.isdigit() else x", text="a\n3\n0\nc\n")
-    assert (done.stdout, done.stderr, done.returncode) == ("a\nc\n", "zmesh: '3': SystemExit: 3\n", 1)
+def test_sys_exit_affects_only_its_input_line() -> None:
+    result = zmesh("map", "-k", "--py", "sys.exit(int(x)) if x.isdigit() else x", text="a\n3\n0\nc\n")
+    assert (result.stdout, result.stderr, result.returncode) == ("a\nc\n", "zmesh: '3': SystemExit: 3\n", 1)
 
 
-def test_blocks_that_were_done_are_left_out(tmp_path: Path) -> None:
+def test_resume_skips_completed_blocks(tmp_path: Path) -> None:
     log = ["--joblog", str(tmp_path / "log")]
     assert zmesh("map", "--pipe", "-N1", "-k", *log, "cat", text="1\n2\n").stdout == "1\n2\n"
     assert zmesh("map", "--pipe", "-N1", "-k", *log, "--resume", "cat", text="1\n2\n3\n").stdout == "3\n"
 
 
-def test_a_log_whose_last_line_is_torn_goes_on_in_a_line_of_its_own(tmp_path: Path) -> None:
+def test_resume_repairs_a_log_with_a_truncated_last_line(tmp_path: Path) -> None:
     log = tmp_path / "log"
     zmesh("map", "-k", "--joblog", str(log), "echo", text="a\nb\n")
     log.write_bytes(log.read_bytes()[:-3])
@@ -184,13 +186,13 @@ def test_a_log_whose_last_line_is_torn_goes_on_in_a_line_of_its_own(tmp_path: Pa
         assert zmesh("map", "--joblog", str(log), "--resume", "echo", text="a\nb\n").stdout == again
 
 
-def test_what_is_left_of_a_torn_line_is_no_job(tmp_path: Path) -> None:
+def test_a_truncated_log_line_does_not_count_as_a_job(tmp_path: Path) -> None:
     zmesh("map", "--joblog", "log", "echo", ":::", "10", cwd=tmp_path)
     (tmp_path / "log").write_bytes((tmp_path / "log").read_bytes()[:-2])
     assert zmesh("map", "--joblog", "log", "--resume", "echo", ":::", "1", cwd=tmp_path).stdout == "1\n"
 
 
-def test_a_job_stays_failed_if_its_number_went_to_a_new_line(tmp_path: Path) -> None:
+def test_a_job_stays_failed_when_its_number_is_reused(tmp_path: Path) -> None:
     words = ["map", "--joblog", "log", "--results", "all.csv", "--resume", "echo {}; test {} = new", ":::"]
     zmesh(*words, "a", cwd=tmp_path)
     zmesh(*words, "new", "a", cwd=tmp_path)
@@ -199,7 +201,7 @@ def test_a_job_stays_failed_if_its_number_went_to_a_new_line(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("words", [["test -e {} && echo yes"], ["--py", "'yes' * os.path.exists(x)"]])
-def test_jobs_run_in_a_directory_whose_name_is_no_text(tmp_path: Path, words: list[str]) -> None:
+def test_jobs_run_in_a_directory_whose_name_is_not_utf8(tmp_path: Path, words: list[str]) -> None:
     here = tmp_path / os.fsdecode(b"d\xff")
     (here / "there").mkdir(parents=True)
     assert zmesh("map", *words, ":::", "there", cwd=here).stdout == "yes\n"
@@ -207,8 +209,8 @@ def test_jobs_run_in_a_directory_whose_name_is_no_text(tmp_path: Path, words: li
 
 @pytest.mark.parametrize("flag", ["-X", "-n20000"])
 def test_no_command_is_longer_than_the_system_allows(flag: str) -> None:
-    done = zmesh("map", flag, "/bin/echo", text="Müller_Öz_Çelik\n" * 20_000)
-    assert (len(done.stdout.split()), done.stderr) == (20_000, "")
+    result = zmesh("map", flag, "/bin/echo", text="Müller_Öz_Çelik\n" * 20_000)
+    assert (len(result.stdout.split()), result.stderr) == (20_000, "")
 
 
 def test_each_block_has_all_of_a_long_header() -> None:
@@ -216,7 +218,7 @@ def test_each_block_has_all_of_a_long_header() -> None:
     assert zmesh("map", "--pipe", "--header", r"(#.*\n)*", "-N1", "wc -l", text=text).stdout == "6001\n6001\n"
 
 
-def test_live_jobs_wait_for_their_reader_and_leave_it_their_cpus() -> None:
+def test_jobs_blocked_by_a_slow_reader_release_their_cpus() -> None:
     with subprocess.Popen([ZMESH, "map", "--lb", "yes", ":::", "a", "b"], stdout=subprocess.PIPE) as endless:
         assert endless.stdout is not None
         until(lambda: "2 blocked" in zmesh("status").stdout)
@@ -224,25 +226,25 @@ def test_live_jobs_wait_for_their_reader_and_leave_it_their_cpus() -> None:
         endless.stdout.close()
 
 
-def test_a_job_stays_done_if_its_number_went_to_a_new_line(tmp_path: Path) -> None:
+def test_a_job_stays_completed_when_its_number_is_reused(tmp_path: Path) -> None:
     words = ["map", "-k", "--joblog", str(tmp_path / "log"), "--resume", "echo"]
     assert [zmesh(*words, text=text).stdout for text in ("a\n", "new\na\n", "new\na\n")] == ["a\n", "new\n", ""]
 
 
 @pytest.mark.parametrize("flags", [["echo {}; : {%}"], ["--pipe", "-N1", "cat; : {%}"]])
-def test_a_job_is_done_in_whatever_place_it_ran(tmp_path: Path, flags: list[str]) -> None:
+def test_resume_skips_a_job_that_ran_in_another_slot(tmp_path: Path, flags: list[str]) -> None:
     words = ["map", "-k", "--joblog", str(tmp_path / "log"), "--resume"]
     assert zmesh(*words, "-j2", *flags, text="a\nb\n").stdout == "a\nb\n"
     assert zmesh(*words, "-j1", *flags, text="a\nb\nc\n").stdout == "c\n"
 
 
 @pytest.mark.parametrize("flag", ["--line-buffer", "-u"])
-def test_results_have_the_output_also_if_it_would_be_shown_live(tmp_path: Path, flag: str) -> None:
+def test_results_are_saved_despite_live_output_flags(tmp_path: Path, flag: str) -> None:
     zmesh("map", flag, "--results", "out", "echo", ":::", "a", cwd=tmp_path)
     assert (tmp_path / "out/1/a/stdout").read_text() == "a\n"
 
 
-def test_results_are_named_by_parts_of_a_path(tmp_path: Path) -> None:
+def test_result_paths_may_contain_placeholders(tmp_path: Path) -> None:
     zmesh("map", "--results", "out/{/.}.txt", "echo", ":::", "x/a.b", cwd=tmp_path)
     assert (tmp_path / "out/a.txt").read_text() == "x/a.b\n"
 
@@ -253,18 +255,18 @@ def test_results_may_be_lines_of_json(tmp_path: Path) -> None:
     assert [(row["V"], row["Exitval"], row["Stdout"]) for row in rows] == [(["0"], 0, "0\n"), (["3"], 3, "3\n")]
 
 
-def test_python_may_name_a_module_of_this_directory(tmp_path: Path) -> None:
+def test_py_imports_modules_from_the_current_directory(tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text("def twice(x): return 2 * x")
     assert zmesh("map", "--py", "mine.twice(x)", text="a\n", cwd=tmp_path).stdout == "aa\n"
 
 
 @pytest.mark.parametrize("words", [["--call", "mine:f"], ["--py", "mine.f(x)"]])
-@pytest.mark.parametrize(("code", "said"), [("def f() ::", "SyntaxError"), ("raise SystemExit", "mine exits")])
-def test_a_module_that_fails_is_told_in_one_line(tmp_path: Path, words: list[str], code: str, said: str) -> None:
+@pytest.mark.parametrize(("code", "message"), [("def f() ::", "SyntaxError"), ("raise SystemExit", "mine exits")])
+def test_an_import_failure_is_reported_in_one_line(tmp_path: Path, words: list[str], code: str, message: str) -> None:
     (tmp_path / "mine.py").write_text(code)
-    done = zmesh("map", *words, text="a\n", cwd=tmp_path)
-    assert (done.returncode, done.stderr.count("\n")) == (2, 1)
-    assert said in done.stderr
+    result = zmesh("map", *words, text="a\n", cwd=tmp_path)
+    assert (result.returncode, result.stderr.count("\n")) == (2, 1)
+    assert message in result.stderr
 
 
 @pytest.mark.parametrize(
@@ -277,11 +279,11 @@ def test_a_module_that_fails_is_told_in_one_line(tmp_path: Path, words: list[str
         "rm -f log; { MAP -j1 'echo {} >&3' ::: a b; echo c >&3; } 3>> log; cat log",
     ],
 )
-def test_jobs_inherit_what_children_of_the_caller_would(tmp_path: Path, line: str) -> None:
-    """A loop of the shell stands for the children."""
+def test_jobs_inherit_niceness_affinity_limits_and_descriptors(tmp_path: Path, line: str) -> None:
+    """The reference is a shell loop that runs the same commands as its own children."""
     loop = tmp_path / "loop"
-    each = 'for x in "${@:3}"; do eval "${command/"{}"/$x}"; done'
-    loop.write_text(f'[[ $1 = -* ]] && shift; command=$1; [[ $1 = *{{}}* ]] || command="$1 {{}}"; {each}')
+    references = 'for x in "${@:3}"; do eval "${command/"{}"/$x}"; done'
+    loop.write_text(f'[[ $1 = -* ]] && shift; command=$1; [[ $1 = *{{}}* ]] || command="$1 {{}}"; {references}')
     ours, theirs = (
         subprocess.check_output(["bash", "-c", line.replace("MAP", runs)], cwd=tmp_path, timeout=60)
         for runs in (f"{ZMESH} map", f"bash {loop}")
@@ -294,23 +296,23 @@ def test_results_whose_name_ends_in_a_slash_are_folders(tmp_path: Path) -> None:
     assert (tmp_path / "out/a/stdout").read_text() == "a\n"
 
 
-def test_functions_of_the_calling_shell_are_there(tmp_path: Path) -> None:
-    """Also if $SHELL is another, as under cron."""
-    line = f"f() {{ echo f $1; }}; export -f f; SHELL=/bin/sh {ZMESH} map f ::: a; :"  # else bash would become zmesh
+def test_exported_functions_of_the_calling_shell_are_available(tmp_path: Path) -> None:
+    """This holds even if $SHELL names another shell, as under cron."""
+    line = f"f() {{ echo f $1; }}; export -f f; SHELL=/bin/sh {ZMESH} map f ::: a; :"  # `:` prevents an exec
     environment = {name: value for name, value in os.environ.items() if name != "PARALLEL_SHELL"}
-    done = subprocess.run(["bash", "-c", line], capture_output=True, text=True, timeout=60, env=environment)
-    assert done.stdout == "f a\n", done.stderr
+    result = subprocess.run(["bash", "-c", line], capture_output=True, text=True, timeout=60, env=environment)
+    assert result.stdout == "f a\n", result.stderr
 
 
-def test_a_line_that_ends_its_worker_is_named() -> None:
+def test_an_input_line_that_crashes_its_worker_is_reported() -> None:
     lines = [f"{number}\n" for number in range(1000)]
-    done = zmesh("map", "-k", "--py", "x if x != '500' else os._exit(1)", text="".join(lines))
-    assert (done.returncode, done.stdout) == (1, "".join(lines[:500]))
-    assert "exited with code 1" in done.stderr
-    assert "item 500 of the input: '500'" in done.stderr
+    result = zmesh("map", "-k", "--py", "x if x != '500' else os._exit(1)", text="".join(lines))
+    assert (result.returncode, result.stdout) == (1, "".join(lines[:500]))
+    assert "exited with code 1" in result.stderr
+    assert "item 500 of the input: '500'" in result.stderr
 
 
-def test_a_run_goes_on_whatever_lines_have_come_or_gone(tmp_path: Path) -> None:
+def test_resume_tolerates_added_and_removed_input_lines(tmp_path: Path) -> None:
     log = str(tmp_path / "log")
     assert zmesh("map", "-k", "--joblog", log, "test {} != b; echo {}", text="a\nb\nc\n").stdout == "a\nb\nc\n"
     assert (
@@ -318,7 +320,7 @@ def test_a_run_goes_on_whatever_lines_have_come_or_gone(tmp_path: Path) -> None:
     )
 
 
-def test_what_failed_runs_again_as_it_was_whatever_its_argument_holds(tmp_path: Path) -> None:
+def test_retry_failed_preserves_line_breaks_in_arguments(tmp_path: Path) -> None:
     text = "two\nlines\0a\rb\0"
     command = ["--joblog", "log", "-k", "printf %s- {}; test -e there"]
     assert zmesh("map", "-0", *command, text=text, cwd=tmp_path).returncode == 2
@@ -335,17 +337,25 @@ def test_a_log_may_be_a_pipe() -> None:
 
 
 @pytest.mark.slow
-def test_files_travel_with_a_job_and_the_originals_stay(tmp_path: Path) -> None:
-    """The other node may share the directory, as hosts with one home directory do: then nothing there is a copy."""
+def test_files_are_transferred_and_cleanup_keeps_the_originals(tmp_path: Path) -> None:
+    """If the other node shares the directory, as with a shared home directory, its files are the originals."""
     (tmp_path / "here").mkdir()
     assert zmesh("up", "--name", "other", "--join", "default").returncode == 0
     try:
-        for place, flags in itertools.product(("here", "there"), ([], ["--line-buffer"])):
+        for workdir, flags in itertools.product(("here", "there"), ([], ["--line-buffer"])):
             (tmp_path / "here" / "a.txt").write_text("text")
             (tmp_path / "here" / "a.up").unlink(missing_ok=True)
-            words = ["--on", "other", "--wd", str(tmp_path / place), "--trc", "{.}.up", "tr a-z A-Z < {} > {.}.up; pwd"]
-            done = zmesh("map", *flags, *words, ":::", "a.txt", cwd=tmp_path / "here")
-            assert (done.stdout, done.stderr) == (f"{tmp_path / place}\n", "")
+            words = [
+                "--on",
+                "other",
+                "--wd",
+                str(tmp_path / workdir),
+                "--trc",
+                "{.}.up",
+                "tr a-z A-Z < {} > {.}.up; pwd",
+            ]
+            result = zmesh("map", *flags, *words, ":::", "a.txt", cwd=tmp_path / "here")
+            assert (result.stdout, result.stderr) == (f"{tmp_path / workdir}\n", "")
             assert {file.name: file.read_text() for file in (tmp_path / "here").iterdir()} == {
                 "a.txt": "text",
                 "a.up": "TEXT",
@@ -361,7 +371,7 @@ def test_files_travel_with_a_job_and_the_originals_stay(tmp_path: Path) -> None:
 
 @pytest.fixture
 def other() -> Iterator[int]:
-    """A second node; the process ID of it."""
+    """Start a second node, and yield its process ID."""
     assert zmesh("up", "--name", "other", "--join", "default", "--num-cpus", "2").returncode == 0
     yield json.loads(zmesh("status", "--json", "--node", "other").stdout)["pid"]
     zmesh("down", "--node", "other")
@@ -369,55 +379,57 @@ def other() -> Iterator[int]:
 
 
 @pytest.mark.usefixtures("other")
-def test_jobs_share_a_file_that_has_travelled_until_the_last_has_ended(tmp_path: Path) -> None:
+def test_cleanup_keeps_an_input_file_until_its_last_job_finishes(tmp_path: Path) -> None:
     (tmp_path / "large").write_bytes(bytes(5 * PART_BYTES))
-    there = ["--on", "other", "--wd", str(tmp_path / "there"), "--joblog", "log", "-j2"]
-    # The second job reads when the log has the first, which has waited for the second to begin.
+    remote_flags = ["--on", "other", "--wd", str(tmp_path / "there"), "--joblog", "log", "-j2"]
+    # The first job waits for the second to start. The second reads the file only after the first has been logged.
     first, second = "until [ -e ../begun ]; do sleep .01; done", "touch ../begun; until grep -q ^1 ../log; do :; done"
-    done = zmesh("map", *there, "--tf", "large", "--cleanup", "{}; wc -c < large", ":::", first, second, cwd=tmp_path)
-    assert (done.stdout.split(), os.listdir(tmp_path / "there")) == (2 * [str(5 * PART_BYTES)], [])
+    result = zmesh(
+        "map", *remote_flags, "--tf", "large", "--cleanup", "{}; wc -c < large", ":::", first, second, cwd=tmp_path
+    )
+    assert (result.stdout.split(), os.listdir(tmp_path / "there")) == (2 * [str(5 * PART_BYTES)], [])
 
 
 @pytest.mark.usefixtures("other")
-def test_files_come_back_by_patterns_with_their_mode_and_missing_ones_are_named(tmp_path: Path) -> None:
-    wanted = ["--return", "*.sh", "--return", "folder", "--return", "absent", "--env", "make"]
+def test_return_expands_patterns_keeps_modes_and_reports_missing_files(tmp_path: Path) -> None:
+    return_flags = ["--return", "*.sh", "--return", "folder", "--return", "absent", "--env", "make"]
     make = {
         "BASH_FUNC_make%%": "() { mkdir folder; touch folder/a $1.sh; chmod 700 $1.sh; }",
         "PARALLEL_SHELL": "/bin/bash",
     }
-    words = ["--on", "other", "--wd", str(tmp_path / "there"), *wanted, "make", ":::", "x"]
-    done = zmesh("map", *words, cwd=tmp_path, env=os.environ | make)
-    assert done.stderr.startswith("zmesh: job 1 did not create absent on ")
+    words = ["--on", "other", "--wd", str(tmp_path / "there"), *return_flags, "make", ":::", "x"]
+    result = zmesh("map", *words, cwd=tmp_path, env=os.environ | make)
+    assert result.stderr.startswith("zmesh: job 1 did not create absent on ")
     assert ((tmp_path / "x.sh").stat().st_mode & 0o777, os.listdir(tmp_path / "folder")) == (0o700, ["a"])
 
 
 @pytest.mark.usefixtures("other")
-def test_what_comes_back_spares_originals_and_what_links_lead_to(tmp_path: Path) -> None:
+def test_return_and_cleanup_preserve_originals_and_symlink_targets(tmp_path: Path) -> None:
     (tmp_path / "kept").mkdir()
     for name in ("s.txt", "kept/genome"):
         (tmp_path / name).write_text("old")
     command = "mkdir run; ln -s ../../kept run/db; ln -s ../kept latest; cp {} s.out; printf edited > ../{}"
-    wanted = ["--return", "s.*", "--return", "run/*", "--return", "latest", "--cleanup"]
-    zmesh("map", "--on", "other", "--wd", "there", "--tf", "{}", *wanted, command, ":::", "s.txt", cwd=tmp_path)
+    return_flags = ["--return", "s.*", "--return", "run/*", "--return", "latest", "--cleanup"]
+    zmesh("map", "--on", "other", "--wd", "there", "--tf", "{}", *return_flags, command, ":::", "s.txt", cwd=tmp_path)
     assert [(tmp_path / name).read_text() for name in ("s.txt", "s.out", "kept/genome")] == ["edited", "old", "old"]
 
 
 @pytest.mark.usefixtures("other")
-def test_an_older_state_of_a_file_does_not_replace_the_one_that_has_come_back(tmp_path: Path) -> None:
+def test_an_older_copy_does_not_overwrite_a_returned_file(tmp_path: Path) -> None:
     jobs = ["printf whole > a.out", "printf half > a.out; touch -d '1 minute ago' a.out"]
     zmesh("map", "--on", "other", "--wd", "there", "-j1", "--return", "*.out", ":::", *jobs, cwd=tmp_path)
     assert [(tmp_path / name).read_text() for name in ("a.out", "there/a.out")] == ["whole", "half"]
 
 
 @pytest.mark.usefixtures("other")
-def test_files_come_back_from_jobs_that_get_blocks(tmp_path: Path) -> None:
+def test_return_works_with_pipe(tmp_path: Path) -> None:
     words = ["--on", "other", "--wd", str(tmp_path / "there"), "--pipe", "-N1", "--return", "{#}.out", "cat > {#}.out"]
     zmesh("map", *words, text="a\nb\n", cwd=tmp_path)
     assert [(tmp_path / name).read_text() for name in ("1.out", "2.out")] == ["a\n", "b\n"]
 
 
 @pytest.mark.usefixtures("other")
-def test_each_of_several_arguments_is_a_file_that_travels(tmp_path: Path) -> None:
+def test_trc_transfers_each_argument_of_a_job(tmp_path: Path) -> None:
     (tmp_path / "out").mkdir()
     for name in "ab":
         (tmp_path / name).write_text(name)
@@ -427,37 +439,41 @@ def test_each_of_several_arguments_is_a_file_that_travels(tmp_path: Path) -> Non
 
 
 @pytest.mark.usefixtures("other")
-def test_with_other_hosts_descriptors_stay_here_and_modules_are_sent(tmp_path: Path) -> None:
+def test_jobs_with_inherited_descriptors_run_locally_and_local_modules_are_uploaded(tmp_path: Path) -> None:
     line = f"{ZMESH} map -k -j4 cat ::: <(echo a) <(echo b) <(echo c) <(echo d)"
     assert subprocess.check_output(["bash", "-c", line], timeout=60).split() == [b"a", b"b", b"c", b"d"]
     (tmp_path / "mine.py").write_text("def where(x): return __file__")
-    found = zmesh("map", "--call", "mine:where", text="a\n", cwd=tmp_path).stdout
-    assert found.endswith("/mine.py\n")
-    assert not found.startswith(str(tmp_path))
+    module_path = zmesh("map", "--call", "mine:where", text="a\n", cwd=tmp_path).stdout
+    assert module_path.endswith("/mine.py\n")
+    assert not module_path.startswith(str(tmp_path))
 
 
-def test_jobs_go_to_the_others_of_the_chosen_hosts_if_one_dies(other: int) -> None:
+def test_jobs_move_to_the_remaining_selected_hosts_if_one_dies(other: int) -> None:
     command = f"[ {{}} = 3 ] && kill -9 {other} 2> /dev/null; echo {{}}"
-    done = zmesh("map", "-k", "--on", "other,default", command, text="".join(f"{n}\n" for n in range(20)))
-    assert (done.stdout.split(), done.returncode) == ([*map(str, range(20))], 0)
+    result = zmesh("map", "-k", "--on", "other,default", command, text="".join(f"{n}\n" for n in range(20)))
+    assert (result.stdout.split(), result.returncode) == ([*map(str, range(20))], 0)
 
 
-def test_a_command_ends_on_the_other_hosts_if_one_dies(other: int, tmp_path: Path) -> None:
-    """Where it descends from the other node it kills that; here it goes on until that is said."""
-    is_there = f'p=$$; while [ $p -gt 1 -a $p != {other} ]; do p=$(cut -d" " -f4 /proc/$p/stat); done; [ $p = {other} ]'
-    command = f"if {is_there}; then kill -9 {other}; sleep 60; fi; until [ -s said ]; do sleep .01; done; echo ended"
-    with open(tmp_path / "said", "w") as said:
+def test_exec_finishes_on_the_other_hosts_if_one_dies(other: int, tmp_path: Path) -> None:
+    """On the other node, the command kills that node. On this one, it runs until the death has been reported."""
+    is_on_other = (
+        f'p=$$; while [ $p -gt 1 -a $p != {other} ]; do p=$(cut -d" " -f4 /proc/$p/stat); done; [ $p = {other} ]'
+    )
+    command = (
+        f"if {is_on_other}; then kill -9 {other}; sleep 60; fi; until [ -s stderr ]; do sleep .01; done; echo ended"
+    )
+    with open(tmp_path / "stderr", "w") as stderr:
         words = [ZMESH, "exec", "--all", "--", command]
-        done = subprocess.run(words, stdout=subprocess.PIPE, stderr=said, cwd=tmp_path, timeout=60, check=False)
-    assert (done.stdout, done.returncode) == (b"default\tended\n", 1)
+        result = subprocess.run(words, stdout=subprocess.PIPE, stderr=stderr, cwd=tmp_path, timeout=60, check=False)
+    assert (result.stdout, result.returncode) == (b"default\tended\n", 1)
 
 
-def test_a_job_runs_again_if_its_lines_wait_for_their_turn_on_a_host_that_dies(other: int, tmp_path: Path) -> None:
+def test_a_job_is_rerun_if_its_host_dies_with_unread_output(other: int, tmp_path: Path) -> None:
     first = f"until [ -e done ]; do sleep .01; done; sleep .2; kill -9 {other}"
     words = ["--on", "default,other", "-k", "--line-buffer", ":::", first, "seq 300000; touch done"]
-    done = zmesh("map", *words, cwd=tmp_path)
-    assert (done.stdout.split()[-300000:], done.returncode) == ([str(n) for n in range(1, 300001)], 0)
-    assert "rerunning job 2" in done.stderr
+    result = zmesh("map", *words, cwd=tmp_path)
+    assert (result.stdout.split()[-300000:], result.returncode) == ([str(n) for n in range(1, 300001)], 0)
+    assert "rerunning job 2" in result.stderr
 
 
 @pytest.mark.usefixtures("other")
@@ -466,41 +482,41 @@ def test_jobs_on_another_host_use_the_node_that_runs_them() -> None:
 
 
 @pytest.mark.parametrize("flags", [[], ["--line-buffer"]])
-def test_a_job_has_ended_when_its_process_substitutions_have(flags: list[str], tmp_path: Path) -> None:
+def test_a_job_waits_for_its_process_substitutions(flags: list[str], tmp_path: Path) -> None:
     after_the_shell = "while [ $(cut -d' ' -f3 /proc/$$/stat) != Z ]; do :; done"
     command = f"echo {{}} | tee >({after_the_shell}; seq 200000 | sort > {{}}; echo late)"
     bash = os.environ | {"PARALLEL_SHELL": "/bin/bash"}
-    done = zmesh("map", "-k", *flags, f"{command}; true", ":::", "a", "b", cwd=tmp_path, env=bash)
-    assert done.stdout.split() == ["a", "late", "b", "late"]
+    result = zmesh("map", "-k", *flags, f"{command}; true", ":::", "a", "b", cwd=tmp_path, env=bash)
+    assert result.stdout.split() == ["a", "late", "b", "late"]
     assert [(tmp_path / name).read_text().count("\n") for name in "ab"] == [200000, 200000]
 
 
 @pytest.mark.parametrize("flags", [[], ["--line-buffer"]])
-def test_a_tag_may_name_the_slot(flags: list[str]) -> None:
+def test_a_tag_may_contain_the_slot_number(flags: list[str]) -> None:
     lines = zmesh("map", "-j2", *flags, "--tagstring", "gpu{%}", "echo {%}", text="a\nb\nc\n").stdout.splitlines()
     assert len(lines) == 3
     assert set(lines) <= {"gpu1\t1", "gpu2\t2"}
 
 
-def test_retries_end_when_no_member_of_on_is_left(other: int, tmp_path: Path) -> None:
+def test_retries_stop_when_all_selected_hosts_are_dead(other: int, tmp_path: Path) -> None:
     words = ["--on", "other", "--wd", str(tmp_path), "-j1", "--retries", "0", f"kill -9 {other}; sleep 60; echo"]
-    done = zmesh("map", *words, ":::", "a", "b")
-    assert (done.stdout, done.returncode) == ("", 2)
-    assert "job 2: " in done.stderr
+    result = zmesh("map", *words, ":::", "a", "b")
+    assert (result.stdout, result.returncode) == ("", 2)
+    assert "job 2: " in result.stderr
 
 
-def test_a_file_to_transfer_that_is_missing_is_named(tmp_path: Path) -> None:
-    done = zmesh("map", "--transferfile", "{}", "echo", ":::", "absent", cwd=tmp_path)
-    assert (done.stdout, done.stderr) == (
+def test_a_missing_transfer_file_is_reported(tmp_path: Path) -> None:
+    result = zmesh("map", "--transferfile", "{}", "echo", ":::", "absent", cwd=tmp_path)
+    assert (result.stdout, result.stderr) == (
         "absent\n",
         "zmesh: job 1 runs without absent, which is not a file on this host\n",
     )
 
 
-def test_a_job_knows_its_place_and_no_two_have_the_same() -> None:
-    done = zmesh("map", "-j2", "--tag", "echo {%}; sleep 0.1; echo {%}", text="1\n2\n3\n4\n5\n")
-    places = Counter(line.split("\t")[1] for line in done.stdout.splitlines())
-    assert set(places) == {"1", "2"}
+def test_jobs_get_slot_numbers_from_one_to_the_job_limit() -> None:
+    result = zmesh("map", "-j2", "--tag", "echo {%}; sleep 0.1; echo {%}", text="1\n2\n3\n4\n5\n")
+    slots = Counter(line.split("\t")[1] for line in result.stdout.splitlines())
+    assert set(slots) == {"1", "2"}
 
 
 def test_a_job_does_not_wait_for_the_next_line(tmp_path: Path) -> None:
@@ -519,10 +535,10 @@ def test_short_jobs_do_not_wait_for_a_long_one_among_them(tmp_path: Path) -> Non
     assert zmesh("map", "-k", command, text=lines, cwd=tmp_path).stdout == lines
 
 
-def test_a_worker_that_dies_costs_one_job_however_short_they_are(tmp_path: Path) -> None:
+def test_a_worker_death_fails_only_one_job_of_its_batch(tmp_path: Path) -> None:
     lines = "".join(f"{number}\n" for number in range(1, 201))
-    done = zmesh("map", "echo {} >> ran; [ {} != 150 ] || kill -9 $PPID", text=lines, cwd=tmp_path)
-    assert (done.returncode, done.stderr.count("job 150: the worker")) == (1, 1)
+    result = zmesh("map", "echo {} >> ran; [ {} != 150 ] || kill -9 $PPID", text=lines, cwd=tmp_path)
+    assert (result.returncode, result.stderr.count("job 150: the worker")) == (1, 1)
     assert sorted(map(int, (tmp_path / "ran").read_text().split())) == list(range(1, 201))
 
 
@@ -533,7 +549,7 @@ def test_a_worker_that_dies_costs_one_job_however_short_they_are(tmp_path: Path)
         *("printenv _ SHLVL PWD", "time true", "exit", "VARIABLE=1 printenv VARIABLE", "./script"),
     ],
 )
-def test_each_job_does_what_its_shell_does_also_if_none_is_started(tmp_path: Path, command: str) -> None:
+def test_bypassing_the_shell_does_not_change_results(tmp_path: Path, command: str) -> None:
     (tmp_path / "script").write_text("echo script $1\n")
     (tmp_path / "script").chmod(0o755)
     environment = {
@@ -543,40 +559,40 @@ def test_each_job_does_what_its_shell_does_also_if_none_is_started(tmp_path: Pat
         "PATH": f".:{os.environ['PATH']}",
     }
     lines = "".join(f"{number}\n" for number in range(8))
-    done = zmesh("map", "-k", "-j1", command, text=lines, env=environment, cwd=tmp_path)
-    each = [
+    result = zmesh("map", "-k", "-j1", command, text=lines, env=environment, cwd=tmp_path)
+    references = [
         subprocess.run(["/bin/bash", "-c", f"{command} {line}"], env=environment, cwd=tmp_path, capture_output=True)
         for line in lines.split()
     ]
-    assert done.stdout == b"".join(one.stdout for one in each).decode()
-    assert done.returncode == sum(one.returncode != 0 for one in each)
+    assert result.stdout == b"".join(reference.stdout for reference in references).decode()
+    assert result.returncode == sum(reference.returncode != 0 for reference in references)
     if "time" not in command:
-        assert done.stderr == b"".join(one.stderr for one in each).decode()
+        assert result.stderr == b"".join(reference.stderr for reference in references).decode()
 
 
 @pytest.mark.parametrize("where", [["--joblog", "/dev/full"], ["--results", "full.csv"]])
-def test_a_full_disk_is_told_and_ends_the_run(tmp_path: Path, where: list[str]) -> None:
+def test_a_full_disk_is_reported_and_stops_the_run(tmp_path: Path, where: list[str]) -> None:
     (tmp_path / "full.csv").symlink_to("/dev/full")
-    done = zmesh("map", *where, "echo", ":::", "1", cwd=tmp_path)
-    assert done.returncode == 1
-    assert done.stderr == f"zmesh: {where[1]}: No space left on device\n"
-    assert "Traceback" not in done.stderr
+    result = zmesh("map", *where, "echo", ":::", "1", cwd=tmp_path)
+    assert result.returncode == 1
+    assert result.stderr == f"zmesh: {where[1]}: No space left on device\n"
+    assert "Traceback" not in result.stderr
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root mounts file systems")
-def test_output_that_did_not_fit_makes_a_job_fail(tmp_path: Path) -> None:
+def test_a_job_fails_if_its_output_fills_the_disk(tmp_path: Path) -> None:
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=200k", "none", tmp_path], check=True)
     try:
-        done = zmesh("map", "head -c 300000 /dev/zero; true", ":::", "1", env=os.environ | {"TMPDIR": str(tmp_path)})
+        result = zmesh("map", "head -c 300000 /dev/zero; true", ":::", "1", env=os.environ | {"TMPDIR": str(tmp_path)})
         # The node's workers have the TMPDIR of the run.
-        assert (done.returncode, done.stdout) == (1, "")
-        assert f"its output is incomplete because {tmp_path} on host" in done.stderr
+        assert (result.returncode, result.stdout) == (1, "")
+        assert f"its output is incomplete because {tmp_path} on host" in result.stderr
     finally:
         subprocess.run(["umount", "-l", tmp_path], check=True)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root mounts file systems")
-def test_a_job_that_lost_output_fails_also_if_there_is_room_again_as_it_ends(tmp_path: Path) -> None:
+def test_a_job_that_lost_output_fails_even_if_space_is_freed_before_it_exits(tmp_path: Path) -> None:
     small = tmp_path / "small"
     small.mkdir()
     for name in ("filled", "tried"):
@@ -588,107 +604,109 @@ def test_a_job_that_lost_output_fails_also_if_there_is_room_again_as_it_ends(tmp
     ]
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=200k", "none", small], check=True)
     try:
-        done = zmesh("map", "-j2", ":::", *jobs, cwd=tmp_path, env=os.environ | {"TMPDIR": str(small)})
-        assert done.returncode == 2
-        assert done.stdout == "end\n"
-        assert f"{small} was full while this job ran: some of its output may be missing" in done.stderr
+        result = zmesh("map", "-j2", ":::", *jobs, cwd=tmp_path, env=os.environ | {"TMPDIR": str(small)})
+        assert result.returncode == 2
+        assert result.stdout == "end\n"
+        assert f"{small} was full while this job ran: some of its output may be missing" in result.stderr
     finally:
         subprocess.run(["umount", "-l", small], check=True)
 
 
-def test_much_output_comes_back_whole(tmp_path: Path) -> None:
+def test_large_output_is_complete(tmp_path: Path) -> None:
     size = 2 * PART_BYTES + 5
-    done = zmesh("map", "-k", f"seq 1000000 | head -c {size} #", ":::", "1", "2")
+    result = zmesh("map", "-k", f"seq 1000000 | head -c {size} #", ":::", "1", "2")
     whole = subprocess.run(["sh", "-c", f"seq 1000000 | head -c {size}"], capture_output=True, text=True).stdout
-    assert done.stdout == 2 * whole
+    assert result.stdout == 2 * whole
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("where", ["", "--on default"])
-def test_a_job_may_run_jobs(where: str) -> None:
-    """They need no CPU of the node, which the outer ones hold."""
-    done = zmesh("map", "-k", f"{ZMESH} map {where} -k echo {{}} ::: x y", ":::", "a", "b")
-    assert done.stdout == "a x\na y\nb x\nb y\n"
+def test_map_can_be_nested(where: str) -> None:
+    """The inner jobs must not wait for the node's CPUs, which the outer jobs hold."""
+    result = zmesh("map", "-k", f"{ZMESH} map {where} -k echo {{}} ::: x y", ":::", "a", "b")
+    assert result.stdout == "a x\na y\nb x\nb y\n"
 
 
 @pytest.mark.slow
-def test_what_runs_once_on_a_host_may_use_the_whole_mesh() -> None:
-    """It holds no CPU, so `zmesh map` in it needs none of its own."""
+def test_map_inside_exec_uses_the_same_mesh() -> None:
+    """`zmesh exec` holds no CPU, so a nested `zmesh map` needs no private node."""
     node = zmesh("status", "--json").stdout
-    done = zmesh("exec", "default", "--", f"{ZMESH} map --py 'zmesh.get_runtime_context().get_node_id()' ::: 1")
-    assert done.stdout.strip() in node
-    assert done.stdout.strip(), done.stderr
+    result = zmesh("exec", "default", "--", f"{ZMESH} map --py 'zmesh.get_runtime_context().get_node_id()' ::: 1")
+    assert result.stdout.strip() in node
+    assert result.stdout.strip(), result.stderr
 
 
-def test_a_terminal_shows_how_far_it_is() -> None:
+def test_a_terminal_shows_the_progress_bar() -> None:
     leader, follower = pty.openpty()
-    done = subprocess.run([ZMESH, "map", "--bar", "exit {}", ":::", "0", "1"], stderr=follower, timeout=60, check=False)
+    result = subprocess.run(
+        [ZMESH, "map", "--bar", "exit {}", ":::", "0", "1"], stderr=follower, timeout=60, check=False
+    )
     os.close(follower)
-    shown = os.read(leader, 10_000).decode()
+    screen = os.read(leader, 10_000).decode()
     os.close(leader)
-    assert done.returncode == 1
-    assert "100% 2/2, 1 failed" in shown.rstrip().split("\r")[-1]
+    assert result.returncode == 1
+    assert "100% 2/2, 1 failed" in screen.rstrip().split("\r")[-1]
 
 
-def test_output_on_the_terminal_has_lines_of_its_own() -> None:
+def test_job_output_does_not_share_a_line_with_the_progress_bar() -> None:
     leader, follower = pty.openpty()
     command = [ZMESH, "map", "--bar", "-k", "echo out-{}", ":::", "0", "1"]
     subprocess.run(command, stdout=follower, stderr=follower, timeout=60, check=True)
     os.close(follower)
-    shown = os.read(leader, 10_000).decode()
+    screen = os.read(leader, 10_000).decode()
     os.close(leader)
-    assert re.findall(r"(?:^|[\r\n])(out-.)\r\n", shown.replace("\x1b[K", "")) == ["out-0", "out-1"]
+    assert re.findall(r"(?:^|[\r\n])(out-.)\r\n", screen.replace("\x1b[K", "")) == ["out-0", "out-1"]
 
 
-def test_a_terminal_shows_a_result_of_python_before_the_run_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_py_results_are_flushed_to_a_terminal_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
     leader, follower = pty.openpty()
     run = subprocess.Popen([ZMESH, "map", "-k", "--py", "time.sleep(int(x)) or x", ":::", "0", "99"], stdout=follower)
     os.close(follower)
-    shown = os.read(leader, 1) if select.select([leader], [], [], 20)[0] else b""
+    screen = os.read(leader, 1) if select.select([leader], [], [], 20)[0] else b""
     run.terminate()
     run.wait(60)
     os.close(leader)
-    assert shown == b"0"
+    assert screen == b"0"
 
 
-def test_a_terminal_is_told_for_what_jobs_wait() -> None:
+def test_waiting_for_free_memory_is_reported() -> None:
     leader, follower = pty.openpty()
     run = subprocess.Popen([ZMESH, "map", "--memfree", "9000T", "true", ":::", "1"], stderr=follower)
     os.close(follower)
-    shown = os.read(leader, 1000).decode()
+    screen = os.read(leader, 1000).decode()
     run.terminate()
     assert run.wait(60) == 130
     os.close(leader)
-    assert shown.startswith("zmesh: no job will start until this host has 9,437,184,000 MiB of free memory; it has ")
+    assert screen.startswith("zmesh: no job will start until this host has 9,437,184,000 MiB of free memory; it has ")
 
 
 @pytest.mark.slow
-def test_if_the_node_dies_the_error_says_what_helps_in_a_shell(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_error_for_a_dead_node_gives_advice_for_the_shell(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZMESH_NODE", "mortal")
     zmesh("up")
     pid = json.loads(zmesh("status", "--json").stdout)["pid"]
-    done = zmesh("map", f"kill -9 {pid}; sleep 60", ":::", "1")
-    assert done.returncode == 1
-    assert "run the command again" in done.stderr
-    assert "zmesh.init" not in done.stderr
+    result = zmesh("map", f"kill -9 {pid}; sleep 60", ":::", "1")
+    assert result.returncode == 1
+    assert "run the command again" in result.stderr
+    assert "zmesh.init" not in result.stderr
 
 
-def test_whoever_forgot_the_input_is_told_what_is_waited_for() -> None:
+def test_reading_arguments_from_a_terminal_prints_a_hint() -> None:
     leader, follower = pty.openpty()
     os.write(leader, b"a\n\x04")
-    done = subprocess.run([ZMESH, "map", "echo"], stdin=follower, capture_output=True, timeout=60, check=False)
+    result = subprocess.run([ZMESH, "map", "echo"], stdin=follower, capture_output=True, timeout=60, check=False)
     os.close(follower)
     os.close(leader)
-    assert done.stdout == b"a\n"
-    assert b"from the terminal" in done.stderr
+    assert result.stdout == b"a\n"
+    assert b"from the terminal" in result.stderr
 
 
 def test_data_stays_in_the_mesh_until_it_is_dropped(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("some\ntext\n")
     name = zmesh("put", "file", cwd=tmp_path).stdout.strip()
     assert zmesh("cat", name, name).stdout == "some\ntext\n" * 2
-    assert "files of `zmesh put`" in zmesh("status").stdout, "what holds them has a name that says so"
+    assert "files of `zmesh put`" in zmesh("status").stdout, "their owner has a descriptive name"
     assert "File exists" in zmesh("get", name, cwd=tmp_path).stderr
     assert name in zmesh("put", "--list").stdout
     assert zmesh("get", name, "-o", "copy", cwd=tmp_path).returncode == 0
@@ -698,12 +716,12 @@ def test_data_stays_in_the_mesh_until_it_is_dropped(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_list_of_what_was_put_starts_no_actor() -> None:
+def test_listing_stored_files_starts_no_actor() -> None:
     other = os.environ | {"ZMESH_NODE": "empty"}
     zmesh("up", env=other)
     try:
-        done = zmesh("put", "--list", env=other)
-        assert (done.stdout, done.stderr, done.returncode) == ("", "", 0)
+        result = zmesh("put", "--list", env=other)
+        assert (result.stdout, result.stderr, result.returncode) == ("", "", 0)
         assert "zmesh put" not in zmesh("status", env=other).stdout
     finally:
         zmesh("down", env=other)
@@ -711,36 +729,36 @@ def test_a_list_of_what_was_put_starts_no_actor() -> None:
 
 @pytest.mark.slow
 def test_a_command_runs_once_on_each_host() -> None:
-    done = zmesh("exec", "default", "--", "echo $((6 * 7)); exit 3")
-    assert (done.stdout, done.returncode) == ("42\n", 3)
+    result = zmesh("exec", "default", "--", "echo $((6 * 7)); exit 3")
+    assert (result.stdout, result.returncode) == ("42\n", 3)
     first = subprocess.run(["sh", "-c", f"{ZMESH} exec default -- yes | head -n1"], capture_output=True, timeout=60)
     assert first.stdout == b"y\n"
     assert zmesh("exec", "default", "echo", "a  b", "it's", "*").stdout == "a  b it's *\n"
-    done = zmesh("exec", "--all", "--", "printf 'a\\nb'; exit 3")
-    assert (done.stdout, done.returncode) == ("default\ta\ndefault\tb\n", 1)
-    assert done.stderr == "zmesh: default: the command failed with exit code 3\n"
+    result = zmesh("exec", "--all", "--", "printf 'a\\nb'; exit 3")
+    assert (result.stdout, result.returncode) == ("default\ta\ndefault\tb\n", 1)
+    assert result.stderr == "zmesh: default: the command failed with exit code 3\n"
 
 
 @pytest.mark.slow
-def test_hosts_that_have_one_name_are_told_apart() -> None:
+def test_hosts_with_the_same_name_are_shown_by_address() -> None:
     address = json.loads(zmesh("status", "--json").stdout)["members"][0]["address"]
     with tempfile.TemporaryDirectory(prefix="zm") as runtime:
-        there = os.environ | {"XDG_RUNTIME_DIR": runtime}
-        assert zmesh("up", "--host", "127.0.0.2", "--join", address, env=there).returncode == 0
+        second_host = os.environ | {"XDG_RUNTIME_DIR": runtime}
+        assert zmesh("up", "--host", "127.0.0.2", "--join", address, env=second_host).returncode == 0
         try:
             assert sorted(zmesh("exec", "--all", "echo").stdout.splitlines()) == ["127.0.0.1\t", "127.0.0.2\t"]
             assert zmesh("exec", "127.0.0.2", "--", "echo $XDG_RUNTIME_DIR").stdout == f"{runtime}\n"
             assert "of node 127.0.0.2\n" in zmesh("stack", "--all").stdout
         finally:
-            assert zmesh("down", env=there).returncode == 0
+            assert zmesh("down", env=second_host).returncode == 0
 
 
-# Rules without processes.
+# Unit tests, which start no processes.
 
 
 @pytest.mark.parametrize("words", [["echo"], ["a{}b"], ["a{}b{}", "x"], ["{1}", "{}"], ["'x {}'", "c{.}"], ["{}{#}"]])
 @pytest.mark.parametrize("quoting", ["arguments", "words"])
-def test_the_length_of_a_command_is_known_before_it_is_made(words: list[str], quoting: str) -> None:
+def test_length_of_predicts_how_much_an_argument_adds_to_a_command(words: list[str], quoting: str) -> None:
     template = Template(words, quoting=quoting, repeat=True)
     for argument in ("x", "a b", "it's", "", "long.name"):
         longer = len(template.fill([argument] * 2)) - len(template.fill([argument]))
@@ -759,10 +777,10 @@ def test_blocks_hold_whole_records_and_lose_nothing(tmp_path: Path, size: int, r
         blocks = [bytes(block) for block in by_size(file, size, records)]
     with path.open("rb") as file:
         counted = list(by_count(file, size, records))
-    cut = [text[begin : begin + length] for begin, length in parts(str(path), size, records)]
-    for found in (blocks, counted, cut):
-        assert b"".join(found) == text
-        for block, after in itertools.pairwise(found):
+    ranges = [text[begin : begin + length] for begin, length in parts(str(path), size, records)]
+    for split in (blocks, counted, ranges):
+        assert b"".join(split) == text
+        for block, after in itertools.pairwise(split):
             assert block.endswith(records.end)
             assert after.startswith(records.start)
 
@@ -778,15 +796,17 @@ def test_blocks_hold_whole_records_and_lose_nothing(tmp_path: Path, size: int, r
         ("soon,fail=50%", [0, 1, 1], True, False, 66),
     ],
 )
-def test_when_a_run_ends_early(when: str, codes: list[int], soon: bool, now: bool, code: int) -> None:
+def test_halt_policy_decides_when_to_stop_and_the_exit_code(
+    when: str, codes: list[int], soon: bool, now: bool, code: int
+) -> None:
     halt = HaltPolicy(when)
-    for one in codes:
-        halt.ended(one)
+    for job_code in codes:
+        halt.record_exit(job_code)
     assert (halt.soon, halt.now, halt.exit_code) == (soon, now, code)
 
 
-def test_a_job_whose_output_died_with_its_host_runs_again(capfdbinary: pytest.CaptureFixture[bytes]) -> None:
-    """If it is too much to be brought here at once, what was shown ends with a line of its own."""
+def test_a_job_is_rerun_if_its_output_is_lost_with_its_host(capfdbinary: pytest.CaptureFixture[bytes]) -> None:
+    """If the output is too large to fetch at once, the job fails instead, and its partial line is terminated."""
 
     @remote
     def gone() -> bytes:

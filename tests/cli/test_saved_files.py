@@ -1,4 +1,4 @@
-"""The files that commands read give the same result however they were saved."""
+"""Commands read their input files correctly with any encoding, byte order mark and line endings."""
 
 import gzip
 import os
@@ -32,7 +32,7 @@ def saved(tmp_path):
 
 
 @saved_in_every_way
-def test_hosts(saved, encode):
+def test_hosts_files_are_decoded(saved, encode):
     assert hosts.parse(saved(encode("ann # Büro, oben\n\n bob, me@cy,\n"))) == ["ann", "bob", "me@cy"]
 
 
@@ -47,33 +47,33 @@ def test_a_host_may_be_an_ssh_url():
 
 
 @saved_in_every_way
-def test_pools(saved, encode, monkeypatch):
+def test_pool_files_are_decoded(saved, encode, monkeypatch):
     monkeypatch.setattr(pools, "apply", lambda settings, node: settings)
-    done = CliRunner().invoke(pool_commands.pool, ["apply", saved(encode('name = "Büro"\nmin = 1\nmax = 2\n'))])
-    assert done.stdout == "pool Büro: 1 to 2 hosts\n"
+    result = CliRunner().invoke(pool_commands.pool, ["apply", saved(encode('name = "Büro"\nmin = 1\nmax = 2\n'))])
+    assert result.stdout == "pool Büro: 1 to 2 hosts\n"
 
 
 @saved_in_every_way
 @pytest.mark.parametrize(
     ("name", "text"), [("S.YAML", "name: Büro\nn: 1\n"), ("s.Json", '{"name": "Büro",\n"n": 1}\n')]
 )
-def test_serve_files(saved, encode, name, text, monkeypatch):
+def test_serve_config_files_are_decoded(saved, encode, name, text, monkeypatch):
     pytest.importorskip("yaml")
     pytest.importorskip("uvicorn")
-    found = []
-    monkeypatch.setattr(serve, "_load_config", lambda path, http: found.append(serve.parse_file(path)) or [])
+    configs = []
+    monkeypatch.setattr(serve, "_load_config", lambda path, http: configs.append(serve.parse_file(path)) or [])
     monkeypatch.setattr("zmesh.serve.run_many", lambda described: None)
     serve._start(saved(encode(text), name), (), {}, name="default", prefix="/", replicas=None)
-    assert found == [{"name": "Büro", "n": 1}]
+    assert configs == [{"name": "Büro", "n": 1}]
 
 
-def test_a_broken_serve_file_is_named(saved):
+def test_the_error_for_an_invalid_serve_config_names_the_file(saved):
     with pytest.raises(ConfigError, match=r"s\.json is not valid JSON"):
         serve.parse_file(saved(b"{", "s.json"))
 
 
 @saved_in_every_way
-def test_keys_even_if_wrapped(saved, encode, tmp_path):
+def test_key_files_are_decoded_even_with_wrapped_lines(saved, encode, tmp_path):
     keys.create(str(tmp_path / "one"))
     line, target = keys.export(str(tmp_path / "one")), str(tmp_path / "two")
     path = saved(encode(f"{line[:72]}\n  {line[72:]}\n"))
@@ -83,12 +83,12 @@ def test_keys_even_if_wrapped(saved, encode, tmp_path):
 
 
 @saved_in_every_way
-def test_dashboard_tokens(saved, encode):
+def test_dashboard_token_files_are_decoded(saved, encode):
     assert _token(saved(encode("0123456789abcdef\n"))) == "0123456789abcdef"
 
 
-def arguments(path, **how):
-    return [text for (text,) in read([Source(file=path)], ReadOptions(**how)).records]
+def arguments(path, **options):
+    return [text for (text,) in read([Source(file=path)], ReadOptions(**options)).records]
 
 
 @saved_in_every_way
@@ -122,12 +122,12 @@ def test_map_sends_no_module_with_an_excluded_file(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("text", "flags"), [('{"a": 1}\n\n{"a": 2}\n \n', ["--json"]), ("a,b\n1,x\n\n2,y\n", ["-C", ",", "--header", ":"])]
 )
-def test_map_passes_over_the_mark_and_empty_lines_of_json_and_tables(text, flags):
+def test_map_skips_the_byte_order_mark_and_empty_lines_of_json_and_tables(text, flags):
     command = [os.path.join(os.path.dirname(sys.executable), "zmesh"), "map", "-k", *flags, "--py", "x['a']"]
-    done = subprocess.run(
+    result = subprocess.run(
         command, input=WAYS["notepad"](text), capture_output=True, env=os.environ | {"ZMESH_NODE": "local"}
     )
-    assert (done.returncode, done.stdout) == (0, b"1\n2\n")
+    assert (result.returncode, result.stdout) == (0, b"1\n2\n")
 
 
 def test_python_refuses_compressed_input(saved):
@@ -136,11 +136,11 @@ def test_python_refuses_compressed_input(saved):
 
 
 def test_json_lines_may_have_byte_order_marks_and_lone_surrogates():
-    same = lines.wrap_function(lambda value: value, as_json=True, many=False)
-    assert same('\ufeff{"a":"é\\ud83d"}') == ('{"a": "é\\ud83d"}\n', "")
+    identity = lines.wrap_function(lambda value: value, as_json=True, is_batch=False)
+    assert identity('\ufeff{"a":"é\\ud83d"}') == ('{"a": "é\\ud83d"}\n', "")
 
 
 def test_fields_beyond_the_header_warn_once(capsys):
     records = [["a", "1", ""], ['"b', 'c"', "2"], ["d", "3", "4"]]
-    assert list(python._checked(Inputs(iter(records), ["name", "n"]))) == records
+    assert list(python._checked_records(Inputs(iter(records), ["name", "n"]))) == records
     assert capsys.readouterr().err.count("more fields than the header") == 1

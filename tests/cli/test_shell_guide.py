@@ -17,9 +17,9 @@ pytestmark = pytest.mark.slow
 
 GUIDE = (Path(__file__).parents[2] / "docs" / "shell.md").read_text()
 COMMANDS = [
-    (found["command"], found["output"])
+    (match["command"], match["output"])
     for block in re.findall(r"```console\n(.*?)```", GUIDE, re.DOTALL)
-    for found in re.finditer(r"^\$ (?P<command>.*)\n(?P<output>(?:(?!\$ ).*\n)*)", block, re.MULTILINE)
+    for match in re.finditer(r"^\$ (?P<command>.*)\n(?P<output>(?:(?!\$ ).*\n)*)", block, re.MULTILINE)
 ]
 (PHOTO,) = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)
 PHOTOS = {"dawn": (32, 20), "dusk": (24, 32)}  # {name: (width, height)}
@@ -43,7 +43,7 @@ def pixels(width: int, height: int) -> bytes:
 
 
 @pytest.fixture(scope="module")
-def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+def workdir(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """A directory with the files that the page names, and a node."""
     directory = tmp_path_factory.mktemp("guide")
     for name, text in FILES.items():
@@ -70,15 +70,19 @@ def test_the_guide_has_its_pipelines() -> None:
 
 
 @pytest.mark.parametrize(("command", "output"), COMMANDS, ids=[command[:40] for command, _ in COMMANDS])
-def test_a_pipeline_prints_what_the_guide_says(place: Path, command: str, output: str) -> None:
-    done = subprocess.run(["bash", "-c", command], cwd=place, capture_output=True, text=True, timeout=60)
-    assert done.stdout == output, done.stderr
+def test_a_pipeline_prints_what_the_guide_says(workdir: Path, command: str, output: str) -> None:
+    result = subprocess.run(["bash", "-c", command], cwd=workdir, capture_output=True, text=True, timeout=60)
+    assert result.stdout == output, result.stderr
 
 
-def test_the_converted_images_have_the_pixels_of_the_old_ones(place: Path) -> None:
-    subprocess.run(["zmesh", "map", "--call", "photo:png", ":::", "photos/dawn.ppm"], cwd=place, timeout=60, check=True)
-    image = (place / "photos" / "dawn.png").read_bytes()
-    size = PHOTOS["dawn"]
+def test_converted_images_have_the_same_pixels_as_the_originals(workdir: Path) -> None:
+    subprocess.run(
+        ["zmesh", "map", "--call", "photo:png", ":::", "photos/dawn.ppm"], cwd=workdir, timeout=60, check=True
+    )
+    image = (workdir / "photos" / "dawn.png").read_bytes()
+    width, height = PHOTOS["dawn"]
     rows = zlib.decompress(image[image.index(b"IDAT") + 4 : image.index(b"IEND") - 8])
-    row_bytes = 1 + 3 * size[0]
-    assert b"".join(rows[at + 1 : at + row_bytes] for at in range(0, len(rows), row_bytes)) == pixels(*size)
+    row_bytes = 1 + 3 * width
+    assert b"".join(rows[start + 1 : start + row_bytes] for start in range(0, len(rows), row_bytes)) == pixels(
+        width, height
+    )

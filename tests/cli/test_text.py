@@ -16,7 +16,7 @@ from zmesh_cli.monitoring.debug import debug
 from zmesh_cli.monitoring.top import _Screen
 
 for imported in [name for name in sys.modules if name.partition(".")[0] == "zmesh_cli"]:
-    del sys.modules[imported]  # a process that has them is taken for the command, whose files never travel
+    del sys.modules[imported]  # otherwise this process counts as the CLI, whose files are never uploaded
 
 
 def _many_lines() -> None:
@@ -42,20 +42,20 @@ def _chained() -> None:
         (_chained, "pytest.UsageError: wrong"),
     ],
 )
-def test_an_error_is_named_by_the_line_with_its_type(fail: Callable[[], None], shown: str) -> None:
+def test_an_error_is_summarized_by_the_line_with_its_type(fail: Callable[[], None], shown: str) -> None:
     with pytest.raises(Exception) as caught:  # noqa: PT011
         fail()
     text = "".join(traceback.format_exception(caught.value))
     assert error_line(text, type(caught.value).__name__) == shown
 
 
-def test_an_error_without_a_traceback_is_named_by_its_first_line() -> None:
+def test_an_error_without_a_traceback_is_summarized_by_its_first_line() -> None:
     assert error_line("worker 7 was killed by SIGKILL\nsome last words", "WorkerDiedError") == (
         "worker 7 was killed by SIGKILL"
     )
 
 
-def test_a_table_fits_where_it_is_shown() -> None:
+def test_a_table_fits_the_terminal_width() -> None:
     rows = [("実行する関数の名前", 3, "x" * 100), ("f", 12, "y")]
     wide = table(("FUNCTION", "DONE", "WHY"), rows, 1000).splitlines()
     assert wide[1].endswith("x" * 100)
@@ -66,12 +66,12 @@ def test_a_table_fits_where_it_is_shown() -> None:
     assert len(narrow[1]) + 9 == 50
 
 
-def test_a_line_is_cut_by_columns() -> None:
+def test_a_line_is_truncated_by_display_width() -> None:
     assert cut("実行する", 5) == "実行"
     assert cut("abcdef", 5) == "abcde"
 
 
-def test_top_leaves_the_last_corner_free_as_a_sign_there_would_scroll_the_screen(
+def test_top_leaves_the_bottom_right_cell_empty_to_avoid_scrolling(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(os, "get_terminal_size", lambda: os.terminal_size((80, 24)))
@@ -79,8 +79,8 @@ def test_top_leaves_the_last_corner_free_as_a_sign_there_would_scroll_the_screen
     assert len(capsys.readouterr().out.rpartition("\x1b[24;1H")[2]) == 79
 
 
-class Waiting:
-    """Stands for a mesh in which two workers have one debugger each, both the first of their worker."""
+class FakeWatch:
+    """Simulates a mesh in which two workers each have a debugger with the number 1."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -94,7 +94,7 @@ class Waiting:
         return [{"pid": 7, "number": 1}, {"pid": 8, "number": 1}]
 
 
-def test_debuggers_have_the_numbers_that_the_command_takes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmesh.watch.watch.Watch", Waiting)
-    told = json.loads(CliRunner().invoke(debug, ["--json"]).output)
-    assert [(one["pid"], one["number"]) for one in told] == [(7, 1), (8, 2)]
+def test_debuggers_are_numbered_across_workers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zmesh.watch.watch.Watch", FakeWatch)
+    debuggers = json.loads(CliRunner().invoke(debug, ["--json"]).output)
+    assert [(debugger["pid"], debugger["number"]) for debugger in debuggers] == [(7, 1), (8, 2)]

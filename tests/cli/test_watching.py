@@ -1,4 +1,4 @@
-"""The commands that say what a mesh does, as a user types them; a program has left something to see."""
+"""The monitoring commands, run against a node on which a program has already finished."""
 
 import json
 import os
@@ -56,16 +56,16 @@ def test_json_has_the_keys_that_programs_read(command: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_program_that_has_ended_is_still_seen() -> None:
+def test_a_finished_program_is_still_visible() -> None:
     table = zmesh("tasks").stdout.splitlines()
     assert [line.split()[0] for line in table] == ["STATE", "FAILED", "FINISHED", "FINISHED"]
     assert "ZeroDivisionError: division by zero" in table[1]
     assert zmesh("tasks", "--limit", "1").stdout.splitlines()[-1].startswith("... and 2 more")
-    shown = zmesh("failures").stdout
-    assert shown.startswith("1 x load: ZeroDivisionError at <string>:")
+    failures = zmesh("failures").stdout
+    assert failures.startswith("1 x load: ZeroDivisionError at <string>:")
     task = json.loads(zmesh("tasks", "--state", "failed", "--json").stdout)[0]["task_id"]
     assert "division by zero" in zmesh("why", task).stdout
-    short = re.search(r" ([0-9a-f]{6}-2)  Zero", table[1])  # as a terminal of 80 columns has no room for 48 digits
+    short = re.search(r" ([0-9a-f]{6}-2)  Zero", table[1])  # IDs are abbreviated to fit into 80 columns
     assert short, table[1]
     assert "division by zero" in zmesh("why", short[1]).stdout
     assert ") row 0\n" in zmesh("logs", "--task", short[1]).stdout
@@ -73,9 +73,9 @@ def test_a_program_that_has_ended_is_still_seen() -> None:
     assert "1 failed" in zmesh("top").stdout.splitlines()[0]
 
 
-def test_a_trace_is_written_where_it_is_wanted(tmp_path: Any) -> None:
-    done = zmesh("timeline", "-o", str(tmp_path / "trace.json"), "--last", "1h")
-    assert done.stdout.startswith(f"{tmp_path}/trace.json has 3 runs")
+def test_timeline_writes_a_trace_to_the_output_path(tmp_path: Any) -> None:
+    result = zmesh("timeline", "-o", str(tmp_path / "trace.json"), "--last", "1h")
+    assert result.stdout.startswith(f"{tmp_path}/trace.json has 3 runs")
     trace = json.loads((tmp_path / "trace.json").read_text())
     assert sorted(event["name"] for event in trace["traceEvents"] if event["ph"] == "X") == ["load"] * 3
     if os.path.exists("/dev/full"):
@@ -84,7 +84,7 @@ def test_a_trace_is_written_where_it_is_wanted(tmp_path: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "code", "says"),
+    ("words", "code", "message"),
     [
         (["tasks", "--state", "nope"], 2, "use one of WAITING, QUEUED"),
         (["tasks", "--limit", "-1"], 2, "--limit"),
@@ -99,13 +99,13 @@ def test_a_trace_is_written_where_it_is_wanted(tmp_path: Any) -> None:
         (["debug", "3"], 0, ""),
     ],
 )
-def test_wrong_words_say_what_to_do(words: list[str], code: int, says: str) -> None:
-    done = zmesh(*words)
-    assert (done.returncode, says in done.stderr) == (code, True), done.stderr
-    assert "Traceback" not in done.stderr
+def test_invalid_arguments_give_advice(words: list[str], code: int, message: str) -> None:
+    result = zmesh(*words)
+    assert (result.returncode, message in result.stderr) == (code, True), result.stderr
+    assert "Traceback" not in result.stderr
 
 
-def test_what_ends_with_its_program_has_not_failed() -> None:
+def test_tasks_of_a_killed_driver_count_as_cancelled_not_failed() -> None:
     program = """
 import os, signal, zmesh
 zmesh.init("auto")
@@ -125,7 +125,7 @@ zmesh.get(endless.remote())
     assert "endless" not in zmesh("failures").stdout
 
 
-def test_a_log_filter_that_backtracks_without_end_is_refused():
+def test_a_log_filter_with_catastrophic_backtracking_is_rejected():
     program = "import zmesh; zmesh.get(zmesh.remote(lambda: print('a' * 60 + '!\\nother')).remote())"
     subprocess.run([sys.executable, "-c", program], capture_output=True, timeout=60, check=True)
     assert [line.split()[-1] for line in zmesh("logs", "--grep", "^(a+)!$").stdout.splitlines()] == ["a" * 60 + "!"]

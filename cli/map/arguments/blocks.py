@@ -20,23 +20,26 @@ class RecordFormat:
     start: bytes = b""
     lines: int = 1  # the number of delimited items that form one record
 
-    def cut(self, block: bytearray, end: int) -> int:
+    def last_boundary(self, block: bytearray, end: int) -> int:
         """Return the end of the last complete record within the first `end` bytes, or 0 if there is none."""
-        border = self.end + self.start
-        at = block.rfind(border, 0, end)
-        if self.lines > 1 and at >= 0:
-            for _ in range(block.count(border, 0, end) % self.lines):
-                at = block.rfind(border, 0, at)
-        return at + len(self.end) if at >= 0 else 0
+        separator = self.end + self.start
+        position = block.rfind(separator, 0, end)
+        if self.lines > 1 and position >= 0:
+            for _ in range(block.count(separator, 0, end) % self.lines):
+                position = block.rfind(separator, 0, position)
+        return position + len(self.end) if position >= 0 else 0
 
     def split(self, text: bytes) -> list[bytes]:
         """Split data into records. The last one may be incomplete."""
         pieces = text.split(self.end + self.start)
         last = len(pieces) - 1
-        found = [(self.start if at else b"") + one + (self.end if at < last else b"") for at, one in enumerate(pieces)]
-        return found[1:] if last and not found[0] else found  # nothing precedes the first `start`
+        records = [
+            (self.start if index else b"") + piece + (self.end if index < last else b"")
+            for index, piece in enumerate(pieces)
+        ]
+        return records[1:] if last and not records[0] else records  # nothing precedes the first `start`
 
-    def bare(self, block: bytes) -> bytes:
+    def without_separators(self, block: bytes) -> bytes:
         """Return a block without its record separators. An `end` that is not followed by `start` is data."""
         return block.replace(self.end + self.start, b"").removeprefix(self.start).removesuffix(self.end)
 
@@ -44,12 +47,12 @@ class RecordFormat:
 def take_header(file: Any, pattern: re.Pattern[bytes]) -> tuple[bytes, BinaryIO]:
     """Read the header that matches the pattern. Returns the header, or b"", and a stream of the remaining data."""
     text = b""
-    while more := file.read1(max(SCAN_BYTES, len(text))):
-        text += more
-        found = pattern.match(text)
-        if found and b"\n" in text[found.end() :]:  # else the next line may belong to it
+    while chunk := file.read1(max(SCAN_BYTES, len(text))):
+        text += chunk
+        match = pattern.match(text)
+        if match and b"\n" in text[match.end() :]:  # otherwise the header may continue on the next line
             break
-    header = found[0] if (found := pattern.match(text)) else b""
+    header = match[0] if (match := pattern.match(text)) else b""
     return header, io.BufferedReader(_PrefixedStream(text[len(header) :], file))
 
 
@@ -75,24 +78,24 @@ class _PrefixedStream(io.RawIOBase):
 def by_size(file: BinaryIO, size: int, records: RecordFormat) -> Iterator[memoryview]:
     """Yield blocks of complete records, of about `size` bytes. Each is valid until the next is requested."""
     block = bytearray(size)
-    held, want = 0, size  # bytes of an incomplete record, bytes to read next
+    held, read_size = 0, size  # bytes of an incomplete record, bytes to read next
     while True:
-        if held + want > len(block):
-            block = block[:held] + bytes(want)
-        end = held + _fill(memoryview(block)[held : held + want], file)
-        last = end < held + want
-        at = records.cut(block, end) if not last or records.lines > 1 else 0
-        if at:
-            yield memoryview(block)[:at]
-            held = end - at
-            block[:held] = block[at:end]
-            want = max(1, size - held)
-        elif last:
+        if held + read_size > len(block):
+            block = block[:held] + bytes(read_size)
+        end = held + _fill(memoryview(block)[held : held + read_size], file)
+        at_eof = end < held + read_size
+        boundary = records.last_boundary(block, end) if not at_eof or records.lines > 1 else 0
+        if boundary:
+            yield memoryview(block)[:boundary]
+            held = end - boundary
+            block[:held] = block[boundary:end]
+            read_size = max(1, size - held)
+        elif at_eof:
             held = end
-        else:  # a record is longer: so may be others
+        else:  # a record exceeds the block size, and later ones may too
             held, size = end, int(size * GROWTH) + 1
-            want = max(want, held // 4)  # else the time would grow with the square of its length
-        if last:
+            read_size = max(read_size, held // 4)  # grow geometrically, or a long record would take quadratic time
+        if at_eof:
             if held:
                 yield memoryview(block)[:held]
             return
@@ -108,20 +111,20 @@ def _fill(buffer: memoryview, file: BinaryIO) -> int:
 
 def by_count(file: Any, count: int, records: RecordFormat) -> Iterator[bytes]:
     """Yield blocks of `count` records as soon as they are available. The file must be buffered."""
-    found: list[bytes] = []
+    pending: list[bytes] = []
     rest = bytearray()
-    many, border = count * records.lines, records.end + records.start
-    while more := file.read1(SCAN_BYTES):
-        rest += more
-        if border in rest[-len(more) - len(border) :]:  # a long record is not searched again and again
-            *whole, last = records.split(bytes(rest))
-            found += whole
+    items_per_block, separator = count * records.lines, records.end + records.start
+    while chunk := file.read1(SCAN_BYTES):
+        rest += chunk
+        if separator in rest[-len(chunk) - len(separator) :]:  # search only the new data, as a record may be long
+            *complete, last = records.split(bytes(rest))
+            pending += complete
             rest = bytearray(last)
-        while len(found) >= many:
-            yield b"".join(found[:many])
-            del found[:many]
-    if found or rest:
-        yield b"".join([*found, rest])
+        while len(pending) >= items_per_block:
+            yield b"".join(pending[:items_per_block])
+            del pending[:items_per_block]
+    if pending or rest:
+        yield b"".join([*pending, rest])
 
 
 def parts(path: str, size: int, records: RecordFormat, *, begin: int = 0) -> Iterator[tuple[int, int]]:
@@ -130,15 +133,15 @@ def parts(path: str, size: int, records: RecordFormat, *, begin: int = 0) -> Ite
         total = os.fstat(file.fileno()).st_size
         while begin < total:
             end = begin + size
-            look = SCAN_BYTES
+            scan_bytes = SCAN_BYTES
             while end < total:
                 file.seek(end)
-                text = file.read(look)
-                at = text.find(records.end + records.start)
-                if at >= 0:
-                    end += at + len(records.end)
+                text = file.read(scan_bytes)
+                position = text.find(records.end + records.start)
+                if position >= 0:
+                    end += position + len(records.end)
                     break
-                look *= 2
+                scan_bytes *= 2
                 if end + len(text) >= total:
                     end = total
             end = min(end, total)

@@ -23,39 +23,39 @@ class Command(NamedTuple):
 class Grouping:
     """Settings that determine how many input records form one job."""
 
-    most: int | None = None  # -n, -N, -L; with 0, no argument is inserted into the command
+    records_max: int | None = None  # -n, -N, -L; with 0, no argument is inserted into the command
     fill: bool = False  # -X, -m, --xargs: as many as a command line holds
     spread: int = 1  # the remainder of the input is distributed over this many jobs
     length_max: int = LINE_MAX
 
 
-def group(records: Iterator[Record], how: Grouping, template: Callable[[], Template]) -> Iterator[Command]:
+def group(records: Iterator[Record], grouping: Grouping, template: Callable[[], Template]) -> Iterator[Command]:
     """Yield the arguments of each job. `template` is called only after the argument names have been read."""
-    if how.fill:
-        groups = _filled(records, how, template())
-    elif how.most:
-        groups = iter(lambda: list(itertools.islice(records, how.most)), [])
+    if grouping.fill:
+        groups = _filled(records, grouping, template())
+    elif grouping.records_max:
+        groups = iter(lambda: list(itertools.islice(records, grouping.records_max)), [])
     else:
         groups = ([record] for record in records)
-    for number, found in enumerate(groups, 1):
-        arguments = list(itertools.chain.from_iterable(found)) if len(found) > 1 else found[0]
-        yield Command(number, [] if how.most == 0 else arguments)
+    for number, batch in enumerate(groups, 1):
+        arguments = list(itertools.chain.from_iterable(batch)) if len(batch) > 1 else batch[0]
+        yield Command(number, [] if grouping.records_max == 0 else arguments)
 
 
-def _filled(records: Iterator[Record], how: Grouping, template: Template) -> Iterator[list[Record]]:
+def _filled(records: Iterator[Record], grouping: Grouping, template: Template) -> Iterator[list[Record]]:
     """Yield groups that fill a command line. The remainder of the input is distributed over the job slots."""
-    most = how.most or LINE_MAX
-    found: list[Record] = []
+    records_max = grouping.records_max or LINE_MAX
+    batch: list[Record] = []
     length = fixed = template.length_without
     for record in records:
-        more = sum(map(template.length_of, record))
-        if found and (length + more >= how.length_max or len(found) == most):
-            yield found
-            found, length = [], fixed
-        found.append(record)
-        length += more
-        if len(found) == most and how.spread == 1:  # it need not wait for the next line
-            yield found
-            found, length = [], fixed
-    each = min(most, -(-len(found) // how.spread)) or 1
-    yield from (found[at : at + each] for at in range(0, len(found), each))
+        added = sum(map(template.length_of, record))
+        if batch and (length + added >= grouping.length_max or len(batch) == records_max):
+            yield batch
+            batch, length = [], fixed
+        batch.append(record)
+        length += added
+        if len(batch) == records_max and grouping.spread == 1:  # yield now, without waiting for more input
+            yield batch
+            batch, length = [], fixed
+    per_job = min(records_max, -(-len(batch) // grouping.spread)) or 1
+    yield from (batch[start : start + per_job] for start in range(0, len(batch), per_job))

@@ -16,7 +16,7 @@ from zmesh.exceptions import ConfigError
 
 SEPARATORS = (":::", "::::", ":::+", "::::+")
 READ_BYTES = 1 << 16
-COMPRESSED = rb"\x1f\x8b\x08|BZh[1-9]1AY&SY|\xfd7zXZ\0|\x28\xb5\x2f\xfd|\x04\x22\x4d\x18|PK\x03\x04"  # first bytes
+COMPRESSED = rb"\x1f\x8b\x08|BZh[1-9]1AY&SY|\xfd7zXZ\0|\x28\xb5\x2f\xfd|\x04\x22\x4d\x18|PK\x03\x04"  # magic numbers
 BLANKS = " \t\n\v\f\r"
 TRIMMED: dict[str, Callable[[str], str]] = {  # {value of --trim: what it does to an argument}
     "l": lambda text: text.lstrip(BLANKS),
@@ -42,12 +42,12 @@ class ReadOptions:
     """Settings that determine how input is split into arguments."""
 
     delimiter: bytes = b"\n"
-    columns: str | None = None  # a regular expression between the arguments of a line
-    trim: str = "n"  # a key of TRIMMED, or n: leave the blanks around an argument
+    columns: str | None = None  # a regular expression that separates the columns of a line
+    trim: str = "n"  # a key of TRIMMED, or "n" to keep the whitespace around an argument
     header: bool = False  # the first record of each source holds its names
     linked: bool = False  # pair up all sources, recycling the shorter ones
     skip_empty: bool = False
-    decoded: bool = False  # files are text, as for Python; commands get their bytes
+    decoded: bool = False  # decode files as text, for --py and --call; shell commands get the raw bytes
     on_idle: Callable[[], bool] = lambda: False  # called repeatedly while no input is ready, until it returns False
 
 
@@ -61,134 +61,134 @@ class Inputs:
 
 def split_command_line(words: Sequence[str]) -> tuple[list[str], list[Source]]:
     """Return the command, and the sources that follow it."""
-    starts = [at for at, word in enumerate(words) if word in SEPARATORS]
+    starts = [index for index, word in enumerate(words) if word in SEPARATORS]
     if not starts:
         return list(words), []
     sources = []
     for start, end in zip(starts, [*starts[1:], len(words)], strict=True):
-        separator, found = words[start], list(words[start + 1 : end])
+        separator, values = words[start], list(words[start + 1 : end])
         linked = separator.endswith("+")
         if separator.startswith("::::"):
-            sources += [Source(file=name, linked=linked) for name in found]
-        elif found:
-            sources.append(Source(found, linked=linked))
+            sources += [Source(file=name, linked=linked) for name in values]
+        elif values:
+            sources.append(Source(values, linked=linked))
     return list(words[: starts[0]]), sources
 
 
-def read(sources: Sequence[Source], how: ReadOptions) -> Inputs:
+def read(sources: Sequence[Source], options: ReadOptions) -> Inputs:
     """Return the arguments of all sources; without any, those of standard input."""
-    each = [_records(source, how) for source in sources or [Source(file="-")]]
+    streams = [_records(source, options) for source in sources or [Source(file="-")]]
     names: list[str] = []
-    if how.header:  # not trimmed, as GNU parallel does, but for the line ends of Windows
-        names = [name.rstrip("\r") for one in each for name in next(one, [])]
-    if trim := TRIMMED.get(how.trim):
-        each = [(list(map(trim, record)) for record in one) for one in each]
-    if len(each) == 1:
-        return Inputs(each[0], names)
-    if how.linked:
-        return Inputs(_zip_cycling(each), names)
+    if options.header:  # as in GNU parallel, names are not trimmed; only Windows line endings are removed
+        names = [name.rstrip("\r") for stream in streams for name in next(stream, [])]
+    if trim := TRIMMED.get(options.trim):
+        streams = [(list(map(trim, record)) for record in stream) for stream in streams]
+    if len(streams) == 1:
+        return Inputs(streams[0], names)
+    if options.linked:
+        return Inputs(_zip_cycling(streams), names)
     groups: list[list[Iterator[Record]]] = []
-    for source, one in zip(sources, each, strict=True):
+    for source, stream in zip(sources, streams, strict=True):
         if source.linked and groups:
-            groups[-1].append(one)
+            groups[-1].append(stream)
         else:
-            groups.append([one])
+            groups.append([stream])
     joined = [map(_join, zip(*group, strict=False)) if len(group) > 1 else group[0] for group in groups]
-    return Inputs(_combined(joined), names)
+    return Inputs(_product(joined), names)
 
 
 def _join(parts: Iterable[Record]) -> Record:
     return list(itertools.chain.from_iterable(parts))
 
 
-def _combined(each: list[Iterator[Record]]) -> Iterator[Record]:
+def _product(streams: list[Iterator[Record]]) -> Iterator[Record]:
     """Yield the Cartesian product. Only the first source may be infinite, because the others are held in memory.
 
     An empty source counts as one empty argument, unless all sources are empty.
     """
-    nothing: list[Record] = [[""]]
-    first, *others = each
-    found = [list(one) for one in others]
-    kept = [one or nothing for one in found]
-    begun = next(first, None)
-    if begun is not None:
-        first = itertools.chain([begun], first)
-    elif any(found):
-        first = iter(nothing)
+    empty_source: list[Record] = [[""]]
+    first, *others = streams
+    loaded = [list(records) for records in others]
+    factors = [records or empty_source for records in loaded]
+    first_record = next(first, None)
+    if first_record is not None:
+        first = itertools.chain([first_record], first)
+    elif any(loaded):
+        first = iter(empty_source)
     for record in first:
-        for rest in itertools.product(*kept):
+        for rest in itertools.product(*factors):
             yield _join((record, *rest))
 
 
-def _zip_cycling(each: list[Iterator[Record]]) -> Iterator[Record]:
+def _zip_cycling(streams: list[Iterator[Record]]) -> Iterator[Record]:
     """Zip the sources, recycling shorter ones until the longest is exhausted."""
-    seen: list[list[Record]] = [[] for _ in each]
-    ended = [False] * len(each)
+    seen: list[list[Record]] = [[] for _ in streams]
+    exhausted = [False] * len(streams)
     for turn in itertools.count():
         row = []
-        for at, source in enumerate(each):
-            if not ended[at] and (found := next(source, None)) is not None:
-                seen[at].append(found)
-                row.append(found)
+        for index, source in enumerate(streams):
+            if not exhausted[index] and (record := next(source, None)) is not None:
+                seen[index].append(record)
+                row.append(record)
                 continue
-            ended[at] = True
-            row.append(seen[at][turn % len(seen[at])] if seen[at] else [])
-        if all(ended):
+            exhausted[index] = True
+            row.append(seen[index][turn % len(seen[index])] if seen[index] else [])
+        if all(exhausted):
             return
         yield _join(row)
 
 
-def _records(source: Source, how: ReadOptions) -> Iterator[Record]:
-    texts: Iterable[str] = source.words if source.file is None else _arguments(source.file, how)
-    if how.skip_empty:
+def _records(source: Source, options: ReadOptions) -> Iterator[Record]:
+    texts: Iterable[str] = source.words if source.file is None else _arguments(source.file, options)
+    if options.skip_empty:
         texts = (text for text in texts if text.strip(BLANKS))
-    if how.columns is None:
+    if options.columns is None:
         return ([text] for text in texts)
-    if re.search(r"\[:[a-z]+:\]", how.columns):  # `re` would take it for a set of letters
+    if re.search(r"\[:[a-z]+:\]", options.columns):  # `re` would parse it as a set of characters
         raise ConfigError(
-            f"--colsep {how.columns}: Python's regular expressions do not support [:classes:]; use \\s, \\d or \\w"
+            f"--colsep {options.columns}: Python's regular expressions do not support [:classes:]; use \\s, \\d or \\w"
         )
     try:
-        between = re.compile(how.columns)
+        separator = re.compile(options.columns)
     except re.error as error:
         raise ConfigError(
-            f"--colsep {how.columns} is not a valid regular expression: {error}; write \\( for a literal ("
+            f"--colsep {options.columns} is not a valid regular expression: {error}; write \\( for a literal ("
         ) from None
-    if between.fullmatch(""):  # Perl cuts off nothing empty at the beginning
-        between = re.compile(rf"(?:{how.columns})(?<!\A)")
-    return (between.split(text) for text in texts)
+    if separator.fullmatch(""):  # as in Perl, an empty match at the start produces no empty first column
+        separator = re.compile(rf"(?:{options.columns})(?<!\A)")
+    return (separator.split(text) for text in texts)
 
 
-def _arguments(name: str, how: ReadOptions) -> Iterator[str]:
+def _arguments(name: str, options: ReadOptions) -> Iterator[str]:
     if name == "-":
         if sys.stdin is None:
             return
         if sys.stdin.isatty():
             print("zmesh: reading arguments from the terminal, one per line; press Ctrl-D to finish", file=sys.stderr)
-        yield from _texts(sys.stdin.buffer, "standard input", how)
+        yield from _items(sys.stdin.buffer, "standard input", options)
         return
     try:
         with open(name, "rb") as file:
-            yield from _texts(file, name, how)
+            yield from _items(file, name, options)
     except OSError as error:
         raise ConfigError(f"cannot read arguments from {name}: {error.strerror}") from None
 
 
-def _texts(file: Any, name: str, how: ReadOptions) -> Iterator[str]:
+def _items(file: Any, name: str, options: ReadOptions) -> Iterator[str]:
     """Yield the delimited items of a file."""
-    chunks = _chunks(file, how)
-    if not how.decoded or b"\0" in how.delimiter:
-        yield from _split(chunks, how.delimiter)
+    chunks = _chunks(file, options)
+    if not options.decoded or b"\0" in options.delimiter:
+        yield from _split(chunks, options.delimiter)
         return
     head = next(chunks, b"")
     if re.match(COMPRESSED, head):
         raise ConfigError(f"{name} is compressed: decompress it first, as in `zcat FILE | zmesh map ...`")
     chunks = itertools.chain([head] if head else [], chunks)
     try:
-        if how.delimiter == b"\n":
+        if options.delimiter == b"\n":
             yield from map(_as_file_name, iter_lines(chunks, name))
         else:
-            yield from _split(_as_utf8(chunks, name), how.delimiter)
+            yield from _split(_as_utf8(chunks, name), options.delimiter)
     except UnicodeDecodeError as error:
         raise ConfigError(f"cannot read arguments: {error}") from None
 
@@ -204,7 +204,10 @@ def _as_file_name(line: str) -> str:
 
 
 def _as_utf8(chunks: Iterator[bytes], name: str) -> Iterator[bytes]:
-    """Yield a stream as UTF-8 if its first bytes prove an encoding. Any other has no lines to decode one by one."""
+    """Transcode a stream to UTF-8 if its first bytes identify an encoding.
+
+    Other streams are left unchanged, because with a custom delimiter they cannot be decoded line by line.
+    """
     head = next(chunks, b"")
     chunks = itertools.chain([head], chunks)
     if encoding := detect_encoding(head):
@@ -215,9 +218,9 @@ def _as_utf8(chunks: Iterator[bytes], name: str) -> Iterator[bytes]:
         yield from chunks
 
 
-def _chunks(file: Any, how: ReadOptions) -> Iterator[bytes]:
+def _chunks(file: Any, options: ReadOptions) -> Iterator[bytes]:
     while True:
-        while _would_wait(file) and how.on_idle():
+        while _would_block(file) and options.on_idle():
             pass
         if not (part := file.read1(READ_BYTES)):
             return
@@ -226,23 +229,24 @@ def _chunks(file: Any, how: ReadOptions) -> Iterator[bytes]:
 
 def _split(chunks: Iterable[bytes], delimiter: bytes) -> Iterator[str]:
     """Yield delimited items. File names may be arbitrary bytes, so invalid UTF-8 is decoded to surrogates."""
-    begun: list[bytes] = []  # parts of a text whose end was not read yet
+    partial: list[bytes] = []  # chunks of an item whose delimiter has not been read yet
     for part in chunks:
-        if len(delimiter) > 1:  # half of one may have been read
-            part, begun = b"".join([*begun, part]), []
+        if len(delimiter) > 1:  # the delimiter may span two chunks
+            part, partial = b"".join([*partial, part]), []
         first, *others = part.split(delimiter)
-        begun.append(first)
+        partial.append(first)
         if others:
-            yield b"".join(begun).decode(errors="surrogateescape")
+            yield b"".join(partial).decode(errors="surrogateescape")
             for text in others[:-1]:
                 yield text.decode(errors="surrogateescape")
-            begun = others[-1:]
-    if any(begun):
-        yield b"".join(begun).decode(errors="surrogateescape")
+            partial = others[-1:]
+    if any(partial):
+        yield b"".join(partial).decode(errors="surrogateescape")
 
 
-def _would_wait(file: Any) -> bool:
+def _would_block(file: Any) -> bool:
     try:
-        return not select.select([file], [], [], 0)[0]
+        readable, _, _ = select.select([file], [], [], 0)
+        return not readable
     except (OSError, ValueError):  # it has no file descriptor
         return False

@@ -4,14 +4,16 @@ import functools
 import os.path
 import re
 from collections.abc import Callable, Sequence
+from typing import Literal, NamedTuple
 
 from zmesh.exceptions import ConfigError
 
-SLOT = "\udc00"  # stands for the slot number; cannot occur in decoded input
-_BREAK = "\udc01"  # likewise; with -q, only a space before it separates words
-_BLANK = "\udc02"  # likewise; a space within the name of an argument
+# Internal markers. Decoded input cannot contain them, because "surrogateescape" uses only U+DC80 to U+DCFF.
+SLOT = "\udc00"  # stands for the slot number
+_BREAK = "\udc01"  # with -q, only a space that precedes this marker separates words
+_BLANK = "\udc02"  # stands for a space within a placeholder, such as {first name}
 _SAFE = re.compile(r"[A-Za-z0-9_.+/-]+")
-_ENDING = re.compile(r"\.[^/.]*\Z")
+_EXTENSION = re.compile(r"\.[^/.]*\Z")
 
 
 def quote(text: str) -> str:
@@ -28,26 +30,31 @@ def _length(text: str) -> int:
 
 
 def _directory(path: str) -> str:
-    found = os.path.dirname(path.rstrip("/")).rstrip("/")
-    return found or ("/" if path.startswith("/") else ".")
+    parent = os.path.dirname(path.rstrip("/")).rstrip("/")
+    return parent or ("/" if path.startswith("/") else ".")
 
 
-def _name(path: str) -> str:
+def _basename(path: str) -> str:
     return path[path.rfind("/") + 1 :]
 
 
 _OPERATIONS: dict[str, Callable[[str], str]] = {
     "": str,
-    ".": lambda text: _ENDING.sub("", text),
-    "/": _name,
+    ".": lambda text: _EXTENSION.sub("", text),
+    "/": _basename,
     "//": _directory,
-    "/.": lambda text: _ENDING.sub("", _name(text)),
+    "/.": lambda text: _EXTENSION.sub("", _basename(text)),
 }
 
 
-Placeholder = tuple[
-    str, Callable[[str], str]
-]  # which argument: a position, "" for all, # (a position, "" for all arguments, "#" or "%"; the transformation)
+_ALL_ARGUMENTS, _JOB_NUMBER, _SLOT_NUMBER = "", "#", "%"
+
+
+class Placeholder(NamedTuple):
+    """A parsed placeholder, such as `{2/}`."""
+
+    selector: str  # the position of an argument, _ALL_ARGUMENTS, _JOB_NUMBER or _SLOT_NUMBER
+    transform: Callable[[str], str]
 
 
 class Template:
@@ -70,7 +77,7 @@ class Template:
         *,
         marker: str = "{}",
         names: Sequence[str] = (),
-        quoting: str = "arguments",
+        quoting: Literal["arguments", "words", "nothing"] = "arguments",
         repeat: bool = False,
         append: bool = True,
         escape: Callable[[str], str] = str,
@@ -79,52 +86,56 @@ class Template:
             raise ConfigError(
                 "{= ... =} is a Perl expression, which zmesh does not support: transform the argument in the command"
             )
-        self._positions = {name: at for at, name in enumerate(names, 1)}
-        one = "|".join([r"-?\d+", *map(re.escape, names)])
-        whole_one = one if marker == "{}" else "|".join(["#", *map(re.escape, names)])  # -I turns {1} off
-        places = re.compile(rf"({re.escape(marker)}|\{{(?:[#%]|(?:{one})?(?:/\.|//|/|\.)|{whole_one})\}})")
+        self._positions = {name: index for index, name in enumerate(names, 1)}
+        selectors = "|".join([r"-?\d+", *map(re.escape, names)])
+        # -I disables {1}, but not {1.} and the other transformations.
+        untransformed = selectors if marker == "{}" else "|".join(["#", *map(re.escape, names)])
+        pattern = re.compile(rf"({re.escape(marker)}|\{{(?:[#%]|(?:{selectors})?(?:/\.|//|/|\.)|{untransformed})\}})")
         self._marker = marker
-        whole = quoting == "words"
-        self._break = _BREAK if whole else ""
+        self._break = _BREAK if quoting == "words" else ""
         words = words or [marker]
-        if append and not any(map(places.search, words)):
+        if append and not any(map(pattern.search, words)):
             words = [*words, marker]
-        text = f" {self._break}".join(places.sub(lambda place: place[0].replace(" ", _BLANK), word) for word in words)
+        text = f" {self._break}".join(pattern.sub(lambda match: match[0].replace(" ", _BLANK), word) for word in words)
         program = re.split(r"[ \t\n=]", text, maxsplit=1)[0]
-        self._quote = quote if quoting == "arguments" and not places.search(program) else escape
-        # What is repeated ends at spaces, also within a word.
-        self._pieces = [self._cut(places.split(piece.replace(_BLANK, " "))) for piece in text.split(" ")]
-        self._repeated = [repeat and any(which == "" for which, _ in places) for _, places in self._pieces]
+        self._quote = quote if quoting == "arguments" and not pattern.search(program) else escape
+        # A piece is the unit that `repeat` repeats. It ends at any space, even one inside a quoted word.
+        self._pieces = [self._parse_piece(pattern.split(piece.replace(_BLANK, " "))) for piece in text.split(" ")]
+        self._placeholders = [placeholder for _, placeholders in self._pieces for placeholder in placeholders]
+        self._repeated = [
+            repeat and any(placeholder.selector == _ALL_ARGUMENTS for placeholder in placeholders)
+            for _, placeholders in self._pieces
+        ]
 
-    def _cut(self, parts: list[str]) -> tuple[list[str], list[Placeholder]]:
+    def _parse_piece(self, parts: list[str]) -> tuple[list[str], list[Placeholder]]:
         """Separate the literal strings from the placeholders between them."""
-        return parts[::2], [self._parse_placeholder(place) for place in parts[1::2]]
+        return parts[::2], [self._parse_placeholder(text) for text in parts[1::2]]
 
-    def _parse_placeholder(self, place: str) -> Placeholder:
-        if place == self._marker:
-            return "", str
-        which, operation = re.fullmatch(r"\{(.*?)(/\.|//|/|\.|)\}", place).groups()  # type: ignore[union-attr]
-        return str(self._positions.get(which, which)), _OPERATIONS[operation]
+    def _parse_placeholder(self, text: str) -> Placeholder:
+        if text == self._marker:
+            return Placeholder(_ALL_ARGUMENTS, str)
+        selector, operation = re.fullmatch(r"\{(.*?)(/\.|//|/|\.|)\}", text).groups()  # type: ignore[union-attr]
+        return Placeholder(str(self._positions.get(selector, selector)), _OPERATIONS[operation])
 
     @property
     def needs_slot(self) -> bool:
         """Whether the command contains the slot number."""
-        return any(which == "%" for _, places in self._pieces for which, _ in places)
+        return any(placeholder.selector == _SLOT_NUMBER for placeholder in self._placeholders)
 
     @property
     def has_positions(self) -> bool:
         """Whether the command refers to an argument by position."""
-        return any(which not in ("", "#", "%") for _, places in self._pieces for which, _ in places)
+        return any(selector not in (_ALL_ARGUMENTS, _JOB_NUMBER, _SLOT_NUMBER) for selector, _ in self._placeholders)
 
     def fill(self, arguments: Sequence[str], number: int = 1) -> str:
         """Return the command for the given arguments. SLOT stands in for the slot number, which is not known yet."""
         filled = []
-        for (texts, places), repeated in zip(self._pieces, self._repeated, strict=True):
-            rounds = [[one] for one in arguments] if repeated and arguments else [arguments]
+        for (literals, placeholders), repeated in zip(self._pieces, self._repeated, strict=True):
+            repetitions = [[argument] for argument in arguments] if repeated and arguments else [arguments]
             before = ""
-            for ours in rounds:
-                values = [self._value(place, arguments, ours, number) for place in places]
-                filled.append(before + "".join(map("".join, zip(texts, [*values, ""], strict=True))))
+            for current in repetitions:
+                values = [self._value(placeholder, arguments, current, number) for placeholder in placeholders]
+                filled.append(before + "".join(map("".join, zip(literals, [*values, ""], strict=True))))
                 before = self._break
         text = " ".join(filled)
         return " ".join(map(quote, re.split(f" {_BREAK}+", text))) if self._break else text
@@ -134,17 +145,17 @@ class Template:
         if self._growth is not None:
             times, fixed = self._growth
             return times * _length(self._quote(argument)) + fixed
-        return self._grown(argument)
+        return self._measure_growth(argument)
 
     @functools.cached_property
     def _growth(self) -> tuple[int, int] | None:
         """How often an added argument is inserted unchanged, and how many characters are added around it."""
-        if self._break or any(change is not str for _, places in self._pieces for _, change in places):
+        if self._break or any(placeholder.transform is not str for placeholder in self._placeholders):
             return None
-        times = self._grown("xx") - self._grown("x")
-        return times, self._grown("x") - times
+        times = self._measure_growth("xx") - self._measure_growth("x")
+        return times, self._measure_growth("x") - times
 
-    def _grown(self, argument: str) -> int:
+    def _measure_growth(self, argument: str) -> int:
         return _length(self.fill([argument, argument])) - _length(self.fill([argument]))
 
     @property
@@ -152,14 +163,14 @@ class Template:
         """The length of the command without its arguments."""
         return _length(self.fill(["x"])) - self.length_of("x")
 
-    def _value(self, place: Placeholder, arguments: Sequence[str], ours: Sequence[str], number: int) -> str:
-        which, change = place
-        if which == "":
-            return f" {self._break}".join([self._quote(change(one)) for one in ours])
-        if which == "#":
+    def _value(self, placeholder: Placeholder, arguments: Sequence[str], current: Sequence[str], number: int) -> str:
+        selector, transform = placeholder
+        if selector == _ALL_ARGUMENTS:
+            return f" {self._break}".join([self._quote(transform(argument)) for argument in current])
+        if selector == _JOB_NUMBER:
             return str(number)
-        if which == "%":
+        if selector == _SLOT_NUMBER:
             return SLOT
-        at = int(which)
-        at = at - 1 if at > 0 else len(arguments) + at
-        return self._quote(change(arguments[at])) if 0 <= at < len(arguments) else ""
+        index = int(selector)
+        index = index - 1 if index > 0 else len(arguments) + index
+        return self._quote(transform(arguments[index])) if 0 <= index < len(arguments) else ""

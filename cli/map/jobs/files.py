@@ -18,7 +18,7 @@ import os
 from collections.abc import Callable, Iterator
 from typing import BinaryIO
 
-from .task import FileCopy, JobEnvironment, Task, content_of, parts
+from .task import FileCopy, FileStamp, JobEnvironment, Task, content_of, parts
 
 
 def copy_of(name: str) -> FileCopy:
@@ -27,7 +27,7 @@ def copy_of(name: str) -> FileCopy:
 
 
 @functools.lru_cache(maxsize=8)
-def _copy_of(name: str, stamp: tuple[int, int, int]) -> FileCopy:
+def _copy_of(name: str, stamp: FileStamp) -> FileCopy:
     return _read(name)
 
 
@@ -44,16 +44,16 @@ def write(name: str, copy: FileCopy) -> None:
         raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), name)
     folder = os.path.dirname(name) or "."
     os.makedirs(folder, exist_ok=True)
-    begun = os.path.join(folder, f".zmesh-{os.urandom(8).hex()}")
+    temporary = os.path.join(folder, f".zmesh-{os.urandom(8).hex()}")
     try:
-        with open(os.open(begun, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+        with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
             file.writelines(parts(copy.data))
-        os.chmod(begun, copy.mode)
-        os.utime(begun, ns=(copy.stamp[2], copy.stamp[2]))
-        os.replace(begun, name)
+        os.chmod(temporary, copy.mode)
+        os.utime(temporary, ns=(copy.mtime_ns, copy.mtime_ns))
+        os.replace(temporary, name)
     except BaseException:
         with contextlib.suppress(OSError):
-            os.unlink(begun)
+            os.unlink(temporary)
         raise
 
 
@@ -71,39 +71,42 @@ def staged_files(task: Task, job_env: JobEnvironment) -> Iterator[Callable[[], d
     def is_new(name: str) -> bool:
         return name not in task.files or _differs(name, task.files[name])
 
-    shared = {name for name, copy in task.files.items() if _stamp(name) == copy.stamp}  # the files themselves
+    # On a shared file system these are the originals, which --cleanup must not delete.
+    shared = {name for name, copy in task.files.items() if _stamp(name) == copy.stamp}
     with contextlib.ExitStack() as stack:
         for name in task.files.keys() - shared:
-            stack.enter_context(_held(name, task.files[name], cleanup=task.cleanup))
+            stack.enter_context(_staged_input(name, task.files[name], cleanup=task.cleanup))
         for folder in task.folders:
             os.makedirs(folder, exist_ok=True)
         try:
-            yield lambda: {name: _read(name) if os.path.isfile(name) else None for name in _made(task) if is_new(name)}
+            yield lambda: {
+                name: _read(name) if os.path.isfile(name) else None for name in _output_names(task) if is_new(name)
+            }
         finally:
             for name in {*task.made} - {*task.files} if task.cleanup else ():
-                with contextlib.suppress(FileNotFoundError, IsADirectoryError):  # that may have files of other jobs
+                with contextlib.suppress(FileNotFoundError, IsADirectoryError):  # other jobs may use a directory
                     os.unlink(name)
 
 
-def _made(task: Task) -> Iterator[str]:
+def _output_names(task: Task) -> Iterator[str]:
     """Yield the files to return, expanding patterns and directories. A name that matches nothing is kept as is."""
     import glob
 
-    for wanted in task.made:
-        for name in [wanted] if os.path.exists(wanted) else glob.glob(wanted) or [wanted]:
+    for pattern in task.made:
+        for name in [pattern] if os.path.exists(pattern) else glob.glob(pattern) or [pattern]:
             if os.path.isdir(name):
-                yield from (os.path.join(folder, one) for folder, _, names in os.walk(name) for one in names)
+                yield from (os.path.join(folder, entry) for folder, _, names in os.walk(name) for entry in names)
             else:
                 yield name
 
 
 @contextlib.contextmanager
-def _held(name: str, copy: FileCopy, *, cleanup: bool) -> Iterator[None]:
+def _staged_input(name: str, copy: FileCopy, *, cleanup: bool) -> Iterator[None]:
     """Provide a copy of a file. Each job that uses it holds a shared lock, and the last one cleans up."""
     with _directory_locked(name):
         if _differs(name, copy):
             write(name, copy)
-        file = open(name, "rb", 0)  # noqa: SIM115  # see below
+        file = open(name, "rb", 0)  # noqa: SIM115  # stays open to hold the lock
         _lock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
     try:
         yield
@@ -126,10 +129,10 @@ def _directory_locked(name: str) -> Iterator[None]:
         os.close(descriptor)
 
 
-def _lock(file: BinaryIO | int, how: int) -> bool:
+def _lock(file: BinaryIO | int, operation: int) -> bool:
     """Lock a file, and return False if another process holds the lock. Succeeds if locks are not supported."""
     try:
-        fcntl.flock(file, how)
+        fcntl.flock(file, operation)
     except OSError as error:
         return not isinstance(error, BlockingIOError)
     return True
@@ -137,12 +140,14 @@ def _lock(file: BinaryIO | int, how: int) -> bool:
 
 def _differs(name: str, copy: FileCopy) -> bool:
     """Return whether a file differs from a copy in size or modification time."""
-    return _stamp(name)[1:] != copy.stamp[1:]
+    _, size, mtime_ns = _stamp(name)
+    _, copy_size, copy_mtime_ns = copy.stamp
+    return (size, mtime_ns) != (copy_size, copy_mtime_ns)
 
 
-def _stamp(name: str) -> tuple[int, int, int]:
+def _stamp(name: str) -> FileStamp:
     try:
-        found = os.stat(name)
+        stat = os.stat(name)
     except OSError:
         return (0, 0, 0)
-    return found.st_ino, found.st_size, found.st_mtime_ns
+    return stat.st_ino, stat.st_size, stat.st_mtime_ns

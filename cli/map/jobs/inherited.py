@@ -29,7 +29,7 @@ class InheritedState(NamedTuple):
         """Capture the state of the current process."""
         descriptors = {}
         for number in _system.open_descriptors():
-            with contextlib.suppress(OSError):  # that of the listing is closed by now
+            with contextlib.suppress(OSError):  # the descriptor that was used to list them is already closed
                 flags = fcntl.fcntl(number, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
                 # A job reopens the file with its own offset, and would overwrite what others write.
                 overwrites = flags in (os.O_WRONLY, os.O_RDWR) and stat.S_ISREG(os.fstat(number).st_mode)
@@ -51,21 +51,25 @@ class InheritedState(NamedTuple):
             on_origin: Whether the caller is on the origin host. CPU affinity and limits apply only there.
         """
         own = self.of_this_process()
-        more = max(0, self.niceness - own.niceness) if nice is None else nice - own.niceness
-        words = ["nice", "-n", str(more)] if more else []
+        increment = max(0, self.niceness - own.niceness) if nice is None else nice - own.niceness
+        words = ["nice", "-n", str(increment)] if increment else []
         if not on_origin:
             return words
         cpus = self.cpus & own.cpus
-        wanted = {name: min(soft, own.limits[name][1], key=_unsigned) for name, (soft, _) in self.limits.items()}
-        limits = {name: soft for name, soft in wanted.items() if soft != own.limits[name][0]}
+        limits = {}
+        for name, (soft, _) in self.limits.items():
+            own_soft, own_hard = own.limits[name]
+            limit = min(soft, own_hard, key=_unsigned)
+            if limit != own_soft:
+                limits[name] = limit
         return words + _system.restricting_prefix(() if cpus == own.cpus else cpus, limits)
 
-    def openings(self, command: str) -> list[tuple[Any, ...]]:
+    def reopen_actions(self, command: str) -> list[tuple[Any, ...]]:
         """Return the `os.posix_spawn` file actions that reopen the inherited descriptors that a command mentions."""
-        named = {int(number) for number in re.findall(_DESCRIPTOR, command)} if self.descriptors else ()
+        mentioned = {int(number) for number in re.findall(_DESCRIPTOR, command)} if self.descriptors else ()
         return [
             (os.POSIX_SPAWN_OPEN, number, _system.descriptor_path(self.pid, number), self.descriptors[number], 0)
-            for number in named
+            for number in mentioned
             if number in self.descriptors
         ]
 

@@ -3,6 +3,9 @@
 Text printed for a line precedes its result. Output from imports and subprocesses goes to standard error. Bytes are
 written unchanged, coroutines are awaited, and `sys.exit(0)` is not a failure. A line that crashes its worker stops the
 run and is named in the error; to find it, nearby lines may run up to three times.
+
+The function that `wrap_function` returns is pickled by value, and refers to this module's private helpers by name.
+Workers of other releases look these up, so they must keep their names.
 """
 
 import functools
@@ -34,7 +37,8 @@ class Expression:
     @functools.cached_property
     def _ready(self) -> tuple[types.CodeType, dict[str, Any]]:
         imported = {name: importlib.import_module(name) for name in self._modules}
-        return compile(self._text, "--py", "eval"), {name: one for name, one in imported.items() if "." not in name}
+        top_level = {name: module for name, module in imported.items() if "." not in name}
+        return compile(self._text, "--py", "eval"), top_level
 
     def __call__(self, value: Any) -> Any:
         """Evaluate the expression for one input."""
@@ -42,7 +46,7 @@ class Expression:
         return eval(code, names | dict.fromkeys(NAMES, value))
 
 
-def wrap_function(function: Callable[[Any], Any], *, as_json: bool, many: bool) -> Callable[[Any], tuple[str, str]]:
+def wrap_function(function: Callable[[Any], Any], *, as_json: bool, is_batch: bool) -> Callable[[Any], tuple[str, str]]:
     """Wrap a function so that it returns (output text, error message) for one input.
 
     Anything that the function prints precedes its result. A result of None produces no line, and bytes are written
@@ -51,46 +55,46 @@ def wrap_function(function: Callable[[Any], Any], *, as_json: bool, many: bool) 
     Args:
         function: The user's function.
         as_json: Parse inputs and format results as JSON.
-        many: The input is a list, and the result may be one too.
+        is_batch: The input is a list, and the result may be one too.
     """
 
     printed = io.StringIO()
-    show = _to_json if as_json else _text
-    kinds = (types.GeneratorType, list, tuple) if many else types.GeneratorType  # of results that are several lines
+    to_text = _to_json if as_json else _text
+    multiline_types = (types.GeneratorType, list, tuple) if is_batch else types.GeneratorType
 
-    def one(given: Any) -> tuple[str, str]:
-        before, sys.stdout = sys.stdout, printed
+    def evaluate(item: Any) -> tuple[str, str]:
+        stdout, sys.stdout = sys.stdout, printed
         try:
-            value = given if not as_json else [_from_json(text) for text in given] if many else _from_json(given)
+            value = item if not as_json else [_from_json(text) for text in item] if is_batch else _from_json(item)
             result = function(value)
             if isinstance(result, types.CoroutineType):
                 import asyncio
 
                 result = asyncio.run(result)
-            plain = getattr(result, "tolist", None)  # NumPy arrays and similar types
-            result = result if plain is None else plain()
-            several = isinstance(result, kinds)
-            texts = [f"{show(text)}\n" for text in (result if several else [result]) if text is not None]
+            tolist = getattr(result, "tolist", None)  # NumPy arrays and similar types
+            result = result if tolist is None else tolist()
+            is_multiline = isinstance(result, multiline_types)
+            texts = [f"{to_text(text)}\n" for text in (result if is_multiline else [result]) if text is not None]
             return _taken(printed) + "".join(texts), ""
         except (Exception, SystemExit) as error:
-            if isinstance(error, SystemExit) and not error.code:  # as the main function of a script ends
+            if isinstance(error, SystemExit) and not error.code:  # a script's main() may end with sys.exit(0)
                 return _taken(printed), ""
-            return _taken(printed), f"{reprlib.repr(given)}: {type(error).__name__}: {error}"
+            return _taken(printed), f"{reprlib.repr(item)}: {type(error).__name__}: {error}"
         finally:
-            sys.stdout = before
+            sys.stdout = stdout
 
-    return one
+    return evaluate
 
 
 def _from_json(text: Any) -> Any:
-    """Parse a line. Concatenated files have a byte order mark where each begins."""
+    """Parse a line. Concatenated files may each start with a byte order mark."""
     return json.loads(text.removeprefix("\ufeff") if isinstance(text, str) else text)
 
 
 def _to_json(value: Any) -> str:
     """Return JSON in which only lone surrogates are escaped, as UTF-8 cannot hold them."""
     text = json.dumps(value, default=_plain, ensure_ascii=False)
-    return text if text.isascii() else re.sub("[\ud800-\udfff]", lambda found: f"\\u{ord(found[0]):04x}", text)
+    return text if text.isascii() else re.sub("[\ud800-\udfff]", lambda match: f"\\u{ord(match[0]):04x}", text)
 
 
 def _text(value: Any) -> str:

@@ -13,8 +13,8 @@ from zmesh import _system
 from .task import INSIDE, PART_BYTES, TIMED_OUT, Data, FileCopy, FileRange, JobEnvironment, Outcome, Task, parts
 
 POLL_MS_MAX = 2**31 - 1
-TERM_S = 0.2  # from SIGTERM to SIGKILL
-HELD_FD = 199  # see Process; shells take lower ones, and 255
+TERM_GRACE_S = 0.2  # from SIGTERM to SIGKILL
+COMPLETION_FD = 199  # for the extra pipe that Process describes; shells use lower descriptors, and 255
 LOAD_POLL_S = 1.0  # between checks of the load and free memory
 
 
@@ -43,28 +43,30 @@ class Process:
         self._code = self._signal = 0
         self._input = None if task.given is None else _Input(task.given)
         if self._input is None:
-            read: tuple[Any, ...] = (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0)
+            stdin: tuple[Any, ...] = (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0)
         else:
-            read = (os.POSIX_SPAWN_DUP2, self._input.reader, 0)
+            stdin = (os.POSIX_SPAWN_DUP2, self._input.reader, 0)
         variables = {
             b"PARALLEL_SEQ": b"%d" % task.number,
             b"PARALLEL_JOBSLOT": b"%d" % task.slot,
-            b"PARALLEL_TMP": os.fsencode(f"{job_env.scratch}/zmesh-job-{os.urandom(8).hex()}"),  # a name, no file
+            b"PARALLEL_TMP": os.fsencode(f"{job_env.scratch}/zmesh-job-{os.urandom(8).hex()}"),  # not created
         }
-        opened = job_env.inherited.openings(task.command) if job_env.on_origin else []
-        pipe = os.pipe() if ">(" in task.command else ()
-        held = [(os.POSIX_SPAWN_DUP2, writer, HELD_FD) for writer in pipe[1:]]
+        reopen = job_env.inherited.reopen_actions(task.command) if job_env.on_origin else []
+        reader, writer = os.pipe() if ">(" in task.command else (None, None)
+        completion = [] if writer is None else [(os.POSIX_SPAWN_DUP2, writer, COMPLETION_FD)]
         self._pid = job_env.shell_here.start(
             task.command,
             variables | ({INSIDE: b"1"} if job_env.holds_cpu else {}),
-            file_actions=[read, (os.POSIX_SPAWN_DUP2, out, 1), (os.POSIX_SPAWN_DUP2, err, 2), *held, *opened],
+            file_actions=[stdin, (os.POSIX_SPAWN_DUP2, out, 1), (os.POSIX_SPAWN_DUP2, err, 2), *completion, *reopen],
             setpgroup=0,
             setsigdef=[signal.SIGPIPE, signal.SIGINT, signal.SIGXFSZ],
         )
-        self._ends = [_system.watch_process(self._pid), *pipe[:1]]  # all are readable when it has ended
-        self._has_ended = False
-        if pipe:
-            os.close(pipe[1])
+        self._process_fd = _system.watch_process(self._pid)
+        self._exit_fds = [self._process_fd]  # the job has finished when all of these are readable
+        self._has_finished = False
+        if reader is not None and writer is not None:
+            self._exit_fds.append(reader)
+            os.close(writer)
         if self._input is not None:
             os.close(self._input.reader)
 
@@ -73,46 +75,47 @@ class Process:
 
     def __exit__(self, *error: object) -> None:
         if self._pid:
-            self._end()
+            self._terminate()
         if self._input is not None:
             self._input.close()
-        for fd in self._ends:
+        for fd in self._exit_fds:
             os.close(fd)
 
     def wait(self, seconds: float) -> bool:
         """Wait up to `seconds`, and return whether the command has finished."""
-        self._has_ended = len(select.select(self._ends, [], [], seconds)[0]) == len(self._ends)
-        return self._has_ended
+        readable, _, _ = select.select(self._exit_fds, [], [], seconds)
+        self._has_finished = len(readable) == len(self._exit_fds)
+        return self._has_finished
 
-    def follow(self, readers: Mapping[int, int] = {}) -> Iterator[tuple[int, bytes]]:  # never changed
+    def follow(self, readers: Mapping[int, int] = {}) -> Iterator[tuple[int, bytes]]:
         """Wait for the command to finish, yielding (`readers[fd]`, data) for the data that arrives on each pipe.
 
         If the timeout expires, the command and all of its descendants are terminated.
         """
-        if not self._has_ended:
+        if not self._has_finished:
             yield from self._watch(readers)
             if not self._pid:
                 return
-        for fd, which in readers.items():  # the rest; what the job left behind may still hold the pipe
+        for fd, label in readers.items():  # drain without blocking: a background process may keep the pipe open
             os.set_blocking(fd, False)
             with contextlib.suppress(BlockingIOError):
                 while data := os.read(fd, self._piece_bytes):
-                    yield which, data
-        status = os.waitpid(self._pid, 0)[1]
+                    yield label, data
+        _, status = os.waitpid(self._pid, 0)
         self._pid = 0
         self._code, self._signal = (os.WEXITSTATUS(status), 0) if os.WIFEXITED(status) else (0, os.WTERMSIG(status))
 
     def _watch(self, readers: Mapping[int, int]) -> Iterator[tuple[int, bytes]]:
         """Feed the command's input and yield its output until it finishes or times out."""
-        poll, awaited = select.poll(), set(self._ends)
+        poll, awaited = select.poll(), set(self._exit_fds)
         for fd in (*awaited, *readers):
             poll.register(fd, select.POLLIN)
         source = self._input
         if source is not None:
             poll.register(source.writer, select.POLLOUT)
         while True:
-            left = None if self._deadline is None else max(0.0, self._deadline - time.monotonic()) * 1000
-            ready = [fd for fd, _ in poll.poll(left and min(left, POLL_MS_MAX))]
+            remaining_ms = None if self._deadline is None else max(0.0, self._deadline - time.monotonic()) * 1000
+            ready = [fd for fd, _ in poll.poll(remaining_ms and min(remaining_ms, POLL_MS_MAX))]
             for fd in ready:
                 if source is not None and fd == source.writer:
                     if not source.fill():
@@ -126,8 +129,8 @@ class Process:
                     awaited.discard(fd)
             if not awaited:
                 return
-            if left == 0:
-                self._end()
+            if remaining_ms == 0:
+                self._terminate()
                 self._code, self._signal = TIMED_OUT, signal.SIGTERM
                 return
 
@@ -139,12 +142,12 @@ class Process:
         host = ":" if self._on_origin else os.uname().nodename
         return Outcome(self._code, self._signal, host, self.began, seconds, written, out, err, files or {})
 
-    def _end(self) -> None:
+    def _terminate(self) -> None:
         """Terminate the process group: first with SIGTERM, then with SIGKILL."""
         pid, self._pid = self._pid, 0
         with contextlib.suppress(ProcessLookupError):
             _system.signal_group(pid, signal.SIGTERM)
-            select.select(self._ends[:1], [], [], TERM_S)
+            select.select([self._process_fd], [], [], TERM_GRACE_S)
             _system.signal_group(pid, signal.SIGKILL)  # also its descendants, and anything that ignores SIGTERM
         os.waitpid(pid, 0)
 
@@ -152,8 +155,8 @@ class Process:
 class _Input:
     """The standard input of a job: a pipe that is filled as the job reads."""
 
-    def __init__(self, given: Data | FileRange) -> None:
-        self._left = _read_part(given) if isinstance(given, FileRange) else parts(given)
+    def __init__(self, stdin: Data | FileRange) -> None:
+        self._chunks = _read_part(stdin) if isinstance(stdin, FileRange) else parts(stdin)
         self._chunk = memoryview(b"")
         self.reader, self.writer = _system.nonblocking_pipe()
         os.set_blocking(self.reader, True)
@@ -162,7 +165,7 @@ class _Input:
     def fill(self) -> bool:
         """Write as much as the pipe accepts, and return whether data remains."""
         while True:
-            self._chunk = self._chunk or memoryview(next(self._left, b""))
+            self._chunk = self._chunk or memoryview(next(self._chunks, b""))
             if not self._chunk:
                 return False
             try:
@@ -184,10 +187,10 @@ def _read_part(part: FileRange) -> Iterator[bytes]:
         FileMissingError: This host does not have the same file. Raised before iteration starts.
     """
     try:
-        found = os.stat(part.path)
-        if (found.st_size, found.st_mtime_ns) != (part.file_size, part.changed):
+        stat = os.stat(part.path)
+        if (stat.st_size, stat.st_mtime_ns) != (part.file_size, part.changed):
             raise FileNotFoundError
-        file = open(part.path, "rb", 0)  # noqa: SIM115  # closed when all is read
+        file = open(part.path, "rb", 0)  # noqa: SIM115  # the iterator closes it
     except OSError:
         raise FileMissingError(
             f"{part.path} is missing on host {os.uname().nodename}, or has changed since the run started: --pipepart "
@@ -213,10 +216,10 @@ def _wait_for_capacity(job_env: JobEnvironment) -> None:
         time.sleep(LOAD_POLL_S)
 
 
-def overload_reason(job_env: JobEnvironment) -> str:
-    """Return the condition that jobs must wait for on this host, or "" if they may start."""
+def overload_reason(job_env: JobEnvironment) -> str | None:
+    """Return the condition that jobs must wait for on this host, or None if they may start."""
     if job_env.load is not None and (load := os.getloadavg()[0]) > job_env.load:
         return f"until the load of this host drops to {job_env.load:g}; it is {load:g}"
     if job_env.memory_free and (free := _system.host_memory()[0]) < job_env.memory_free:
         return f"until this host has {job_env.memory_free >> 20:,} MiB of free memory; it has {free >> 20:,}"
-    return ""
+    return None

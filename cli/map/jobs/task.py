@@ -1,4 +1,7 @@
-"""The data that the `zmesh map` process and the workers exchange: jobs, their environment and their outcomes."""
+"""The data that the `zmesh map` process and the workers exchange: jobs, their environment and their outcomes.
+
+These are pickled between hosts that may run different releases, so the classes must keep their names and fields.
+"""
 
 import contextlib
 import functools
@@ -24,10 +27,12 @@ PART_BYTES = 1 << 20
 INSIDE = b"ZMESH_MAP"  # environment variable that is set in jobs that hold a CPU
 TIMED_OUT = -1  # the exit code that GNU parallel logs for a timeout
 BATCH_BYTES = 1 << 18  # journal space for the outcomes of one batch
+STDOUT, STDERR = 1, 2
 _LENGTH_BYTES = 4
 _FULL = struct.Struct("d")  # when the scratch directory was last full, as a Unix timestamp
 
 Data = bytes | list[Any]  # the bytes themselves, or references to their parts in order
+FileStamp = tuple[int, int, int]  # (inode, size, mtime in ns); equal on hosts that share the file
 
 
 class FileRange(NamedTuple):
@@ -46,7 +51,13 @@ class FileCopy(NamedTuple):
 
     data: Data
     mode: int  # its permissions
-    stamp: tuple[int, int, int]  # (inode, size, mtime in ns); equal on hosts that share the file
+    stamp: FileStamp
+
+    @property
+    def mtime_ns(self) -> int:
+        """The modification time of the original file."""
+        _, _, mtime_ns = self.stamp
+        return mtime_ns
 
 
 class Task(NamedTuple):
@@ -67,7 +78,7 @@ class Outcome(NamedTuple):
     """The result of one job."""
 
     code: int  # the exit code; 0 if the job was killed by a signal
-    signal: int  # 0: none
+    signal: int  # the signal that killed the job, or 0
     host: str  # ":" for the origin node
     began: float  # Unix timestamp
     seconds: float
@@ -77,27 +88,36 @@ class Outcome(NamedTuple):
     files: Mapping[str, FileCopy | None] = {}  # output files; None for one that was not created
 
 
+OutputChunk = tuple[int, bytes]  # live output: (STDOUT or STDERR, data)
+WorkerReport = list[Outcome] | OutputChunk | int  # an integer is the number of jobs handed back from the batch's end
+
+
 class BatchJournal:
-    """Records the outcomes of batched jobs in shared memory, so that they survive the death of their worker."""
+    """Records the outcomes of batched jobs in shared memory, so that they survive the death of their worker.
+
+    Each job slot has a region of BATCH_BYTES, which holds length-prefixed MessagePack records. Every write ends with a
+    zero length, which the next record overwrites, so a reader stops before the stale records of an earlier batch.
+    Slots are numbered from 1. Region 0 holds the time at which the scratch directory was last full.
+    """
 
     def __init__(self) -> None:
         self._file = _system.memory_file("ended")
-        self.path = _system.descriptor_path(os.getpid(), self._file)  # for workers on this host, if there is one
+        self.path = _system.descriptor_path(os.getpid(), self._file)  # for local workers; not all systems have one
 
-    def forget(self, slot: int) -> None:
+    def clear(self, slot: int) -> None:
         """Clear a slot's journal before a new batch is sent."""
         os.pwrite(self._file, bytes(_LENGTH_BYTES), slot * BATCH_BYTES)
 
-    def of(self, slot: int) -> list[Outcome]:
+    def outcomes(self, slot: int) -> list[Outcome]:
         """Return the outcomes that the batch in a slot has recorded."""
         data = os.pread(self._file, BATCH_BYTES, slot * BATCH_BYTES)
-        found: list[Outcome] = []
-        at = 0
+        outcomes: list[Outcome] = []
+        offset = 0
         with contextlib.suppress(Exception):  # the last record may be incomplete
-            while length := int.from_bytes(data[at : at + _LENGTH_BYTES], sys.byteorder):
-                at += _LENGTH_BYTES + length
-                found.append(Outcome(*msgpack.unpackb(data[at - length : at])))
-        return found
+            while length := int.from_bytes(data[offset : offset + _LENGTH_BYTES], sys.byteorder):
+                offset += _LENGTH_BYTES + length
+                outcomes.append(Outcome(*msgpack.unpackb(data[offset - length : offset])))
+        return outcomes
 
 
 class JobEnvironment:
@@ -113,11 +133,11 @@ class JobEnvironment:
     load: float | None = None  # no job starts while the host's load is higher
     memory_free: int = 0  # or while it has less free memory, in bytes
     ended: str = ""  # path of the BatchJournal
-    piece_bytes: int = INLINE_BYTES  # chunk size of live output; smaller chunks are sent inline, these use the store
+    piece_bytes: int = INLINE_BYTES  # chunk size of live output; chunks of the default size go through the store
     holds_cpu: bool = True  # whether each job reserves a CPU
 
-    def __init__(self, **given: Any) -> None:
-        vars(self).update(given)  # creating a dataclass would double this module's import time
+    def __init__(self, **attributes: Any) -> None:
+        vars(self).update(attributes)  # creating a dataclass would slow down this module's import
 
     @functools.cached_property
     def on_origin(self) -> bool:
@@ -137,8 +157,8 @@ class JobEnvironment:
         environment = self.environment
         if not self.on_origin:
             carried = {name: environment[name] for name in self.carried if name in environment}
-            here = zmesh.get_runtime_context().get_node_id()
-            name = next(node["NodeName"] for node in zmesh.nodes() if node["NodeID"] == here)
+            node_id = zmesh.get_runtime_context().get_node_id()
+            name = next(node["NodeName"] for node in zmesh.nodes() if node["NodeID"] == node_id)
             environment = dict(os.environb) | carried | {b"ZMESH_NODE": os.fsencode(name)}
         launcher = self.inherited.launcher(self.nice, on_origin=self.on_origin)
         return Shell(self.shell if os.path.exists(self.shell) else "/bin/sh", environment, launcher)
@@ -148,7 +168,7 @@ class JobEnvironment:
         return os.open(self.ended, os.O_RDWR | os.O_CLOEXEC)
 
     def record_disk_full(self) -> None:
-        """Tell other jobs on the origin host that the scratch directory is full."""
+        """Notify other jobs on the origin host that the scratch directory is full."""
         if self.ended and self.on_origin:
             os.pwrite(self._ended, _FULL.pack(time.time()), 0)  # no batch has slot 0
 
@@ -156,24 +176,24 @@ class JobEnvironment:
         """Return whether a job found the scratch directory full after the Unix timestamp `began`."""
         if not (self.ended and self.on_origin):
             return False
-        noted = os.pread(self._ended, _FULL.size, 0)
-        return len(noted) == _FULL.size and _FULL.unpack(noted)[0] > began
+        record = os.pread(self._ended, _FULL.size, 0)
+        return len(record) == _FULL.size and _FULL.unpack(record)[0] > began
 
-    def record_outcome(self, slot: int, outcome: Outcome, at: int) -> int:
-        """Write a job's outcome to the batch journal at offset `at`. Works only on the origin host.
+    def record_outcome(self, slot: int, outcome: Outcome, offset: int) -> int | None:
+        """Write a job's outcome to the batch journal at `offset`. Works only on the origin host.
 
         Returns:
-            The offset of the next record, or 0 if the outcome could not be recorded.
+            The offset of the next record, or None if the outcome could not be recorded.
         """
         if not (self.ended and isinstance(outcome.out, bytes) and isinstance(outcome.err, bytes)):
-            return 0
+            return None
         data = msgpack.packb(outcome)
-        after = at + _LENGTH_BYTES + len(data)
-        if after + _LENGTH_BYTES > BATCH_BYTES:
-            return 0
+        next_offset = offset + _LENGTH_BYTES + len(data)
+        if next_offset + _LENGTH_BYTES > BATCH_BYTES:
+            return None
         length = len(data).to_bytes(_LENGTH_BYTES, sys.byteorder)
-        os.pwrite(self._ended, b"%b%b%b" % (length, data, bytes(_LENGTH_BYTES)), slot * BATCH_BYTES + at)
-        return after
+        os.pwrite(self._ended, b"%b%b%b" % (length, data, bytes(_LENGTH_BYTES)), slot * BATCH_BYTES + offset)
+        return next_offset
 
 
 def content_of(file: int, after_part: Callable[[int], object] = int) -> Data:
@@ -186,11 +206,11 @@ def content_of(file: int, after_part: Callable[[int], object] = int) -> Data:
     length = os.fstat(file).st_size
     if length <= INLINE_BYTES:
         return os.pread(file, length, 0)
-    found = []
-    for at in reversed(range(0, length, PART_BYTES)):
-        found.append(zmesh.put(os.pread(file, PART_BYTES, at)))
-        after_part(at)
-    return found[::-1]
+    refs = []
+    for offset in reversed(range(0, length, PART_BYTES)):
+        refs.append(zmesh.put(os.pread(file, PART_BYTES, offset)))
+        after_part(offset)
+    return refs[::-1]
 
 
 def parts(data: Data) -> Iterator[bytes]:

@@ -18,7 +18,7 @@ from zmesh.exceptions import MeshError
 
 from .files import staged_files
 from .process import Process
-from .task import Data, JobEnvironment, Outcome, Task, content_of
+from .task import STDERR, STDOUT, Data, JobEnvironment, Outcome, OutputChunk, Task, content_of
 
 MIN_FREE_BYTES = 8192  # with less free space, the file system counts as full
 STALL_S = 0.05  # if a job takes longer, the rest of its batch is handed back for other workers
@@ -33,66 +33,69 @@ def run(job_env: JobEnvironment, tasks: Sequence[Task]) -> Iterator[list[Outcome
         yield len(tasks) - 1
         tasks = tasks[:1]
     unreported: list[Outcome] = []
-    noted = 0  # bytes
+    journal_offset = 0
     with _directory(job_env.directory):
         try:
             for count, task in enumerate(tasks, 1):
-                with _scratch_files(job_env) as (out, err), staged_files(task, job_env) as made:
+                with _scratch_files(job_env) as (out, err), staged_files(task, job_env) as read_files:
                     with Process(task, job_env, out, err) as process:
-                        stalls = count < len(tasks) and not process.wait(STALL_S)
-                        if stalls:
+                        is_slow = count < len(tasks) and not process.wait(STALL_S)
+                        if is_slow:
                             yield unreported
                             unreported = []
                             yield len(tasks) - count
                         for _ in process.follow():
                             pass
                     _check_free_space(out, job_env)
-                    cut = job_env.was_full_since(process.began)
-                    if cut:
+                    disk_was_full = job_env.was_full_since(process.began)
+                    if disk_was_full:
                         os.write(
                             err,
                             b"zmesh: %b was full while this job ran: some of its output may be missing\n"
                             % os.fsencode(job_env.scratch),
                         )
                     written = os.fstat(out).st_size
-                    outcome = process.outcome(written, _output(out, job_env), _output(err, job_env), made())
-                    unreported.append(outcome._replace(code=outcome.code or 1) if cut else outcome)
-                if stalls or len(tasks) == 1:
+                    outcome = process.outcome(written, _output(out, job_env), _output(err, job_env), read_files())
+                    unreported.append(outcome._replace(code=outcome.code or 1) if disk_was_full else outcome)
+                if is_slow or len(tasks) == 1:
                     break
-                noted = job_env.record_outcome(task.slot, unreported[-1], noted)
-                if not noted:
+                next_offset = job_env.record_outcome(task.slot, unreported[-1], journal_offset)
+                if next_offset is None:  # no further job may start, or a crash would be attributed to the wrong one
                     yield len(tasks) - count
                     break
+                journal_offset = next_offset
                 if unreported[-1].began - unreported[0].began > REPORT_INTERVAL_S:
                     yield unreported
                     unreported = []
-        except Exception:  # the next one failed
+        except Exception:  # report the finished jobs first, so that the error is attributed to the next one
             yield unreported
             raise
         yield unreported
 
 
-def stream(job_env: JobEnvironment, tasks: Sequence[Task]) -> Iterator[tuple[int, bytes] | list[Outcome]]:
-    """Run jobs and yield their output live as (1 or 2, data), followed by each job's outcome."""
+def stream(job_env: JobEnvironment, tasks: Sequence[Task]) -> Iterator[OutputChunk | list[Outcome]]:
+    """Run jobs and yield their output live as (STDOUT or STDERR, data), followed by each job's outcome."""
     for task in tasks:
         yield from _stream(task, job_env)
 
 
-def _stream(task: Task, job_env: JobEnvironment) -> Iterator[tuple[int, bytes] | list[Outcome]]:
-    with contextlib.ExitStack() as files:
+def _stream(task: Task, job_env: JobEnvironment) -> Iterator[OutputChunk | list[Outcome]]:
+    with contextlib.ExitStack() as stack:
         ends = [os.pipe() for _ in range(2)]
-        pipes = [(files.enter_context(open(out, "rb", 0)), open(into, "wb", 0)) for out, into in ends]  # noqa: SIM115
-        files.enter_context(_directory(job_env.directory))
-        made = files.enter_context(staged_files(task, job_env))
-        process = files.enter_context(Process(task, job_env, *(writer.fileno() for _, writer in pipes)))
+        pipes = [(stack.enter_context(open(out, "rb", 0)), open(into, "wb", 0)) for out, into in ends]  # noqa: SIM115
+        stack.enter_context(_directory(job_env.directory))
+        read_files = stack.enter_context(staged_files(task, job_env))
+        process = stack.enter_context(Process(task, job_env, *(writer.fileno() for _, writer in pipes)))
         for _, writer in pipes:
             writer.close()
         written = 0
-        for which, text in process.follow({reader.fileno(): which for which, (reader, _) in enumerate(pipes, 1)}):
-            written += len(text) * (which == 1)
-            yield which, text
-        outcome = process.outcome(written, files=made())
-    yield [outcome]  # its files are deleted here before the program writes them: both may share the directory
+        (out_reader, _), (err_reader, _) = pipes
+        for descriptor, text in process.follow({out_reader.fileno(): STDOUT, err_reader.fileno(): STDERR}):
+            written += len(text) * (descriptor == STDOUT)
+            yield descriptor, text
+        outcome = process.outcome(written, files=read_files())
+    # Report only after the clean-up. In a shared directory, it could otherwise delete the files that the driver writes.
+    yield [outcome]
 
 
 @contextlib.contextmanager
@@ -102,7 +105,7 @@ def _directory(path: str) -> Iterator[None]:
     If a remote host lacks the directory, it is created, as GNU parallel does. That way a job neither damages some other
     directory nor loses the files that it writes.
     """
-    here = os.open(".", _system.DIRECTORY_HANDLE)
+    previous = os.open(".", _system.DIRECTORY_HANDLE)
     try:
         try:
             os.makedirs(path, exist_ok=True)
@@ -113,8 +116,8 @@ def _directory(path: str) -> Iterator[None]:
             ) from None
         yield
     finally:
-        os.fchdir(here)
-        os.close(here)
+        os.fchdir(previous)
+        os.close(previous)
 
 
 @contextlib.contextmanager
@@ -136,7 +139,7 @@ def _scratch_file(job_env: JobEnvironment) -> int:
     try:
         return _system.unnamed_file(job_env.scratch)
     except OSError:
-        import tempfile  # takes as long to import as a job to run
+        import tempfile  # slow to import, and rarely needed
 
         try:
             with tempfile.TemporaryFile(buffering=0) as file:
@@ -161,12 +164,12 @@ def _check_free_space(file: int, job_env: JobEnvironment) -> None:
 
 
 def _detect_disk_full(file: int, job_env: JobEnvironment) -> bool:
-    """Return whether the scratch file system is full, and tell other jobs if it is.
+    """Return whether the scratch file system is full, and notify other jobs if it is.
 
     Call this before freeing space. Otherwise other jobs that have lost output would find free space when they finish.
     """
-    found = os.fstatvfs(file)
-    if found.f_bavail * found.f_frsize >= MIN_FREE_BYTES:
+    usage = os.fstatvfs(file)
+    if usage.f_bavail * usage.f_frsize >= MIN_FREE_BYTES:
         return False
     length = os.fstat(file).st_size
     try:

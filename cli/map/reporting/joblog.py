@@ -22,8 +22,8 @@ class Entry(NamedTuple):
     host: str
     began: float  # Unix timestamp
     seconds: float
-    sent: int  # bytes given to it
-    received: int  # bytes that it wrote
+    sent: int  # bytes of standard input
+    received: int  # bytes of standard output
     code: int
     signal: int
     command: str
@@ -43,26 +43,26 @@ class JobLog:
     """Writes a job log.
 
     Args:
-        path: The path of the file. A leading + implies `more`.
-        more: Append to an existing log instead of overwriting it.
+        path: The path of the file. A leading + implies `append`.
+        append: Append to an existing log instead of overwriting it.
     """
 
-    def __init__(self, path: str, *, more: bool) -> None:
-        path, more = path.removeprefix("+"), more or path.startswith("+")
+    def __init__(self, path: str, *, append: bool) -> None:
+        path, append = path.removeprefix("+"), append or path.startswith("+")
         try:
-            if more and os.path.isfile(path):
+            if append and os.path.isfile(path):
                 _drop_torn_line(path)
-            self._file = open(path, "a" if more else "w", errors="surrogateescape")  # noqa: SIM115  # as long as we run
+            self._file = open(path, "a" if append else "w", errors="surrogateescape")  # noqa: SIM115  # closed at exit
         except OSError as error:
             raise ConfigError(f"--joblog {path}: {error.strerror}") from None
-        if not self._file.seekable() or self._file.tell() == 0:  # a pipe, as of `>(...)`, has nothing yet
-            with writing(self._file):
+        if not self._file.seekable() or self._file.tell() == 0:  # a pipe, such as `>(...)`, always needs the header
+            with closing_on_error(self._file):
                 self._file.write(HEADER)
                 self._file.flush()
 
     def add(self, entry: Entry) -> None:
         """Write an entry and flush it, so that it survives a crash of this process."""
-        with writing(self._file):
+        with closing_on_error(self._file):
             self._file.write(entry.line())
             self._file.flush()
 
@@ -82,7 +82,7 @@ def _drop_torn_line(path: str) -> None:
 
 
 @contextlib.contextmanager
-def naming(path: str) -> Iterator[None]:
+def errors_with_path(path: str) -> Iterator[None]:
     """Add the path to any OSError that lacks one, such as "No space left on device" from a write."""
     try:
         yield
@@ -92,10 +92,10 @@ def naming(path: str) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def writing(file: IO[str]) -> Iterator[None]:
-    """Name the file in an error, and close it then: Python 3.13 would report its unwritten buffer again at exit."""
+def closing_on_error(file: IO[str]) -> Iterator[None]:
+    """On an OSError, add the file's path and close it. Otherwise Python 3.13 reports the error again at exit."""
     try:
-        with naming(file.name):
+        with errors_with_path(file.name):
             yield
     except OSError:
         with contextlib.suppress(OSError):
@@ -123,11 +123,11 @@ def read(path: str) -> Iterator[Entry]:
         for count, line in enumerate(file, 1):
             if count == 1 and line == HEADER:
                 continue
-            if not line.endswith("\n"):  # it was being written as its writer died
+            if not line.endswith("\n"):  # the writer died in the middle of this line
                 return
             fields = line.rstrip("\n").split("\t", 8)
             try:
-                number, host, began, seconds, sent, received, code, number_of_signal, command = fields
+                number, host, began, seconds, sent, received, code, signal, command = fields
                 yield Entry(
                     int(number),
                     host,
@@ -136,7 +136,7 @@ def read(path: str) -> Iterator[Entry]:
                     int(sent),
                     int(received),
                     int(code),
-                    int(number_of_signal),
+                    int(signal),
                     command.replace("\0", "\n"),
                 )
             except ValueError:
@@ -152,13 +152,13 @@ class CompletedJobs:
     Args:
         entries: The entries of a log. The last entry with a given number and command is that job's result. The number
             alone is not enough, because a run with different input may have assigned it to another job.
-        failed_again: Run failed jobs again.
+        rerun_failed: Run failed jobs again.
     """
 
-    def __init__(self, entries: Iterator[Entry], *, failed_again: bool) -> None:
+    def __init__(self, entries: Iterator[Entry], *, rerun_failed: bool) -> None:
         last = {(entry.number, hash(entry.command)): entry.failed for entry in entries}
-        self._jobs = {job for job, failed in last.items() if not (failed_again and failed)}
-        self._left = Counter(command for _, command in self._jobs)
+        self._jobs = {job for job, failed in last.items() if not (rerun_failed and failed)}
+        self._unmatched = Counter(command for _, command in self._jobs)
 
     def has(self, number: int, command: str) -> bool:
         """Return whether the job with this number and command is done."""
@@ -167,9 +167,9 @@ class CompletedJobs:
     def take(self, command: str) -> bool:
         """Return whether a job with this command is done. Each logged job matches only once."""
         key = hash(command)
-        if self._left[key] <= 0:
+        if self._unmatched[key] <= 0:
             return False
-        self._left[key] -= 1
+        self._unmatched[key] -= 1
         return True
 
 

@@ -32,31 +32,31 @@ class LineWriter:
 
     def __init__(self, write: Callable[[bytes], Any], tag: bytes = b"", *, whole: bool = False) -> None:
         self._write, self._tag, self._whole = write, tag, whole
-        self._starts = True  # the next byte begins a line
-        self._held = b""
+        self._at_line_start = True
+        self._partial = b""
 
     def add(self, text: bytes) -> None:
         """Write a chunk of output."""
         if self._whole:
             end = text.rfind(b"\n") + 1
-            text, self._held = (self._held + text[:end], text[end:]) if end else (b"", self._held + text)
-        self._put(text)
+            text, self._partial = (self._partial + text[:end], text[end:]) if end else (b"", self._partial + text)
+        self._write_tagged(text)
 
-    def end(self) -> None:
+    def flush(self) -> None:
         """Write any buffered incomplete line."""
-        text, self._held = self._held, b""
-        self._put(text)
+        text, self._partial = self._partial, b""
+        self._write_tagged(text)
 
-    def break_off(self) -> None:
+    def terminate_line(self) -> None:
         """Terminate an incomplete line, so that the next job's output starts on a new one."""
-        if not self._starts:
-            self._put(b"\n")
+        if not self._at_line_start:
+            self._write_tagged(b"\n")
 
-    def _put(self, text: bytes) -> None:
+    def _write_tagged(self, text: bytes) -> None:
         if not text:
             return
-        starts, self._starts = self._starts, text.endswith(b"\n")
+        starts_line, self._at_line_start = self._at_line_start, text.endswith(b"\n")
         if self._tag:
-            tagged = self._tag * starts + text.replace(b"\n", b"\n" + self._tag)
-            text = tagged[: -len(self._tag)] if self._starts else tagged
+            tagged = self._tag * starts_line + text.replace(b"\n", b"\n" + self._tag)
+            text = tagged[: -len(self._tag)] if self._at_line_start else tagged
         self._write(text)
