@@ -15,19 +15,19 @@ class Counter:
 
 
 class States(list[Any]):
-    """A store that has all states."""
+    """A checkpoint store that keeps every state."""
 
     def save(self, name: str, state: Any) -> None:
-        """Keep one more."""
+        """Append a state."""
         self.append(state)
 
 
-def test_no_call_is_lost_after_the_host_has_said_that_it_leaves() -> None:
+def test_every_call_is_checkpointed_once_the_host_is_leaving() -> None:
     counter, states = Counter(), States()
-    checkpoints = Checkpoints(counter, states, "counter", 3600.0, lasts=True, quiet=True)
-    checkpoints.called()
+    checkpoints = Checkpoints(counter, states, "counter", 3600.0, is_persistent=True, is_sequential=True)
+    checkpoints.call_finished()
     assert states == []
     checkpoints.host_leaves()
     for counter.count in (1, 2):
-        checkpoints.called()
+        checkpoints.call_finished()
     assert states == [0, 1, 2]

@@ -1,4 +1,4 @@
-"""The cache of a host, and how a process takes on an environment."""
+"""The host's cache of runtime environments, and how a worker sets one up."""
 
 import errno
 import os
@@ -31,7 +31,7 @@ def root(tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> pathlib.Pat
 
 @pytest.fixture
 def process(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Whatever a test does to this process is undone."""
+    """Undo a test's changes to this process."""
     monkeypatch.setattr(sys, "path", list(sys.path))
     monkeypatch.setattr(sys, "executable", sys.executable)
     directory, variables = os.getcwd(), dict(os.environ)
@@ -41,19 +41,19 @@ def process(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     os.environ.update(variables)
 
 
-def writes(text: str, made: list[str] | None = None) -> Callable[[str], None]:
-    def make(path: str) -> None:
-        if made is not None:
-            made.append(path)
+def writes(text: str, built: list[str] | None = None) -> Callable[[str], None]:
+    def build(path: str) -> None:
+        if built is not None:
+            built.append(path)
         os.mkdir(path)
         with open(os.path.join(path, "file"), "w") as file:
             file.write(text)
 
-    return make
+    return build
 
 
-def end(cache: Cache) -> None:
-    """Let go of what a cache uses, as the end of its process would."""
+def release(cache: Cache) -> None:
+    """Release a cache's locks, as the exit of its process would."""
     for fd in cache._used.values():
         os.close(fd)
     cache._used.clear()
@@ -80,11 +80,11 @@ def packed(directory: pathlib.Path, *, module: bool = False) -> tuple[str, bytes
 # The cache.
 
 
-def test_many_who_want_the_same_make_it_once(root: pathlib.Path) -> None:
-    made: list[str] = []
+def test_concurrent_requests_build_an_entry_once(root: pathlib.Path) -> None:
+    built: list[str] = []
 
     def slow(path: str) -> None:
-        writes("x", made)(path)
+        writes("x", built)(path)
         time.sleep(0.05)
 
     threads = [threading.Thread(target=lambda: Cache(str(root)).get("a", slow)) for _ in range(8)]
@@ -92,12 +92,12 @@ def test_many_who_want_the_same_make_it_once(root: pathlib.Path) -> None:
         thread.start()
     for thread in threads:
         thread.join()
-    assert made == [str(root / "a")]
+    assert built == [str(root / "a")]
     assert (root / "a/file").read_text() == "x"
     assert root.stat().st_mode & 0o777 == 0o700
 
 
-def test_what_failed_to_be_made_leaves_nothing_and_is_made_by_the_next(root: pathlib.Path) -> None:
+def test_a_failed_build_is_cleaned_up_and_retried_by_the_next_request(root: pathlib.Path) -> None:
     def fail(path: str) -> None:
         writes("half")(path)
         raise RuntimeEnvError("no")
@@ -108,7 +108,7 @@ def test_what_failed_to_be_made_leaves_nothing_and_is_made_by_the_next(root: pat
     assert (pathlib.Path(Cache(str(root)).get("a", writes("whole"))) / "file").read_text() == "whole"
 
 
-def test_a_maker_that_is_killed_leaves_nothing_that_counts(root: pathlib.Path) -> None:
+def test_the_partial_entry_of_a_killed_builder_is_rebuilt(root: pathlib.Path) -> None:
     code = f"""
 import os, time
 from zmesh._runtime.worker.environments import Cache
@@ -119,17 +119,17 @@ def make(path):
     time.sleep(60)
 Cache({str(root)!r}).get("a", make)
 """
-    maker = subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE)
-    assert maker.stdout is not None
-    assert maker.stdout.readline() == b"begun\n"
-    maker.send_signal(signal.SIGKILL)
-    maker.wait()
-    maker.stdout.close()
+    builder = subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE)
+    assert builder.stdout is not None
+    assert builder.stdout.readline() == b"begun\n"
+    builder.send_signal(signal.SIGKILL)
+    builder.wait()
+    builder.stdout.close()
     Cache(str(root)).get("a", writes("whole"))
     assert sorted(os.listdir(root / "a")) == ["file"]
 
 
-def test_what_a_killed_maker_left_is_removed_when_something_else_is_made(root: pathlib.Path) -> None:
+def test_a_partial_entry_is_evicted_when_another_entry_is_built(root: pathlib.Path) -> None:
     (root / "half").mkdir(parents=True, mode=0o700)
     root.chmod(0o700)
     (root / "half.lock").touch()
@@ -137,21 +137,21 @@ def test_what_a_killed_maker_left_is_removed_when_something_else_is_made(root: p
     assert sorted(os.listdir(root)) == ["a", "a.lock", "a.making"]
 
 
-def test_the_longest_unused_goes_first_and_what_is_in_use_stays(root: pathlib.Path) -> None:
+def test_the_least_recently_used_entry_is_evicted_unless_it_is_in_use(root: pathlib.Path) -> None:
     for name, used_s in (("old", 100), ("older", 50), ("new", 200)):
         first = Cache(str(root))
         first.get(name, writes("12345"))
-        end(first)
+        release(first)
         os.utime(root / f"{name}.lock", (used_s, used_s))
     user = Cache(str(root))
     user.get("older", writes("never"))  # it is in use from now on
     os.utime(root / "older.lock", (50, 50))
     Cache(str(root), bytes_max=10).get("a", writes("1"))
     assert sorted(name for name in os.listdir(root) if "." not in name) == ["a", "new", "older"]
-    end(user)
+    release(user)
 
 
-def test_use_is_noted(root: pathlib.Path) -> None:
+def test_a_cache_hit_updates_the_time_of_last_use(root: pathlib.Path) -> None:
     Cache(str(root)).get("a", writes("1"))
     os.utime(root / "a.lock", (1, 1))
     Cache(str(root)).get("a", writes("2"))
@@ -166,7 +166,7 @@ def test_a_cache_that_others_may_write_is_refused(root: pathlib.Path) -> None:
         Cache(str(root)).get("a", writes("x"))
 
 
-def test_a_disk_that_fails_is_said_to(root: pathlib.Path) -> None:
+def test_a_disk_error_is_reported_with_advice(root: pathlib.Path) -> None:
     def fail(path: str) -> None:
         raise OSError(28, "No space left on device")
 
@@ -180,21 +180,21 @@ def test_a_disk_that_fails_is_said_to(root: pathlib.Path) -> None:
         Cache(str(root)).get("a", lost)
 
 
-def test_a_lock_file_that_was_removed_while_we_waited_is_made_anew(root: pathlib.Path) -> None:
+def test_a_lock_file_that_is_deleted_during_the_wait_is_recreated(root: pathlib.Path) -> None:
     cache = Cache(str(root))
     cache._open_root()
     fd = cache._lock("a.making", environments.fcntl.LOCK_EX)
     waiter = threading.Thread(target=lambda: cache.get("a", writes("x")))
     waiter.start()
-    time.sleep(0.02)  # it waits for the file that goes now, or comes later: both are to work
+    time.sleep(0.02)  # the thread may or may not have opened the file yet; both cases must work
     (root / "a.making").unlink()
     os.close(fd)
     waiter.join(60)
     assert (root / "a.lock").read_text() == "1"
 
 
-def test_who_comes_while_it_is_made_does_not_wait_for_those_who_use_it(root: pathlib.Path) -> None:
-    """Each of these uses it to the end of the test."""
+def test_a_request_during_a_build_does_not_wait_for_the_users_of_the_entry(root: pathlib.Path) -> None:
+    """Each cache holds its shared lock until all requests have returned."""
     for round_ in range(40):
         caches = [Cache(str(root)) for _ in range(4)]
         threads = [
@@ -206,10 +206,10 @@ def test_who_comes_while_it_is_made_does_not_wait_for_those_who_use_it(root: pat
             thread.join(60)
         assert not any(thread.is_alive() for thread in threads)
         for cache in caches:
-            end(cache)
+            release(cache)
 
 
-def test_where_the_cache_lies_can_be_said(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_variables_select_the_cache_directory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("ZMESH_CACHE_DIR", raising=False)
     monkeypatch.setenv("XDG_CACHE_HOME", "/x")
     assert environments.cache_root() == "/x/zmesh"
@@ -218,60 +218,63 @@ def test_where_the_cache_lies_can_be_said(monkeypatch: pytest.MonkeyPatch) -> No
     assert environments.cache_root() == "/h/.cache/zmesh"
 
 
-# Taking one on.
+# Setting up an environment.
 
 
 @pytest.mark.usefixtures("process")
-def test_a_process_takes_on_variables_directory_and_modules(root: pathlib.Path, tmp_path: pathlib.Path) -> None:
+def test_entering_an_environment_sets_variables_directory_and_import_path(
+    root: pathlib.Path, tmp_path: pathlib.Path
+) -> None:
     (tmp_path / "wd").mkdir()
     (tmp_path / "wd/run.sh").write_text("echo")
     (tmp_path / "wd/run.sh").chmod(0o755)
     (tmp_path / "mod_of_env.py").write_text("X = 1")
-    packages = [packed(tmp_path / "wd"), packed(tmp_path / "mod_of_env.py", module=True)]
-    zips = {digest.encode(): data for digest, data in packages}
-    described = {
+    directory_digest, directory_zip = packed(tmp_path / "wd")
+    module_digest, module_zip = packed(tmp_path / "mod_of_env.py", module=True)
+    zips = {b"directory": directory_zip, b"module": module_zip}
+    description = {
         "id": "1",
         "env_vars": {"OF_ENV": "yes"},
-        "working_dir": [packages[0][0], packages[0][0].encode()],
-        "py_modules": [[packages[1][0], packages[1][0].encode()]],
+        "working_dir": [directory_digest, b"directory"],
+        "py_modules": [[module_digest, b"module"]],
     }
     environment = Environment(zips.__getitem__)
-    environment.enter(described)
+    environment.enter(description)
     assert os.environ["OF_ENV"] == "yes"
     assert os.getcwd() == environment.here["working_dir"] == sys.path[0]
     assert environment.here["py_modules"] == [sys.path[1]]
     assert os.access("run.sh", os.X_OK)
     assert os.stat("run.sh").st_mode & 0o222 == 0
     assert __import__("mod_of_env").X == 1
-    environment.enter(described)
+    environment.enter(description)
     assert sys.path.count(os.getcwd()) == 1
-    Environment(lambda oid: b"is not asked").enter(described)  # what the host has is not fetched
+    Environment(lambda oid: b"is not asked").enter(description)  # cached packages are not fetched
 
 
 @pytest.mark.usefixtures("process", "root")
-def test_a_package_that_is_not_what_it_should_be_is_refused() -> None:
+def test_a_package_with_the_wrong_digest_is_rejected() -> None:
     with pytest.raises(RuntimeEnvError, match="did not arrive as it was sent"):
         Environment(lambda oid: b"other").enter({"id": "1", "working_dir": ["d", b"o"]})
 
 
 @pytest.mark.usefixtures("process", "root")
-def test_a_failure_is_told_again_for_a_while_and_then_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    asked: list[bytes] = []
-    environment = Environment(lambda oid: asked.append(oid) or b"other")  # type: ignore[func-returns-value]
+def test_a_setup_failure_is_cached_and_later_retried(monkeypatch: pytest.MonkeyPatch) -> None:
+    fetched: list[bytes] = []
+    environment = Environment(lambda oid: fetched.append(oid) or b"other")  # type: ignore[func-returns-value]
     for _ in range(3):
         with pytest.raises(RuntimeEnvError):
             environment.enter({"id": "1", "working_dir": ["d", b"o"]})
-    assert len(asked) == 1
+    assert len(fetched) == 1
     monkeypatch.setattr(environments, "monotonic", lambda: time.monotonic() + environments.RETRY_AFTER_S)
     with pytest.raises(RuntimeEnvError):
         environment.enter({"id": "1", "working_dir": ["d", b"o"]})
-    assert len(asked) == 2
+    assert len(fetched) == 2
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("process")
-def test_pip_installs_beside_what_is_there(root: pathlib.Path, tmp_path: pathlib.Path) -> None:
-    lines = [wheel(tmp_path, "tiny_of_env"), "numpy", "msgpack"]  # the last two are there, so nobody is asked for them
+def test_pip_installs_only_the_missing_packages(root: pathlib.Path, tmp_path: pathlib.Path) -> None:
+    lines = [wheel(tmp_path, "tiny_of_env"), "numpy", "msgpack"]  # the last two are installed, so no index is needed
     environment = Environment(lambda oid: b"")
     environment.enter({"id": "1", "pip": list(envs.requirements(lines))})
     assert __import__("tiny_of_env").VALUE == 7
@@ -283,7 +286,7 @@ def test_pip_installs_beside_what_is_there(root: pathlib.Path, tmp_path: pathlib
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("process", "root")
-def test_a_failed_installation_has_pips_text(tmp_path: pathlib.Path) -> None:
+def test_the_error_of_a_failed_installation_includes_pip_output(tmp_path: pathlib.Path) -> None:
     broken = tmp_path / "broken-1.0-py3-none-any.whl"
     broken.write_bytes(b"no zip")
     with pytest.raises(RuntimeEnvError, match=r"(?s)could not install .*broken.*with code 1. Its output:.*is invalid"):
@@ -312,7 +315,8 @@ def test_variables_select_the_source_of_packages(tmp_path):
 
 def test_only_variables_that_affect_pip_need_another_environment():
     def name(**variables):
-        return environments.virtual_environment(["tiny==${WANTED}"], "", variables)[0]
+        key, _ = environments.virtual_environment(["tiny==${WANTED}"], "", variables)
+        return key
 
     assert name() == name(SEED="1")
     assert len({name(), name(WANTED="1"), name(PIP_PRE="1"), name(CFLAGS="-O0")}) == 4
@@ -350,7 +354,7 @@ def test_packages_are_where_this_build_of_python_looks_for_them():
         "tiny[a]@{url}#egg=tiny ; os_name != 'nt'",
     ],
 )
-def test_a_rebuilt_wheel_is_another_requirement(tmp_path, monkeypatch, form, is_large):
+def test_a_rebuilt_wheel_changes_the_cache_key(tmp_path, monkeypatch, form, is_large):
     if is_large:
         monkeypatch.setattr(archives, "PACKAGE_BYTES_MAX", 1)
     (tmp_path / "my wheels").mkdir()
@@ -399,7 +403,7 @@ def test_an_entry_without_a_manifest_is_rebuilt_once_it_is_unused(root):
     users[1].get("a", writes("new"))
     assert (root / "a/file").read_text() == "old"
     for user in users:
-        end(user)
+        release(user)
     Cache(str(root)).get("a", writes("new"))
     assert (root / "a/file").read_text() == "new"
 
@@ -421,6 +425,6 @@ def test_unused_working_copies_do_not_accumulate(root):
     for number in range(2 * environments.WORKING_COPIES_MAX):
         cache = Cache(str(root))
         cache.get(f"work-{number}", writes("x"))
-        end(cache)
+        release(cache)
     assert len(list(root.glob("*/file"))) == environments.WORKING_COPIES_MAX + 1
     assert (root / "work-in-use/file").exists()

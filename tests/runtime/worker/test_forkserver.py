@@ -16,6 +16,6 @@ print(kib() - before)
 
 
 @pytest.mark.slow
-def test_what_saves_the_workers_memory_costs_the_forkserver_little() -> None:
-    told = subprocess.run([sys.executable, "-c", GROWTH], capture_output=True, text=True, check=True).stdout
-    assert int(told) < 1800
+def test_initialization_before_the_fork_adds_little_memory_to_the_forkserver() -> None:
+    growth_kib = subprocess.run([sys.executable, "-c", GROWTH], capture_output=True, text=True, check=True).stdout
+    assert int(growth_kib) < 1800

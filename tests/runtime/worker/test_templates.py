@@ -1,5 +1,4 @@
-"""_runtime/worker/templates.py and preload.py: heavy modules are imported once a host, by a process that can be
-forked."""
+"""Heavy modules are imported once per host, by a process that workers are forked from."""
 
 import os
 import pathlib
@@ -20,7 +19,7 @@ Package = Callable[..., Any]
 
 @pytest.fixture
 def package(tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Package]:
-    """Install packages that note who imports them; returns a function that reads the notes."""
+    """Yield a function that installs a package, and returns a reader for the pids that have imported it."""
     home = tmp_path / "site-packages"
     home.mkdir()
     monkeypatch.syspath_prepend(str(home))
@@ -37,11 +36,11 @@ def package(tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> Iterator
 
 
 def together(function: Callable[[], Any], count: int = 3) -> list[Any]:
-    """Run a function in so many workers at once; returns (pid, what it returned) of each."""
-    gate = Barrier(count)
+    """Run a function in `count` workers at once, and return (pid, result) of each."""
+    barrier = Barrier(count)
 
     def run() -> Any:
-        gate.wait()
+        barrier.wait()
         return os.getpid(), function()
 
     return zmesh.get([zmesh.remote(run).remote() for _ in range(count)])
@@ -50,10 +49,10 @@ def together(function: Callable[[], Any], count: int = 3) -> list[Any]:
 def test_workers_have_a_preloaded_module_which_was_imported_once(package: Package) -> None:
     imported = package("zheavy")
     zmesh.init(num_cpus=3, preload=["zheavy"])
-    found = together(lambda: "zheavy" in sys.modules)
-    assert [has_it for _, has_it in found] == [True] * 3
+    results = together(lambda: "zheavy" in sys.modules)
+    assert [has_it for _, has_it in results] == [True] * 3
     assert len(imported()) == 1
-    assert imported()[0] not in [pid for pid, _ in found]
+    assert imported()[0] not in [pid for pid, _ in results]
 
 
 @pytest.mark.parametrize(
@@ -67,8 +66,8 @@ def test_workers_have_a_preloaded_module_which_was_imported_once(package: Packag
     ],
     ids=["thread", "connection", "crash", "exit", "error"],
 )
-def test_what_cannot_be_shared_hurts_nobody(package: Package, code: str) -> None:
-    """Workers then import for themselves; here they need not, as their task refers to nothing."""
+def test_workers_start_even_if_a_preloaded_module_is_unsafe_to_fork(package: Package, code: str) -> None:
+    """Workers would then import the module themselves, but this task does not use it."""
     imported = package("zheavy", code)
     zmesh.init(num_cpus=3, preload=["zheavy"])
     workers = {pid for pid, _ in together(lambda: None)}
@@ -110,9 +109,9 @@ def test_each_worker_has_random_numbers_of_its_own(package: Package) -> None:
 
         return float(np.random.rand()), has_numpy
 
-    found = [drawn for _, drawn in together(draw)]
-    assert [has_numpy for _, has_numpy in found] == [True] * 3
-    assert len({number for number, _ in found}) == 3
+    results = [drawn for _, drawn in together(draw)]
+    assert [has_numpy for _, has_numpy in results] == [True] * 3
+    assert len({number for number, _ in results}) == 3
 
 
 def test_heavy_packages_are_found_through_the_modules_of_the_user(
@@ -150,7 +149,7 @@ def test_zmesh_itself_needs_no_branch_when_it_is_installed(monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("names", ["torch", 5, [5], ["a b"], ["nothing_of_that_name"]])
-def test_a_wrong_name_is_refused_at_once(names: Any) -> None:
+def test_an_invalid_preload_option_is_rejected_by_init(names: Any) -> None:
     with pytest.raises(ConfigError, match="preload"):
         zmesh.init(preload=names)
 
@@ -166,21 +165,21 @@ def test_generators_that_an_import_leaves_unseeded_differ_in_each_worker(package
         """,
     )
     zmesh.init(num_cpus=3, preload=["zdraws"])
-    found = together(lambda: [one.random() for one in sys.modules["zdraws"].unseeded + sys.modules["zdraws"].seeded])
-    assert [len(set(draws)) for draws in zip(*[draws for _, draws in found], strict=True)] == [3, 3, 3, 1, 1, 1, 1]
+    results = together(lambda: [rng.random() for rng in sys.modules["zdraws"].unseeded + sys.modules["zdraws"].seeded])
+    assert [len(set(draws)) for draws in zip(*[draws for _, draws in results], strict=True)] == [3, 3, 3, 1, 1, 1, 1]
     assert len(imported()) == 1
 
 
 @pytest.mark.parametrize("draw", ["uuid.uuid4()", "secrets.token_hex()"])
-def test_a_package_that_draws_an_id_is_imported_by_each_worker(package, draw):
+def test_a_package_that_generates_a_random_id_is_imported_by_each_worker(package, draw):
     package("zids", f"import secrets, uuid\nID = {draw}")
     zmesh.init(num_cpus=3, preload=["zids"])
-    assert len({one for _, one in together(lambda: __import__("zids").ID)}) == 3
+    assert len({identifier for _, identifier in together(lambda: __import__("zids").ID)}) == 3
 
 
 def test_an_import_sees_the_gpus_of_its_worker(package):
     package("zgpus", "GPUS = os.environ.get('CUDA_VISIBLE_DEVICES')")
     zmesh.init(num_cpus=1, num_gpus=1, preload=["zgpus"])
-    look = zmesh.remote(lambda: (__import__("zgpus").GPUS, os.environ["CUDA_VISIBLE_DEVICES"]))
-    found = [zmesh.get(look.options(num_gpus=gpus).remote()) for gpus in (0, 1, 0)]
-    assert found == [("", ""), ("0", "0"), ("", "")]
+    read_gpus = zmesh.remote(lambda: (__import__("zgpus").GPUS, os.environ["CUDA_VISIBLE_DEVICES"]))
+    results = [zmesh.get(read_gpus.options(num_gpus=gpus).remote()) for gpus in (0, 1, 0)]
+    assert results == [("", ""), ("0", "0"), ("", "")]

@@ -1,4 +1,4 @@
-"""Runtime environments of `init(local=True)`: set up in this process before a piece of code runs, and undone after."""
+"""Runtime environments of `init(local=True)`, which are applied to this process for the duration of each step."""
 
 import contextlib
 import os
@@ -16,56 +16,56 @@ from zmesh.exceptions import ConfigError
 class LocalEnvironments(Environments):
     """See Environments. Nothing is packed, as nothing leaves this process."""
 
-    def enter(self, given: dict[str, Any]) -> None:
+    def enter(self, runtime_env: dict[str, Any]) -> None:
         """Set up the environment of init(), until `leave`."""
-        self._refuse_pip(given)
+        self._refuse_pip(runtime_env)
         self._until_left = contextlib.ExitStack()
-        self._until_left.enter_context(self.inside(given))
+        self._until_left.enter_context(self.inside(runtime_env))
 
     def leave(self) -> None:
         """Undo `enter`."""
         if self.here:
             self._until_left.close()
 
-    def of_task(self, given: Mapping[str, Any] | None) -> Any:
+    def of_task(self, runtime_env: Mapping[str, Any] | None) -> Any:
         """Return the environment of a task, merged with that of init(); None if the task has none of its own."""
-        if not given:
+        if not runtime_env:
             return None
-        self._refuse_pip(given)
-        return envs.merge(self.here, given) | {"id": repr(given)}
+        self._refuse_pip(runtime_env)
+        return envs.merge(self.here, runtime_env) | {"id": repr(runtime_env)}
 
-    def packed(self, given: Mapping[str, Any]) -> dict[str, Any]:
+    def packed(self, runtime_env: Mapping[str, Any]) -> dict[str, Any]:
         """Return the environment unchanged."""
-        return dict(given)
+        return dict(runtime_env)
 
     @staticmethod
-    def _refuse_pip(given: Mapping[str, Any]) -> None:
-        if "py_executable" in given:
+    def _refuse_pip(runtime_env: Mapping[str, Any]) -> None:
+        if "py_executable" in runtime_env:
             raise ConfigError("runtime_env: py_executable does not work with init(local=True), which has no workers")
-        if "pip" in given:
+        if "pip" in runtime_env:
             text = "pip does not work with init(local=True), as tasks run in this process: install them first"
             raise ConfigError(f"runtime_env: {text}")
 
     @contextlib.contextmanager
-    def inside(self, given: Mapping[str, Any]) -> Iterator[None]:
+    def inside(self, runtime_env: Mapping[str, Any]) -> Iterator[None]:
         """Set the variables, the directory and the import path of an environment while the `with` block runs."""
-        variables = given.get("env_vars", {})
-        before, here = {name: os.environ.get(name) for name in variables}, self.here
+        variables = runtime_env.get("env_vars", {})
+        before, outer = {name: os.environ.get(name) for name in variables}, self.here
         directory = os.open(".", _system.DIRECTORY_HANDLE)  # not by its name: it may have been deleted
-        places = [os.path.dirname(module) for module in given.get("py_modules", ())]
+        paths = [os.path.dirname(module) for module in runtime_env.get("py_modules", ())]
         os.environ.update(variables)
-        if "working_dir" in given:
-            os.chdir(given["working_dir"])
-            places.insert(0, given["working_dir"])
-        places += envs.python_path(variables)
-        sys.path[:0] = places
+        if "working_dir" in runtime_env:
+            os.chdir(runtime_env["working_dir"])
+            paths.insert(0, runtime_env["working_dir"])
+        paths += envs.python_path(variables)
+        sys.path[:0] = paths
         if "TZ" in variables:
             time.tzset()
-        self.here = {key: given[key] for key in given if key != "id"}
+        self.here = {key: runtime_env[key] for key in runtime_env if key != "id"}
         try:
             yield
         finally:
-            self.here = here
+            self.here = outer
             for name, text in before.items():
                 if text is None:
                     os.environ.pop(name, None)
@@ -73,8 +73,8 @@ class LocalEnvironments(Environments):
                     os.environ[name] = text
             if "TZ" in variables:
                 time.tzset()
-            for place in places:
+            for path in paths:
                 with contextlib.suppress(ValueError):  # the task has removed it
-                    sys.path.remove(place)
+                    sys.path.remove(path)
             os.fchdir(directory)
             os.close(directory)

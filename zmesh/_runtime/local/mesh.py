@@ -49,7 +49,7 @@ class LocalLinks(ClientSockets):
 
     @property
     def touched(self) -> bool:
-        """Whether messages wait."""
+        """Whether messages are waiting."""
         return bool(self.inbox)
 
     def send(self, to: PeerID, frame: bytes) -> None:
@@ -99,14 +99,14 @@ class LocalClient:
         return True
 
 
-class Role:
-    """The core of the node."""
+class LocalNode:
+    """Drives the core of the node."""
 
     def __init__(
         self,
         mesh: "LocalMesh",
         me: PeerID,
-        core: Any,
+        core: NodeCore,
         effects: list[fx.Effect],
         timers: Timers,
         handlers: dict[type[Any], Callable[[Any], None]],
@@ -123,7 +123,7 @@ class Role:
     def run_until_idle(self) -> bool:
         """As LocalClient.run_until_idle."""
         self._timers.tick(monotonic())
-        found = bool(self.inbox or self._effects)
+        had_work = bool(self.inbox or self._effects)
         while self.inbox or self._effects:
             effects, self._effects[:] = self._effects[:], []
             for effect in effects:
@@ -133,7 +133,7 @@ class Role:
             if self.inbox:
                 source, frame = self.inbox.popleft()
                 self._core.receive(source, decode(frame), monotonic())
-        return found
+        return had_work
 
 
 class LocalMesh:
@@ -148,9 +148,9 @@ class LocalMesh:
         self._program = program
         self.lock = threading.RLock()  # guards the cores; not held while user code runs
         self.entered: list[LocalWorker] = []  # workers whose code runs, innermost last
-        self.later: deque[Callable[[], None]] = deque()  # calls to make without the lock, e.g. of futures
+        self.later: deque[Callable[[], None]] = deque()  # callbacks to run without the lock, such as those of futures
         self._workers: dict[PeerID, LocalWorker] = {}
-        self.patient = True  # see `hurry`
+        self.may_wait = True  # False during shutdown
         self._boxes = BlackBoxes(Limits().workers_max)
         effects: list[fx.Effect] = []
         timers = Timers()
@@ -164,20 +164,22 @@ class LocalMesh:
             HostCalls(
                 pid=os.getpid(),
                 black_box=self._black_box,
-                label=lambda slot: self._boxes.label(slot)[0],
+                label=lambda slot: self._boxes.label(slot).function,
                 clock=WallClock(),
-                recorded=lambda *asked: recordings.look(*asked),
+                recorded=lambda *query: recordings.look(*query),
             ),
         )
         recordings = Recordings(NODE, self._boxes, lambda: list(self.node.matchmaking.workers.values()))
         handlers: dict[type[Any], Callable[[Any], None]] = {
             fx.Spawn: self._spawn,
-            fx.KillProcess: lambda effect: self.end(effect.peer, signal.SIGKILL),
+            fx.KillProcess: lambda effect: self.remove_worker(effect.peer, signal.SIGKILL),
         }
         me = node_peer(NODE)
-        self._roles: dict[PeerID, LocalClient | Role] = {me: Role(self, me, self.node, effects, timers, handlers)}
+        self._roles: dict[PeerID, LocalClient | LocalNode] = {
+            me: LocalNode(self, me, self.node, effects, timers, handlers)
+        }
 
-    def join(self, peer: PeerID, role: LocalClient | Role) -> None:
+    def join(self, peer: PeerID, role: LocalClient | LocalNode) -> None:
         """Connect a client or the node to the mesh."""
         self._roles[peer] = role
 
@@ -188,50 +190,50 @@ class LocalMesh:
 
     # Running.
 
-    def hurry(self) -> None:
-        """From now on wait for nothing but what can run at once: the program ends."""
-        self.patient = False
+    def stop_waiting(self) -> None:
+        """Make waits return as soon as nothing can run, because the program is shutting down."""
+        self.may_wait = False
 
     def run_until_idle(self) -> None:
         """Deliver messages until none is left. Runs no user code."""
         with self.lock:
-            while any(role.run_until_idle() for role in list(self._roles.values())) or self._provide():
+            while any(role.run_until_idle() for role in list(self._roles.values())) or self._add_missing_resources():
                 pass
 
-    def go_on(self) -> bool:
-        """Run one piece of user code, if any can run now. Return whether there was one."""
+    def step(self) -> bool:
+        """Run one step of user code, if any is ready. Return whether there was one."""
         with self.lock:
             for worker in self.entered:
                 worker.lend()
             self.run_until_idle()
-            taken = (worker.take() for worker in list(self._workers.values()))
-            code = self.later.popleft() if self.later else next(filter(None, taken), None)
-        if code is not None:
-            code()
-        return code is not None
+            steps = (worker.take() for worker in list(self._workers.values()))
+            step = self.later.popleft() if self.later else next(filter(None, steps), None)
+        if step is not None:
+            step()
+        return step is not None
 
     def run(self) -> None:
-        """Run user code until no piece can run now."""
-        while self.go_on():
+        """Run user code until no step is ready."""
+        while self.step():
             pass
 
     def is_stuck(self) -> bool:
-        """Whether nothing can happen any longer unless the program itself does something."""
+        """Return whether no progress is possible unless the program itself acts."""
         return threading.active_count() == 1 and all(worker.is_stuck() for worker in self._workers.values())
 
-    def _provide(self) -> bool:
+    def _add_missing_resources(self) -> bool:
         """Add resources to the node if a task lacks them, as all must run here. Return whether a task can start."""
         matchmaking, resources = self.node.matchmaking, self.node.resources
-        helped = False
+        can_start = False
         for demand in list(matchmaking.demands.values()):
             if demand.lacks > 0 and not resources.fits(demand.needs):
                 resources.grow(demand.needs)
-                helped = helped or resources.fits(demand.needs)
-        if helped:
+                can_start = can_start or resources.fits(demand.needs)
+        if can_start:
             matchmaking.match(monotonic())
-        return helped
+        return can_start
 
-    # Workers, which are no processes here.
+    # Workers, which are objects rather than processes here.
 
     def _black_box(self, slot: int) -> Executing | None:
         box = self._boxes.read(slot)
@@ -248,7 +250,7 @@ class LocalMesh:
         self._workers[effect.peer] = worker
         self.join(effect.peer, LocalClient(links, worker.reactor))
 
-    def end(self, peer: PeerID, status: int) -> None:
+    def remove_worker(self, peer: PeerID, status: int) -> None:
         """Remove a worker. Code that it runs may finish, but its result is dropped."""
         worker = self._workers.pop(peer, None)
         if worker is not None:

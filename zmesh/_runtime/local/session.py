@@ -37,8 +37,8 @@ from zmesh._wire.ids import local_peer
 from zmesh._wire.messages import Hello
 from zmesh.exceptions import LocalProtocolError, TaskError
 
-LOOK_S = 0.001  # how often a program checks for work while it waits for a time or for its other threads
-STUCK_S = 2.0  # a program that has waited so long for something that cannot happen gets an error
+POLL_INTERVAL_S = 0.001  # how often a program checks for work while it waits for a timeout or its other threads
+STUCK_S = 2.0  # a wait that can never finish raises an error after this time
 AHEAD_MAX = 100  # items that a generator may be ahead of its reader, as it may be endless
 
 T = TypeVar("T")
@@ -75,7 +75,7 @@ class LocalReactor(Reactor):
         mesh = self.sockets.mesh
         if not mesh.entered:
             mesh.run()  # also work that the program does not wait for, such as the end of an actor
-        begun = monotonic()
+        progress_s = monotonic()
         while True:
             self.check_usable()
             mesh.run_until_idle()
@@ -84,16 +84,16 @@ class LocalReactor(Reactor):
                     waiter.satisfied = waiter.condition()
             if waiter.satisfied:
                 return True
-            if mesh.go_on():
-                begun = monotonic()
-            elif not mesh.patient or (deadline is not None and monotonic() >= deadline):
+            if mesh.step():
+                progress_s = monotonic()
+            elif not mesh.may_wait or (deadline is not None and monotonic() >= deadline):
                 return False
-            elif deadline is None and monotonic() - begun >= STUCK_S and mesh.is_stuck():
+            elif deadline is None and monotonic() - progress_s >= STUCK_S and mesh.is_stuck():
                 names = ", ".join(dict.fromkeys(task.spec.name for task in self.core.unresolved.all()))
                 text = "this would wait forever: in init(local=True) tasks run in this thread, and none can continue"
                 raise LocalProtocolError(f"{text}. Unfinished tasks: {names or 'none'}")
             else:
-                sleep(LOOK_S)
+                sleep(POLL_INTERVAL_S)
 
 
 class LocalSession(Session):
@@ -143,7 +143,7 @@ class LocalSession(Session):
         return None if self.worker is None else self.worker.actor
 
     def in_task_thread(self) -> None:
-        """No CPU is lent."""
+        """Do nothing: the mesh lends the CPUs of waiting tasks itself."""
 
     def own_handle(self) -> Entry:
         """Return the entry of a handle of the actor that runs code now."""
@@ -158,21 +158,21 @@ class LocalSession(Session):
         """Return 1: tasks run one after the other."""
         return 1.0
 
-    def go_on(self, future: "Future[T]") -> "Future[T]":
-        """Run the mesh until a future is done. An event loop of the program runs it later, step by step."""
+    def drive(self, future: "Future[T]") -> "Future[T]":
+        """Run the mesh for a future. If the program has a running event loop, poll there until the future is done."""
         loop = None if self.mesh.entered else asyncio._get_running_loop()
 
-        def look() -> None:
+        def poll() -> None:
             self.mesh.run()
             if loop is not None and not future.done():
-                loop.call_later(LOOK_S, look)
+                loop.call_later(POLL_INTERVAL_S, poll)
 
-        look()
+        poll()
         return future
 
     def shutdown(self) -> None:
         """End the mesh, without waiting for tasks that cannot continue."""
-        self.mesh.hurry()
+        self.mesh.stop_waiting()
         try:
             end_work(self)
             self.mesh.run()
@@ -189,7 +189,7 @@ class LocalValues(Values):
     _failed: tuple[Any, Any] = (None, None)  # (the last error of a task, pickled; its traceback)
 
     def failed(self, error: Any, trace: Any) -> None:
-        """Note the error of a task, pickled, and its traceback."""
+        """Record the error of a task, pickled, and its traceback."""
         self._failed = error, trace
 
     def read(self, entry: Entry) -> Any:
@@ -228,14 +228,14 @@ class LocalTasks(Tasks):
         previous: Any = None,
         cache: Any = None,
     ) -> tuple[Spec, None]:
-        """Keep the function itself. There is no excerpt, as nothing is pickled."""
+        """Keep the function itself. No globals are captured, because nothing is pickled."""
         digest = len(self.loaded).to_bytes(16, "big")
         self.loaded[digest] = function, options.pop("retry_classes", ())
-        sent = options.setdefault("options", {})
-        if num_returns == STREAMING and "actor" not in sent:
-            sent.setdefault("backpressure", AHEAD_MAX)
-        for one in (shape, *options.get("fallbacks", ())):
-            self._session.mesh.node.resources.grow(one)
+        worker_options = options.setdefault("options", {})
+        if num_returns == STREAMING and "actor" not in worker_options:
+            worker_options.setdefault("backpressure", AHEAD_MAX)
+        for candidate in (shape, *options.get("fallbacks", ())):
+            self._session.mesh.node.resources.grow(candidate)
         spec = self._core.new_spec(self._session.job, name, shape, num_returns=num_returns, digest=digest, **options)
         return spec, None
 
@@ -258,10 +258,10 @@ class LocalDetached(Detached):
         del here
         actors = self._session.actors
         handle = actors.prepare(spec, args, kwargs, name=spec.name, ordered=ordered)
-        entry, known, made = actors.start_named(handle, called, description)
-        if made:
+        entry, known, is_new = actors.start_named(handle, called, description)
+        if is_new:
             self._session.core.actors.keep(handle)
-        return entry, known, made
+        return entry, known, is_new
 
 
 class LocalGroups(Groups):
@@ -271,10 +271,10 @@ class LocalGroups(Groups):
 
     def create(self, name: str, strategy: str, bundles: list[dict[str, int]], **lifetime: bool) -> bytes:
         """See Groups.create. Adds the resources of the group to the node first."""
-        whole: dict[str, int] = {}
+        total: dict[str, int] = {}
         for bundle in bundles:
-            add_to(whole, bundle)
-        self._session.mesh.node.resources.grow(whole)
+            add_to(total, bundle)
+        self._session.mesh.node.resources.grow(total)
         return super().create(name, strategy, bundles, **lifetime)
 
 
@@ -285,7 +285,7 @@ class LocalFutures(Futures):
 
     def of(self, ref: ObjectRef[Any], *, read: bool = True) -> "Future[Any]":
         """See Futures.of. Runs the mesh."""
-        return self._session.go_on(super().of(ref, read=read))
+        return self._session.drive(super().of(ref, read=read))
 
     def settle_later(self, future: "Future[Any]", action: Callable[[], Any]) -> None:
         """Settle a future once the lock is released."""
@@ -299,4 +299,4 @@ class LocalStreams(Streams):
 
     def item_future(self, task: Task, index: int) -> "Future[Entry | None]":
         """See Streams.item_future. Runs the mesh."""
-        return self._session.go_on(super().item_future(task, index))
+        return self._session.drive(super().item_future(task, index))

@@ -1,4 +1,4 @@
-"""A worker in the thread of the program. It runs its tasks in pieces, each when the mesh calls it.
+"""A worker in the program's thread. It runs its tasks in steps, which the mesh schedules.
 
 Tasks that its code submits and objects that it puts belong to the program, as both share one process.
 """
@@ -6,6 +6,7 @@ Tasks that its code submits and objects that it puts belong to the program, as b
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator
+from functools import partial
 from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING, Any
@@ -15,7 +16,7 @@ from zmesh._core.records import Entry
 from zmesh._core.roles.blocking import BLOCK_AFTER_S
 from zmesh._core.tasks.execution import Running, WorkSpec
 from zmesh._runtime.host.rundir import RunDir
-from zmesh._runtime.worker.actor import ActorProcess, Outcome, Selector, stream_ended
+from zmesh._runtime.worker.actor import ActorDefinition, ActorProcess, Outcome, Selector, stream_ended
 from zmesh._runtime.worker.actor_loop import ActorLoop
 from zmesh._runtime.worker.forkserver import WorkerStart
 from zmesh._runtime.worker.loaded_functions import Loaded
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
     from zmesh._runtime.local.mesh import LocalLinks, LocalMesh
     from zmesh._runtime.local.session import LocalSession
 
-LATER: Outcome = (END, None, [], 0)  # the outcome of a piece that does not end its task or call
+UNFINISHED: Outcome = (END, None, [], 0)  # the outcome of a step that does not finish its task or call
 
 
 class LocalWorker(Worker):
@@ -44,10 +45,10 @@ class LocalWorker(Worker):
         self.begin(start)
         self.session = self._program = program
         self.slot = start.slot
-        self.task: Running | None = None  # the task that runs, or that has made the actor
+        self.task: Running | None = None  # the running task, or the actor's creation task
         self._mesh = mesh
         self._streams: list[tuple[Running, Iterator[Any]]] = []  # generators that have yielded
-        self._given: list[Entry] = []  # refs inside results that the program has not read yet
+        self._held_refs: list[Entry] = []  # refs inside results that the program has not read yet
         self._stop: BaseException | None = None
         self.core.effects.append(fx.Send(self.core.node, Hello("worker", self.pid)))
 
@@ -60,47 +61,51 @@ class LocalWorker(Worker):
                 self.core.timers.tick(now + BLOCK_AFTER_S)
 
     def take(self) -> Callable[[], None] | None:
-        """Return a piece of user code that can run now, or None."""
+        """Return a step of user code that can run now, or None."""
         core, now = self.core, monotonic()
-        stream = next((stream for stream in self._streams if stream[0].may_yield()), None)
-        if stream is not None:
-            self._streams.remove(stream)
-            return lambda: self._piece(stream[0], lambda: self._next_item(*stream))
+        for stream in self._streams:
+            running, values = stream
+            if running.may_yield():
+                self._streams.remove(stream)
+                return partial(self._run_step, running, partial(self._next_item, running, values))
         if self.task is None:
             task = self.task = core.next(now)
-            return None if task is None else lambda: self._piece(task, lambda: self._run(task))
+            return None if task is None else lambda: self._run_step(task, lambda: self._run(task))
         actor = self.actor
-        found = actor.take(now) if isinstance(actor, LocalActor) else None  # else what runs is below us on the stack
-        return None if found is None else lambda: self._piece(*found)
+        step = actor.take(now) if isinstance(actor, LocalActor) else None  # a plain task is already on the stack
+        return None if step is None else lambda: self._run_step(*step)
 
-    def _piece(self, running: Running, code: Callable[[], Outcome]) -> None:
-        """Run a piece of a task or call as a worker process would, and report the outcome."""
+    def _run_step(self, running: Running, code: Callable[[], Outcome]) -> None:
+        """Run a step of a task or call as a worker process would, and report the outcome."""
         program, mesh, task = self._program, self._mesh, self.task
         assert task is not None
         before, running_before = (program.depth, program.group), self.running
         self.running = running
         mesh.entered.append(self)
         try:
-            with _no_loop(), program.environments.inside(task.spec.options.get("env") or program.environments.here):
+            with (
+                _without_running_loop(),
+                program.environments.inside(task.spec.options.get("env") or program.environments.here),
+            ):
                 outcome = code()
         finally:
             mesh.entered.remove(self)
             self.running = running_before
             program.enter(*before)
-        if outcome is LATER and running is task:
-            self._enter(task.victim, task.seq, task.attempt, task.spec.job, task.started)  # it is not over
-        self._tell(running, outcome)
+        if outcome is UNFINISHED and running is task:
+            self._enter(task.victim, task.seq, task.attempt, task.spec.job, task.started)  # it is still running
+        self._report(running, outcome)
         mesh.run_until_idle()
-        program.dropped.extend(self._given)
-        self._given.clear()
+        program.dropped.extend(self._held_refs)
+        self._held_refs.clear()
         if self._stop is not None:
             stop, self._stop = self._stop, None
             raise stop
 
-    def _tell(self, running: Running, outcome: Outcome) -> None:
+    def _report(self, running: Running, outcome: Outcome) -> None:
         core, now = self.core, monotonic()
         with self.reactor.lock:
-            if outcome is LATER:
+            if outcome is UNFINISHED:
                 pass
             elif running is self.task:
                 self.task = None
@@ -139,19 +144,20 @@ class LocalWorker(Worker):
     # What differs from a process.
 
     def stream(self, running: Running, values: Iterator[Any]) -> Outcome:
-        """Queue a generator: each item is a piece of its own."""
+        """Queue a generator. Each item is a separate step."""
         self._streams.append((running, items_of(running, values)))
-        return LATER
+        return UNFINISHED
 
     def _load(self, spec: WorkSpec) -> Loaded:
-        return (*self._program.tasks.loaded[spec.digest], None)
+        function, retry_classes = self._program.tasks.loaded[spec.digest]
+        return Loaded(function, retry_classes, None)
 
-    def _give(self, running: Running, inside: list[Any]) -> list[bytes]:
+    def _hold_refs(self, running: Running, nested_refs: list[Entry]) -> list[bytes]:
         """Keep the refs inside a result until the program has read it. They are refs of the program itself."""
-        for entry in inside:
+        for entry in nested_refs:
             entry.refs += 1
-        self._given += inside
-        return [self._program.object_id(entry) for entry in inside]
+        self._held_refs += nested_refs
+        return [self._program.object_id(entry) for entry in nested_refs]
 
     def failure(self, error: BaseException, spec: WorkSpec, *, started: bool = True) -> Outcome:
         """See Worker.failure. KeyboardInterrupt, pytest.skip() and the like are raised in the program instead."""
@@ -159,13 +165,14 @@ class LocalWorker(Worker):
             self._functions.of(spec)  # a method has no function, but classes to retry
             trace = error.__traceback__
             outcome = super().failure(error, spec, started=started)
-            self._program.values.failed(outcome[1], trace)
+            _, pickled_error, _, _ = outcome
+            self._program.values.failed(pickled_error, trace)
             return outcome
         self._stop = error
         return CANCELLED, None, [], 0
 
     def _exit(self, effect: fx.Exit) -> None:
-        self._mesh.end(self.core.me, 0)
+        self._mesh.remove_worker(self.core.me, 0)
 
     def _interrupt_task(self, effect: fx.Interrupt) -> None:
         for running, _ in self._streams:
@@ -178,11 +185,11 @@ class LocalWorker(Worker):
         """Do nothing: this is the program's own process."""
 
     def _enter_environment(self, spec: WorkSpec) -> None:
-        """Do nothing: `_piece` sets up the environment."""
+        """Do nothing: `_run_step` sets up the environment."""
 
 
 @contextlib.contextmanager
-def _no_loop() -> Iterator[None]:
+def _without_running_loop() -> Iterator[None]:
     """Allow code to run an event loop of its own, even if one of the program or of another actor has called it."""
     outer = asyncio._get_running_loop()
     asyncio._set_running_loop(None)
@@ -197,88 +204,88 @@ class LocalActor(ActorProcess):
 
     @property
     def in_main_thread(self) -> Running:
-        """The task or call whose piece runs."""
+        """The task or call whose step is running."""
         return self._worker.running or self.creation
 
-    def live(self, made_of: tuple[type[Any], Any, Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Outcome:
-        """Make the instance. `take` runs the calls later."""
+    def run_until_exit(self, definition: ActorDefinition, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Outcome:
+        """Create the instance and return. The calls are later steps, which `take` provides."""
         # The public function is deprecated since Python 3.14, where the private one was added.
         policy: Any = getattr(asyncio.events, "_get_event_loop_policy", asyncio.get_event_loop_policy)()
-        before = getattr(policy._local, "_loop", None)  # get_event_loop() would make one
+        before = getattr(policy._local, "_loop", None)  # get_event_loop() would create one
         try:
-            return self.make(made_of, args, kwargs) or LATER
+            return self.construct(definition, args, kwargs) or UNFINISHED
         finally:
             if self.loop is not None:
                 asyncio.set_event_loop(before)
 
     def take(self, now: float) -> tuple[Running, Callable[[], Outcome]] | None:
-        """Return (task or call, a piece of its code that can run now), or None."""
+        """Return (task or call, its next step) if a step is ready, or else None."""
         loop = self.loop
-        if not self.serving or (isinstance(loop, LocalLoop) and loop.runs):
+        if not self.serving or (isinstance(loop, LocalLoop) and loop.is_running):
             return None
         if self.failure is not None or self._core.server.over:
-            return self.creation, self.end
+            return self.creation, self.shut_down
         if isinstance(loop, LocalLoop):
-            return (self.creation, loop.go_on) if loop.is_due() else None
+            return (self.creation, loop.step) if loop.is_due() else None
         call = self._core.next_call(now)
         return None if call is None else (call, lambda: self.run(call))
 
     def crash(self, code: Any) -> None:
-        """Leave the process alone, as it is the program: the actor just ends."""
+        """Do nothing: this process is the program, so only the actor exits."""
 
     def _new_loop(self) -> "LocalLoop":
         return LocalLoop(self, self._worker)
 
     def close(self) -> None:
         """Close the event loop, unless it runs."""
-        if isinstance(self.loop, LocalLoop) and not self.loop.runs:
+        if isinstance(self.loop, LocalLoop) and not self.loop.is_running:
             self.loop.close()
 
 
 class LocalLoop(ActorLoop):
     """An event loop that returns to the mesh where it would sleep."""
 
-    runs = False  # whether it runs or is about to
-    _until = inf  # when its next timer is due, in monotonic seconds
+    is_running = False  # whether it runs or is about to
+    _next_timer_s = inf  # when its next timer is due, in monotonic time
 
     def is_due(self) -> bool:
-        """Whether there is something to do, which the caller then does."""
-        due = self._take() or monotonic() >= self._until
-        self.runs = due or bool(Selector.select(self._selector, 0))
-        return self.runs
+        """Return whether the loop has work. If so, the caller must run `step`."""
+        due = self._take() or monotonic() >= self._next_timer_s
+        self.is_running = due or bool(Selector.select(self._selector, 0))
+        return self.is_running
 
     def is_stuck(self) -> bool:
-        """Whether it waits neither for a time nor for a descriptor, except the pipe that wakes it for messages."""
-        return self._until == inf and len(self._selector.get_map()) == 1
+        """Return whether the loop has no timer, and no descriptor other than its own wakeup pipe."""
+        return self._next_timer_s == inf and len(self._selector.get_map()) == 1
 
-    def go_on(self) -> Outcome:
+    def step(self) -> Outcome:
         """Run until it would sleep."""
         self._serving = True
-        self._until = 0.0  # `_sleep` sets the real time
+        self._next_timer_s = 0.0  # `_sleep` sets the real time
         try:
             self._loop.run_forever()
         except SystemExit as error:  # raised by a callback, or by a task that belongs to no call
             self._actor.exit(error)
         finally:
-            self._serving = self.runs = False
-        self._tell()
-        return LATER
+            self._serving = self.is_running = False
+        self._send_results()
+        return UNFINISHED
 
-    def _tell(self) -> None:
-        self._done = [(call, outcome) for call, outcome in self._done if outcome is not LATER]
-        super()._tell()
+    def _send_results(self) -> None:
+        self._done = [(call, outcome) for call, outcome in self._done if outcome is not UNFINISHED]
+        super()._send_results()
 
     def close(self) -> None:
         """Cancel the remaining coroutines, as Python would warn of them."""
         for task in asyncio.all_tasks(self._loop):
             task.cancel()
-        with _no_loop():
-            self.go_on()
+        with _without_running_loop():
+            self.step()
         self._loop.close()
 
     def _sleep(self, timeout: float | None, now: float) -> bool:
         if not self._take() and not Selector.select(self._selector, 0):
-            self._until = inf if timeout is None else now + timeout
+            self._next_timer_s = inf if timeout is None else now + timeout
             self._loop.stop()
         return True
 

@@ -1,1 +1,1 @@
-"""Processes that run user code, and the forkserver that they come from. See docs/internals/worker.md."""
+"""The processes that run user code, and the fork server that creates them. See docs/internals/worker.md."""

@@ -1,4 +1,4 @@
-"""A worker that runs an actor: it creates the instance, and then runs its methods until it is told to stop.
+"""Runs an actor in a worker: creates the instance, and then executes its method calls until it is stopped.
 
 A plain actor runs in the main thread of the worker, which also reads calls and sends results. An actor that may run
 several calls at once has a thread for each running call. One with `async def` methods has an event loop
@@ -17,9 +17,10 @@ from collections import deque
 from math import inf
 from time import monotonic
 from types import CoroutineType, FrameType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
 
 from zmesh import _system
+from zmesh._base.dataclass import dataclass
 from zmesh._core.records import Entry
 from zmesh._core.tasks.execution import Running
 from zmesh._runtime.reactor.waiter import Waiter
@@ -27,7 +28,7 @@ from zmesh._runtime.session.object_ref import ActorExit
 from zmesh._runtime.values import arguments as calls
 from zmesh._runtime.values import task_errors
 from zmesh._runtime.worker.checkpoints import Checkpoints
-from zmesh._runtime.worker.exit_handlers import leave
+from zmesh._runtime.worker.exit_handlers import exit_process
 from zmesh._wire.ids import actor_id
 from zmesh._wire.messages import CANCELLED, END, ERROR
 
@@ -38,16 +39,40 @@ if TYPE_CHECKING:
     from zmesh._runtime.worker.main import Worker
 
     Selector = DefaultSelector
+
+    # The option "actor" of a creation task.
+    ActorPlan = TypedDict(
+        "ActorPlan",
+        {
+            "places": dict[str, int],  # {concurrency group: its limit}; "" is the default group
+            "async": bool,
+            "lent": dict[str, int],  # resources that the actor needs only to start
+            "name": str,  # its registered name, or ""
+            "drain": NotRequired[str],  # what happens to the actor when its host is drained
+            "earlier_attempts": NotRequired[int],  # counted as restarts, in addition to the creation task's attempts
+        },
+    )
 else:
     Selector = _system.selector_class()  # for actor_loop.py: gevent's patches remove it
 
-Outcome = tuple[int, Any, list[bytes], int]  # (status, value, ObjectIDs inside, bytes)
+# (status, value, IDs of the refs in the value, size in bytes). A plain tuple, because every task creates one.
+Outcome = tuple[int, Any, list[bytes], int]
+# (class, the Description for its handles, (checkpoint store, name, interval in seconds) or None), as it is pickled.
+ActorDefinition = tuple[type[Any], Any, tuple[Any, str, float] | None]
 
 READY, CALL, TERMINATE = "__zmesh_ready__", "__zmesh_call__", "__zmesh_terminate__"
 LEAVE = "__zmesh_leave__"  # a method that an actor with an event loop may have; see docs/hosts.md
-SHUTDOWN = ("__zmesh_shutdown__", "__ray_shutdown__")  # names of the method that is called when an actor ends
+SHUTDOWN = ("__zmesh_shutdown__", "__ray_shutdown__")  # names of the method that is called when an actor exits
 
 _running: contextvars.ContextVar[Running] = contextvars.ContextVar("_running")  # in threads and event loops
+
+
+@dataclass(slots=True)
+class _ThreadPool:
+    """The threads of one concurrency group."""
+
+    calls: "queue.SimpleQueue[Running]"
+    size: int = 0
 
 
 def stream_ended(running: Running) -> Outcome:
@@ -55,13 +80,13 @@ def stream_ended(running: Running) -> Outcome:
     return running.stopped or END, running.items, [], 0
 
 
-def entered(call: Running) -> None:
-    """Note which call this thread, or this task of the event loop, runs."""
+def set_current_call(call: Running) -> None:
+    """Record which call the current thread or asyncio task is running."""
     _running.set(call)
 
 
-def _current_here() -> tuple[bytes, int] | None:
-    """Return (caller, seq) of the call this thread, or this task of the event loop, runs."""
+def _current_call_id() -> tuple[bytes, int] | None:
+    """Return (caller, seq) of the call that the current thread or asyncio task is running."""
     running = _running.get(None)
     return None if running is None else (running.victim, running.seq)
 
@@ -70,23 +95,23 @@ def _method_of(instance: Any, name: str) -> Any:
     """Return a bound method, even if an attribute of the instance has the same name."""
     cls = type(instance)
     for base in cls.__mro__:
-        found = base.__dict__.get(name)
-        if found is not None:
-            bind = getattr(type(found), "__get__", None)
-            return found if bind is None else bind(found, instance, cls)
+        attribute = base.__dict__.get(name)
+        if attribute is not None:
+            bind = getattr(type(attribute), "__get__", None)
+            return attribute if bind is None else bind(attribute, instance, cls)
     return getattr(instance, name)
 
 
 class ActorProcess:
-    """The actor of this process, from `__init__` to its end.
+    """The actor of this process, from `__init__` until it exits.
 
     Args:
-        worker: the process.
-        creation: the task that is this actor.
-        plan: {"places": {group: calls at once}, "async": bool, "lent": resources that it needs only to start}.
+        worker: The worker that hosts the actor.
+        creation: The actor's creation task.
+        plan: The options of the actor that the worker needs.
     """
 
-    def __init__(self, worker: "Worker", creation: Running, plan: dict[str, Any]) -> None:
+    def __init__(self, worker: "Worker", creation: Running, plan: "ActorPlan") -> None:
         self._worker = worker
         self._core = worker.core
         self._reactor = worker.reactor
@@ -94,104 +119,100 @@ class ActorProcess:
         self._plan = plan
         self.name: str = creation.spec.name
         self.id = actor_id(creation.victim, creation.seq)
-        self.called: str = plan["name"]
+        self.registered_name: str = plan["name"]
         self.groups: list[str] = [name for name in plan["places"] if name]
         self.restarts = creation.attempt + plan.get("earlier_attempts", 0)
         self.instance: Any = None
-        self.description: Any = None  # what handles know of it
+        self.description: Any = None  # the metadata that its handles carry
         self._next: Running | None = None
-        self.failure: Any = None  # what calls get once the actor has ended
+        self.failure: tuple[int, Any] | None = None  # (ERROR, the error for further calls) once it is exiting
         self.loop: ActorLoop | None = None
-        self._threads_lock = threading.Lock()
-        self._threads: dict[str, list[Any]] = {}  # {group: [its queue, number of threads]}
-        self._finished: deque[tuple[Running, Outcome, float]] = deque()  # (call, outcome, when), not yet reported
+        self._pools_lock = threading.Lock()
+        self._pools: dict[str, _ThreadPool] = {}  # by concurrency group
+        self._finished: deque[tuple[Running, Outcome, float]] = deque()  # unreported (call, outcome, end time)
         self._reporting = threading.Lock()  # held by the thread that reports them
         self.serving = False
         self.checkpoints: Checkpoints | None = None
 
     def current(self) -> Running | None:
-        """Return the call this thread runs; the creation task if none."""
+        """Return the call that this thread is running, or else the creation task."""
         running = _running.get(None)
         return running if running is not None else self.in_main_thread
 
     @property
     def in_main_thread(self) -> Running:
-        """What the main thread runs: a call, or between two the creation task."""
+        """The call that the main thread is running, or the creation task between calls."""
         return self._running
 
-    # From birth to end.
+    # Lifecycle.
 
-    def live(self, made_of: tuple[type[Any], Any, Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Outcome:
-        """Make the instance and run calls until the actor ends. Return the outcome of the creation task.
-
-        Args:
-            made_of: (class, Description for handles, where its state is saved: (store, name, seconds), or None).
-        """
-        failed = self.make(made_of, args, kwargs)
-        if failed is not None:
-            return failed
+    def run_until_exit(self, definition: ActorDefinition, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Outcome:
+        """Create the instance and run calls until the actor exits. Return the outcome of the creation task."""
+        init_failure = self.construct(definition, args, kwargs)
+        if init_failure is not None:
+            return init_failure
         del args, kwargs
         if self.loop is not None:
             self.loop.serve()
         elif self._plan["places"] == {"": 1}:
-            self._serve_alone()
+            self._serve_sequentially()
         else:
-            self._serve_many()
-        outcome = self.end()
+            self._serve_in_threads()
+        outcome = self.shut_down()
         gc.collect()
         return outcome
 
-    def make(
-        self, made_of: tuple[type[Any], Any, Any], args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> Outcome | None:
-        """Make the instance and accept calls. Return None, or the outcome of the creation task if `__init__` failed."""
-        cls, self.description, saved = made_of
+    def construct(self, definition: ActorDefinition, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Outcome | None:
+        """Create the instance and start accepting calls. If `__init__` fails, return the creation task's outcome."""
+        cls, self.description, checkpoint_plan = definition
         if self._plan["async"]:
             self.loop = self._new_loop()
         try:
             with contextlib.nullcontext() if self.loop is None else self.loop.constructing():
                 self.instance = cls(*args, **kwargs)
-            if saved is not None:
-                self.checkpoints = self._checkpoints(*saved)
+            if checkpoint_plan is not None:
+                self.checkpoints = self._new_checkpoints(*checkpoint_plan)
                 self.checkpoints.restore(is_restart=self.restarts > 0)
-            if saved is not None or (self.loop is not None and hasattr(self.instance, LEAVE)):
+            if checkpoint_plan is not None or (self.loop is not None and hasattr(self.instance, LEAVE)):
                 self._core.last_state.can_save()
         except ActorExit:
             return self._init_failed("it called exit_actor() in __init__")
         except BaseException as error:
             if isinstance(error, KeyboardInterrupt) and self._worker.interrupted:
-                raise  # it is to be cancelled
-            told: Any = task_errors.unpack_error(task_errors.pack_error(error, f"{self.name}.__init__", os.getpid()))
-            text = getattr(told, "traceback_text", None) or str(told.__cause__ or told)
+                raise  # the creation task is being cancelled
+            task_error: Any = task_errors.unpack_error(
+                task_errors.pack_error(error, f"{self.name}.__init__", os.getpid())
+            )
+            text = getattr(task_error, "traceback_text", None) or str(task_error.__cause__ or task_error)
             return self._init_failed(f"its __init__ raised {type(error).__name__}: {error}\n{text}")
-        places: dict[str, int] = self._plan["places"]
-        self._worker.out_of_task()
+        limits: dict[str, int] = self._plan["places"]
+        self._worker.ignore_interrupts()
         self._worker.recorder.became_actor(self.creation)
         with self._reactor.turn() as now:
             self._worker.sockets.listen()
-            several = self.loop is not None or places != {"": 1}
-            self._core.serve(places, self._plan["lent"], calls.NONE, now, _current_here if several else None)
+            is_concurrent = self.loop is not None or limits != {"": 1}
+            self._core.serve(limits, self._plan["lent"], calls.NONE, now, _current_call_id if is_concurrent else None)
             self._core.last_state.set_drain(self._plan.get("drain", ""))
         self.serving = True
         return None
 
-    def _checkpoints(self, store: Any, name: str, every_s: float) -> Checkpoints:
-        alone = self.loop is None and self._plan["places"] == {"": 1}
-        called = name or f"actor {self.id.hex()}"
-        return Checkpoints(self.instance, store, called, every_s, lasts=bool(name), quiet=alone)
+    def _new_checkpoints(self, store: Any, name: str, interval_s: float) -> Checkpoints:
+        is_sequential = self.loop is None and self._plan["places"] == {"": 1}
+        key = name or f"actor {self.id.hex()}"
+        return Checkpoints(self.instance, store, key, interval_s, is_persistent=bool(name), is_sequential=is_sequential)
 
     def _new_loop(self) -> "ActorLoop":
-        from zmesh._runtime.worker.actor_loop import ActorLoop  # asyncio takes 25 ms, and few actors need it
+        from zmesh._runtime.worker.actor_loop import ActorLoop  # slow to import, and few actors need asyncio
 
         return ActorLoop(self, self._worker)
 
-    def end(self) -> Outcome:
-        """Tell all callers that the actor has ended. Return the outcome of the creation task."""
+    def shut_down(self) -> Outcome:
+        """Notify all callers that the actor has exited. Return the outcome of the creation task."""
         if self.checkpoints is not None:
-            self.checkpoints.end()
+            self.checkpoints.finish()
         self._call_shutdown()
         with self._reactor.turn() as now:
-            self._core.actor_ended(self.failure or self._died("it has ended"), now)
+            self._core.actor_ended(self.failure or self._died_error("it has ended"), now)
         self.instance = None
         return END, self.creation.items, [], 0
 
@@ -209,16 +230,16 @@ class ActorProcess:
         except Exception:
             traceback.print_exc()
 
-    def _init_failed(self, why: str) -> Outcome:
-        status, (name, text, attributes) = self._died(why)
+    def _init_failed(self, reason: str) -> Outcome:
+        status, (name, text, attributes) = self._died_error(reason)
         return status, (name, text, attributes | {"actor_init_failed": True}), [], len(text)
 
-    def _died(self, why: str) -> tuple[int, Any]:
-        told = {"actor_id": self.id.hex(), "class_name": self.name, "pid": os.getpid()}
-        return ERROR, ("ActorDiedError", f"actor {self.name} ({self.id.hex()}) is dead: {why}", told)
+    def _died_error(self, reason: str) -> tuple[int, Any]:
+        attributes = {"actor_id": self.id.hex(), "class_name": self.name, "pid": os.getpid()}
+        return ERROR, ("ActorDiedError", f"actor {self.name} ({self.id.hex()}) is dead: {reason}", attributes)
 
     def next_call(self, now: float) -> Running | None:
-        """Return a call to start now, or None. From here on it counts as begun if this process dies. Under the lock."""
+        """Return the next call, or None, and record it as started in case this process dies. Requires the lock."""
         call = self._core.next_call(now)
         if call is not None:
             self._worker.begin_call(call.victim, call.seq)
@@ -231,8 +252,8 @@ class ActorProcess:
         core = self._core
         return self._next is not None or self.failure is not None or core.server.over or core.last_state.due
 
-    def _serve_alone(self) -> None:
-        """Run one call after the other in this thread. This is the fast path."""
+    def _serve_sequentially(self) -> None:
+        """Run calls one at a time in this thread. This is the fast path."""
         reactor, core = self._reactor, self._core
         idle = Waiter(1, idle=True)
         me = threading.get_ident()
@@ -249,7 +270,7 @@ class ActorProcess:
             with reactor.lock:
                 reactor.holder = me
                 now = monotonic()
-                if reactor.unpinned:  # as after a task
+                if reactor.unpinned:  # see Worker.work
                     reactor.drop_noted()
                 core.call_finished(call, *outcome, now)
                 self._next = self.next_call(now) if self.failure is None else None
@@ -257,12 +278,12 @@ class ActorProcess:
                     reactor.send_out(now)
                 reactor.holder = 0
             if self.checkpoints is not None:
-                self.checkpoints.called()
+                self.checkpoints.call_finished()
                 if core.last_state.due:
                     self.save_before_leaving()
 
     def _await_call(self, idle: Waiter) -> None:
-        """Wait for a call or for the end. Meanwhile the state is saved whenever that is due."""
+        """Wait until a call arrives or the actor must exit, saving checkpoints as they become due."""
         idle.satisfied = False
         idle.condition = self._take
         while True:
@@ -277,7 +298,7 @@ class ActorProcess:
                 self.checkpoints.save()
 
     def save_before_leaving(self) -> None:
-        """Save the state of the actor, for which the node waits, as this host leaves the mesh."""
+        """Save a checkpoint because this host is leaving the mesh, and notify the node, which waits for it."""
         with self._reactor.lock:
             self._core.last_state.begin()
         if self.checkpoints is not None:
@@ -285,30 +306,30 @@ class ActorProcess:
         with self._reactor.turn():
             self._core.last_state.saved()
 
-    def _serve_many(self) -> None:
-        """Hand calls to threads."""
+    def _serve_in_threads(self) -> None:
+        """Dispatch calls to threads until the actor exits."""
         idle = Waiter(1, idle=True)
         while self.failure is None:
             self._await_call(idle)
             with self._reactor.lock:
                 call, self._next = self._next, None
-                over = call is None and self._core.server.over
+                is_retired = call is None and self._core.server.over
             if call is not None:
-                self._hand_over(call)
-            elif over:
+                self._dispatch(call)
+            elif is_retired:
                 break
 
     # One call.
 
     def run(self, call: Running) -> Outcome:
-        """Run one call to its end, in this thread."""
+        """Run one call to completion in this thread."""
         worker, spec = self._worker, call.spec
         session, depth = worker.session, call.depth + 1
         if depth != session.depth:
             session.enter(depth, session.group)
         try:
             args, kwargs = worker.arguments(call)
-            value = self.value_of(spec.options["method"], args, kwargs)
+            value = self.call_method(spec.options["method"], args, kwargs)
             del args, kwargs
             if spec.num_returns == -1:
                 outcome: Outcome = worker.stream(call, value)
@@ -325,8 +346,8 @@ class ActorProcess:
             worker.output.finish_lines()
         return outcome
 
-    def value_of(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """Call a method; raises what it raises."""
+    def call_method(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Call a method of the instance, or one of the built-in methods of all actors."""
         if method == READY:
             return True
         if method == CALL:
@@ -336,25 +357,25 @@ class ActorProcess:
         return _method_of(self.instance, method)(*args, **kwargs)
 
     def exit(self, error: SystemExit) -> Outcome:
-        """End the actor, as this call asked for it."""
+        """Make the actor exit because a call raised SystemExit. Return that call's outcome."""
         if error.code:
             self.crash(error.code)
-        how = "it called exit_actor()" if isinstance(error, ActorExit) else f"it called sys.exit({error})"
-        self.failure = status, (name, text, told) = self._died(how)
-        return status, (name, text, told | {"may_have_run": True}), [], 0  # unlike the calls behind this one
+        reason = "it called exit_actor()" if isinstance(error, ActorExit) else f"it called sys.exit({error})"
+        self.failure = status, (name, text, attributes) = self._died_error(reason)
+        return status, (name, text, attributes | {"may_have_run": True}), [], 0  # unlike the queued calls
 
     def crash(self, code: Any) -> None:
-        """End the process as `sys.exit(code)` does in a program. An actor with restarts begins anew. Any thread."""
+        """Exit the process as `sys.exit(code)` would. The actor is restarted if it has restarts left. Any thread."""
         if not isinstance(code, int):
             print(code, file=sys.stderr)
-        leave(code if isinstance(code, int) else 1)
+        exit_process(code if isinstance(code, int) else 1)
 
     def own_handle(self) -> Entry:
         """Return the entry for a new handle of this actor. Asks the home node to count it, and waits."""
         session, nested = self._worker.session, self._core.nested
-        for ask in (nested.claim_found, self._core.actors.ask_own_handle):  # its home may not have heard of it
+        for request in (nested.claim_found, self._core.actors.ask_own_handle):  # its home may not know it yet
             with self._reactor.lock:
-                entry, ticket = ask(self.id)
+                entry, ticket = request(self.id)
             session.wait([ticket], 1, None)
             if ticket.status != ERROR:
                 return entry
@@ -363,105 +384,107 @@ class ActorProcess:
         return session.values.borrow(self.id)  # all handles are gone; calls with this one will raise an error
 
     def about_to_wait(self) -> None:
-        """Note that user code waits for objects in this thread."""
+        """Handle a blocking `get` that user code is about to make in this thread."""
         if self.loop is not None:
             self.loop.about_to_wait()
 
     # Threads.
 
-    def _hand_over(self, call: Running) -> None:
-        """Give a call to a thread of its group. A thread is started if all others are busy. Any thread."""
+    def _dispatch(self, call: Running) -> None:
+        """Queue a call for the threads of its group, and start another thread if all are busy. Any thread."""
         name = call.spec.options.get("group", "")
-        with self._threads_lock:
-            group = self._threads.get(name)
-            if group is None:
-                group = self._threads[name] = [queue.SimpleQueue(), 0]
-            more = self._lacks_thread(name)
-            group[1] += more
-        if more:
+        with self._pools_lock:
+            pool = self._pools.get(name)
+            if pool is None:
+                pool = self._pools[name] = _ThreadPool(queue.SimpleQueue())
+            needs_thread = self._lacks_thread(name)
+            pool.size += needs_thread
+        if needs_thread:
             title = f"zmesh-{name or self.name}"
-            threading.Thread(target=self._work, args=(group[0], name), name=title, daemon=True).start()
-        group[0].put(call)
+            threading.Thread(target=self._run_thread, args=(pool.calls, name), name=title, daemon=True).start()
+        pool.calls.put(call)
 
-    def _work(self, waiting: "queue.SimpleQueue[Running]", group: str) -> None:
+    def _run_thread(self, waiting: "queue.SimpleQueue[Running]", group: str) -> None:
         call: Running | None = None
         while True:
             if call is None:
                 call = waiting.get()
-            entered(call)
+            set_current_call(call)
             call.started = monotonic()  # waits for a thread or for the lock must not make a short method seem long
             self._finished.append((call, self.run(call), monotonic()))
-            call = self._go_on(group)
+            call = self._report_and_take(group)
 
-    def _go_on(self, group: str) -> Running | None:
-        """Report finished calls unless another thread does, and return a call of the group for this thread.
+    def _report_and_take(self, group: str) -> Running | None:
+        """Report finished calls unless another thread is doing so, and return this thread's next call, if any.
 
-        This is flat combining. Threads that queued for the lock instead would switch at every call.
+        This is flat combining: one thread reports for all, because queueing for the lock would cost a thread switch per
+        call. No result is left behind. A thread appends its result before it tries to acquire `_reporting`, and the
+        holder checks `_finished` again after releasing it.
         """
-        own = None
+        own_call = None
         while self._finished and self._reporting.acquire(blocking=False):
             try:
-                following = self._report() if own is None else [own, *self._report()]
+                next_calls = self._report() if own_call is None else [own_call, *self._report()]
             finally:
                 self._reporting.release()
-            own = None
-            if following and following[-1].spec.options.get("group", "") == group and not self._lacks_thread(group):
-                own = following.pop()
-            for call in following:
-                self._hand_over(call)
-        return own
+            own_call = None
+            if next_calls and next_calls[-1].spec.options.get("group", "") == group and not self._lacks_thread(group):
+                own_call = next_calls.pop()
+            for call in next_calls:
+                self._dispatch(call)
+        return own_call
 
     def _lacks_thread(self, group: str) -> bool:
-        return bool(self._threads[group][1] < self._core.server.groups[group].busy)
+        return self._pools[group].size < self._core.server.groups[group].busy
 
     def _report(self) -> list[Running]:
-        """Send the results of finished calls, and return the calls that start in their places."""
+        """Send the results of finished calls, and return the calls that can start now."""
         reactor, core = self._reactor, self._core
-        following: list[Running] = []
+        next_calls: list[Running] = []
         with reactor.lock:
             reactor.holder = threading.get_ident()
             now, soonest_s, hold = monotonic(), core.timers.soonest_s, True
             while self._finished:
                 call, outcome, ended_s = self._finished.popleft()
                 core.call_finished(call, *outcome, ended_s)
-                one = None
+                successor = None
                 if self.failure is None:
-                    one, self._next = self._next or self.next_call(now), None  # the main thread may have taken one
-                if one is not None:
-                    following.append(one)
-                hold = hold and one is not None and core.server.hold_results(one, core.timers, now)
+                    successor, self._next = self._next or self.next_call(now), None  # the main thread may hold one
+                if successor is not None:
+                    next_calls.append(successor)
+                hold = hold and successor is not None and core.server.hold_results(successor, core.timers, now)
             if not hold:
                 core.server.flush()
-            if core.effects or core.timers.soonest_s != soonest_s or not following:
+            if core.effects or core.timers.soonest_s != soonest_s or not next_calls:
                 reactor.send_out(now)
             reactor.holder = 0
         if self.failure is not None or core.last_state.due:
             reactor.nudge()
-        return following
+        return next_calls
 
     def interrupt(self, caller: bytes, seq: int) -> bool:
-        """Cancel a call that runs in the event loop. Under the lock.
+        """Cancel a call that is running in the event loop. Requires the lock.
 
         Returns:
-            False if the caller must interrupt the main thread instead: while the actor is made, and in its last call.
+            False if the caller must interrupt the main thread instead: during `__init__`, and in the actor's last call.
         """
-        over = self._core.server.retired
+        is_retired = self._core.server.retired
         if self.loop is not None and self.serving:
-            self.loop.cancel(caller, seq, again=not over)
+            self.loop.cancel(caller, seq, again=not is_retired)
             return True
-        if over and self.serving and self._plan["places"] != {"": 1}:  # threads cannot be interrupted: it ends
-            self.failure = self._died("its program was interrupted with Ctrl-C")
+        if is_retired and self.serving and self._plan["places"] != {"": 1}:  # threads cannot be interrupted: exit
+            self.failure = self._died_error("its program was interrupted with Ctrl-C")
             self._reactor.nudge()
             return True
-        return self.serving and not over
+        return self.serving and not is_retired
 
     def in_call(self, caller: bytes, seq: int) -> bool:
-        """Return whether the main thread, which asks, runs user code for this call."""
+        """Return whether the main thread is in the user code of this call. Main thread only."""
         running = self._running
         if running is self.creation or (running.victim, running.seq) != (caller, seq):
             return False
-        calls_it = (ActorProcess.value_of.__code__, type(self._worker).stream.__code__)
+        entry_points = (ActorProcess.call_method.__code__, type(self._worker).stream.__code__)
         frame: FrameType | None = sys._getframe()
-        while frame is not None and frame.f_code not in calls_it:
+        while frame is not None and frame.f_code not in entry_points:
             frame = frame.f_back
         return frame is not None

@@ -1,9 +1,34 @@
-"""The black box of each worker: memory that it shares with the node, with the ID of the running task.
+"""Black boxes: memory that each worker shares with its node to record which task it is running.
 
-The worker writes it before it runs user code, and clears it afterwards. When a worker dies, the node reads which task
-was running; before it kills one, it checks that the task still runs. An actor is one task as long as it lives, and also
-names the last call that began. All boxes are in one mapping, made before the first fork.
-What a worker has run before is in its recorder (recorder.py).
+A worker fills in its box before it runs user code, and marks the task as finished afterwards. When a worker dies, the
+node reads which task was running; before it kills one, it checks that the task is still running. An actor counts as one
+task for its whole life, and also records the last call that it started. All boxes are in one mapping, created before
+the first fork. A worker's earlier tasks are in its recorder (_runtime/monitoring/recorder.py).
+
+The task record is protected by a sequence lock, because a worker could die or be suspended while it held a mutex. The
+worker is the only writer while it lives. The record begins with a 32-bit *generation*, whose upper 30 bits count the
+worker's tasks, and whose lower two bits are the state: _EXECUTING, _FINISHED, or zero for "invalid". The code assumes a
+little-endian CPU, so the state is in the first byte. To start a task, the worker:
+
+1. sets the first byte to zero, which makes the record invalid;
+2. writes the incremented counter, with the state still zero, and the other fields;
+3. writes the generation again, with the state _EXECUTING.
+
+Step 1 must be separate because `Struct.pack_into` first clears its whole target, possibly from the end. A reader could
+then see cleared fields behind the previous task's generation. Finishing a task changes only the state.
+
+The node reads the generation, the other fields, and the generation again. It accepts the fields only if both readings
+are equal and the state is not zero. Fields change only in step 2. If step 2 was in progress at the first reading, the
+state was zero. If it began between the readings, the second has either a zero state or a later counter, which repeats
+only after 2**30 tasks. Accepted fields therefore all belong to one task. A worker that dies between steps 1 and 3
+leaves an invalid record, which is right, because it was running no user code.
+
+This argument needs both processes' memory accesses to take effect in program order, and the code has no memory
+barriers. x86 keeps that order. On a weakly ordered CPU such as ARM, only a read after the worker's death is guaranteed
+to be consistent: the node learns of the death through system calls, which follow all of the worker's writes.
+
+The sequence lock does not cover an actor's last call (see `call_writer`) or the label. A label that is read while the
+worker changes functions may be torn, or belong to the next task.
 """
 
 import mmap
@@ -11,6 +36,7 @@ import os
 import struct
 import weakref
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from zmesh import _system
 from zmesh._base.dataclass import dataclass
@@ -18,30 +44,37 @@ from zmesh._runtime.monitoring.recorder import Recorders
 from zmesh._wire.ids import PeerID
 
 BOX_BYTES = 96
-CALL_AT = 64  # in a box: seq of a call, and its caller
-LABEL_BYTES = 128  # of the function, written only when that is another
+CALL_OFFSET = 64  # where a box has the seq and the caller of an actor's last call
+LABEL_BYTES = 128  # a label is rewritten only when the worker changes functions
 _BOX = struct.Struct("=IIQ16s16sd")  # generation, attempt, seq, owner, job, start time
 _GENERATION = struct.Struct("=I")
 _CALL = struct.Struct("=Q16s")
 _READ_TRIES = 100
-# The lowest bits of the generation; neither of them while the worker writes.
+# The state, in the lowest two bits of the generation. It is zero while the worker writes the record.
 _EXECUTING = 1
-_OVER = 2
-_STATE = 3
+_FINISHED = 2
+_STATE_MASK = 3
 
 
 @dataclass(slots=True)
 class Box:
-    """What a worker executes: attempt `attempt` of task `seq` of `owner`, for `job`, since `start_s` (monotonic)."""
+    """A worker's current or last task: attempt `attempt` of task `seq` of `owner`, started at `start_s` (monotonic)."""
 
     owner: PeerID
     seq: int
     attempt: int
     job: PeerID
     start_s: float
-    over: bool  # it has left user code; the last task stays readable
-    caller: PeerID  # of the last call of an actor
-    call: int  # its seq; 0: none
+    over: bool  # whether the task has finished
+    caller: PeerID  # of an actor's last call
+    call: int  # the seq of that call, or 0 if there was none
+
+
+class Label(NamedTuple):
+    """The function that a worker is running or ran last."""
+
+    function: str
+    is_retryable: bool
 
 
 class BlackBoxes:
@@ -64,88 +97,84 @@ class BlackBoxes:
         self.recorders = Recorders(recorders)
         self.descriptors = (fd, self.recorders.fileno())
 
-    def entering(self, slot: int) -> Callable[[PeerID, int, int, PeerID, float], None]:
-        """Return the worker's function to call before user code: (owner, seq, attempt, job, start time).
-
-        It takes a new generation without a state, writes, and sets the state: a reader that sees the same generation
-        with a state before and after has seen one task. x86 and ARM alike, as a syscall lies between a write here and
-        the death that matters.
-        """
-        memory, at = self._memory, slot * BOX_BYTES
-        pack, mark = _BOX.pack_into, _GENERATION.pack_into
-        generation = _GENERATION.unpack_from(memory, at)[0] & ~_STATE
+    def start_writer(self, slot: int) -> Callable[[PeerID, int, int, PeerID, float], None]:
+        """Return the function that a worker calls before user code, with (owner, seq, attempt, job, start time)."""
+        memory, offset = self._memory, slot * BOX_BYTES
+        write_record, write_generation = _BOX.pack_into, _GENERATION.pack_into
+        generation = _GENERATION.unpack_from(memory, offset)[0] & ~_STATE_MASK
 
         def enter(owner: PeerID, seq: int, attempt: int, job: PeerID, start_s: float) -> None:
             nonlocal generation
             generation = (generation + 4) & 0xFFFFFFFC
-            memory[at] = 0  # no state: `pack` clears the box first, and may begin at its end
-            pack(memory, at, generation, attempt, seq, owner, job, start_s)
-            mark(memory, at, generation | _EXECUTING)
+            memory[offset] = 0  # steps 1 to 3 of the module docstring
+            write_record(memory, offset, generation, attempt, seq, owner, job, start_s)
+            write_generation(memory, offset, generation | _EXECUTING)
 
         return enter
 
-    def leaving(self, slot: int) -> Callable[[], None]:
-        """Return the worker's function to call after user code."""
-        memory, at = self._memory, slot * BOX_BYTES
+    def finish_writer(self, slot: int) -> Callable[[], None]:
+        """Return the function that a worker calls after user code."""
+        memory, offset = self._memory, slot * BOX_BYTES
 
         def leave() -> None:
-            memory[at] = memory[at] & ~_STATE | _OVER
+            memory[offset] = memory[offset] & ~_STATE_MASK | _FINISHED
 
         return leave
 
-    def calling(self, slot: int) -> Callable[[PeerID, int], None]:
+    def call_writer(self, slot: int) -> Callable[[PeerID, int], None]:
         """Return the function that an actor calls before each call: (caller, seq).
 
-        The number is written in one piece, and is 0 while the caller is written.
+        The node uses these fields after the actor's death, so they must be valid wherever the writer stops. The seq is
+        one aligned 64-bit word, and is 0 while the caller is replaced. A seq is thus never left with the wrong caller.
         """
-        at = slot * BOX_BYTES + CALL_AT
-        seqs, memory = memoryview(self._memory).cast("Q"), self._memory
-        last = b""
+        offset = slot * BOX_BYTES + CALL_OFFSET
+        words, memory = memoryview(self._memory).cast("Q"), self._memory
+        last_caller = b""
 
         def begin(caller: PeerID, seq: int) -> None:
-            nonlocal last
-            if caller != last:
-                seqs[at // 8] = 0
-                memory[at + 8 : at + 24] = last = caller
-            seqs[at // 8] = seq
+            nonlocal last_caller
+            if caller != last_caller:
+                words[offset // 8] = 0
+                memory[offset + 8 : offset + 24] = last_caller = caller
+            words[offset // 8] = seq
 
         return begin
 
-    def labelling(self, slot: int) -> Callable[[str, bool], None]:
-        """Return the worker's function that says which function it enters next: (name, whether it may be retried)."""
-        memory, at = self._memory, self._label_of(slot)
+    def label_writer(self, slot: int) -> Callable[[str, bool], None]:
+        """Return the function with which a worker sets its Label, before it starts a task of another function."""
+        memory, offset = self._memory, self._label_offset(slot)
 
         def label(name: str, retryable: bool) -> None:
             text = name.encode(errors="replace")[: LABEL_BYTES - 2]
-            memory[at : at + LABEL_BYTES] = bytes([retryable, len(text)]) + text.ljust(LABEL_BYTES - 2, b"\0")
+            memory[offset : offset + LABEL_BYTES] = bytes([retryable, len(text)]) + text.ljust(LABEL_BYTES - 2, b"\0")
 
         return label
 
-    def _label_of(self, slot: int) -> int:
+    def _label_offset(self, slot: int) -> int:
         return BOX_BYTES * self.slots + LABEL_BYTES * slot
 
     def read(self, slot: int) -> Box | None:
-        """Return what the worker in this slot executes or executed last. Node only; any moment.
+        """Return the current or last task of the worker in a slot. The node may call this at any time.
 
-        None before its first task, and if it died, or always was, just about to enter one.
+        Returns None before the first task, and if the worker died while writing the record or was writing at every try.
         """
-        at = slot * BOX_BYTES
+        offset = slot * BOX_BYTES
         for _ in range(_READ_TRIES):
-            generation, attempt, seq, owner, job, start_s = _BOX.unpack_from(self._memory, at)
-            state = generation & _STATE
-            if state and _GENERATION.unpack_from(self._memory, at)[0] == generation:
-                call, caller = _CALL.unpack_from(self._memory, at + CALL_AT)
-                return Box(owner, seq, attempt, job, start_s, state == _OVER, caller if call else b"", call)
+            generation, attempt, seq, owner, job, start_s = _BOX.unpack_from(self._memory, offset)
+            state = generation & _STATE_MASK
+            if state and _GENERATION.unpack_from(self._memory, offset)[0] == generation:
+                call, caller = _CALL.unpack_from(self._memory, offset + CALL_OFFSET)
+                return Box(owner, seq, attempt, job, start_s, state == _FINISHED, caller if call else b"", call)
         return None
 
-    def label(self, slot: int) -> tuple[str, bool]:
-        """Return (name, whether it may be retried) of the function the worker runs or ran last. Node only."""
-        at = self._label_of(slot)
-        retryable, length = self._memory[at], self._memory[at + 1]
-        return self._memory[at + 2 : at + 2 + length].decode(errors="replace"), bool(retryable)
+    def label(self, slot: int) -> Label:
+        """Return the label of the worker in a slot. Node only."""
+        offset = self._label_offset(slot)
+        retryable, length = self._memory[offset], self._memory[offset + 1]
+        return Label(self._memory[offset + 2 : offset + 2 + length].decode(errors="replace"), bool(retryable))
 
     def clear(self, slot: int) -> None:
-        """Forget what a dead worker left. Node only."""
-        at = slot * BOX_BYTES
-        self._memory[at : at + BOX_BYTES] = bytes(BOX_BYTES)
+        """Reset a slot that has no live worker. Node only."""
+        offset = slot * BOX_BYTES
+        self._memory[offset : offset + BOX_BYTES] = bytes(BOX_BYTES)
         self.recorders.begin(slot)

@@ -1,4 +1,4 @@
-"""The script that a `py_executable` runs. Its interpreter need not have zmesh, so this imports only from Python itself.
+"""The script that a `py_executable` runs. That interpreter may lack zmesh, so this needs only the standard library.
 
 zmesh comes from the node's installation, and so do those of its dependencies that the interpreter lacks.
 """
@@ -28,10 +28,11 @@ class Finder:
 
 
 def main() -> None:
-    """Check that this process can be a worker and, if the worker's state follows the first argument, become it."""
+    """Check that this interpreter can run a worker, and run it if a second argument has the worker's state."""
     version, home, node_path, descriptors = json.loads(sys.argv[1])
     if list(sys.version_info[:2]) != version:
-        sys.exit(f"it is Python {sys.version.split()[0]}, but the node runs {version[0]}.{version[1]}")
+        major, minor = version
+        sys.exit(f"it is Python {sys.version.split()[0]}, but the node runs {major}.{minor}")
     try:
         for descriptor in descriptors:
             os.fstat(descriptor)

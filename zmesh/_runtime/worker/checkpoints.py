@@ -1,6 +1,6 @@
 """Saves an actor's state periodically, and restores it in the actor that replaces it.
 
-The class says what the state is: `__zmesh_save__()` returns it, `__zmesh_restore__(state)` takes it over.
+The class defines its state: `__zmesh_save__()` returns it, and `__zmesh_restore__(state)` restores it.
 """
 
 import sys
@@ -8,7 +8,7 @@ from math import inf
 from time import monotonic, sleep
 from typing import Any
 
-LEAVING_S = 1.0  # from one state to the next while the host leaves, if calls run side by side
+DRAIN_INTERVAL_S = 1.0  # the longest checkpoint interval of a concurrent actor while its host is leaving
 RETRY_S = 1.0  # minimum delay before an idle actor tries again to write its state
 RESTORE_TIMEOUT_S = 300.0  # how long a restarted actor waits for its storage
 
@@ -16,32 +16,34 @@ _MISSING = object()
 
 
 class Checkpoints:
-    """The states of the actor of this process. Main thread only.
+    """The checkpoints of this process's actor. Main thread only.
 
     Args:
-        instance: the instance of the user's class.
-        store: has `save`, `load` and `delete`, as zmesh.util.checkpoint.Store.
-        name: under which the states lie there.
-        every_s: seconds from one state to the next.
-        lasts: whether the states outlive the actor, as another with its name may go on from them.
-        quiet: whether the instance changes in calls that this process counts one by one: then nothing is saved between.
+        instance: The instance of the user's class.
+        store: Has `save`, `load` and `delete`, like zmesh.util.checkpoint.Store.
+        name: The key of the checkpoints in the store.
+        interval_s: Seconds between checkpoints.
+        is_persistent: Whether the checkpoints outlive the actor, so that another with the same name can resume.
+        is_sequential: Whether `call_finished` follows every call. If so, an idle actor is not saved repeatedly.
 
     Attributes:
-        due: when to save the next one, in monotonic seconds; inf: not before there is another call.
+        due: The monotonic time of the next checkpoint, or inf if none is needed before another call.
     """
 
-    def __init__(self, instance: Any, store: Any, name: str, every_s: float, *, lasts: bool, quiet: bool) -> None:
+    def __init__(
+        self, instance: Any, store: Any, name: str, interval_s: float, *, is_persistent: bool, is_sequential: bool
+    ) -> None:
         self._instance = instance
         self._store = store
         self._name = name
-        self._every_s = every_s
-        self._lasts = lasts
-        self._quiet = quiet
-        self._saved = monotonic()
-        self.due = inf if quiet else self._saved + every_s
+        self._interval_s = interval_s
+        self._is_persistent = is_persistent
+        self._is_sequential = is_sequential
+        self._saved_s = monotonic()
+        self.due = inf if is_sequential else self._saved_s + interval_s
 
     def restore(self, *, is_restart: bool = False) -> None:
-        """Give the instance the last state, if there is one. Raises what the class raises."""
+        """Restore the latest checkpoint, if there is one. Exceptions of `__zmesh_restore__` propagate."""
         state = self._load(RESTORE_TIMEOUT_S if is_restart else 0.0)
         if state is not _MISSING:
             self._instance.__zmesh_restore__(state)
@@ -61,33 +63,33 @@ class Checkpoints:
                     has_warned = True
             sleep(RETRY_S)
 
-    def called(self) -> None:
-        """Note that a call has ended, and save the state if that is due."""
+    def call_finished(self) -> None:
+        """Schedule a checkpoint after a call, and save it now if it is already due."""
         now = monotonic()
-        self.due = min(self.due, self._saved + self._every_s)
+        self.due = min(self.due, self._saved_s + self._interval_s)
         if now >= self.due:
             self.save()
 
     def save(self) -> None:
-        """Save the state now. What prevents it is printed, and it is tried again later."""
-        delay_s = inf if self._quiet else self._every_s
+        """Save a checkpoint now. A failure is printed, and the save is retried later."""
+        delay_s = inf if self._is_sequential else self._interval_s
         try:
             self._store.save(self._name, self._instance.__zmesh_save__())
         except Exception as error:
             print(f"zmesh worker: the state of {self._name} was not saved: {error!r}", file=sys.stderr)
             if isinstance(error, OSError):  # the storage may recover, and no further call may come
-                delay_s = max(self._every_s, RETRY_S)
-        self._saved = monotonic()
-        self.due = self._saved + delay_s
+                delay_s = max(self._interval_s, RETRY_S)
+        self._saved_s = monotonic()
+        self.due = self._saved_s + delay_s
 
     def host_leaves(self) -> None:
-        """Save the state now, and after each call that follows: the host may wait long for others, and then goes."""
-        self._every_s = 0.0 if self._quiet else min(self._every_s, LEAVING_S)
+        """Save now and frequently from now on: the host may wait a long time for others, and then exits suddenly."""
+        self._interval_s = 0.0 if self._is_sequential else min(self._interval_s, DRAIN_INTERVAL_S)
         self.save()
 
-    def end(self) -> None:
-        """The actor ends in good order: save its last state if it outlives the actor, else remove all."""
-        if self._lasts:
+    def finish(self) -> None:
+        """At a graceful exit, save a final checkpoint if checkpoints are persistent, and otherwise delete them."""
+        if self._is_persistent:
             self.save()
         else:
             self._store.delete(self._name)

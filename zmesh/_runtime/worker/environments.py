@@ -4,12 +4,12 @@ A worker has one environment as long as it lives, from before it loads the first
 The host keeps files and packages in a cache, named by the digest of their contents. Workers of different nodes may use
 and fill it at the same time.
 
-    $ZMESH_CACHE_DIR, or $XDG_CACHE_HOME/zmesh, or ~/.cache/zmesh      0700, ours
+    $ZMESH_CACHE_DIR, or $XDG_CACHE_HOME/zmesh, or ~/.cache/zmesh      mode 0700, owned by the user
         files-<digest>/     an unpacked package
         venv-<digest>/      a virtual environment
         work-<digest>-<job>/  one program's copy of a package, in which its tasks run and may create files
-        <any>.making        locked while it is made, or looked for; lists the files that must exist
-        <any>.lock          locked by all workers that use it; its size once it is whole, empty before
+        <any>.making        locked while the entry is built or validated; lists the files that must exist
+        <any>.lock          locked by every worker that uses the entry; empty until it is complete, then has its size
         unlocked/           the entries, if the file system has no locks
 """
 
@@ -30,6 +30,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from time import monotonic, tzset
 from typing import Any
 
+from zmesh._base.dataclass import dataclass
 from zmesh._base.digest import blake2b
 from zmesh._base.urls import redact
 from zmesh._options import archives
@@ -39,9 +40,9 @@ from zmesh._runtime.program import outdated_files, ray_mode
 from zmesh._runtime.program.files import ProgramFiles
 from zmesh.exceptions import MeshError, RuntimeEnvError
 
-CACHE_BYTES_MAX = 10 << 30  # above this, unused entries are deleted, the longest unused first. Source: Ray's limit
-RETRY_AFTER_S = 10.0  # after a failure, further tasks fail with the same error for this time; then it is tried again
-LONG_S = 5.0  # a command that takes longer is reported, as tasks wait for it
+CACHE_BYTES_MAX = 10 << 30  # unused entries beyond this are evicted, least recently used first. Source: Ray's limit
+RETRY_AFTER_S = 10.0  # after a failed setup, tasks fail with the same error for this long before it is retried
+SLOW_COMMAND_S = 5.0  # a command that takes longer is reported, as tasks wait for it
 TAIL_CHARS = 4000  # length of pip's output in the error
 WORKING_COPIES_MAX = 32  # above this, unused copies of working directories are deleted, the oldest first
 
@@ -58,11 +59,18 @@ class _NoLocksError(Exception):
     """The file system does not support `flock`."""
 
 
+@dataclass(slots=True)
+class _CacheEntry:
+    name: str
+    nbytes: int  # 0 while it is being built, or if its builder was killed
+    used_s: float
+
+
 class Cache:
-    """A directory of things named after what they are made of. Any process of this user may use it at the same time.
+    """A content-addressed cache directory. All processes of this user can use it concurrently.
 
     Args:
-        bytes_max: what is not in use is removed while there is more than this.
+        bytes_max: Unused entries are evicted while the cache is larger than this.
     """
 
     def __init__(self, root: str, bytes_max: int = CACHE_BYTES_MAX) -> None:
@@ -70,10 +78,10 @@ class Cache:
         self._bytes_max = bytes_max
         self._used: dict[str, int] = {}  # {name: descriptor that holds its lock, as long as this process lives}
 
-    def get(self, name: str, make: Callable[[str], None]) -> str:
-        """Return the path of an entry. `make(path)` fills it if it does not exist. It is kept while this process lives.
+    def get(self, name: str, build: Callable[[str], None]) -> str:
+        """Return the path of an entry, calling `build(path)` if it is missing. It is kept while this process lives.
 
-        Waits while another process makes it. Errors of `make` are raised.
+        Waits while another process is building it. Exceptions of `build` propagate.
 
         Raises:
             RuntimeEnvError: the cache cannot be used, e.g. because the disk is full.
@@ -83,9 +91,9 @@ class Cache:
             if name not in self._used:
                 self._open_root()
                 try:
-                    self._used[name] = self._use(name, path, make)
+                    self._used[name] = self._use(name, path, build)
                 except _NoLocksError:
-                    return self._get_without_locks(name, make)
+                    return self._get_without_locks(name, build)
         except OSError as error:
             if isinstance(error, MeshError):
                 raise
@@ -96,7 +104,7 @@ class Cache:
             ) from error
         return path
 
-    def _get_without_locks(self, name: str, make: Callable[[str], None]) -> str:
+    def _get_without_locks(self, name: str, build: Callable[[str], None]) -> str:
         """Build an entry under a unique name, and publish it as a symbolic link. The first process to do so wins.
 
         Nothing is evicted, because there is no way to tell whether an entry is in use.
@@ -109,7 +117,7 @@ class Cache:
             folder = f"{link}.{os.urandom(8).hex()}"
             os.makedirs(folder, 0o700)
             try:
-                make(f"{folder}/{name}")
+                build(f"{folder}/{name}")
                 _write_manifest(f"{folder}/{name}", f"{folder}/manifest")
                 with contextlib.suppress(FileExistsError):
                     os.symlink(folder, link)
@@ -120,20 +128,24 @@ class Cache:
 
     def _open_root(self) -> None:
         os.makedirs(self._root, mode=0o700, exist_ok=True)
-        found = os.lstat(self._root)
-        if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid() or found.st_mode & 0o022:
+        info = os.lstat(self._root)
+        if not stat.S_ISDIR(info.st_mode) or info.st_uid != os.getuid() or info.st_mode & 0o022:
             raise RuntimeEnvError(
                 f"{self._root} must be a directory that belongs to you and that no other user can write to: run "
                 "chmod 700 on it, or set ZMESH_CACHE_DIR to another directory"
             )
 
-    def _lock(self, file: str, how: int) -> int:
-        """Return a descriptor that holds a lock. Only a process with an exclusive lock may delete its file."""
+    def _lock(self, file: str, operation: int) -> int:
+        """Lock a file, and return the descriptor that holds the lock.
+
+        Only a process with an exclusive lock may delete the file. It may do so while this one waits, and a lock on a
+        deleted file excludes nobody, so this retries until the locked file is the one at the path.
+        """
         path = os.path.join(self._root, file)
         while True:
             fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
             try:
-                fcntl.flock(fd, how)
+                fcntl.flock(fd, operation)
                 with contextlib.suppress(FileNotFoundError):
                     if os.path.samestat(os.fstat(fd), os.stat(path)):
                         return fd
@@ -144,83 +156,86 @@ class Cache:
                 raise
             os.close(fd)
 
-    def _use(self, name: str, path: str, make: Callable[[str], None]) -> int:
-        """Make an entry if it does not exist, and return its lock.
+    def _use(self, name: str, path: str, build: Callable[[str], None]) -> int:
+        """Build an entry if it is missing, and return the descriptor of its shared lock.
 
-        It is made in its final place, as a virtual environment cannot be moved. It is valid when its lock file contains
-        its size. If a process was killed while it made an entry, the next one deletes the rest and starts again. The
+        It is built in its final location, because a virtual environment cannot be moved. It is valid once its lock file
+        contains its size. If a builder was killed, the next process deletes the partial entry and starts again. The
         same happens if some of its files have been deleted.
         """
-        # Two locks, as a process that makes an entry must not wait for all those that use it.
-        making = self._lock(name + _MAKING, fcntl.LOCK_EX)
+        # There are two locks because a builder must not wait for the users, who hold theirs until they exit.
+        build_lock = self._lock(name + _MAKING, fcntl.LOCK_EX)
         try:
             fd = self._lock(name + _LOCK, fcntl.LOCK_SH)
-            whole = os.fstat(fd).st_size > 0
+            is_complete = os.fstat(fd).st_size > 0
             try:
-                if os.fstat(making).st_size:
-                    whole = whole and _is_complete(path, path + _MAKING)
+                if os.fstat(build_lock).st_size:
+                    is_complete = is_complete and _is_complete(path, path + _MAKING)
                 else:  # zmesh 0.2 writes no manifest; its entries are rebuilt unless its workers use them
-                    whole = whole and os.path.isdir(path) and _is_shared(fd)
-                if whole:
+                    is_complete = is_complete and os.path.isdir(path) and _is_shared(fd)
+                if is_complete:
                     os.utime(fd)
                     return fd
                 os.truncate(fd, 0)
                 _delete(path)
-                self._make_room()
-                make(path)
+                self._evict()
+                build(path)
                 _write_manifest(path, path + _MAKING)
                 sizes = (info.st_size for info in map(os.lstat, _files(path)) if info.st_nlink == 1)
                 os.write(fd, str(max(1, sum(sizes))).encode())
-            except BaseException:  # also a cancellation, which may come anywhere
-                if not whole:
+            except BaseException:  # including a cancellation, which can be raised anywhere
+                if not is_complete:
                     os.truncate(fd, 0)
                     _delete(path)
                 os.close(fd)
                 raise
             return fd
         finally:
-            os.close(making)
+            os.close(build_lock)
 
-    def _make_room(self) -> None:
-        """Delete unused entries, the longest unused first, until the cache is small enough."""
-        found = []
-        for entry in os.scandir(self._root):
-            if entry.name.endswith(_LOCK):
-                with contextlib.suppress(OSError, ValueError), open(entry.path) as file:
-                    found.append((entry.stat().st_mtime, int(file.read() or 0), entry.name.removesuffix(_LOCK)))
-        left = sum(size for _, size, _ in found)
-        old_copies = [name for _, _, name in sorted(found) if name.startswith(_WORK)][:-WORKING_COPIES_MAX]
-        for _, size, name in sorted(found):
-            # What has no size is being made, or its maker was killed.
-            if (not size or left > self._bytes_max or name in old_copies) and self._remove(name):
-                left -= size
+    def _evict(self) -> None:
+        """Delete unused entries, least recently used first, until the cache is small enough."""
+        entries = []
+        for lock in os.scandir(self._root):
+            if lock.name.endswith(_LOCK):
+                with contextlib.suppress(OSError, ValueError), open(lock.path) as file:
+                    entries.append(
+                        _CacheEntry(lock.name.removesuffix(_LOCK), int(file.read() or 0), lock.stat().st_mtime)
+                    )
+        entries.sort(key=lambda entry: (entry.used_s, entry.nbytes, entry.name))
+        total_bytes = sum(entry.nbytes for entry in entries)
+        old_copies = [entry.name for entry in entries if entry.name.startswith(_WORK)][:-WORKING_COPIES_MAX]
+        for entry in entries:
+            should_evict = not entry.nbytes or total_bytes > self._bytes_max or entry.name in old_copies
+            if should_evict and self._remove(entry.name):
+                total_bytes -= entry.nbytes
 
     def _remove(self, name: str) -> bool:
-        """Delete an entry, unless a process makes or uses it. Return whether it was deleted."""
+        """Delete an entry, unless a process is building or using it. Return whether it was deleted."""
         with contextlib.ExitStack() as locks:
-            for end in (_MAKING, _LOCK):
+            for suffix in (_MAKING, _LOCK):
                 try:
-                    fd = self._lock(name + end, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    fd = self._lock(name + suffix, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 except OSError:
                     return False
                 locks.callback(os.close, fd)
-            os.truncate(fd, 0)  # first of all: if we are killed now, it does not count
+            os.truncate(fd, 0)  # invalidate it first, in case this process is killed while deleting
             _delete(os.path.join(self._root, name))
-            for end in (_LOCK, _MAKING):
-                os.unlink(os.path.join(self._root, name + end))
+            for suffix in (_LOCK, _MAKING):
+                os.unlink(os.path.join(self._root, name + suffix))
         return True
 
 
 def _delete(path: str) -> None:
-    import shutil  # few workers need it, and each program would wait for it
+    import shutil  # few workers need it, and importing it would delay the start of every program
 
     shutil.rmtree(path, ignore_errors=True)
 
 
 def _files(path: str) -> Iterator[str]:
-    for here, _, names in os.walk(path):
+    for folder, _, names in os.walk(path):
         for name in names:
-            yield os.path.join(here, name)
+            yield os.path.join(folder, name)
 
 
 def _write_manifest(entry: str, manifest: str) -> None:
@@ -268,131 +283,133 @@ def _copy_tree(source: str, target: str) -> None:
 
 def cache_root() -> str:
     """Return the directory of the cache."""
-    named = os.environ.get("ZMESH_CACHE_DIR")
+    configured = os.environ.get("ZMESH_CACHE_DIR")
     base = os.environ.get("XDG_CACHE_HOME") or os.path.join(os.path.expanduser("~"), ".cache")
-    if not named and base.startswith("~"):  # the user has no home directory
+    if not configured and base.startswith("~"):  # the user has no home directory
         return f"/var/tmp/zmesh-cache-{os.getuid()}"
-    return os.path.abspath(named or os.path.join(base, "zmesh"))
+    return os.path.abspath(configured or os.path.join(base, "zmesh"))
 
 
 class Environment:
     """The environment of one worker. Main thread only.
 
     Args:
-        fetch: returns the bytes of a package by its ObjectID; waits for them.
+        fetch: Returns the bytes of a package, given its ObjectID. It may block.
     """
 
     def __init__(self, fetch: Callable[[bytes], bytes]) -> None:
         self._fetch = fetch
         self._cache = Cache(cache_root())
         self.program = ProgramFiles()
-        self._entered = ""  # ID of the environment this process has taken on
-        self._program = ""  # digest of the program's directory as it was told last
-        self._failed: tuple[float, str] = (0.0, "")  # until when, and why
+        self._entered_id = ""  # the ID of the environment that is set up
+        self._program_digest = ""  # of the latest package of the program's directory
+        self._last_error = ""  # of a failed setup
+        self._retry_at_s = 0.0
         self._job_id = b""
-        self._job: dict[str, Any] = {}  # where our program was when it began
-        self._place: dict[str, Any] = {}  # where we are
-        self._first: list[str] = []  # directories that the environment has put first on the import path
+        self._job_config: dict[str, Any] = {}  # the program's directory, import path and settings at its start
+        self._config: dict[str, Any] = {}  # those that are in effect
+        self._path_prefix: list[str] = []  # directories that the environment has put first on the import path
         self.start_error = ""  # why this process could not be started with the variables of its environment
         self.variables: dict[str, str] = {}
-        self.here: dict[str, Any] = {}  # as users see it, with the paths of this host
+        self.here: dict[str, Any] = {}  # the environment as user code sees it, with this host's paths
 
     def join(self, config: dict[str, Any], job_id: bytes = b"") -> None:
-        """Become a process of a job, as `job_config` told of it."""
-        self._job = self._place = config
+        """Adopt the configuration of a job, as `job_config` returned it in the driver."""
+        self._job_config = self._config = config
         self._job_id = job_id
-        self._follow()
+        self._apply_config()
 
-    def follow(self, place: dict[str, Any] | None) -> None:
-        """Be where the program was when it registered a function: None for where it began."""
-        place = place or self._job
-        if place != self._place:
-            self._place = place
-            self._follow()
+    def follow(self, config: dict[str, Any] | None) -> None:
+        """Adopt the configuration that the program had when it registered a function; None means its initial one."""
+        config = config or self._job_config
+        if config != self._config:
+            self._config = config
+            self._apply_config()
 
-    def _follow(self) -> None:
-        self.program.take_over(self._place)
+    def _apply_config(self) -> None:
+        self.program.take_over(self._config)
         _set_variables(self.variables)
-        sys.path[:] = ray_mode.stand_in_first(list(dict.fromkeys([*self._first, *sys.path])))
+        sys.path[:] = ray_mode.stand_in_first(list(dict.fromkeys([*self._path_prefix, *sys.path])))
         self.return_home()
 
     def return_home(self) -> None:
-        """Work in the directory where tasks begin: the last one may have left it."""
+        """Change to the directory in which tasks start, because the previous task may have left it."""
         if "working_dir" in self.here:
             os.chdir(self.here["working_dir"])
-        elif self._place:
+        elif self._config:
             self.program.return_home()
 
-    def enter(self, described: dict[str, Any]) -> None:
+    def enter(self, description: dict[str, Any]) -> None:
         """Set up an environment, unless this process has done so. Waits for files, for pip and for other workers.
 
         Raises:
             RuntimeEnvError: it cannot be set up; the text ends with pip's output.
         """
-        if self._entered:
-            assert self._entered == described["id"], "a worker serves one environment for life"
+        if self._entered_id:
+            assert self._entered_id == description["id"], "a worker serves one environment for life"
             return
         if self.start_error:
             raise RuntimeEnvError(self.start_error)
-        until, why = self._failed
-        if monotonic() < until:
-            raise RuntimeEnvError(why)
+        if monotonic() < self._retry_at_s:
+            raise RuntimeEnvError(self._last_error)
         try:
-            self._enter(described)
+            self._enter(description)
         except RuntimeEnvError as error:
-            self._failed = (monotonic() + RETRY_AFTER_S, str(error))
+            self._retry_at_s, self._last_error = monotonic() + RETRY_AFTER_S, str(error)
             raise
-        self._entered = described["id"]
+        self._entered_id = description["id"]
 
-    def _enter(self, described: dict[str, Any]) -> None:
-        """Make all there is to make, and only then change this process."""
-        variables = dict(described.get("env_vars", {}))
-        packages = [self._unpacked(digest, oid) for digest, oid in envs.packages_of(described)]
-        if "working_dir" in described:
+    def _enter(self, description: dict[str, Any]) -> None:
+        """Build all cache entries first, so that a failed build leaves this process unchanged."""
+        variables = dict(description.get("env_vars", {}))
+        packages = [self._unpacked(digest, oid) for digest, oid in envs.packages_of(description)]
+        if "working_dir" in description:
             packages[0] = self._working_copy(packages[0])
-        here: dict[str, Any] = {"env_vars": dict(variables)} if variables else {}
-        if "py_executable" in described:
-            here["py_executable"] = described["py_executable"]
-            if "working_dir" in described:
-                self.launch_directory(*described["working_dir"])  # keeps it in the cache: the interpreter may be in it
+        effective: dict[str, Any] = {"env_vars": dict(variables)} if variables else {}
+        if "py_executable" in description:
+            effective["py_executable"] = description["py_executable"]
+            if "working_dir" in description:
+                self.launch_directory(
+                    *description["working_dir"]
+                )  # keeps it in the cache: the interpreter may be in it
         installed: list[str] = []
-        if "pip" in described:
-            lines, contents = described["pip"]
+        if "pip" in description:
+            lines, contents = description["pip"]
             venv = self._cache.get(*virtual_environment(lines, contents, variables))
             installed = [site_packages(venv)]
             variables.setdefault("PATH", os.path.join(venv, "bin") + os.pathsep + os.environ.get("PATH", os.defpath))
-            here["pip"] = lines
+            effective["pip"] = lines
             sys.executable = os.path.join(venv, "bin", "python")  # for the subprocesses of tasks
-        if "working_dir" in described:
+        if "working_dir" in description:
             os.chdir(packages[0])
-            here["working_dir"] = packages[0]
-        if "py_modules" in described:
-            here["py_modules"] = packages["working_dir" in described :]
+            effective["working_dir"] = packages[0]
+        if "py_modules" in description:
+            effective["py_modules"] = packages["working_dir" in description :]
         _set_variables(variables)
-        self._first = extend_path([*packages, *envs.python_path(variables)], installed)
-        self.variables, self.here = variables, here
-        if "worker_process_setup_hook" in described:
+        self._path_prefix = extend_path([*packages, *envs.python_path(variables)], installed)
+        self.variables, self.here = variables, effective
+        if "worker_process_setup_hook" in description:
             try:
-                envs.load_hook(described["worker_process_setup_hook"])()
+                envs.load_hook(description["worker_process_setup_hook"])()
             except Exception as error:
                 raise RuntimeEnvError(f"runtime_env: worker_process_setup_hook failed: {error!r}") from error
 
     def enter_program(self, package: Sequence[Any], fingerprint: Sequence[Any] | None) -> None:
-        """Have the directory of the program here, if this host lacks it or has other files in it; waits for the bytes.
+        """Fetch the program's directory if this host lacks it or has different files in it. Blocks meanwhile.
 
         Args:
-            package: (digest, ObjectID, directory); a later one holds what was changed since.
-            fingerprint: of its files. Programs of zmesh 0.2 send none.
+            package: (digest, ObjectID, directory). A later package includes the changes made in the meantime.
+            fingerprint: The fields of the files' Fingerprint. Programs of zmesh 0.2 send none.
         """
         digest, oid, root = package
-        if self._program != digest and self.program.lacks(root):
+        if self._program_digest != digest and self.program.lacks(root):
             try:
                 self.program.put_in_place(root, self._working_copy(self._unpacked(digest, oid)))
-            except RuntimeEnvError as error:  # what the task needs may be here all the same
+            except RuntimeEnvError as error:  # the task may not need these files
                 print(f"zmesh: continuing without the files next to the script: {error}", file=sys.stderr)
-        elif self._program != digest and self.program.elsewhere and fingerprint is not None:
+        elif self._program_digest != digest and self.program.elsewhere and fingerprint is not None:
             self._replace_outdated(digest, oid, root, outdated_files.Fingerprint(*fingerprint))
-        self._program = digest
+        self._program_digest = digest
 
     def _replace_outdated(self, digest: str, oid: bytes, root: str, fingerprint: outdated_files.Fingerprint) -> None:
         doubtful = outdated_files.doubtful_files(root, fingerprint)
@@ -406,15 +423,15 @@ class Environment:
             return  # a shared directory must work without the cache
         differing = outdated_files.differing_files(root, package, doubtful)
 
-        def make(path: str) -> None:
+        def build(path: str) -> None:
             _copy_tree(package, path)
             outdated_files.link_other_entries(root, path)
             for name in differing[:1]:
-                found = f"{os.path.join(root, name)} on {socket.gethostname()} differs from the program's file"
-                print(f"zmesh: {found}, so tasks there run in a copy of the program's files, {path}", file=sys.stderr)
+                problem = f"{os.path.join(root, name)} on {socket.gethostname()} differs from the program's file"
+                print(f"zmesh: {problem}, so tasks there run in a copy of the program's files, {path}", file=sys.stderr)
 
         if differing or self.program.uses_copy:  # the copy of an earlier package must not stay in use
-            self.program.put_in_place(root, self._cache.get(f"{_WORK}{digest}-{self._job_id.hex()}-linked", make))
+            self.program.put_in_place(root, self._cache.get(f"{_WORK}{digest}-{self._job_id.hex()}-linked", build))
 
     def launch_directory(self, digest: str, oid: bytes) -> str:
         """Return the copy of a package in which a `py_executable` runs. Programs share what it installs there."""
@@ -446,21 +463,21 @@ def _set_variables(variables: dict[str, str]) -> None:
 def unzip(data: bytes, path: str) -> None:
     """Unpack a package into a new directory.
 
-    Its files cannot be written: they lie under the digest of what they were, and others use them.
+    Its files are read-only, because they are cached under the digest of their contents and shared with other programs.
     """
     import zipfile  # as in _delete
 
     os.mkdir(path, 0o700)
     with zipfile.ZipFile(io.BytesIO(data)) as archive:
         for info in archive.infolist():
-            made = archive.extract(info, path)
-            os.chmod(made, info.external_attr >> 16 & 0o777)
+            extracted = archive.extract(info, path)
+            os.chmod(extracted, info.external_attr >> 16 & 0o777)
 
 
 def extend_path(directories: list[str], installed: list[str]) -> list[str]:
-    """Put directories first on the import path, then those of installed packages, with what their .pth files name.
+    """Prepend directories to the import path, followed by site directories and the paths in their .pth files.
 
-    Returns them all.
+    Returns all the prepended paths.
     """
     before = list(sys.path)
     for path in installed:
@@ -478,10 +495,10 @@ def extend_path(directories: list[str], installed: list[str]) -> list[str]:
 def virtual_environment(
     lines: list[str], contents: str, variables: Mapping[str, str] = {}
 ) -> tuple[str, Callable[[str], None]]:
-    """Return the name under which requirements are kept, and what installs them.
+    """Return the cache key for a list of requirements, and the function that installs them.
 
-    What this interpreter can import counts as installed: so it is part of the name. So are those of `variables` that
-    are known to affect pip, or that the requirements refer to.
+    The packages of this interpreter count as installed, so the interpreter is part of the key. So are those `variables`
+    that are known to affect pip, or that the requirements refer to.
     """
     stand_in = ["as-ray"] if ray_mode.is_standing_in() else []  # pip then considers Ray installed
     settings = sorted(
@@ -502,40 +519,48 @@ def site_packages(venv: str) -> str:
 
 
 def install(lines: list[str], venv: str, variables: Mapping[str, str] = {}) -> None:
-    """Make a virtual environment that sees the packages of this one, and have pip install requirements into it.
+    """Create a virtual environment that inherits this one's packages, and install requirements into it with pip.
 
-    Both run in the directory of the job, with -P: a file `venv.py` or `pip.py` there is not what is meant, and in a
-    directory that others may write it could be any user's.
+    Both commands run in the job's directory. They use -P so that a `venv.py` or `pip.py` there is not executed: in a
+    shared directory, any user could have written it.
 
     Raises:
-        RuntimeEnvError: it cannot; the text has the last of what pip wrote.
+        RuntimeEnvError: A command failed. The message has the end of its output.
     """
     has_pip = importlib.util.find_spec("pip") is not None  # else the new one gets its own, which takes seconds
-    make = [sys.executable, "-P", "-m", "venv", "--system-site-packages", *(["--without-pip"] if has_pip else []), venv]
+    command = [
+        sys.executable,
+        "-P",
+        "-m",
+        "venv",
+        "--system-site-packages",
+        *(["--without-pip"] if has_pip else []),
+        venv,
+    ]
     os.makedirs(venv, 0o700, exist_ok=True)  # the requirements in it may contain credentials
-    _run(make, "create a virtual environment", {})
-    # "System" is the interpreter's own directory: if that is itself a virtual environment, pip must see it, too.
-    seen = [path for path in site.getsitepackages() if os.path.isdir(path)]
+    _run(command, "create a virtual environment", {})
+    # --system-site-packages covers only the base interpreter. If this is a virtual environment, pip must see it too.
+    inherited = [path for path in site.getsitepackages() if os.path.isdir(path)]
     with open(os.path.join(site_packages(venv), "zmesh_seen.pth"), "w", encoding="utf-8") as file:
         # Unlike a plain path, addsitedir also reads the .pth files there, such as those of editable installations.
-        file.writelines(f"import site, sys; {path!a} in sys.path or site.addsitedir({path!a})\n" for path in seen)
-    wanted = os.path.join(venv, "requirements.txt")
+        file.writelines(f"import site, sys; {path!a} in sys.path or site.addsitedir({path!a})\n" for path in inherited)
+    requirements_path = os.path.join(venv, "requirements.txt")
     with open(os.path.join(venv, "constraints.txt"), "w", encoding="utf-8") as file:
         file.writelines(f"{line.removeprefix(CONSTRAINT)}\n" for line in lines if line.startswith(CONSTRAINT))
     lines = [line for line in lines if not line.startswith(CONSTRAINT)]
-    with open(wanted, "w", encoding="utf-8") as file:
+    with open(requirements_path, "w", encoding="utf-8") as file:
         file.writelines(f"{line}\n" for line in ("-c constraints.txt", *lines))
     python = os.path.join(venv, "bin", "python")
     pip = [sys.executable, "-P", "-m", "pip", "--python", python] if has_pip else [python, "-P", "-m", "pip"]
     destination = ["--no-user", "--target=", "--root=/", f"--prefix={venv}"]  # whatever pip's configuration says
     _run(
-        [*pip, "install", "--disable-pip-version-check", "--no-input", *destination, "-r", wanted],
+        [*pip, "install", "--disable-pip-version-check", "--no-input", *destination, "-r", requirements_path],
         redact(f"install {', '.join(lines)}"),
         {**variables, "PIP_DRY_RUN": "0"},
     )
 
 
-def _run(command: list[str], what: str, variables: Mapping[str, str]) -> None:
+def _run(command: list[str], action: str, variables: Mapping[str, str]) -> None:
     with subprocess.Popen(
         command,
         env={**os.environ, **variables},
@@ -546,14 +571,14 @@ def _run(command: list[str], what: str, variables: Mapping[str, str]) -> None:
         errors="replace",
     ) as process:
         try:
-            wrote, _ = process.communicate(timeout=LONG_S)
+            output, _ = process.communicate(timeout=SLOW_COMMAND_S)
         except subprocess.TimeoutExpired:
             print(
-                f"zmesh worker: tasks wait for their runtime_env, because it takes a while to {what}", file=sys.stderr
+                f"zmesh worker: tasks wait for their runtime_env, because it takes a while to {action}", file=sys.stderr
             )
-            wrote, _ = process.communicate()
+            output, _ = process.communicate()
     if process.returncode:
         raise RuntimeEnvError(
-            f"runtime_env: could not {what}: `{' '.join(command)}` exited with code {process.returncode}. "
-            f"Its output:\n{redact(wrote[-2 * TAIL_CHARS :])[-TAIL_CHARS:]}"
+            f"runtime_env: could not {action}: `{' '.join(command)}` exited with code {process.returncode}. "
+            f"Its output:\n{redact(output[-2 * TAIL_CHARS :])[-TAIL_CHARS:]}"
         )

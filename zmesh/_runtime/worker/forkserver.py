@@ -1,11 +1,11 @@
 """The forkserver: a process that forks workers, so that a worker starts in milliseconds and shares memory pages.
 
 It is forked from the node before any socket or thread exists. The node asks for workers over a socketpair, with the
-write ends of the worker's stdout and stderr; the forkserver answers with pids and exit statuses.
+write ends of the worker's stdout and stderr; the forkserver replies with pids and exit statuses.
 
 No worker outlives its node: when the node dies, the forkserver gets SIGTERM or sees its socket close, and kills its
-workers with all that their tasks have started. On Linux, only a process that has made itself a session (a daemon)
-outlives its worker.
+workers and all the processes that their tasks have started. On Linux, only a process that has started its own session
+(a daemon) outlives its worker.
 """
 
 import contextlib
@@ -34,17 +34,17 @@ from zmesh._wire import codec
 from zmesh._wire.ids import PeerID
 
 _MESSAGE_BYTES_MAX = 64 * 1024
-_ENDED_MAX = 1024  # workers that ended, whose leftovers may show up later
-PREPARE_S_MAX = 60  # what takes a branch longer, its workers do by themselves
-_END_TIMEOUT_S = 1.0  # for what was killed to be gone
-_OOM_SCORE = 800  # the kernel should take a worker, never the node
+_EXITED_MAX = 1024  # exited workers to remember, because their orphans may be adopted later
+PREPARE_S_MAX = 60  # a branch that imports for longer is killed, and its workers import for themselves
+_SHUTDOWN_TIMEOUT_S = 1.0  # how long to wait for killed processes to exit
+_OOM_SCORE = 800  # the OOM killer should choose a worker, never the node
 
 _settled_modules = 0  # the number of imported modules when `settle` last ran
 
 
 @dataclass(slots=True)
 class WorkerStart:
-    """What a freshly forked worker knows of itself."""
+    """The identity and black box of a newly forked worker."""
 
     peer: PeerID
     slot: int
@@ -62,7 +62,7 @@ class Started:
 
 @dataclass(slots=True)
 class Ended:
-    """A worker is gone and reaped; `status` is what waitpid gave. A fork that failed has pid 0."""
+    """A worker has exited and was reaped. `status` is that of waitpid. `pid` is 0 if the fork failed."""
 
     peer: PeerID
     pid: int
@@ -76,7 +76,7 @@ def may_preload() -> bool:
 
 @dataclass(slots=True)
 class Prepared:
-    """A branch has done what it was told to, and serves."""
+    """A branch has finished its imports and can fork workers."""
 
     peer: PeerID
     pid: int
@@ -92,8 +92,8 @@ class ForkServer:
         self._link = link
         self.pid = pid
         self.died = False
-        # Requests for which the socket has no room yet, with the descriptors they carry. It has room again once the
-        # forkserver has served some, of which it tells: so reports() sends on.
+        # Requests that did not fit into the socket's buffer, with their descriptors. The forkserver sends reports as it
+        # handles earlier requests, so `reports` retries these.
         self._pending: deque[tuple[bytes, list[int]]] = deque()
 
     @classmethod
@@ -110,7 +110,7 @@ class ForkServer:
             make_worker: called once, in the forkserver, while the node opens its sockets. It returns the function that
                 each worker runs; the process ends when that returns.
             close: descriptors of the node that its children must not keep, e.g. of its lock.
-            prepare: called in each branch with its order; returns whether its forks may use what that brought about.
+            prepare: called in each branch with its settings; returns whether the branch is safe to fork afterwards.
         """
         ours, theirs = _system.message_socket_pair()
         node = os.getpid()
@@ -134,31 +134,31 @@ class ForkServer:
         """Return the descriptor that is readable when there are reports."""
         return self._link.fileno()
 
-    def branch(self, order: dict[str, Any]) -> "ForkServer":
-        """Fork a branch: another forkserver that calls `prepare(order)` first, so that its workers share the result.
+    def branch(self, settings: dict[str, Any]) -> "ForkServer":
+        """Fork a branch: another forkserver that calls `prepare(settings)` first, so that its workers share the result.
 
-        The branch reports Prepared when it can fork workers. If `prepare` returns False, it ends.
+        The branch reports Prepared when it can fork workers. If `prepare` returns False, it exits.
         """
         ours, theirs = _system.message_socket_pair()
-        self._say(("branch", b"", order), [theirs.detach()])
+        self._send(("branch", b"", settings), [theirs.detach()])
         ours.setblocking(False)
         return ForkServer(ours, 0)
 
     def spawn(self, peer: PeerID, slot: int, variables: dict[str, str] | None = None) -> tuple[int, int]:
-        """Ask for a worker; returns the read ends of its stdout and stderr, which do not block."""
+        """Request a worker. Return the non-blocking read ends of its stdout and stderr."""
         out_read, out_write = os.pipe()
         err_read, err_write = os.pipe()
-        self._say(("spawn", peer, slot, variables), [out_write, err_write])
+        self._send(("spawn", peer, slot, variables), [out_write, err_write])
         os.set_blocking(out_read, False)
         os.set_blocking(err_read, False)
         return out_read, err_read
 
     def kill(self, peer: PeerID) -> None:
-        """SIGKILL a worker and its process group; done by its parent, so the pid is surely still its own."""
-        self._say(("kill", peer), [])
+        """Kill a worker and its process group. Its parent sends the signal, so the pid cannot have been reused."""
+        self._send(("kill", peer), [])
 
-    def _say(self, request: tuple[object, ...], fds: list[int]) -> None:
-        """Send a request as soon as there is room; closes the descriptors once they are on their way."""
+    def _send(self, request: tuple[object, ...], fds: list[int]) -> None:
+        """Send a request, or queue it if the socket is full. The descriptors are closed once they are sent."""
         self._pending.append((msgpack.packb(request), fds))
         self._send_pending()
 
@@ -176,28 +176,28 @@ class ForkServer:
                 os.close(fd)
 
     def reports(self) -> list[Report]:
-        """Return what happened since the last call; sets `died` if the forkserver is gone."""
-        found: list[Report] = []
+        """Return the reports received since the last call. Sets `died` if the forkserver has exited."""
+        reports: list[Report] = []
         while True:
             try:
                 data = self._link.recv(_MESSAGE_BYTES_MAX)
             except BlockingIOError:
                 self._send_pending()
-                return found
+                return reports
             except OSError:
                 data = b""
             if not data:
                 self.died = True
-                return found
+                return reports
             kind, *fields = msgpack.unpackb(data)
-            found.append(_REPORTS[kind](*fields))
+            reports.append(_REPORTS[kind](*fields))
 
     def drop(self) -> None:
-        """Have a branch end, with all its workers. Does not wait."""
+        """Make a branch exit with all its workers, without waiting for it."""
         self._link.close()
 
     def close(self) -> None:
-        """End the forkserver and all workers, their process groups included; waits for it."""
+        """Stop the forkserver and all workers, including their process groups, and wait for it to exit."""
         with contextlib.suppress(OSError):
             self._link.shutdown(socket.SHUT_WR)
         poll = select.poll()
@@ -234,7 +234,7 @@ class _Server:
         self._prepare = prepare
         self._branches: dict[int, None] = {}  # {pid: None} not reaped yet
         self._workers: dict[int, PeerID] = {}  # {pid: peer} not reaped yet
-        self._ended: dict[int, None] = {}  # {pid: None} of workers that ended, the last ones
+        self._exited: dict[int, None] = {}  # the pids of recently exited workers, oldest first
         self._pid = os.getpid()
         self._stop = False
         signal.signal(signal.SIGTERM, self._on_term)
@@ -260,34 +260,35 @@ class _Server:
                     with contextlib.suppress(BlockingIOError):
                         os.read(self._wake_read, 4096)
                     self._reap()
-                elif not self._serve_one():
+                elif not self._handle_request():
                     self._stop = True
-        self._end()
+        self._shut_down()
 
     def _on_term(self, number: int, frame: object) -> None:
-        """The node is dead, or the user wants this process to end; the wakeup descriptor ends the poll."""
+        """Handle SIGTERM, from the user or the node's death. The wakeup descriptor interrupts the poll."""
         del number, frame
         self._stop = True
 
-    def _serve_one(self) -> bool:
+    def _handle_request(self) -> bool:
         try:
             data, fds, _, _ = socket.recv_fds(self._link, _MESSAGE_BYTES_MAX, 2)
         except ConnectionResetError:  # the node was killed before it had read all our reports
             return False
         if not data:
             return False
-        verb, peer, *rest = msgpack.unpackb(data)
-        if verb == "spawn":
-            self._spawn(WorkerStart(peer, rest[0], self._boxes, rest[1]), fds)
-            for fd in fds:
-                os.close(fd)
-        elif verb == "branch":
-            self._branch(rest[0], fds[0])
-        else:
-            self._kill([pid for pid, known in self._workers.items() if known == peer])
+        match msgpack.unpackb(data):
+            case ["spawn", peer, slot, variables]:
+                self._spawn(WorkerStart(peer, slot, self._boxes, variables), fds)
+                for fd in fds:
+                    os.close(fd)
+            case ["branch", _, settings]:
+                (link,) = fds
+                self._branch(settings, link)
+            case ["kill", peer]:
+                self._kill([pid for pid, worker in self._workers.items() if worker == peer])
         return True
 
-    def _branch(self, order: dict[str, Any], link: int) -> None:
+    def _branch(self, settings: dict[str, Any], link: int) -> None:
         """Fork a forkserver like this one."""
         try:
             pid = fork()
@@ -297,7 +298,7 @@ class _Server:
         if pid:
             os.close(link)
             self._branches[pid] = None
-            self._ended.pop(pid, None)
+            self._exited.pop(pid, None)
             return
         try:
             signal.set_wakeup_fd(-1)
@@ -305,23 +306,23 @@ class _Server:
                 os.close(fd)
             self._link.close()
             branch = _Server(_system.message_socket(link), self._boxes, self._run_worker, self._prepare, self._pid)
-            if branch.prepare(order):
+            if branch.prepare(settings):
                 branch.serve()
         except BaseException:
             traceback.print_exc()
         finally:
             os._exit(1)
 
-    def prepare(self, order: dict[str, Any]) -> bool:
-        """Do what a branch is there for; returns whether it can be forked now.
+    def prepare(self, settings: dict[str, Any]) -> bool:
+        """Run the imports of a branch, and return whether it is safe to fork.
 
-        A signal or PREPARE_S_MAX end it: it has no workers yet.
+        SIGTERM, or the alarm after PREPARE_S_MAX, simply kills the branch, which has no workers to clean up yet.
         """
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         signal.alarm(PREPARE_S_MAX)
-        if not self._prepare(order):
+        if not self._prepare(settings):
             return False
-        gc.collect()  # what large modules leave behind
+        gc.collect()  # importing large modules leaves garbage
         signal.alarm(0)
         signal.signal(signal.SIGTERM, self._on_term)
         self._report(("prepared", b"", self._pid))
@@ -335,12 +336,12 @@ class _Server:
             self._report(("ended", peer, 0, (error.errno or 1) << 8))
             return
         if pid == 0:
-            run_and_exit(lambda: self._be_worker(start, fds))
+            run_and_exit(lambda: self._become_worker(start, fds))
         self._workers[pid] = peer
-        self._ended.pop(pid, None)
+        self._exited.pop(pid, None)
         self._report(("started", peer, pid))
 
-    def _be_worker(self, start: WorkerStart, fds: list[int]) -> None:
+    def _become_worker(self, start: WorkerStart, fds: list[int]) -> None:
         signal.set_wakeup_fd(-1)
         for number in (signal.SIGCHLD, signal.SIGHUP, signal.SIGTERM):
             signal.signal(number, signal.SIG_DFL)
@@ -348,8 +349,9 @@ class _Server:
         _system.adopt_orphans(False)
         os.setpgid(0, 0)
         _system.mark_descendants(os.getpid())
-        os.dup2(fds[0], 1)
-        os.dup2(fds[1], 2)
+        stdout, stderr = fds
+        os.dup2(stdout, 1)
+        os.dup2(stderr, 2)
         null = os.open(os.devnull, os.O_RDONLY)
         os.dup2(null, 0)
         for fd in {null, *fds, self._wake_read, self._wake_write}:
@@ -369,11 +371,11 @@ class _Server:
                 os.kill(pid, signal.SIGKILL)
 
     def _reap(self) -> None:
-        """Collect ended processes, and kill what ended workers have left."""
+        """Reap exited children, and kill the processes that exited workers have left behind."""
         reaped = False
         while True:
             try:
-                # If possible not reaped yet: while the zombie has its pid, the group of that number is the worker's.
+                # Where possible the child stays a zombie, so that its process group ID is not reused before killpg.
                 pid, status = _system.exited_child()
             except ChildProcessError:
                 return
@@ -387,42 +389,42 @@ class _Server:
             if peer is not None:  # else an orphan of a worker, adopted by us
                 with contextlib.suppress(OSError):
                     os.killpg(pid, signal.SIGKILL)
-                self._ended[pid] = None
-                if len(self._ended) > _ENDED_MAX:
-                    del self._ended[next(iter(self._ended))]
+                self._exited[pid] = None
+                if len(self._exited) > _EXITED_MAX:
+                    del self._exited[next(iter(self._exited))]
             if status is None:
                 _, status = os.waitpid(pid, 0)
             if peer is not None:
                 self._report(("ended", peer, pid, status))
 
     def _kill_leftovers(self) -> bool:
-        """Kill what ended workers started in process groups of their own, as timeout(1) does: we inherited them.
+        """Kill adopted orphans of exited workers that have their own process group, as timeout(1) does.
 
-        The children of what is killed here come to us too, and so does the news that it ended: we look again.
-        Returns whether there was anything.
+        The children of each killed process are adopted in turn, and its SIGCHLD triggers another pass. Returns whether
+        there were any orphans.
         """
-        found = False
-        # If the kernel says nothing, the worker's own group was killed anyway.
+        has_orphans = False
+        # If the system cannot list them, at least the worker's own process group has been killed.
         for pid, worker in _system.marked_children(exclude=self._workers).items():
-            if worker in self._ended:
-                found = True
+            if worker in self._exited:
+                has_orphans = True
                 with contextlib.suppress(OSError):
                     if os.getpgid(pid) == pid:
                         os.killpg(pid, signal.SIGKILL)
                     os.kill(pid, signal.SIGKILL)
-        return found
+        return has_orphans
 
     def _report(self, report: tuple[object, ...]) -> None:
-        with contextlib.suppress(OSError):  # the node is gone: so are we, in a moment
+        with contextlib.suppress(OSError):  # the node has died, so this process is about to exit
             self._link.send(msgpack.packb(report))
 
-    def _end(self) -> NoReturn:
+    def _shut_down(self) -> NoReturn:
         self._kill(list(self._workers))
         for pid in self._branches:
             os.kill(pid, signal.SIGTERM)
         poll = select.poll()
         poll.register(self._wake_read, select.POLLIN)
-        deadline = monotonic() + _END_TIMEOUT_S
+        deadline = monotonic() + _SHUTDOWN_TIMEOUT_S
         while monotonic() < deadline:
             self._reap()
             if not self._workers and not self._branches and not self._kill_leftovers():
@@ -462,15 +464,15 @@ def kill_descendants() -> None:
 
 
 def settle() -> None:
-    """Do once what each fork of this process would do on pages of its own. Does nothing without new modules."""
+    """Finish lazy initialization before forking, so that workers share its pages. Skipped without new modules."""
     global _settled_modules
     if len(sys.modules) == _settled_modules:
         return
     if "asyncio" in sys.modules:
-        importlib.import_module("zmesh._runtime.worker.actor_loop")  # which actors import with it
+        importlib.import_module("zmesh._runtime.worker.actor_loop")  # for async actors
     modules.unimportable()
     lazy_dataclass.finish_all()
     codec.learn_all()
     gc.freeze()
-    gc.collect()  # of no object: it empties the free lists of tuples and dicts, which lie between the others
+    gc.collect()  # all objects are frozen, so this only empties the free lists, whose entries lie on shared pages
     _settled_modules = len(sys.modules)

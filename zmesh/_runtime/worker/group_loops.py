@@ -11,7 +11,7 @@ class SharedLoop(asyncio.SelectorEventLoop):
     """An event loop that wakes up when another thread completes one of its futures.
 
     Methods of different groups share the actor's attributes. In a plain loop, a coroutine that waits for an
-    asyncio.Event would go on sleeping when another group sets it.
+    asyncio.Event would keep sleeping when another group sets it.
     """
 
     def call_soon(self, callback: Any, *args: Any, context: Any = None) -> asyncio.Handle:  # type: ignore[override]
@@ -34,7 +34,7 @@ def run_until(loop: asyncio.AbstractEventLoop, ended: Callable[[], bool]) -> Non
     while not ended():
         try:
             loop.run_forever()
-        except KeyboardInterrupt as error:  # of such a callback or task: no key was pressed here
+        except KeyboardInterrupt as error:  # raised by a callback or task, not by Ctrl-C
             loop.call_exception_handler({"message": "raised in the event loop", "exception": error})
 
 

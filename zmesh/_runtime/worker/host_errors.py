@@ -1,4 +1,4 @@
-"""Recognizes exceptions that say more about the host than about the task."""
+"""Recognizes exceptions that indicate a faulty host rather than a faulty task."""
 
 import errno
 

@@ -52,14 +52,14 @@ def _exec(worker: Worker, start: WorkerStart) -> str:
     python, code = [sys.executable, "-P", "-c"], _IMPORT.format(path=sys.path)
     variables = os.environ | (start.variables or {})
     problem = f"runtime_env: Python does not start with the env_vars {start.variables}"
-    # A worker that died while starting could not tell its task why, so a child process tries first.
+    # A worker that died during startup could not report the reason for its task, so a child process tries first.
     try:
         probe = subprocess.run([*python, code], env=variables, capture_output=True, timeout=PROBE_TIMEOUT_S)
     except (OSError, subprocess.TimeoutExpired) as error:
         return f"{problem}: {error}"
     if probe.returncode:
         return f"{problem} (exit code {probe.returncode}):\n{probe.stderr[-TAIL_CHARS:].decode(errors='replace')}"
-    os.execve(sys.executable, [*python, f"{code}; main()", _hand_over(worker, start)], variables)
+    os.execve(sys.executable, [*python, f"{code}; main()", _prepare_exec(worker, start)], variables)
 
 
 def _launch(worker: Worker, start: WorkerStart) -> str:
@@ -67,7 +67,7 @@ def _launch(worker: Worker, start: WorkerStart) -> str:
     launcher = Launcher(*json.loads((start.variables or {})[LAUNCHER]))
     problem = redact(f"runtime_env: py_executable {launcher.command!r} does not start a worker")
     folder, descriptors = os.path.dirname(__file__), start.boxes.descriptors
-    needs = json.dumps([sys.version_info[:2], os.path.normpath(f"{folder}/../../.."), sys.path, descriptors])
+    requirements = json.dumps([sys.version_info[:2], os.path.normpath(f"{folder}/../../.."), sys.path, descriptors])
     # As in Ray, a shell reads the command, which is followed by a script. `env` allows it to begin with NAME=VALUE.
     command = [
         "/bin/sh",
@@ -75,7 +75,7 @@ def _launch(worker: Worker, start: WorkerStart) -> str:
         f'exec /usr/bin/env {_with_python(launcher.command.strip())} "$@"',
         "sh",
         f"{folder}/bootstrap.py",
-        needs,
+        requirements,
     ]
     variables = os.environ | launcher.variables
     try:
@@ -94,7 +94,7 @@ def _launch(worker: Worker, start: WorkerStart) -> str:
     if probe.returncode or READY.encode() not in probe.stdout:
         output = redact(probe.stderr.decode(errors="replace"))[-TAIL_CHARS:]
         return f"{problem} in {os.getcwd()} (exit code {probe.returncode}):\n{output}"
-    os.execve(command[0], [*command, _hand_over(worker, start)], variables)
+    os.execve(command[0], [*command, _prepare_exec(worker, start)], variables)
 
 
 def _with_python(command: str) -> str:
@@ -112,7 +112,7 @@ def _fetch(worker: Worker, oid: bytes) -> bytes:
     return child.stdout
 
 
-def _hand_over(worker: Worker, start: WorkerStart) -> str:
+def _prepare_exec(worker: Worker, start: WorkerStart) -> str:
     """Keep the worker's descriptors open across exec, and return the argument that `main` reads."""
     for fd in start.boxes.descriptors:
         os.set_inheritable(fd, True)

@@ -1,7 +1,7 @@
 """A worker process. Its main thread runs tasks and handles messages; a background thread does so while a task runs.
 
 _core/roles/worker.py decides which task is next, when results are sent and which tasks are given back. User code is
-called here. If it crashes, only this process ends: the forkserver notices, and the node tells the owners of its tasks.
+called here. If it crashes, only this process dies: the forkserver reports it, and the node notifies the tasks' owners.
 """
 
 import os
@@ -12,6 +12,7 @@ import threading
 from _thread import get_ident, start_new_thread  # bound here, as a task may apply gevent's patches
 from collections.abc import Callable, Iterator
 from time import monotonic, sleep
+from types import FrameType
 from typing import Any
 
 from zmesh._core import effects as fx
@@ -44,7 +45,7 @@ from zmesh._runtime.values import arguments as calls
 from zmesh._runtime.values import change_detection, definitions, main_module, pool_globals, serialization, task_errors
 from zmesh._runtime.values.errors import TaskInterrupt
 from zmesh._runtime.worker import exit_handlers, host_errors
-from zmesh._runtime.worker.actor import ActorProcess, stream_ended
+from zmesh._runtime.worker.actor import ActorProcess, Outcome, stream_ended
 from zmesh._runtime.worker.environments import Environment
 from zmesh._runtime.worker.forkserver import WorkerStart
 from zmesh._runtime.worker.loaded_functions import Loaded, LoadedFunctions
@@ -53,15 +54,17 @@ from zmesh._system import CANCEL_SIGNAL
 from zmesh._wire.ids import NODE_ID_BYTES, PeerID
 from zmesh._wire.messages import CANCELLED, FAILED, INLINE, LOST, MANY, PENDING, RETRYABLE, UNIT, Attach, Hello
 
-IMPORT_S_MAX = 10.0  # so long a task that is cancelled may go on with an import; a module may also be a program
-IMPORT_PAUSE_S = 0.02  # then it is looked again whether the import is over
+IMPORT_S_MAX = 10.0  # the longest that a cancellation waits for an import, because a module may run a whole program
+IMPORT_POLL_INTERVAL_S = 0.02  # how often it checks whether the import has finished
+
+AttemptID = tuple[PeerID, int, int]  # (owner, seq, attempt)
 
 
 class Worker:
     """The main loop of a worker process.
 
-    The forkserver makes one object for all workers of a node, and forks them with it. So what is the same in all of
-    them is shared. `begin` turns the object into one of them.
+    The forkserver constructs one instance before it forks, so that all workers of a node share its memory. In each
+    worker, `begin` then gives the instance its identity.
 
     Args:
         node: PeerID of the node.
@@ -71,12 +74,10 @@ class Worker:
     has_terminal = False  # whether tasks can use the program's terminal
 
     def __init__(self, node: PeerID, run_dir: RunDir, sockets: ClientSockets) -> None:
-        self._defined: definitions.Definitions | None = None  # what came with the last function, and is in effect
-        self._in_user_code: tuple[PeerID, int, int] | None = (
-            None  # (owner, seq, attempt) while an interrupt may be raised
-        )
-        self._interrupt: tuple[PeerID, int, int] | None = None  # the same of the task to interrupt
-        self._import_ends = 0.0  # until then the interrupt waits for the end of an import
+        self._definitions: definitions.Definitions | None = None  # those of the last function, which are in effect
+        self._in_user_code: AttemptID | None = None  # set while an interrupt may be raised
+        self._interrupt: AttemptID | None = None  # the attempt to interrupt
+        self._import_deadline = 0.0  # until then, the interrupt waits for a running import
         self._exiting = False
         self._numpy_of_program = ""
         self.gpus = gpus.Booking(ray_mode.has_semantics)
@@ -84,7 +85,7 @@ class Worker:
         self.actor: ActorProcess | None = None
         self._labelled_spec: WorkSpec | None = None  # its name is in the black box
         self._entered_spec: WorkSpec | None = None  # its environment is set up
-        self._since = change_detection.changes()  # over once user code has changed the directory or the import path
+        self._changes = change_detection.changes()  # expires when user code changes the directory or import path
         core = WorkerCore(node, trace.effects("worker"), Timers(), describe_status, self._attached)
         self.core = trace.follow(core, "worker")
         self.output = WorkerOutput(self.core.writers)
@@ -95,7 +96,7 @@ class Worker:
         self.store = Store(run_dir.segments_socket(), late=True)
 
         def show(effect: fx.Show) -> None:
-            """What is printed for a worker is by the detached actors that it owns."""
+            """Log output that is addressed to this worker, which comes from the detached actors that it owns."""
             self._detached_log.show(effect)
             self.core.output.shown(effect)
 
@@ -111,19 +112,21 @@ class Worker:
                 self._detached_log if self.session.job == self.core.me else self.session.unseen
             ).note(effect),
         }
-        self.reactor = Reactor(self.core, self.sockets, handlers, None, blocking=self.core.blocking, look=self._look)
+        self.reactor = Reactor(
+            self.core, self.sockets, handlers, None, blocking=self.core.blocking, look=self._check_stalled
+        )
         self.session: Session = WorkerSession(self)
         self._functions = LoadedFunctions(self.core, self.reactor, self.session.values, lambda spec: self._load(spec))
         self._arguments = TaskArguments(self.core, self.reactor, self.store)
         self.environment = Environment(self._fetch_package)
 
     def begin(self, start: WorkerStart) -> None:
-        """Take the name and the black box of one worker, in its process."""
+        """Adopt the ID and the black box of one worker. Called in that worker's process."""
         self.pid = os.getpid()
-        self._enter = start.boxes.entering(start.slot)
-        self._leave = start.boxes.leaving(start.slot)
-        self._label = start.boxes.labelling(start.slot)
-        self.begin_call = start.boxes.calling(start.slot)
+        self._enter = start.boxes.start_writer(start.slot)
+        self._leave = start.boxes.finish_writer(start.slot)
+        self._label = start.boxes.label_writer(start.slot)
+        self.begin_call = start.boxes.call_writer(start.slot)
         self.recorder = start.boxes.recorders.writer(start.slot)
         self.core.record_with(self.recorder.record)
         if not self.has_terminal:  # else it is the program's own process
@@ -139,7 +142,7 @@ class Worker:
         self.store.begin(start.peer)
 
     def run(self, start: WorkerStart) -> None:
-        """Work until told to stop. Called in the new process."""
+        """Connect to the node and run tasks until it stops this worker. Called in the new process."""
         generators.reseed()
         self.begin(start)
         self.sockets.open(start.peer)
@@ -164,8 +167,8 @@ class Worker:
         """Return the task or call this thread runs."""
         return self.running if self.actor is None else self.actor.current()
 
-    def out_of_task(self) -> None:
-        """Ignore interrupts from now on: the task that made an actor has ended, and the actor waits for calls."""
+    def ignore_interrupts(self) -> None:
+        """Ignore interrupts of the creation task from now on, because the actor's `__init__` has returned."""
         self._in_user_code = None
 
     @property
@@ -176,7 +179,7 @@ class Worker:
     # The loop.
 
     def work(self) -> None:
-        """Run one task after the other until told to stop."""
+        """Run tasks one at a time until the node stops this worker."""
         reactor, core = self.reactor, self.core
         idle = Waiter(1, idle=True)
         me = threading.get_ident()
@@ -196,8 +199,8 @@ class Worker:
                 idle.satisfied = False
                 reactor.wait_until(idle, take)
                 continue
-            # Not the time at which it was taken: on a busy host, sending results often gives the CPU away, and a task
-            # that seems to take milliseconds is not sent in batches.
+            # Restart the clock. On a busy host, sending the previous result often yields the CPU, and a task that
+            # appears to take milliseconds is no longer batched.
             running.started = monotonic()
             outcome = self._run(running)
             now = monotonic()
@@ -211,20 +214,20 @@ class Worker:
                     reactor.send_out(now)
                 reactor.holder = 0
 
-    def _look(self, now: float) -> float | None:
+    def _check_stalled(self, now: float) -> float | None:
         due = [self.core.thief.stalled(now), self.core.server.stalled(now)]
         return min((time for time in due if time is not None), default=None)
 
     # One task.
 
-    def _run(self, running: Running) -> tuple[int, Any, list[bytes], int]:
-        """Run one task; returns (status, value, ObjectIDs inside, bytes) for its Done."""
+    def _run(self, running: Running) -> Outcome:
+        """Run one task and return its outcome."""
         spec = running.spec
         self.running = running
         session, depth, group = self.session, running.depth + 1, spec.options.get("group")
         if group is not None and not group["capture"]:
             group = None
-        if depth != session.depth or group is not session.group:  # mostly they are as before
+        if depth != session.depth or group is not session.group:  # usually unchanged
             session.enter(depth, group)
         if spec is not self._labelled_spec:
             self.output.switch(spec.name)
@@ -240,7 +243,7 @@ class Worker:
                 try:
                     return self._call(running, spec)
                 except Exception as error:
-                    return self.failure(error, spec)  # its text is user code, too, and may never end
+                    return self.failure(error, spec)  # its `__str__` is user code too, and must be interruptible
             except KeyboardInterrupt:
                 self._in_user_code = None
                 if self._interrupt == (running.victim, running.seq, running.attempt):
@@ -252,48 +255,49 @@ class Worker:
         finally:
             self._in_user_code = self._interrupt = None
             if os.getpid() != self.pid:
-                os._exit(0)  # user code has forked, and the child returned here: it must not go on as this worker
+                os._exit(0)  # user code has forked, and the child must not continue as this worker
             if self.output.unfinished:
                 self.output.finish_lines()
             self._leave()
             self.running = None
 
-    def _call(self, running: Running, spec: WorkSpec) -> tuple[int, Any, list[bytes], int]:
+    def _call(self, running: Running, spec: WorkSpec) -> Outcome:
         try:
-            if spec is not self._entered_spec or self._since.over:
-                self._enter_environment(spec)  # what the function imports may be part of it
-            function, _, defined = self._functions.of(spec)
-            if defined is not self._defined:
-                self._defined = defined
-                definitions.run_with(defined)
+            if spec is not self._entered_spec or self._changes.over:
+                self._enter_environment(spec)  # first, because unpickling the function may import from it
+            loaded = self._functions.of(spec)
+            function = loaded.function
+            if loaded.definitions is not self._definitions:
+                self._definitions = loaded.definitions
+                definitions.run_with(loaded.definitions)
             args, kwargs = self._arguments.read(running)
-        except ArgumentLost as lost:  # counts as no attempt: the owner may know another copy, or make it again
-            return LOST, [lost.named], [], 64
+        except ArgumentLost as lost:  # uses no retry: the owner may know another copy, or reconstruct the object
+            return LOST, [(lost.key, lost.segment, lost.producer)], [], 64
         except Exception as error:
             return self.failure(error, spec, started=False)
         plan = spec.options.get("actor")
         if plan is not None:
             definitions.run_with(None)
             self.actor = self.actor_class(self, running, plan)
-            return self.actor.live(function, args, kwargs)
+            return self.actor.run_until_exit(function, args, kwargs)
         if spec.num_returns == -1:
             return self.stream(running, function(*args, **kwargs))
         value = function(*args, **kwargs)
         del args, kwargs
         return self.packed(running, spec, value)
 
-    def packed(self, running: Running, spec: WorkSpec, value: Any) -> tuple[int, Any, list[bytes], int]:
-        """Return a result as `Done` carries it, and its size."""
+    def packed(self, running: Running, spec: WorkSpec, value: Any) -> Outcome:
+        """Serialize a return value into an outcome."""
         if spec.num_returns == 1:
             plain = calls.pack_plain_value(value)
             if plain is not None and len(plain) <= INLINE_BYTES_MAX:
                 return INLINE, plain, [], len(plain)
             known = pool_globals.known_to_caller()
-            status, packed, inside, size = self.session.values.pack(value, f"result of {spec.name}", known=known)
-            oids = self._give(running, inside)
-            del value  # not before `_give`: it may hold the last ref to an object, which would then be deleted
+            status, packed, nested_refs, size = self.session.values.pack(value, f"result of {spec.name}", known=known)
+            oids = self._hold_refs(running, nested_refs)
+            del value  # only now: it may hold the last ref to an object, which would have been freed
             return status, packed, oids, size
-        return self._many(running, spec, value)
+        return self._pack_many(running, spec, value)
 
     def _load(self, spec: WorkSpec) -> Loaded:
         def read() -> tuple[Any, Any]:
@@ -301,41 +305,45 @@ class Worker:
             main_module.adopt(function[0] if type(function) is tuple else function, definitions.define)
             return function, retry
 
-        self._defined = None  # loading puts the new function's classes and names into effect
+        self._definitions = None  # loading puts the new function's classes and names into effect
         (function, retry), defined = definitions.load(read, is_private=True)
         if self.interrupted:
             raise KeyboardInterrupt
-        return function, retry, defined
+        return Loaded(function, retry, defined)
 
     def _enter_environment(self, spec: WorkSpec) -> None:
         """Set up the directory, the import path and the environment of a task, if they differ from the last one's."""
         entered = self._entered_spec
-        if entered is not None and entered.options == spec.options and not self._since.over:
+        if entered is not None and entered.options == spec.options and not self._changes.over:
             self._entered_spec = spec
             return
         self._entered_spec = None
-        place, described, program = map(spec.options.get, ("place", "env", "program"))
-        if "working_dir" in (described or {}):
+        config, description, program = map(spec.options.get, ("place", "env", "program"))
+        if "working_dir" in (description or {}):
             program = None
-        self.environment.follow(place)
+        self.environment.follow(config)
         modules = spec.options.get("modules")
-        if modules and self.environment.program.elsewhere and not {"working_dir", "py_modules"} & {*(described or ())}:
+        if (
+            modules
+            and self.environment.program.elsewhere
+            and not {"working_dir", "py_modules"} & {*(description or ())}
+        ):
             outdated_modules.warn_of_differences(modules)
         if program is not None:
             fingerprint = spec.options.get("fingerprint")
             self.environment.enter_program(program, fingerprint)
             program = {"program": program, "fingerprint": fingerprint, "modules": modules}
-        if described is not None:
+        if description is not None:
             is_new = not self.environment.variables
-            self.gpus.restore(described.get("env_vars", {}))  # a setup hook may initialize the driver
-            self.environment.enter(described)
+            self.gpus.restore(description.get("env_vars", {}))  # a setup hook may initialize the driver
+            self.environment.enter(description)
             if is_new and (conflict := self.gpus.conflict(self.environment.variables)):
                 print(f"zmesh: {conflict}", file=sys.stderr)
         self.gpus.restore(self.environment.variables)
-        self.session.environments.inherit(place, program, described, self.environment.here)
-        if self._since.over:
+        self.session.environments.inherit(config, program, description, self.environment.here)
+        if self._changes.over:
             self.environment.return_home()
-        self._entered_spec, self._since = spec, change_detection.changes()
+        self._entered_spec, self._changes = spec, change_detection.changes()
 
     def _fetch_package(self, oid: bytes) -> bytes:
         ref: ObjectRef[bytes] = ObjectRef(self.session.values.borrow(oid), self.session)
@@ -353,21 +361,22 @@ class Worker:
         except ArgumentLost as lost:
             raise lost.error from None
         finally:
-            # In this order: the thread that notes a dead caller sets `waiting` before it reads `unpacked`.
+            # The order matters. The thread that handles a caller's death sets `waiting` and then reads `unpacked`, and
+            # this one does the reverse, so at least one of them sees the other's write.
             running.unpacked = True
             if self.core.dead_callers.waiting:
                 with self.reactor.turn():
                     self.core.dead_callers.count()
 
-    def _give(self, running: Running, inside: list[Any]) -> list[bytes]:
+    def _hold_refs(self, running: Running, nested_refs: list[Entry]) -> list[bytes]:
         """Keep the refs inside a result alive until the task's submitter holds them itself. Return their IDs."""
-        if not inside:
+        if not nested_refs:
             return []
         with self.reactor.lock:
-            self.core.give(running, inside)
-        return [self.core.references.oid(entry) for entry in inside]
+            self.core.give(running, nested_refs)
+        return [self.core.references.oid(entry) for entry in nested_refs]
 
-    def _many(self, running: Running, spec: WorkSpec, value: Any) -> tuple[int, Any, list[bytes], int]:
+    def _pack_many(self, running: Running, spec: WorkSpec, value: Any) -> Outcome:
         count = spec.num_returns
         if count == 0:
             return INLINE, calls.NONE, [], 8
@@ -376,22 +385,22 @@ class Worker:
             return self.failure(values, spec)
         results = []
         total = 0
-        for index, one in enumerate(values):
-            status, packed, inside, size = self.session.values.pack(one, f"result {index} of {spec.name}")
-            results.append((status, packed, self._give(running, inside)))
+        for index, item in enumerate(values):
+            status, packed, nested_refs, size = self.session.values.pack(item, f"result {index} of {spec.name}")
+            results.append((status, packed, self._hold_refs(running, nested_refs)))
             total += size
         return MANY, results, [], total
 
-    def stream(self, running: Running, values: Iterator[Any]) -> tuple[int, Any, list[bytes], int]:
+    def stream(self, running: Running, values: Iterator[Any]) -> Outcome:
         """Send each yielded value at once; wait while the reader is too far behind."""
         values = items_of(running, values)
-        room = Waiter(1)
+        waiter = Waiter(1)
         in_task = threading.current_thread() is threading.main_thread()
         for value in values:
             self.send_item(running, value)
             if not running.may_yield():
-                room.satisfied = False
-                self.reactor.wait_until(room, running.may_yield, in_task=in_task)
+                waiter.satisfied = False
+                self.reactor.wait_until(waiter, running.may_yield, in_task=in_task)
             del value
             if running.stopped is not None:
                 if hasattr(values, "close"):
@@ -401,15 +410,13 @@ class Worker:
 
     def send_item(self, running: Running, value: Any) -> None:
         """Send an item that a stream has yielded."""
-        status, packed, inside, _ = self.session.values.pack(value, f"item of {running.spec.name}")
-        oids = self._give(running, inside)
+        status, packed, nested_refs, _ = self.session.values.pack(value, f"item of {running.spec.name}")
+        oids = self._hold_refs(running, nested_refs)
         with self.reactor.turn() as now:
             self.core.item(running, status, packed, oids, now)
 
-    def failure(
-        self, error: BaseException, spec: WorkSpec, *, started: bool = True
-    ) -> tuple[int, Any, list[bytes], int]:
-        """Return an exception of user code as `Done` carries it, and its size.
+    def failure(self, error: BaseException, spec: WorkSpec, *, started: bool = True) -> Outcome:
+        """Serialize an exception of user code into an outcome.
 
         Args:
             started: False if the exception was raised while the task was being loaded.
@@ -421,7 +428,7 @@ class Worker:
             )
         numpy_versions.add_note(error, self.session, self._numpy_of_program)
         error = as_bdb_quit(error)
-        if type(error).__name__ == "BdbQuit":  # bdb is not imported for this
+        if type(error).__name__ == "BdbQuit":  # by name, to avoid importing bdb
             end_at_user(error)
             if not (self.has_terminal or error.args):
                 error.args = ("the debugger was quit, or had no terminal: then use breakpoint() and `zmesh debug`",)
@@ -446,11 +453,11 @@ class Worker:
         if self.actor is not None and self.actor.interrupt(effect.owner, effect.seq):
             return
         self._interrupt = (effect.owner, effect.seq, effect.attempt)
-        self._import_ends = monotonic() + IMPORT_S_MAX
-        # Nothing here may give up the GIL: of two interrupts in one message the task hears once.
+        self._import_deadline = monotonic() + IMPORT_S_MAX
+        # Nothing here may release the GIL, so that two interrupts from one message raise only once in the task.
         signal.pthread_kill(self._main_thread, CANCEL_SIGNAL)
 
-    def _on_interrupt(self, number: int, frame: Any) -> None:
+    def _on_interrupt(self, number: int, frame: FrameType | None) -> None:
         """Raise KeyboardInterrupt in the task to cancel, but never in another task or in the worker's own code."""
         if self._interrupt is None:
             return
@@ -460,14 +467,14 @@ class Worker:
         if self.reactor.holder == threading.get_ident():
             self.reactor.note_signal(number, frame, self._on_interrupt)
             return
-        if _is_importing(frame) and monotonic() < self._import_ends:
+        if _is_importing(frame) and monotonic() < self._import_deadline:
             start_new_thread(_signal_later, (self._main_thread,))  # takes no lock that this thread may hold
             return
         if not defer_if_entering(number, frame):
             raise TaskInterrupt
 
     def _attached(self, message: Attach) -> None:
-        """Become a worker of a job: take over its directory and import path, and the GPUs that were assigned."""
+        """Join a job: adopt its directory and import path, and the assigned GPUs."""
         config, self._entered_spec = message.config, None
         if config:
             self.environment.join(config, message.job)
@@ -485,7 +492,7 @@ class Worker:
         self.gpus.restore(self.environment.variables)
 
 
-def _ignore(number: int, frame: Any) -> None:
+def _ignore(number: int, frame: FrameType | None) -> None:
     """Ignore a signal. Unlike SIG_IGN, this is not inherited by the programs that a task starts."""
 
 
@@ -496,12 +503,12 @@ def _restore_sigint() -> None:
 
 
 def _signal_later(thread: int) -> None:
-    sleep(IMPORT_PAUSE_S)
+    sleep(IMPORT_POLL_INTERVAL_S)
     signal.pthread_kill(thread, CANCEL_SIGNAL)
 
 
-def _is_importing(frame: Any) -> bool:
-    """Return whether a module is being imported. Cut off, it would be missing in later tasks of this worker."""
+def _is_importing(frame: FrameType | None) -> bool:
+    """Return whether an import is running. Interrupting it could break the module for this worker's later tasks."""
     while frame is not None:
         if frame.f_code.co_filename == "<frozen importlib._bootstrap>":
             return True
@@ -525,11 +532,11 @@ class WorkerSession(Session):
         return super().get(entries, timeout, read_only=read_only)
 
     def in_actor(self) -> "ActorProcess | None":
-        """Return the actor this process is, if it is one."""
+        """Return the actor that this process hosts, or None."""
         return self.worker.actor
 
     def own_handle(self) -> Entry:
-        """Return the entry of a handle of the actor this process is."""
+        """Return the entry for a new handle of this process's actor."""
         assert self.worker.actor is not None
         return self.worker.actor.own_handle()
 
@@ -577,7 +584,7 @@ def _from_async(values: Any) -> Iterator[Any]:
 
 
 def make_worker(node: PeerID, run_dir: RunDir) -> Worker:
-    """Return the object with which the workers of a node are forked. Called once, in the forkserver."""
+    """Construct the Worker that all workers of a node inherit. Called once, in the forkserver."""
     main_module.install()
     change_detection.note_changes()
     return Worker(node, run_dir, ClientSockets(node, run_dir.socket_of))

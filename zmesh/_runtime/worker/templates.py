@@ -1,7 +1,7 @@
 """Chooses the process from which a worker is forked: the forkserver, or a branch that has imported heavy modules.
 
-A branch is for one job and one number of CPUs. Workers wait while their branch still imports. If that fails or takes
-too long, they are forked from the forkserver, and import the modules themselves. So they are if forking after
+A branch serves one job and one number of CPUs. Workers wait while their branch is importing. If that fails or takes too
+long, they are forked from the forkserver and import the modules themselves. The same applies where forking after
 imports is unsafe: see `may_preload`.
 """
 
@@ -17,9 +17,9 @@ from zmesh._runtime.host.poller import Poller
 from zmesh._runtime.worker.forkserver import Ended, ForkServer, Prepared, Started, may_preload
 from zmesh._wire.ids import PeerID
 
-IDLE_S = 10.0  # a branch without workers ends after so long, unless its program asked for it by name
-REFUSED_MAX = 64  # jobs whose branch failed: a new one would, too
-_KILLED = 9  # as waitpid gives it, of workers that ended with their branch
+IDLE_TIMEOUT_S = 10.0  # a branch without workers exits after this time, unless its program passed `preload`
+FAILED_MAX = 64  # failed branches to remember, so that they are not tried again
+_KILLED = 9  # the wait status that is reported for workers that died with their branch
 
 Fork = Callable[[ForkServer], None]
 
@@ -32,30 +32,30 @@ class Branch:
     job: PeerID
     cpus: int
     modules: dict[str, None]
-    kept: bool  # its program asked for it, and lives
+    kept: bool  # whether a running program requested it explicitly
     prepared: bool = False
-    waiting: dict[PeerID, Fork] = field(default_factory=dict)  # {worker: what forks it}, until it is prepared
+    waiting: dict[PeerID, Fork] = field(default_factory=dict)  # {worker: callback}, until the branch is prepared
     workers: dict[PeerID, int] = field(default_factory=dict)  # {worker: pid}, 0 until it is forked
-    parent: "Branch | None" = None  # what it was forked from, if that is no forkserver but a branch
-    branches: int = 0  # forked from it
+    parent: "Branch | None" = None  # None if it was forked from the forkserver
+    branches: int = 0  # the number of branches forked from it
     timer: int = 0
 
     @property
     def idle(self) -> bool:
-        """Whether it is not needed now."""
+        """Whether nothing needs this branch."""
         return self.prepared and not (self.workers or self.branches or self.kept)
 
     def has(self, modules: list[str]) -> bool:
-        """Whether its workers have these modules from their start."""
+        """Return whether the branch preloads all these modules."""
         return all(name in self.modules for name in modules)
 
     def serves(self, template: fx.Template) -> bool:
-        """Whether a job may use it: another's only if its program finds installed packages where this node does."""
+        """Return whether a job can use it. A shared branch needs the node's site directories on the job's path."""
         if self.cpus != template.cpus or self.job not in (template.job, b""):
             return False
-        theirs = template.config.get("sys_path") or ()
-        ours = [path for path in sys.path if path.endswith(("site-packages", "dist-packages"))]
-        return self.job == template.job or all(path in theirs for path in ours)
+        job_paths = template.config.get("sys_path") or ()
+        node_paths = [path for path in sys.path if path.endswith(("site-packages", "dist-packages"))]
+        return self.job == template.job or all(path in job_paths for path in node_paths)
 
 
 class Templates:
@@ -67,24 +67,24 @@ class Templates:
     """
 
     def __init__(
-        self, root: ForkServer, timers: Timers, watch: Poller, read: Callable[[int], None], libraries: Sequence[str]
+        self, root: ForkServer, timers: Timers, poller: Poller, read: Callable[[int], None], libraries: Sequence[str]
     ) -> None:
         self._root = root
         self._libraries = libraries
         self._may_branch = may_preload()
         self._timers = timers
-        self._watch = watch
+        self._poller = poller
         self._read = read
-        self._branches: dict[int, Branch] = {}  # {descriptor: it}
-        self._refused: dict[tuple[PeerID, int], None] = {}  # {(job, CPUs) whose branch failed: None}, the last ones
+        self._branches: dict[int, Branch] = {}  # by descriptor
+        self._failed: dict[tuple[PeerID, int], None] = {}  # (job, CPUs) of failed branches, oldest first
 
     def prepare_for_all(self, modules: Sequence[str]) -> None:
-        """Have modules imported once, for all programs that use the packages of this node."""
+        """Preload modules in a branch that is shared by all programs that use this node's packages."""
         if modules and self._may_branch:
             self._add(fx.Template(b"", 1, list(modules), {}), None, kept=True)
 
     def prepare(self, template: fx.Template) -> None:
-        """Have a branch ready for as long as its program lives."""
+        """Start a branch, and keep it for as long as its program runs."""
         self._branch_for(template, kept=True)
 
     def spawn(self, effect: fx.Spawn, fork: Fork) -> None:
@@ -99,12 +99,12 @@ class Templates:
             branch.waiting[effect.peer] = fork
 
     def not_started(self, peer: PeerID) -> None:
-        """A worker could not even be asked for."""
+        """Forget a worker whose spawn request could not be sent."""
         for branch in self._branches.values():
             branch.workers.pop(peer, None)
 
     def kill(self, peer: PeerID) -> None:
-        """Kill a worker; one that waits for its branch is forked first, so that its end is reported as any other's."""
+        """Kill a worker. One that is waiting for its branch is forked first, so its exit is reported as usual."""
         for branch in self._branches.values():
             fork = branch.waiting.pop(peer, None)
             if fork is not None:
@@ -115,58 +115,58 @@ class Templates:
         self._root.kill(peer)
 
     def reports(self, fd: int) -> list[Started | Ended]:
-        """Return what happened to workers since the last call, as the owner of a descriptor tells it."""
+        """Return the new reports about workers from the forkserver or branch with this descriptor."""
         branch = self._branches.get(fd)
         forks = self._root if branch is None else branch.forks
-        found: list[Started | Ended] = []
+        reports: list[Started | Ended] = []
         for report in forks.reports():
             if isinstance(report, Prepared):
                 assert branch is not None
                 self._prepared(branch)
                 continue
-            found.append(report)
+            reports.append(report)
             if branch is None:
                 continue
             if isinstance(report, Started):
                 branch.workers[report.peer] = report.pid
             else:
                 branch.workers.pop(report.peer, None)
-                self._end_if_idle(branch)
+                self._start_idle_timer(branch)
         if branch is not None and forks.died:
-            found += [Ended(peer, pid, _KILLED) for peer, pid in branch.workers.items()]
-            self._forget(branch)
-        return found
+            reports += [Ended(peer, pid, _KILLED) for peer, pid in branch.workers.items()]
+            self._remove(branch)
+        return reports
 
     def job_ended(self, job: PeerID) -> None:
-        """A program of this host is gone, and needs no branch any more."""
+        """Release the branches of a program on this host that has exited."""
         for branch in [branch for branch in self._branches.values() if branch.job == job]:
             branch.kept = False
-            self._end_if_idle(branch)
+            self._start_idle_timer(branch)
 
     def _branch_for(self, template: fx.Template, *, kept: bool = False) -> Branch | None:
-        """Return the branch that has, or will have, what a template names; None if there can or need be none."""
+        """Find or start a branch with a template's modules. Return None if none is needed or possible."""
         if not self._may_branch or all(name in self._libraries for name in template.modules):
             return None
-        of_use = [branch for branch in self._branches.values() if branch.serves(template)]
-        for branch in of_use:
+        usable = [branch for branch in self._branches.values() if branch.serves(template)]
+        for branch in usable:
             if branch.has(template.modules):
                 return branch
-        if (template.job, template.cpus) in self._refused:
+        if (template.job, template.cpus) in self._failed:
             return None
-        # What is imported already need not be again.
-        parent = max(of_use, key=lambda branch: len(branch.modules), default=None)
+        # Fork from the branch that has already imported the most.
+        parent = max(usable, key=lambda branch: len(branch.modules), default=None)
         return self._add(template, parent, kept=kept)
 
     def _add(self, template: fx.Template, parent: Branch | None, *, kept: bool) -> Branch:
         forks = self._root if parent is None else parent.forks
         modules = dict.fromkeys([*(() if parent is None else parent.modules), *template.modules])
-        order = {"modules": list(modules), "cpus": template.cpus, "config": template.config}
-        branch = Branch(forks.branch(order), template.job, template.cpus, modules, kept, parent=parent)
+        settings = {"modules": list(modules), "cpus": template.cpus, "config": template.config}
+        branch = Branch(forks.branch(settings), template.job, template.cpus, modules, kept, parent=parent)
         if parent is not None:
             parent.branches += 1
         fd = branch.forks.fileno()
         self._branches[fd] = branch
-        self._watch.add(fd, self._read)
+        self._poller.add(fd, self._read)
         return branch
 
     def _prepared(self, branch: Branch) -> None:
@@ -175,33 +175,33 @@ class Templates:
         for peer, fork in waiting.items():
             branch.workers[peer] = 0
             fork(branch.forks)
-        self._end_if_idle(branch)
+        self._start_idle_timer(branch)
 
-    def _end_if_idle(self, branch: Branch) -> None:
-        """End a branch that is not needed for a while."""
+    def _start_idle_timer(self, branch: Branch) -> None:
+        """Schedule the removal of a branch if it is idle."""
         if branch.idle and not branch.timer:
-            branch.timer = self._timers.set(monotonic() + IDLE_S, lambda now: self._end(branch))
+            branch.timer = self._timers.set(monotonic() + IDLE_TIMEOUT_S, lambda now: self._on_idle_timeout(branch))
 
-    def _end(self, branch: Branch) -> None:
+    def _on_idle_timeout(self, branch: Branch) -> None:
         branch.timer = 0
         if branch.idle:
-            self._forget(branch)
+            self._remove(branch)
 
-    def _forget(self, branch: Branch) -> None:
-        """Let go of a branch that ended, or is to end."""
+    def _remove(self, branch: Branch) -> None:
+        """Close and forget a branch that has died or is no longer needed."""
         if branch.timer:
             self._timers.cancel(branch.timer)
             branch.timer = 0
         fd = branch.forks.fileno()
-        self._watch.remove(fd)
+        self._poller.remove(fd)
         del self._branches[fd]
         branch.forks.drop()
         if not branch.prepared:
-            self._refused[branch.job, branch.cpus] = None
-            if len(self._refused) > REFUSED_MAX:
-                del self._refused[next(iter(self._refused))]
+            self._failed[branch.job, branch.cpus] = None
+            if len(self._failed) > FAILED_MAX:
+                del self._failed[next(iter(self._failed))]
         for fork in branch.waiting.values():
             fork(self._root)
         if branch.parent is not None:
             branch.parent.branches -= 1
-            self._end_if_idle(branch.parent)
+            self._start_idle_timer(branch.parent)
