@@ -1,4 +1,4 @@
-"""Which addresses `--join NAME` and `--host auto` stand for."""
+"""How `--join NAME` and `--host auto` are resolved."""
 
 import socket
 from typing import Any
@@ -17,14 +17,14 @@ def names(monkeypatch: pytest.MonkeyPatch) -> None:
     def look_up(name: str, port: int, **_: Any) -> list[Any]:
         if name == "unknown":
             raise socket.gaierror
-        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (one, port)) for one in NAMES.get(name, [name])]
+        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (ip, port)) for ip in NAMES.get(name, [name])]
 
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
     monkeypatch.delenv("SSH_CONNECTION", raising=False)
 
 
 @pytest.mark.parametrize(
-    ("join", "found"),
+    ("join", "expected"),
     [
         ("seeds", ["10.1.0.1", "10.1.0.3"]),
         ("other", ["other"]),
@@ -34,8 +34,8 @@ def names(monkeypatch: pytest.MonkeyPatch) -> None:
         ("localhost", ["localhost"]),
     ],
 )
-def test_a_name_stands_for_all_its_addresses_but_that_of_this_node(join: str, found: list[str]) -> None:
-    assert addresses.seeds([(join, 26990)], "10.1.0.2", 26990) == [(one, 26990) for one in found]
+def test_a_seed_name_resolves_to_all_its_addresses_except_this_node(join: str, expected: list[str]) -> None:
+    assert addresses.seeds([(join, 26990)], "10.1.0.2", 26990) == [(ip, 26990) for ip in expected]
 
 
 @pytest.mark.parametrize(
@@ -46,7 +46,7 @@ def test_a_node_is_not_its_own_seed_when_its_address_is_numeric(host, join):
     assert addresses.seeds([(join, 26980)], host, 26990) == [(join, 26980)]
 
 
-def test_a_host_that_is_told_to_join_itself_is_the_first_of_its_mesh() -> None:
+def test_a_node_that_joins_only_itself_starts_a_new_mesh() -> None:
     settings = addresses.resolve({"host": "127.0.0.1", "port": 26990, "join": [["me", 26990]]})
     assert (settings["join"], settings["alone"]) == ([], True)
     assert not addresses.resolve({"host": "127.0.0.1", "port": 26990})["alone"]

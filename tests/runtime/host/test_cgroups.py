@@ -69,7 +69,7 @@ def test_a_container_may_see_only_its_own_cgroup(layout, path, level):
 
 
 @pytest.mark.parametrize("text", ["max", "", "nonsense", "900000 0", str(100 * GIB)])
-def test_without_a_usable_limit_the_machine_counts(layout, text):
+def test_without_a_valid_limit_the_resources_of_the_machine_apply(layout, text):
     layout("0::/\n", V2, {"v2/cpu.max": text, "v2/memory.max": text})
     assert offered() == (8, 24)
 

@@ -1,4 +1,4 @@
-"""Which GPUs a node finds in the files of the drivers and in its environment, and what it calls them."""
+"""GPU detection from the drivers' files and from environment variables, and the names of GPU models."""
 
 import os
 
@@ -24,7 +24,7 @@ def install(folder, file, *texts):
         (folder / str(index) / file).write_text(text)
 
 
-def found():
+def detected():
     total = machine.total_resources({})
     return total.get("GPU", 0) // UNIT, [name.partition(":")[2] for name in total if name.startswith("accelerator")]
 
@@ -42,7 +42,7 @@ def found():
 def test_a_variable_is_read_as_the_driver_reads_it(variable, text, ids):
     os.environ[variable] = text
     assert get_gpu_ids() == ids
-    assert found()[0] == len(ids)
+    assert detected() == (len(ids), [])
 
 
 @pytest.mark.parametrize(
@@ -54,7 +54,7 @@ def test_a_variable_is_read_as_the_driver_reads_it(variable, text, ids):
         ({ROCR: "4,5,6", HIP: "0,2"}, {ROCR: "4,5,6", HIP: "2", CUDA: "2"}),
     ],
 )
-def test_selecting_the_second_gpu_sets_each_variable_that_counts(before, after):
+def test_selecting_the_second_gpu_sets_every_relevant_variable(before, after):
     os.environ.update(before)
     gpus.select(gpus.visible()[1:])
     assert {key: value for key, value in os.environ.items() if "VISIBLE" in key} == after
@@ -81,20 +81,20 @@ def test_a_model_has_the_name_it_has_in_ray(model, name):
 
 
 def test_nvidia_gpus_are_those_that_the_driver_lists(tmp_path):
-    assert found() == (0, [])
+    assert detected() == (0, [])
     install(tmp_path / "NVIDIA_GPUS", "information", "Model: \t\t NVIDIA L4\nIRQ: 9\n", "Model: NVIDIA RTX A6000\n", "")
     os.environ[HIP] = "0"  # means nothing to this driver
-    assert found() == (3, ["L4", "RTX-A6000", "RTX A6000"])
+    assert detected() == (3, ["L4", "RTX-A6000", "RTX A6000"])
     os.environ[CUDA] = "-1"
-    assert found() == (0, [])
+    assert detected() == (0, [])
 
 
-def test_amd_gpus_count_if_their_device_is_there(tmp_path):
+def test_amd_gpus_are_detected_only_if_their_device_file_exists(tmp_path):
     cpu, mi210, other = "simd_count 0\ndevice_id 0\n", "simd_count 416\ndevice_id 29711\n", "simd_count 8\n"
     install(tmp_path / "AMD_NODES", "properties", cpu, mi210, other)
-    assert found() == (0, [])
+    assert detected() == (0, [])
     (tmp_path / "AMD_DEVICE").touch()
-    assert found() == (2, ["AMD-Instinct-MI210"])
+    assert detected() == (2, ["AMD-Instinct-MI210"])
 
 
 @pytest.mark.parametrize("variable", [CUDA, HIP, ROCR])

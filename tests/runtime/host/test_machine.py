@@ -1,4 +1,4 @@
-"""What a node says of its machine."""
+"""A node's resources and ports, and its diagnosis of unreachable hosts."""
 
 import socket
 
@@ -8,12 +8,12 @@ from zmesh._runtime.host import machine
 from zmesh._runtime.host.machine import total_resources
 
 
-def test_a_kind_of_gpus_may_be_said_too() -> None:
+def test_an_accelerator_type_can_be_given_as_a_resource() -> None:
     total = total_resources({"num_cpus": 1, "num_gpus": 0, "resources": {"accelerator_type:TPU-V4": 1}})
     assert total["accelerator_type:TPU-V4"] == 10_000
 
 
-def test_a_node_finds_a_port_though_others_hold_the_claims_to_all(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_finds_a_free_port_even_if_all_ports_are_claimed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Any user of the host may bind an abstract name."""
     monkeypatch.setattr(machine, "PORTS", range(26100, 26130, 10))
     held = [socket.socket(socket.AF_UNIX) for _ in machine.PORTS]
@@ -26,7 +26,7 @@ def test_a_node_finds_a_port_though_others_hold_the_claims_to_all(monkeypatch: p
         claim.close()
 
 
-def test_a_port_that_drops_what_is_sent_is_told_from_one_that_nobody_listens_on() -> None:
+def test_a_filtered_port_is_distinguished_from_a_closed_one() -> None:
     with socket.socket() as server, socket.socket() as first, socket.socket() as second:
         server.bind(("127.0.0.1", 0))
         address = server.getsockname()
@@ -34,8 +34,8 @@ def test_a_port_that_drops_what_is_sent_is_told_from_one_that_nobody_listens_on(
         server.listen(0)
         assert machine.why_unreachable(*address) == ""
         server.accept()[0].close()
-        for one in (first, second):  # what nobody accepts fills the queue, and then the kernel drops what comes
-            one.setblocking(False)
-            one.connect_ex(address)
+        for client in (first, second):  # fill the accept queue, so that the kernel drops further connections
+            client.setblocking(False)
+            client.connect_ex(address)
         assert "a firewall drops the packets" in machine.why_unreachable(*address, timeout_s=0.1)
     assert "the host name 'no-such-host.invalid' is unknown" in machine.why_unreachable("no-such-host.invalid", 1)

@@ -14,7 +14,7 @@ from zmesh._runtime.node.log import say
 @pytest.mark.parametrize(
     ("code", "output", "lines"), [(1, "", 0), (22, "", 0), (126, "", 1), (127, "", 1), (-9, "", 1), (1, "a\nb", 1)]
 )
-def test_a_failure_is_logged_once_and_the_node_keeps_asking(capfd, code, output, lines):
+def test_a_failure_is_logged_once_and_the_node_keeps_polling(capfd, code, output, lines):
     results, left = iter([(code, output)] * 3 + [(0, "")]), []
     commands = types.SimpleNamespace(run=lambda text, seconds, then: then(*next(results)))
     timers = types.SimpleNamespace(set=lambda at, call: call(at))

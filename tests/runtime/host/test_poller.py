@@ -4,7 +4,7 @@ from zmesh._runtime.host.poller import Poller
 
 
 class Pipe:
-    """A pipe with something in it, and how often it was seen readable."""
+    """A readable pipe that counts the calls of its reader."""
 
     def __init__(self, number: int = -1) -> None:
         self.fd, self._end = os.pipe()
@@ -24,73 +24,73 @@ class Pipe:
         os.close(self._end)
 
 
-def look(watch: Poller) -> None:
-    watch.dispatch(watch.wait(0))
+def poll(poller: Poller) -> None:
+    poller.dispatch(poller.wait(0))
 
 
-def test_what_is_watched_is_read_until_it_is_removed() -> None:
-    watch, pipe = Poller(), Pipe()
-    watch.add(pipe.fd, pipe.read)
-    look(watch)
+def test_a_descriptor_is_read_until_it_is_removed() -> None:
+    poller, pipe = Poller(), Pipe()
+    poller.add(pipe.fd, pipe.read)
+    poll(poller)
     assert pipe.seen == 1
-    assert pipe.fd in watch
-    watch.remove(pipe.fd)
-    look(watch)
+    assert pipe.fd in poller
+    poller.remove(pipe.fd)
+    poll(poller)
     assert pipe.seen == 1
-    assert pipe.fd not in watch
+    assert pipe.fd not in poller
     pipe.close()
 
 
-def test_a_reader_may_end_the_watch_of_one_that_is_readable_too() -> None:
-    watch, first, second = Poller(), Pipe(), Pipe()
+def test_a_reader_can_remove_another_ready_descriptor() -> None:
+    poller, first, second = Poller(), Pipe(), Pipe()
     read = []
 
     def only(fd: int) -> None:
         read.append(fd)
         for pipe in (first, second):
-            watch.remove(pipe.fd)
+            poller.remove(pipe.fd)
 
-    watch.add(first.fd, only)
-    watch.add(second.fd, only)
-    look(watch)
+    poller.add(first.fd, only)
+    poller.add(second.fd, only)
+    poll(poller)
     assert len(read) == 1
     first.close()
     second.close()
 
 
-def test_a_set_is_replaced_as_a_whole() -> None:
-    watch, pipes = Poller(), [Pipe() for _ in range(3)]
+def test_replace_swaps_the_whole_set_of_descriptors() -> None:
+    poller, pipes = Poller(), [Pipe() for _ in range(3)]
     seen: list[int] = []
-    watch.replace({pipe.fd: pipe for pipe in pipes[:2]}, seen.append)
-    watch.replace({pipe.fd: pipe for pipe in pipes[1:]}, seen.append)
-    look(watch)
+    poller.replace({pipe.fd: pipe for pipe in pipes[:2]}, seen.append)
+    poller.replace({pipe.fd: pipe for pipe in pipes[1:]}, seen.append)
+    poll(poller)
     assert sorted(seen) == sorted([pipes[1].fd, pipes[2].fd])
     for pipe in pipes:
         pipe.close()
 
 
-def test_a_number_that_a_set_gave_up_belongs_to_who_has_it_now() -> None:
-    # A library closes a socket of the set; before the set is told anew, a process begins whose pipe gets the number.
-    watch, gone, stays = Poller(), Pipe(), Pipe()
+def test_replace_keeps_a_descriptor_number_that_another_reader_has_reused() -> None:
+    # A library closes a socket of the set. Before the next `replace`, the pipe of a new process reuses its number.
+    poller, gone, stays = Poller(), Pipe(), Pipe()
     seen: list[int] = []
-    watch.replace({gone.fd: gone, stays.fd: stays}, seen.append)
+    poller.replace({gone.fd: gone, stays.fd: stays}, seen.append)
     gone.close()
     new = Pipe(gone.fd)
-    watch.add(new.fd, new.read)
-    watch.replace({stays.fd: stays}, seen.append)
-    look(watch)
+    poller.add(new.fd, new.read)
+    poller.replace({stays.fd: stays}, seen.append)
+    poll(poller)
     assert (new.seen, seen) == (1, [stays.fd])
-    watch.remove(new.fd)
+    poller.remove(new.fd)
     new.close()
     stays.close()
 
 
-def test_a_number_that_a_new_socket_of_the_set_has_is_watched_again():
-    watch, gone, seen = Poller(), Pipe(), []
-    watch.replace({gone.fd: gone}, seen.append)
+def test_replace_registers_a_new_socket_that_reuses_a_descriptor_number():
+    poller, gone, seen = Poller(), Pipe(), []
+    poller.replace({gone.fd: gone}, seen.append)
     gone.close()
     new = Pipe(gone.fd)
-    watch.replace({new.fd: new}, seen.append)
-    look(watch)
+    poller.replace({new.fd: new}, seen.append)
+    poll(poller)
     assert seen == [new.fd]
     new.close()

@@ -1,7 +1,6 @@
-"""_runtime/host/processes.py and _runtime/worker/forkserver.py with real processes: who starts, who is told, and that
-nobody is left.
+"""Starting and stopping real nodes and workers: exits are reported, and no process is left behind.
 
-A stand-in node (STAND_IN) does what node_main does with them, and obeys this test over its stdin. Its workers run the
+A stub node (STAND_IN) uses the forkserver as a real node does, and takes commands from its stdin. Its workers run the
 program that the test wrote for their slot.
 """
 
@@ -19,7 +18,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 
@@ -36,7 +35,7 @@ import errno, importlib.util, json, os, select, signal, sys, time
 
 
 def main(ready):
-    "A node that is only its start and its end."
+    "A node that only starts and stops."
     settings = json.load(sys.stdin)
     do = settings["do"]
     if "pid_file" in settings:
@@ -79,7 +78,7 @@ def born():
 
 
 def fork_server(folder):
-    "A node that is only its forkserver: obeys lines of JSON, says what happened in lines of JSON."
+    "A node that only runs a forkserver. Commands and events are lines of JSON."
     from zmesh._runtime.worker.blackbox import BlackBoxes
     from zmesh._runtime.worker.forkserver import ForkServer, Started
 
@@ -98,7 +97,7 @@ def fork_server(folder):
             program = file.read()
         exec(program, {"start": start})
 
-    def say(*words):
+    def emit(*words):
         sys.stdout.write(json.dumps(words) + "\n")
         sys.stdout.flush()
 
@@ -119,7 +118,7 @@ def fork_server(folder):
 
     forks = ForkServer.start(BlackBoxes(1024), make_worker, [])
     pipes = {}
-    say("forkserver", 0, forks.pid)
+    emit("forkserver", 0, forks.pid)
     poll = select.poll()
     poll.register(0, select.POLLIN)
     poll.register(forks.fileno(), select.POLLIN)
@@ -130,12 +129,12 @@ def fork_server(folder):
                 for report in forks.reports():
                     slot = int.from_bytes(report.peer, "big")
                     if isinstance(report, Started):
-                        say("started", slot, report.pid)
+                        emit("started", slot, report.pid)
                     else:
                         out, err = pipes.pop(slot)
-                        say("ended", slot, report.pid, report.status, drain(out), drain(err))
+                        emit("ended", slot, report.pid, report.status, drain(out), drain(err))
                 if forks.died:
-                    say("died", 0)
+                    emit("died", 0)
                     poll.unregister(forks.fileno())
                 continue
             data = os.read(0, 65536)
@@ -149,18 +148,29 @@ def fork_server(folder):
                 elif verb == "spawn_to":
                     for each in range(slot):
                         pipes[each] = forks.spawn(each.to_bytes(16, "big"), each)
-                    say("asked", 0, forks.died)
+                    emit("asked", 0, forks.died)
                 elif verb == "kill":
                     forks.kill(peer)
                 elif verb == "close":
                     poll.unregister(forks.fileno())
                     forks.close()
-                    say("closed", 0)
+                    emit("closed", 0)
 
 
 if __name__ == "__main__":
     fork_server(sys.argv[1])
 """
+
+
+class WorkerExit(NamedTuple):
+    pid: int
+    status: int
+    stdout: str
+    stderr: str
+
+    @property
+    def returncode(self) -> int:
+        return os.waitstatus_to_exitcode(self.status)
 
 
 class StandIn:
@@ -176,56 +186,59 @@ class StandIn:
             stdout=subprocess.PIPE,
             env=os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)},
         )
-        self._told: list[list[Any]] = []
+        self._events: list[list[Any]] = []
         self._rest = b""
-        self.left: list[int] = []  # pids to kill at the end, if a test failed
+        self.pids_to_kill: list[int] = []  # at teardown, in case a test failed
         self.pid = self._process.pid
-        self.forkserver: int = self.hear("forkserver")[2]
+        (self.forkserver,) = self.receive("forkserver")
 
-    def say(self, verb: str, slot: int = 0) -> None:
+    def send(self, verb: str, slot: int = 0) -> None:
         assert self._process.stdin is not None
         self._process.stdin.write(json.dumps((verb, slot)).encode() + b"\n")
         self._process.stdin.flush()
 
-    def hear(self, verb: str, slot: int = 0) -> list[Any]:
-        """Return the first line of that kind about that slot, at the latest at the deadline."""
+    def receive(self, verb: str, slot: int = 0) -> list[Any]:
+        """Wait for the first event of this kind about this slot, and return its remaining fields."""
         deadline = time.monotonic() + DEADLINE_S
         assert self._process.stdout is not None
         fd = self._process.stdout.fileno()
         while True:
-            for told in self._told:
-                if told[:2] == [verb, slot]:
-                    self._told.remove(told)
-                    return told
+            for event in self._events:
+                if event[:2] == [verb, slot]:
+                    self._events.remove(event)
+                    return event[2:]
             ready, _, _ = select.select([fd], [], [], max(0.0, deadline - time.monotonic()))
             data = os.read(fd, 65536) if ready else b""
-            assert data, f"the stand-in never said {verb} {slot}; it said {self._told}"
-            *whole, self._rest = (self._rest + data).split(b"\n")
-            self._told += map(json.loads, whole)
+            assert data, f"the stand-in never sent {verb} {slot}; it sent {self._events}"
+            *lines, self._rest = (self._rest + data).split(b"\n")
+            self._events += map(json.loads, lines)
+
+    def wait_for_exit(self, slot: int) -> WorkerExit:
+        return WorkerExit(*self.receive("ended", slot))
 
     def spawn(self, slot: int, program: str) -> int:
-        """Have a worker run a program; returns its pid."""
+        """Start a worker that runs a program, and return its pid."""
         (self._folder / f"{slot}.py").write_text(program)
-        self.say("spawn", slot)
-        pid: int = self.hear("started", slot)[2]
-        self.left.append(pid)
+        self.send("spawn", slot)
+        (pid,) = self.receive("started", slot)
+        self.pids_to_kill.append(pid)
         return pid
 
     def pid_in(self, name: str) -> int:
         """Return the pid that a program wrote to a file."""
         path = self._folder / name
         assert until(lambda: path.exists() and path.read_text().endswith("\n"))
-        self.left.append(int(path.read_text()))
-        return self.left[-1]
+        self.pids_to_kill.append(int(path.read_text()))
+        return self.pids_to_kill[-1]
 
-    def end(self) -> None:
+    def close(self) -> None:
         self._process.kill()
         self._process.wait()
         for stream in (self._process.stdin, self._process.stdout):
             assert stream is not None
             with contextlib.suppress(BrokenPipeError):
                 stream.close()
-        for pid in self.left:
+        for pid in self.pids_to_kill:
             with contextlib.suppress(ProcessLookupError):  # the forkserver ends them, too
                 if not gone(pid):
                     os.kill(pid, signal.SIGKILL)
@@ -235,7 +248,7 @@ class StandIn:
 def node(tmp_path: pathlib.Path) -> Iterator[StandIn]:
     stand_in = StandIn(tmp_path)
     yield stand_in
-    stand_in.end()
+    stand_in.close()
 
 
 SLEEP = """
@@ -254,13 +267,13 @@ with open({path!r}, "w") as file:
 """
 
 
-def leaving(node: StandIn, tmp_path: pathlib.Path, command: str, then: str) -> tuple[int, int]:
+def spawn_with_child(node: StandIn, tmp_path: pathlib.Path, command: str, then: str) -> tuple[int, int]:
     """Run a worker that starts a process; returns the pids of both."""
     worker = node.spawn(1, LEAVE_BEHIND.format(command=command, path=str(tmp_path / "child"), then=then))
     return worker, node.pid_in("child")
 
 
-def sleeping(node: StandIn, tmp_path: pathlib.Path) -> int:
+def spawn_sleeper(node: StandIn, tmp_path: pathlib.Path) -> int:
     """Run a worker that sleeps; returns its pid once it is in its program."""
     node.spawn(1, SLEEP.format(path=str(tmp_path / "worker")))
     return node.pid_in("worker")
@@ -269,108 +282,110 @@ def sleeping(node: StandIn, tmp_path: pathlib.Path) -> int:
 # The forkserver.
 
 
-def test_what_a_worker_prints_is_in_its_pipes(node: StandIn) -> None:
+def test_worker_output_goes_to_its_pipes(node: StandIn) -> None:
     node.spawn(1, "import sys; print('out'); print('err', file=sys.stderr)")
-    ended = node.hear("ended", 1)
-    assert ended[3:] == [0, "out\n", "err\n"]
+    ended = node.wait_for_exit(1)
+    assert (ended.status, ended.stdout, ended.stderr) == (0, "out\n", "err\n")
 
 
-def test_workers_share_what_the_forkserver_imported_for_them(node: StandIn) -> None:
+def test_workers_inherit_the_imports_of_the_forkserver(node: StandIn) -> None:
     node.spawn(1, "import sys; print('colorsys' in sys.modules)")
-    assert node.hear("ended", 1)[4] == "True\n"
+    assert node.wait_for_exit(1).stdout == "True\n"
 
 
 def test_the_exit_code_of_a_worker_is_reported(node: StandIn) -> None:
     pid = node.spawn(1, "import os; os._exit(3)")
-    ended = node.hear("ended", 1)
-    assert ended[2] == pid
-    assert describe_status(ended[3])[0] == 3
+    ended = node.wait_for_exit(1)
+    assert ended.pid == pid
+    assert ended.returncode == 3
 
 
 def test_the_signal_that_ended_a_worker_is_reported(node: StandIn) -> None:
     node.spawn(1, "import os, signal; os.kill(os.getpid(), signal.SIGSEGV)")
-    assert describe_status(node.hear("ended", 1)[3])[1] == "SIGSEGV"
+    assert node.wait_for_exit(1).returncode == -signal.SIGSEGV
 
 
 def test_a_worker_that_raises_leaves_its_traceback_on_stderr(node: StandIn) -> None:
     node.spawn(1, "1 / 0")
-    ended = node.hear("ended", 1)
-    assert describe_status(ended[3])[0] == 1
-    assert "ZeroDivisionError" in ended[5]
+    ended = node.wait_for_exit(1)
+    assert ended.returncode == 1
+    assert "ZeroDivisionError" in ended.stderr
 
 
-def test_kill_ends_a_worker_and_what_it_started(node: StandIn, tmp_path: pathlib.Path) -> None:
-    worker, child = leaving(node, tmp_path, "['sleep', '60']", "child.wait()")
-    node.say("kill", 1)
-    assert describe_status(node.hear("ended", 1)[3])[1] == "SIGKILL"
+def test_kill_terminates_a_worker_and_its_subprocesses(node: StandIn, tmp_path: pathlib.Path) -> None:
+    worker, child = spawn_with_child(node, tmp_path, "['sleep', '60']", "child.wait()")
+    node.send("kill", 1)
+    assert node.wait_for_exit(1).returncode == -signal.SIGKILL
     assert until(lambda: gone(worker) and gone(child))
 
 
-def test_what_a_task_left_behind_ends_with_its_worker(node: StandIn, tmp_path: pathlib.Path) -> None:
-    _, child = leaving(node, tmp_path, "['sleep', '60']", "os._exit(0)")
-    assert node.hear("ended", 1)[3] == 0
+def test_subprocesses_are_killed_when_their_worker_exits(node: StandIn, tmp_path: pathlib.Path) -> None:
+    _, child = spawn_with_child(node, tmp_path, "['sleep', '60']", "os._exit(0)")
+    assert node.wait_for_exit(1).status == 0
     assert until(lambda: gone(child))
 
 
 def test_a_command_with_a_process_group_of_its_own_ends_with_its_worker(node: StandIn, tmp_path: pathlib.Path) -> None:
-    """`timeout 60 COMMAND` makes itself one."""
-    _, child = leaving(node, tmp_path, "['sleep', '60'], process_group=0", "os._exit(0)")
-    node.hear("ended", 1)
+    """`timeout 60 COMMAND` creates its own process group."""
+    _, child = spawn_with_child(node, tmp_path, "['sleep', '60'], process_group=0", "os._exit(0)")
+    node.wait_for_exit(1)
     assert until(lambda: gone(child))
 
 
 def test_a_command_in_the_background_does_not_end_with_another_worker(node: StandIn, tmp_path: pathlib.Path) -> None:
-    """Its parent is gone, and it has a process group of its own: only a mark says whose it is."""
+    """It is an orphan with its own process group, so only an inherited marker identifies its worker."""
     command = f"sh -c 'timeout 60 sleep 60 & echo $! > {tmp_path}/behind'"
-    worker, _ = leaving(node, tmp_path, f'"exec {command}", shell=True', "child.wait(); os.kill(os.getpid(), 19)")
-    behind = node.pid_in("behind")
-    assert until(lambda: os.getpgid(behind) == behind)
-    for slot in (2, 3):  # when the second has started, what the first has left is gone
+    worker, _ = spawn_with_child(
+        node, tmp_path, f'"exec {command}", shell=True', "child.wait(); os.kill(os.getpid(), 19)"
+    )
+    background = node.pid_in("behind")
+    assert until(lambda: os.getpgid(background) == background)
+    for slot in (2, 3):  # once the second has started, the cleanup after the first is complete
         node.spawn(slot, "")
-        node.hear("ended", slot)
-    assert not gone(behind)
+        node.wait_for_exit(slot)
+    assert not gone(background)
     os.kill(worker, signal.SIGKILL)
-    node.hear("ended", 1)
-    assert until(lambda: gone(behind))
+    node.wait_for_exit(1)
+    assert until(lambda: gone(background))
 
 
 def test_workers_end_when_the_forkserver_is_killed(node: StandIn, tmp_path: pathlib.Path) -> None:
-    worker = sleeping(node, tmp_path)
+    worker = spawn_sleeper(node, tmp_path)
     os.kill(node.forkserver, signal.SIGKILL)
-    node.hear("died")
+    node.receive("died")
     assert until(lambda: gone(worker))
 
 
-def test_a_worker_ends_although_the_forkserver_died_before_it_could_ask_for_its_signal(
+def test_a_worker_exits_if_the_forkserver_dies_before_pdeathsig_is_set(
     tmp_path: pathlib.Path,
 ) -> None:
     node = StandIn(tmp_path, "slow-birth")
     try:
         worker = node.spawn(1, "import time; time.sleep(60)")
         os.kill(node.forkserver, signal.SIGKILL)
-        node.hear("died")
+        node.receive("died")
         assert until(lambda: gone(worker))
     finally:
-        node.end()
+        node.close()
 
 
 def test_forkserver_and_workers_end_when_the_node_is_killed(node: StandIn, tmp_path: pathlib.Path) -> None:
-    worker = sleeping(node, tmp_path)
+    worker = spawn_sleeper(node, tmp_path)
     os.kill(node.pid, signal.SIGKILL)
     assert until(lambda: gone(node.forkserver) and gone(worker))
 
 
-def test_what_tasks_started_ends_when_the_node_is_killed(node: StandIn, tmp_path: pathlib.Path) -> None:
-    _, child = leaving(node, tmp_path, "['sleep', '60']", "child.wait()")
+def test_subprocesses_of_tasks_are_killed_when_the_node_is_killed(node: StandIn, tmp_path: pathlib.Path) -> None:
+    _, child = spawn_with_child(node, tmp_path, "['sleep', '60']", "child.wait()")
     os.kill(node.pid, signal.SIGKILL)
     assert until(lambda: gone(child))
 
 
-def test_what_tasks_started_ends_when_a_node_is_killed_that_had_reports_to_read(
+def test_subprocesses_of_tasks_are_killed_when_a_node_with_unread_reports_is_killed(
     node: StandIn, tmp_path: pathlib.Path
 ) -> None:
     brief = node.spawn(2, "import time; time.sleep(60)")
-    _, child = leaving(node, tmp_path, "['sleep', '60'], process_group=0", "child.wait()")
+    _, child = spawn_with_child(node, tmp_path, "['sleep', '60'], process_group=0", "child.wait()")
     os.kill(node.pid, signal.SIGSTOP)
     os.kill(brief, signal.SIGKILL)
     assert until(lambda: not pathlib.Path(f"/proc/{brief}").exists())  # reaped, so it was reported
@@ -378,10 +393,10 @@ def test_what_tasks_started_ends_when_a_node_is_killed_that_had_reports_to_read(
     assert until(lambda: gone(child))
 
 
-def test_close_ends_forkserver_workers_and_what_they_started(node: StandIn, tmp_path: pathlib.Path) -> None:
-    worker, child = leaving(node, tmp_path, "['sleep', '60']", "child.wait()")
-    node.say("close")
-    node.hear("closed")
+def test_close_stops_the_forkserver_its_workers_and_their_subprocesses(node: StandIn, tmp_path: pathlib.Path) -> None:
+    worker, child = spawn_with_child(node, tmp_path, "['sleep', '60']", "child.wait()")
+    node.send("close")
+    node.receive("closed")
     assert until(lambda: gone(node.forkserver) and gone(worker) and gone(child))
 
 
@@ -392,63 +407,65 @@ for fd in sorted(os.listdir("/proc/self/fd"), key=int)[:-1]:  # the last is that
 """
 
 
-def test_a_worker_has_no_descriptors_but_its_three_its_black_box_and_its_recorder(node: StandIn) -> None:
+def test_a_worker_inherits_only_standard_streams_black_box_and_recorder(node: StandIn) -> None:
     node.spawn(1, DESCRIPTORS)
-    told = node.hear("ended", 1)[4]
+    output = node.wait_for_exit(1).stdout
     boxes = "/memfd:zmesh-boxes (deleted) False\n" * 2  # mmap keeps a duplicate
-    assert told == f"0 True\n1 True\n2 True\n{boxes}/memfd:zmesh-recorders (deleted) False\n"
+    assert output == f"0 True\n1 True\n2 True\n{boxes}/memfd:zmesh-recorders (deleted) False\n"
 
 
 def test_a_worker_leads_a_process_group_in_the_session_of_its_node(node: StandIn) -> None:
     pid = node.spawn(1, "import os; print(os.getsid(0), os.getpgid(0))")
-    assert node.hear("ended", 1)[4] == f"{os.getsid(node.pid)} {pid}\n"
+    assert node.wait_for_exit(1).stdout == f"{os.getsid(node.pid)} {pid}\n"
 
 
-def test_the_kernel_would_rather_kill_a_worker_than_the_node(node: StandIn) -> None:
+def test_the_oom_killer_prefers_workers_to_the_node(node: StandIn) -> None:
     node.spawn(1, "print(open('/proc/self/oom_score_adj').read().strip())")
-    assert int(node.hear("ended", 1)[4]) >= 800
+    assert int(node.wait_for_exit(1).stdout) >= 800
 
 
-def test_a_fork_that_fails_is_a_worker_that_ended(tmp_path: pathlib.Path) -> None:
+def test_a_failed_fork_is_reported_as_a_worker_exit(tmp_path: pathlib.Path) -> None:
     node = StandIn(tmp_path, "no-fork")
     try:
         for slot in (1, 2):
-            node.say("spawn", slot)
-            ended = node.hear("ended", slot)
-            assert ended[2] == 0
-            assert ended[3] != 0
+            node.send("spawn", slot)
+            ended = node.wait_for_exit(slot)
+            assert ended.pid == 0
+            assert ended.status != 0
     finally:
-        node.end()
+        node.close()
 
 
 @pytest.mark.slow
 def test_a_burst_of_spawns_is_not_taken_for_the_death_of_the_forkserver(node: StandIn, tmp_path: pathlib.Path) -> None:
-    """A stopped forkserver stands for one that is slower than the node: its socket fills, then comes the rest."""
+    """A suspended forkserver simulates a slow one: its socket fills up, and the remaining requests are queued."""
     count = 400
     for slot in range(count):
         (tmp_path / f"{slot}.py").write_text("")
     os.kill(node.forkserver, signal.SIGSTOP)
-    node.say("spawn_to", count)
-    died = node.hear("asked")[2]
+    node.send("spawn_to", count)
+    (died,) = node.receive("asked")
     os.kill(node.forkserver, signal.SIGCONT)
     assert not died
     for slot in range(count):
-        node.hear("ended", slot)
+        node.wait_for_exit(slot)
 
 
 def test_fifty_workers_are_forked_at_once(node: StandIn, tmp_path: pathlib.Path) -> None:
     for slot in range(50):
         (tmp_path / f"{slot}.py").write_text("import time; time.sleep(60)")
-    node.say("spawn_to", 50)
-    node.left += [node.hear("started", slot)[2] for slot in range(50)]
+    node.send("spawn_to", 50)
+    for slot in range(50):
+        (pid,) = node.receive("started", slot)
+        node.pids_to_kill.append(pid)
 
 
-# A node and its starter.
+# Starting and stopping nodes.
 
 
 @pytest.fixture
 def home(tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[pathlib.Path]:
-    """Have start_node start the stand-in, in a run directory of this test; returns a directory for its files."""
+    """Make start_node start the stand-in, in a temporary run directory. Yield a directory for its files."""
     (tmp_path / "stand_in.py").write_text(STAND_IN)
     monkeypatch.syspath_prepend(str(tmp_path))
     assert "zmesh._runtime.node.start" in processes._BOOT
@@ -472,14 +489,14 @@ def stop(node: processes.NodeProcess) -> None:
 
 def test_a_ready_node_is_found_and_leads_a_session_of_its_own(home: pathlib.Path) -> None:
     node = processes.start_node({"do": "ready"}, private=False, name="here")
-    found = rundir.find("here")
-    assert found is not None
-    assert found["pid"] == node.pid == os.getsid(node.pid)
+    record = rundir.find("here")
+    assert record is not None
+    assert record["pid"] == node.pid == os.getsid(node.pid)
     assert node.record["driver"] == 0
     stop(node)
 
 
-def test_a_private_node_is_told_its_driver(home: pathlib.Path) -> None:
+def test_a_private_node_receives_the_pid_of_its_driver(home: pathlib.Path) -> None:
     node = processes.start_node({"do": "ready"}, private=True)
     assert node.record["driver"] == os.getpid()
     stop(node)
@@ -500,7 +517,7 @@ def test_settings_are_in_neither_arguments_nor_environment(home: pathlib.Path) -
     stop(node)
 
 
-def test_a_node_runs_the_zmesh_of_its_starter(home: pathlib.Path) -> None:
+def test_a_node_runs_the_same_zmesh_as_its_parent(home: pathlib.Path) -> None:
     node = processes.start_node({"do": "ready"}, private=True)
     assert node.record["zmesh"] == sys.modules["zmesh"].__file__
     stop(node)
@@ -518,13 +535,13 @@ def test_a_node_outlives_the_thread_that_started_it(home: pathlib.Path) -> None:
     stop(nodes[0])
 
 
-def test_a_node_that_refuses_says_why(home: pathlib.Path) -> None:
+def test_a_configuration_error_of_the_node_is_raised_in_its_parent(home: pathlib.Path) -> None:
     with pytest.raises(ConfigError, match="no such setting: x"):
         processes.start_node({"do": "refuse", "pid_file": str(home / "pid")}, private=True)
     assert gone(int((home / "pid").read_text()))
 
 
-def test_a_node_that_dies_before_it_is_ready_says_what_it_last_said(home: pathlib.Path) -> None:
+def test_the_error_for_a_crash_during_startup_includes_stderr(home: pathlib.Path) -> None:
     with pytest.raises(NotRunningError, match=r"(?s)(-9|SIGKILL).*the reason is here"):
         processes.start_node({"do": "die"}, private=True)
 
@@ -572,12 +589,12 @@ def test_interrupting_the_start_leaves_no_node(home: pathlib.Path) -> None:
             os.waitpid(pid, 0)
 
 
-def test_workers_hash_strings_as_the_driver_was_told_to(home: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_workers_inherit_the_hash_seed_of_the_driver(home: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A program that splits keys by hash() over its tasks sets PYTHONHASHSEED; its workers are forks of the node."""
     monkeypatch.setenv("PYTHONHASHSEED", "0")
-    told = subprocess.run([sys.executable, "-c", "print(hash('x'))"], stdout=subprocess.PIPE, check=True)
+    reference = subprocess.run([sys.executable, "-c", "print(hash('x'))"], stdout=subprocess.PIPE, check=True)
     node = processes.start_node({"do": "ready"}, private=True)
-    assert node.record["hash"] == int(told.stdout)
+    assert node.record["hash"] == int(reference.stdout)
     stop(node)
 
 
@@ -596,15 +613,15 @@ def test_stop_kills_a_node_that_does_not_end(home: pathlib.Path) -> None:
     processes.reap(node.pid)
 
 
-def test_whoever_stops_a_node_hears_what_it_waits_for(home: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(processes, "LOOK_AGAIN_S", 0.02)
+def test_stop_reports_what_the_node_is_waiting_for(home: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(processes, "PROGRESS_INTERVAL_S", 0.02)
     monkeypatch.setattr(processes, "NOW_TIMEOUT_S", 0.1)
     node = processes.start_node({"do": "stubborn"}, private=False, name="mule")
-    told_last = {"doing": "it finishes a task", "moved": 1}
-    (pathlib.Path(node.record["path"]) / "leave_report").write_text(json.dumps(told_last))
-    told: list[str] = []
-    leave_report = processes.stop_node(node.record, 0.3, tell=told.append)
-    assert (told[0], leave_report) == (
+    last_report = {"doing": "it finishes a task", "moved": 1}
+    (pathlib.Path(node.record["path"]) / "leave_report").write_text(json.dumps(last_report))
+    progress: list[str] = []
+    leave_report = processes.stop_node(node.record, 0.3, tell=progress.append)
+    assert (progress[0], leave_report) == (
         "it finishes a task",
         {"moved": 1, "notes": ["the node did not stop within 0.3 s and was killed"]},
     )
@@ -617,18 +634,18 @@ def test_whoever_stops_a_node_hears_what_it_waits_for(home: pathlib.Path, monkey
 
 
 def test_a_node_that_gives_no_reason_is_reported_only_after_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
-    told: list[str] = []
+    progress: list[str] = []
     monkeypatch.setattr(processes, "monotonic", lambda: 0.0)
-    look = processes._teller(None, told.append)
-    look()
-    assert told == []
+    report_progress = processes._progress_reporter(None, progress.append)
+    report_progress()
+    assert progress == []
     monkeypatch.setattr(processes, "monotonic", lambda: processes.SILENT_S)
-    look()
-    assert told == ["it gave no reason"]
+    report_progress()
+    assert progress == ["it gave no reason"]
 
 
-def test_stop_does_not_touch_a_process_that_is_no_node(home: pathlib.Path) -> None:
-    """The node of the record died long ago, and its pid was given to somebody else."""
+def test_stop_does_not_signal_a_process_that_has_reused_the_pid(home: pathlib.Path) -> None:
+    """The recorded node died long ago, and an unrelated process has its pid."""
     stranger = subprocess.Popen(["sleep", "60"])
     run_dir = rundir.RunDir.create("old")
     record = {"pid": stranger.pid, "node": "00" * 8, "private": False, "path": run_dir.path, "name": "old"}
@@ -644,7 +661,7 @@ def test_stop_does_not_touch_a_process_that_is_no_node(home: pathlib.Path) -> No
         stranger.wait()
 
 
-# Small things.
+# Process utilities.
 
 
 def test_a_pid_that_is_gone_has_no_pidfd() -> None:
@@ -653,7 +670,7 @@ def test_a_pid_that_is_gone_has_no_pidfd() -> None:
     assert processes.open_pidfd(child.pid) is None
 
 
-def test_wait_exit_says_whether_the_process_ended() -> None:
+def test_wait_exit_returns_whether_the_process_has_exited() -> None:
     child = subprocess.Popen(["sleep", "60"])
     pidfd = processes.open_pidfd(child.pid)
     assert pidfd is not None
@@ -664,13 +681,13 @@ def test_wait_exit_says_whether_the_process_ended() -> None:
     child.wait()
 
 
-def test_a_status_is_told_in_words() -> None:
+def test_describe_status_names_the_exit_code_or_signal() -> None:
     assert describe_status(3 << 8) == (3, None, "exited with code 3")
     assert describe_status(signal.SIGSEGV) == (None, "SIGSEGV", "was killed by SIGSEGV")
     assert describe_status(63) == (None, "signal 63", "was killed by signal 63")
 
 
-def test_the_fd_limit_is_raised_to_what_is_allowed() -> None:
+def test_the_fd_limit_is_raised_to_the_hard_limit() -> None:
     program = (
         "import resource as r; from zmesh._runtime.host.descriptors import raise_limit;"
         "hard = r.getrlimit(r.RLIMIT_NOFILE)[1]; r.setrlimit(r.RLIMIT_NOFILE, (64, hard)); raise_limit();"

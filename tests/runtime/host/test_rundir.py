@@ -1,5 +1,4 @@
-"""_runtime/host/rundir.py: one node a name, whoever else looks or cleans up; nothing of strangers is trusted or
-deleted."""
+"""Run directories: each name has one node despite races, and foreign files are neither trusted nor deleted."""
 
 import fcntl
 import os
@@ -27,13 +26,13 @@ def home(tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> pathlib.Pat
     shutil.rmtree(short)
 
 
-def record(**facts: Any) -> dict[str, Any]:
-    """Return what a node says of itself."""
-    return {"pid": os.getpid(), "node": "00" * 8, "private": False, **facts}
+def record(**fields: Any) -> dict[str, Any]:
+    """Return a node record."""
+    return {"pid": os.getpid(), "node": "00" * 8, "private": False, **fields}
 
 
 def killed(run_dir: RunDir) -> None:
-    """Let go of the lock as a kill -9 does: everything else stays."""
+    """Release the locks and leave all files, as `kill -9` does."""
     for fd in run_dir.locks:
         os.close(fd)
 
@@ -42,9 +41,9 @@ def test_a_node_is_found_while_it_holds_its_lock() -> None:
     run_dir = RunDir.create("default")
     assert rundir.find("default") is None
     run_dir.write_record(record())
-    found = rundir.find("default")
-    assert found is not None
-    assert (found["pid"], found["path"], found["name"]) == (os.getpid(), run_dir.path, "default")
+    node = rundir.find("default")
+    assert node is not None
+    assert (node["pid"], node["path"], node["name"]) == (os.getpid(), run_dir.path, "default")
     run_dir.remove()
     assert rundir.find("default") is None
     assert not os.path.exists(run_dir.path)
@@ -60,7 +59,7 @@ def test_a_killed_node_is_not_found_and_its_name_can_be_taken() -> None:
     second.remove()
 
 
-def test_the_second_of_two_creators_is_told_the_pid_of_the_first() -> None:
+def test_the_error_for_a_duplicate_name_has_the_pid_of_the_running_node() -> None:
     run_dir = RunDir.create("twice")
     run_dir.write_record(record())
     with pytest.raises(ConfigError, match=f"twice.*pid {os.getpid()}"):
@@ -68,15 +67,15 @@ def test_the_second_of_two_creators_is_told_the_pid_of_the_first() -> None:
     run_dir.remove()
 
 
-def test_of_creators_at_once_exactly_one_wins() -> None:
-    made: list[RunDir] = []
+def test_exactly_one_concurrent_creator_wins() -> None:
+    created: list[RunDir] = []
     refused: list[ConfigError] = []
-    gate = threading.Barrier(8)
+    barrier = threading.Barrier(8)
 
     def create() -> None:
-        gate.wait()
+        barrier.wait()
         try:
-            made.append(RunDir.create("race"))
+            created.append(RunDir.create("race"))
         except ConfigError as error:
             refused.append(error)
 
@@ -85,8 +84,8 @@ def test_of_creators_at_once_exactly_one_wins() -> None:
         thread.start()
     for thread in threads:
         thread.join()
-    assert (len(made), len(refused)) == (1, 7)
-    made[0].remove()
+    assert (len(created), len(refused)) == (1, 7)
+    created[0].remove()
 
 
 def test_private_nodes_that_start_at_once_do_not_sweep_each_other() -> None:
@@ -108,35 +107,35 @@ def test_private_nodes_that_start_at_once_do_not_sweep_each_other() -> None:
     assert errors == []
 
 
-def test_looking_for_a_dead_node_never_makes_it_look_alive() -> None:
+def test_concurrent_probes_never_make_a_dead_node_appear_alive() -> None:
     """A probe must not take a lock that another probe, or the next node of that name, mistakes for a living node's."""
     dead = RunDir.create("dead")
     dead.write_record(record())
     killed(dead)
-    found: list[Any] = []
+    results: list[Any] = []
     deadline = time.monotonic() + 0.15
 
-    def look() -> None:
+    def probe() -> None:
         while time.monotonic() < deadline:
-            found.append(rundir.find("dead"))
+            results.append(rundir.find("dead"))
 
-    threads = [threading.Thread(target=look) for _ in range(4)]
+    threads = [threading.Thread(target=probe) for _ in range(4)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    assert [one for one in found if one is not None] == []
+    assert [result for result in results if result is not None] == []
 
 
-def test_a_name_can_be_taken_while_others_look_for_it() -> None:
+def test_a_name_can_be_taken_while_it_is_being_probed() -> None:
     deadline = time.monotonic() + 0.15
     stop = threading.Event()
 
-    def look() -> None:
+    def probe() -> None:
         while not stop.is_set():
             rundir.find("busy")
 
-    threads = [threading.Thread(target=look) for _ in range(3)]
+    threads = [threading.Thread(target=probe) for _ in range(3)]
     for thread in threads:
         thread.start()
     try:
@@ -150,7 +149,7 @@ def test_a_name_can_be_taken_while_others_look_for_it() -> None:
             thread.join()
 
 
-def test_a_lock_on_a_file_that_was_replaced_meanwhile_is_no_lock(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_lock_on_a_replaced_file_is_not_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
     """The last owner removes the directory and the next one makes it again, between our open and our flock."""
     path = pathlib.Path(rundir.base()) / "swap"
     path.mkdir(mode=0o700)
@@ -172,7 +171,7 @@ def test_a_lock_on_a_file_that_was_replaced_meanwhile_is_no_lock(monkeypatch: py
     others[0].remove()
 
 
-def test_directories_of_dead_private_nodes_are_swept_and_of_living_ones_not() -> None:
+def test_only_directories_of_dead_private_nodes_are_swept() -> None:
     dead, living = RunDir.create(None), RunDir.create(None)
     dead.write_record(record(private=True))
     killed(dead)
@@ -188,12 +187,12 @@ def test_list_running_names_all_living_nodes() -> None:
     for node in nodes:
         node.write_record(record())
     killed(nodes[0])
-    assert {one["path"] for one in rundir.list_running()} == {nodes[1].path, nodes[2].path}
+    assert {entry["path"] for entry in rundir.list_running()} == {nodes[1].path, nodes[2].path}
     nodes[1].remove()
     nodes[2].remove()
 
 
-def test_what_zmesh_did_not_make_is_not_deleted() -> None:
+def test_foreign_files_are_not_deleted() -> None:
     run_dir = RunDir.create("mine")
     precious = pathlib.Path(run_dir.path) / "thesis.tex"
     precious.write_text("x")
@@ -202,22 +201,22 @@ def test_what_zmesh_did_not_make_is_not_deleted() -> None:
 
 
 @pytest.mark.parametrize("name", ["", ".", "..", "a/b", "x" * 33, "a b", "../x"])
-def test_what_is_no_name_is_refused(name: str) -> None:
+def test_an_invalid_name_is_rejected(name: str) -> None:
     with pytest.raises(ConfigError, match="name"):
         RunDir.create(name)
 
 
-def test_a_base_that_others_may_enter_is_refused(home: pathlib.Path) -> None:
+def test_a_base_directory_that_other_users_can_access_is_rejected(home: pathlib.Path) -> None:
     (home / "zmesh").mkdir()
     (home / "zmesh").chmod(0o755)
     with pytest.raises(ConfigError, match="0700"):
         RunDir.create("default")
 
 
-def test_who_cannot_use_the_usual_directory_still_has_private_nodes(
+def test_private_nodes_work_if_the_base_directory_is_unusable(
     home: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Anybody may make /tmp/zmesh-<uid> of another user before he does."""
+    """Any user can create another user's /tmp/zmesh-<uid> first."""
     monkeypatch.delenv("XDG_RUNTIME_DIR")
     monkeypatch.setattr(rundir, "_TMP", str(home))
     taken = home / f"zmesh-{os.getuid()}"
@@ -227,7 +226,7 @@ def test_who_cannot_use_the_usual_directory_still_has_private_nodes(
     dead.write_record(record(private=True))
     killed(dead)
     new = RunDir.create(None)
-    assert [os.path.exists(one.path) for one in (dead, living, new)] == [False, True, True]
+    assert [os.path.exists(entry.path) for entry in (dead, living, new)] == [False, True, True]
     assert rundir.find("default") is None
     with pytest.raises(ConfigError, match="remove it"):
         RunDir.create("default")
@@ -240,8 +239,8 @@ def test_who_cannot_use_the_usual_directory_still_has_private_nodes(
     new.remove()
 
 
-def test_what_empties_tmp_cannot_lock_the_directory_of_a_node_that_lives() -> None:
-    """systemd-tmpfiles tries for an exclusive lock, and enters no directory without."""
+def test_tmp_cleaners_cannot_lock_the_directory_of_a_live_node() -> None:
+    """systemd-tmpfiles skips a directory on which it cannot get an exclusive lock."""
     node = RunDir.create("default")
     fd = os.open(node.path, os.O_RDONLY)
     with pytest.raises(BlockingIOError):
@@ -258,7 +257,7 @@ def test_a_base_that_is_a_symbolic_link_is_refused(home: pathlib.Path) -> None:
         RunDir.create("default")
 
 
-def test_a_runtime_directory_that_is_not_ours_alone_is_passed_over(
+def test_a_runtime_directory_that_other_users_can_access_is_skipped(
     home: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     home.chmod(0o755)
@@ -274,39 +273,39 @@ def test_a_path_too_long_for_a_socket_is_refused(home: pathlib.Path, monkeypatch
         RunDir.create("default")
 
 
-def test_a_peer_and_a_node_have_the_sockets_their_ids_say() -> None:
+def test_socket_paths_are_derived_from_peer_ids() -> None:
     run_dir = RunDir("/run/x")
     assert run_dir.socket_of(bytes(8) + b"\x01" * 8) == "/run/x/" + "01" * 8
     assert run_dir.socket_of(bytes(16)) == "/run/x/" + "00" * 8
 
 
 def test_a_leave_report_can_be_read_when_the_directory_is_gone() -> None:
-    made = RunDir.create("a")
-    made.write_leave_report({})
-    fd = rundir.open_leave_report(made.path)
-    made.write_leave_report({"moved": 3})
-    made.remove()
+    run_dir = RunDir.create("a")
+    run_dir.write_leave_report({})
+    fd = rundir.open_leave_report(run_dir.path)
+    run_dir.write_leave_report({"moved": 3})
+    run_dir.remove()
     assert fd is not None
     assert rundir.read_leave_report(fd) == {"moved": 3}
-    assert rundir.open_leave_report(made.path) is None
+    assert rundir.open_leave_report(run_dir.path) is None
 
 
 def test_a_node_that_was_killed_left_its_record() -> None:
-    made = RunDir.create("a")
-    made.write_record({"pid": os.getpid(), "node": "01"})
+    run_dir = RunDir.create("a")
+    run_dir.write_record({"pid": os.getpid(), "node": "01"})
     assert rundir.was_killed("a", "01")
     assert not rundir.was_killed("a", "02"), "another one runs there now"
-    made.remove()
+    run_dir.remove()
     assert not rundir.was_killed("a", "01")
 
 
-def test_the_last_words_of_a_node_are_the_end_of_its_log() -> None:
-    made = RunDir.create("a")
-    assert made.last_words() == "", "it has no log"
-    log = pathlib.Path(made.log_path())
+def test_log_tail_returns_the_last_lines_of_the_log() -> None:
+    run_dir = RunDir.create("a")
+    assert run_dir.log_tail() == "", "it has no log"
+    log = pathlib.Path(run_dir.log_path())
     log.write_text("")
-    assert made.last_words() == "", "it said nothing"
+    assert run_dir.log_tail() == "", "the log is empty"
     log.write_text("".join(f"line {i}\n" for i in range(10_000)))
-    told = made.last_words().splitlines()
-    assert told == [f". The end of its log, {log}:", *(f"    line {i}" for i in range(9988, 10_000))]
-    made.remove()
+    lines = run_dir.log_tail().splitlines()
+    assert lines == [f". The end of its log, {log}:", *(f"    line {i}" for i in range(9988, 10_000))]
+    run_dir.remove()

@@ -1,4 +1,4 @@
-"""_runtime/host/time_slices.py: what changes, and what must not."""
+"""Short time slices are inherited and reversible, and leave priority and scheduling policy unchanged."""
 
 import os
 import threading
@@ -10,48 +10,48 @@ from zmesh._runtime.host.time_slices import SLICE_S, restore, shorten, slice_s
 
 
 def in_a_thread(function: Callable[[], Any]) -> Any:
-    """Run it in a thread that ends: settings of the scheduler are a thread's own."""
-    found: list[Any] = []
-    thread = threading.Thread(target=lambda: found.append(function()))
+    """Run a function in a temporary thread, because scheduler settings are per thread."""
+    results: list[Any] = []
+    thread = threading.Thread(target=lambda: results.append(function()))
     thread.start()
     thread.join()
-    return found[0]
+    return results[0]
 
 
 def test_a_thread_and_those_it_starts_get_short_slices_and_keep_their_priority() -> None:
-    def look() -> Any:
+    def check() -> Any:
         os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), 3)
-        takes_it = slice_s() > 0  # Linux 6.12 or later
+        is_supported = slice_s() > 0  # Linux 6.12 or later
         shorten()
-        wanted = SLICE_S if takes_it else 0.0
+        wanted = SLICE_S if is_supported else 0.0
         return slice_s() == wanted, in_a_thread(slice_s) == wanted, os.getpriority(os.PRIO_PROCESS, 0)
 
-    assert in_a_thread(look) == (True, True, 3)
+    assert in_a_thread(check) == (True, True, 3)
 
 
 def test_a_thread_gets_its_usual_slices_back() -> None:
-    def look() -> Any:
+    def check() -> Any:
         shorten()
-        takes_it = slice_s() > 0
+        is_supported = slice_s() > 0
         restore()
-        return slice_s() > SLICE_S or not takes_it
+        return slice_s() > SLICE_S or not is_supported
 
-    assert in_a_thread(look)
+    assert in_a_thread(check)
 
 
-def test_a_thread_of_another_policy_stays_as_it_is() -> None:
-    def look() -> Any:
+def test_a_thread_with_another_scheduling_policy_is_unchanged() -> None:
+    def check() -> Any:
         os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
         before = slice_s()
         shorten()
         return slice_s() == before, os.sched_getscheduler(0)
 
-    assert in_a_thread(look) == (True, os.SCHED_BATCH)
+    assert in_a_thread(check) == (True, os.SCHED_BATCH)
 
 
 def test_a_program_and_its_workers_have_the_same_slices() -> None:
-    def look() -> Any:
+    def check() -> Any:
         with zmesh.init(num_cpus=1):
             return zmesh.get(zmesh.remote(slice_s).remote()) == slice_s()
 
-    assert in_a_thread(look)
+    assert in_a_thread(check)

@@ -15,6 +15,6 @@ def test_the_log_keeps_the_last_lines_in_two_files(tmp_path: pathlib.Path) -> No
     assert 100 <= old.stat().st_size < 120
 
 
-def test_a_log_that_cannot_be_written_stops_nobody(tmp_path: pathlib.Path) -> None:
+def test_write_errors_are_ignored(tmp_path: pathlib.Path) -> None:
     DetachedLog(str(tmp_path / "nowhere")).write("line\n")
     assert list(tmp_path.iterdir()) == []

@@ -1,4 +1,4 @@
-"""The node's end of the pipes that workers write into, with true pipes and nobody else."""
+"""The node's end of the workers' output pipes, tested with real pipes in one process."""
 
 import contextlib
 import os
@@ -11,40 +11,40 @@ from zmesh._core.effects import FlushOutput, ReadOutput, Send
 from zmesh._core.output.lines import mark
 from zmesh._core.timers import Timers
 from zmesh._runtime.host.poller import Poller
-from zmesh._runtime.output.pipes import PIPE_BYTES, REST_S, Outputs
+from zmesh._runtime.output.pipes import BATCH_DELAY_S, PIPE_BYTES, Outputs
 
-W = b"worker"
-ANSWER = Send(b"driver", "flushed")
+WORKER = b"worker"
+REPLY = Send(b"driver", "flushed")
 
 
 class Node:
-    """A node that has one worker, and a program that shows what it is sent when it is told to."""
+    """A node with one worker, and a program whose acknowledgements the test controls."""
 
     def __init__(self) -> None:
-        self.watch, self.timers = Poller(), Timers()
+        self.poller, self.timers = Poller(), Timers()
         self.effects: list[Any] = []
         self.sent: list[Any] = []
         self.function, self.alive = "f", True
-        self.outputs = Outputs(self.watch, self.timers, lambda peer: self.function, self._wrote, self.effects)
+        self.outputs = Outputs(self.poller, self.timers, lambda peer: self.function, self._send, self.effects)
         out, self.stdout = os.pipe2(os.O_NONBLOCK)
         err, self.stderr = os.pipe2(os.O_NONBLOCK)
-        self.outputs.open(W, out, err)
+        self.outputs.open(WORKER, out, err)
 
-    def _wrote(self, peer: bytes, stream: int, texts: list[Any]) -> bool:
-        assert peer == W
+    def _send(self, peer: bytes, stream: int, texts: list[Any]) -> bool:
+        assert peer == WORKER
         self.sent += [(stream, *text) for text in texts]
         return self.alive
 
-    def look(self) -> list[Any]:
-        """Read what may be read; returns and forgets what was sent on."""
-        self.watch.dispatch(self.watch.wait(0))
+    def poll(self) -> list[Any]:
+        """Read the ready pipes, and return the output that was forwarded since the last call."""
+        self.poller.dispatch(self.poller.wait(0))
         sent, self.sent = self.sent, []
         return sent
 
-    def show(self, stream: int) -> None:
-        """The user has read what was sent of a stream."""
-        self.outputs.read_on(ReadOutput(W, stream))
-        self.timers.tick(monotonic() + REST_S)
+    def acknowledge(self, stream: int) -> None:
+        """Report that the program has printed a stream's output."""
+        self.outputs.resume_reading(ReadOutput(WORKER, stream))
+        self.timers.tick(monotonic() + BATCH_DELAY_S)
 
 
 @pytest.fixture
@@ -52,77 +52,77 @@ def node() -> Node:
     return Node()
 
 
-def test_a_pipe_is_read_again_when_its_text_was_shown(node: Node) -> None:
+def test_a_pipe_is_read_again_after_its_output_is_acknowledged(node: Node) -> None:
     os.write(node.stdout, b"one\n")
-    assert node.look() == [(1, "f", b"one\n")]
+    assert node.poll() == [(1, "f", b"one\n")]
     os.write(node.stdout, b"two\n")
     os.write(node.stderr, b"other\n")
-    assert node.look() == [(2, "f", b"other\n")]
-    node.show(1)
-    assert node.look() == [(1, "f", b"two\n")]
+    assert node.poll() == [(2, "f", b"other\n")]
+    node.acknowledge(1)
+    assert node.poll() == [(1, "f", b"two\n")]
 
 
-def test_who_writes_to_a_program_that_shows_nothing_waits(node: Node) -> None:
+def test_a_writer_blocks_while_the_program_prints_nothing(node: Node) -> None:
     os.write(node.stdout, b"one\n")
-    node.look()
+    node.poll()
     with contextlib.suppress(BlockingIOError):
         while True:
             os.write(node.stdout, b"x" * 1023 + b"\n")
-            assert node.look() == []
-    node.show(1)
-    ((_, _, text),) = node.look()
+            assert node.poll() == []
+    node.acknowledge(1)
+    ((_, _, text),) = node.poll()
     assert len(text) == PIPE_BYTES
 
 
-def test_without_a_program_everything_is_read_and_nobody_waits(node: Node) -> None:
+def test_writers_never_block_after_the_program_has_exited(node: Node) -> None:
     os.write(node.stdout, b"one\n")
-    node.look()
+    node.poll()
     node.alive = False
-    node.show(0)
+    node.acknowledge(0)
     for _ in range(5):
         os.write(node.stdout, b"x" * (PIPE_BYTES - 1) + b"\n")
-        assert len(node.look()) == 1
+        assert len(node.poll()) == 1
 
 
-def test_a_flush_is_answered_behind_all_that_was_written(node: Node) -> None:
+def test_the_reply_to_a_flush_follows_all_earlier_output(node: Node) -> None:
     os.write(node.stdout, b"one\ntw")
-    node.outputs.flush(FlushOutput([W], ANSWER))
-    assert (node.sent, node.effects) == ([(1, "f", b"one\n"), (1, "f", b"tw")], [ANSWER])
+    node.outputs.flush(FlushOutput([WORKER], REPLY))
+    assert (node.sent, node.effects) == ([(1, "f", b"one\n"), (1, "f", b"tw")], [REPLY])
     node.sent.clear()
-    node.outputs.flush(FlushOutput([W], ANSWER))
-    assert node.effects == [ANSWER] * 2, "there is nothing more, so nobody need wait for what is under way"
+    node.outputs.flush(FlushOutput([WORKER], REPLY))
+    assert node.effects == [REPLY] * 2, "without new output, the reply does not wait for the acknowledgement"
     os.write(node.stdout, b"three")
-    node.outputs.flush(FlushOutput([W], ANSWER))
-    assert (node.sent, node.effects) == ([], [ANSWER] * 2)
-    node.show(1)
-    assert (node.sent, node.effects) == ([(1, "f", b"three")], [ANSWER] * 3)
+    node.outputs.flush(FlushOutput([WORKER], REPLY))
+    assert (node.sent, node.effects) == ([], [REPLY] * 2)
+    node.acknowledge(1)
+    assert (node.sent, node.effects) == ([(1, "f", b"three")], [REPLY] * 3)
 
 
-def test_text_belongs_to_the_function_that_ran_unless_the_pipe_says_otherwise(node: Node) -> None:
+def test_output_is_labelled_with_the_current_function_unless_a_marker_overrides_it(node: Node) -> None:
     os.write(node.stdout, b"of f\n" + mark("f", "g") + b"of g\n")
     node.function = "h"
-    assert node.look() == [(1, "f", b"of f\n"), (1, "g", b"of g\n")]
-    node.show(1)
+    assert node.poll() == [(1, "f", b"of f\n"), (1, "g", b"of g\n")]
+    node.acknowledge(1)
     os.write(node.stdout, b"of h\n")
-    assert node.look() == [(1, "h", b"of h\n")]
+    assert node.poll() == [(1, "h", b"of h\n")]
 
 
-def test_the_last_words_of_a_worker_are_sent_at_once(node: Node) -> None:
+def test_the_remaining_output_of_an_exited_worker_is_sent_immediately(node: Node) -> None:
     os.write(node.stderr, b"one\n")
-    node.look()
+    node.poll()
     os.write(node.stderr, b"boom")
     os.write(node.stdout, b"out")
-    node.outputs.flush(FlushOutput([W], ANSWER))
+    node.outputs.flush(FlushOutput([WORKER], REPLY))
     assert node.effects == []
-    assert node.outputs.close(W) == "one\nboom"
+    assert node.outputs.close(WORKER) == "one\nboom"
     assert node.sent == [(1, "f", b"out"), (2, "f", b"boom")]
-    assert node.effects == [ANSWER]
+    assert node.effects == [REPLY]
     node.sent.clear()
-    node.show(2)  # nobody is there any more
-    assert node.look() == []
+    node.acknowledge(2)  # the worker is already gone
+    assert node.poll() == []
 
 
-def test_a_stream_that_was_closed_wakes_nobody(node: Node) -> None:
+def test_a_closed_stream_is_no_longer_polled(node: Node) -> None:
     os.close(node.stdout)
-    assert node.look() == []
-    assert node.watch.wait(0) == []
+    assert node.poll() == []
+    assert node.poller.wait(0) == []

@@ -1,4 +1,4 @@
-"""The thread that prints what tasks printed."""
+"""The thread that prints task output in the driver."""
 
 import io
 import os
@@ -20,7 +20,7 @@ def show(text: str, stream: int = 1) -> Show:
     return Show(stream, [("", text)], b"node", b"worker")
 
 
-def test_it_prints_in_order_and_says_what_is_shown(capsys: pytest.CaptureFixture[str]) -> None:
+def test_output_is_printed_and_acknowledged_in_order(capsys: pytest.CaptureFixture[str]) -> None:
     shown: list[Show] = []
     printer = Printer(shown.append)
     effects = [show("one\n"), show("two\n", 2), show("three\n")]
@@ -28,12 +28,12 @@ def test_it_prints_in_order_and_says_what_is_shown(capsys: pytest.CaptureFixture
         printer.put(effect)
     assert printer.wait(monotonic() + 60)
     assert capsys.readouterr() == ("one\nthree\n", "two\n")
-    printer.put(show("four\n"))  # behind it the others are certainly told
+    printer.put(show("four\n"))  # once this is printed, the earlier ones have been acknowledged
     assert printer.wait(monotonic() + 60)
     assert shown[:3] == effects
 
 
-def test_a_reader_that_does_not_read_is_waited_for_and_nothing_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_output_is_lost_while_the_reader_is_stalled(monkeypatch: pytest.MonkeyPatch) -> None:
     ours, theirs = os.pipe()
     stdout = io.TextIOWrapper(io.FileIO(theirs, "w"), encoding="utf-8", write_through=True)
     monkeypatch.setattr(sys, "stdout", stdout)
@@ -52,7 +52,7 @@ def test_a_reader_that_does_not_read_is_waited_for_and_nothing_is_lost(monkeypat
     assert b"".join(read).decode() == lines
 
 
-def test_a_closed_stream_and_none_at_all_are_no_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_closed_or_missing_stream_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     closed = io.StringIO()
     closed.close()
     printer = Printer(lambda effect: None)
@@ -63,7 +63,9 @@ def test_a_closed_stream_and_none_at_all_are_no_error(monkeypatch: pytest.Monkey
 
 
 @pytest.mark.parametrize("context", [None, copy_context()], ids=["python", "ipython"])
-def test_its_thread_ends_with_it_also_if_nobody_reads(monkeypatch: pytest.MonkeyPatch, context: Context | None) -> None:
+def test_close_stops_the_thread_even_if_the_reader_is_stalled(
+    monkeypatch: pytest.MonkeyPatch, context: Context | None
+) -> None:
     monkeypatch.setattr(notebook, "_cell", notebook.Cell(context))
     ours, theirs = os.pipe()
     stdout = io.TextIOWrapper(io.FileIO(theirs, "w"), encoding="utf-8", write_through=True)
@@ -79,8 +81,8 @@ def test_its_thread_ends_with_it_also_if_nobody_reads(monkeypatch: pytest.Monkey
     os.close(ours)
 
 
-def test_in_a_notebook_it_writes_in_the_context_of_the_cell_that_runs(monkeypatch: pytest.MonkeyPatch) -> None:
-    """There ipykernel looks first where output belongs."""
+def test_notebook_output_is_written_in_the_context_of_the_running_cell(monkeypatch: pytest.MonkeyPatch) -> None:
+    """ipykernel uses the context to decide which cell the output belongs to."""
     cell = ContextVar("cell", default=0)
     begin: list[Callable[[], None]] = []
     events = SimpleNamespace(register=lambda name, callback: begin.append(callback))

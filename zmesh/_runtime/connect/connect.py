@@ -14,10 +14,10 @@ if TYPE_CHECKING:
     from zmesh._runtime.session.session import Session
 
 SCHEMES = ("zmesh://", "ray://")
-GIVE_UP_S = 60.0  # a guest that has reached no member for this time ends
+GIVE_UP_S = 60.0  # a guest exits if it reaches no member for this long
 
 
-def far_address(name: str | None) -> tuple[str, int] | None:
+def parse_remote_address(name: str | None) -> tuple[str, int] | None:
     """Return (host, port) if `name` is the address of a member; None if it is the name of a node of this host.
 
     Raises:
@@ -53,21 +53,21 @@ def connect(
         ConfigError: a setting is invalid.
     """
     preload = settings.pop("preload", ())
-    far = far_address(name)
+    remote = parse_remote_address(name)
     node = None
     record = rundir.running(parent_node) if parent_node else None
-    if record is None and far is not None:
-        node = _start_guest(far, settings, key_file)
+    if record is None and remote is not None:
+        node = _start_guest(remote, settings, key_file)
         record = node.record
     elif record is None and name != "local":
         record = rundir.find("default" if name in (None, "auto") else str(name))
         if record is None and name is not None:
-            raise NotRunningError(_start_one("default" if name == "auto" else str(name)))
+            raise NotRunningError(_not_running_message("default" if name == "auto" else str(name)))
     if record is None:
         node = processes.start_node(settings, private=True, meanwhile=_import_session)
         record = node.record
-    if why := rundir.mismatch(record, "this program"):
-        raise MeshError(why)
+    if problem := rundir.mismatch(record, "this program"):
+        raise MeshError(problem)
     _import_session(functions=False)
     from zmesh._options.actors import DEFAULT_NAMESPACE
     from zmesh._runtime.connect.driver import DriverSession
@@ -77,10 +77,10 @@ def connect(
     session = DriverSession(
         record, run_dir, node, "driver", log_to_driver=log_to_driver, namespace=namespace or DEFAULT_NAMESPACE
     )
-    if far is not None:
+    if remote is not None:
         from zmesh._runtime.host import machine
 
-        session.information["address"] = machine.format_address(*far)
+        session.information["address"] = machine.format_address(*remote)
     try:
         session.greet(preload)
     except BaseException:
@@ -94,29 +94,29 @@ def observe(name: str, *, any_release: bool = False) -> "Session":
     """Connect to a node as an observer, which submits nothing.
 
     Args:
-        name: the name of a node of this host, or the address of a member elsewhere. Where no node was started,
-            "default" is that of the only program that runs.
+        name: the name of a node on this host, or the address of a remote member. If no named node is running,
+            "default" means the private node of the only running program.
         any_release: accept a node of another protocol. Only its status can be requested then.
 
     Raises:
         NotRunningError: there is no such node.
         MeshError: the node has another protocol.
     """
-    far = far_address(name)
-    node = _start_guest(far, {}, None) if far is not None else None
+    remote = parse_remote_address(name)
+    node = _start_guest(remote, {}, None) if remote is not None else None
     record = node.record if node is not None else rundir.find(name)
     if record is None and name == "default":
         running = rundir.list_running()
-        if len(running) > 1 and all(one["private"] for one in running):
-            names = ", ".join(one["name"] for one in running)
+        if len(running) > 1 and all(candidate["private"] for candidate in running):
+            names = ", ".join(candidate["name"] for candidate in running)
             raise NotRunningError(
                 f"{len(running)} programs run here, each with a node of its own: --node takes {names}"
             )
-        record = next((one for one in running if one["private"] and len(running) == 1), None)
+        record = next((candidate for candidate in running if candidate["private"] and len(running) == 1), None)
     if record is None:
-        raise NotRunningError(_start_one(name))
-    if not any_release and (why := rundir.mismatch(record, "this command")):
-        raise MeshError(why)
+        raise NotRunningError(_not_running_message(name))
+    if not any_release and (problem := rundir.mismatch(record, "this command")):
+        raise MeshError(problem)
     from zmesh._runtime.connect.driver import DriverSession
 
     session = DriverSession(record, rundir.RunDir(record["path"]), node, "observer")
@@ -132,7 +132,7 @@ def _start_guest(address: tuple[str, int], settings: dict[str, Any], key_file: s
     """Start a guest: a private node without resources that joins a mesh through the member at this address.
 
     Raises:
-        NotRunningError: no member answers there.
+        NotRunningError: no member responds there.
         ConfigError: this machine has no valid key.
     """
     from zmesh._runtime.host.addresses import reachable
@@ -140,38 +140,38 @@ def _start_guest(address: tuple[str, int], settings: dict[str, Any], key_file: s
     from zmesh._runtime.network.keyring import Keyring, keyring_path
 
     Keyring.load(keyring_path("default", key_file))
-    why = why_unreachable(*address)
-    if why:
+    problem = why_unreachable(*address)
+    if problem:
         host, port = address
         raise NotRunningError(
-            f"no node responds at {host}, port {port}: {why}. Give HOST:PORT as `zmesh up` prints it on that host"
+            f"no node responds at {host}, port {port}: {problem}. Give HOST:PORT as `zmesh up` prints it on that host"
         )
-    nothing = {"num_cpus": 0, "num_gpus": 0, "memory": 0, "resources": {}, "labels": {}}
-    guest = settings | nothing | {"guest": GIVE_UP_S, "join": [reachable(*address)], "key_file": key_file}
+    no_resources = {"num_cpus": 0, "num_gpus": 0, "memory": 0, "resources": {}, "labels": {}}
+    guest = settings | no_resources | {"guest": GIVE_UP_S, "join": [reachable(*address)], "key_file": key_file}
     return processes.start_node(guest, private=True, meanwhile=_import_session)
 
 
 def _import_session(*, functions: bool = True) -> None:
-    """Import what a session needs, without collecting garbage: there is none, and looking takes a tenth of the time.
+    """Import the modules of a session, with garbage collection disabled because it only slows imports.
 
     Args:
-        functions: also what pickles functions of a script. Programs that have none do without it.
+        functions: also import cloudpickle, which only programs that send functions of their script need.
     """
-    collects = gc.isenabled()
+    was_enabled = gc.isenabled()
     gc.disable()
     try:
         if functions:
             importlib.import_module("cloudpickle")
         from zmesh._runtime.connect import driver  # noqa: F401
     finally:
-        if collects:
+        if was_enabled:
             gc.enable()
 
 
-def _start_one(name: str) -> str:
+def _not_running_message(name: str) -> str:
     if name == "default":
         others = [record["name"] for record in rundir.list_running() if not record["private"]]
         choose = f", or set ZMESH_NODE to one that runs: {', '.join(others)}" if others else ""
-        return f"{rundir.absence(name)}. Start one with `zmesh up`{choose}"
-    here = f"start one with `zmesh up --name {name}`"
-    return f"{rundir.absence(name)}: {here}. If {name!r} is another host, use '{name}:27700'"
+        return f"{rundir.describe_missing(name)}. Start one with `zmesh up`{choose}"
+    advice = f"start one with `zmesh up --name {name}`"
+    return f"{rundir.describe_missing(name)}: {advice}. If {name!r} is another host, use '{name}:27700'"

@@ -37,13 +37,13 @@ class Check:
 def check_host(node: str, key_file: str | None) -> list[Check]:
     """Check this host, and the log of its node with this name if that runs."""
     record = None if rundir.is_address(node) else rundir.find(node)
-    found = [_versions(), *_packages(), _cpus(), _memory(), _open_files(record), *_file_size(record)]
-    found += [_gpus(), _spilling()]
+    checks = [_versions(), *_packages(), _cpus(), _memory(), _open_files(record), *_file_size(record)]
+    checks += [_gpus(), _spilling()]
     if record is None:
-        return [*found, _sockets(node), _key(key_file)]
-    found.append(Check("sockets", OK, f"in {rundir.base()}"))
+        return [*checks, _sockets(node), _key(key_file)]
+    checks.append(Check("sockets", OK, f"in {rundir.base()}"))
     key_file = key_file or record.get("settings", {}).get("key_file")
-    return [*found, _key(key_file), *_address(record), *_notice(rundir.RunDir(record["path"]).log_path())]
+    return [*checks, _key(key_file), *_address(record), *_notice(rundir.RunDir(record["path"]).log_path())]
 
 
 def _numbers(version: str) -> list[int]:
@@ -64,11 +64,11 @@ def _split(error: ConfigError) -> tuple[str, str]:
 
 def _versions() -> Check:
     system, kernel = _system.name_and_version()
-    found = f"zmesh {__version__}, Python {platform.python_version()}, NumPy {machine.numpy_version()}, "
-    found += f"{system} {kernel}".strip()
+    details = f"zmesh {__version__}, Python {platform.python_version()}, NumPy {machine.numpy_version()}, "
+    details += f"{system} {kernel}".strip()
     if system == "Linux" and _numbers(kernel) < _numbers(LINUX_MIN):
-        return Check("versions", PROBLEM, found, f"upgrade to Linux {LINUX_MIN} or later")
-    return Check("versions", OK, found)
+        return Check("versions", PROBLEM, details, f"upgrade to Linux {LINUX_MIN} or later")
+    return Check("versions", OK, details)
 
 
 def _packages() -> list[Check]:
@@ -77,93 +77,99 @@ def _packages() -> list[Check]:
         requirements = importlib.metadata.requires("zmesh") or []
     except importlib.metadata.PackageNotFoundError:  # the package was copied, not installed
         return []
-    found: dict[str, Check] = {}
+    checks: dict[str, Check] = {}
     for requirement in requirements:
         parts = re.fullmatch(r'([\w.-]+) ?>=([\d.]+)(?: ?; extra == "(.+)")?', requirement)
-        if parts is None or parts[3] in _FOR_DEVELOPERS:
+        if parts is None:
             continue
         name, lowest, extra = parts.groups()
-        installed = next((one.version for one in importlib.metadata.distributions(name=name)), lowest)
+        if extra in _FOR_DEVELOPERS:
+            continue
+        installed = next((package.version for package in importlib.metadata.distributions(name=name)), lowest)
         if _numbers(installed) < _numbers(lowest):
             text = f"{name} {installed} is too old for {f'the extra `{extra}`' if extra else 'zmesh'}"
             advice = f"pip install '{name}>={lowest}'"
-            found.setdefault(name, Check("packages", WARNING if extra else PROBLEM, text, advice))
-    return list(found.values())
+            checks.setdefault(name, Check("packages", WARNING if extra else PROBLEM, text, advice))
+    return list(checks.values())
 
 
 def _cpus() -> Check:
     total, allowed, quota = os.cpu_count() or 1, len(_system.allowed_cpus()), cgroups.cpu_limit()
-    found = f"{machine.cpus()} of {total}"
+    details = f"{machine.cpus()} of {total}"
     if quota is not None and quota < allowed:
-        found += f", limited by a cgroup quota of {quota:g}"
+        details += f", limited by a cgroup quota of {quota:g}"
     elif allowed < total:
-        found += ", limited by CPU affinity"
+        details += ", limited by CPU affinity"
     if quota is not None and quota < 1:
         advice = "allow at least one CPU: a node that is throttled may respond so late that others consider it dead"
-        return Check("cpus", WARNING, found, advice)
-    return Check("cpus", OK, found)
+        return Check("cpus", WARNING, details, advice)
+    return Check("cpus", OK, details)
 
 
 def _memory() -> Check:
     usable, physical = machine.memory_bytes(), machine.physical_memory_bytes()
-    found = _gib(usable) + (f" of {_gib(physical)}, limited by a cgroup" if usable < physical else "")
-    found += f"; the object store gets {_gib(machine.store_bytes({}))} by default"
+    details = _gib(usable) + (f" of {_gib(physical)}, limited by a cgroup" if usable < physical else "")
+    details += f"; the object store gets {_gib(machine.store_bytes({}))} by default"
     used = max([machine.host_memory_share(), *map(cgroups.memory_share, cgroups.memory_limits())])
     if used >= STEADY_AT:
         advice = "free some memory or raise the limit: a node holds tasks back when so little is left"
-        return Check("memory", WARNING, f"{found}; {used:.0%} is in use", advice)
+        return Check("memory", WARNING, f"{details}; {used:.0%} is in use", advice)
     if usable < LOW_BYTES:
-        return Check("memory", WARNING, found, f"raise the limit to {_gib(LOW_BYTES)} or more, or tasks may be killed")
-    return Check("memory", OK, found)
+        return Check(
+            "memory", WARNING, details, f"raise the limit to {_gib(LOW_BYTES)} or more, or tasks may be killed"
+        )
+    return Check("memory", OK, details)
 
 
 def _open_files(record: dict[str, Any] | None) -> Check:
     """Check the limit of the node that runs, or else the limit that a new one would get."""
-    hard, whose = resource.getrlimit(resource.RLIMIT_NOFILE)[1], ""
-    if record is not None and (of_node := _system.soft_limit_of(record["pid"], resource.RLIMIT_NOFILE)) is not None:
-        hard, whose = of_node, " for the running node"
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    whose = ""
+    if record is not None and (node_limit := _system.soft_limit_of(record["pid"], resource.RLIMIT_NOFILE)) is not None:
+        hard, whose = node_limit, " for the running node"
     if _system.OPEN_FILES_MAX and not 0 <= hard <= _system.OPEN_FILES_MAX:
         hard = _system.OPEN_FILES_MAX
     if hard == resource.RLIM_INFINITY:
         return Check("open files", OK, "no limit")
-    if hard >= descriptors.ENOUGH:
+    if hard >= descriptors.RECOMMENDED_LIMIT:
         return Check("open files", OK, f"up to {hard:,}{whose}")
     advice = (
-        f"raise the hard limit (`ulimit -Hn`) to {descriptors.ENOUGH}: in /etc/security/limits.conf, with "
+        f"raise the hard limit (`ulimit -Hn`) to {descriptors.RECOMMENDED_LIMIT}: in /etc/security/limits.conf, with "
         "LimitNOFILE= in systemd, or with --ulimit nofile= in Docker; then restart the node"
     )
-    if hard < descriptors.LEAST:
-        return Check("open files", PROBLEM, f"up to {hard}, and a node needs {descriptors.LEAST}", advice)
+    if hard < descriptors.REQUIRED_LIMIT:
+        return Check("open files", PROBLEM, f"up to {hard}, and a node needs {descriptors.REQUIRED_LIMIT}", advice)
     return Check("open files", WARNING, f"up to {hard:,}{whose}, enough for {descriptors.capacity(hard)}", advice)
 
 
 def _file_size(record: dict[str, Any] | None) -> list[Check]:
     """Return a check if this process or the running node has a limit on file sizes, which shared memory obeys too."""
-    limits = [resource.getrlimit(resource.RLIMIT_FSIZE)[0]]
-    if record is not None and (of_node := _system.soft_limit_of(record["pid"], resource.RLIMIT_FSIZE)) is not None:
-        limits.append(of_node)
-    limit = min((one for one in limits if one != resource.RLIM_INFINITY), default=None)
+    own_limit, _ = resource.getrlimit(resource.RLIMIT_FSIZE)
+    limits = [own_limit]
+    if record is not None and (node_limit := _system.soft_limit_of(record["pid"], resource.RLIMIT_FSIZE)) is not None:
+        limits.append(node_limit)
+    limit = min((value for value in limits if value != resource.RLIM_INFINITY), default=None)
     if limit is None:
         return []
     workers = limit // RECORDER_BYTES
-    found = f"up to {limit:,} bytes, which limits each object and spill file, and a node to {workers:,} workers"
+    details = f"up to {limit:,} bytes, which limits each object and spill file, and a node to {workers:,} workers"
     advice = "remove the limit: `ulimit -f unlimited`, or LimitFSIZE=infinity in systemd; then restart the node"
-    return [Check("file size", WARNING if workers else PROBLEM, found, advice)]
+    return [Check("file size", WARNING if workers else PROBLEM, details, advice)]
 
 
 def _gpus() -> Check:
     installed, count, variable = gpus.installed(), len(gpus.visible()), gpus.variable()
     models = ", ".join(dict.fromkeys(filter(None, installed)))
-    found = f"{count or 'none'}{f' ({models})' if models and count else ''}"
+    details = f"{count or 'none'}{f' ({models})' if models and count else ''}"
     if variable is None:
-        return Check("gpus", OK, found)
-    found += f", from {variable}={os.environ[variable]}"
+        return Check("gpus", OK, details)
+    details += f", from {variable}={os.environ[variable]}"
     if installed and not count:
-        return Check("gpus", WARNING, f"{found}; the driver lists {len(installed)}", f"unset {variable} to use them")
+        return Check("gpus", WARNING, f"{details}; the driver lists {len(installed)}", f"unset {variable} to use them")
     if count > len(installed) and "MIG-" not in os.environ[variable]:
         advice = f"check the driver with nvidia-smi or rocm-smi, or correct {variable}"
-        return Check("gpus", WARNING, f"{found}, but the driver lists {len(installed) or 'none'}", advice)
-    return Check("gpus", OK, found)
+        return Check("gpus", WARNING, f"{details}, but the driver lists {len(installed) or 'none'}", advice)
+    return Check("gpus", OK, details)
 
 
 def _spilling() -> Check:
@@ -171,8 +177,8 @@ def _spilling() -> Check:
     if not directory:
         return Check("spilling", WARNING, "no directory is writable, so objects must fit into the store", advice)
     free = shutil.disk_usage(directory).free
-    found = f"{_gib(free)} free in {directory}"
-    return Check("spilling", WARNING, found, advice) if free < LOW_BYTES else Check("spilling", OK, found)
+    details = f"{_gib(free)} free in {directory}"
+    return Check("spilling", WARNING, details, advice) if free < LOW_BYTES else Check("spilling", OK, details)
 
 
 def _sockets(node: str) -> Check:
@@ -187,7 +193,7 @@ def _sockets(node: str) -> Check:
 
 
 def _is_writable(directory: str) -> bool:
-    """Return whether a file can be created in a directory. Permissions do not tell, above all for root."""
+    """Return whether a file can be created in a directory. Permissions are not conclusive, especially for root."""
     try:
         os.close(_system.unnamed_file(directory))
     except OSError:
@@ -217,8 +223,8 @@ def _address(record: dict[str, Any]) -> list[Check]:
     host = record.get("host")
     if host is None or addresses.is_assigned(host):
         return []
-    found = f"the node uses the address {host}, which this host no longer has, so no member can reach it"
-    return [Check("address", PROBLEM, found, "restart the node with `zmesh down` and `zmesh up --host auto --join`")]
+    details = f"the node uses the address {host}, which this host no longer has, so no member can reach it"
+    return [Check("address", PROBLEM, details, "restart the node with `zmesh down` and `zmesh up --host auto --join`")]
 
 
 def _notice(log_path: str) -> list[Check]:

@@ -29,9 +29,9 @@ from zmesh._wire.messages import Goodbye, Hello
 from zmesh.exceptions import MeshError, NotRunningError
 
 HELLO_TIMEOUT_S = 10.0
-STOP_TIMEOUT_S = 5.0  # a private node that has not ended by then is killed
+STOP_TIMEOUT_S = 5.0  # a private node that has not exited by then is killed
 GUEST_STOP_TIMEOUT_S = 35.0  # the same for a guest, which first copies objects that other programs need to other hosts
-GONE = (
+NODE_DIED_MESSAGE = (
     "the node of this program died, and its workers with it. Unfinished tasks are lost: call zmesh.init() and submit "
     "them again"
 )
@@ -40,14 +40,14 @@ _log = Log("zmesh.connect")
 
 
 def _metrics() -> list[list[Any]]:
-    """Return what the user of this program counts, for those that watch."""
+    """Return this program's user-defined metrics, for monitoring queries."""
     from zmesh._runtime.monitoring import series
 
     return series.rows()
 
 
 def _take_counts() -> list[list[Any]]:
-    """Return what the user of this program has counted, for its node to keep."""
+    """Return the final counts of this program's metrics, which its node keeps after it exits."""
     series = sys.modules.get("zmesh._runtime.monitoring.series")
     return [] if series is None else series.take_counts()
 
@@ -77,7 +77,7 @@ class DriverSession(Session):
         self._kind = kind
         self._protocol = rundir.protocol_of(record)
         relay: str = record.get("relay", "")  # for a guest: ID of the member that it dialled first
-        self._looks_at = relay if kind == "observer" else ""
+        self._observed_node = relay if kind == "observer" else ""
         self._node = node
         self._keyring: str | None = record.get("keyring")  # path, if the node is part of a mesh
         self._pidfd = processes.open_pidfd(record["pid"])
@@ -102,8 +102,8 @@ class DriverSession(Session):
                 state.compare_with(record["pid"])
         super().__init__(
             core,
-            Reactor(core, sockets, handlers, self._pidfd, lambda: GONE + run_dir.last_words()),
-            # The store connects later: `greet` notices sooner that a node does not answer.
+            Reactor(core, sockets, handlers, self._pidfd, lambda: NODE_DIED_MESSAGE + run_dir.log_tail()),
+            # The store connects later: `greet` notices sooner that a node does not respond.
             Store(run_dir.segments_socket(), me, late=True),
             me,
             {
@@ -120,23 +120,23 @@ class DriverSession(Session):
         )
 
     def _dial_node(self, effect: fx.DialNode) -> None:
-        """Make the sockets for direct links when the first one is offered. They handle such effects from then on."""
+        """Create the sockets for direct links when the first is offered. They handle DialNode from then on."""
         if self._keyring is not None:
             from zmesh._runtime.network.direct_sockets import DirectSockets
 
             reactor = self.reactor
-            far = DirectSockets(self.core.direct_links, reactor.sockets, self._keyring, reactor.deliver)
-            reactor.handlers.update(far.handlers)
+            direct = DirectSockets(self.core.direct_links, reactor.sockets, self._keyring, reactor.deliver)
+            reactor.handlers.update(direct.handlers)
             reactor.handlers[fx.DialNode](effect)
 
     def greet(self, preload: Sequence[str] = ()) -> None:
-        """Say hello to the node and wait for its welcome, for HELLO_TIMEOUT_S at most.
+        """Send Hello to the node, and wait up to HELLO_TIMEOUT_S for its Welcome.
 
         Args:
             preload: modules that the workers of this program import when they start.
 
         Raises:
-            NotRunningError: the node does not answer.
+            NotRunningError: the node does not respond.
             MeshError: the node has another version of the protocol or of Python.
         """
         is_driver = self._kind == "driver"
@@ -147,32 +147,32 @@ class DriverSession(Session):
         core, hello = self.core, Hello(self._kind, os.getpid(), config, self._protocol, __version__)
         with self.reactor.lock:
             core.effects.append(fx.Send(core.node, hello))
-        answered = Waiter(1, condition=lambda: core.welcome is not None or core.lost is not None)
-        self.reactor.wait(answered, monotonic() + HELLO_TIMEOUT_S)
+        waiter = Waiter(1, condition=lambda: core.welcome is not None or core.lost is not None)
+        self.reactor.wait(waiter, monotonic() + HELLO_TIMEOUT_S)
         if core.welcome is None:
             node = f"the node (pid {self.information['pid']})"
             if core.lost is not None:
                 raise NotRunningError(f"{node} ended while this program connected to it: try again")
-            why = "it is suspended, or the machine is overloaded. `zmesh down` stops it"
-            raise NotRunningError(f"{node} did not respond within {HELLO_TIMEOUT_S:g} s: {why}")
+            advice = "it is suspended, or the machine is overloaded. `zmesh down` stops it"
+            raise NotRunningError(f"{node} did not respond within {HELLO_TIMEOUT_S:g} s: {advice}")
         if core.welcome.refused:
             raise MeshError(f"the node refused this program: {core.welcome.refused}")
 
     def status(self, timeout: float | None = 10.0, node: str = "", *, brief: bool = False) -> dict[str, Any]:
-        """Do what Session.status does. An observer of a mesh elsewhere asks the member that it was given."""
-        return super().status(timeout, node or self._looks_at, brief=brief)
+        """See Session.status. By default, an observer of a remote mesh queries the member that it connected to."""
+        return super().status(timeout, node or self._observed_node, brief=brief)
 
     def shutdown(self) -> None:
-        """End the actors and workers of the program, print their output, disconnect, and end a private node."""
+        """Stop the program's actors and workers, print their output, disconnect, and stop a private node."""
         try:
             end_work(self)
         finally:
-            self._leave()
+            self._disconnect()
 
-    def _leave(self) -> None:
-        is_outlived = self._kind == "driver" and self._node is None
+    def _disconnect(self) -> None:
+        node_survives = self._kind == "driver" and self._node is None
         with self.reactor.lock:
-            self.core.effects.append(fx.Send(self.core.node, Goodbye(_take_counts() if is_outlived else [])))
+            self.core.effects.append(fx.Send(self.core.node, Goodbye(_take_counts() if node_survives else [])))
             self.reactor.pump(monotonic())
         self.close()
         if self._pidfd is not None:

@@ -1,4 +1,4 @@
-"""Sends requests to the leader of an autoscaling pool, which any member can name."""
+"""Sends requests to the leader of an autoscaling pool. Other members redirect to the leader."""
 
 import contextlib
 from typing import TYPE_CHECKING, Any
@@ -13,26 +13,26 @@ if TYPE_CHECKING:
     from zmesh._runtime.session.session import Session
 
 TIMEOUT_S = 10.0
-DEAD_S = 3.0  # a node that has not answered after this time is dead, or as good as that
-ASKED_MAX = 8  # nodes that name another, while these come and go
+LEADER_TIMEOUT_S = 3.0  # when listing pools, a leader that takes longer to reply is treated as dead
+REDIRECTS_MAX = 8  # several are needed only while leadership changes
 
 
 def change(name: str, settings: dict[str, Any]) -> Pool:
-    """Have a pool made or changed, and return it.
+    """Create or update a pool, and return it.
 
     Args:
         name: of a node of this host, or the address of a member.
         settings: the fields of PoolRequest.
 
     Raises:
-        NotRunningError: there is no such node, or none that decides.
-        ConfigError: no living member may decide for this pool.
+        NotRunningError: There is no such node, or the leader was not found.
+        ConfigError: No live member is eligible to lead this pool.
     """
     session = connect.observe(name)
     try:
         node = bytes.fromhex(session.status()["node"])
-        for _ in range(ASKED_MAX):
-            reply = _ask(session, node, settings)
+        for _ in range(REDIRECTS_MAX):
+            reply = _request(session, node, settings)
             if reply.error:
                 raise ConfigError(reply.error)
             if not reply.ask:
@@ -44,21 +44,21 @@ def change(name: str, settings: dict[str, Any]) -> Pool:
 
 
 def all_known(session: "Session") -> list[Pool]:
-    """Return all pools, each as the node that decides for it knows it; if that has just died, as another does."""
-    pools = {pool.name: pool for pool in _known(session, bytes.fromhex(session.status()["node"]))}
+    """Return all pools as their leaders report them. If a leader does not reply, use this node's replica."""
+    pools = {pool.name: pool for pool in _list_pools(session, bytes.fromhex(session.status()["node"]))}
     for node in dict.fromkeys(pool.keepers[0] for pool in pools.values()):
         with contextlib.suppress(GetTimeoutError):
-            told = _known(session, node, DEAD_S)  # without those that were removed a moment ago
+            listed = _list_pools(session, node, LEADER_TIMEOUT_S)  # omits pools that were just removed
             others = [pool for pool in pools.values() if pool.keepers[0] != node]
-            pools = {pool.name: pool for pool in (*others, *(pool for pool in told if pool.keepers[0] == node))}
+            pools = {pool.name: pool for pool in (*others, *(pool for pool in listed if pool.keepers[0] == node))}
     return list(pools.values())
 
 
-def _known(session: "Session", node: NodeID, timeout_s: float = TIMEOUT_S) -> list[Pool]:
-    return [Pool(*row) for row in _ask(session, node, {}, timeout_s).pools]
+def _list_pools(session: "Session", node: NodeID, timeout_s: float = TIMEOUT_S) -> list[Pool]:
+    return [Pool(*row) for row in _request(session, node, {}, timeout_s).pools]
 
 
-def _ask(session: "Session", node: NodeID, settings: dict[str, Any], timeout_s: float = TIMEOUT_S) -> PoolReply:
+def _request(session: "Session", node: NodeID, settings: dict[str, Any], timeout_s: float = TIMEOUT_S) -> PoolReply:
     with session.reactor.lock:
         ticket = session.core.tickets.ask()
         session.core.effects.append(Send(node_peer(node), PoolRequest(ticket.seq, **settings)))

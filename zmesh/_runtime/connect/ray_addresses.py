@@ -8,7 +8,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from zmesh._base.urls import redact
-from zmesh._runtime.connect.connect import far_address
+from zmesh._runtime.connect.connect import parse_remote_address
 from zmesh._runtime.host import addresses, machine, rundir
 from zmesh.exceptions import ConfigError, NotRunningError
 
@@ -36,14 +36,15 @@ def resolve(address: str | None) -> str | None:
         except ValueError:
             raise ConfigError(f"{redact(address)!r} is not a valid URL: use http://HOST:PORT") from None
         return _node_of_host(host, port, ())
-    if (far := far_address(address)) is None:
+    if (remote := parse_remote_address(address)) is None:
         return address
-    if node := next(iter(_members_here(*far)), None):
+    host, port = remote
+    if node := next(iter(_members_here(host, port)), None):
         return str(node["name"])
     is_client = address.startswith("ray://") and (
-        far[1] == CLIENT_PORT or any(far[1] in _other_ports(node) for node in _members_here(far[0]))
+        port == CLIENT_PORT or any(port in _other_ports(node) for node in _members_here(host))
     )
-    return _node_of_host(*far, far[1:]) if is_client else address
+    return _node_of_host(host, port, (port,)) if is_client else address
 
 
 def _ray_settings(node: NodeRecord) -> dict[str, Any]:
@@ -82,7 +83,7 @@ def _node_of_program() -> str:
 
 
 def _members_here(host: str, port: int | None = None) -> list[NodeRecord]:
-    """Return the nodes of this host that have an address, followed by those that have joined it."""
+    """Return this host's nodes that listen on an address, followed by those that joined through it."""
     nodes, numeric = _named_nodes(), set(addresses._numeric(host, 0))
 
     def has_joined(node: NodeRecord) -> bool:

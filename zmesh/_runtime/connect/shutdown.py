@@ -15,9 +15,9 @@ from zmesh._runtime.session.session import Session
 from zmesh._wire.messages import PENDING, EndJob
 from zmesh.exceptions import MeshError
 
-ACTORS_END_S = 5.0  # actors have this time to finish their calls, and as long to end
-HURRY_S = 0.5  # the same after Ctrl-C. Then running methods are interrupted, and have ACTORS_END_S to clean up
-ANSWER_S = 1.0  # time for the node to answer that all workers have ended
+ACTORS_END_S = 5.0  # the timeout for actors to finish their calls, and again for them to exit
+CTRL_C_TIMEOUT_S = 0.5  # for calls after Ctrl-C; they are then interrupted, and have ACTORS_END_S to clean up
+REPLY_TIMEOUT_S = 1.0  # for the node to confirm that all workers have exited
 
 _log = Log("zmesh.session")
 
@@ -25,9 +25,9 @@ T = TypeVar("T", bound=Entry)
 
 
 def end_work(session: Session) -> None:
-    """End the actors, tasks and workers of a program, and print their output.
+    """Stop the actors, tasks and workers of a program, and print their output.
 
-    Waits ACTORS_END_S for calls of actors, as long for their ends, and END_S for workers. What takes longer is killed.
+    Waits ACTORS_END_S for actor calls, the same for actors to exit, and END_S for workers. Stragglers are killed.
     """
     try:
         if session.core.welcome is not None and session.core.specs.made:
@@ -41,53 +41,55 @@ def end_work(session: Session) -> None:
 
 
 def _end_actors(session: Session) -> None:
-    core, hurry = session.core, ended_by_ctrl_c()
+    core, is_interrupted = session.core, ended_by_ctrl_c()
 
     def kill(creations: Iterable[Creation]) -> None:
         for creation in creations:
             core.unresolved.kill(creation.actor, monotonic(), no_restart=True)
 
     def retire() -> list[Creation]:
-        living = core.unresolved.retire_actors(monotonic(), interrupt=hurry)
-        if not hurry:
+        living = core.unresolved.retire_actors(monotonic(), interrupt=is_interrupted)
+        if not is_interrupted:
             kill(creation for creation in living if creation.actor.open)
         return living
 
-    calls = _wait_until(session, monotonic() + (HURRY_S if hurry else ACTORS_END_S), core.unresolved.calls)
-    _say_dropped(calls, "unfinished calls were")
+    calls = _wait_until(
+        session, monotonic() + (CTRL_C_TIMEOUT_S if is_interrupted else ACTORS_END_S), core.unresolved.calls
+    )
+    _warn_dropped(calls, "unfinished calls were")
     late = _wait_until(session, monotonic() + ACTORS_END_S, retire)
     with session.reactor.turn():
         kill(late)
 
 
-def _wait_until(session: Session, until: float, begin: Callable[[], Sequence[T]]) -> list[T]:
-    """Call `begin` under the lock, wait for the entries that it returns, and return those that are late."""
+def _wait_until(session: Session, deadline: float, begin: Callable[[], Sequence[T]]) -> list[T]:
+    """Call `begin` under the lock, wait for the entries that it returns, and return those still pending."""
     with session.reactor.turn():
-        left = list(begin())
+        pending = list(begin())
 
-    def over() -> bool:
-        while left and left[-1].status != PENDING:
-            left.pop()
-        return not left or session.lost  # the node has died, and all workers with it
+    def is_done() -> bool:
+        while pending and pending[-1].status != PENDING:
+            pending.pop()
+        return not pending or session.lost  # the node has died, and all workers with it
 
     # A waiter on the entries would also be woken when an actor is ready for calls.
-    session.wait_for(Waiter(1, condition=over), until)
-    return [entry for entry in left if entry.status == PENDING]
+    session.wait_for(Waiter(1, condition=is_done), deadline)
+    return [entry for entry in pending if entry.status == PENDING]
 
 
 def _drop_tasks(session: Session) -> None:
     """Drop unfinished tasks. Print which were dropped, and the errors that no `get` has read."""
     core = session.core
     with session.reactor.turn() as now:
-        lost = core.unresolved.drop_tasks(now)
+        dropped = core.unresolved.drop_tasks(now)
         core.tasks.unseen.tell_all()
     session.unseen.close()
-    _say_dropped(lost, "unfinished tasks were")
+    _warn_dropped(dropped, "unfinished tasks were")
 
 
-def _say_dropped(lost: list[Task], what: str) -> None:
-    if lost and not ended_by_error():
-        names = ", ".join(f"{count} of {name}" for name, count in Counter(task.spec.name for task in lost).items())
+def _warn_dropped(dropped: list[Task], what: str) -> None:
+    if dropped and not ended_by_error():
+        names = ", ".join(f"{count} of {name}" for name, count in Counter(task.spec.name for task in dropped).items())
         advice = "To wait for them, keep their refs and call zmesh.get(refs) at the end"
         _log.warning("zmesh: the program exited, and %s dropped: %s. %s", what, names, advice)
 
@@ -95,9 +97,9 @@ def _say_dropped(lost: list[Task], what: str) -> None:
 def _end_workers(session: Session) -> None:
     core = session.core
 
-    def ask() -> list[Entry]:
+    def send_request() -> list[Entry]:
         ticket = core.tickets.ask()
         core.effects.append(Send(core.node, EndJob(ticket.seq)))
         return [ticket]
 
-    _wait_until(session, monotonic() + END_S + ANSWER_S, ask)
+    _wait_until(session, monotonic() + END_S + REPLY_TIMEOUT_S, send_request)

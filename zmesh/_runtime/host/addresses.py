@@ -15,13 +15,13 @@ from zmesh.exceptions import ConfigError
 Address = tuple[str, int]  # (host, port)
 
 AUTO = "auto"
-_ANYWHERE = ("198.51.100.1", 9)  # an address for documents (RFC 5737): the route to it is that to other networks
+_ANYWHERE = ("198.51.100.1", 9)  # a documentation address (RFC 5737), so it is reached by the default route
 
 
 def resolve(settings: dict[str, Any]) -> dict[str, Any]:
     """Return the settings of a node with "host", "port" and "join" as they are on this machine.
 
-    "alone" is True if the node was to join a name that stands for this node only: then it is the first of its mesh.
+    "alone" is True if the names to join resolve only to this node, which is then the first member of its mesh.
 
     Raises:
         ConfigError: the host or port is invalid, or this host has no route to others.
@@ -30,33 +30,33 @@ def resolve(settings: dict[str, Any]) -> dict[str, Any]:
     if settings.get("host") == AUTO:
         settings = settings | {"host": own(join)}
     host, port = machine.listen_address(settings)
-    found = seeds(join, host, port)
+    seed_addresses = seeds(join, host, port)
     if ":" in host and host not in machine.WILDCARDS and settings.get("advertise"):
         name, advertised_port = machine.parse_address(settings["advertise"], port)
-        known = _numeric(name, port)
-        if _is_dual(known):  # other members would dial its IPv4 address
-            settings = settings | {"advertise": machine.format_address(known[-1], advertised_port)}
-    return settings | {"host": host, "port": port, "join": found, "alone": bool(join) and not found}
+        ips = _numeric(name, port)
+        if _is_dual(ips):  # other members would dial its IPv4 address
+            settings = settings | {"advertise": machine.format_address(ips[-1], advertised_port)}
+    return settings | {"host": host, "port": port, "join": seed_addresses, "alone": bool(join) and not seed_addresses}
 
 
 def own(join: list[Address]) -> str:
-    """Return the address of this host for the members to join; without any, the one for other hosts at large.
+    """Return this host's address on the route to the members in `join`.
 
-    That is where the caller's ssh connection came in, else the address of the default route.
+    Without such a route, use the address at which the user's ssh connection arrived, or that of the default route.
 
     Raises:
         ConfigError: this host has no route to others.
     """
     for name, port in join:
-        known = _numeric(name, port)
-        if _is_dual(known):
-            known = [next((one for one in known if not machine.why_unreachable(one, port)), known[0]), *known]
-        for host in known:
-            itself = machine.is_loopback(host) and machine.is_free(host, port)  # Debian calls a host itself 127.0.1.1
-            if not itself and (source := _source(host, port)):
+        ips = _numeric(name, port)
+        if _is_dual(ips):
+            ips = [next((ip for ip in ips if not machine.why_unreachable(ip, port)), ips[0]), *ips]
+        for host in ips:
+            is_self = machine.is_loopback(host) and machine.is_free(host, port)  # Debian maps its name to 127.0.1.1
+            if not is_self and (source := _source(host, port)):
                 return source
-    came_in = os.environ.get("SSH_CONNECTION", "").split()[2:3]  # inherited by jobs on other hosts, too
-    for host in came_in:
+    ssh_addresses = os.environ.get("SSH_CONNECTION", "").split()[2:3]  # inherited by jobs on other hosts, too
+    for host in ssh_addresses:
         if not machine.is_loopback(host) and _is_here(host):
             return host
     if source := _source(*_ANYWHERE):
@@ -67,46 +67,46 @@ def own(join: list[Address]) -> str:
 
 
 def seeds(join: list[Address], host: str, port: int) -> list[Address]:
-    """Return where members may be: all addresses of each name, without that of this node.
+    """Return the seed addresses: all addresses of each name, except this node's.
 
     Args:
-        host, port: on which this node will listen.
+        host, port: The address on which this node will listen.
 
     Returns:
-        [] if each name stands for this node alone: it is the first of its mesh. A name with one address stays as it
-        is, so that it may get another one later.
+        An empty list if every name resolves only to this node, which is then the first member. A name with a single
+        address is left unresolved, because that address may change.
     """
-    found: list[Address] = []
+    seed_addresses: list[Address] = []
     for name, seed_port in join:
-        others = known = _numeric(name, seed_port)
+        others = ips = _numeric(name, seed_port)
         if seed_port == port:
-            others = [one for one in known if not _listens_on(host, one)]
+            others = [ip for ip in ips if not _listens_on(host, ip)]
             if not _is_numeric(name) and name != "localhost":  # a host's name may resolve to any of its interfaces
-                others = [one for one in others if not machine.is_free(one, port)]
-        found += [(name, seed_port)] if len(known) == len(others) <= 1 else [(one, seed_port) for one in others]
-    return found
+                others = [ip for ip in others if not machine.is_free(ip, port)]
+        seed_addresses += [(name, seed_port)] if len(ips) == len(others) <= 1 else [(ip, seed_port) for ip in others]
+    return seed_addresses
 
 
 def reachable(name: str, port: int) -> Address:
-    """Return the address of a name that accepts connections. A name with one address, or none that does, stays."""
-    known = _numeric(name, port)
-    answering = (one for one in known if len(known) > 1 and not machine.why_unreachable(one, port))
-    return next(answering, name), port
+    """Return an address of a name that accepts connections, or the name itself if it has only one or none does."""
+    ips = _numeric(name, port)
+    listening = (ip for ip in ips if len(ips) > 1 and not machine.why_unreachable(ip, port))
+    return next(listening, name), port
 
 
-@functools.lru_cache(maxsize=4096)  # it is asked for each connection, in the loop of a node
+@functools.lru_cache(maxsize=4096)  # the node's loop calls this for every connection
 def needs_ipv6(host: str) -> bool:
     """Return whether a socket for this host needs ZMQ_IPV6. A name with both families is used with IPv4."""
-    return host == "*" or all(":" in one for one in ([host] if _is_numeric(host) else _numeric(host, 0)))
+    return host == "*" or all(":" in ip for ip in ([host] if _is_numeric(host) else _numeric(host, 0)))
 
 
 def _numeric(name: str, port: int) -> list[str]:
     """Return all addresses of a name, each once and those of IPv4 first; [] if it is unknown."""
     try:
-        found = [str(one[4][0]) for one in socket.getaddrinfo(name, port, type=socket.SOCK_STREAM)]
+        ips = [str(ip) for *_, (ip, *_rest) in socket.getaddrinfo(name, port, type=socket.SOCK_STREAM)]
     except (OSError, UnicodeError):
         return []
-    return sorted(dict.fromkeys(found), key=lambda one: ":" in one)
+    return sorted(dict.fromkeys(ips), key=lambda ip: ":" in ip)
 
 
 def _is_dual(hosts: list[str]) -> bool:

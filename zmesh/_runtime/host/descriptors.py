@@ -14,17 +14,18 @@ from zmesh.exceptions import ConfigError
 
 RESERVE_SHARE, RESERVE_MAX = 4, 8192  # the reserve is a quarter of the limit, but at most 8,192
 RESERVE_MIN = 256  # and at least this, or half of the limit: a flood takes 100 before the node can react
-LAST = 32  # not for objects; a program that connects takes three
+CONNECTION_RESERVE = 32  # never used for objects; a program that connects needs three
 # A node needs three to four for each worker, of which it may have 4,096, and for each member with which it has a link.
-ENOUGH = _system.OPEN_FILES_MAX or 16_384
+RECOMMENDED_LIMIT = _system.OPEN_FILES_MAX or 16_384
 
-LEAST = 64  # a node uses 46 when it starts
-AT_REST, PER_WORKER = 52, 4  # what a node uses with one program, and for each worker
+REQUIRED_LIMIT = 64  # a node uses 46 when it starts
+BASELINE, PER_WORKER = 52, 4  # descriptors that a node uses with one program, and for each worker
 
 
 def limit() -> int:
     """Return the number of files that this process may have open."""
-    return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return soft
 
 
 def raise_limit(wanted: int = 0) -> None:
@@ -32,21 +33,21 @@ def raise_limit(wanted: int = 0) -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if _system.OPEN_FILES_MAX:
         wanted = min(wanted or _system.OPEN_FILES_MAX, _system.OPEN_FILES_MAX)
-    most = hard if not wanted else wanted if hard == resource.RLIM_INFINITY else min(hard, wanted)
-    if soft != resource.RLIM_INFINITY and (most == resource.RLIM_INFINITY or soft < most):
+    target = hard if not wanted else wanted if hard == resource.RLIM_INFINITY else min(hard, wanted)
+    if soft != resource.RLIM_INFINITY and (target == resource.RLIM_INFINITY or soft < target):
         with contextlib.suppress(ValueError, OSError):
-            resource.setrlimit(resource.RLIMIT_NOFILE, (most, hard))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (target, hard))
 
 
 def check_limit() -> None:
     """Check that a node may open enough files to run.
 
     Raises:
-        ConfigError: it may not.
+        ConfigError: The limit is too low.
     """
-    if limit() != resource.RLIM_INFINITY and limit() < LEAST:
-        text = f"a node needs at least {LEAST} open files, and the limit is {limit()}"
-        raise ConfigError(f"{text}: raise it to {ENOUGH:,} or more; `ulimit -Hn` shows it")
+    if limit() != resource.RLIM_INFINITY and limit() < REQUIRED_LIMIT:
+        text = f"a node needs at least {REQUIRED_LIMIT} open files, and the limit is {limit()}"
+        raise ConfigError(f"{text}: raise it to {RECOMMENDED_LIMIT:,} or more; `ulimit -Hn` shows it")
 
 
 def free() -> int:
@@ -54,37 +55,38 @@ def free() -> int:
     return limit() - _system.count_descriptors()
 
 
-def reserve(most: int = 0) -> int:
-    """Return how many descriptors a node reserves for processes that connect, at this limit or that of this process."""
-    most = most or limit()
-    return min(max(most // RESERVE_SHARE, min(RESERVE_MIN, most // 2)), RESERVE_MAX)
+def reserve(soft_limit: int = 0) -> int:
+    """Return how many descriptors a node reserves for incoming connections. The limit defaults to this process's."""
+    soft_limit = soft_limit or limit()
+    return min(max(soft_limit // RESERVE_SHARE, min(RESERVE_MIN, soft_limit // 2)), RESERVE_MAX)
 
 
-def capacity(most: int) -> str:
+def capacity(soft_limit: int) -> str:
     """Return how many workers a node can run at a limit of open files, as text. It always starts the first."""
-    count = (most - reserve(most) - AT_REST) // PER_WORKER
+    count = (soft_limit - reserve(soft_limit) - BASELINE) // PER_WORKER
     return f"about {count:,} workers" if count > 1 else "only one worker"
 
 
 def warning() -> str:
     """Return a warning for the user if a node may open few files; "" if it may open enough."""
-    most = limit()
-    if most == resource.RLIM_INFINITY or most >= ENOUGH:
+    soft_limit = limit()
+    if soft_limit == resource.RLIM_INFINITY or soft_limit >= RECOMMENDED_LIMIT:
         return ""
     return (
-        f"the node may open {most:,} files, which is enough for {capacity(most)}. For more, raise the limit "
-        f"that `ulimit -Hn` shows to {ENOUGH:,}"
+        f"the node may open {soft_limit:,} files, which is enough for {capacity(soft_limit)}. For more, raise the "
+        f"limit that `ulimit -Hn` shows to {RECOMMENDED_LIMIT:,}"
     )
 
 
-def short(coming: int = 0, *, keep: int = 0) -> str:
-    """Return a sentence if few descriptors are left, and "" otherwise.
+def shortage(upcoming: int = 0, *, keep: int = 0) -> str:
+    """Return an error message if few descriptors are left, and "" otherwise.
 
     Args:
-        coming: number of descriptors that the node will need soon.
-        keep: number that must be left; 0: the reserve.
+        upcoming: The number of descriptors that the node will need soon.
+        keep: The number that must remain available. 0 means the reserve.
     """
-    left, most = free(), limit()
-    if left - coming >= (keep or reserve()):
+    available, soft_limit = free(), limit()
+    if available - upcoming >= (keep or reserve()):
         return ""
-    return f"the node has {most - left:,} open files, and the limit is {most:,}: raise `ulimit -n` and restart the node"
+    used = soft_limit - available
+    return f"the node has {used:,} open files, and the limit is {soft_limit:,}: raise `ulimit -n` and restart the node"

@@ -15,7 +15,7 @@ from zmesh import _system
 
 CUDA = "CUDA_VISIBLE_DEVICES"
 HIP = "HIP_VISIBLE_DEVICES"  # on AMD GPUs it takes precedence over CUDA's variable
-ROCR = "ROCR_VISIBLE_DEVICES"  # applies first: the other two count within what it leaves
+ROCR = "ROCR_VISIBLE_DEVICES"  # applies first: the other two index into the devices that it selects
 VARIABLES = (CUDA, HIP, ROCR)
 NVIDIA_GPUS = _system.NVIDIA_GPUS
 AMD_NODES = _system.AMD_NODES
@@ -79,29 +79,31 @@ def ray_leaves_visible(env_vars: Mapping[str, str], *, has_gpus: bool) -> bool:
 
 
 class Booking:
-    """The GPUs that a worker has booked. User code may change the variables, but not this."""
+    """The GPUs that are allocated to a worker. User code can change the variables, but not the allocation."""
 
     def __init__(self, has_ray_semantics: Callable[[], bool] = bool) -> None:
         self._has_ray_semantics = has_ray_semantics
         # The node may have been started with some GPUs hidden, so its GPU 0 need not be GPU 0 of the machine.
-        self._of_node = visible() if variable() else []
+        self._node_devices = visible() if variable() else []
         self._variables = self._unrestricted = {name: os.environ.get(name) for name in VARIABLES}
         self.devices: list[str] = []
 
     def take(self, indexes: Sequence[int]) -> None:
         """Select the devices with these indexes among those of the node."""
-        self.devices = [self._of_node[index] if index < len(self._of_node) else str(index) for index in indexes]
+        self.devices = [
+            self._node_devices[index] if index < len(self._node_devices) else str(index) for index in indexes
+        ]
         _assign(self._variables)
         select(self.devices)
         self._variables = {name: os.environ.get(name) for name in VARIABLES}
 
     def restore(self, env_vars: Mapping[str, str]) -> None:
         """Undo changes of the variables. Those of a runtime environment apply unless they select the booked GPUs."""
-        given = {name: env_vars[name] for name in VARIABLES if name in env_vars}
+        overrides = {name: env_vars[name] for name in VARIABLES if name in env_vars}
         if self._is_unrestricted(env_vars):
-            _assign(self._unrestricted | given)
+            _assign(self._unrestricted | overrides)
         else:
-            _assign(self._variables | ({} if self.devices else given))
+            _assign(self._variables | ({} if self.devices else overrides))
 
     def _is_unrestricted(self, env_vars: Mapping[str, str]) -> bool:
         return self._has_ray_semantics() and ray_leaves_visible(env_vars, has_gpus=bool(self.devices))

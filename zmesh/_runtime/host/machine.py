@@ -18,13 +18,12 @@ from zmesh._wire.constraints import LABEL, UNIT, is_constraint
 from zmesh.exceptions import ConfigError
 
 if TYPE_CHECKING:
-    import socket  # takes 3 ms, and most programs find a node
+    import socket  # imported lazily, because most programs use a running node
 
-DEFAULT_PORT = (
-    27700  # P; P + 1 and P + 2 are used too. Below ip_local_port_range, so outgoing connections do not use it
-)
+# A node also uses the next two ports. All are below ip_local_port_range, so outgoing connections do not take them.
+DEFAULT_PORT = 27700
 PORTS = range(DEFAULT_PORT, DEFAULT_PORT + 1000, 10)  # tried in turn if no port was given
-REACH_S = 2.0  # a host that has not answered within this time counts as unreachable
+CONNECT_TIMEOUT_S = 2.0  # a host that has not responded within this time counts as unreachable
 _OPTIONS = {"CPU": "num_cpus", "GPU": "num_gpus", "memory": "memory"}  # {resource: the option that sets it}
 _claims: "list[socket.socket]" = []  # claim on the base port that this process chose, open as long as it lives
 WILDCARDS = ("0.0.0" + ".0", "::", "*")
@@ -70,11 +69,12 @@ def python_minor() -> str:
 
 
 def numpy_version() -> str:
-    """Return the version of the installed NumPy, or "" if it is unknown. Importing it to ask would take 0.1 s."""
+    """Return the version of the installed NumPy, or "" if it is unknown. Importing NumPy would be too slow."""
     with contextlib.suppress(OSError, StopIteration):
         folder = next(path for path in sys.path if os.path.isdir(os.path.join(path, "numpy")))
         name = next(name for name in os.listdir(folder or ".") if name.startswith("numpy-") and name.endswith("-info"))
-        return name.rpartition(".")[0].split("-")[1]
+        _, version, *_ = name.rpartition(".")[0].split("-")
+        return version
     return ""
 
 
@@ -85,13 +85,13 @@ def total_resources(settings: dict[str, Any]) -> dict[str, int]:
         ConfigError: an amount or a name is invalid.
     """
     usable_bytes = min(filter(None, (memory_bytes(), memory_limit(settings))), default=0)
-    given: dict[str, Any] = {
+    amounts: dict[str, Any] = {
         "CPU": cpus() if settings.get("num_cpus") is None else settings["num_cpus"],
         "GPU": len(gpus.visible()) if settings.get("num_gpus") is None else settings["num_gpus"],
         "memory": usable_bytes if settings.get("memory") is None else settings["memory"],
     }
     for name in settings.get("resources") or {}:
-        if name in given:
+        if name in amounts:
             raise ConfigError(f"resources must not contain {name!r}: use the option {_OPTIONS[name]}")
         if is_constraint(name):
             raise ConfigError(f"{name!r} cannot be the name of a resource: to label a node, use --label KEY=VALUE")
@@ -99,23 +99,23 @@ def total_resources(settings: dict[str, Any]) -> dict[str, int]:
             raise ConfigError(f"the name of a resource must not contain '@', as {name!r} does")
         if not is_text(name):
             raise ConfigError(f"the name of a resource must be a string that can be encoded as UTF-8, not {name!r}")
-    given = (accelerators() if given["GPU"] else {}) | given | (settings.get("resources") or {})
-    if isinstance(given["GPU"], float) and given["GPU"] != int(given["GPU"]):
-        raise ConfigError(f"num_gpus of a node must be an integer; got {given['GPU']!r}")
-    for name, amount in given.items():
+    amounts = (accelerators() if amounts["GPU"] else {}) | amounts | (settings.get("resources") or {})
+    if isinstance(amounts["GPU"], float) and amounts["GPU"] != int(amounts["GPU"]):
+        raise ConfigError(f"num_gpus of a node must be an integer; got {amounts['GPU']!r}")
+    for name, amount in amounts.items():
         if not is_amount(amount):
             raise ConfigError(f"{_OPTIONS.get(name, name)} must be a number from 0 to {AMOUNT_MAX:.0e}, not {amount!r}")
     variable = gpus.variable()
-    if variable and 0 < len(gpus.visible()) < given["GPU"]:
+    if variable and 0 < len(gpus.visible()) < amounts["GPU"]:
         raise ConfigError(
-            f"num_gpus is {given['GPU']:g}, but {variable}={os.environ[variable]} names only {len(gpus.visible())}: "
+            f"num_gpus is {amounts['GPU']:g}, but {variable}={os.environ[variable]} names only {len(gpus.visible())}: "
             f"lower num_gpus, or name more GPUs in {variable}"
         )
-    return {name: round(amount * UNIT) for name, amount in given.items() if amount} | _marks(settings)
+    return {name: round(amount * UNIT) for name, amount in amounts.items() if amount} | _label_resources(settings)
 
 
-def _marks(settings: dict[str, Any]) -> dict[str, int]:
-    """Return the resources that stand for the labels of a node, in large amounts."""
+def _label_resources(settings: dict[str, Any]) -> dict[str, int]:
+    """Return the resources that represent a node's labels, in practically unlimited amounts."""
     labels = settings.get("labels") or {}
     names = [name for key, value in labels.items() for name in (f"{LABEL}{key}", f"{LABEL}{key}={value}")]
     return dict.fromkeys(names, 1 << 40)
@@ -129,7 +129,7 @@ def listen_address(settings: dict[str, Any]) -> tuple[str, int]:
     """
     host, port = settings.get("host") or "127.0.0.1", settings.get("port")
     if port is None:
-        port = next((port for port in PORTS if _claimed(host, port)), None)
+        port = next((port for port in PORTS if _try_claim(host, port)), None)
         if port is None:  # other users may hold all claims without using the ports
             port = next((port for port in PORTS if is_free(host, port)), DEFAULT_PORT)
     if not isinstance(port, int) or not 1 <= port <= 65533:
@@ -149,7 +149,7 @@ def is_loopback(host: str) -> bool:
 
 
 def _is_host(text: str) -> bool:
-    """Return whether a text could be a host name or is a valid numeric address."""
+    """Return whether a string could be a host name or is a valid numeric address."""
     if ":" not in text and text.strip("0123456789."):
         return bool(re.fullmatch(_NAME, text))
     import socket
@@ -161,7 +161,7 @@ def _is_host(text: str) -> bool:
     return True
 
 
-def why_unreachable(host: str, port: int, timeout_s: float = REACH_S) -> str:
+def why_unreachable(host: str, port: int, timeout_s: float = CONNECT_TIMEOUT_S) -> str:
     """Return why a port of another host cannot be reached; "" if it can. May take as long as the timeout."""
     import socket
 
@@ -178,7 +178,7 @@ def why_unreachable(host: str, port: int, timeout_s: float = REACH_S) -> str:
     return ""
 
 
-def _claimed(host: str, port: int) -> bool:
+def _try_claim(host: str, port: int) -> bool:
     """Claim three ports for this process, and return whether they are free and no other node has claimed them."""
     claim = _system.claim_port(port)
     if claim is None:
@@ -195,11 +195,11 @@ def is_free(host: str, port: int) -> bool:
     import socket
 
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    for one in range(port, port + 3):
+    for candidate in range(port, port + 3):
         with socket.socket(family) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
-                probe.bind((host, one))
+                probe.bind((host, candidate))
             except OSError:
                 return False
     return True
@@ -233,16 +233,16 @@ def store_bytes(settings: dict[str, Any]) -> int:
     Raises:
         ConfigError: it is less than 1 MiB, or more than the memory of this machine.
     """
-    given = settings.get("store_bytes")
-    if given is None:
+    size = settings.get("store_bytes")
+    if size is None:
         return int(memory_bytes() * STORE_FRACTION)
-    if not isinstance(given, int):
-        raise ConfigError(f"object_store_memory must be a number of bytes, such as 2 * 10**9; got {given!r}")
-    if given < 1 << 20:
-        raise ConfigError(f"the object store must have at least {1 << 20:,} bytes, not {given!r}")
-    if given > memory_bytes():
-        raise ConfigError(f"the object store cannot have {given:,} bytes: this machine has {memory_bytes():,} in total")
-    return given
+    if not isinstance(size, int):
+        raise ConfigError(f"object_store_memory must be a number of bytes, such as 2 * 10**9; got {size!r}")
+    if size < 1 << 20:
+        raise ConfigError(f"the object store must have at least {1 << 20:,} bytes, not {size!r}")
+    if size > memory_bytes():
+        raise ConfigError(f"the object store cannot have {size:,} bytes: this machine has {memory_bytes():,} in total")
+    return size
 
 
 @dataclass(slots=True, frozen=True)
@@ -250,12 +250,12 @@ class SpillSettings:
     """Where objects are written when the store is full."""
 
     directory: str
-    bytes_max: int  # 0: nothing is written
+    bytes_max: int  # 0 disables spilling
     compression: str
 
 
 def spill_settings(settings: dict[str, Any]) -> SpillSettings:
-    """Check the settings for spilling and return them. The directory is made if it does not exist.
+    """Check the settings for spilling and return them. The directory is created if it does not exist.
 
     Raises:
         ConfigError: the directory cannot be written, or a value is invalid.
@@ -270,23 +270,25 @@ def spill_settings(settings: dict[str, Any]) -> SpillSettings:
         )
     if bytes_max is None:
         bytes_max = SPILL_BYTES_MAX
-    given = settings.get("spill_directory")
-    if given:
-        if bytes_max and not _usable(given):
-            raise ConfigError(f"spill_directory must be a directory in which this user can create files, not {given!r}")
-        return SpillSettings(given, bytes_max, compression)
+    configured = settings.get("spill_directory")
+    if configured:
+        if bytes_max and not _usable(configured):
+            raise ConfigError(
+                f"spill_directory must be a directory in which this user can create files, not {configured!r}"
+            )
+        return SpillSettings(configured, bytes_max, compression)
     cache = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
     candidates = (f"{cache}/zmesh", f"/var/tmp/zmesh-{os.getuid()}")
     usable = [path for path in candidates if os.path.isabs(path) and _usable(path)]  # "~" stays if there is no home
-    found = next((path for path in usable if not _system.is_in_memory(path)), next(iter(usable), ""))
-    return SpillSettings(found, bytes_max if found else 0, compression)
+    directory = next((path for path in usable if not _system.is_in_memory(path)), next(iter(usable), ""))
+    return SpillSettings(directory, bytes_max if directory else 0, compression)
 
 
 def _usable(path: str) -> bool:
-    """Return whether this user can write files to a directory. It is made if it does not exist."""
+    """Return whether this user can write files to a directory. It is created if it does not exist."""
     try:
         os.makedirs(path, 0o700, exist_ok=True)
-        os.close(_system.unnamed_file(path))  # access rights do not suffice: root cannot make files everywhere
+        os.close(_system.unnamed_file(path))  # permissions are not enough: root cannot create files everywhere
     except OSError:
         return False
     return True
@@ -298,17 +300,17 @@ def memory_limit(settings: dict[str, Any]) -> int:
     Raises:
         ConfigError: it is not a number of bytes, or too small.
     """
-    given = settings.get("memory_limit") or 0
-    if not isinstance(given, int) or given < 0:
-        raise ConfigError(f"memory_limit must be a number of bytes, not {given!r}")
-    if 0 < given < MEMORY_LIMIT_MIN:
-        text = f"memory_limit must be at least {MEMORY_LIMIT_MIN:,} bytes, which one worker needs, not {given:,}"
+    limit = settings.get("memory_limit") or 0
+    if not isinstance(limit, int) or limit < 0:
+        raise ConfigError(f"memory_limit must be a number of bytes, not {limit!r}")
+    if 0 < limit < MEMORY_LIMIT_MIN:
+        text = f"memory_limit must be at least {MEMORY_LIMIT_MIN:,} bytes, which one worker needs, not {limit:,}"
         raise ConfigError(text)
-    return given
+    return limit
 
 
 def memory_shares(settings: dict[str, Any]) -> tuple[float, float]:
-    """Return the shares of memory above which a node starts no more tasks, and above which it kills tasks.
+    """Return the fractions of memory above which a node starts no more tasks, and above which it kills tasks.
 
     Raises:
         ConfigError: they are not numbers above 0, or the first is larger.

@@ -8,19 +8,19 @@ from zmesh import _system
 
 
 class Mailbox:
-    """Calls for one thread. Any thread may call `put`, `stage` and `flush`; the rest is for that one."""
+    """Calls for one thread. Any thread may use `put`, `stage` and `flush`; only the receiver uses the rest."""
 
     def __init__(self) -> None:
         self._calls: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         self._fd = _system.open_wakeup()
 
     def put(self, call: Callable[[], None]) -> None:
-        """Let the thread make this call, after earlier ones."""
+        """Queue a call and wake the receiving thread."""
         self._calls.put(call)
         _system.send_wakeup(self._fd, 1)
 
     def stage(self, call: Callable[[], None]) -> None:
-        """Do the same, but wake the thread only with `flush`: a wake-up costs more than most calls."""
+        """Queue a call without waking the thread until `flush`, because a wake-up costs more than most calls."""
         self._calls.put(call)
 
     def flush(self) -> None:
@@ -32,8 +32,8 @@ class Mailbox:
         """Return the descriptor that is readable when there are calls."""
         return self._fd
 
-    def empty(self) -> None:
-        """Make all queued calls."""
+    def run_pending(self) -> None:
+        """Run all queued calls."""
         with contextlib.suppress(BlockingIOError):
             _system.clear_wakeup(self._fd)
         while True:

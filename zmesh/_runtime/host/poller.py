@@ -32,7 +32,7 @@ class Poller:
             self._poll.unregister(fd)
 
     def replace(self, owners: Mapping[int, object], read: Read) -> None:
-        """Let `read` read these descriptors in place of those of the last call.
+        """Watch these descriptors with `read`, instead of those passed to the previous `replace`.
 
         Args:
             owners: {descriptor: its socket}. ZeroMQ closes descriptors by itself, so a number may be in use again.

@@ -19,19 +19,19 @@ from zmesh._base.urls import redact
 from zmesh._runtime.host import rundir
 from zmesh.exceptions import ConfigError, NotRunningError
 
-START_TIMEOUT_S = 60.0  # a node that fails says so at once; on a busy host a good one may take long
+START_TIMEOUT_S = 60.0  # generous, because a busy host starts slowly and a failing node reports that immediately
 JOIN_TIMEOUT_S = 10.0
-JOIN_BUSY_S = 80.0  # a node waits so much longer to join if a member has accepted its connection
+JOIN_BUSY_S = 80.0  # extra time to join if a member has accepted the node's connection
 COMMAND_BYTES_MAX = 1024
-CLOCK_SET_S = 0.01
+CLOCK_STEP_S = 0.01
 NOW_TIMEOUT_S = 5.0
-ASK_AGAIN_S = 0.2
-SILENT_S = 10.0  # a node that gives no reason is just saying goodbye, unless it takes longer than this
-LOOK_AGAIN_S = 1.5  # a node that other hosts do not need has ended within this time
+SIGTERM_INTERVAL_S = 0.2
+SILENT_S = 10.0  # how long a stopping node may give no reason for its delay before that is reported
+PROGRESS_INTERVAL_S = 1.5  # a node that other hosts do not need exits within this time
 # Settings and variables with paths. They are made absolute, as the node runs in another directory.
 _PATH_SETTINGS = ("key_file", "spill_directory")
 PATH_VARIABLES = ("TMPDIR", "XDG_CACHE_HOME", "XDG_CONFIG_HOME", "XDG_RUNTIME_DIR", "XDG_STATE_HOME", "ZMESH_CACHE_DIR")
-# Modules make no garbage worth a tenth of the time that their import takes. The node collects again once it runs.
+# Garbage collection slows imports and finds almost nothing. The node enables it again once it is running.
 _BOOT = (
     "import gc, sys; gc.disable(); sys.path[:] = {path!r}; from zmesh._runtime.node.start import main; main({ready})"
 )
@@ -39,11 +39,11 @@ _BOOT_DASHBOARD = "import sys; sys.path[:] = {path!r}; from zmesh._dashboard.chi
 
 
 if TYPE_CHECKING:
-    import subprocess  # a third of the time that this module takes to import, and most programs find a node
+    import subprocess  # imported lazily, because most programs use a running node
 
 Child: TypeAlias = "subprocess.Popen[bytes]"
 
-libraries: list[str] = []  # modules that the libraries of zmesh which this program has imported need in its workers
+libraries: list[str] = []  # modules to preload in workers, for the zmesh libraries that this program has imported
 
 
 class NodeProcess:
@@ -55,7 +55,7 @@ class NodeProcess:
 
 
 def describe_status(status: int) -> tuple[int | None, str | None, str]:
-    """Return (exit code, signal name, end of a sentence) for a status of waitpid."""
+    """Return (exit code, signal name, a phrase such as "exited with code 1") for a wait status."""
     if os.WIFSIGNALED(status):
         number = os.WTERMSIG(status)
         try:
@@ -68,26 +68,26 @@ def describe_status(status: int) -> tuple[int | None, str | None, str]:
 
 
 class WallClock:
-    """Says what to add to the monotonic time to have seconds since 1970: the same each time, until a clock is set."""
+    """The offset from monotonic time to Unix time. It stays constant unless the system clock is adjusted."""
 
     def __init__(self) -> None:
         self._offset = time() - monotonic()
 
     def __call__(self) -> float:
-        """Return it."""
+        """Return the offset in seconds."""
         offset = time() - monotonic()
-        if abs(offset - self._offset) > CLOCK_SET_S:
+        if abs(offset - self._offset) > CLOCK_STEP_S:
             self._offset = offset
         return self._offset
 
 
 def command_of(pid: int) -> str:
-    """Return the command line of a process; "" if it has ended."""
+    """Return the command line of a process; "" if it has exited."""
     return redact(_system.command_of(pid, 2 * COMMAND_BYTES_MAX))[:COMMAND_BYTES_MAX]  # cutting may split a URL
 
 
 def open_pidfd(pid: int) -> int | None:
-    """Return a descriptor that is readable when the process has ended; None if it has ended already."""
+    """Return a descriptor that is readable when the process has exited; None if it has exited already."""
     try:
         return _system.watch_process(pid)
     except OSError as error:
@@ -97,7 +97,7 @@ def open_pidfd(pid: int) -> int | None:
 
 
 def wait_exit(pidfd: int, timeout_s: float | None) -> bool:
-    """Wait until the process of a pidfd has ended. Return False if it has not within the timeout."""
+    """Wait until the process of a pidfd has exited. Return False if it has not within the timeout."""
     poll = select.poll()
     poll.register(pidfd, select.POLLIN)
     return bool(poll.poll(None if timeout_s is None else timeout_s * 1000))
@@ -119,11 +119,11 @@ def current_directory() -> str:
 
 def import_path() -> list[str]:
     """Return sys.path with absolute paths, for a process in another directory."""
-    here = current_directory()  # relative paths in a deleted directory are left out
-    return [os.path.normpath(os.path.join(here, path)) for path in sys.path if here or os.path.isabs(path)]
+    cwd = current_directory()  # relative paths in a deleted directory are left out
+    return [os.path.normpath(os.path.join(cwd, path)) for path in sys.path if cwd or os.path.isabs(path)]
 
 
-def from_here(path: str) -> str:
+def absolute_path(path: str) -> str:
     """Return an absolute path, for a process in another directory.
 
     Raises:
@@ -141,7 +141,7 @@ def from_here(path: str) -> str:
 def resolved(settings: dict[str, Any]) -> dict[str, Any]:
     """Return the settings of a node with absolute paths."""
     paths = {key: settings[key] for key in _PATH_SETTINGS if settings.get(key)}
-    return settings | {key: from_here(os.path.expanduser(path)) for key, path in paths.items()}
+    return settings | {key: absolute_path(os.path.expanduser(path)) for key, path in paths.items()}
 
 
 def start_node(
@@ -153,7 +153,7 @@ def start_node(
         settings: see _runtime/host/machine.py. They are sent through a pipe, not in argv or the environment.
         private: the node ends with this process. Otherwise it outlives it, and is found by its name.
         name: name of a node that is not private.
-        meanwhile: called while the node starts, which takes more than 50 ms.
+        meanwhile: called while the node starts, so that the caller can use the time.
 
     Raises:
         AlreadyRunningError: a node of this name runs.
@@ -162,9 +162,9 @@ def start_node(
     """
     import subprocess
 
-    order = resolved(settings) | {"name": None if private else name, "driver": os.getpid() if private else 0}
-    order["libraries"] = libraries if private else []  # the workers of others do not need them
-    places = {key: from_here(os.environ[key]) for key in PATH_VARIABLES if os.environ.get(key)}
+    config = resolved(settings) | {"name": None if private else name, "driver": os.getpid() if private else 0}
+    config["libraries"] = libraries if private else []  # other programs' workers would not need them
+    path_variables = {key: absolute_path(os.environ[key]) for key in PATH_VARIABLES if os.environ.get(key)}
     # The node runs the same zmesh as this program, whose directory may have left the import path. An editable install
     # needs none, and the other packages of its clone, such as `tests`, would hide those of the user.
     is_editable = any("__editable___zmesh" in str(getattr(finder, "__module__", "")) for finder in sys.meta_path)
@@ -172,8 +172,9 @@ def start_node(
     ready_read, ready_write = _pipe()
     try:
         # Not -S: workers must import editable installs. Not -E: they need PYTHONHASHSEED.
-        # Linux shares the CPUs first between sessions (autogroup, see sched(7)). So a private node stays in the session
-        # of its program, or answers could wait for other processes there. A group of its own protects it from Ctrl-C.
+        # Linux divides CPU time between sessions first (autogroup, see sched(7)). A private node therefore stays in its
+        # program's session; otherwise replies could wait for other processes there. Its own process group protects it
+        # from Ctrl-C.
         process = subprocess.Popen(
             [sys.executable, "-P", "-c", _BOOT.format(path=path, ready=ready_write)],
             stdin=subprocess.PIPE,
@@ -183,7 +184,7 @@ def start_node(
             start_new_session=not private,
             process_group=0 if private else None,
             cwd="/",
-            env=os.environ | places,
+            env=os.environ | path_variables,
         )
     except BaseException:
         os.close(ready_read)
@@ -197,10 +198,10 @@ def start_node(
     deadline = monotonic() + timeout_s
     try:
         with contextlib.suppress(BrokenPipeError):
-            process.stdin.write(json.dumps(order).encode())
+            process.stdin.write(json.dumps(config).encode())
             process.stdin.close()
         meanwhile()
-        answer = _read_answer(ready_read, deadline)
+        reply = _read_reply(ready_read, deadline)
     except BaseException:  # mostly Ctrl-C, which does not reach the node
         process.kill()
         process.wait()
@@ -209,21 +210,21 @@ def start_node(
         raise
     finally:
         os.close(ready_read)
-    if answer is None:
+    if reply is None:
         raise _failed_start(process, timeout_s if monotonic() >= deadline else None)
     process.stderr.close()
-    if "error" in answer:
+    if "error" in reply:
         process.wait()
-        raise getattr(exceptions, answer["kind"])(answer["error"])
+        raise getattr(exceptions, reply["kind"])(reply["error"])
     _adopt(process)
-    return NodeProcess(answer)
+    return NodeProcess(reply)
 
 
-def start_dashboard(order: dict[str, Any], log: int, descriptors: Sequence[int] = ()) -> Child:
-    """Start a dashboard that ends with this process. Its first line of output is its address, or what is wrong.
+def start_dashboard(config: dict[str, Any], log: int, descriptors: Sequence[int] = ()) -> Child:
+    """Start a dashboard that exits with this process. Its first line of output is its address or an error.
 
     Args:
-        order: what zmesh/_dashboard/child.py reads: "node", "token", and "port" or "listener".
+        config: the settings that zmesh/_dashboard/child.py reads: "node", "token", and "port" or "listener".
         log: the descriptor to which it writes errors.
         descriptors: those that it inherits.
     """
@@ -241,20 +242,20 @@ def start_dashboard(order: dict[str, Any], log: int, descriptors: Sequence[int] 
     )
     assert process.stdin is not None
     with contextlib.suppress(BrokenPipeError):
-        process.stdin.write(json.dumps(order | {"parent": os.getpid()}).encode())
+        process.stdin.write(json.dumps(config | {"parent": os.getpid()}).encode())
         process.stdin.close()
     return process
 
 
 def start_command(text: str, output: int) -> Child:
-    """Start a command of the shell in the user's home directory, in a session of its own.
+    """Start a shell command in the user's home directory, in a new session.
 
     Args:
         output: the descriptor to which it writes its output and its errors.
     """
     import subprocess
 
-    path = f"{os.environ.get('PATH', os.defpath)}:{os.path.dirname(sys.executable)}"  # `zmesh` is there, at least
+    path = f"{os.environ.get('PATH', os.defpath)}:{os.path.dirname(sys.executable)}"  # so that `zmesh` is found
     home = os.path.expanduser("~")
     return subprocess.Popen(
         ["/bin/sh", "-c", text],
@@ -268,7 +269,7 @@ def start_command(text: str, output: int) -> Child:
 
 
 def kill_session(pid: int) -> None:
-    """Kill a process that leads a session, with all in its group. It must not have been waited for yet."""
+    """Kill a session leader and its process group. It must not have been reaped yet."""
     with contextlib.suppress(ProcessLookupError):
         _system.signal_group(pid, signal.SIGKILL)
 
@@ -292,19 +293,21 @@ def _adopt(process: Child) -> None:
     process.returncode = 0
 
 
-def _failed_start(process: Child, late_s: float | None) -> NotRunningError:
-    """End a node that did not become ready, and return the error; `late_s` is how long it had, if that was why."""
+def _failed_start(process: Child, timeout_s: float | None) -> NotRunningError:
+    """Kill a node that did not become ready, and return the error. `timeout_s` is given if it timed out."""
     assert process.stderr is not None
     process.kill()
     with process.stderr:
         tail = process.stderr.read()[-2000:].decode(errors="replace")
     code = process.wait()
-    why = f"exit code {code}" if late_s is None else f"not ready after {late_s:g} s: the machine may be overloaded"
-    return NotRunningError(f"the node did not start ({why}). Its last output:\n{tail}")
+    reason = (
+        f"exit code {code}" if timeout_s is None else f"not ready after {timeout_s:g} s: the machine may be overloaded"
+    )
+    return NotRunningError(f"the node did not start ({reason}). Its last output:\n{tail}")
 
 
-def _read_answer(fd: int, deadline: float) -> dict[str, Any] | None:
-    """Read the line of JSON that a node writes when it is ready; None if it has ended, or has not by the deadline."""
+def _read_reply(fd: int, deadline: float) -> dict[str, Any] | None:
+    """Read the line of JSON that a node writes when it is ready. Return None if it exits or the deadline passes."""
     poll = select.poll()
     poll.register(fd, select.POLLIN)
     data = b""
@@ -315,20 +318,20 @@ def _read_answer(fd: int, deadline: float) -> dict[str, Any] | None:
         if not chunk:
             return None
         data += chunk
-    answer: dict[str, Any] = json.loads(data)
-    return answer
+    reply: dict[str, Any] = json.loads(data)
+    return reply
 
 
 def stop_node(
     record: dict[str, Any], timeout_s: float, *, now: bool = False, tell: Callable[[str], None] = lambda text: None
 ) -> dict[str, Any]:
-    """Stop a node, and kill it after the timeout. Does nothing if it has ended already.
+    """Stop a node, and kill it after the timeout. Does nothing if it has exited already.
 
     Args:
         record: the record of the node, from rundir.find.
-        timeout_s: seconds to wait for its end.
+        timeout_s: seconds to wait for it to exit.
         now: the node does not wait for other hosts, and is killed after NOW_TIMEOUT_S.
-        tell: called with what the node still does, if it does not end at once.
+        tell: called with the node's current activity, if it does not exit immediately.
 
     Returns:
         The leave report of the node: "moved", "lost" and "notes", if it had objects that other hosts need.
@@ -339,50 +342,56 @@ def stop_node(
     leave_report = rundir.open_leave_report(record["path"])
     try:
         # After opening the pidfd, so that the check is about the process of the pidfd, not a later one with its pid.
-        found = rundir.running(record["path"])
-        if found is None or (found["pid"], found["node"]) != (record["pid"], record["node"]):
+        current = rundir.running(record["path"])
+        if current is None or (current["pid"], current["node"]) != (record["pid"], record["node"]):
             return {}
         timeout_s = min(timeout_s, NOW_TIMEOUT_S) if now else timeout_s
-        obeyed = _ask_to_end(pidfd, timeout_s, now, _teller(leave_report, tell))
-        if not obeyed:
+        has_exited = _request_exit(pidfd, timeout_s, now, _progress_reporter(leave_report, tell))
+        if not has_exited:
             kill(pidfd)
             wait_exit(pidfd, timeout_s)
         fd, leave_report = leave_report, None
-        told = rundir.read_leave_report(fd) if fd is not None else {}
-        return told if obeyed else told | {"notes": [f"the node did not stop within {timeout_s:g} s and was killed"]}
+        report = rundir.read_leave_report(fd) if fd is not None else {}
+        return (
+            report
+            if has_exited
+            else report | {"notes": [f"the node did not stop within {timeout_s:g} s and was killed"]}
+        )
     finally:
         os.close(pidfd)
         if leave_report is not None:
             os.close(leave_report)
 
 
-def _teller(leave_report: int | None, tell: Callable[[str], None]) -> Callable[[], None]:
-    """Return a function that tells what a node waits for. That it gives no reason is told only after SILENT_S."""
-    no_reason, explained_s = rundir.still_does(None), monotonic()
+def _progress_reporter(leave_report: int | None, tell: Callable[[str], None]) -> Callable[[], None]:
+    """Return a function that reports what a stopping node waits for. A missing reason is reported after SILENT_S."""
+    no_reason, explained_s = rundir.current_activity(None), monotonic()
 
-    def look() -> None:
+    def report_progress() -> None:
         nonlocal explained_s
-        doing = rundir.still_does(leave_report)
-        if doing != no_reason:
+        activity = rundir.current_activity(leave_report)
+        if activity != no_reason:
             explained_s = monotonic()
-        if doing != no_reason or monotonic() - explained_s >= SILENT_S:
-            tell(doing)
+        if activity != no_reason or monotonic() - explained_s >= SILENT_S:
+            tell(activity)
 
-    return look
+    return report_progress
 
 
-def _ask_to_end(pidfd: int, timeout_s: float, now: bool, look: Callable[[], None]) -> bool:
-    """Ask a node to end, and return whether it did in time. After a second SIGTERM it does not wait for other hosts."""
+def _request_exit(pidfd: int, timeout_s: float, now: bool, report_progress: Callable[[], None]) -> bool:
+    """Send SIGTERM, and return whether the node exited in time. A second SIGTERM stops it waiting for other hosts."""
     deadline = monotonic() + timeout_s
     kill(pidfd, signal.SIGTERM)
     kill(pidfd, signal.SIGCONT)  # it may be suspended
-    while not wait_exit(pidfd, min(ASK_AGAIN_S if now else LOOK_AGAIN_S, max(0.0, deadline - monotonic()))):
+    while not wait_exit(
+        pidfd, min(SIGTERM_INTERVAL_S if now else PROGRESS_INTERVAL_S, max(0.0, deadline - monotonic()))
+    ):
         if monotonic() >= deadline:
             return False
         if now:
             kill(pidfd, signal.SIGTERM)
         else:
-            look()
+            report_progress()
     return True
 
 

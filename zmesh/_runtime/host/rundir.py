@@ -1,14 +1,14 @@
-"""The run directory of a node: its sockets, record, lock and log. Only its user can open it. It ends with the node.
+"""A node's run directory, with its sockets, record, lock and log. It is private, and removed when the node exits.
 
     $XDG_RUNTIME_DIR/zmesh or /tmp/zmesh-<uid>     mode 0700, owned by the user, not a symlink
         default/  or another name of `zmesh up`     lock, node.json, log, detached.log, and the sockets
         p-<8 hex>/                                  the directory of a private node
 
-The node holds the lock (flock) as long as it lives. If the lock is free, the node was killed, and the next start cleans
-up. Other processes also take the lock for microseconds, to look or clean up, so a process that wants it tries for a
-while. A node is alive if its lock is held and the process in its record has the start time in the record.
+The node holds the lock (flock) for as long as it lives. If the lock is free, the node was killed, and the next start
+cleans up. Other processes also take the lock briefly, to probe or clean up, so a starting node retries for a while. A
+node is alive only if its lock is held and the process in its record exists with the recorded start time.
 
-A node ends when its directory, lock or record is missing: programs and workers could not find it, and a second node of
+A node exits when its directory, lock or record is missing: programs and workers could not find it, and a second node of
 the same name would start. systemd-logind removes $XDG_RUNTIME_DIR when a user logs out for the last time.
 
 The directory itself is locked too. systemd-tmpfiles deletes files in /tmp that were not used for ten days, but skips
@@ -34,7 +34,7 @@ TRANSIENT_JOBS = "transient-jobs"  # the directory of job records that end with 
 _NAME = re.compile(r"[A-Za-z0-9._-]{1,32}")
 _TMP = "/tmp"
 _PRIVATE = "p-"
-_OURS = (
+_NODE_FILES = (
     "node.json",
     "node.json.new",
     "log",
@@ -43,16 +43,16 @@ _OURS = (
     "leave_within",
     *DETACHED_LOGS,
 )  # deleted with the sockets
-_LAST_WORDS_BYTES, _LAST_WORDS_LINES = 4096, 12
+_LOG_TAIL_BYTES, _LOG_TAIL_LINES = 4096, 12
 _LOCK_WAIT_S = 0.2
 _LOCK_RETRY_S = 0.002
 
 
 def base() -> str:
-    """Return the directory with the run directories of all nodes of this user. It is made if it does not exist.
+    """Return the directory with the run directories of all nodes of this user. It is created if it does not exist.
 
     Raises:
-        ConfigError: it cannot be made, or other users can open it.
+        ConfigError: it cannot be created, or other users can open it.
     """
     runtime = os.environ.get("XDG_RUNTIME_DIR", "")
     path = os.path.join(runtime, "zmesh") if runtime and _is_ours(runtime) else f"{_TMP}/zmesh-{os.getuid()}"
@@ -67,16 +67,18 @@ def base() -> str:
         text = f"{path} must be a directory that belongs to you and has mode 0700, not a symlink"
         if owner == os.getuid():
             raise ConfigError(f"{text}: remove it and try again")
-        other = "set XDG_RUNTIME_DIR to a directory of yours with mode 0700, for all programs and commands of this node"
-        raise ConfigError(f"{text}, but it belongs to the user with ID {owner}: {other}")
+        advice = (
+            "set XDG_RUNTIME_DIR to a directory of yours with mode 0700, for all programs and commands of this node"
+        )
+        raise ConfigError(f"{text}, but it belongs to the user with ID {owner}: {advice}")
     return path
 
 
 def remedy() -> str:
     """Return the advice for a node that cannot write its files."""
-    place = os.environ.get("XDG_RUNTIME_DIR") or _TMP
+    directory = os.environ.get("XDG_RUNTIME_DIR") or _TMP
     return (
-        f"A node keeps its sockets and log in {place}: make that writable and free some space there, or set "
+        f"A node keeps its sockets and log in {directory}: make that writable and free some space there, or set "
         "XDG_RUNTIME_DIR to another directory"
     )
 
@@ -92,10 +94,10 @@ def _for_private_nodes() -> tuple[str, str]:
 
 def _is_ours(path: str) -> bool:
     try:
-        found = os.lstat(path)
+        info = os.lstat(path)
     except OSError:
         return False
-    return stat.S_ISDIR(found.st_mode) and found.st_uid == os.getuid() and not found.st_mode & 0o077
+    return stat.S_ISDIR(info.st_mode) and info.st_uid == os.getuid() and not info.st_mode & 0o077
 
 
 class RunDir:
@@ -114,14 +116,14 @@ class RunDir:
 
     @classmethod
     def create(cls, name: str | None) -> "RunDir":
-        """Make the directory of a new node and take its lock.
+        """Create the directory of a new node and take its lock.
 
         Args:
             name: name of the node; None for a private node.
 
         Raises:
             AlreadyRunningError: a node of this name runs already.
-            ConfigError: the name is invalid, or the directory cannot be made.
+            ConfigError: the name is invalid, or the directory cannot be created.
         """
         if name is not None and is_address(name):
             raise ConfigError(f"{name!r} is an address, not a name for a node: --host sets the address")
@@ -145,7 +147,7 @@ class RunDir:
             raise AlreadyRunningError(
                 f"a node named {name!r} is already running (pid {pid}): stop it with `zmesh down` or use another --name"
             )
-        _empty(path)
+        _delete_node_files(path)
         directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC | os.O_NOFOLLOW)
         fcntl.flock(directory, fcntl.LOCK_SH)
         return cls(path, (fd, directory))
@@ -171,27 +173,27 @@ class RunDir:
         """Return the path of the file into which its processes write their stacks (_runtime/host/stacks.py)."""
         return os.path.join(self.path, "stacks")
 
-    def last_words(self) -> str:
+    def log_tail(self) -> str:
         """Return the end of the log of a node that has died, to append to a sentence; "" if the log is empty."""
         try:
             with open(self.log_path(), "rb") as file:
-                file.seek(max(0, os.fstat(file.fileno()).st_size - _LAST_WORDS_BYTES))
-                lines = file.read().decode(errors="replace").splitlines()[-_LAST_WORDS_LINES:]
+                file.seek(max(0, os.fstat(file.fileno()).st_size - _LOG_TAIL_BYTES))
+                lines = file.read().decode(errors="replace").splitlines()[-_LOG_TAIL_LINES:]
         except OSError:
             return ""
-        begin = [f". The end of its log, {self.log_path()}:"] if lines else []
-        return "\n    ".join(begin + lines)
+        heading = [f". The end of its log, {self.log_path()}:"] if lines else []
+        return "\n    ".join(heading + lines)
 
     def write_record(self, record: dict[str, Any]) -> None:
-        """Write the record by which programs find the node, in one step."""
+        """Atomically write the record by which programs find the node."""
         path = os.path.join(self.path, "node.json")
         with open(path + ".new", "w") as file:
-            born = _system.start_ticks(record["pid"])
-            json.dump(record | {"path": self.path, "name": os.path.basename(self.path), "born": born}, file)
+            start_ticks = _system.start_ticks(record["pid"])
+            json.dump(record | {"path": self.path, "name": os.path.basename(self.path), "born": start_ticks}, file)
         os.rename(path + ".new", path)
 
-    def write_leave_report(self, told: dict[str, Any]) -> None:
-        """Write facts for the process that stops this node: what it still does, or what became of its objects.
+    def write_leave_report(self, report: dict[str, Any]) -> None:
+        """Report to the process that is stopping this node: its current activity, or what became of its objects.
 
         The file exists from the start, so that process can open it, and read it after the directory was removed. If the
         disk is full, nothing is written.
@@ -201,9 +203,9 @@ class RunDir:
                 flags = os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
                 self._leave_report = os.open(os.path.join(self.path, "leave_report"), flags, 0o600)
             os.ftruncate(self._leave_report, 0)
-            os.pwrite(self._leave_report, json.dumps(told).encode(), 0)
+            os.pwrite(self._leave_report, json.dumps(report).encode(), 0)
 
-    def is_found(self) -> bool:
+    def is_discoverable(self) -> bool:
         """Return whether programs can still find this node. Only for the node itself."""
         return self._is_ours() and os.path.exists(os.path.join(self.path, "node.json"))
 
@@ -215,7 +217,7 @@ class RunDir:
             return False
 
     def leave_within(self) -> float | None:
-        """Return how many seconds this node has to end, if `zmesh down --within` said so."""
+        """Return the time limit in seconds that `zmesh down --within` has set, if any."""
         with contextlib.suppress(OSError, ValueError), open(os.path.join(self.path, "leave_within")) as file:
             return float(file.read())
         return None
@@ -223,7 +225,7 @@ class RunDir:
     def remove(self) -> None:
         """Delete the directory if it still belongs to this node. The lock is released last."""
         if self._is_ours():
-            _empty(self.path)
+            _delete_node_files(self.path)
             with contextlib.suppress(OSError):
                 os.unlink(os.path.join(self.path, "lock"))
                 os.rmdir(self.path)
@@ -263,7 +265,7 @@ def _is_held(path: str) -> bool:
     except OSError:
         return False
     try:
-        fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)  # shared, so that several processes may look at once
+        fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)  # shared, so that several processes may probe at once
     except OSError:
         return True
     else:
@@ -272,8 +274,8 @@ def _is_held(path: str) -> bool:
         os.close(fd)
 
 
-def _empty(path: str) -> None:
-    """Delete the files of a node: sockets, record, logs, and what serving left. Leaves all others alone."""
+def _delete_node_files(path: str) -> None:
+    """Delete a node's sockets, record, logs, and files of Serve and transient jobs. Other files are kept."""
     for name in ("serve", TRANSIENT_JOBS):  # for the first, see zmesh/serve/_server/listener.py
         if os.path.isdir(directory := os.path.join(path, name)):
             import shutil
@@ -281,7 +283,7 @@ def _empty(path: str) -> None:
             shutil.rmtree(directory, ignore_errors=True)
     with contextlib.suppress(OSError):
         for entry in os.scandir(path):
-            if entry.name in _OURS or stat.S_ISSOCK(entry.stat(follow_symlinks=False).st_mode):
+            if entry.name in _NODE_FILES or stat.S_ISSOCK(entry.stat(follow_symlinks=False).st_mode):
                 with contextlib.suppress(OSError):
                     os.unlink(entry.path)
 
@@ -307,10 +309,10 @@ def _record(path: str) -> dict[str, Any] | None:
 
 
 def is_address(text: str) -> bool:
-    """Return whether a text is an address and not the name of a node: it has a colon, or is a numeric address."""
+    """Return whether a string is an address and not the name of a node: it has a colon, or is a numeric address."""
     if ":" in text or not text or text.strip("0123456789."):
         return ":" in text
-    import socket  # takes 3 ms to import, and few names have only digits
+    import socket  # imported lazily, because few names consist only of digits
 
     try:
         return bool(socket.inet_pton(socket.AF_INET, text))
@@ -357,12 +359,12 @@ def mismatch(record: dict[str, Any], who: str) -> str:
     if protocol_of(record) == PROTOCOL_MAJOR:
         return ""
     named = "" if record["name"] == "default" else f" --node {record['name']}"
-    both = incompatible(f"node {record['name']!r} (pid {record['pid']})", record["version"], who)
-    return f"{both}: stop the node with `zmesh down{named}` and start it again with this version"
+    problem = incompatible(f"node {record['name']!r} (pid {record['pid']})", record["version"], who)
+    return f"{problem}: stop the node with `zmesh down{named}` and start it again with this version"
 
 
-def absence(name: str) -> str:
-    """Return a sentence that no node of this name runs, and that the last one was killed, if so."""
+def describe_missing(name: str) -> str:
+    """Return the error message for a node that is not running, which mentions whether the last one was killed."""
     text = f"no node named {name!r} of this user is running on this host"
     path = os.path.join(base(), name)
     last = _record(path) if _NAME.fullmatch(name) else None
@@ -383,8 +385,8 @@ def open_leave_report(path: str) -> int | None:
         return None
 
 
-def limit_leaving(path: str, seconds: float) -> None:
-    """Tell the node with this run directory how many seconds it has to end, before it is asked to."""
+def set_leave_timeout(path: str, seconds: float) -> None:
+    """Set the time limit for a node's shutdown. Call this before stopping the node."""
     with contextlib.suppress(OSError), open(os.path.join(path, "leave_within"), "w") as file:
         file.write(f"{seconds!r}")
 
@@ -393,22 +395,22 @@ def read_leave_report(fd: int) -> dict[str, Any]:
     """Return the leave report of a node that has ended, and close the descriptor; {} if the node was killed."""
     try:
         with open(fd) as file:
-            told: dict[str, Any] = json.load(file)
-            return {name: value for name, value in told.items() if name != "doing"}
+            report: dict[str, Any] = json.load(file)
+            return {name: value for name, value in report.items() if name != "doing"}
     except ValueError:
         return {}
 
 
-def still_does(fd: int | None) -> str:
-    """Return what a node that was asked to end still does, from its leave report. Does not close the descriptor."""
+def current_activity(fd: int | None) -> str:
+    """Return the current activity of a stopping node, from its leave report. The descriptor stays open."""
     with contextlib.suppress(ValueError):  # it is being written
-        told = json.loads(os.pread(fd, 1 << 16, 0)) if fd is not None else {}
-        if "doing" in told:
-            return str(told["doing"])
+        report = json.loads(os.pread(fd, 1 << 16, 0)) if fd is not None else {}
+        if "doing" in report:
+            return str(report["doing"])
     return "it gave no reason"
 
 
 def list_running() -> list[dict[str, Any]]:
     """Return the records of all running nodes of this user, private ones included."""
-    found = [running(entry.path) for entry in os.scandir(base())]
-    return [record for record in found if record is not None]
+    records = [running(entry.path) for entry in os.scandir(base())]
+    return [record for record in records if record is not None]

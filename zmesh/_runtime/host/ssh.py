@@ -1,6 +1,6 @@
 """Runs a shell script on other hosts in parallel, with the user's own `ssh` configuration, agent and jump hosts.
 
-It never asks for a password, as answers for several hosts at once would get mixed up.
+It never prompts for a password, because the prompts of several hosts would be interleaved.
 """
 
 import os
@@ -12,12 +12,12 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 
 from zmesh._base.dataclass import dataclass
 
-AT_ONCE_MAX = 64  # hosts; the others wait
+PARALLEL_HOSTS_MAX = 64
 _OPTIONS = ("-o", "BatchMode=yes", "-o", "ConnectTimeout=15")
-# The startup files of a shell may print, so the output of the script stands between two marks.
+# A shell's startup files may print, so the script's output is enclosed in two markers.
 _MARK = "--zmesh-script--"
 _BEGIN = f"printf %s {_MARK}; printf %s {_MARK} >&2; trap 'printf %s {_MARK}; printf %s {_MARK} >&2' EXIT\n"
-# The same environment may be there, as on a cluster with a shared home directory.
+# Try this host's path first: on a cluster with a shared home directory, the same environment exists there.
 _FIND = """zmesh={here}; [ -x "$zmesh" ] || zmesh=$(command -v zmesh) || {{
 echo 'zmesh was not found: install it there, so that `ssh HOST zmesh` finds it' >&2; exit 127; }}
 """
@@ -25,28 +25,28 @@ echo 'zmesh was not found: install it there, so that `ssh HOST zmesh` finds it' 
 
 @dataclass(slots=True, frozen=True)
 class ScriptResult:
-    """What became of the script on one host. `why`: "" or, if it failed, the last line that it or ssh wrote."""
+    """The result of the script on one host. `error` is "" on success, and otherwise the last line of stderr."""
 
     host: str
     output: str
-    why: str
+    error: str
 
 
 def run_on_all(hosts: list[str], script: str, stdin: str, timeout_s: float) -> Iterator[ScriptResult]:
-    """Run a script on each host, and yield the answers as they come.
+    """Run a script on each host, and yield the results as they arrive.
 
     Args:
         hosts: as `ssh` takes them: a name of its configuration, USER@HOST, or ssh://USER@HOST:PORT.
         script: for the POSIX shell. `$zmesh` in it is the command of that host.
         stdin: its standard input, which other users cannot see.
-        timeout_s: for each host. Then ssh is killed; what it has started may go on.
+        timeout_s: for each host. Then ssh is killed; what it has started may keep running.
     """
     here = shlex.quote(os.path.join(os.path.dirname(sys.executable), "zmesh"))
-    command = f"sh -c {shlex.quote(_BEGIN + _FIND.format(here=here) + script)}"  # the user's shell there may be any
+    command = f"sh -c {shlex.quote(_BEGIN + _FIND.format(here=here) + script)}"  # the login shell may not be POSIX
 
     def run(host: str) -> ScriptResult:
         try:
-            done = subprocess.run(
+            process = subprocess.run(
                 ["ssh", *_OPTIONS, "--", host, command],
                 input=stdin,
                 capture_output=True,
@@ -59,20 +59,20 @@ def run_on_all(hosts: list[str], script: str, stdin: str, timeout_s: float) -> I
             return ScriptResult(host, "", f"no response within {timeout_s:g} s")
         except FileNotFoundError:
             return ScriptResult(host, "", "`ssh` was not found on this machine: install OpenSSH")
-        return _result(host, done)
+        return _result(host, process)
 
-    with ThreadPoolExecutor(min(AT_ONCE_MAX, max(1, len(hosts)))) as pool:
+    with ThreadPoolExecutor(min(PARALLEL_HOSTS_MAX, max(1, len(hosts)))) as pool:
         for future in as_completed([pool.submit(run, host) for host in hosts]):
             yield future.result()
 
 
-def _result(host: str, done: "subprocess.CompletedProcess[str]") -> ScriptResult:
-    output, errors = done.stdout.split(_MARK), done.stderr.split(_MARK)
+def _result(host: str, process: "subprocess.CompletedProcess[str]") -> ScriptResult:
+    output, errors = process.stdout.split(_MARK), process.stderr.split(_MARK)
     has_ended = len(output) > 2
-    if has_ended and not done.returncode:
+    if has_ended and not process.returncode:
         return ScriptResult(host, output[1], "")
-    said = errors[1] if len(errors) > 2 else errors[-1]  # without the second mark, ssh says why
-    lines = [line.strip() for line in said.splitlines() if line.strip()]
-    if done.returncode:
-        return ScriptResult(host, output[1] if has_ended else "", (lines or [f"exit code {done.returncode}"])[-1])
+    stderr = errors[1] if len(errors) > 2 else errors[-1]  # without the second marker, the error is ssh's
+    lines = [line.strip() for line in stderr.splitlines() if line.strip()]
+    if process.returncode:
+        return ScriptResult(host, output[1] if has_ended else "", (lines or [f"exit code {process.returncode}"])[-1])
     return ScriptResult(host, "", "its shell did not run the command: check its startup files, such as ~/.bashrc")

@@ -13,7 +13,7 @@ import time
 from zmesh import _system
 from zmesh._runtime.host.rundir import RunDir
 
-WRITTEN_S = 0.5  # a process has this time to write its stacks
+DUMP_TIMEOUT_S = 0.5  # for a process to write its stacks
 QUIET_S = 0.02  # if nothing more was written for this time, they are complete
 
 
@@ -34,13 +34,13 @@ def processes_of(node: int) -> list[tuple[int, str]]:
     """
     forkservers = _system.children_of(node)
     workers = [pid for forkserver in forkservers for pid in _descendants(forkserver)]
-    found = [(node, "node"), *((pid, "forkserver") for pid in forkservers), *((pid, "worker") for pid in workers)]
-    return [(pid, what) for pid, what in found if _system.writes_stacks(pid)]
+    processes = [(node, "node"), *((pid, "forkserver") for pid in forkservers), *((pid, "worker") for pid in workers)]
+    return [(pid, role) for pid, role in processes if _system.writes_stacks(pid)]
 
 
 def _descendants(pid: int) -> list[int]:
-    """Return what a process has started, and what that has: workers may come from a branch of the forkserver."""
-    return [one for child in _system.children_of(pid) for one in (child, *_descendants(child))]
+    """Return all descendants of a process, because workers may be children of a branch of the forkserver."""
+    return [descendant for child in _system.children_of(pid) for descendant in (child, *_descendants(child))]
 
 
 def read(run_dir: RunDir, pid: int) -> str:
@@ -51,12 +51,12 @@ def read(run_dir: RunDir, pid: int) -> str:
         start = size = file.seek(0, os.SEEK_END)
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, _system.STACK_SIGNAL)
-        deadline = time.monotonic() + WRITTEN_S
-        grown = deadline
-        while time.monotonic() < min(deadline, grown + QUIET_S):
+        deadline = time.monotonic() + DUMP_TIMEOUT_S
+        last_write_s = deadline
+        while time.monotonic() < min(deadline, last_write_s + QUIET_S):
             time.sleep(0.002)
-            now = file.seek(0, os.SEEK_END)
-            if now > size:
-                size, grown = now, time.monotonic()
+            new_size = file.seek(0, os.SEEK_END)
+            if new_size > size:
+                size, last_write_s = new_size, time.monotonic()
         file.seek(start)
-        return file.read().decode(errors="replace").strip() or f"it wrote no stacks within {WRITTEN_S:g} s"
+        return file.read().decode(errors="replace").strip() or f"it wrote no stacks within {DUMP_TIMEOUT_S:g} s"

@@ -1,15 +1,14 @@
 """Asks the kernel for short time slices, so that messages are handled sooner on a busy machine.
 
-A process that is woken by a message waits until the running process has used its time slice, some 3 ms, unless its own
-slices are shorter. Its share of the CPU stays the same. Beside two busy loops the mean round trip took 0.6 ms without
-short slices, and 0.3 ms with them.
+A process that is woken by a message waits until the running process has used its time slice, which lasts milliseconds,
+unless its own slices are shorter. Its share of the CPU stays the same.
 
 Source: Linux 6.12, kernel/sched/fair.c, do_preempt_short; sched_setattr(2). Older kernels ignore it.
 """
 
 from zmesh import _system
 
-SLICE_S = 0.0001  # the shortest that the kernel takes
+SLICE_S = 0.0001  # the shortest that the kernel accepts
 
 
 def shorten() -> None:
@@ -18,9 +17,9 @@ def shorten() -> None:
 
 
 def restore() -> None:
-    """Give this thread the time slices that others have.
+    """Restore the default time slice for this thread.
 
-    A server that clients keep busy otherwise stops for each that it answers, which took a seventh more CPU time.
+    With short slices, a busy server is preempted by each client that it responds to, which costs CPU time.
     """
     _system.set_time_slice(0)
 

@@ -4,7 +4,7 @@
     12.345702 program 71   > Resolved(entries=[...])
 
 A program, its private node and their workers write to stderr of the program. A node of `zmesh up` and its workers write
-to the log of that node. Without the variable this module takes no time, as it changes no lists or methods.
+to the log of that node. Without the variable this module has no overhead, as it changes no lists or methods.
 """
 
 import contextlib
@@ -45,30 +45,30 @@ def write_to_program(pid: int) -> None:
         _file = _stderr_of(pid or os.getpid())
 
 
-def effects(who: str) -> list[Any]:
+def effects(role: str) -> list[Any]:
     """Return the list for the effects of a core."""
-    return _Effects(who) if _enabled else []
+    return _Effects(role) if _enabled else []
 
 
-def follow(core: Core, who: str) -> Core:
-    """Return the core, which logs each message that it receives if ZMESH_LOG says so."""
+def follow(core: Core, role: str) -> Core:
+    """Return the core, instrumented to log each message that it receives if tracing is enabled."""
     if _enabled:
         receive = core.receive  # type: ignore[attr-defined]  # all cores have it
 
-        def heard(peer: bytes, message: Any, now: float) -> None:
-            _write(f"{who} {os.getpid()} < {peer.hex()[-8:]}  {_text(message)}")
+        def traced_receive(peer: bytes, message: Any, now: float) -> None:
+            _write(f"{role} {os.getpid()} < {peer.hex()[-8:]}  {_text(message)}")
             receive(peer, message, now)
 
-        core.receive = heard  # type: ignore[attr-defined]
+        core.receive = traced_receive  # type: ignore[attr-defined]
     return core
 
 
 class _Effects(list[Any]):
     """A list that logs each effect that is added."""
 
-    def __init__(self, who: str) -> None:
+    def __init__(self, role: str) -> None:
         super().__init__()
-        self._who = who
+        self._who = role
 
     def append(self, effect: Any) -> None:
         _write(f"{self._who} {os.getpid()}   > {_text(effect)}")
@@ -91,11 +91,11 @@ def _write(line: str) -> None:
 
 
 def _text(value: Any) -> str:
-    """Describe a message in short: the ends of IDs, the sizes of other bytes, the first items of lists."""
+    """Summarize a message: abbreviate IDs, replace other bytes with their size, and truncate collections."""
     if isinstance(value, bytes):
         return value.hex()[-8:] if len(value) in (8, 16, 28) else f"<{len(value)} bytes>"
     if dataclasses.is_dataclass(value):
-        fields = ", ".join(f"{one.name}={_text(getattr(value, one.name))}" for one in dataclasses.fields(value))
+        fields = ", ".join(f"{field.name}={_text(getattr(value, field.name))}" for field in dataclasses.fields(value))
         return f"{type(value).__name__}({fields})"
     if isinstance(value, dict):
         items = [f"{_text(key)}: {_text(item)}" for key, item in list(value.items())[:ITEMS_MAX]]

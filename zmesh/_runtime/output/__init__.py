@@ -1,1 +1,1 @@
-"""What tasks print, from the pipe of a worker to the terminal. See docs/internals/output.md."""
+"""Forwards task output from a worker's pipes to the terminal. See docs/internals/output.md."""

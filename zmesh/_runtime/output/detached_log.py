@@ -1,4 +1,4 @@
-"""The log of a node's detached actors. It has their output, as their program has ended and cannot print it."""
+"""The log for the output of a node's detached actors, whose program may have exited."""
 
 import contextlib
 import os
@@ -9,7 +9,7 @@ from zmesh._core.output.screen import Screen
 from zmesh._runtime.host.rundir import DETACHED_LOGS
 from zmesh._runtime.output.unhandled_errors import UnhandledErrorReport
 
-LOG_BYTES_MAX = 4 << 20  # then a new file is begun, and the file before the last one is deleted
+LOG_BYTES_MAX = 4 << 20  # the log is rotated at this size, and one old file is kept
 
 
 class DetachedLog:
@@ -33,11 +33,11 @@ class DetachedLog:
         self.write("".join(texts) + self._screen.end())
 
     def note(self, effect: UnhandledError) -> None:
-        """Write why an actor could not be made."""
+        """Log why an actor could not be created."""
         UnhandledErrorReport(lambda text: self.write(f"{text}\n")).note(effect)
 
     def write(self, text: str) -> None:
-        """Append whole lines. What cannot be written is lost."""
+        """Append whole lines. Write errors are ignored."""
         with contextlib.suppress(OSError):
             with open(self._path, "a", encoding="utf-8", errors="replace") as file:
                 file.write(text)

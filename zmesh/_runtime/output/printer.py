@@ -18,8 +18,8 @@ from zmesh._core import effects as fx
 from zmesh._core.output.screen import Screen, Terminal
 from zmesh._runtime.program import notebook
 
-_BYTES_A_CHARACTER = 4  # of UTF-8, at most
-LOOK_MS = 200  # a thread that waits for its reader checks this often whether it was closed
+_CHARACTER_BYTES_MAX = 4  # in UTF-8
+POLL_INTERVAL_MS = 200  # how often a thread that waits for a slow reader checks whether the printer was closed
 
 
 class Printer:
@@ -32,19 +32,19 @@ class Printer:
     def __init__(self, shown: Callable[[fx.Show], None]) -> None:
         self._shown = shown
         self._queue: queue.SimpleQueue[fx.Show | None] = queue.SimpleQueue()
-        self._screens: dict[Any, Screen] = {}  # {file or terminal: its last lines}
+        self._screens: dict[Any, Screen] = {}  # by destination
         self.begun = False  # the last line of a stream is unfinished
         self._change = threading.Condition()
-        self._left = 0
+        self._pending = 0
         self.printed = 0  # number of printed effects
         self._thread: threading.Thread | None = None
-        self._over = False
+        self._is_closed = False
         notebook.watch()
 
     def put(self, effect: fx.Show) -> None:
         """Queue output for printing. Any thread. Does not wait."""
         with self._change:
-            self._left += 1
+            self._pending += 1
         self._queue.put(effect)
         if self._thread is None:
             self._thread = threading.Thread(target=self._run, name="zmesh-print", daemon=True)
@@ -53,10 +53,10 @@ class Printer:
     def wait(self, until: float | None = None) -> bool:
         """Wait until all is printed, or until `until` (monotonic seconds). Return whether all is printed."""
         with self._change:
-            return self._change.wait_for(lambda: not self._left, None if until is None else until - monotonic())
+            return self._change.wait_for(lambda: not self._pending, None if until is None else until - monotonic())
 
     def end_line(self, until: float | None = None) -> None:
-        """End an unfinished line of a task, as the program may print now. Waits like `wait`."""
+        """Terminate a task's partial line, because the program may print next. Waits like `wait`."""
         if self.begun:
             for stream in (1, 2):
                 self.put(fx.Show(stream, [], b"", b""))
@@ -65,22 +65,22 @@ class Printer:
     @property
     def busy(self) -> bool:
         """Whether some output is not printed yet."""
-        return self._left > 0
+        return self._pending > 0
 
     def close(self) -> None:
-        """End the thread. Output that is not printed yet is dropped."""
-        self._over = True
+        """Stop the thread. Output that is not printed yet is dropped."""
+        self._is_closed = True
         self._queue.put(None)
 
     def _run(self) -> None:
-        while (effect := self._queue.get()) is not None and not self._over:
+        while (effect := self._queue.get()) is not None and not self._is_closed:
             stream = sys.stdout if effect.stream == 1 else sys.stderr
             # The program may have closed its stdout, or the reader of it may have ended. Then the text is dropped.
             with contextlib.suppress(OSError, ValueError):
                 self._show(stream, effect)
             self.begun = any(screen.last for screen in self._screens.values())
             with self._change:
-                self._left -= 1
+                self._pending -= 1
                 self.printed += 1
                 self._change.notify_all()
             if effect.texts:
@@ -97,33 +97,32 @@ class Printer:
         ]
         text = "".join(texts) if texts else screen.end()
         if text and is_new_line and isinstance(screen, Terminal):
-            text = f"\x1b[K{text}"  # a line of progress may stand behind the cursor. Source: ECMA-48, "erase in line"
+            text = f"\x1b[K{text}"  # erase a progress line after the cursor. Source: ECMA-48, "erase in line"
         tqdm = _tqdm_with_bars() if isinstance(screen, Terminal) else None
         if text and tqdm is not None:
-            with tqdm.external_write_mode(stream):  # its bars go, and come back below the text
+            with tqdm.external_write_mode(stream):  # clears its bars and redraws them below the text
                 self._print(stream, text + screen.end())
         else:
             self._print(stream, text)
 
     def _screen(self, stream: TextIO, effect: fx.Show) -> Screen:
-        """Return what stands on the last line where a stream goes."""
-        place: Any = effect.stream
+        """Return the Screen that tracks the last line of a stream's destination."""
+        destination: Any = effect.stream
         columns = None
         with contextlib.suppress(AttributeError, OSError, ValueError):  # a notebook, or a test that captures
-            found = os.fstat(stream.fileno())
-            place = found.st_dev, found.st_ino  # both streams may go to one
+            info = os.fstat(stream.fileno())
+            destination = info.st_dev, info.st_ino  # stdout and stderr may be the same file
             columns = os.get_terminal_size(stream.fileno()).columns
-        screen = self._screens.get(place)
+        screen = self._screens.get(destination)
         if screen is None:
-            screen = self._screens[place] = Screen() if columns is None else Terminal(columns)
+            screen = self._screens[destination] = Screen() if columns is None else Terminal(columns)
         return screen
 
     def _print(self, stream: TextIO, text: str) -> None:
-        """Print text without waiting in `write`: that would lock the stream, and Python could not end."""
+        """Print text without blocking in `write`, which would hold the stream's lock and keep Python from exiting."""
         context = notebook.cell().context
-        if context is not None and not isinstance(
-            stream, io.TextIOWrapper
-        ):  # IPython in a terminal has a TextIOWrapper
+        # IPython in a terminal has a TextIOWrapper.
+        if context is not None and not isinstance(stream, io.TextIOWrapper):
             # Some versions of ipykernel print the output of a thread under the cell that started the thread, unless its
             # context names another cell. Only one thread at a time can be in a context, so this one gets a copy.
             context.copy().run(_write, stream, text)
@@ -136,21 +135,21 @@ class Printer:
         except (AttributeError, OSError, ValueError):  # a test that captures
             _write(stream, text)
             return
-        size = 1 if text.isascii() else _BYTES_A_CHARACTER
-        at = 0
-        while at < len(text):
-            while not poll.poll(LOOK_MS):
-                if self._over:
+        size = 1 if text.isascii() else _CHARACTER_BYTES_MAX
+        start = 0
+        while start < len(text):
+            while not poll.poll(POLL_INTERVAL_MS):
+                if self._is_closed:
                     return
-            end = at + _room(stream.fileno()) // size
+            end = start + _writable_bytes(stream.fileno()) // size
             if end < len(text):
-                end = text.rfind("\n", at, end) + 1 or end  # whole lines, as other threads print too
-            _write(stream, text[at:end])
-            at = end
+                end = text.rfind("\n", start, end) + 1 or end  # whole lines, as other threads print too
+            _write(stream, text[start:end])
+            start = end
 
 
 def _tqdm_with_bars() -> Any:
-    """Return the class tqdm if the program shows bars of it now, else None."""
+    """Return the tqdm class if the program is displaying progress bars, or else None."""
     tqdm = getattr(sys.modules.get("tqdm"), "tqdm", None)
     return tqdm if getattr(tqdm, "_instances", ()) else None
 
@@ -160,7 +159,7 @@ def _write(stream: TextIO, text: str) -> None:
     stream.flush()
 
 
-def _room(fd: int) -> int:
+def _writable_bytes(fd: int) -> int:
     """Return how many bytes can be written without waiting to a descriptor that `poll` says is ready."""
     mode = os.fstat(fd).st_mode
     if stat.S_ISREG(mode):

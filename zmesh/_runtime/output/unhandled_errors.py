@@ -14,35 +14,35 @@ class UnhandledErrorReport:
     """The report of one session. Any thread.
 
     Args:
-        say: prints or logs a text.
+        log: Prints or logs a message.
     """
 
-    def __init__(self, say: Callable[[str], None]) -> None:
-        self._say = say
-        self._more: Counter[tuple[str, str]] = Counter()  # {(function, class of the error): number after the first}
+    def __init__(self, log: Callable[[str], None]) -> None:
+        self._log = log
+        self._repeats: Counter[tuple[str, str]] = Counter()  # {(function, class of the error): number after the first}
 
     def note(self, effect: UnhandledError) -> None:
         """Report a failed task whose last ref was deleted without a `get`."""
         if effect.status == FAILED:
-            kind, told, _ = told_error(effect.value)
+            kind, details, _ = told_error(effect.value)
         else:
             kind, text, _ = effect.value
-            told = f"{kind}: {text}"
+            details = f"{kind}: {text}"
         key = (escape_unprintable(effect.function), kind)
-        if key in self._more:
-            self._more[key] += 1
+        if key in self._repeats:
+            self._repeats[key] += 1
             return
-        self._more[key] = 0
-        self._say(
+        self._repeats[key] = 0
+        self._log(
             f"zmesh: {escape_unprintable(effect.function)} failed, and its result was never read. "
-            f"zmesh.get(ref) would have raised this:\n{redact(told.rstrip())}"
+            f"zmesh.get(ref) would have raised this:\n{redact(details.rstrip())}"
         )
 
     def close(self) -> None:
         """Report how many further errors there were."""
-        for (function, kind), count in self._more.items():
+        for (function, kind), count in self._repeats.items():
             if count:
-                self._say(
+                self._log(
                     f"zmesh: {count} more calls of {function} failed with {kind}, and their results were never read"
                 )
-        self._more.clear()
+        self._repeats.clear()

@@ -1,8 +1,8 @@
 """stdout and stderr of a worker: pipes to its node, into which tasks print whole lines.
 
-The node knows from the black box which function runs. If a pipe is not empty when another function begins, the worker
-writes a mark into it. So all output has the name of its function, also that of C libraries and of processes that a task
-has started. An unfinished line is written when it is flushed, with a mark behind it.
+The node reads the name of the running function from the black box. If a pipe is not empty when another function starts,
+the worker writes a marker into it. All output is thus labelled with its function, even that of C libraries and
+subprocesses. A partial line is written when it is flushed, followed by a marker.
 """
 
 import contextlib
@@ -19,8 +19,8 @@ from zmesh._core.output.lines import mark
 from zmesh._core.output.writers import Writers
 
 UNFINISHED_BYTES_MAX = 64 * 1024  # a longer unfinished line is written at once
-LINGER_S = 60.0  # longest wait for the node to read the pipes; a process that the task started may write without end
-LOOK_S = 0.001
+LINGER_S = 60.0  # the longest wait for the node to read the pipes, because a subprocess may never stop writing
+LINGER_POLL_INTERVAL_S = 0.001
 _IOLBF = 1  # line buffering, see setvbuf(3)
 
 _libc = ctypes.CDLL(None)
@@ -52,13 +52,13 @@ class _Lines(io.RawIOBase):
         return self._fd
 
     def write(self, data: Any) -> int:
-        """Take all of `data`; blocks while the pipe is full."""
+        """Accept all of `data`. Blocks while the pipe is full."""
         unfinished, key = self._output.unfinished, (self._fd, get_ident())
         text = unfinished.pop(key, b"") + bytes(data)
         if not text.endswith(b"\n") and len(text) < UNFINISHED_BYTES_MAX:
-            ended, newline, rest = text.rpartition(b"\n")
+            complete, newline, rest = text.rpartition(b"\n")
             unfinished[key] = rest
-            text = ended + newline
+            text = complete + newline
         if text:
             self._output.write(self._fd, text)
         if b"\r" in unfinished.get(key, b""):  # a progress bar; Python's own streams also flush here
@@ -70,14 +70,14 @@ class _Lines(io.RawIOBase):
         text = self._output.unfinished.pop((self._fd, get_ident()), None)
         if text:
             self._output.write(self._fd, text)
-            self._output.have_shown(self._fd)
+            self._output.mark_flushed(self._fd)
 
 
 class WorkerOutput:
     """stdout and stderr of a worker.
 
     Args:
-        writers: noted there when something is written.
+        writers: Is notified of every write.
     """
 
     def __init__(self, writers: Writers) -> None:
@@ -96,7 +96,7 @@ class WorkerOutput:
         _buffer_by_line()
 
     def restore(self) -> None:
-        """Undo what a task did to sys.stdout and sys.stderr: else what the next ones print would not be seen."""
+        """Undo a task's changes to sys.stdout and sys.stderr, which would hide the output of later tasks."""
         if not self._pipes:  # not opened: in local mode tasks have the streams of the program
             return
         if sys.stdout is not self._stdout or self._stdout.closed:
@@ -122,17 +122,17 @@ class WorkerOutput:
     def finish_lines(self, thread: int | None = None) -> None:
         """Write the unfinished lines of a thread, by default the calling one, whose task or call has ended."""
         thread = thread or get_ident()
-        for key in [key for key in list(self.unfinished) if key[1] == thread]:
-            text = self.unfinished.pop(key)
+        for fd in [fd for fd, writer in list(self.unfinished) if writer == thread]:
+            text = self.unfinished.pop((fd, thread))
             with contextlib.suppress(OSError):  # it was closed
-                self.write(key[0], text)
+                self.write(fd, text)
 
-    def have_shown(self, fd: int) -> None:
-        """Let the program print an unfinished line that was written."""
+    def mark_flushed(self, fd: int) -> None:
+        """Write the marker that makes the node forward a partial line."""
         os.write(self._pipes[fd - 1], mark(self._function, self._function))
 
     def switch(self, function: str) -> None:
-        """Note that another function begins. Called before the black box names it."""
+        """Record that another function starts. Call this before updating the label in the black box."""
         for pipe in self._pipes:
             if self._function and _system.unread_bytes(pipe):
                 os.write(pipe, mark(self._function, function))
@@ -145,6 +145,6 @@ class WorkerOutput:
         """
         for _, thread in list(self.unfinished):
             self.finish_lines(thread)
-        until = monotonic() + LINGER_S
-        while any(map(_system.unread_bytes, self._pipes)) and monotonic() < until:
-            sleep(LOOK_S)
+        deadline = monotonic() + LINGER_S
+        while any(map(_system.unread_bytes, self._pipes)) and monotonic() < deadline:
+            sleep(LINGER_POLL_INTERVAL_S)
