@@ -140,10 +140,10 @@ def _is_write_end(fd):
 
 
 def fstat(fd):
-    found = _fstat(fd)
-    if not stat.S_ISFIFO(found.st_mode):
-        return found
-    fields, named = found.__reduce__()[1]
+    info = _fstat(fd)
+    if not stat.S_ISFIFO(info.st_mode):
+        return info
+    fields, named = info.__reduce__()[1]
     unread = int.from_bytes(_ioctl(fd, termios.FIONREAD, bytes(4)), sys.byteorder)
     return os.stat_result((*fields[:6], unread, *fields[7:]), named)
 

@@ -1,4 +1,4 @@
-"""The tests that are left out on other systems and in the emulation: {why: how their IDs begin}."""
+"""The tests that are skipped on other systems and in the emulation: {reason: prefixes of their IDs}."""
 
 LINUX_ONLY = {
     "they test the Linux side, or start the emulation themselves": (

@@ -14,6 +14,7 @@ import psutil
 import pytest
 
 import zmesh
+from tests.portable.support import IS_GVISOR
 from tests.until import HANGS_S, until
 from zmesh import _system
 
@@ -106,7 +107,7 @@ def test_tasks_have_the_umask_and_variables_of_the_program():
 
 
 @pytest.mark.parametrize("victim", ["program", "node", "fork server"])
-def test_no_worker_outlives_a_killed_process_above_it(victim, tmp_path):
+def test_no_worker_outlives_a_killed_ancestor(victim, tmp_path):
     script = f"""
 import os, subprocess, time, zmesh
 @zmesh.remote
@@ -127,7 +128,7 @@ time.sleep(600)
             fork_server, node = psutil.Process(worker).parents()[:2]
             os.kill({"program": program.pid, "node": node.pid, "fork server": fork_server.pid}[victim], signal.SIGKILL)
             until(lambda: all(map(is_gone, (worker, fork_server.pid))))
-            if victim != "fork server" and _system.name_and_version()[0] != "gVisor":  # see docs/platforms.md
+            if victim != "fork server" and not IS_GVISOR:  # see docs/platforms.md
                 until(lambda: is_gone(child))
             elif not is_gone(child):
                 psutil.Process(child).kill()
@@ -136,7 +137,7 @@ time.sleep(600)
     until(lambda: is_gone(node.pid))
 
 
-def test_the_shell_runs_and_times_out_commands():
+def test_map_runs_commands_and_enforces_their_timeout():
     def run(*words, lines):
         return subprocess.run([*ZMESH, "map", *words], input=lines, capture_output=True, text=True, timeout=HANGS_S)
 
@@ -153,7 +154,7 @@ def test_a_named_node_starts_shows_its_stacks_and_stops(tmp_path: Path):
     run("up", "--name", "laptop", "--host", "127.0.0.1", "--num-cpus", "1")
     try:
         assert "hello" in run("run", "--node", "laptop", "--", "echo", "hello")
-        if _system.name_and_version()[0] != "gVisor":
+        if not IS_GVISOR:
             assert "forkserver.py" in run("stack", "--node", "laptop")
     finally:
         run("down", "--node", "laptop")
@@ -186,7 +187,7 @@ print(zmesh.get(zmesh.{call}))
 """
     child = int(subprocess.check_output([sys.executable, "-c", script], timeout=HANGS_S))
     try:
-        if _system.name_and_version()[0] != "gVisor":  # see docs/platforms.md
+        if not IS_GVISOR:  # see docs/platforms.md
             until(lambda: is_gone(child), 10)
     finally:
         if not is_gone(child):

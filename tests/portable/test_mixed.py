@@ -70,6 +70,6 @@ print(ctypes.CDLL("libc.so.6").memfd_create(b"", 0))
 
 
 @pytest.mark.parametrize(("side", "node"), [("linux", "linux"), ("posix", "posix"), ("posix", None)])
-def test_tasks_and_arrays_cross_between_the_sides(sides, address, side, node):
+def test_tasks_and_arrays_cross_between_linux_and_posix_nodes(sides, address, side, node):
     expected = f"{side == 'linux'} (True, 2000000) (False, 2000000) (False, 2000000)\n"
     assert run(sides[side], "python", "-c", PROGRAM, node or address) == expected

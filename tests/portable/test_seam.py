@@ -15,7 +15,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.portable.test_system import is_readable
+from tests.portable.support import is_readable
 from tests.suites import ROOT
 from tests.until import HANGS_S
 from zmesh import _system
@@ -49,10 +49,10 @@ def specifics(source):
 def test_no_other_package_reads_proc_or_names_a_call_of_one_system():
     assert len([*specifics('from os import pipe2; select.epoll(); open(f"/proc/{pid}")')]) == 3
     paths = [path for top in ("zmesh", "cli") for path in (ROOT / top).rglob("*.py") if path.parent.name != "_system"]
-    assert [f"{path}: {found}" for path in paths for found in specifics(path.read_text())] == []
+    assert [f"{path}: {name}" for path in paths for name in specifics(path.read_text())] == []
 
 
-def test_both_sides_have_the_same_names_and_parameters():
+def test_both_implementations_have_the_same_names_and_parameters():
     def interface(module):
         body = ast.parse(inspect.getsource(module)).body
         names = [node.name for node in body if isinstance(node, ast.FunctionDef)]
@@ -66,11 +66,11 @@ def test_both_sides_have_the_same_names_and_parameters():
             assert [*inspect.signature(ours).parameters] == [*inspect.signature(theirs).parameters], name
 
 
-def test_linux_imports_neither_psutil_nor_the_portable_side():
+def test_linux_imports_neither_psutil_nor_the_posix_implementation():
     script = "import sys, zmesh._runtime.node.main, zmesh._runtime.worker.main; print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-c", script], text=True, timeout=HANGS_S).split()
-    found = {name for name in loaded if name.startswith(("psutil", "zmesh._system."))}
-    assert found == {"zmesh._system.linux", "zmesh._system.cgroups"}
+    system_modules = {name for name in loaded if name.startswith(("psutil", "zmesh._system."))}
+    assert system_modules == {"zmesh._system.linux", "zmesh._system.cgroups"}
 
 
 @pytest.mark.parametrize("number", [errno.ENOSYS, errno.EPERM])

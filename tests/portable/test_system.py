@@ -1,4 +1,4 @@
-"""The contract of zmesh._system, whichever side is in use, and the framing that the portable side adds."""
+"""The contract of zmesh._system for either implementation, and the message framing of the POSIX one."""
 
 import array
 import os
@@ -12,13 +12,10 @@ import time
 
 import pytest
 
+from tests.portable.support import IS_GVISOR, is_readable
 from tests.until import HANGS_S, until
 from zmesh import _system
 from zmesh._system.framed_socket import FramedSocket
-
-
-def is_readable(fd, seconds=0.0):
-    return bool(select.select([fd], [], [], seconds)[0])
 
 
 def test_a_process_is_described_watched_and_signalled():
@@ -31,7 +28,7 @@ def test_a_process_is_described_watched_and_signalled():
         assert _system.initial_environment(child.pid)[b"A"] == b"b=c"
         assert _system.command_of(child.pid, 1024).endswith("input()")
         assert _system.start_ticks(child.pid) == _system.start_ticks(child.pid) != 0
-        if _system.name_and_version()[0] != "gVisor":
+        if not IS_GVISOR:
             assert before - 2 < _system.started_at(child.pid) < time.monotonic() + 2
         assert not is_readable(handle)
         _system.signal_process(handle, signal.SIGKILL)
@@ -61,8 +58,8 @@ def test_wakeups_never_block_and_are_cleared_together():
 
 
 def test_both_ends_of_a_pipe_count_its_bytes():
-    ends = _system.nonblocking_pipe()
-    os.write(ends[1], b"abc")
+    ends = _, writer = _system.nonblocking_pipe()
+    os.write(writer, b"abc")
     assert [_system.unread_bytes(end) for end in ends] == [3, 3]
     for end in ends:
         os.close(end)
@@ -90,7 +87,7 @@ def test_the_host_is_described(tmp_path):
 
 @pytest.fixture
 def pair():
-    first, second = (FramedSocket(one.detach()) for one in socket.socketpair())
+    first, second = (FramedSocket(end.detach()) for end in socket.socketpair())
     with first, second:
         yield first, second
 
@@ -103,8 +100,9 @@ def test_descriptors_stay_with_their_message(pair):
     sender.close()
     received = [socket.recv_fds(receiver, 100, 2)[:2] for _ in range(4)]
     assert [(data, len(fds)) for data, fds in received] == [(b"first", 0), (b"second", 1), (b"third", 0), (b"", 0)]
-    assert not os.get_inheritable(received[1][1][0])
-    os.close(received[1][1][0])
+    (descriptor,) = [fd for _, fds in received for fd in fds]
+    assert not os.get_inheritable(descriptor)
+    os.close(descriptor)
 
 
 def test_a_message_that_arrives_in_pieces_never_blocks_the_receiver(pair):
@@ -129,6 +127,7 @@ def test_large_messages_of_several_threads_arrive_whole(pair):
 
 
 def test_a_message_that_is_too_long_is_an_error(pair):
-    pair[0].send(bytes(101))
+    sender, receiver = pair
+    sender.send(bytes(101))
     with pytest.raises(ConnectionResetError, match="too long"):
-        pair[1].recv(100)
+        receiver.recv(100)

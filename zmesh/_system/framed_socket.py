@@ -17,6 +17,8 @@ BUFFER_BYTES = 256 * 1024  # the default of macOS is 8 KiB
 SEND_TIMEOUT_S = 10.0  # for the rest of a message, once a part of it was sent
 _LENGTH = struct.Struct("=I")
 
+_Piece = tuple[bytes, list[tuple[int, int, bytes]], int, Any]  # (data, ancillary data, flags, address) of `recvmsg`
+
 
 class FramedSocket(socket.socket):
     """Behaves like a SOCK_SEQPACKET socket in `send`, `sendmsg`, `recv`, `recvmsg` and `accept`; ignores their flags.
@@ -27,7 +29,7 @@ class FramedSocket(socket.socket):
     def __init__(self, fileno: int | None = None) -> None:
         super().__init__(socket.AF_UNIX, socket.SOCK_STREAM, fileno=fileno)
         self._sending = threading.RLock()
-        self._pieces: list[tuple[bytes, Any, int, Any]] = []  # what `recvmsg` returned of the current message
+        self._pieces: list[_Piece] = []  # of the current message
         for option in (socket.SO_SNDBUF, socket.SO_RCVBUF):
             with contextlib.suppress(OSError):  # macOS refuses options once the peer has closed
                 self.setsockopt(socket.SOL_SOCKET, option, BUFFER_BYTES)
@@ -46,7 +48,7 @@ class FramedSocket(socket.socket):
         data = b"".join(buffers)
         frame = memoryview(_LENGTH.pack(len(data)) + data)
         with self._sending:
-            sent = self._send_start(frame, [one for one in ancillary if len(one[2])])
+            sent = self._send_start(frame, [(level, kind, fds) for level, kind, fds in ancillary if len(fds)])
             try:
                 while sent < len(frame):
                     self._wait_for_space()
@@ -78,20 +80,23 @@ class FramedSocket(socket.socket):
 
     def recv(self, bytes_max: int, flags: int = 0) -> bytes:
         """Return the next message, or b"" if the peer has closed the connection."""
-        return self.recvmsg(bytes_max)[0]
+        data, _, _, _ = self.recvmsg(bytes_max)
+        return data
 
     def recvmsg(self, bytes_max: int, ancillary_bytes: int = 0, flags: int = 0) -> tuple[bytes, list[Any], int, Any]:
         """Return the next message. After an exception, such as BlockingIOError, the next call continues with it."""
         while True:
-            frame = b"".join([piece[0] for piece in self._pieces])
+            frame = b"".join([data for data, _, _, _ in self._pieces])
             length = _LENGTH.unpack_from(frame)[0] if len(frame) >= _LENGTH.size else 0
             missing = _LENGTH.size + length - len(frame)
             if not missing:
                 pieces, self._pieces = self._pieces, []
-                return frame[_LENGTH.size :], [one for piece in pieces for one in piece[1]], pieces[0][2], None
+                _, _, first_flags, _ = pieces[0]
+                ancillary = [item for _, items, _, _ in pieces for item in items]
+                return frame[_LENGTH.size :], ancillary, first_flags, None
             if length > bytes_max:
                 raise ConnectionResetError(errno.EMSGSIZE, "the peer sent a message that is too long")
-            if self._pieces and not self._pieces[-1][0]:
+            if any(not data for data, _, _, _ in self._pieces[-1:]):  # the peer has closed the connection
                 return b"", [], 0, None
             self._receive_piece(missing, ancillary_bytes)
 
@@ -114,5 +119,5 @@ class FramedSocket(socket.socket):
         super().close()
 
 
-def _descriptors(pieces: list[tuple[bytes, Any, int, Any]]) -> list[int]:
-    return [fd for piece in pieces for _, _, data in piece[1] for (fd,) in struct.iter_unpack("i", data)]
+def _descriptors(pieces: list[_Piece]) -> list[int]:
+    return [fd for _, ancillary, _, _ in pieces for _, _, data in ancillary for (fd,) in struct.iter_unpack("i", data)]

@@ -19,7 +19,7 @@ import signal
 import struct
 import sys
 from collections.abc import Collection, Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
     import socket
@@ -60,7 +60,8 @@ _RLIMIT_LOCKS = 10
 _POLL_INTERVAL_MS_MAX = 100  # between two checks whether a process has exited, without pidfds
 # {architecture: numbers of sched_setattr and sched_getattr}. Other architectures keep the default time slices.
 _SCHED_CALLS = {"x86_64": (314, 315), "aarch64": (274, 275), "riscv64": (274, 275)}.get(os.uname().machine)
-_SCHED_ATTR = "<IIQiIQQQ"  # struct sched_attr: size, policy, flags, nice, priority, runtime, deadline, period
+_SCHED_ATTR = "<IIQiIQQQ"  # the layout of _SchedAttr
+_STAT_STATE, _STAT_PARENT, _STAT_START_TICKS = 0, 1, 19  # indexes into the result of `_stat`
 _SIOCINQ, _SIOCOUTQ = 0x541B, 0x5411  # bytes not read yet, and written but not acknowledged yet; see tcp(7)
 _SIOCGIFADDR = 0x8915  # see netdevice(7)
 _TCP_COUNTS_AT = 120  # bytes acknowledged and bytes received, in struct tcp_info of linux/tcp.h
@@ -68,6 +69,19 @@ _TCP_CLOSE_WAIT = 8  # of linux/tcp_states.h; the peer has sent FIN, which count
 _GVISOR_VERSION = "#1 SMP Sun Jan 10 15:06:54 PST 2016"  # what gVisor's uname always reports
 
 _polled: dict[int, tuple[int, int]] = {}  # {handle that is no pidfd: (pid, start time)}
+
+
+class _SchedAttr(NamedTuple):
+    """struct sched_attr of sched_setattr(2)."""
+
+    size: int
+    policy: int
+    flags: int
+    nice: int
+    priority: int
+    runtime: int  # with SCHED_OTHER, the time slice in nanoseconds
+    deadline: int
+    period: int
 
 
 @functools.cache
@@ -220,7 +234,11 @@ def file_system_type(path: str) -> str:
     with contextlib.suppress(OSError), open(_MOUNTS, errors="replace") as mounts:
         device = os.stat(path).st_dev
         number = f"{os.major(device)}:{os.minor(device)}"
-        return next((line.partition(" - ")[2].partition(" ")[0] for line in mounts if line.split()[2] == number), "")
+        for line in mounts:
+            mount, _, file_system = line.partition(" - ")
+            _, _, mount_device, *_ = mount.split()
+            if mount_device == number:
+                return file_system.partition(" ")[0]
     return ""
 
 
@@ -335,7 +353,8 @@ def peer_uid(connection: "socket.socket") -> int:
     """Return the ID of the user at the other end of a Unix socket; -1 if it is unknown."""
     import socket
 
-    return int(struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[1])
+    _, uid, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+    return int(uid)
 
 
 def claim_port(port: int) -> "socket.socket | None":
@@ -373,8 +392,8 @@ def tcp_byte_counts(connection: "socket.socket") -> tuple[int, int]:
 
 
 def _tcp_queues(connection: "socket.socket") -> tuple[int, int]:
-    results = [fcntl.ioctl(connection.fileno(), number, bytes(4)) for number in (_SIOCINQ, _SIOCOUTQ)]
-    return int.from_bytes(results[0], "little"), int.from_bytes(results[1], "little")
+    unread, unacknowledged = [fcntl.ioctl(connection.fileno(), number, bytes(4)) for number in (_SIOCINQ, _SIOCOUTQ)]
+    return int.from_bytes(unread, "little"), int.from_bytes(unacknowledged, "little")
 
 
 def interface_of(address: str) -> str | None:
@@ -446,7 +465,7 @@ def _is_running(pid: int, started: int) -> bool:
         fields = _stat(pid)
     except OSError as error:  # running out of descriptors says nothing about the process
         return error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
-    return fields[0] not in (b"Z", b"X") and max(1, int(fields[19])) == started
+    return fields[_STAT_STATE] not in (b"Z", b"X") and max(1, int(fields[_STAT_START_TICKS])) == started
 
 
 def watch_this_process() -> int:
@@ -461,9 +480,10 @@ def signal_process(handle: int, number: int) -> None:
         ProcessLookupError: It has exited.
     """
     if handle in _polled:
-        if not _is_running(*_polled[handle]):
+        pid, started = _polled[handle]
+        if not _is_running(pid, started):
             raise ProcessLookupError(errno.ESRCH, os.strerror(errno.ESRCH))
-        os.kill(_polled[handle][0], number)
+        os.kill(pid, number)
     elif hasattr(signal, "pidfd_send_signal"):
         signal.pidfd_send_signal(handle, number)
     else:
@@ -494,17 +514,18 @@ def adopt_orphans(enabled: bool) -> None:
 def mark_descendants(mark: int) -> None:
     """Give this process, and all that it starts from now on, a number that `marked_children` reports."""
     with contextlib.suppress(OSError, ValueError):  # a sandbox does not know the limit, or the user has set it low
-        resource.setrlimit(_RLIMIT_LOCKS, (mark, resource.getrlimit(_RLIMIT_LOCKS)[1]))
+        _, hard = resource.getrlimit(_RLIMIT_LOCKS)
+        resource.setrlimit(_RLIMIT_LOCKS, (mark, hard))
 
 
 def marked_children(exclude: Collection[int]) -> dict[int, int]:
     """Return {pid: its mark} for the children of this process that are in its session, including adopted ones."""
-    found, session = {}, os.getsid(0)
+    marks, session = {}, os.getsid(0)
     for pid in children_of(os.getpid()):
         with contextlib.suppress(OSError):
             if pid not in exclude and os.getsid(pid) == session:
-                found[pid] = resource.prlimit(pid, _RLIMIT_LOCKS)[0]
-    return found
+                marks[pid], _ = resource.prlimit(pid, _RLIMIT_LOCKS)
+    return marks
 
 
 def future_orphans(pids: Iterable[int]) -> list[int]:
@@ -552,23 +573,27 @@ def set_oom_score(score: int) -> None:
 def set_time_slice(nanoseconds: int) -> None:
     """Set the time slice of this thread, and of the threads and processes that it starts; 0 restores the default."""
     attr = _sched_attr()
-    if _SCHED_CALLS is not None and attr is not None and attr[1] == os.SCHED_OTHER:
-        _libc().syscall(_SCHED_CALLS[0], 0, struct.pack(_SCHED_ATTR, *attr[:5], nanoseconds, *attr[6:]), 0)
+    if _SCHED_CALLS is not None and attr is not None and attr.policy == os.SCHED_OTHER:
+        setattr_call, _ = _SCHED_CALLS
+        _libc().syscall(setattr_call, 0, struct.pack(_SCHED_ATTR, *attr._replace(runtime=nanoseconds)), 0)
 
 
 def time_slice() -> int:
     """Return the time slice of this thread in nanoseconds; 0 if it is unknown."""
     attr = _sched_attr()
-    return 0 if attr is None else attr[5]
+    return 0 if attr is None else attr.runtime
 
 
-def _sched_attr() -> tuple[int, ...] | None:
+def _sched_attr() -> _SchedAttr | None:
     import ctypes
 
+    if _SCHED_CALLS is None:
+        return None
+    _, getattr_call = _SCHED_CALLS
     buffer = ctypes.create_string_buffer(struct.calcsize(_SCHED_ATTR))
-    if _SCHED_CALLS is None or _libc().syscall(_SCHED_CALLS[1], 0, buffer, len(buffer), 0) != 0:
+    if _libc().syscall(getattr_call, 0, buffer, len(buffer), 0) != 0:
         return None  # some sandboxes do not have this system call
-    return struct.unpack(_SCHED_ATTR, buffer.raw)
+    return _SchedAttr(*struct.unpack(_SCHED_ATTR, buffer.raw))
 
 
 def thread_names() -> list[str]:
@@ -601,7 +626,7 @@ def _stat(pid: int) -> list[bytes]:
 def start_ticks(pid: int) -> int:
     """Return a number that distinguishes a process from later ones with its pid; 0 if there is no such process."""
     with contextlib.suppress(OSError):
-        return max(1, int(_stat(pid)[19]))  # gVisor reports 0
+        return max(1, int(_stat(pid)[_STAT_START_TICKS]))  # gVisor reports 0
     return 0
 
 
@@ -613,14 +638,14 @@ def started_at(pid: int) -> float:
 def is_stopped(pid: int) -> bool:
     """Return whether a process is suspended."""
     with contextlib.suppress(OSError):
-        return _stat(pid)[0] in (b"T", b"t")
+        return _stat(pid)[_STAT_STATE] in (b"T", b"t")
     return False
 
 
 def parent_of(pid: int) -> int:
     """Return the pid of a process's parent; 0 if it has exited."""
     with contextlib.suppress(OSError):
-        return int(_stat(pid)[1])
+        return int(_stat(pid)[_STAT_PARENT])
     return 0
 
 
@@ -668,7 +693,8 @@ def anonymous_bytes(pid: int) -> int:
 def soft_limit_of(pid: int, kind: int) -> int | None:
     """Return a soft resource limit of a process; None if it is unknown."""
     with contextlib.suppress(OSError):
-        return resource.prlimit(pid, kind)[0]
+        soft, _ = resource.prlimit(pid, kind)
+        return soft
     return None
 
 
@@ -736,10 +762,12 @@ def running_threads() -> int:
     try:
         file = os.open("/proc/loadavg", os.O_RDONLY | os.O_CLOEXEC)
         try:
-            return int(os.read(file, 128).split()[3].partition(b"/")[0])
+            _, _, _, threads, *_ = os.read(file, 128).split()
+            runnable, _, _ = threads.partition(b"/")
+            return int(runnable)
         finally:
             os.close(file)
-    except (OSError, ValueError, IndexError):
+    except (OSError, ValueError):
         return 0
 
 
@@ -747,7 +775,8 @@ def cpu_ticks() -> tuple[int, int]:
     """Return (ticks that all CPUs worked, all ticks) since the start of the host."""
     with contextlib.suppress(OSError, ValueError), open("/proc/stat", "rb") as file:
         times = [int(part) for part in file.readline().split()[1:9]]
-        return sum(times) - times[3] - times[4], sum(times)
+        _, _, _, idle, iowait, *_ = times
+        return sum(times) - idle - iowait, sum(times)
     return 0, 0
 
 
@@ -758,6 +787,6 @@ def network_bytes() -> int:
         for line in file:
             device, colon, numbers = line.partition(b":")
             if colon and device.strip() != b"lo":
-                parts = numbers.split()
-                total += int(parts[0]) + int(parts[8])
+                received, transmitted, *_ = numbers.split()[::8]  # each direction has eight columns, bytes first
+                total += int(received) + int(transmitted)
     return total

@@ -282,7 +282,8 @@ def datagram_socket() -> socket.socket:
 def peer_uid(connection: socket.socket) -> int:
     """Uses LOCAL_PEERCRED."""
     try:
-        return int(_XUCRED.unpack(connection.getsockopt(_SOL_LOCAL, _LOCAL_PEERCRED, _XUCRED.size))[1])
+        _, uid, *_ = _XUCRED.unpack(connection.getsockopt(_SOL_LOCAL, _LOCAL_PEERCRED, _XUCRED.size))
+        return int(uid)
     except OSError:
         return -1
 
@@ -609,5 +610,5 @@ def network_bytes() -> int:
 
     with contextlib.suppress(OSError):
         counters = psutil.net_io_counters(pernic=True).items()
-        return sum(one.bytes_sent + one.bytes_recv for name, one in counters if name.rstrip("0123456789") != "lo")
+        return sum(nic.bytes_sent + nic.bytes_recv for name, nic in counters if name.rstrip("0123456789") != "lo")
     return 0
