@@ -7,6 +7,7 @@ import sys
 
 import pytest
 
+from zmesh._base import pickling
 from zmesh._runtime.output import printer
 from zmesh.util._private_api import private_api
 
@@ -61,14 +62,13 @@ def test_stable_baselines_keeps_seeds_and_options_for_the_next_reset():
 
 def test_the_state_and_routers_of_a_fastapi_app_can_be_pickled():
     fastapi = pytest.importorskip("fastapi")
-    cloudpickle = importlib.import_module("cloudpickle")
     app, router = fastapi.FastAPI(), fastapi.APIRouter()
     router.get("/item", name="item")(lambda: 1)
     app.include_router(router, prefix="/shop")
     app.state.number = 7
-    importlib.import_module("zmesh.serve.deployment")._let_apps_travel()
-    copy = pickle.loads(cloudpickle.dumps(app))
+    importlib.import_module("zmesh.serve.deployment")._register_app_reducers()
+    copy = pickle.loads(pickling.cloud_dumps(app))
     assert (copy.state.number, copy.url_path_for("item")) == (7, "/shop/item")
     del vars(app.state)["_state"]
     with pytest.raises(ImportError, match="does not support starlette"):
-        cloudpickle.dumps(app)
+        pickling.cloud_dumps(app)

@@ -20,6 +20,7 @@ import types
 from collections.abc import Iterable
 from typing import Any
 
+from zmesh._base import pickling
 from zmesh._base.formats import check_format
 from zmesh._moved import current_path
 from zmesh._runtime.program import ray_mode
@@ -129,7 +130,7 @@ def _with_stable_names(base: type[pickle.Pickler]) -> Any:
     inherited = getattr(base, "reducer_override", None)
 
     def reducer_override(self: pickle.Pickler, value: Any) -> Any:
-        reduced = _reduce(value)
+        reduced = pickling.REDUCERS.get(type(value), _reduce)(value)
         return inherited(self, value) if reduced is NotImplemented and inherited is not None else reduced
 
     return type("Pickler", (base,), {"reducer_override": reducer_override})

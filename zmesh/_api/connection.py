@@ -14,6 +14,7 @@ from zmesh._base.tracebacks import (
     is_called_at_module_level,
     mark_exiting,
     preserve_sigint_exit,
+    restore_exception_hook,
     shortened,
 )
 from zmesh._options import init as init_settings
@@ -26,7 +27,8 @@ if TYPE_CHECKING:
 _lock = threading.Lock()
 _session: "Session | None" = None
 _pid = 0
-_init_call: tuple[str, dict[str, Any]] = ("", {})  # (file:line that called `init`, the settings it was given)
+_init_site = ""  # the file:line that called `init`
+_init_arguments: dict[str, Any] = {}  # its non-default arguments
 _is_for_jobs = False  # a job client has started the session, so `init` may replace it
 _is_pinned = False  # `init` and `shutdown` do nothing; see `keep`
 
@@ -164,16 +166,18 @@ def init(
         if not _is_pinned and _replace_job_session(given, logging_level):
             return Context(_information(), connected=True)
         if not (ignore_reinit_error or _is_pinned or imported):
-            init_settings.check_reinit(given, *(_init_call if _has_own_session() else ("", {})))
+            if _replace_job_session(given, logging_level):
+                return Context(_information(), connected=True)
+            init_settings.check_reinit(given, *((_init_site, _init_arguments) if _has_own_session() else ("", {})))
         return Context(_information(), connected=False)
 
 
 def _replace_job_session(given: dict[str, Any], logging_level: int | str | None) -> bool:
     """Reconnect to the node of a job client if `init` has other settings for the program. Return whether it has."""
     global _session
-    if not (_is_for_jobs and _has_own_session()) or given.items() <= _init_call[1].items():
+    if not (_is_for_jobs and _has_own_session()) or given.items() <= _init_arguments.items():
         return False
-    address = _init_call[1]["address"]
+    address = _init_arguments["address"]
     is_same_node = given.get("address", "auto") == "auto" or find_ray_node(given["address"]) == find_ray_node(address)
     if given.get("local") or not is_same_node or require_running().tasks.has_user_code:
         return False
@@ -212,30 +216,30 @@ def _start_session(
     given: dict[str, Any], logging_level: int | str | None, ignore_reinit_error: bool, *, any_python: bool = False
 ) -> None:
     """Start the session from the non-default arguments of `init`. The caller holds the lock."""
-    global _session, _pid, _init_call, _is_for_jobs
+    global _session, _pid, _init_site, _init_arguments, _is_for_jobs
     if _session is not None and _has_own_session() and _session.lost:  # its node has died
         _session.shutdown()
         _session = None
     init_settings.set_logging_level(logging_level)
     parent, parent_node = getattr(_session_module(), "inherited", None), None
-    if parent is not None and (ignore_reinit_error or not init_settings.needs_different_node(given, _init_call[1])):
+    if parent is not None and (ignore_reinit_error or not init_settings.needs_different_node(given, _init_arguments)):
         inherited = {"namespace": parent.actors.namespace, "runtime_env": parent.environments.here}
         inherited["ray_semantics"] = parent.has_ray_semantics()
-        given = _init_call[1] | {name: value for name, value in inherited.items() if value} | given
+        given = _init_arguments | {name: value for name, value in inherited.items() if value} | given
         parent_node = parent.information.get("run_dir")
     environment = _environment(given["runtime_env"]) if "runtime_env" in given else None
     if JOB_CONFIG_VARIABLE in os.environ and "ZMESH_JOB" in os.environ and not (any_python or given.get("local")):
         environment = _within_job(environment or {})
     init_settings.set_memo(given.get("memo"))
     _set_ray_semantics(given.get("ray_semantics"))
-    session = _connect(given, init_settings.node_settings(given) | {"any_python": any_python}, parent_node)
-    if environment:
-        try:
+    with contextlib.ExitStack() as on_error:
+        on_error.callback(_restore_hooks)
+        session = _connect(given, init_settings.node_settings(given) | {"any_python": any_python}, parent_node)
+        on_error.callback(session.shutdown)
+        if environment:
             session.environments.enter(environment)
-        except BaseException:
-            session.shutdown()
-            raise
-    _session, _pid, _init_call = session, os.getpid(), (call_site(), given)
+        on_error.pop_all()
+    _session, _pid, _init_site, _init_arguments = session, os.getpid(), call_site(), given
     _is_for_jobs = any_python
 
 
@@ -303,7 +307,7 @@ def _information() -> dict[str, Any]:
 
 def started_at() -> str:
     """Return the file:line of the user code that started zmesh in this process, or "" in a task."""
-    return _init_call[0] if _has_own_session() else ""
+    return _init_site if _has_own_session() else ""
 
 
 def _has_own_session() -> bool:
@@ -369,7 +373,18 @@ def shutdown(*, wait_for_processes: bool = True) -> None:
         if getattr(_session_module(), "inherited", None) is not None:  # a forked child detaches from its parent
             _session_module().set_current(None)
         if session is not None and _pid == os.getpid():
-            session.shutdown()
+            try:
+                session.shutdown()
+            finally:
+                _restore_hooks()
+
+
+def _restore_hooks() -> None:
+    """Restore the functions that connecting has replaced. See docs/internals/process-changes.md."""
+    from zmesh._runtime.values import change_detection
+
+    change_detection.restore_os_functions()
+    restore_exception_hook()
 
 
 @contextlib.contextmanager

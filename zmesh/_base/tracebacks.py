@@ -87,6 +87,12 @@ def hide_frames_at_prompt() -> None:
         sys.excepthook = _show_at_prompt
 
 
+def restore_exception_hook() -> None:
+    """Undo `hide_frames_at_prompt`, unless other code has replaced the hook since."""
+    if sys.excepthook is _show_at_prompt:
+        sys.excepthook = sys.__excepthook__
+
+
 def _show_at_prompt(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
     if kind is KeyboardInterrupt:
         shorten(error)

@@ -22,6 +22,7 @@ from typing import Any
 
 from joblib.hashing import NumpyHasher
 
+from zmesh._base import pickling
 from zmesh._memo import released
 from zmesh._memo.keys import Scheme, join_digests, split_digests
 from zmesh._runtime.program import ray_mode
@@ -81,6 +82,8 @@ def _digest(value: Any, this_pass: _Pass, visited: list[Any]) -> str:
 class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
     def __init__(self, this_pass: _Pass, visited: list[Any]) -> None:
         super().__init__()
+        if pickling.REDUCERS:
+            self.dispatch_table = pickling.dispatch_table()
         self._pass = this_pass
         self._visited = visited  # functions and classes seen so far: they may refer to themselves
 

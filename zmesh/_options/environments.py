@@ -13,6 +13,7 @@ import types
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from zmesh._base import pickling
 from zmesh._base.urls import redacted_errors
 from zmesh._options import archives
 from zmesh._options.limits import is_text
@@ -203,10 +204,8 @@ def _requirements(value: Any) -> Any:
 
 def _hook(value: Any) -> str:
     if callable(value):
-        import cloudpickle
-
         try:
-            return _PICKLED + bytes(cloudpickle.dumps(value)).hex()
+            return _PICKLED + pickling.cloud_dumps(value).hex()
         except Exception as error:
             raise ConfigError(f"runtime_env: worker_process_setup_hook cannot be pickled: {error}") from None
     if not is_text(value) or not ("." in value or value.startswith(_PICKLED)):

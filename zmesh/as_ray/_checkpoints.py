@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Self
 
 from zmesh import cloudpickle
+from zmesh._base import pickling
 from zmesh._base.urls import redact
 from zmesh._runs.checkpoints import Checkpoint
 from zmesh.exceptions import ConfigError
@@ -60,7 +61,7 @@ class FrameworkCheckpoint(Checkpoint):
 
     def set_preprocessor(self, preprocessor: Any) -> None:
         """Store a preprocessor in the metadata."""
-        self.update_metadata({"preprocessor_pkl": base64.b64encode(cloudpickle.dumps(preprocessor)).decode()})
+        self.update_metadata({"preprocessor_pkl": base64.b64encode(pickling.cloud_dumps(preprocessor)).decode()})
 
     def get_preprocessor(self) -> Any:
         """Return the stored preprocessor, or None."""

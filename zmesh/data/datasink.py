@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 import pyarrow as pa
 
 from zmesh import cloudpickle
+from zmesh._base import pickling
 from zmesh.data._engine import exchange
 from zmesh.data._engine.batch_formats import with_structs
 from zmesh.data._engine.blocks import arrow_schema
@@ -130,7 +131,7 @@ class _Writer:
 
 
 def _write_block(sink: Datasink[Any], number: int, table: pa.Table) -> Iterator[pa.Table]:
-    returned = cloudpickle.dumps(sink.write(iter([with_structs(table)]), WriteContext(number)))
+    returned = pickling.cloud_dumps(sink.write(iter([with_structs(table)]), WriteContext(number)))
     yield pa.table({"rows": [table.num_rows], "bytes": [table.nbytes], "returned": [returned]})
 
 

@@ -5,7 +5,6 @@ constructor arguments; `plan_of` flattens it into the list that `serve.run` star
 """
 
 import copy
-import copyreg
 import functools
 import inspect
 import operator
@@ -14,6 +13,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields, is_dataclass, replace
 from typing import TYPE_CHECKING, Any, NoReturn, Unpack, overload
 
+from zmesh._base import pickling
 from zmesh.exceptions import ConfigError
 from zmesh.serve.batching import batch_size_of
 from zmesh.serve.config import ONGOING, DeploymentOptions, parse
@@ -236,7 +236,7 @@ def is_asgi(target: Any) -> bool:
     return len(needed) == 3 and needed[0].name == "scope"
 
 
-def _let_apps_travel() -> None:
+def _register_app_reducers() -> None:
     """Make Starlette and FastAPI apps picklable, which is needed for apps defined in the main script.
 
     Their `state` attribute looks up every name in itself, even before it is initialized. Since FastAPI 0.137, an
@@ -244,10 +244,10 @@ def _let_apps_travel() -> None:
     """
     starlette = sys.modules.get("starlette.datastructures")
     if starlette is not None:
-        copyreg.pickle(starlette.State, _reduce_state)
+        pickling.register(starlette.State, _reduce_state)
     included = getattr(sys.modules.get("fastapi.routing"), "_IncludedRouter", None)
     if included is not None:
-        copyreg.pickle(included, _reduce_included_router)
+        pickling.register(included, _reduce_included_router)
 
 
 def _reduce_state(state: Any) -> tuple[Any, ...]:
@@ -271,7 +271,7 @@ def plan_of(app: Application, app_name: str, logging: Any = None) -> list[Deploy
     """
     if not isinstance(app, Application):
         raise ConfigError(f"serve.run requires the result of .bind(), or an ASGI app; got {type(app).__name__}")
-    _let_apps_travel()
+    _register_app_reducers()
     names: dict[int, str] = {}  # {id of an application: name of its deployment}
     plans: list[DeploymentPlan] = []
 

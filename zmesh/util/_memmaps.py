@@ -3,7 +3,6 @@
 Read-only and copy-on-write maps are sent as values, like any array, and so work on every host.
 """
 
-import copyreg
 import functools
 import mmap
 import os
@@ -13,6 +12,7 @@ import threading
 from typing import Any
 
 from zmesh import _system
+from zmesh._base import pickling
 from zmesh._runtime.values import serialization
 from zmesh.exceptions import SerializationError
 
@@ -29,12 +29,12 @@ class ByReference:
 
     def __init__(self, value: Any) -> None:
         self._value = value
+        numpy = sys.modules.get("numpy")
+        if numpy is not None:  # `__reduce__` would be too late: the pickler has its table by then
+            pickling.register(numpy.memmap, _reduce_memmap)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        numpy = sys.modules.get("numpy")
-        if numpy is not None:
-            copyreg.pickle(numpy.memmap, _reduce_memmap)
-            _thread.pickle = serialization.current_pickle()
+        _thread.pickle = serialization.current_pickle()
         return _identity, (self._value,)
 
 

@@ -18,6 +18,7 @@ import pytest
 from tests.runtime.values.test_serialization import Ref, inline
 from zmesh._runtime.values import serialization, task_errors
 from zmesh._runtime.values.serialization import pack
+from zmesh._runtime.values.state import PROCESS
 from zmesh._runtime.values.task_errors import pack_error, told_error, unpack_error
 from zmesh.exceptions import MeshError, RemoteTraceback, SerializationError, TaskError, WorkerDiedError
 
@@ -446,7 +447,7 @@ def test_the_table_of_classes_has_a_limit(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setattr(task_errors, "ERROR_CLASSES_MAX", 3)
     for number in range(10):
         assert isinstance(travelled(type(f"Number{number}Error", (ValueError,), {})()), ValueError)
-    assert len(task_errors._classes) <= 3
+    assert len(PROCESS.error_classes) <= 3
 
 
 def test_arguments_of_a_function_that_fails_are_told_by_type_and_size() -> None:

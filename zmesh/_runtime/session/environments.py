@@ -16,7 +16,7 @@ from zmesh._runtime.program.files import program_place, program_root
 from zmesh._runtime.program.outdated_files import fingerprint
 from zmesh._runtime.program.state import library_variables, logging_state
 from zmesh._runtime.session.object_ref import ObjectRef
-from zmesh._runtime.values import change_detection, modules
+from zmesh._runtime.values import change_detection, importability
 
 if TYPE_CHECKING:
     from zmesh._runtime.session.session import Session
@@ -41,7 +41,7 @@ class Environments:
         self._program: dict[str, Any] = {}  # in a worker: what `program_package` returned in its program
         self._place: Any = None  # in a worker: what `place_of_tasks` returned in its program for the running task
         # In a program: (state of the process, `place_of_tasks` for it).
-        self._places: tuple[Any, Any] = (self._state() if began and not modules.extensions() else None, None)
+        self._places: tuple[Any, Any] = (self._state() if began and not importability.extensions() else None, None)
         self._packages: dict[Any, tuple[list[archives.File], envs.Package]] = {}  # {(path, module?): (files, package)}
         self._shared: dict[str, tuple[envs.Package, ObjectRef[Any]]] = {}  # {digest: (package, ref of its zip)}
 
@@ -111,15 +111,21 @@ class Environments:
         before, place = self._places
         if now != before:
             found = program_place()
-            if modules.extensions():
-                found["extensions"] = modules.extensions()
+            if importability.extensions():
+                found["extensions"] = importability.extensions()
             place = None if all(self.began.get(name) == value for name, value in found.items()) else found
             self._places = now, place
         return place
 
     @staticmethod
     def _state() -> list[Any]:
-        return [change_detection.changes(), list(sys.argv), logging_state(), library_variables(), modules.extensions()]
+        return [
+            change_detection.changes(),
+            list(sys.argv),
+            logging_state(),
+            library_variables(),
+            importability.extensions(),
+        ]
 
     def program_package(self) -> dict[str, Any]:
         """Return the task options for hosts that lack the directory of the program, or have an outdated copy.

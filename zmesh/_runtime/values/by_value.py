@@ -13,61 +13,48 @@ import io
 import operator
 import pickle
 import sys
-import threading
 import types
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from zmesh._base.digest import blake2b
-from zmesh._runtime.values import classes, definitions, main_module, modules, pool_globals, reducers, registrations
+from zmesh._base.pickling import Call
+from zmesh._runtime.values import (
+    classes,
+    definitions,
+    importability,
+    main_module,
+    modules,
+    pool_globals,
+    reducers,
+    registrations,
+)
 from zmesh._runtime.values.change_detection import Excerpt
 from zmesh._runtime.values.code_names import assigned_names, global_names, lists_subclasses, resolve_lazy_imports
 from zmesh._runtime.values.errors import reduce_error
+from zmesh._runtime.values.state import PROCESS, THREAD, Capsule, CapsuleContent
+from zmesh._runtime.values.state import Pool as Pool
 
 CAPSULES_MAX, CAPSULE_BYTES_MAX = 1024, 64 * 1024
 
 _Cached = type(functools.cache(len))
-_EVERYWHERE = ("zmesh.", "cloudpickle.")  # each process has them, which takes cloudpickle long to find out
+_ALWAYS_IMPORTABLE = ("zmesh.", "cloudpickle.")  # each process has them, which takes cloudpickle long to find out
 _SET_BY_CACHE = ("__wrapped__", "cache_parameters", "__annotate__")  # attributes that wrapping sets again
 _NOTHING_KNOWN: Mapping[str, Any] = {}
-
-_capsules: dict[tuple[int, "Pool | None"], "_Capsule"] = {}  # {(id() of a function or class, destination): capsule}
-_opened: dict[bytes, tuple[Any, definitions.Definitions]] = {}  # {digest of a capsule that arrived: what was in it}
-_sent_modules: list[bytes] = []  # modules that are pickled by value
 
 # Names under which stored pickles refer to these functions.
 _make_class, _make_lazy, _open_temporary = classes.make_class, reducers.make_cached_property, reducers.open_temporary
 
 
-class Pool:
-    """The workers of one Executor, as the destination of pickles: see pool_globals.py.
-
-    Attributes:
-        initialized: (id() of a namespace, name) of the globals that its initializer assigns. One that cannot be pickled
-            is left out, as the workers have their own.
-    """
-
-    def __init__(self) -> None:
-        self.initialized: set[tuple[int, str]] = set()
-
-
-class _Destination(threading.local):
-    pool: Pool | None = None
-    is_initializer = False
-
-
-_destination = _Destination()
-
-
 @contextlib.contextmanager
 def for_pool(pool: Pool, *, is_initializer: bool = False) -> Iterator[None]:
     """Have this thread pickle for the workers of an Executor."""
-    before = _destination.pool, _destination.is_initializer
-    _destination.pool, _destination.is_initializer = pool, is_initializer
+    before = THREAD.pool, THREAD.is_initializer
+    THREAD.pool, THREAD.is_initializer = pool, is_initializer
     try:
         yield
     finally:
-        _destination.pool, _destination.is_initializer = before
+        THREAD.pool, THREAD.is_initializer = before
 
 
 def dumps(
@@ -106,16 +93,16 @@ def split(value: Any, buffer_callback: Any) -> tuple[bytes, list[Any]]:
 @contextlib.contextmanager
 def join(left_out: list[Any]) -> Iterator[None]:
     """Let this thread unpickle what `split` returned."""
-    before, _joining.left_out = _joining.left_out, left_out
+    before, THREAD.left_out = THREAD.left_out, left_out
     try:
         yield
     finally:
-        _joining.left_out = before
+        THREAD.left_out = before
 
 
 def _dump(kind: type, value: Any, out_of_band: bool, *given: Any) -> tuple[bytes, list[Any], Any]:
-    if len(modules.unimportable()) > len(_sent_modules):
-        _send_modules()
+    if len(importability.unimportable()) > len(PROCESS.by_value_modules):
+        _register_by_value_modules()
     buffers: list[Any] = []
     with io.BytesIO() as file:
         pickler = _with_cloudpickle(kind)(file, buffers.append if out_of_band else None, *given)
@@ -123,12 +110,12 @@ def _dump(kind: type, value: Any, out_of_band: bool, *given: Any) -> tuple[bytes
         return file.getvalue(), buffers, pickler
 
 
-def _send_modules() -> None:
+def _register_by_value_modules() -> None:
     """Have cloudpickle take by value what is in modules that the reader cannot import."""
     import cloudpickle
 
-    for name in modules.unimportable()[len(_sent_modules) :]:
-        _sent_modules.append(name)
+    for name in importability.unimportable()[len(PROCESS.by_value_modules) :]:
+        PROCESS.by_value_modules.append(name)
         cloudpickle.register_pickle_by_value(sys.modules[name.decode()])
 
 
@@ -155,10 +142,11 @@ class _Pickler:
         self._known = known or _NOTHING_KNOWN
         self._excerpt = excerpt
         self._reducer = reducer
-        self._pool = _destination.pool if reducer is None else None
+        self._pool = THREAD.pool if reducer is None else None
         self._shares = False  # after a lambda: the functions it calls must have its globals, so they are no capsules
         self._namespaces: dict[int, Call] = {}  # {id() of globals: what stands for them in a pool}
-        self._versions: dict[int, tuple[Any, bytes]] = {}  # {id() of a variable's value: (value, version)}
+        self._versions: dict[int, bytes] = {}  # {id() of a variable's value: its digest}
+        self._versioned: list[Any] = []  # keeps those values alive, so that no other object gets their id()
         self.classes: list[type[Any]] = []
         self.lists_subclasses = False
         super().__init__(file, 5, buffer_callback=buffer_callback)  # type: ignore[call-arg]
@@ -167,7 +155,7 @@ class _Pickler:
         if self._reducer is not None and (reduced := self._reducer(value)) is not NotImplemented:
             return reduced
         cls = type(value)
-        if cls is types.ModuleType and modules.is_by_value(value):
+        if cls is types.ModuleType and importability.is_by_value(value):
             resolve_lazy_imports(vars(value), vars(value))
             if self._excerpt is not None:
                 self._excerpt.add_module(value)
@@ -175,7 +163,7 @@ class _Pickler:
             reduced = reducers.reduce_singleton(value, stored=self._reducer is not None)
             return reduce_error(value) if reduced is NotImplemented else reduced
         name = getattr(value, "__qualname__", "")
-        if self._known.get(name) is value or _is_everywhere(value, name):
+        if self._known.get(name) is value or _is_always_importable(value, name):
             return NotImplemented  # pickle refers to it by name
         if issubclass(cls, type):
             self.classes.append(value)
@@ -188,8 +176,8 @@ class _Pickler:
 
     def _reduce_definition(self, value: Any, name: str) -> Any:
         shares = self._shares and type(value) is types.FunctionType
-        if self._excerpt is None and self._reducer is None and not (shares or _destination.is_initializer):
-            capsule = _wrapped(value, name)
+        if self._excerpt is None and self._reducer is None and not (shares or THREAD.is_initializer):
+            capsule = _capsule_of(value, name)
             if capsule is not None:
                 return _open, capsule
         reduced = self._cloudpickle(value)
@@ -242,7 +230,7 @@ class _Pickler:
         self, function: types.FunctionType, names: tuple[str, ...], initialized: set[tuple[int, str]]
     ) -> tuple[str, ...]:
         space = function.__globals__
-        if _destination.is_initializer:
+        if THREAD.is_initializer:
             initialized.update((id(space), name) for name in assigned_names(function.__code__))
 
         def is_needed(name: str) -> bool:
@@ -256,7 +244,8 @@ class _Pickler:
         return tuple(filter(is_needed, names))
 
     def _reduce_class(self, cls: type[Any], reduced: Any) -> Any:
-        recipe = classes.recipe_of(cls, reduced[1], reduced[2][0])
+        _, arguments, (body, _), *_ = reduced
+        recipe = classes.recipe_of(cls, arguments, body)
         if self._excerpt is not None:
             self._excerpt.add_class(cls)
         versions = self._versions_of(recipe.attributes) if self._pool is not None else None
@@ -270,8 +259,9 @@ class _Pickler:
                 digest = blake2b(data, digest_size=16)
                 for buffer in buffers:
                     digest.update(buffer.raw())
-                self._versions[id(value)] = value, digest.digest()
-        return {name: self._versions[id(value)][1] for name, value in variables.items()}
+                self._versions[id(value)] = digest.digest()
+                self._versioned.append(value)
+        return {name: self._versions[id(value)] for name, value in variables.items()}
 
 
 class _Versioner(_Pickler):
@@ -282,7 +272,8 @@ class _Versioner(_Pickler):
         if not _is_by_value(reduced) or type(value) is _Cached:
             return reduced
         if isinstance(value, type):
-            return str, (reduced[1][-2],)  # its identity
+            _, arguments, *_ = reduced
+            return str, (classes.identity_in(arguments),)
         cells = [cell for cell in value.__closure__ or () if cell != types.CellType()]
         return list, (), (value.__code__, value.__defaults__, value.__kwdefaults__, vars(value), cells)
 
@@ -296,31 +287,14 @@ class _Splitter(_Pickler):
 
     def _reduce_definition(self, value: Any, name: str) -> Any:
         module = str(value.__module__)
-        if module != "__main__" and module.encode() not in modules.unimportable() and _is_bound(value):
+        if module != "__main__" and module.encode() not in importability.unimportable() and _is_bound(value):
             return NotImplemented
         self.left_out.append(value)
         return _left_out, (len(self.left_out) - 1,)
 
 
-class _Joining(threading.local):
-    left_out: list[Any] = []  # noqa: RUF012  # never changed
-
-
-_joining = _Joining()
-
-
 def _left_out(index: int) -> Any:
-    return _joining.left_out[index]
-
-
-class Call:
-    """Is unpickled as `function(*arguments)`."""
-
-    def __init__(self, function: Any, *arguments: Any) -> None:
-        self._reduced = function, arguments
-
-    def __reduce__(self) -> Any:
-        return self._reduced
+    return THREAD.left_out[index]
 
 
 def _after(first: Any, value: Any) -> Call:
@@ -332,10 +306,10 @@ def _is_by_value(reduced: Any) -> bool:
     return reduced is not NotImplemented and len(reduced) == 6
 
 
-def _is_everywhere(thing: Any, name: str) -> bool:
+def _is_always_importable(thing: Any, name: str) -> bool:
     """Return whether a function or class has this name in a module that each process has."""
     module = str(thing.__module__)
-    return module.startswith(_EVERYWHERE) and getattr(sys.modules.get(module), name, None) is thing
+    return module.startswith(_ALWAYS_IMPORTABLE) and getattr(sys.modules.get(module), name, None) is thing
 
 
 # Classes.
@@ -380,43 +354,27 @@ def _fill_class(cls: type[Any], state: tuple[Any, Any, dict[str, dict[str, Any]]
 # is pickled once.
 
 
-class _Capsule:
-    """A function or class of the script that is pickled once for many values, as long as it does not change.
-
-    Attributes:
-        content: (digest, bytes, name); None if it uses a mutable value, so that it is pickled with each value.
-    """
-
-    __slots__ = ("_excerpt", "content", "thing")
-
-    def __init__(self, thing: Any) -> None:
-        self.thing = thing  # kept alive, so that no other object gets its id()
-        self.content: tuple[bytes, bytes, str] | None = None
-        excerpt = Excerpt()
-        blob, _, pickler = _dump(_Pickler, thing, False, None, excerpt)
-        # A value with ObjectRefs must be pickled each time, to count them.
-        small = len(blob) <= CAPSULE_BYTES_MAX and b"_borrow" not in blob
-        if small and not pickler.lists_subclasses and excerpt.is_constant():
-            excerpt.complete()
-            self._excerpt = excerpt
-            self.content = blake2b(blob, digest_size=16).digest(), blob, thing.__qualname__
-
-    def outdated(self) -> bool:
-        """Return whether the function or class has changed since it was pickled."""
-        return self.content is not None and self._excerpt.outdated()
+def _new_capsule(thing: Any) -> Capsule:
+    excerpt = Excerpt()
+    blob, _, pickler = _dump(_Pickler, thing, False, None, excerpt)
+    # A value with ObjectRefs must be pickled each time, to count them.
+    if len(blob) > CAPSULE_BYTES_MAX or b"_borrow" in blob or pickler.lists_subclasses or not excerpt.is_constant():
+        return Capsule(thing, None, lambda: False)
+    excerpt.complete()
+    return Capsule(thing, (blake2b(blob, digest_size=16).digest(), blob, thing.__qualname__), excerpt.outdated)
 
 
-def _wrapped(thing: Any, name: str) -> tuple[bytes, bytes, str] | None:
+def _capsule_of(thing: Any, name: str) -> CapsuleContent | None:
     """Return the content of the capsule of a function or class of the script; None if it has none."""
-    key = id(thing), _destination.pool
-    capsule = _capsules.get(key)
-    if capsule is None or capsule.outdated():
+    key = id(thing), THREAD.pool
+    capsule = PROCESS.capsules.get(key)
+    if capsule is None or capsule.is_outdated():
         is_method = "." in name and not isinstance(thing, type)
         if thing.__module__ != "__main__" or is_method or not _is_bound(thing):
             return None
-        if len(_capsules) >= CAPSULES_MAX:
-            _capsules.clear()
-        capsule = _capsules[key] = _Capsule(thing)
+        if len(PROCESS.capsules) >= CAPSULES_MAX:
+            PROCESS.capsules.clear()
+        capsule = PROCESS.capsules[key] = _new_capsule(thing)
     return capsule.content
 
 
@@ -424,26 +382,27 @@ def _open(digest: bytes, blob: bytes, name: str) -> Any:
     """Return the function or class in a capsule. Each capsule is unpickled once. Equal functions are made once."""
     if definitions.is_loading_private():
         return pickle.loads(blob)
-    opened = _opened.get(digest)
+    opened = PROCESS.opened_capsules.get(digest)
     if opened is not None:
-        opened[1].install()
-        return opened[0]
-    if len(_opened) >= CAPSULES_MAX:
-        _opened.clear()
+        thing, defined = opened
+        definitions.install(defined)
+        return thing
+    if len(PROCESS.opened_capsules) >= CAPSULES_MAX:
+        PROCESS.opened_capsules.clear()
     here = vars(sys.modules["__main__"]).get(name)
 
     def read() -> Any:
         thing = pickle.loads(blob)
-        if type(thing) in (types.FunctionType, _Cached) and _alike(here, thing, set()):
+        if type(thing) in (types.FunctionType, _Cached) and _are_equal(here, thing, set()):
             definitions.define(name, here)
             return here
         return thing
 
-    opened = _opened[digest] = definitions.load(read, is_private=False)
-    return opened[0]
+    thing, _ = PROCESS.opened_capsules[digest] = definitions.load(read, is_private=False)
+    return thing
 
 
-def _alike(one: Any, other: Any, seen: set[tuple[int, int]]) -> bool:
+def _are_equal(one: Any, other: Any, seen: set[tuple[int, int]]) -> bool:
     """Return whether two functions, or values to which they refer, are equal. Pairs in `seen` count as equal."""
     if one is other or (id(one), id(other)) in seen:
         return True
@@ -451,7 +410,7 @@ def _alike(one: Any, other: Any, seen: set[tuple[int, int]]) -> bool:
     if type(one) is not type(other):
         return False
     if isinstance(one, _Cached):
-        return _alike(one.__wrapped__, other.__wrapped__, seen)
+        return _are_equal(one.__wrapped__, other.__wrapped__, seen)
     if isinstance(one, types.FunctionType):
         if one.__code__ != other.__code__ or one.__closure__ or other.__closure__:
             return False
@@ -459,11 +418,11 @@ def _alike(one: Any, other: Any, seen: set[tuple[int, int]]) -> bool:
         parts = [(one.__defaults__, other.__defaults__), (one.__kwdefaults__, other.__kwdefaults__)]
         parts.append((vars(one), vars(other)))
         parts += [(ours.get(name), theirs.get(name)) for name in global_names(one.__code__)]
-        return all(_alike(*part, seen) for part in parts)
+        return all(_are_equal(*part, seen) for part in parts)
     if isinstance(one, dict):
-        return list(one) == list(other) and all(_alike(one[key], other[key], seen) for key in one)
+        return list(one) == list(other) and all(_are_equal(one[key], other[key], seen) for key in one)
     if isinstance(one, tuple):
-        return len(one) == len(other) and all(_alike(*pair, seen) for pair in zip(one, other, strict=True))
+        return len(one) == len(other) and all(_are_equal(*pair, seen) for pair in zip(one, other, strict=True))
     return type(one) in main_module.PLAIN and bool(one == other)
 
 

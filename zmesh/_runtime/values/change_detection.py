@@ -17,20 +17,14 @@ import types
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
+from zmesh._base.pickling import Call
 from zmesh._runtime.program import notebook
 from zmesh._runtime.program.files import is_installed
 from zmesh._runtime.values.registrations import virtual_subclasses
 from zmesh._runtime.values.snapshots import Snapshot, is_constant
+from zmesh._runtime.values.state import PROCESS
 
-_in_notebook = _noting = False
-_path = list(sys.path)  # sys.path at the last check
-_modules: dict[str, int] = {}  # {module of the user: modification time of its file when this program first saw it}
-_specs: dict[str, Any] = {}  # {module of the user: its spec}, which each import and reload replaces
-_imports: dict[str, int] = {}  # {module of the user: how often the program has imported it again}
-_module_count = 0  # of sys.modules, when `_specs` was last completed
-_stamps: dict[str, int] = {}  # {module: its version} of modules that this worker has reloaded or not yet imported
-
-_OURS = tuple(os.path.join(path, "") for path in {sys.prefix, sys.base_prefix, sys.exec_prefix})
+_PYTHON_PREFIXES = tuple(os.path.join(path, "") for path in {sys.prefix, sys.base_prefix, sys.exec_prefix})
 
 # They wrap the `__repr__` of each dataclass in a guard against recursion, whose mutable state is empty between calls.
 _REPR_MODULES = ("dataclasses", "reprlib")
@@ -70,7 +64,7 @@ class Excerpt:
         self.defined: dict[str, Any] = {}
         self.used: dict[str, Any] = {}
         self.refs: list[Any] = []
-        _look_for_notebook()
+        _detect_notebook()
         self._cell = changes()
         self.since = _ALWAYS
         self._bindings: dict[tuple[int, str], tuple[Mapping[str, Any], str, Any]] = {}  # (namespace, name, value)
@@ -170,7 +164,7 @@ class Excerpt:
 
     def outdated(self, exactly: bool = False) -> bool:
         """Return whether the function must be pickled again. With `exactly`, values are compared at any cost."""
-        if self._cell.over or sys.path != _path:
+        if self._cell.over or sys.path != PROCESS.import_path:
             return True
         if exactly and any(_outline(function) != outline for function, outline in self._functions):
             return True
@@ -201,51 +195,56 @@ def _is_set(cell: types.CellType) -> bool:
     return cell != types.CellType()  # an empty cell is compared without looking at the contents of the other
 
 
-def _look_for_notebook() -> None:
-    global _in_notebook
-    if not _in_notebook and notebook.watch():
-        _in_notebook = True
+def _detect_notebook() -> None:
+    if not PROCESS.in_notebook and notebook.watch():
+        PROCESS.in_notebook = True
         edited_modules()
 
 
 def changes() -> notebook.Cell:
     """Return a Cell that is `over` after a change that concerns all functions. Any thread.
 
-    Such changes are the next cell of a notebook, and after `note_changes`, of the directory, environment or import
+    Such changes are the next cell of a notebook, and after `wrap_os_functions`, of the directory, environment or import
     path.
     """
-    global _path
-    if sys.path != _path:
-        _path = list(sys.path)
+    if sys.path != PROCESS.import_path:
+        PROCESS.import_path = list(sys.path)
         notebook.go_on_elsewhere()
     return notebook.cell()
 
 
-def note_changes() -> None:
-    """Notice from now on when this process changes its directory or environment variables.
+def wrap_os_functions() -> None:
+    """Detect changes to this process's working directory and environment variables, until `restore_os_functions`.
 
-    This wraps functions of the module os; `os.environ` calls two of them. Asking for the directory in each call would
-    make calls a third slower, and an audit hook would be called for many other events.
+    `os.environ` calls two of the wrapped functions. Reading the directory for each task would slow down submission,
+    and an audit hook would be called for many unrelated events.
     """
-    global _noting
-    if not _noting:
-        _noting = True
-        for name in ("chdir", "fchdir", "putenv", "unsetenv"):
-            _wrap(name)
+    for name in ("chdir", "fchdir", "putenv", "unsetenv"):
+        if name not in PROCESS.os_originals:
+            original = PROCESS.os_originals[name] = getattr(os, name)
+            if original in os.supports_fd:
+                os.supports_fd.add(_wrapper_of(original))
+            setattr(os, name, _wrapper_of(original))
 
 
-def _wrap(name: str) -> None:
-    call = getattr(os, name)
+def restore_os_functions() -> None:
+    """Undo `wrap_os_functions`, except for functions that other code has replaced since."""
+    while PROCESS.os_originals:
+        name, original = PROCESS.os_originals.popitem()
+        if getattr(os, name) is _wrapper_of(original):
+            setattr(os, name, original)
+            os.supports_fd.discard(_wrapper_of(original))
 
-    @functools.wraps(call)
-    def call_and_note(*args: Any, **kwargs: Any) -> None:
-        call(*args, **kwargs)
+
+@functools.cache  # a wrapper that the script imported during one session must still pickle by name in the next
+def _wrapper_of(original: Callable[..., None]) -> Callable[..., None]:
+    @functools.wraps(original)
+    def wrapper(*args: Any, **kwargs: Any) -> None:
+        original(*args, **kwargs)
         notebook.go_on_elsewhere()
 
-    call_and_note.__module__ = "os"  # so that pickle finds it by name
-    if call in os.supports_fd:
-        os.supports_fd.add(call_and_note)
-    setattr(os, name, call_and_note)
+    wrapper.__module__ = "os"  # so that pickle finds it by name
+    return wrapper
 
 
 def edited_modules() -> dict[str, int]:
@@ -253,23 +252,22 @@ def edited_modules() -> dict[str, int]:
 
     These are the modules that the program has reloaded or imported again, and in a notebook those that were edited.
     """
-    global _module_count
-    if len(sys.modules) != _module_count:
-        _module_count = len(sys.modules)
+    if len(sys.modules) != PROCESS.spec_module_count:
+        PROCESS.spec_module_count = len(sys.modules)
         for name, module in sys.modules.copy().items():
-            if name not in _specs and _file_of(name, module):
-                _specs[name] = module.__spec__
-    for name, known in list(_specs.items()):
+            if name not in PROCESS.module_specs and _file_of(name, module):
+                PROCESS.module_specs[name] = module.__spec__
+    for name, known in list(PROCESS.module_specs.items()):
         spec = getattr(sys.modules.get(name), "__spec__", known)
         if spec is not known:
-            _specs[name], _imports[name] = spec, _imports.get(name, 0) + 1
-    edited = dict(_imports)
-    for name in list(_specs) if _in_notebook else ():
+            PROCESS.module_specs[name], PROCESS.reimport_counts[name] = spec, PROCESS.reimport_counts.get(name, 0) + 1
+    edited = dict(PROCESS.reimport_counts)
+    for name in list(PROCESS.module_specs) if PROCESS.in_notebook else ():
         with contextlib.suppress(OSError):
             changed = os.stat(_file_of(name, sys.modules.get(name))).st_mtime_ns
-            if _modules.setdefault(name, changed) != changed:
-                edited[name] = changed + _imports.get(name, 0)
-    return edited | _stamps  # a worker passes on the versions that it was given
+            if PROCESS.module_mtimes.setdefault(name, changed) != changed:
+                edited[name] = changed + PROCESS.reimport_counts.get(name, 0)
+    return edited | PROCESS.module_versions  # a worker passes on the versions that it was given
 
 
 def _file_of(name: str, module: Any) -> str:
@@ -277,26 +275,12 @@ def _file_of(name: str, module: Any) -> str:
     if type(module) is not types.ModuleType or name.startswith(("zmesh", "__")):
         return ""
     path = str(vars(module).get("__file__"))
-    return path if path.endswith(".py") and not (path.startswith(_OURS) or is_installed(path)) else ""
+    return path if path.endswith(".py") and not (path.startswith(_PYTHON_PREFIXES) or is_installed(path)) else ""
 
 
-class Renewed:
-    """Wraps a value so that its reader first reloads edited modules."""
-
-    def __init__(self, modules: dict[str, int], value: Any) -> None:
-        self._given = modules, value
-
-    def __reduce__(self) -> Any:
-        modules, value = self._given
-        return _second, (_Reload(modules), value)
-
-
-class _Reload:
-    def __init__(self, modules: dict[str, int]) -> None:
-        self._modules = modules
-
-    def __reduce__(self) -> Any:
-        return _reload, (self._modules,)
+def reload_first(modules: dict[str, int], value: Any) -> Call:
+    """Wrap a value so that its receiver reloads the edited modules before unpickling it."""
+    return Call(_second, Call(_reload, modules), value)
 
 
 def _second(_: Any, value: Any) -> Any:
@@ -305,8 +289,8 @@ def _second(_: Any, value: Any) -> Any:
 
 def _reload(modules: dict[str, int]) -> None:
     for name, changed in modules.items():
-        if _stamps.get(name) != changed:
-            _stamps[name] = changed
+        if PROCESS.module_versions.get(name) != changed:
+            PROCESS.module_versions[name] = changed
             if name in sys.modules:
                 importlib.invalidate_caches()
                 with contextlib.suppress(ModuleNotFoundError):  # the program has left its directory

@@ -8,26 +8,18 @@ A process has one class for each identity, so a class that returns to the proces
 
 import contextlib
 import enum
-import threading
 import types
 import typing
-import weakref
 from collections.abc import Callable, Container, Iterable, Iterator
 from typing import Any
 
 from zmesh._runtime.values import registrations
+from zmesh._runtime.values.state import PROCESS
 from zmesh.exceptions import SerializationError
 
 _ENUM_MEMBER = frozenset(("_value_", "_name_", "__objclass__", "_sort_order_"))  # attributes that Enum sets by itself
 _ENUM_TABLES = frozenset(("_member_names_", "_member_map_", "_member_type_", "_value2member_map_", "__new__"))
 _OWN_STORAGE = ("__dict__", "__weakref__", "_abc_impl")  # Python creates these with each class
-
-_by_identity: "weakref.WeakValueDictionary[str, type[Any]]" = weakref.WeakValueDictionary()
-_by_value: "weakref.WeakSet[type[Any]]" = weakref.WeakSet()  # classes that were sent or received by value
-# {class that another process defined: names of the attributes with which it was created}
-_received: "weakref.WeakKeyDictionary[type[Any], frozenset[str]]" = weakref.WeakKeyDictionary()
-_sent_names: "weakref.WeakKeyDictionary[type[Any], set[str]]" = weakref.WeakKeyDictionary()  # by any sender
-_hiding = threading.RLock()
 
 
 class Recipe(typing.NamedTuple):
@@ -44,6 +36,12 @@ class Recipe(typing.NamedTuple):
     members: dict[str, dict[str, Any]]
 
 
+def identity_in(arguments: tuple[Any, ...]) -> str:
+    """Return cloudpickle's tracking ID from the arguments for an empty class, which end with (identity, None)."""
+    identity: str = arguments[-2]
+    return identity
+
+
 # In the sender.
 
 
@@ -54,9 +52,9 @@ def recipe_of(cls: type[Any], given: tuple[Any, ...], body: dict[str, Any]) -> R
         given: its arguments for the empty class. They end with (identity, None).
         body: its attributes. They are sorted by name, and lack those that equal an inherited one.
     """
-    identity = given[-2]
-    _by_identity[identity] = cls
-    _by_value.add(cls)
+    identity = identity_in(given)
+    PROCESS.class_by_identity[identity] = cls
+    PROCESS.by_value_classes.add(cls)
     inherited = {name for base in cls.__bases__ for name in vars(base)}.difference(_OWN_STORAGE)
     attributes = {name: body.get(name, value) for name, value in vars(cls).items() if name in body or name in inherited}
     attributes.pop("__annotate_func__", None)  # of Python 3.14; it refers to the namespace of the class statement
@@ -107,15 +105,15 @@ def _data_of(member: Any) -> tuple[type[Any], tuple[Any, ...]]:
 
 def make_class(create: Callable[..., type[Any]], arguments: tuple[Any, ...]) -> type[Any]:
     """Return the class with this identity. If it is unknown, create it without its attributes."""
-    identity = arguments[-2]
-    cls = _by_identity.get(identity)
+    identity = identity_in(arguments)
+    cls = PROCESS.class_by_identity.get(identity)
     if cls is None:
         from cloudpickle.cloudpickle import _lookup_class_or_track
 
         # cloudpickle must know the identity too, as it gives it to the class when that is sent on.
-        cls = _by_identity[identity] = _lookup_class_or_track(identity, create(*arguments))
-        _by_value.add(cls)
-        _received[cls] = frozenset(vars(cls))
+        cls = PROCESS.class_by_identity[identity] = _lookup_class_or_track(identity, create(*arguments))
+        PROCESS.by_value_classes.add(cls)
+        PROCESS.received_classes[cls] = frozenset(vars(cls))
     return cls
 
 
@@ -145,14 +143,14 @@ def create_class(metaclass: Any, name: str, bases: tuple[Any, ...], namespace: d
 
 def _importable(metaclass: type[Any]) -> Any:
     """Return the nearest ancestor of a metaclass that does not travel by value, or the metaclass itself."""
-    return next(one for one in metaclass.__mro__ if one not in _by_value and issubclass(one, type))
+    return next(one for one in metaclass.__mro__ if one not in PROCESS.by_value_classes and issubclass(one, type))
 
 
 @contextlib.contextmanager
 def _without_hooks(bases: tuple[type[Any], ...]) -> Iterator[None]:
     """Hide `__init_subclass__` of the ancestors that travel by value."""
-    ancestors = {one for base in bases for one in base.__mro__ if one in _by_value}
-    with _hiding:
+    ancestors = {one for base in bases for one in base.__mro__ if one in PROCESS.by_value_classes}
+    with PROCESS.class_hooks_lock:
         hooks = {one: vars(one)["__init_subclass__"] for one in ancestors if "__init_subclass__" in vars(one)}
         for one in hooks:
             type.__delattr__(one, "__init_subclass__")
@@ -199,7 +197,7 @@ def create_enum(
 
 def is_received(cls: Any) -> bool:
     """Return whether this is a class that another process has defined."""
-    return isinstance(cls, type) and cls in _received
+    return isinstance(cls, type) and cls in PROCESS.received_classes
 
 
 def attributes_of(cls: type[Any]) -> dict[str, Any]:
@@ -209,7 +207,7 @@ def attributes_of(cls: type[Any]) -> dict[str, Any]:
 
 def note_sent(cls: type[Any], names: Iterable[str]) -> None:
     """Note attributes of a received class that came from its sender, as opposed to those that code here has added."""
-    _sent_names.setdefault(cls, set()).update(names)
+    PROCESS.sent_attributes.setdefault(cls, set()).update(names)
 
 
 def set_attributes(cls: type[Any], attributes: dict[str, Any], keep: Container[str] = (), *, replace: bool) -> None:
@@ -220,8 +218,8 @@ def set_attributes(cls: type[Any], attributes: dict[str, Any], keep: Container[s
         replace: also remove the attributes that code here has added.
     """
     current, metaclass, is_changed = vars(cls), _importable(type(cls)), False
-    for name in current.keys() - attributes.keys() - _received[cls]:
-        if name not in keep and (replace or name in _sent_names.get(cls, ())):
+    for name in current.keys() - attributes.keys() - PROCESS.received_classes[cls]:
+        if name not in keep and (replace or name in PROCESS.sent_attributes.get(cls, ())):
             metaclass.__delattr__(cls, name)
     for name, value in attributes.items():
         if name == "_abc_impl":  # cloudpickle lists the virtual subclasses under this name

@@ -7,9 +7,7 @@ then share the globals, as in the program. What the program has set in these sin
 Source: `__wrapped__`, https://docs.python.org/3/library/functools.html#functools.update_wrapper
 """
 
-import contextlib
 import operator
-import os
 import sys
 import types
 from typing import Any
@@ -17,15 +15,9 @@ from typing import Any
 from zmesh._runtime.program import ray_mode
 from zmesh._runtime.values import definitions, main_module
 from zmesh._runtime.values.change_detection import Excerpt
+from zmesh._runtime.values.importability import unimportable
 
 _WRAPPERS_MAX = 32
-
-_INSTALLED = tuple(os.path.join(path, "") for path in {sys.prefix, sys.base_prefix, sys.exec_prefix})
-
-_count = 0  # of sys.modules, when they were looked at last
-_can_be_found = {"__main__": True}  # {module: whether an import finds it}
-_unimportable: tuple[bytes, ...] = ()
-_extensions: dict[str, str] = {}  # {extension module that no import finds: its file}
 
 
 def reduce_wrapped(thing: Any, excerpt: Excerpt | None) -> tuple[Any, ...] | None:
@@ -52,77 +44,6 @@ def reduce_wrapped(thing: Any, excerpt: Excerpt | None) -> tuple[Any, ...] | Non
             return _unwrap, (thing.__module__, thing.__qualname__, depth, settings)
         found = getattr(found, "__wrapped__", None)
     return None
-
-
-def unimportable() -> tuple[bytes, ...]:
-    """Return the modules, as pickles name them, that no reader could import: made by code, or loaded from a path.
-
-    So are the tests that `pytest --import-mode=importlib` loads. They travel by value. Costs 50 ns, and more if modules
-    have come since. Any thread.
-    """
-    global _count, _unimportable
-    if len(sys.modules) != _count:
-        _count = len(sys.modules)
-        _unimportable += tuple(
-            name.encode() for name in list(sys.modules) if name not in _can_be_found and not _look_for(name)
-        )
-    return _unimportable
-
-
-def is_by_value(module: types.ModuleType) -> bool:
-    """Return whether a module is pickled with its contents, as no import would find it."""
-    return module.__name__ not in sys.modules or module.__name__.encode() in unimportable()
-
-
-def extensions() -> dict[str, str]:
-    """Return {name: file} of the extension modules that no import finds. They cannot travel by value."""
-    unimportable()
-    return dict(_extensions)
-
-
-def _look_for(name: str) -> bool:
-    """Return whether an import would find a module, if it were not there yet."""
-    if name not in _can_be_found:
-        _can_be_found[name] = True  # those that are none, and packages that import themselves
-        module = sys.modules.get(name)
-        if issubclass(type(module), types.ModuleType):  # the `lib` of cffi only claims to be one
-            # Not by its attributes: a lazy module would be loaded.
-            facts = object.__getattribute__(module, "__dict__")
-            own = facts.get("__name__", name)
-            # multiprocessing names the script so, and in the processes that it spawns nothing else has that name. What
-            # a module holds is pickled under its own name, whatever others it has: `sys.modules["ray"] = zmesh`.
-            is_alias = own != name and sys.modules.get(own) is module
-            with contextlib.suppress(Exception):  # of a finder, or of odd attributes: no reason to fail a pickle
-                _can_be_found[name] = own == "__main__" or is_alias or _is_found(name, facts)
-            if not _can_be_found[name] and str(facts.get("__file__")).endswith(".so"):
-                _can_be_found[name], _extensions[name] = True, facts["__file__"]
-    return _can_be_found[name]
-
-
-def _is_found(name: str, facts: dict[str, Any]) -> bool:
-    path, spec = facts.get("__file__"), facts.get("__spec__")
-    if path and path.startswith(_INSTALLED):
-        return True
-    if not (path or "__path__" in facts or any(type(one) is types.FunctionType for one in facts.values())):
-        return True  # part of a module in C
-    parent, _, _ = name.rpartition(".")
-    places = None
-    if parent:
-        if not _look_for(parent):
-            return False
-        places = list(getattr(sys.modules.get(parent), "__path__", ()))
-        folder = os.path.dirname(path or "")
-        if not (path and places) or folder in places or os.path.dirname(folder) in places:
-            return True  # beside its package, or made by that
-    elif spec is None:
-        return False
-    for finder in sys.meta_path:
-        found = finder.find_spec(name, places) if hasattr(finder, "find_spec") else None
-        if found is not None:
-            if path:
-                return found.origin is not None and os.path.realpath(found.origin) == os.path.realpath(path)
-            return set(facts.get("__path__", ())) <= set(found.submodule_search_locations or ())
-    return False
 
 
 def _settings(thing: Any, space: dict[str, Any]) -> dict[str, Any]:

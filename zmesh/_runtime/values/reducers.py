@@ -8,8 +8,12 @@ import sys
 import types
 import typing
 import weakref
-from collections.abc import Callable
 from typing import Any
+
+from zmesh._base.pickling import REDUCERS, DispatchTable
+from zmesh._runtime.values import slices
+from zmesh._runtime.values.importability import unimportable
+from zmesh._runtime.values.state import PROCESS
 
 # {(module of its class, class): (module, attribute)} of objects that each process must have for itself. A copy of a
 # global random generator would repeat its numbers in every worker, and a copy of a sentinel would fail `is`.
@@ -24,13 +28,19 @@ _SINGLETONS = _GENERATORS | {
     ("dataclasses", "_HAS_DEFAULT_FACTORY_CLASS"): ("dataclasses", "_HAS_DEFAULT_FACTORY"),
 }
 
-_sentinels: dict[int, tuple[str, str]] = {}  # {id() of an `object()`: (module, attribute)}
-_searched: set[str] = {"__main__", "__mp_main__"}  # modules whose sentinels are known
+
+def plain_table() -> DispatchTable | None:
+    """Return the dispatch table for the standard pickler, or None if zmesh has no reducers to add to `copyreg`'s.
+
+    A reducer that the program has registered for an array or tensor class takes precedence over that of slices.py.
+    """
+    for_slices = slices.reducers()
+    return {**for_slices, **copyreg.dispatch_table, **REDUCERS} if for_slices or REDUCERS else None
 
 
-def table() -> dict[type[Any], Callable[[Any], Any]]:
-    """Return the dispatch table for a pickler. It is a plain dict: a lookup in cloudpickle's ChainMap takes 8 us."""
-    reducers = copyreg.dispatch_table | _own_reducers()
+def table() -> DispatchTable:
+    """Return the dispatch table for cloudpickle's pickler, as a dict because lookups in its ChainMap are slow."""
+    reducers: DispatchTable = {**(plain_table() or copyreg.dispatch_table), **_own_reducers()}
     tempfile = sys.modules.get("tempfile")
     if tempfile is not None:
         reducers[tempfile._TemporaryFileWrapper] = _reduce_temporary
@@ -38,7 +48,7 @@ def table() -> dict[type[Any], Callable[[Any], Any]]:
 
 
 @functools.cache
-def _own_reducers() -> dict[type[Any], Callable[[Any], Any]]:
+def _own_reducers() -> DispatchTable:
     import cloudpickle
 
     theirs = cloudpickle.Pickler.dispatch_table
@@ -92,21 +102,22 @@ def reduce_singleton(value: Any, *, stored: bool) -> Any:
 
 
 def _is_at(value: Any, location: tuple[str, str] | None) -> bool:
-    return location is not None and getattr(sys.modules.get(location[0]), location[1], None) is value
+    if location is None:
+        return False
+    module, attribute = location
+    return getattr(sys.modules.get(module), attribute, None) is value
 
 
 def _find_sentinel(value: object) -> tuple[str, str] | None:
     """Return where an importable module keeps an `object()`."""
-    from zmesh._runtime.values.modules import unimportable
-
-    for name in [name for name in list(sys.modules) if name not in _searched]:
-        _searched.add(name)
+    for name in [name for name in list(sys.modules) if name not in PROCESS.searched_for_sentinels]:
+        PROCESS.searched_for_sentinels.add(name)
         module = sys.modules.get(name)
         if issubclass(type(module), types.ModuleType) and name.encode() not in unimportable():
             for attribute, one in list(object.__getattribute__(module, "__dict__").items()):  # loads no lazy module
                 if type(one) is object:
-                    _sentinels.setdefault(id(one), (name, attribute))
-    return _sentinels.get(id(value))
+                    PROCESS.sentinels.setdefault(id(one), (name, attribute))
+    return PROCESS.sentinels.get(id(value))
 
 
 def attribute_of(module: str, name: str) -> Any:

@@ -17,16 +17,16 @@ import pickle
 import reprlib
 import struct
 import sys
-import threading
 import types
 from collections.abc import Iterator, Mapping
 from typing import Any
 
 from zmesh._base.dataclass import dataclass
 from zmesh._runtime.host.steps import in_steps
-from zmesh._runtime.values import by_value, change_detection, modules, reducers, slices
+from zmesh._runtime.values import by_value, change_detection, importability, reducers
 from zmesh._runtime.values.change_detection import Excerpt
 from zmesh._runtime.values.errors import clip, holds_errors, reduce_error, text_of
+from zmesh._runtime.values.state import THREAD
 from zmesh.exceptions import LocalProtocolError, SerializationError
 
 _SEARCH_DEPTH_MAX = 6
@@ -44,17 +44,6 @@ _PLAIN_TYPES = frozenset((bool, bytes, bytearray, complex, float, int, str, type
 
 _dumps = pickle.dumps
 _CLASS = b"\x94\x93\x94"  # follows the name of a class in a pickle: MEMOIZE, STACK_GLOBAL, MEMOIZE
-
-
-class _Packing(threading.local):
-    """The refs found by the running pickles of this thread: one list for each, the innermost last."""
-
-    def __init__(self) -> None:
-        self.stack: list[list[Any]] = []
-
-
-_packing = _Packing()
-_modules_seen = 0  # len(sys.modules) when reducers were last registered
 
 
 @dataclass(slots=True)
@@ -80,7 +69,7 @@ def note_ref(ref: Any) -> None:
     Raises:
         LocalProtocolError: the pickle is not made by zmesh, so the ref could not be counted.
     """
-    stack = _packing.stack
+    stack = THREAD.ref_lists
     if not stack:
         raise LocalProtocolError(
             "an ObjectRef or actor handle cannot be pickled by your program, as zmesh could not count it: pass it to a "
@@ -91,7 +80,7 @@ def note_ref(ref: Any) -> None:
 
 def current_pickle() -> object | None:
     """Return an object that identifies the pickle zmesh is making in this thread, or None if it is making none."""
-    return _packing.stack[-1] if _packing.stack else None
+    return THREAD.ref_lists[-1] if THREAD.ref_lists else None
 
 
 def pack(value: Any, what: str = "value", known: Mapping[str, Any] | None = None) -> Packed:
@@ -107,7 +96,7 @@ def pack(value: Any, what: str = "value", known: Mapping[str, Any] | None = None
     """
     found: list[pickle.PickleBuffer] = []
     refs: list[Any] = []
-    stack = _packing.stack
+    stack = THREAD.ref_lists
     stack.append(refs)
     try:
         data = _dump(value, refs, found, known=known)
@@ -125,14 +114,14 @@ def pack_split(value: Any, what: str) -> tuple[Packed, list[Any]]:
     """Do the same as `pack`, but leave out the functions and classes that travel by value: see `by_value.split`."""
     found: list[pickle.PickleBuffer] = []
     refs: list[Any] = []
-    _packing.stack.append(refs)
+    THREAD.ref_lists.append(refs)
     try:
         data, left_out = by_value.split(value, found.append)
         buffers = [buffer.raw() for buffer in found]
     except Exception as error:
         raise _unpicklable(value, what, error) from error
     finally:
-        _packing.stack.pop()
+        THREAD.ref_lists.pop()
     return Packed(data, buffers, refs, len(data) + sum(view.nbytes for view in buffers)), left_out
 
 
@@ -140,7 +129,7 @@ def _dump(
     value: Any,
     refs: list[Any],
     found: list[pickle.PickleBuffer] | None,
-    by_name: Any = _dumps,
+    is_error: bool = False,
     known: Mapping[str, Any] | None = None,
     excerpt: Excerpt | None = None,
 ) -> bytes:
@@ -150,19 +139,15 @@ def _dump(
         refs: collects the ObjectRefs in the value.
         found: collects the buffers; None: they become part of the stream.
     """
-    global _modules_seen
-    if len(sys.modules) != _modules_seen:
-        _modules_seen = len(sys.modules)
-        slices.register_reducers(lambda: _packing.stack)
     keep = None if found is None else found.append
     try:
-        data: bytes = by_name(value, 5, buffer_callback=keep)
-        if by_name is _dumps and _CLASS in data and holds_errors(value):
+        data = _dump_by_name(_ErrorPickler if is_error else pickle.Pickler, value, keep)
+        if not is_error and _CLASS in data and holds_errors(value):
             refs.clear()
             if found is not None:
                 found.clear()
-            data = _dumps_errors(value, 5, keep)
-        unimportable = modules.unimportable()
+            data = _dump_by_name(_ErrorPickler, value, keep)
+        unimportable = importability.unimportable()
         if not (
             b"__main__" in data
             or (unimportable and any(name in data for name in unimportable))
@@ -187,10 +172,16 @@ class _ErrorPickler(pickle.Pickler):
         return reduce_error(value)
 
 
-def _dumps_errors(value: Any, protocol: int, buffer_callback: Any) -> bytes:
-    with io.BytesIO() as file:
-        _ErrorPickler(file, protocol, buffer_callback=buffer_callback).dump(value)
-        return file.getvalue()
+def _dump_by_name(pickler_class: type[pickle.Pickler], value: Any, buffer_callback: Any) -> bytes:
+    table = reducers.plain_table()
+    if table is None and pickler_class is pickle.Pickler:
+        return _dumps(value, 5, buffer_callback=buffer_callback)
+    file = io.BytesIO()
+    pickler = pickler_class(file, 5, buffer_callback=buffer_callback)
+    if table is not None:
+        pickler.dispatch_table = table
+    pickler.dump(value)
+    return file.getvalue()
 
 
 def _unpicklable(value: Any, what: str, error: Exception) -> Exception:
@@ -279,14 +270,16 @@ def dumps_function(function: Any, what: str = "", excerpt: Excerpt | None = None
     while type(first) is tuple and first:
         first = first[0]
     edited = change_detection.edited_modules()
-    _packing.stack.append(refs)
+    THREAD.ref_lists.append(refs)
     try:
-        data = _dump(change_detection.Renewed(edited, function) if edited else function, refs, None, excerpt=excerpt)
+        data = _dump(
+            change_detection.reload_first(edited, function) if edited else function, refs, None, excerpt=excerpt
+        )
     except Exception as error:
         name = what or getattr(first, "__qualname__", None) or type(first).__qualname__
         raise _unpicklable(first, name, error) from error
     finally:
-        _packing.stack.pop()
+        THREAD.ref_lists.pop()
     if excerpt is not None:
         excerpt.add_callable(first)
         excerpt.complete()
@@ -296,11 +289,11 @@ def dumps_function(function: Any, what: str = "", excerpt: Excerpt | None = None
 def dumps_error(error: BaseException) -> tuple[bytes, list[Any]]:
     """Pickle an error, and return (bytes, refs in it). Any thread; runs user code; raises whatever that raises."""
     refs: list[Any] = []
-    _packing.stack.append(refs)
+    THREAD.ref_lists.append(refs)
     try:
-        return _dump(error, refs, None, _dumps_errors), refs
+        return _dump(error, refs, None, is_error=True), refs
     finally:
-        _packing.stack.pop()
+        THREAD.ref_lists.pop()
 
 
 # What a shared segment holds.
@@ -449,13 +442,13 @@ def find_unpicklable(value: Any, what: str) -> tuple[str, str]:
 
 
 def _why_unpicklable(value: Any) -> str | None:
-    _packing.stack.append([])
+    THREAD.ref_lists.append([])
     try:
         by_value.dumps(value, lambda _: None)
     except Exception as error:
         return clip(text_of(error), 1024) or type(error).__name__
     finally:
-        _packing.stack.pop()
+        THREAD.ref_lists.pop()
     return None
 
 

@@ -1,45 +1,51 @@
 """Pickles a slice of an Arrow array or of a torch tensor without the rest of the memory that it is a view of.
 
 Both libraries pickle whole buffers, so ten rows of a table would cost as much as the table. Tables, record batches and
-chunked arrays are pickled through their arrays. The reducers are registered with `copyreg`, which costs other values
-nothing, and they change only the pickles that zmesh makes.
+chunked arrays are pickled through their arrays.
 """
 
-import copyreg
 import functools
 import sys
 from collections.abc import Callable
 from typing import Any
 
+from zmesh._base.pickling import DispatchTable
 from zmesh._runtime.values import tensors
+from zmesh._runtime.values.state import PROCESS, THREAD
 
 SLACK = 1.25  # a view is copied if its buffers are larger than its elements by this factor,
 SLACK_BYTES = 1024  # and by this many bytes more
 
 
-def register_reducers(packing: Callable[[], object]) -> None:
-    """Register reducers for the libraries that are imported. They copy a view only while `packing()` is true."""
+def reducers() -> DispatchTable:
+    """Return the reducers for the libraries that are imported."""
+    module_count = len(sys.modules)
+    if module_count != PROCESS.slice_module_count:
+        PROCESS.slice_reducers = PROCESS.slice_reducers | _find_reducers()
+        PROCESS.slice_module_count = module_count  # last, so that no other thread skips the scan too early
+    return PROCESS.slice_reducers
+
+
+def _find_reducers() -> DispatchTable:
+    table: DispatchTable = {}
     arrow_array = getattr(sys.modules.get("pyarrow"), "Array", None)
     if isinstance(arrow_array, type):
         classes = [arrow_array]
         for cls in classes:
             classes += cls.__subclasses__()
-            _register(cls, _compact_arrow_array, packing)
+            table[cls] = functools.partial(_reduce, _compact_arrow_array)
     tensor = getattr(sys.modules.get("torch"), "Tensor", None)
     if isinstance(tensor, type):
-        _register(tensor, _compact_tensor, packing)
+        table[tensor] = functools.partial(_reduce, _compact_tensor)
     storage = getattr(sys.modules.get("torch.storage"), "TypedStorage", None)
     if isinstance(storage, type):
-        _register(storage, tensors.as_buffer, packing)
+        table[storage] = functools.partial(_reduce, tensors.as_buffer)
+    return table
 
 
-def _register(cls: type, compact: Callable[[Any], Any], packing: Callable[[], object]) -> None:
-    if cls not in copyreg.dispatch_table:
-        copyreg.pickle(cls, functools.partial(_reduce, compact, packing))
-
-
-def _reduce(compact: Callable[[Any], Any], packing: Callable[[], object], value: Any) -> Any:
-    return (compact(value) if packing() else value).__reduce_ex__(2)  # neither library looks at the protocol here
+def _reduce(compact: Callable[[Any], Any], value: Any) -> Any:
+    """Compact a value only while serialization.py packs it. Snapshots use the same table, and need no copy."""
+    return (compact(value) if THREAD.ref_lists else value).__reduce_ex__(2)  # both libraries ignore the protocol here
 
 
 def _compact_arrow_array(array: Any) -> Any:

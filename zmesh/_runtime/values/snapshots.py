@@ -16,6 +16,7 @@ from enum import Enum
 from time import perf_counter
 from typing import Any
 
+from zmesh._base import pickling
 from zmesh._base.log import Log
 from zmesh._runtime.values import main_module, reducers
 
@@ -174,6 +175,8 @@ class _Pickler(pickle.Pickler):
         # A program that has not imported cloudpickle has pickled its function without it.
         if "cloudpickle" in sys.modules or main_module.is_worker():
             self.dispatch_table = reducers.table()
+        elif pickling.REDUCERS:
+            self.dispatch_table = pickling.dispatch_table()
         super().__init__(record, 5, buffer_callback=record.write)
         self._record = record
 

@@ -14,6 +14,7 @@ import msgpack
 import zmesh.exceptions
 from zmesh._runtime.values import serialization
 from zmesh._runtime.values.errors import arguments, bare, clip, kept, restore, text_of
+from zmesh._runtime.values.state import PROCESS
 from zmesh.exceptions import MeshError, RemoteTraceback, TaskError
 
 ERROR_TEXT_BYTES_MAX = 64 * 1024
@@ -126,11 +127,8 @@ class _Combined(TaskError):
             super().__setattr__(name, value)
 
 
-_classes: dict[type[BaseException], type[TaskError]] = {}  # {class of the user: subclass of it and of TaskError}
-
-
 def _task_error_class(cls: type[BaseException]) -> type[TaskError]:
-    combined = _classes.get(cls)
+    combined = PROCESS.error_classes.get(cls)
     if combined is None:
         name = f"TaskError({cls.__name__})"
         body = {
@@ -142,9 +140,9 @@ def _task_error_class(cls: type[BaseException]) -> type[TaskError]:
             "__reduce_ex__": _reduce_task_error,
         }
         combined = types.new_class(name, (_Combined, cls), {}, lambda namespace: namespace.update(body))
-        if len(_classes) >= ERROR_CLASSES_MAX:
-            _classes.clear()
-        _classes[cls] = combined
+        if len(PROCESS.error_classes) >= ERROR_CLASSES_MAX:
+            PROCESS.error_classes.clear()
+        PROCESS.error_classes[cls] = combined
     return combined
 
 

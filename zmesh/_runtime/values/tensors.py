@@ -10,32 +10,25 @@ A reader gets a copy by default, because torch cannot resize memory that it has 
 import contextlib
 import functools
 import os
-import threading
 from collections.abc import Iterator
 from operator import methodcaller
 from typing import Any
 
-from zmesh._runtime.values.by_value import Call
+from zmesh._base.pickling import Call
+from zmesh._runtime.values.state import THREAD
 
 SHARE_VARIABLES = ("ZMESH_SHARE_TENSORS", "RAY_ENABLE_ZERO_COPY_TORCH_TENSORS")
 SHARED_BYTES_MIN = 64 * 1024
 
 
-class _Format(threading.local):
-    is_native = False
-
-
-_format = _Format()
-
-
 @contextlib.contextmanager
 def native_format() -> Iterator[None]:
     """Leave storages to torch in this thread. Its own format is the one that its later versions promise to read."""
-    before, _format.is_native = _format.is_native, True
+    before, THREAD.uses_torch_format = THREAD.uses_torch_format, True
     try:
         yield
     finally:
-        _format.is_native = before
+        THREAD.uses_torch_format = before
 
 
 def as_buffer(storage: Any) -> Any:
@@ -45,7 +38,7 @@ def as_buffer(storage: Any) -> Any:
 
     untyped = storage._untyped_storage
     is_quantized = str(storage.dtype).startswith("torch.q")
-    if _format.is_native or is_quantized or untyped.device.type != "cpu" or not untyped.nbytes():
+    if THREAD.uses_torch_format or is_quantized or untyped.device.type != "cpu" or not untyped.nbytes():
         return storage
     try:  # not `.numpy()`, after which the original could not be resized
         data = torch.empty(0, dtype=torch.uint8, device="cpu").set_(untyped)

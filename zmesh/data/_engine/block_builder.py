@@ -8,10 +8,10 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any
 
-import cloudpickle
 import numpy as np
 import pyarrow as pa
 
+from zmesh._base import pickling
 from zmesh.data._engine import arrow_numpy
 from zmesh.data._engine.aliases import Column, Table
 from zmesh.data._engine.blocks import (
@@ -276,7 +276,7 @@ def _coerced(values: list[Any], kind: pa.DataType) -> str | None:
 
 def object_column(values: Iterable[Any], kind: Objects | Dicts | None = None) -> Column:
     """Return a column of Python objects."""
-    cells = [None if value is None else cloudpickle.dumps(value) for value in values]
+    cells = [None if value is None else pickling.cloud_dumps(value) for value in values]
     return pa.ExtensionArray.from_storage(kind or Objects(), pa.array(cells, pa.binary()))
 
 

@@ -1,0 +1,83 @@
+"""Determines which of the loaded modules another process could import. The others are pickled by value."""
+
+import contextlib
+import os
+import sys
+import types
+from typing import Any
+
+from zmesh._runtime.values.state import PROCESS
+
+_INSTALLED = tuple(os.path.join(path, "") for path in {sys.prefix, sys.base_prefix, sys.exec_prefix})
+
+
+def unimportable() -> tuple[bytes, ...]:
+    """Return the modules, as pickles name them, that no reader could import: made by code, or loaded from a path.
+
+    So are the tests that `pytest --import-mode=importlib` loads. They travel by value. Costs 50 ns, and more if modules
+    have come since. Any thread.
+    """
+    if len(sys.modules) != PROCESS.importable_module_count:
+        PROCESS.importable_module_count = len(sys.modules)
+        PROCESS.unimportable += tuple(
+            name.encode()
+            for name in list(sys.modules)
+            if name not in PROCESS.is_importable and not _is_importable(name)
+        )
+    return PROCESS.unimportable
+
+
+def is_by_value(module: types.ModuleType) -> bool:
+    """Return whether a module is pickled with its contents, as no import would find it."""
+    return module.__name__ not in sys.modules or module.__name__.encode() in unimportable()
+
+
+def extensions() -> dict[str, str]:
+    """Return {name: file} of the extension modules that no import finds. They cannot travel by value."""
+    unimportable()
+    return dict(PROCESS.extensions)
+
+
+def _is_importable(name: str) -> bool:
+    """Return whether an import would find a module, if it were not there yet."""
+    if name not in PROCESS.is_importable:
+        PROCESS.is_importable[name] = True  # those that are none, and packages that import themselves
+        module = sys.modules.get(name)
+        if issubclass(type(module), types.ModuleType):  # the `lib` of cffi only claims to be one
+            # Not by its attributes: a lazy module would be loaded.
+            facts = object.__getattribute__(module, "__dict__")
+            own = facts.get("__name__", name)
+            # multiprocessing names the script so, and in the processes that it spawns nothing else has that name. What
+            # a module holds is pickled under its own name, whatever others it has: `sys.modules["ray"] = zmesh`.
+            is_alias = own != name and sys.modules.get(own) is module
+            with contextlib.suppress(Exception):  # of a finder, or of odd attributes: no reason to fail a pickle
+                PROCESS.is_importable[name] = own == "__main__" or is_alias or _is_found(name, facts)
+            if not PROCESS.is_importable[name] and str(facts.get("__file__")).endswith(".so"):
+                PROCESS.is_importable[name], PROCESS.extensions[name] = True, facts["__file__"]
+    return PROCESS.is_importable[name]
+
+
+def _is_found(name: str, facts: dict[str, Any]) -> bool:
+    path, spec = facts.get("__file__"), facts.get("__spec__")
+    if path and path.startswith(_INSTALLED):
+        return True
+    if not (path or "__path__" in facts or any(type(one) is types.FunctionType for one in facts.values())):
+        return True  # part of a module in C
+    parent, _, _ = name.rpartition(".")
+    places = None
+    if parent:
+        if not _is_importable(parent):
+            return False
+        places = list(getattr(sys.modules.get(parent), "__path__", ()))
+        folder = os.path.dirname(path or "")
+        if not (path and places) or folder in places or os.path.dirname(folder) in places:
+            return True  # beside its package, or made by that
+    elif spec is None:
+        return False
+    for finder in sys.meta_path:
+        found = finder.find_spec(name, places) if hasattr(finder, "find_spec") else None
+        if found is not None:
+            if path:
+                return found.origin is not None and os.path.realpath(found.origin) == os.path.realpath(path)
+            return set(facts.get("__path__", ())) <= set(found.submodule_search_locations or ())
+    return False

@@ -1,0 +1,67 @@
+"""Creates a worker's `__main__`, in a form that multiprocessing passes on to the processes that it spawns."""
+
+import builtins
+import contextlib
+import importlib.machinery
+import pickle
+import sys
+import types
+from typing import Any
+
+from zmesh._runtime.values import by_value, main_module
+from zmesh._runtime.values.state import PROCESS
+
+
+def install_main() -> None:
+    """Give this process an empty `__main__`, which `main_module.define` fills."""
+    main = types.ModuleType("__main__")
+    main.__spec__ = _Spec("__main__", None)
+    PROCESS.main = sys.modules["__main__"] = main
+
+
+class _Spec(importlib.machinery.ModuleSpec):
+    """Makes multiprocessing send the contents of `__main__` to spawned processes, instead of running the script."""
+
+    @property
+    def name(self) -> str:
+        return _Name("__main__")
+
+    @name.setter
+    def name(self, name: str) -> None:
+        pass
+
+
+class _Name(str):
+    """The name that multiprocessing pickles for a spawned process. Unpickling it fills `__main__` there.
+
+    Source: get_preparation_data and _fixup_main_from_name in CPython's Lib/multiprocessing/spawn.py
+    """
+
+    __slots__ = ()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # The new process unpickles this before it has the import path, so this sets the path first.
+        boot = "__import__('sys').path.__setitem__(slice(None), path) or __import__(us, fromlist='x').receive(names)"
+        return builtins.eval, (boot, {"path": list(sys.path), "us": __name__, "names": _packed_names()})
+
+
+def _packed_names() -> bytes:
+    """Return the pickled contents of `__main__`, without what cannot be pickled, e.g. functions that refer to refs."""
+    defined = {name: thing for name, thing in main_module.names().items() if name[:2] != "__"}
+    try:
+        return by_value.dumps(defined)
+    except Exception:
+        kept = {}
+        for name, thing in defined.items():
+            with contextlib.suppress(Exception):
+                by_value.dumps(thing)
+                kept[name] = thing
+        return by_value.dumps(kept)
+
+
+def receive(packed: bytes) -> str:
+    """Fill `__main__` in a process that multiprocessing has spawned from a worker. Return its name."""
+    install_main()
+    for name, thing in pickle.loads(packed).items():
+        main_module.define(name, thing)
+    return "__main__"

@@ -1,0 +1,165 @@
+"""Owns the mutable state of this package: `PROCESS` for the whole process, and `THREAD` for each thread.
+
+The state cannot belong to a session. Pickle calls the loaders by name, with no context, and values are also pickled
+while no session exists. This module only holds data; the heading of each group names the module that modifies it.
+"""
+
+import sys
+import threading
+from collections.abc import Callable, Mapping
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+from weakref import ReferenceType, WeakKeyDictionary, WeakSet, WeakValueDictionary
+
+from zmesh._base.pickling import DispatchTable
+from zmesh.exceptions import TaskError
+
+CapsuleContent = tuple[bytes, bytes, str]  # (digest, pickle, qualified name): the arguments of `by_value._open`
+
+
+class Pool:
+    """The workers of one Executor, as the destination of pickles. See pool_globals.py.
+
+    Attributes:
+        initialized: (id() of a namespace, name) of the globals that its initializer assigns. Those that cannot be
+            pickled are omitted, because the workers have their own.
+    """
+
+    def __init__(self) -> None:
+        self.initialized: set[tuple[int, str]] = set()
+
+
+class Capsule:
+    """A function or class of the script that is pickled once for many values, until it changes.
+
+    Attributes:
+        content: None if the pickle cannot be reused, so the definition is pickled with each value.
+        is_outdated: Returns whether the definition has changed since it was pickled.
+    """
+
+    __slots__ = ("_definition", "content", "is_outdated")
+
+    def __init__(self, definition: object, content: CapsuleContent | None, is_outdated: Callable[[], bool]) -> None:
+        self._definition = definition  # kept alive, so that no other object gets its id()
+        self.content = content
+        self.is_outdated = is_outdated
+
+
+class Definitions:
+    """The functions and classes that one pickle defined. See definitions.py.
+
+    Attributes:
+        is_private: They belong to one remote function or trial, and share nothing with earlier pickles.
+        steps: The calls that define their names in `__main__`, and set their variables in modules and in a pool worker.
+        names: The names that private definitions have in `__main__`.
+        classes: The attributes of each class, saved for the time when other definitions are installed.
+    """
+
+    __slots__ = ("__weakref__", "classes", "is_private", "names", "steps")
+
+    def __init__(self, *, is_private: bool) -> None:
+        self.is_private = is_private
+        self.steps: list[tuple[Callable[..., object], tuple[Any, ...]]] = []
+        self.names: set[str] = set()
+        self.classes: dict[type[Any], dict[str, Any]] = {}
+
+
+class Scope:
+    """The globals of a script, or the attributes of one of its classes, in a pool worker. See pool_globals.py.
+
+    Attributes:
+        pinned: The variables that the initializer has set or modified.
+        versions: The digest with which each variable last arrived.
+    """
+
+    def __init__(self, target: dict[str, Any] | type[Any]) -> None:
+        self.target = target
+        self.values: Mapping[str, Any] = target if isinstance(target, dict) else vars(target)
+        self.pinned: set[str] = set()
+        self.versions: dict[str, bytes] = {}
+
+
+class ProcessState:
+    """The state that all threads share. A forked child inherits it.
+
+    Each `*_module_count` is `len(sys.modules)` at the last scan of the modules, which is repeated when that changes.
+    """
+
+    def __init__(self) -> None:
+        # importability.py
+        self.importable_module_count = 0
+        self.is_importable = {"__main__": True}
+        self.unimportable: tuple[bytes, ...] = ()
+        self.extensions: dict[str, str] = {}  # {extension module that is not on the import path: its file}
+
+        # slices.py
+        self.slice_module_count = 0
+        self.slice_reducers: DispatchTable = {}
+
+        # reducers.py
+        self.sentinels: dict[int, tuple[str, str]] = {}  # {id() of an `object()`: (module, attribute)}
+        self.searched_for_sentinels = {"__main__", "__mp_main__"}
+
+        # by_value.py
+        self.capsules: dict[tuple[int, Pool | None], Capsule] = {}  # by id() of the definition, and destination
+        self.opened_capsules: dict[bytes, tuple[Any, Definitions]] = {}  # by digest
+        self.by_value_modules: list[bytes] = []  # those that are registered with cloudpickle
+
+        # change_detection.py. The tables hold the user's modules, by name.
+        self.in_notebook = False
+        self.import_path = list(sys.path)  # at the last check
+        self.os_originals: dict[str, Callable[..., None]] = {}  # the functions of `os` that are currently wrapped
+        self.spec_module_count = 0
+        self.module_specs: dict[str, ModuleSpec | None] = {}  # each import and reload replaces the spec
+        self.module_mtimes: dict[str, int] = {}  # in nanoseconds, when this program first saw the file
+        self.reimport_counts: dict[str, int] = {}
+        self.module_versions: dict[str, int] = {}  # of modules that this worker has reloaded or not yet imported
+
+        # classes.py
+        self.class_by_identity: WeakValueDictionary[str, type[Any]] = WeakValueDictionary()
+        self.by_value_classes: WeakSet[type[Any]] = WeakSet()  # sent or received
+        # {class that another process defined: the attributes that the empty class had}
+        self.received_classes: WeakKeyDictionary[type[Any], frozenset[str]] = WeakKeyDictionary()
+        self.sent_attributes: WeakKeyDictionary[type[Any], set[str]] = WeakKeyDictionary()  # by any sender
+        self.class_hooks_lock = threading.RLock()
+
+        # definitions.py
+        self.running: Definitions | None = None  # of the current task or trial
+        self.class_owners: WeakKeyDictionary[type[Any], ReferenceType[Definitions]] = WeakKeyDictionary()
+        self.pool_classes: WeakSet[type[Any]] = WeakSet()  # see `leave_to_pool`
+
+        # main_module.py and spawn.py
+        self.main: ModuleType | None = None  # None in a driver, which keeps its own `__main__`
+        self.driver_globals: dict[str, dict[str, Any]] = {}  # {module: {name: last known value in the driver}}
+
+        # pool_globals.py
+        self.is_pool_worker = False
+        self.pool_namespaces: dict[Any, dict[str, Any]] = {}  # {key of a namespace in the driver: its copy}
+        self.pool_scopes: dict[int, Scope] = {}  # by id() of the namespace or class
+
+        # task_errors.py
+        self.error_classes: dict[type[BaseException], type[TaskError]] = {}  # {cls: the class `TaskError(cls)`}
+
+
+class ThreadState(threading.local):
+    """The context of the pickles that one thread is writing or reading."""
+
+    def __init__(self) -> None:
+        # serialization.py
+        self.ref_lists: list[list[Any]] = []  # the ObjectRefs found by each pickle in progress, innermost last
+
+        # by_value.py
+        self.pool: Pool | None = None  # the destination; see `for_pool`
+        self.is_initializer = False
+        self.left_out: list[Any] = []  # see `join`
+
+        # definitions.py
+        self.loading: Definitions | None = None
+
+        # tensors.py
+        self.uses_torch_format = False
+
+
+PROCESS = ProcessState()
+THREAD = ThreadState()
