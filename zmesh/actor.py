@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Concatenate, Generic, NoReturn
 
 from zmesh._api.actor_description import BUILT_IN_METHODS, OPTIONS_ATTRIBUTE, Description, check_group, describe
 from zmesh._api.registration import register_actor_class, register_method
+from zmesh._base.ray_variants import has_ray_variant
 from zmesh._base.tracebacks import USER_FACING_ERRORS, shorten, shortened
 from zmesh._options import actors as actor_options
 from zmesh._options import arguments as signatures
@@ -133,6 +134,7 @@ class ActorClass(Generic[C]):
         name = self._cls.__name__
         raise TypeError(f"actor class {name} cannot be instantiated directly: use {name}.remote()")
 
+    @has_ray_variant
     def __getattr__(self, name: str) -> Any:
         """Return a constant, static method or class method of the class, none of which needs an actor."""
         found = inspect.getattr_static(self.__dict__.get("_cls"), name, None)

@@ -23,6 +23,7 @@ from zmesh import stored
 from zmesh._api import functions as api
 from zmesh._api.internal import has_ray_semantics
 from zmesh._base.files.local import files_below
+from zmesh._base.ray_variants import has_ray_variant
 from zmesh._base.urls import redact
 from zmesh._runs import scratch
 from zmesh._runs.storage import Storage, is_url
@@ -355,6 +356,7 @@ class Checkpoint:
         """Merge `metadata` into the stored metadata."""
         self.set_metadata(self.get_metadata() | metadata)
 
+    @has_ray_variant
     def __repr__(self) -> str:
         return f"Checkpoint({redact(self.location or 'in the mesh')})"
 

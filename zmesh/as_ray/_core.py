@@ -13,6 +13,7 @@ from typing import Any
 
 from zmesh._api import cluster
 from zmesh._api import functions as api
+from zmesh._base.ray_variants import native
 from zmesh._runtime.program.ray_mode import STAND_IN
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.exceptions import ConfigError, ObjectLostError
@@ -172,7 +173,7 @@ def _returning_id(method: Callable[[Any], str | None]) -> Callable[[Any], ID | N
     return lambda owner: None if (found := method(owner)) is None else ID(found)
 
 
-ref_job_id, ref_task_id = _returning_id(ObjectRef.job_id), _returning_id(ObjectRef.task_id)
+ref_job_id, ref_task_id = _returning_id(native(ObjectRef.job_id)), _returning_id(native(ObjectRef.task_id))
 ACTOR_ID, JOB_ID, NODE_ID, TASK_ID = (
     property(_returning_id(operator.methodcaller(f"get_{kind}_id"))) for kind in ("actor", "job", "node", "task")
 )

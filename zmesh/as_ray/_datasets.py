@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
+from zmesh._base.ray_variants import native
 from zmesh._base.validation import check_integer
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.as_ray._expressions import random
@@ -30,7 +31,7 @@ from zmesh.data.datatype import DataType
 from zmesh.data.expressions import col, udf
 from zmesh.exceptions import SchemaError
 
-_repartition, _stats = Dataset.repartition, Dataset.stats
+_repartition, _stats = native(Dataset.repartition), native(Dataset.stats)
 
 
 def repartition(ds: Dataset, *args: Any, strict: bool = False, **options: Any) -> Dataset:

@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
+from zmesh._base.ray_variants import native
 from zmesh.data._engine import plan
 from zmesh.data._engine.pieces import Block, Piece
 from zmesh.data._engine.settings import RunSettings
@@ -22,7 +23,7 @@ from zmesh.data.expressions import Expr, col
 
 Generate = Callable[[int, int, int], Any]  # takes the seed, the position of the first row and the number of rows
 
-_with_columns, _filter = Dataset.with_columns, Dataset.filter
+_with_columns, _filter = native(Dataset.with_columns), native(Dataset.filter)
 
 
 def _temporary_name() -> str:

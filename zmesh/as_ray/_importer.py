@@ -13,6 +13,7 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
+from zmesh._base.ray_variants import VARIANTS
 from zmesh._runtime.program import ray_mode
 from zmesh.as_ray._table import ADVICE, ATTRIBUTES, MODULES, NAMES
 
@@ -106,7 +107,16 @@ class Finder:
             importlib.import_module(home)
         for target, attributes in ATTRIBUTES.get(module.__name__, {}).items():
             for name, source in attributes.items():
-                setattr(pkgutil.resolve_name(target), name, pkgutil.resolve_name(source))
+                _extend(pkgutil.resolve_name(target), name, pkgutil.resolve_name(source))
+
+
+def _extend(cls: type[Any], name: str, value: Any) -> None:
+    """Add an attribute that only Ray has, or register the variant of a method. Nothing in the class is replaced."""
+    if name not in vars(cls):
+        setattr(cls, name, value)
+    elif vars(cls)[name] is not value:  # otherwise an earlier import has added it
+        function: Any = value.fget if isinstance(value, property) else value
+        VARIANTS[f"{cls.__qualname__}.{name}"] = function
 
 
 def install() -> None:

@@ -231,7 +231,8 @@ _DATASET_METHODS = (
 )
 _REMOTE = {"_remote": f"{_CORE}:remote_with_options"}
 
-# {Ray's module: {zmesh's class: {attribute: value}}}. The class gets the attribute when the module is imported.
+# {Ray's module: {zmesh's class: {attribute: value}}}, applied when the module is imported. An attribute that the
+# class lacks is added. A method that it defines is never replaced: it must be decorated with `has_ray_variant`.
 ATTRIBUTES: dict[str, dict[str, dict[str, str]]] = {
     "ray": {
         "zmesh:ObjectRef": {

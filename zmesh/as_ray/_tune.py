@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 
+from zmesh._base.ray_variants import native
 from zmesh.exceptions import ConfigError
 from zmesh.tune import reporting
 from zmesh.tune.experiment_analysis import ExperimentAnalysis
@@ -174,7 +175,7 @@ def current_session() -> object:
 TRAINABLE_ID = property(lambda trainable: reporting.get_context().get_trial_id() or "default")
 TRAINABLE_NAME = property(lambda trainable: reporting.get_context().get_trial_name() or "default")
 
-_tuner_init = Tuner.__init__
+_tuner_init = native(Tuner.__init__)
 
 
 def tuner_init(tuner: Tuner, *args: Any, _tuner_kwargs: Mapping[str, Any] | None = None, **settings: Any) -> None:

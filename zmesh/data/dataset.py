@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn, Unpack, overload
 
 from zmesh._api import functions as api
 from zmesh._base.extras import require
+from zmesh._base.ray_variants import has_ray_variant
 from zmesh._base.tracebacks import shortened
 from zmesh._base.validation import check_integer
 from zmesh.data import _write
@@ -232,6 +233,7 @@ class Dataset:
         """Apply a function that takes a row and returns any number of rows. See `map` for the options."""
         return self._add_udf(RowStep, FLAT_MAP, fn, options, kind=FLAT_MAP)
 
+    @has_ray_variant
     def filter(
         self, fn: Predicate | Expr | None = None, expr: Expr | str | None = None, **options: Unpack[MapOptions]
     ) -> "Dataset":
@@ -279,6 +281,7 @@ class Dataset:
         """Add or replace a column, as in `with_column("total", col("price") * col("count"))`."""
         return self.with_columns({column_name: expr})
 
+    @has_ray_variant
     def with_columns(self, exprs: Mapping[str, Expr]) -> "Dataset":
         """Add or replace columns, given as {name: expression}. All expressions see the original columns."""
         for one in exprs.values():
@@ -357,6 +360,7 @@ class Dataset:
         function = partial(exchange.shuffle_blocks, seed)
         return self._derive(Exchange("randomize_block_order", (self._node,), function, needs_rows=False))
 
+    @has_ray_variant
     def repartition(
         self,
         num_blocks: int | None = None,
@@ -722,6 +726,7 @@ class Dataset:
         """Return the sorted paths of the files that the dataset reads."""
         return sorted(set(plan.input_files(self._node)))
 
+    @has_ray_variant
     def stats(self) -> str:
         """Return statistics of the last execution as text, with a paragraph for each operator."""
         return "the dataset has not run yet" if self._report is None else self._report.text()

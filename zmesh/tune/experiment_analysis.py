@@ -5,6 +5,7 @@ import os
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, Unpack, cast
 
+from zmesh._base.ray_variants import has_ray_variant
 from zmesh._runs.checkpoints import Checkpoint
 from zmesh._runs.settings import CheckpointConfig, FailureConfig, RunConfig
 from zmesh._runs.types import Mode, Scope
@@ -51,6 +52,7 @@ class ExperimentAnalysis:
         self.default_metric, self.default_mode = default_metric, default_mode
         self.trials, self.experiment_path = self._grid.trials, self._grid.experiment_path
 
+    @has_ray_variant
     def get_best_trial(self, metric: str | None = None, mode: Mode | None = None, scope: Scope = "last") -> Trial:
         """Return the best trial. See `ResultGrid.get_best_result`."""
         return self._grid.get_best_trial(metric or self.default_metric, mode or self.default_mode, scope)

@@ -7,6 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from zmesh._api import functions as api
+from zmesh._base.ray_variants import has_ray_variant
 from zmesh._runs.settings import RunConfig
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.exceptions import ConfigError
@@ -178,11 +179,13 @@ class Trainable:
         return self.training_iteration
 
     @property
+    @has_ray_variant
     def trial_id(self) -> str | None:
         """The ID of the trial."""
         return get_context().get_trial_id()
 
     @property
+    @has_ray_variant
     def trial_name(self) -> str | None:
         """The name of the trial."""
         return get_context().get_trial_name()

@@ -12,6 +12,7 @@ from enum import StrEnum
 from math import inf
 from typing import TYPE_CHECKING, Any, Unpack
 
+from zmesh._base.ray_variants import has_ray_variant
 from zmesh._base.urls import redact, split_query
 from zmesh._base.validation import check_integer
 from zmesh._runs.metrics import flat, plain
@@ -162,6 +163,7 @@ class Tuner:
         {'x': 2}
     """
 
+    @has_ray_variant
     def __init__(
         self,
         trainable: "TrainableLike",

@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator, Generator, Iterator
 from types import GenericAlias
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
+from zmesh._base.ray_variants import has_ray_variant
 from zmesh._base.tracebacks import USER_FACING_ERRORS, shorten, shortened
 from zmesh._options.limits import STREAMING
 
@@ -69,10 +70,12 @@ class ObjectRef(Generic[T]):
         """Return the object's ID as 56 hexadecimal digits."""
         return self.binary().hex()
 
+    @has_ray_variant
     def task_id(self) -> str:
         """Return the ID of the task that creates the object, 48 hexadecimal digits."""
         return self.binary()[:24].hex()
 
+    @has_ray_variant
     def job_id(self) -> str:
         """Return the ID of the process that owns the object, 32 hexadecimal digits.
 
