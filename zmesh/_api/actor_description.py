@@ -45,9 +45,9 @@ def describe(cls: type[Any], options: ActorOptions) -> tuple[bool, Description]:
             continue
         is_async = is_async or inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
         streams = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
-        given: MethodOptions = getattr(function, OPTIONS_ATTRIBUTE, MethodOptions())
-        check_group(given, groups, f"{cls.__name__}.{name}")
-        methods[name] = (given, streams, signatures.of_method(cls, name))
+        method_options: MethodOptions = getattr(function, OPTIONS_ATTRIBUTE, MethodOptions())
+        check_group(method_options, groups, f"{cls.__name__}.{name}")
+        methods[name] = (method_options, streams, signatures.of_method(cls, name))
     concurrency = options.max_concurrency or (ASYNC_CONCURRENCY if is_async else 1)
     ordered = concurrency == 1 and not groups
     description = Description(

@@ -103,7 +103,8 @@ def nodes() -> list[dict[str, Any]]:
 def _head(members: list[dict[str, Any]]) -> str:
     """Return the ID of the node that stands for Ray's head: that of `ray start --head`, or else the lowest."""
     ranks = [(not _is_alive(member), HEAD_LABEL not in member["labels"], member["node"]) for member in members]
-    return str(min(ranks)[-1])
+    _, _, node = min(ranks)
+    return str(node)
 
 
 def _ray_resources(member: dict[str, Any], head: str) -> dict[str, float]:
@@ -126,13 +127,13 @@ def resolve_addresses(shapes: list[dict[str, int]]) -> list[dict[str, int]]:
     wanted = [name for shape in shapes for name in shape if is_address_resource(name)]
     if not wanted:
         return shapes
-    found = {f"{NODE}{node['NodeManagerAddress']}": node["NodeID"] for node in reversed(nodes()) if node["Alive"]}
+    node_ids = {f"{NODE}{node['NodeManagerAddress']}": node["NodeID"] for node in reversed(nodes()) if node["Alive"]}
     if HEAD_RESOURCE in wanted:
-        found[HEAD_RESOURCE] = _head(_members())
-    if missing := [name for name in wanted if name not in found]:
-        raise TaskUnschedulableError(f"no node has the resource {missing[0]!r}; the mesh has {', '.join(found)}")
+        node_ids[HEAD_RESOURCE] = _head(_members())
+    if missing := [name for name in wanted if name not in node_ids]:
+        raise TaskUnschedulableError(f"no node has the resource {missing[0]!r}; the mesh has {', '.join(node_ids)}")
     return [
-        dict((f"{NODE}{found[name]}", 1) if name in found else (name, amount) for name, amount in shape.items())
+        dict((f"{NODE}{node_ids[name]}", 1) if name in node_ids else (name, amount) for name, amount in shape.items())
         for shape in shapes
     ]
 
@@ -166,7 +167,7 @@ def _is_alive(member: dict[str, Any]) -> bool:
 def _members() -> list[dict[str, Any]]:
     """Return the node's information about each member. A private node knows only itself."""
     report = api.auto_init().status(brief=True)
-    others = [one["node"] for one in report.get("members", ()) if one["total"] and one["state"] == "alive"]
+    others = [member["node"] for member in report.get("members", ()) if member["total"] and member["state"] == "alive"]
     if others and not report["resources"]["total"]:  # a guest knows less about load than a full member
         report = api.auto_init().status(node=others[0], brief=True)
     return members_of(report)
@@ -225,17 +226,17 @@ def resources_per_node(
     }
 
 
-def _store(member: dict[str, Any], share: int) -> dict[str, float]:
-    """Return a member's shared memory in bytes: the total if `share` is 0, the free part if 1; {} if unknown."""
+def _store(member: dict[str, Any], available: bool) -> dict[str, float]:
+    """Return a member's shared memory in bytes: the free part or the total; {} if unknown."""
     if not member["store"]:
         return {}
     used, capacity = member["store"]
-    return {"object_store_memory": float(capacity - share * used)}
+    return {"object_store_memory": float(capacity - used if available else capacity)}
 
 
 def _sum(amounts: list[dict[str, float]]) -> dict[str, float]:
     total: dict[str, float] = {}
-    for one in amounts:
-        for name, amount in one.items():
+    for resources in amounts:
+        for name, amount in resources.items():
             total[name] = total.get(name, 0.0) + amount
     return total

@@ -16,7 +16,7 @@ class Completed(Generic[T]):
     """The iterator that `as_completed` returns. It supports both `for` and `async for`."""
 
     def __init__(self, refs: "Iterable[ObjectRef[T]]", timeout: float | None) -> None:
-        self._given: tuple[Any, float | None] = refs, timeout  # until the first `next`
+        self._arguments: tuple[Any, float | None] = refs, timeout  # until the first `next`
         self._iterator: Iterator[ObjectRef[T]] | None = None
 
     def __iter__(self) -> "Iterator[ObjectRef[T]]":
@@ -25,12 +25,12 @@ class Completed(Generic[T]):
     @shortened
     def __next__(self) -> "ObjectRef[T]":
         if self._iterator is None:
-            self._iterator, self._given = _iterate(*self._given), ((), None)
+            self._iterator, self._arguments = _iterate(*self._arguments), ((), None)
         return next(self._iterator)
 
     def __aiter__(self) -> "AsyncIterator[ObjectRef[T]]":
-        given, self._given = self._given, ((), None)
-        return _iterate_async(*given)
+        arguments, self._arguments = self._arguments, ((), None)
+        return _iterate_async(*arguments)
 
 
 def as_completed(refs: "Iterable[ObjectRef[T]]", timeout: float | None = None) -> "Completed[T]":
@@ -60,24 +60,24 @@ async def _iterate_async(refs: Any, timeout: float | None) -> "AsyncIterator[Obj
     refs = as_ref_list(refs, "as_completed()")
     entries_of(refs, "as_completed()")
     loop, ready = asyncio.get_running_loop(), asyncio.Queue[Any]()
-    end = None if timeout is None else loop.time() + timeout
+    deadline = None if timeout is None else loop.time() + timeout
 
     def subscribe(ref: Any) -> None:
         future = asyncio.wrap_future(ref._session.futures.of(ref, read=False))
         future.add_done_callback(lambda _: ready.put_nowait(ref))
 
-    for one in refs:
-        subscribe(one)
+    for pending_ref in refs:
+        subscribe(pending_ref)
     count = len(refs)
-    one = refs = None  # do not keep a ref alive after it has been yielded
+    pending_ref = refs = None  # do not keep a ref alive after it has been yielded
     for left in range(count, 0, -1):
         try:
-            found = await asyncio.wait_for(ready.get(), None if end is None else end - loop.time())
+            ready_ref = await asyncio.wait_for(ready.get(), None if deadline is None else deadline - loop.time())
         except TimeoutError:
             message = f"{left} of {count} refs were not ready after {timeout:g} s. Their tasks keep running"
             raise GetTimeoutError(message) from None
-        yield found
-        del found
+        yield ready_ref
+        del ready_ref
 
 
 def _iterate(refs: Any, timeout: float | None) -> "Iterator[ObjectRef[Any]]":

@@ -156,34 +156,36 @@ def init(
         ...     zmesh.get(zmesh.put("value"))
         'value'
     """
-    given = init_settings.non_default(locals())
+    arguments = init_settings.non_default(locals())
     init_settings.check_others(others)
     with _lock:
         if not is_initialized() or (_session is not None and _session.lost):
-            _start_session(given, logging_level, ignore_reinit_error)
+            _start_session(arguments, logging_level, ignore_reinit_error)
             return Context(_information(), connected=True)
         imported = not _has_own_session() and is_called_at_module_level()  # a task imports a module with init()
         if not _is_pinned and _replace_job_session(given, logging_level):
             return Context(_information(), connected=True)
         if not (ignore_reinit_error or _is_pinned or imported):
-            if _replace_job_session(given, logging_level):
+            if _replace_job_session(arguments, logging_level):
                 return Context(_information(), connected=True)
-            init_settings.check_reinit(given, *((_init_site, _init_arguments) if _has_own_session() else ("", {})))
+            init_settings.check_reinit(arguments, *((_init_site, _init_arguments) if _has_own_session() else ("", {})))
         return Context(_information(), connected=False)
 
 
-def _replace_job_session(given: dict[str, Any], logging_level: int | str | None) -> bool:
+def _replace_job_session(arguments: dict[str, Any], logging_level: int | str | None) -> bool:
     """Reconnect to the node of a job client if `init` has other settings for the program. Return whether it has."""
     global _session
-    if not (_is_for_jobs and _has_own_session()) or given.items() <= _init_arguments.items():
+    if not (_is_for_jobs and _has_own_session()) or arguments.items() <= _init_arguments.items():
         return False
     address = _init_arguments["address"]
-    is_same_node = given.get("address", "auto") == "auto" or find_ray_node(given["address"]) == find_ray_node(address)
-    if given.get("local") or not is_same_node or require_running().tasks.has_user_code:
+    is_same_node = arguments.get("address", "auto") == "auto" or find_ray_node(arguments["address"]) == find_ray_node(
+        address
+    )
+    if arguments.get("local") or not is_same_node:
         return False
     require_running().shutdown()
     _session = None
-    _start_session(given | {"address": address}, logging_level, False)
+    _start_session(arguments | {"address": address}, logging_level, False)
     return True
 
 
@@ -213,7 +215,7 @@ def init_for_any_python(address: str) -> None:
 
 
 def _start_session(
-    given: dict[str, Any], logging_level: int | str | None, ignore_reinit_error: bool, *, any_python: bool = False
+    arguments: dict[str, Any], logging_level: int | str | None, ignore_reinit_error: bool, *, any_python: bool = False
 ) -> None:
     """Start the session from the non-default arguments of `init`. The caller holds the lock."""
     global _session, _pid, _init_site, _init_arguments, _is_for_jobs
@@ -222,24 +224,26 @@ def _start_session(
         _session = None
     init_settings.set_logging_level(logging_level)
     parent, parent_node = getattr(_session_module(), "inherited", None), None
-    if parent is not None and (ignore_reinit_error or not init_settings.needs_different_node(given, _init_arguments)):
+    if parent is not None and (
+        ignore_reinit_error or not init_settings.needs_different_node(arguments, _init_arguments)
+    ):
         inherited = {"namespace": parent.actors.namespace, "runtime_env": parent.environments.here}
         inherited["ray_semantics"] = parent.has_ray_semantics()
-        given = _init_arguments | {name: value for name, value in inherited.items() if value} | given
+        arguments = _init_arguments | {name: value for name, value in inherited.items() if value} | arguments
         parent_node = parent.information.get("run_dir")
-    environment = _environment(given["runtime_env"]) if "runtime_env" in given else None
-    if JOB_CONFIG_VARIABLE in os.environ and "ZMESH_JOB" in os.environ and not (any_python or given.get("local")):
+    environment = _environment(arguments["runtime_env"]) if "runtime_env" in arguments else None
+    if JOB_CONFIG_VARIABLE in os.environ and "ZMESH_JOB" in os.environ and not (any_python or arguments.get("local")):
         environment = _within_job(environment or {})
-    init_settings.set_memo(given.get("memo"))
-    _set_ray_semantics(given.get("ray_semantics"))
+    init_settings.set_memo(arguments.get("memo"))
+    _set_ray_semantics(arguments.get("ray_semantics"))
     with contextlib.ExitStack() as on_error:
         on_error.callback(_restore_hooks)
-        session = _connect(given, init_settings.node_settings(given) | {"any_python": any_python}, parent_node)
+        session = _connect(arguments, init_settings.node_settings(arguments) | {"any_python": any_python}, parent_node)
         on_error.callback(session.shutdown)
         if environment:
             session.environments.enter(environment)
         on_error.pop_all()
-    _session, _pid, _init_site, _init_arguments = session, os.getpid(), call_site(), given
+    _session, _pid, _init_site, _init_arguments = session, os.getpid(), call_site(), arguments
     _is_for_jobs = any_python
 
 
@@ -264,26 +268,20 @@ def _within_job(environment: dict[str, Any]) -> dict[str, Any]:
 
     from zmesh._options import archives, environments
 
-    of_job = environments.check(json.loads(os.environ[JOB_CONFIG_VARIABLE]).get("runtime_env"))
-    if "working_dir" in of_job:
-        try:
-            archives.files_of(of_job["working_dir"], module=False, excludes=of_job.get("excludes", ()))
-        except ConfigError as error:  # the job itself has written or downloaded large files
-            logging.getLogger("zmesh").warning("%s. Only the program's modules are sent to other hosts", error)
-            of_job = {key: value for key, value in of_job.items() if key not in ("working_dir", "excludes")}
-    return of_job | environment | environments.merge(of_job, environment)
+    job_environment = environments.check(json.loads(os.environ[JOB_CONFIG_VARIABLE]).get("runtime_env"))
+    return job_environment | environment | environments.merge(job_environment, environment)
 
 
-def _connect(given: dict[str, Any], settings: dict[str, Any], parent_node: str | None) -> "Session":
+def _connect(arguments: dict[str, Any], settings: dict[str, Any], parent_node: str | None) -> "Session":
     """Connect to a running node, or start a private one with these settings."""
     hide_frames_at_prompt()
-    address, namespace = given.get("address"), given.get("namespace")
+    address, namespace = arguments.get("address"), arguments.get("namespace")
     key_file, settings["spill_directory"] = map(
-        init_settings.path_to_str, (given.get("key_file"), settings["spill_directory"])
+        init_settings.path_to_str, (arguments.get("key_file"), settings["spill_directory"])
     )
     paths = {"key_file": key_file, "spill_directory": settings["spill_directory"]}
     init_settings.check_strings(address=address, namespace=namespace, **paths)
-    if given.get("local"):
+    if arguments.get("local"):
         from zmesh._runtime.local.session import LocalSession
 
         return LocalSession(namespace, settings["num_cpus"] or os.cpu_count() or 1)
@@ -295,7 +293,7 @@ def _connect(given: dict[str, Any], settings: dict[str, Any], parent_node: str |
         from zmesh._runtime.connect import ray_addresses
 
         name = ray_addresses.resolve(name)
-    log_to_driver = given.get("log_to_driver", True)
+    log_to_driver = arguments.get("log_to_driver", True)
     return connect.connect(
         name, settings, key_file=key_file, log_to_driver=log_to_driver, namespace=namespace, parent_node=parent_node
     )
@@ -320,9 +318,9 @@ def auto_init() -> "Session":
     if session is not None and _pid == os.getpid():
         return session
     if session is None:
-        inside = _worker_session()
-        if inside is not None:
-            return inside
+        worker_session = _worker_session()
+        if worker_session is not None:
+            return worker_session
     with contextlib.suppress(LocalProtocolError):  # another thread was faster
         init()
     assert _session is not None

@@ -85,8 +85,8 @@ def get(refs: Any = None, timeout: float | None = None, *, writable: bool = True
     """
     try:
         check_seconds(timeout)
-        one = isinstance(refs, ObjectRef)
-        if one:
+        is_single = isinstance(refs, ObjectRef)
+        if is_single:
             session, entries = refs._session, [refs._entry]
         else:
             if isinstance(refs, ObjectRef | ObjectRefGenerator | Mapping) or not isinstance(refs, Iterable):
@@ -101,7 +101,7 @@ def get(refs: Any = None, timeout: float | None = None, *, writable: bool = True
                 return []
             session = refs[0]._session
         values = session.get(entries, timeout, read_only=not writable)
-        return values[0] if one else values
+        return values[0] if is_single else values
     except USER_FACING_ERRORS as error:
         shorten(error)
         raise
@@ -181,11 +181,11 @@ def wait(
     check_seconds(timeout)
     wait_loop = getattr(refs, "zmesh_wait_loop", None)  # set on lists that `wait` returned
     if wait_loop is not None:
-        found: tuple[list[Any], list[Any]] | None = wait_loop.wait(refs, num_returns, timeout)
-        if found is not None:
-            return found
+        result: tuple[list[Any], list[Any]] | None = wait_loop.wait(refs, num_returns, timeout)
+        if result is not None:
+            return result
     refs = ray_waitables if refs is None else refs
-    given, refs = refs, as_ref_list(refs, "wait()")
+    original, refs = refs, as_ref_list(refs, "wait()")
     if any(isinstance(ref, ObjectRefGenerator) for ref in refs):
         return _wait_with_streams(refs, num_returns, timeout)
     entries = entries_of(refs, "wait()")
@@ -197,7 +197,7 @@ def wait(
     rest: list[Any] = []
     for ref in refs:
         (ready if ref._entry.status and len(ready) < num_returns else rest).append(ref)
-    return ready, refs[0]._session.rest(given, rest)
+    return ready, refs[0]._session.rest(original, rest)
 
 
 def _check_wait(entries: list[Any], num_returns: int) -> None:
@@ -210,8 +210,8 @@ def _check_wait(entries: list[Any], num_returns: int) -> None:
 
 
 def _wait_with_streams(refs: list[Any], num_returns: int, timeout: float | None) -> tuple[list[Any], list[Any]]:
-    awaited = [
-        (ref._task, ref._taken) if isinstance(ref, ObjectRefGenerator) else (entries_of([ref], "wait()")[0], -1)
+    awaited: list[tuple[Entry, int | None]] = [
+        (ref._task, ref._taken) if isinstance(ref, ObjectRefGenerator) else (entries_of([ref], "wait()")[0], None)
         for ref in refs
     ]
     _check_wait([entry for entry, _ in awaited], num_returns)

@@ -30,7 +30,7 @@ def publish(kind: str, facts: list[dict[str, Any]]) -> None:
     """
     from zmesh._runtime.monitoring import actor_reports
 
-    actor_reports.facts[kind] = [json.dumps(one) for one in facts]
+    actor_reports.facts[kind] = [json.dumps(fact) for fact in facts]
 
 
 class Observer:

@@ -20,8 +20,10 @@ from zmesh._options.tasks import TaskOptions
 from zmesh._wire.constraints import ENVIRONMENT, UNIT
 
 if TYPE_CHECKING:
+    from zmesh._core.records import Spec
     from zmesh._runtime.session.function_cache import FunctionCache
     from zmesh._runtime.session.session import Session
+    from zmesh._runtime.values.change_detection import CapturedGlobals
 
 
 def register_function(
@@ -30,9 +32,9 @@ def register_function(
     options: TaskOptions,
     returns: int,
     parent_group: dict[str, Any] | None,
-    previous_globals: Any,
+    previous_globals: "CapturedGlobals | None",
     cache: "FunctionCache",
-) -> tuple[Any, Any]:
+) -> "tuple[Spec, CapturedGlobals | None]":
     """Register a remote function. Return its spec and the record of the globals pickled with it."""
     shapes = resolve_addresses(task_options.candidate_shapes(options, parent_group))
     environment = session.environments.of_task(options.runtime_env)
@@ -79,10 +81,10 @@ def register_actor_class(
     options: ActorOptions,
     description: Description,
     parent_group: dict[str, Any] | None,
-    previous_globals: Any,
+    previous_globals: "CapturedGlobals | None",
     *,
     is_async: bool,
-) -> tuple[Any, Any]:
+) -> "tuple[Spec, CapturedGlobals | None]":
     """Register the creation task of an actor class. Return its spec and the record of the globals pickled with it."""
     task = actor_options.as_task(options)
     shapes = resolve_addresses(task_options.candidate_shapes(task, parent_group))
@@ -132,7 +134,7 @@ def register_actor_class(
 
 def register_method(
     session: "Session", description: Description, name: str, options: MethodOptions, returns: int, key: Hashable
-) -> Any:
+) -> "Spec":
     """Register an actor method under a cache key, and return its spec."""
     retries = description.max_task_retries if options.max_task_retries is None else options.max_task_retries
     retry = options.retry_exceptions

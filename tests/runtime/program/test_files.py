@@ -113,7 +113,7 @@ def test_a_copy_takes_the_place_of_the_programs_directory(project: pathlib.Path,
     files = ProgramFiles()
     files.take_over(elsewhere(config))
     assert files.lacks("/gone")
-    files.put_in_place("/gone", str(copy))
+    files.use_copy("/gone", str(copy))
     assert sys.path[:2] == [str(copy / "package"), str(copy)]
     assert os.getcwd() == str(copy / "package")
 

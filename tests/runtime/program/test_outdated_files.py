@@ -5,7 +5,7 @@ import shutil
 import pytest
 
 from tests.until import until
-from zmesh._runtime.program.outdated_files import differing_files, doubtful_files, fingerprint
+from zmesh._runtime.program.outdated_files import differing_files, files_to_compare, fingerprint
 
 NAMES = ["model.py", "results/log.txt"]
 
@@ -19,12 +19,12 @@ def project(tmp_path):
 
 
 def outdated(root, package, theirs):
-    return differing_files(root, package, doubtful_files(root, theirs))
+    return differing_files(root, package, files_to_compare(root, theirs))
 
 
 def test_later_changes_in_a_shared_directory_do_not_make_it_outdated(project, tmp_path):
     package, theirs = shutil.copytree(project, tmp_path / "package"), fingerprint(project, NAMES)
-    assert doubtful_files(project, theirs) == []
+    assert files_to_compare(project, theirs) == []
     (project / "model.py").write_text("edited")
     shutil.rmtree(project / "results")
     assert outdated(project, package, theirs) == []

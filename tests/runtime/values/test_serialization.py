@@ -18,7 +18,7 @@ import numpy as np
 import pytest
 
 from zmesh._runtime.values import serialization
-from zmesh._runtime.values.change_detection import Excerpt
+from zmesh._runtime.values.change_detection import CapturedGlobals
 from zmesh._runtime.values.serialization import pack, to_inline, unpack_inline
 from zmesh.exceptions import (
     LocalProtocolError,
@@ -413,15 +413,15 @@ def test_variables_of_a_console_are_noticed_when_they_change() -> None:
     space: dict[str, Any] = {"limit": 1, "found": [1]}
     exec("def read(): return limit, found", space)
 
-    def pickled() -> Excerpt:
-        excerpt = Excerpt()
-        serialization.dumps_function((space["read"], ()), "read", excerpt)
-        assert not excerpt.outdated()
-        return excerpt
+    def pickled() -> CapturedGlobals:
+        captured = CapturedGlobals()
+        serialization.dumps_function((space["read"], ()), "read", captured)
+        assert not captured.outdated()
+        return captured
 
-    excerpt = pickled()
+    captured = pickled()
     space["limit"] = 2
-    assert excerpt.outdated()
-    excerpt = pickled()
+    assert captured.outdated()
+    captured = pickled()
     space["found"].append(2)
-    assert excerpt.outdated()
+    assert captured.outdated()

@@ -19,7 +19,7 @@ from tests.runtime.values.test_serialization import Ref, inline
 from zmesh._runtime.values import serialization, task_errors
 from zmesh._runtime.values.serialization import pack
 from zmesh._runtime.values.state import PROCESS
-from zmesh._runtime.values.task_errors import pack_error, told_error, unpack_error
+from zmesh._runtime.values.task_errors import describe_error, pack_error, unpack_error
 from zmesh.exceptions import MeshError, RemoteTraceback, SerializationError, TaskError, WorkerDiedError
 
 
@@ -463,7 +463,7 @@ def test_arguments_of_a_function_that_fails_are_told_by_type_and_size() -> None:
             work(rows, "password")
         except ValueError as error:
             error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next  # a worker has no frame here
-            return told_error(pack_error(error, "work", 42))[2]
+            return describe_error(pack_error(error, "work", 42))[2]
         return "it did not fail"
 
     assert given(np.zeros((2, 3))) == "rows: ndarray (2, 3), secret: str of 8, scale: float"

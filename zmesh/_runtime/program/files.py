@@ -17,21 +17,21 @@ from zmesh._runtime.host.machine import numpy_version, python_minor
 from zmesh._runtime.host.processes import current_directory, import_path
 from zmesh._runtime.program import extensions, ray_mode, state
 
-_OF_AN_INTERPRETER = r"/(site|dist)-packages(/|$)|/lib(64)?/python3[.\dt]+(zip|/lib-dynload)?$"
+_INTERPRETER_PATH = r"/(site|dist)-packages(/|$)|/lib(64)?/python3[.\dt]+(zip|/lib-dynload)?$"
 
 
 def job_config() -> dict[str, Any]:
     """Return what workers take over from this program, with the version of Python, which must be the same."""
-    return program_place() | {"python": python_minor(), "numpy": numpy_version()}
+    return program_context() | {"python": python_minor(), "numpy": numpy_version()}
 
 
-def program_place() -> dict[str, Any]:
+def program_context() -> dict[str, Any]:
     """Return the current directory, import path, umask and process state of this program, for its workers."""
-    here, paths = current_directory(), import_path()
+    cwd, paths = current_directory(), import_path()
     return {
-        "cwd": _sent(here),
-        "sys_path": [*map(_sent, paths)],
-        "owners": {_sent(path): _owner_of(path) for path in (here, *paths)},
+        "cwd": _encode_path(cwd),
+        "sys_path": [*map(_encode_path, paths)],
+        "owners": {_encode_path(path): _owner_of(path) for path in (cwd, *paths)},
         "files": _system.file_view_id(),
         "umask": _system.umask(),
         **state.process_state(),
@@ -39,7 +39,7 @@ def program_place() -> dict[str, Any]:
     }
 
 
-def _sent(path: str) -> str | bytes:
+def _encode_path(path: str) -> str | bytes:
     """Return a path as a message can hold it: as bytes, if it is no UTF-8."""
     return path if is_text(path) else os.fsencode(path)
 
@@ -58,16 +58,20 @@ def program_root() -> str:
     -m`. Otherwise it is the directory of the script. "" if the directory was deleted, and for the command `zmesh`,
     unless that imports from it.
     """
-    here = current_directory()
+    cwd = current_directory()
     if "zmesh_cli.main" in sys.modules:
-        return here if here in import_path() else ""
+        return cwd if cwd in import_path() else ""
     main = sys.modules.get("__main__")
     script = os.path.abspath(getattr(main, "__file__", None) or "")
     started_by_path = getattr(main, "__spec__", None) is None and os.path.isfile(script)
     if not started_by_path or is_below(script, sys.prefix):  # the script of an installed command, such as pytest
-        return here
-    there = os.path.dirname(script)
-    return here if here and is_below(there, here) and here not in (os.sep, os.path.expanduser("~")) else there
+        return cwd
+    script_directory = os.path.dirname(script)
+    return (
+        cwd
+        if cwd and is_below(script_directory, cwd) and cwd not in (os.sep, os.path.expanduser("~"))
+        else script_directory
+    )
 
 
 def is_below(path: str, root: str) -> bool:
@@ -80,48 +84,51 @@ class ProgramFiles:
 
     def __init__(self) -> None:
         self._files = _system.file_view_id()  # for all workers that are forked with this
-        self._told: dict[str, Any] = {}
+        self._context: dict[str, Any] = {}
         self._added: list[str] = []  # paths that were added to sys.path
         self._copy: tuple[str, str] | None = None  # (directory of the program, its copy on this host)
         self.elsewhere = False  # the program runs on another host or in another container
         self.has_own_interpreter = False  # from `py_executable`: the packages of the program's interpreter stay hidden
 
-    def take_over(self, told: dict[str, Any]) -> None:
+    def take_over(self, context: dict[str, Any]) -> None:
         """Use the directory and import path of the program, as far as this host has them.
 
         Args:
-            told: what `program_place` returned in the program.
+            context: what `program_context` returned in the program.
         """
         sys.path[:] = [path for path in sys.path if path not in self._added]
-        owners = {os.fsdecode(path): owner for path, owner in told.get("owners", {}).items()}
-        paths = [*map(os.fsdecode, told["sys_path"])]
+        owners = {os.fsdecode(path): owner for path, owner in context.get("owners", {}).items()}
+        paths = [*map(os.fsdecode, context["sys_path"])]
         if self.has_own_interpreter:
-            paths = [path for path in paths if not re.search(_OF_AN_INTERPRETER, path)]
-        self._told, self._added = told | {"cwd": os.fsdecode(told["cwd"]), "sys_path": paths, "owners": owners}, []
-        self.elsewhere = told.get("files", "") != self._files
-        os.umask(told.get("umask", 0o077))
-        state.take_over(told, elsewhere=self.elsewhere)
+            paths = [path for path in paths if not re.search(_INTERPRETER_PATH, path)]
+        self._context, self._added = (
+            context | {"cwd": os.fsdecode(context["cwd"]), "sys_path": paths, "owners": owners},
+            [],
+        )
+        self.elsewhere = context.get("files", "") != self._files
+        os.umask(context.get("umask", 0o077))
+        state.take_over(context, elsewhere=self.elsewhere)
         if not self.elsewhere:
-            extensions.take_over(told.get("extensions", {}))
+            extensions.take_over(context.get("extensions", {}))
         self._import_first([path for path in paths if self._may_use(path)])
         if self._copy is not None:
-            self.put_in_place(*self._copy)
-        ray_mode.take_over(told)
-        self.return_home()
+            self.use_copy(*self._copy)
+        ray_mode.take_over(context)
+        self.restore_directory()
 
-    def return_home(self) -> None:
+    def restore_directory(self) -> None:
         """Go to the working directory of the program."""
-        here = self._told["cwd"]
+        cwd = self._context["cwd"]
         root, copy = self._copy or ("", "")
-        if copy and is_below(here, root):
-            here = copy + here[len(root) :]
-        elif not self._may_use(here):
+        if copy and is_below(cwd, root):
+            cwd = copy + cwd[len(root) :]
+        elif not self._may_use(cwd):
             return
         with contextlib.suppress(OSError):  # if it was removed, the errors about relative paths say so
-            os.chdir(here)
+            os.chdir(cwd)
 
     def _may_use(self, path: str) -> bool:
-        return not self.elsewhere or is_trusted(path, self._told.get("owners", {}).get(path, -1))
+        return not self.elsewhere or is_trusted(path, self._context.get("owners", {}).get(path, -1))
 
     def lacks(self, root: str) -> bool:
         """Return whether this host does not have the directory of the program, or must not import from it."""
@@ -132,12 +139,12 @@ class ProgramFiles:
         """Whether a copy has taken the place of the program's directory."""
         return self._copy is not None
 
-    def put_in_place(self, root: str, unpacked: str) -> None:
+    def use_copy(self, root: str, unpacked: str) -> None:
         """Use a copy of the program's directory instead of the original."""
         self._copy = root, unpacked
-        moved = [unpacked + path[len(root) :] for path in self._told["sys_path"] if is_below(path, root)]
+        moved = [unpacked + path[len(root) :] for path in self._context["sys_path"] if is_below(path, root)]
         self._import_first([*moved, unpacked])
-        self.return_home()
+        self.restore_directory()
 
     def _import_first(self, paths: list[str]) -> None:
         self._added += [path for path in paths if path not in sys.path]
@@ -156,15 +163,15 @@ def is_trusted(path: str, owner: int) -> bool:
     """
     path = os.path.realpath(path)
     try:
-        found = os.stat(path)
-        if found.st_mode & stat.S_IWOTH:
+        status = os.stat(path)
+        if status.st_mode & stat.S_IWOTH:
             return False
-        while found.st_uid in (0, os.getuid(), owner):
+        while status.st_uid in (0, os.getuid(), owner):
             if path == os.sep:
                 return True
             path = os.path.dirname(path)
-            found = os.stat(path)
-            if found.st_mode & stat.S_IWOTH and not found.st_mode & stat.S_ISVTX:
+            status = os.stat(path)
+            if status.st_mode & stat.S_IWOTH and not status.st_mode & stat.S_ISVTX:
                 return False
     except OSError:
         pass

@@ -86,7 +86,11 @@ def _bit_generators(entropies: set[int]) -> list[Any]:
     numpy_random = sys.modules.get("numpy.random")
     if numpy_random is None or not entropies:
         return []
-    found = [one for one in gc.get_objects() if issubclass(type(one), numpy_random.BitGenerator)]
-    seeds = [(one, getattr(one._seed_seq, "entropy", None)) for one in found]
-    own = numpy_random.get_bit_generator()
-    return [one for one, entropy in seeds if type(entropy) is int and entropy in entropies and one is not own]
+    generators = [generator for generator in gc.get_objects() if issubclass(type(generator), numpy_random.BitGenerator)]
+    seeds = [(generator, getattr(generator._seed_seq, "entropy", None)) for generator in generators]
+    global_generator = numpy_random.get_bit_generator()
+    return [
+        generator
+        for generator, entropy in seeds
+        if type(entropy) is int and entropy in entropies and generator is not global_generator
+    ]

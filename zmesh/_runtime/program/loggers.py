@@ -11,7 +11,7 @@ _STYLES = {"StrFormatStyle": "{", "StringTemplateStyle": "$"}
 
 _settings_of = operator.attrgetter("level", "propagate", "handlers")
 _latest: "_Snapshot | None" = None
-_taken: list[str] = []  # the loggers that were set as in the program
+_configured: list[str] = []  # the loggers that were set as in the program
 
 
 def state() -> dict[str, Any]:
@@ -32,20 +32,24 @@ class _Snapshot:
     def __init__(self) -> None:
         self._registry = logging.root.manager.loggerDict.copy()
         loggers = {"": logging.root} | {
-            name: one for name, one in self._registry.items() if isinstance(one, logging.Logger)
+            name: logger for name, logger in self._registry.items() if isinstance(logger, logging.Logger)
         }
         self._loggers = list(loggers.values())
-        self._settings = [(one.level, one.propagate, list(one.handlers)) for one in self._loggers]
+        self._settings = [(logger.level, logger.propagate, list(logger.handlers)) for logger in self._loggers]
         self._streams = sys.stdout, sys.stderr
-        handlers = [handler for one in self._loggers for handler in one.handlers]
+        handlers = [handler for logger in self._loggers for handler in logger.handlers]
         self._attributes = [
-            getattr(one, "__dict__", {}) for handler in handlers for one in (handler, handler.formatter)
+            getattr(part, "__dict__", {}) for handler in handlers for part in (handler, handler.formatter)
         ]
         self._values = [dict(attributes) for attributes in self._attributes]
         self.state = {
-            name: [one.level, one.propagate, [told for told in map(_describe, one.handlers) if told]]
-            for name, one in loggers.items()
-            if (one.level or one.handlers or not one.propagate) and name.partition(".")[0] != "zmesh"
+            name: [
+                logger.level,
+                logger.propagate,
+                [description for description in map(_describe, logger.handlers) if description],
+            ]
+            for name, logger in loggers.items()
+            if (logger.level or logger.handlers or not logger.propagate) and name.partition(".")[0] != "zmesh"
         }
 
     def is_outdated(self) -> bool:
@@ -62,35 +66,37 @@ class _Snapshot:
 
 
 def _describe(handler: logging.Handler) -> list[Any]:
-    form: Any = handler.formatter or logging.Formatter("%(message)s")
-    how = [handler.level, form._fmt, form.datefmt, _STYLES.get(type(form._style).__name__, "%")]
+    formatter: Any = handler.formatter or logging.Formatter("%(message)s")
+    settings = [handler.level, formatter._fmt, formatter.datefmt, _STYLES.get(type(formatter._style).__name__, "%")]
     stream = getattr(handler, "stream", None)
     for name in ("stderr", "stdout"):
         if stream is not None and stream in (getattr(sys, name), getattr(sys, f"__{name}__")):
-            return [name, *how]
+            return [name, *settings]
     # pytest's handler for os.devnull would keep Python from printing warnings and errors in the worker.
     if isinstance(handler, logging.FileHandler) and handler.baseFilename != os.devnull:
         if stream is not None:  # so that neither overwrites what the other has written
             fcntl.fcntl(stream, fcntl.F_SETFL, fcntl.fcntl(stream, fcntl.F_GETFL) | os.O_APPEND)
-        return [handler.baseFilename, *how]
+        return [handler.baseFilename, *settings]
     return []
 
 
-def take_over(told: dict[str, Any], *, elsewhere: bool) -> None:
+def take_over(config: dict[str, Any], *, elsewhere: bool) -> None:
     """Give the loggers of this worker the levels and handlers of the program.
 
     Args:
-        told: what `state` returned in the program.
+        config: what `state` returned in the program.
         elsewhere: the program runs on another host, so its files are not here.
     """
-    for called in {*_taken, *told}:
-        logger = logging.getLogger(called)
-        logger.handlers = [one for one in logger.handlers if not isinstance(one, _ProgramHandler)]
-        level, logger.propagate, handlers = told.get(called, (logging.NOTSET, True, ()))
+    for name in {*_configured, *config}:
+        logger = logging.getLogger(name)
+        logger.handlers = [handler for handler in logger.handlers if not isinstance(handler, _ProgramHandler)]
+        level, logger.propagate, handlers = config.get(name, (logging.NOTSET, True, ()))
         logger.setLevel(level)
-        for target, *how in handlers:
-            logger.addHandler(_ProgramHandler(logger, "stderr" if elsewhere and os.sep in target else target, *how))
-    _taken[:] = told
+        for target, *settings in handlers:
+            logger.addHandler(
+                _ProgramHandler(logger, "stderr" if elsewhere and os.sep in target else target, *settings)
+            )
+    _configured[:] = config
 
 
 class _ProgramHandler(logging.StreamHandler[Any]):
@@ -111,7 +117,9 @@ class _ProgramHandler(logging.StreamHandler[Any]):
 
     def emit(self, record: logging.LogRecord) -> None:
         """Write a record, unless a module that this worker has imported has given the logger a handler."""
-        if self._logger is logging.root or all(isinstance(one, _ProgramHandler) for one in self._logger.handlers):
+        if self._logger is logging.root or all(
+            isinstance(handler, _ProgramHandler) for handler in self._logger.handlers
+        ):
             if self._file is None:
                 super().emit(record)
             else:

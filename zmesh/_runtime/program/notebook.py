@@ -34,7 +34,7 @@ def _start_cell(*_: Any) -> None:
     _cell = Cell(copy_context())
 
 
-def go_on_elsewhere() -> None:
+def invalidate() -> None:
     """Act as if another cell had begun, after a change that concerns all functions."""
     global _cell
     _cell.over = True

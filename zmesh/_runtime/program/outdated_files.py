@@ -30,7 +30,7 @@ def fingerprint(root: str, names: Sequence[str]) -> Fingerprint:
     return Fingerprint(packed, metadata, _stat(root).st_ino, max(stat.st_ctime_ns for stat in stats))
 
 
-def doubtful_files(root: str, theirs: Fingerprint) -> list[str]:
+def files_to_compare(root: str, theirs: Fingerprint) -> list[str]:
     """Return the files whose contents must be compared with the package. Usually their metadata rules out all."""
     names = os.fsdecode(zlib.decompress(theirs.names)).split("\0")
     ours = fingerprint(root, names)

@@ -1,7 +1,7 @@
 """Imports heavy modules once on each host, in a process from which workers are forked.
 
 `import torch` takes seconds and 150 MB in each process. A program tells its node to which heavy packages its functions
-refer (`heavy_modules`). A branch of the forkserver imports them (`import_ahead`), and workers are forked from that.
+refer (`heavy_modules`). A branch of the forkserver imports them (`preload_modules`), and workers are forked from that.
 This is automatic for installed packages only. Modules of the program may open a connection or seed a generator when
 they are imported, which each worker must do for itself.
 """
@@ -25,7 +25,7 @@ HEAVY_MODULES = 50  # numpy has 80; importing a smaller package takes millisecon
 MODULES_MAX = 64  # heavy packages that a program reports for one function
 # Threads that forks can do without. The first removes files with which polars extends memory. The second returns freed
 # memory of Arrow, which pandas and scikit-learn import: in a fork jemalloc does that when it is called.
-MAY_BE_MISSING = ("polars-ooc-clea", "jemalloc_bg_thd")
+DISPENSABLE_THREADS = ("polars-ooc-clea", "jemalloc_bg_thd")
 
 
 # In the program.
@@ -39,11 +39,13 @@ def heavy_modules(values: Iterable[Any]) -> list[str]:
     """
     seen: set[str] = set()
     todo = list(values)
-    own = [one for one in todo if "__preload__" in vars(one if isinstance(one, type | FunctionType) else type(one))]
-    more = [one for value in own for one in value.__preload__]
-    found: dict[str, None] = dict.fromkeys(one for one in more if isinstance(one, str))
-    todo += [one for one in more if not isinstance(one, str)]
-    while todo and len(found) < MODULES_MAX:
+    declaring = [
+        item for item in todo if "__preload__" in vars(item if isinstance(item, type | FunctionType) else type(item))
+    ]
+    declared = [item for value in declaring for item in value.__preload__]
+    packages: dict[str, None] = dict.fromkeys(item for item in declared if isinstance(item, str))
+    todo += [item for item in declared if not isinstance(item, str)]
+    while todo and len(packages) < MODULES_MAX:
         value = todo.pop()
         name = value.__name__ if isinstance(value, ModuleType) else getattr(value, "__module__", None)
         if type(name) is not str or name in seen:
@@ -54,11 +56,11 @@ def heavy_modules(values: Iterable[Any]) -> list[str]:
         if package == "zmesh":  # the forkserver has it
             continue
         if is_installed(path):
-            if package not in found and _is_heavy(package):
-                found[package] = None
+            if package not in packages and _is_heavy(package):
+                packages[package] = None
         elif path and package not in sys.stdlib_module_names and package != "__main__":
             todo += vars(sys.modules[name]).values()
-    return list(found)
+    return list(packages)
 
 
 def _is_heavy(package: str) -> bool:
@@ -69,7 +71,7 @@ def _is_heavy(package: str) -> bool:
 # In a branch of the forkserver.
 
 
-def import_ahead(order: dict[str, Any]) -> bool:
+def preload_modules(order: dict[str, Any]) -> bool:
     """Import modules for the workers of a job, and return whether workers may be forked from this process.
 
     They may not if a thread still runs that would be missing in the forks, if a descriptor was left open, as two
@@ -77,7 +79,7 @@ def import_ahead(order: dict[str, Any]) -> bool:
     imports are ignored here: the worker raises the error.
 
     Args:
-        order: {"modules": names, "cpus": of each worker, "config": what `program_place` returned, or {}}.
+        order: {"modules": names, "cpus": of each worker, "config": what `program_context` returned, or {}}.
     """
     if order["config"]:
         ProgramFiles().take_over(order["config"])
@@ -100,4 +102,4 @@ def _has_threads() -> bool:
     if pid == 0:
         os._exit(0)
     os.waitpid(pid, 0)
-    return sum(name not in MAY_BE_MISSING for name in _system.thread_names()) > 1
+    return sum(name not in DISPENSABLE_THREADS for name in _system.thread_names()) > 1

@@ -97,8 +97,8 @@ def state() -> dict[str, bool]:
     return {"as_ray": is_standing_in(), "ray_semantics": has_semantics()}
 
 
-def take_over(place: Mapping[str, Any]) -> None:
+def take_over(context: Mapping[str, Any]) -> None:
     """Give this worker the settings of its program. On another host, zmesh may be installed in another directory."""
-    set_semantics(place.get("ray_semantics", False))
-    if place.get("as_ray"):
+    set_semantics(context.get("ray_semantics", False))
+    if context.get("as_ray"):
         stand_in()

@@ -13,17 +13,15 @@ from zmesh import _system
 from zmesh._runtime.host.processes import PATH_VARIABLES
 
 # Each worker has its own values, for the CPUs and GPUs of its task.
-_OF_A_WORKER = (b"CUDA_VISIBLE_DEVICES", b"HIP_VISIBLE_DEVICES", b"ROCR_VISIBLE_DEVICES", b"OMP_NUM_THREADS")
+_PER_WORKER = (b"CUDA_VISIBLE_DEVICES", b"HIP_VISIBLE_DEVICES", b"ROCR_VISIBLE_DEVICES", b"OMP_NUM_THREADS")
 # Paths that are valid only on the host of the program.
 _NODE_PATHS = tuple(map(os.fsencode, PATH_VARIABLES))  # absolute in the environment of a node
-_OF_A_HOST = (b"HOME", b"LD_LIBRARY_PATH", b"PATH", *_NODE_PATHS)
+_PER_HOST = (b"HOME", b"LD_LIBRARY_PATH", b"PATH", *_NODE_PATHS)
 _JAX_X64 = b"JAX_ENABLE_X64"  # without it, JAX unpickles 64-bit arrays as 32-bit
 _WARNING = 30  # the level of the root logger, unless the program sets another
 
-_lacking: dict[bytes, bytes] = {}  # {variable: value} with which this program started, and its node did not
-_before: dict[
-    bytes, bytes | None
-] = {}  # {variable that was taken over: its value before}; forks of this process have it
+_missing_in_node: dict[bytes, bytes] = {}  # {variable: value} with which this program started, and its node did not
+_replaced: dict[bytes, bytes | None] = {}  # the values that the driver's have replaced; forks inherit them
 
 
 # In the program.
@@ -31,11 +29,11 @@ _before: dict[
 
 def process_state() -> dict[str, Any]:
     """Return the state of this process, for `take_over` in a worker."""
-    arguments = [os.fsencode(str(one)) for one in getattr(sys, "argv", ())]
+    arguments = [os.fsencode(str(argument)) for argument in getattr(sys, "argv", ())]
     return {
         "argv": arguments,
         "environment": _changed_variables() | library_variables(),
-        "inherited": dict(_lacking),
+        "inherited": dict(_missing_in_node),
         "logging": logging_state(),
     }
 
@@ -48,13 +46,13 @@ def library_variables() -> dict[bytes, bytes]:
 
 def _changed_variables() -> dict[bytes, bytes | None]:
     """Return {variable: value, or None if deleted} for variables that have changed since this process started."""
-    then = _system.initial_environment(os.getpid())
-    if not then:
+    initial = _system.initial_environment(os.getpid())
+    if not initial:
         return {}
     now = dict(os.environb)
-    changed: dict[bytes, bytes | None] = {name: value for name, value in now.items() if then.get(name) != value}
-    changed |= {name: None for name in then if name not in now}
-    return {name: value for name, value in changed.items() if name and name not in _OF_A_WORKER}
+    changed: dict[bytes, bytes | None] = {name: value for name, value in now.items() if initial.get(name) != value}
+    changed |= {name: None for name in initial if name not in now}
+    return {name: value for name, value in changed.items() if name and name not in _PER_WORKER}
 
 
 def compare_with(pid: int) -> None:
@@ -66,9 +64,11 @@ def compare_with(pid: int) -> None:
     theirs = _system.initial_environment(pid)
     ours = _system.initial_environment(os.getpid())
     made_absolute = [name for name in _NODE_PATHS if not ours.get(name, b"").startswith(b"/")]
-    theirs_alone = (*_OF_A_WORKER, *made_absolute)
-    _lacking.clear()
-    _lacking.update({name: ours[name] for name in ours if ours[name] != theirs.get(name) and name not in theirs_alone})
+    excluded = (*_PER_WORKER, *made_absolute)
+    _missing_in_node.clear()
+    _missing_in_node.update(
+        {name: ours[name] for name in ours if ours[name] != theirs.get(name) and name not in excluded}
+    )
 
 
 def logging_state() -> dict[str, Any]:
@@ -83,28 +83,28 @@ def logging_state() -> dict[str, Any]:
 # In a worker.
 
 
-def take_over(told: dict[str, Any], *, elsewhere: bool) -> None:
+def take_over(state: dict[str, Any], *, elsewhere: bool) -> None:
     """Give this worker the arguments, variables and logging of the program. Main thread only.
 
     Args:
-        told: what `process_state` returned in the program.
+        state: what `process_state` returned in the program.
         elsewhere: the program runs on another host.
     """
-    sys.argv[:] = [os.fsdecode(one) for one in told["argv"]]
-    for name, value in _before.items():
+    sys.argv[:] = [os.fsdecode(argument) for argument in state["argv"]]
+    for name, value in _replaced.items():
         _set(name, value)
-    _before.clear()
-    inherited = {} if elsewhere else told["inherited"]
-    for name, value in {**inherited, **told["environment"]}.items():
-        if not (elsewhere and name in _OF_A_HOST):
-            _before[name] = os.environb.get(name)
+    _replaced.clear()
+    inherited = {} if elsewhere else state["inherited"]
+    for name, value in {**inherited, **state["environment"]}.items():
+        if not (elsewhere and name in _PER_HOST):
+            _replaced[name] = os.environb.get(name)
             _set(name, value)
     time.tzset()
-    if "jax" in sys.modules and told["environment"].get(_JAX_X64) == b"1":
+    if "jax" in sys.modules and state["environment"].get(_JAX_X64) == b"1":
         sys.modules["jax"].config.update("jax_enable_x64", True)
     from zmesh._runtime.program import loggers
 
-    loggers.take_over(told["logging"], elsewhere=elsewhere)
+    loggers.take_over(state["logging"], elsewhere=elsewhere)
 
 
 def _set(name: bytes, value: bytes | None) -> None:

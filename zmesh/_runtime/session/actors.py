@@ -13,6 +13,7 @@ from zmesh._core.actors.outgoing import SENT_MAX
 from zmesh._core.records import Entry, Handle, Inputs, MethodCall, Spec
 from zmesh._runtime.reactor.reactor import LOOK_S
 from zmesh._runtime.session.detached import Detached, records_of
+from zmesh._runtime.session.names import NameHolder
 from zmesh._runtime.session.object_ref import ObjectRef, handles_of
 from zmesh._runtime.session.tasks import with_captured
 from zmesh._runtime.session.values import INLINE_BYTES_MAX
@@ -24,10 +25,10 @@ from zmesh._wire.messages.actors import NAME_FIND, NAME_TAKE
 from zmesh.exceptions import GetTimeoutError, MeshError, PendingCallsLimitExceededError
 
 if TYPE_CHECKING:
-    from zmesh._runtime.session.session import Session
+    from zmesh._runtime.session.interface import SessionInterface
 
 KILLED_MAX = 1000  # number of killed actors that a process remembers, until their names are free some ms later
-NAME_TRIES = 150  # how often to ask for a name that still belongs to a dead actor or group: for some 12 s in all
+NAME_ATTEMPTS_MAX = 150  # how often to ask for a name that still belongs to a dead actor or group: for some 12 s in all
 
 
 class Actors:
@@ -35,25 +36,27 @@ class Actors:
 
     Args:
         session: the session; it packs values and waits.
-        namespace: see `look_in`.
+        namespace: see `set_namespace`.
         detached: makes detached actors.
     """
 
-    def __init__(self, session: "Session", namespace: str, detached: type[Detached] = Detached) -> None:
+    def __init__(self, session: "SessionInterface", namespace: str, detached: type[Detached] = Detached) -> None:
         self._session = session
         self.namespace = namespace
-        self.detached = detached(session)
+        self.detached: Detached = detached(session)
         self._killed: deque[bytes] = deque(maxlen=KILLED_MAX)  # actors killed by this process whose names may remain
-        self._in_rounds = -1  # ident of the thread whose event loop sends its calls at the end of each round
+        self._event_loop_thread: int | None = (
+            None  # ident of the thread whose event loop sends its calls at the end of each round
+        )
         self.specs: dict[Any, Spec] = {}  # {(class, method, options, retries, returns): its spec}
 
-    def look_in(self, namespace: str) -> None:
+    def set_namespace(self, namespace: str) -> None:
         """Look for names there from now on, unless a call gives another namespace."""
         self.namespace = namespace
 
-    def send_by_rounds(self, *, yes: bool) -> None:
+    def batch_calls_per_iteration(self, *, enabled: bool) -> None:
         """The calls of this thread, which is an event loop, leave at the end of each of its rounds, or at once."""
-        self._in_rounds = threading.get_ident() if yes else -1
+        self._event_loop_thread = threading.get_ident() if enabled else None
 
     def create(self, spec: Spec, args: tuple[Any, ...], kwargs: dict[str, Any], *, name: str, ordered: bool) -> Handle:
         """Make an actor, and return the entry of its first handle, with one reference counted. Does not wait.
@@ -98,13 +101,15 @@ class Actors:
             SerializationError, StoreFullError: as `create`.
             MeshError: the node was lost.
         """
-        told = f"{name}\0".encode() + serialization.to_inline(serialization.pack(description))
+        packed_description = f"{name}\0".encode() + serialization.to_inline(serialization.pack(description))
         if detached:
-            entry, told, made = self.detached.create(spec, args, kwargs, called, told, ordered=ordered, here=here)
+            entry, packed_description, created = self.detached.create(
+                spec, args, kwargs, called, packed_description, ordered=ordered, here=here
+            )
         else:
             handle = self.prepare(spec, args, kwargs, name=name, ordered=ordered)
-            entry, told, made = self.start_named(handle, called, told)
-        return entry, description if made else _unpacked(told), made
+            entry, packed_description, created = self.start_named(handle, called, packed_description)
+        return entry, description if created else _unpacked(packed_description), created
 
     def prepare(self, spec: Spec, args: tuple[Any, ...], kwargs: dict[str, Any], *, name: str, ordered: bool) -> Handle:
         """Return the entry of a handle of a new actor, without starting it."""
@@ -117,40 +122,48 @@ class Actors:
         """Start an actor unless another has its name; see `create_named`. The description is packed."""
         session, core = self._session, self._session.core
         oid = session.object_id(handle)
-        why = "its name could not be registered"
+        namespace, name = called
+        reason = "its name could not be registered"
         try:
             session.promote([handle])
-            tries = 0
+            attempts = 0
             while True:
-                taken = self.ask_name(NAME_TAKE, *called, oid, description)
-                if taken[2] == oid:
-                    handle.actor.called = called[1]
+                holder = self.ask_name(NAME_TAKE, namespace, name, oid, description)
+                assert holder is not None  # either this actor or an earlier one has the name now
+                if holder.id == oid:
+                    handle.actor.called = name
                     with session.reactor.turn() as now:
                         core.submission.start_actor(handle, now)
                     return handle, description, True
-                found = self.claim(taken[2])
-                if found is not None:
-                    why = "another actor has its name"
+                existing = self.claim(holder.id)
+                if existing is not None:
+                    reason = "another actor has its name"
                     break
-                self.await_name(called[1], tries)
-                tries += 1
+                self.await_name(name, attempts)
+                attempts += 1
         except BaseException:
-            self._abandon(handle, why)
+            self._abandon(handle, reason)
             raise
-        self._abandon(handle, why)
-        return found, taken[3], False
+        self._abandon(handle, reason)
+        return existing, holder.description, False
 
-    def _abandon(self, handle: Handle, why: str) -> None:
+    def _abandon(self, handle: Handle, reason: str) -> None:
         core = self._session.core
         with self._session.reactor.turn():
-            core.actors.abandon(handle, why)
+            core.actors.abandon(handle, reason)
             core.references.drop(handle)
 
-    def ask_name(self, *question: Any) -> Any:
+    def ask_name(
+        self, kind: int, namespace: str, name: str, oid: bytes = b"", description: bytes = b""
+    ) -> NameHolder | None:
         """Ask the home node of a name about it, and wait for the answer."""
         with self._session.reactor.lock:
-            ticket = self._session.core.actors.ask_name(*question)
-        return self._session.redeem(ticket)
+            ticket = self._session.core.actors.ask_name(kind, namespace, name, oid, description)
+        reply = self._session.redeem(ticket)
+        if not reply:
+            return None
+        _, _, holder_id, holder_description, *_ = reply
+        return NameHolder(holder_id, holder_description)
 
     def claim(self, oid: bytes) -> Entry | None:
         """Register a reference to an actor or object that is known by its ID only; None if it no longer exists."""
@@ -170,28 +183,30 @@ class Actors:
     def find(self, namespace: str, name: str) -> tuple[Entry, Any] | None:
         """Return (entry, description) of the actor with this name, with a reference counted; None if there is none."""
 
-        def look() -> tuple[Entry, Any] | None:
-            taken = self.ask_name(NAME_FIND, namespace, name)
-            found = self.claim(taken[2]) if taken else None
-            return None if found is None else (found, _unpacked(taken[3]))
+        def look_up() -> tuple[Entry, Any] | None:
+            holder = self.ask_name(NAME_FIND, namespace, name)
+            if holder is None:
+                return None
+            existing = self.claim(holder.id)
+            return None if existing is None else (existing, _unpacked(holder.description))
 
-        return look() or (look() if self.detached.await_move(namespace, name) else None)
+        return look_up() or (look_up() if self.detached.await_move(namespace, name) else None)
 
-    def await_name(self, name: str, tries: int) -> None:
+    def await_name(self, name: str, attempts: int) -> None:
         """Wait a moment for a name whose actor or group has died: the home node of the name will soon free it.
 
         Args:
-            tries: number of earlier calls for this name.
+            attempts: number of earlier calls for this name.
 
         Raises:
-            MeshError: the name is still not free after NAME_TRIES.
+            MeshError: the name is still not free after NAME_ATTEMPTS_MAX.
         """
-        if tries >= NAME_TRIES:
+        if attempts >= NAME_ATTEMPTS_MAX:
             raise MeshError(
                 f"the name {name!r} is still registered for an actor or placement group that has died: try again, or "
                 "use another name"
             )
-        time.sleep(min(0.1, 0.002 * (tries + 1)))
+        time.sleep(min(0.1, 0.002 * (attempts + 1)))
 
     def names(self) -> list[tuple[str, str]]:
         """Return (namespace, name) of all actors of the mesh that have one.
@@ -199,10 +214,10 @@ class Actors:
         Raises:
             GetTimeoutError: a node did not answer; the text names it.
         """
-        here = self._session.status()
-        names = list(here["names"])
-        for member in here["members"]:
-            if member["node"] != here["node"] and member["state"] == "alive":
+        status = self._session.status()
+        names = list(status["names"])
+        for member in status["members"]:
+            if member["node"] != status["node"] and member["state"] == "alive":
                 try:
                     names += self._session.status(node=member["node"])["names"]
                 except GetTimeoutError as error:
@@ -237,13 +252,13 @@ class Actors:
             now = monotonic()
             actor = core.actors.find(handle, name, ordered=ordered)
             full = 0 < pending_max <= actor.open
-            in_round = reactor.holder == self._in_rounds
-            if in_round:
+            in_event_loop = reactor.holder == self._event_loop_thread
+            if in_event_loop:
                 core.actors.outgoing.put_off(actor, now)
             if not full:  # refs are made under the lock, so that Ctrl-C cannot come between a call and its refs
                 task = core.submission.call(actor, handle, spec, payload, inputs, session.depth, now)
                 handles = ObjectRef(task, session) if spec.num_returns == 1 else handles_of(task, session)
-            if now - reactor.last_pump > LOOK_S and not in_round:  # the event loop looks at the sockets itself
+            if now - reactor.last_pump > LOOK_S and not in_event_loop:  # the event loop looks at the sockets itself
                 reactor.pump(now)
             elif core.effects:
                 reactor.send_out(now)
@@ -272,7 +287,7 @@ class Actors:
             core, depth = session.core, session.depth
             actor = core.actors.find(handle, name, ordered=ordered)
             actor.together = True
-            calls = [core.submission.call(actor, handle, spec, *one, depth, now) for one in packed]
+            calls = [core.submission.call(actor, handle, spec, *packed_call, depth, now) for packed_call in packed]
             actor.together = False
             core.actors.outgoing.send(actor, SENT_MAX)
             return [ObjectRef(call, session) for call in calls]
@@ -315,4 +330,5 @@ class Actors:
 
 def _unpacked(description: bytes) -> Any:
     """Unpack a Description. The class name in front of it is for the status of nodes."""
-    return serialization.unpack_inline(description.partition(b"\0")[2])
+    _, _, packed = description.partition(b"\0")
+    return serialization.unpack_inline(packed)

@@ -25,6 +25,7 @@ from zmesh._core.scheduling.labels import amount_of
 from zmesh._core.shapes import group_of, host_of, without_environment
 from zmesh._options.environments import packages_in
 from zmesh._options.limits import STREAMING
+from zmesh._runtime.session import active
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import serialization
 from zmesh._runtime.values.errors import build_error
@@ -36,14 +37,14 @@ from zmesh.exceptions import MeshError, SerializationError
 
 if TYPE_CHECKING:
     from zmesh._detached.records import Records
-    from zmesh._runtime.session.session import Session
+    from zmesh._runtime.session.interface import SessionInterface
 
 NAME = "DetachedActors"  # name of the owner in errors and in the status
 ARGUMENTS_BYTES_MAX = 32 * 1024  # sum of the arguments of an actor; larger ones become objects of their own
 ORDER_BYTES_MAX = 256 << 20  # of a durable actor's arguments and files, which three hosts hold in memory
 BOOKING_TIMEOUT_S = 5.0  # how long an owner waits for its actor to take the free resources of its node
 ARGUMENTS_TIMEOUT_S = 5.0  # how long to wait for the size of arguments that tasks are still computing
-HOSTS_ASKED_MAX = 16  # for free resources
+HOSTS_QUERIED_MAX = 16  # for free resources
 
 
 def new_key(called: tuple[str, str], *, durable: bool) -> bytes:
@@ -61,17 +62,19 @@ def can_supervise(member: dict[str, Any]) -> bool:
     return not member.get("version", "").startswith("0.2.")
 
 
-def records_of(session: "Session") -> "Records":
+def records_of(session: "SessionInterface") -> "Records":
     """Return a client for the records of durable actors and groups. Few programs need it, so it is imported late."""
     from zmesh._detached.records import Records
 
-    return Records(session)
+    return Records(session)  # type: ignore[arg-type]  # Session is the only implementation
 
 
 def suitable_hosts(shapes: Sequence[Shape], totals: Sequence[Shape]) -> tuple[list[NodeID], dict[str, float]]:
     """Return the hosts that could run the first feasible shape, and the resources that it needs."""
     for shape in map(without_environment, shapes):
-        hosts = [host_of(one) for one in totals if one and all(amount_of(n, one) >= a for n, a in shape.items())]
+        hosts = [
+            host_of(total) for total in totals if total and all(amount_of(n, total) >= a for n, a in shape.items())
+        ]
         if hosts:
             return hosts, {name: amount / UNIT for name, amount in shape.items() if not is_constraint(name)}
     return [], {}
@@ -81,11 +84,9 @@ class Owner:
     """Makes and owns detached actors, in a process of its own."""
 
     def __init__(self) -> None:
-        from zmesh._runtime.session.session import current
-
         # If memory runs out, the kernel kills workers first. Killing this one frees little and ends all its actors.
         _system.set_oom_score(0)
-        self._session = current()
+        self._session = active.require()
         self._session.environments.forget_program()
 
     def keep_group(self, order: dict[str, Any]) -> None:
@@ -113,10 +114,10 @@ class Owner:
         key, is_restart = order.get("key", b""), "config" in order
         if is_restart:  # the only suitable host may be restarting
             core.unschedulable.stays_pending = core.groups.stays_pending = lambda: True
-        name = order["called"][1]
-        there = [ref for ref, known in zip(deps, order["there"], strict=True) if known]
-        self._bring(session, there, name)
-        packages = [actors.claim(package[1]) for package in packages_in(order["spec"]["options"])]
+        _, name = order["called"]
+        ready = [ref for ref, is_ready in zip(deps, order["there"], strict=True) if is_ready]
+        self._copy_arguments(session, ready, name)
+        packages = [actors.claim(oid) for _, oid, *_ in packages_in(order["spec"]["options"])]
         held += [ObjectRef(package, session) for package in packages if package is not None]
         inputs = Inputs([ref._entry for ref in deps], [ref._entry for ref in held])
         with session.reactor.lock:
@@ -125,28 +126,28 @@ class Owner:
             handle = core.submission.new_actor(
                 spec, order["args"], inputs, 0, name=spec.name, ordered=order["ordered"], key=key
             )
-        entry, description, made = actors.start_named(handle, order["called"], order["description"])
-        if made:
+        entry, description, created = actors.start_named(handle, order["called"], order["description"])
+        if created:
             with session.reactor.turn():
                 core.actors.keep(handle)
-        if made and len(there) < len(deps):
-            late = [ref for ref in deps if ref not in there]
-            threading.Thread(target=self._bring_late, args=(session, late, name), daemon=True).start()
+        if created and len(ready) < len(deps):
+            pending = [ref for ref in deps if ref not in ready]
+            threading.Thread(target=self._copy_pending_arguments, args=(session, pending, name), daemon=True).start()
         ref: ObjectRef[Any] = ObjectRef(entry, session)
         warnings = []
-        if made and key.startswith(DURABLE_MARK) and not is_restart:
+        if created and key.startswith(DURABLE_MARK) and not is_restart:
             try:
                 records_of(session).add(ref.binary(), order | {"config": session.environments.job_config}, deps, held)
             except MeshError as error:
                 warnings.append(f"the detached actor {name!r} cannot move to another node if its own stops: {error}")
-        if made and order.get("fits_now"):  # the program's next actor must not count on the same resources
+        if created and order.get("fits_now"):  # the program's next actor must not count on the same resources
             creation, deadline = handle.actor.creation, time.monotonic() + BOOKING_TIMEOUT_S
             while creation is not None and creation.state == QUEUED and time.monotonic() < deadline:
                 time.sleep(0.01)
-        return ref, description, made, *warnings
+        return ref, description, created, *warnings
 
     @staticmethod
-    def _bring(session: "Session", refs: list[ObjectRef[Any]], name: str) -> None:
+    def _copy_arguments(session: "SessionInterface", refs: list[ObjectRef[Any]], name: str) -> None:
         """Copy arguments to this host and keep them as long as the actor may need them, since other hosts may die."""
         entries = [ref._entry for ref in refs]
         session.wait(entries, len(entries), None)
@@ -156,10 +157,10 @@ class Owner:
         for kind, text, attributes in failures:
             raise build_error((kind, f"the detached actor {name!r} cannot be created: {text}", attributes))
 
-    def _bring_late(self, session: "Session", refs: list[ObjectRef[Any]], name: str) -> None:
+    def _copy_pending_arguments(self, session: "SessionInterface", refs: list[ObjectRef[Any]], name: str) -> None:
         """Do the same later for arguments whose tasks were unfinished when the actor was made."""
         try:
-            self._bring(session, refs, name)
+            self._copy_arguments(session, refs, name)
         except MeshError as error:
             text = (
                 f"an argument of the detached actor {name!r} cannot be copied to this host, so the actor cannot be "
@@ -172,16 +173,18 @@ class Owner:
 class Detached:
     """Makes detached actors for one process, through their owner. Any thread."""
 
-    def __init__(self, session: "Session") -> None:
+    def __init__(self, session: "SessionInterface") -> None:
         self._session = session
         self._lock = threading.Lock()
         self._owners: dict[NodeID, Handle] = {}
-        self.sought: set[Actor | bytes] = set()  # the actors and groups that threads look for; under the reactor's lock
+        self.relocating: set[Actor | bytes] = (
+            set()
+        )  # the actors and groups that threads look for; under the reactor's lock
         session.core.actors.relocate = session.core.groups.relocate = self._relocate
 
     def _relocate(self, lost: Actor | bytes) -> None:
-        if lost not in self.sought:
-            self.sought.add(lost)
+        if lost not in self.relocating:
+            self.relocating.add(lost)
             threading.Thread(target=lambda: records_of(self._session).relocate(lost), daemon=True).start()
 
     @property
@@ -208,31 +211,33 @@ class Detached:
     ) -> tuple[Entry, bytes, bool]:
         """Do what Actors.create_named does. The description is packed, as is the one returned."""
         session = self._session
+        namespace, actor_name = called
         session.groups.warn_if_private()
-        tries = 0
-        while (taken := session.actors.ask_name(NAME_FIND, *called)) or self.await_move(*called):
-            found = session.actors.claim(taken[2]) if taken else None
-            if found is not None:
-                return found, taken[3], False
-            session.actors.await_name(called[1], tries)
-            tries += 1
-        payload, inputs = session.actors.pack(spec, *self._lighten(args, kwargs))
+        attempts = 0
+        while (holder := session.actors.ask_name(NAME_FIND, *called)) or self.await_move(*called):
+            if holder and (existing := session.actors.claim(holder.id)) is not None:
+                return existing, holder.description, False
+            session.actors.await_name(actor_name, attempts)
+            attempts += 1
+        payload, inputs = session.actors.pack(spec, *self._put_large_arguments(args, kwargs))
         inputs = inputs or Inputs()
         shapes = [spec.shape, *spec.fallbacks]
         drain = spec.options["actor"].get("drain") if self.is_in_mesh else None  # None for the actors of libraries
-        home = session.groups.lasting_node()
+        home = session.groups.persistent_node()
         node = home
         if drain:
             node = self._expected_host(shapes, home)
             if node != home and drain == MOVE and not self._can_record(node, inputs):
                 node = home  # from where it can at least be restarted if its host dies
-        elif called[0].startswith("_"):
+        elif namespace.startswith("_"):
             node = host_of(spec.shape) or home
         # So that only the death of this node ends it; other nodes are fallbacks if this one lacks resources.
-        shape, *fallbacks = [shapes[0] | _on(node), *shapes] if here and node == home else shapes
-        told = {name: getattr(spec, name) for name in ("name", "options", "digest", "blob", "max_retries", "priority")}
+        shape, *fallbacks = [shapes[0] | _constraint_for(node), *shapes] if here and node == home else shapes
+        spec_fields = {
+            name: getattr(spec, name) for name in ("name", "options", "digest", "blob", "max_retries", "priority")
+        }
         order = {
-            "spec": told | {"shape": shape, "fallbacks": fallbacks},
+            "spec": spec_fields | {"shape": shape, "fallbacks": fallbacks},
             "shapes": shapes,
             "home": home.hex(),
             "key": new_key(called, durable=drain == MOVE) if drain else b"",
@@ -245,14 +250,14 @@ class Detached:
             "there": [entry.status != PENDING for entry in inputs.deps],
         }
         refs_of = session.tasks.refs_of
-        ref, known, made, *warnings = self.call(
+        ref, holder_description, created, *warnings = self.call(
             self.owner_on(node), "make", order, refs_of(inputs.deps), refs_of(inputs.held)
         )
         with session.reactor.turn():
             session.core.effects.extend(map(Warn, warnings))
             ref._entry.refs += 1
             session.core.actors.found(session.object_id(ref._entry))
-        return ref._entry, known, made
+        return ref._entry, holder_description, created
 
     def _can_record(self, node: NodeID, inputs: Inputs) -> bool:
         """Return whether an owner on this node is sure to get a record for an actor with these arguments."""
@@ -260,10 +265,11 @@ class Detached:
             self._session.wait(inputs.deps, len(inputs.deps), ARGUMENTS_TIMEOUT_S)
         if any(entry.status == PENDING for entry in inputs.deps):
             return False
-        if sum(entry.value[1] for entry in inputs.deps if entry.status == STORED) > ORDER_BYTES_MAX // 2:
+        locations = [entry.value for entry in inputs.deps if entry.status == STORED]
+        if sum(nbytes for _, nbytes, *_ in locations) > ORDER_BYTES_MAX // 2:
             return False  # the other half is for its files
         members = self._session.status(brief=True)["members"]
-        return any(one["node"] == node.hex() and can_supervise(one) for one in members)
+        return any(member["node"] == node.hex() and can_supervise(member) for member in members)
 
     def _expected_host(self, shapes: list[Shape], default: NodeID) -> NodeID:
         """Return the node on which an actor will run if its owner is there, or `default` if that is not known yet."""
@@ -273,7 +279,7 @@ class Detached:
         hosts, needs = suitable_hosts(shapes, session.core.victim.totals)
         if default in hosts or SPREAD in shapes[0]:
             return default
-        for host in hosts[:HOSTS_ASKED_MAX]:
+        for host in hosts[:HOSTS_QUERIED_MAX]:
             try:
                 status = session.status(2.0, host.hex(), brief=True)
             except MeshError:
@@ -302,25 +308,27 @@ class Detached:
 
     def new_owner(self, node: NodeID) -> Handle:
         """Start an owner, and return its handle with one reference counted."""
-        shape = _on(node) | {f"{ENVIRONMENT}{NAME}": 1}  # a new process that has run no task of the program
+        shape = _constraint_for(node) | {f"{ENVIRONMENT}{NAME}": 1}  # a new process that has run no task of the program
         plan = {"places": {"": 1}, "async": False, "lent": {}, "name": ""}
         options = {"options": {"max_calls": 1, "actor": plan}, "max_retries": -1, "retry_classes": ()}
         spec, _ = self._session.tasks.register((Owner, None, None), NAME, shape, STREAMING, options, (NAME, node))
         return self._session.actors.create(spec, (), {}, name=NAME, ordered=True)
 
-    def _lighten(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    def _put_large_arguments(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Replace large arguments by refs, so that all of them fit into a message."""
         limit = ARGUMENTS_BYTES_MAX // max(1, len(args) + len(kwargs))
 
-        def light(value: Any) -> Any:
+        def inline_or_put(value: Any) -> Any:
             try:
                 small = isinstance(value, ObjectRef) or serialization.pack(value, "an argument").nbytes <= limit
             except SerializationError:
                 return value  # packing the whole call raises a better error
             return value if small else self._session.values.put(value)
 
-        return tuple(map(light, args)), {name: light(value) for name, value in kwargs.items()}
+        return tuple(map(inline_or_put, args)), {name: inline_or_put(value) for name, value in kwargs.items()}
 
 
-def _on(node: NodeID) -> Shape:
+def _constraint_for(node: NodeID) -> Shape:
     return {f"{NODE}{node.hex()}": 1}

@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Any
 from zmesh._options import archives
 from zmesh._options import environments as envs
 from zmesh._runtime.program import outdated_modules, ray_mode
-from zmesh._runtime.program.files import program_place, program_root
+from zmesh._runtime.program.files import program_context, program_root
 from zmesh._runtime.program.outdated_files import fingerprint
 from zmesh._runtime.program.state import library_variables, logging_state
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import change_detection, importability
 
 if TYPE_CHECKING:
-    from zmesh._runtime.session.session import Session
+    from zmesh._runtime.session.interface import SessionInterface
 
 _packing = threading.Lock()  # if two threads stored the same package, one of the two objects would be freed
 
@@ -28,41 +28,46 @@ class Environments:
     """The environments of one session. Any thread.
 
     Args:
-        began, far_workers: see Session.
+        began, remote_workers: see Session.
     """
 
-    def __init__(self, session: "Session", began: Mapping[str, Any], *, far_workers: bool) -> None:
+    def __init__(self, session: "SessionInterface", began: Mapping[str, Any], *, remote_workers: bool) -> None:
         self._session = session
         self.began = began
-        self._far_workers = far_workers
+        self._remote_workers = remote_workers
         self.job_config: dict[str, Any] = {}  # in a worker: the settings that it took over from its program
         self.here: Mapping[str, Any] = {}  # the runtime_env of this process, as users see it; replaced, never changed
-        self._told: Any = None  # the same in the form for workers: see _options/environments.py, `describe`
+        self._for_workers: Any = None  # the same in the form for workers: see _options/environments.py, `describe`
         self._program: dict[str, Any] = {}  # in a worker: what `program_package` returned in its program
-        self._place: Any = None  # in a worker: what `place_of_tasks` returned in its program for the running task
-        # In a program: (state of the process, `place_of_tasks` for it).
-        self._places: tuple[Any, Any] = (self._state() if began and not importability.extensions() else None, None)
+        self._inherited_context: Any = (
+            None  # in a worker: what `task_context` returned in its program for the running task
+        )
+        # In a program: (state of the process, `task_context` for it).
+        self._cached_context: tuple[Any, Any] = (
+            self._state() if began and not importability.extensions() else None,
+            None,
+        )
         self._packages: dict[Any, tuple[list[archives.File], envs.Package]] = {}  # {(path, module?): (files, package)}
         self._shared: dict[str, tuple[envs.Package, ObjectRef[Any]]] = {}  # {digest: (package, ref of its zip)}
 
     def enter(self, given: dict[str, Any]) -> None:
         """Use this environment for all tasks that this program submits from now on."""
-        self._told = self.of_task(given)
+        self._for_workers = self.of_task(given)
         self.here = given
 
-    def inherit(self, place: Any, program: dict[str, Any] | None, told: Any, here: Mapping[str, Any]) -> None:
+    def inherit(self, context: Any, program: dict[str, Any] | None, for_workers: Any, here: Mapping[str, Any]) -> None:
         """In a worker: give the tasks that the running task submits the same environment.
 
         Args:
-            place, program, told: from the options of the running task. If `program` or `told` is None, it stays as it
+            place, program, told: from the options of the running task. If `program` or `for_workers` is None, it stays as it
                 is.
-            here: `told` in the form for users.
+            here: `for_workers` in the form for users.
         """
-        self._place = place
+        self._inherited_context = context
         if program is not None:
             self._program = program
-        if told is not None:
-            self._told, self.here = told, here
+        if for_workers is not None:
+            self._for_workers, self.here = for_workers, here
 
     def forget_program(self) -> None:
         """In a worker: submit tasks without the files of the program, because they may outlive it."""
@@ -78,7 +83,7 @@ class Environments:
             ConfigError: a directory cannot be packed.
             StoreFullError: the package does not fit into shared memory.
         """
-        return envs.describe(self._told, self.packed(given)) if given else self._told
+        return envs.describe(self._for_workers, self.packed(given)) if given else self._for_workers
 
     def packed(self, given: Mapping[str, Any]) -> dict[str, Any]:
         """Return `given` with packages instead of paths, so that it can be used on other hosts."""
@@ -100,22 +105,22 @@ class Environments:
         with _packing:
             return self._packed((path, module), archives.files_of(path, module=module, excludes=excludes))
 
-    def place_of_tasks(self) -> Any:
+    def task_context(self) -> Any:
         """Return the directory, arguments and environment for tasks of a function that is registered now.
 
         None if they have not changed since the program started: workers have these already.
         """
         if not self.began:
-            return self._place
+            return self._inherited_context
         now = self._state()
-        before, place = self._places
+        before, context = self._cached_context
         if now != before:
-            found = program_place()
+            current = program_context()
             if importability.extensions():
-                found["extensions"] = importability.extensions()
-            place = None if all(self.began.get(name) == value for name, value in found.items()) else found
-            self._places = now, place
-        return place
+                current["extensions"] = importability.extensions()
+            context = None if all(self.began.get(name) == value for name, value in current.items()) else current
+            self._cached_context = now, context
+        return context
 
     @staticmethod
     def _state() -> list[Any]:
@@ -133,7 +138,7 @@ class Environments:
         "program" is (digest, ObjectID, directory) of its package, and "fingerprint" describes the files. There are none
         if no other hosts run the program's tasks, or the directory is empty. For "modules", see outdated_modules.py.
         """
-        if not (self._far_workers or (self.began and self._session.core.others_lack_files)):
+        if not (self._remote_workers or (self.began and self._session.core.others_lack_files)):
             return self._program
         paths = (getattr(module, "__file__", None) for module in sys.modules.copy().values())
         with _packing:

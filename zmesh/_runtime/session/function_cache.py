@@ -8,7 +8,7 @@ from zmesh._base.digest import blake2b
 from zmesh._core.records import Siblings
 from zmesh._runtime.program import preload
 from zmesh._runtime.values import change_detection, serialization
-from zmesh._runtime.values.change_detection import Excerpt
+from zmesh._runtime.values.change_detection import CapturedGlobals
 
 CACHED_BYTES_MAX = 1 << 20  # the cache keeps the captured values alive
 
@@ -19,9 +19,9 @@ class PickledFunction:
 
     blob: bytes
     digest: bytes
-    excerpt: Excerpt
+    captured: CapturedGlobals
     modules: list[str]  # heavy ones that it refers to
-    context: tuple[Any, ...]  # what the pickle depends on beside the excerpt
+    context: tuple[Any, ...]  # what the pickle depends on beside the captured
     siblings: Siblings
 
 
@@ -32,20 +32,20 @@ class FunctionCache:
         self._latest: PickledFunction | None = None
         self._name = ""
 
-    def pickle(self, function: Any, retry_classes: Any, name: str, previous: Excerpt | None) -> PickledFunction:
+    def pickle(self, function: Any, retry_classes: Any, name: str, previous: CapturedGlobals | None) -> PickledFunction:
         """Return the function with the current values of its variables. Raises SerializationError."""
         latest = self._latest
         by_value: set[str] = getattr(sys.modules.get("cloudpickle"), "list_registry_pickle_by_value", set)()
         context = retry_classes, by_value, change_detection.edited_modules()
-        if latest is not None and latest.context == context and not latest.excerpt.outdated(exactly=True):
+        if latest is not None and latest.context == context and not latest.captured.outdated(exactly=True):
             return latest
-        excerpt = Excerpt(previous)
-        blob, excerpt.refs = serialization.dumps_function((function, retry_classes), name, excerpt)
+        captured = CapturedGlobals(previous)
+        blob, captured.refs = serialization.dumps_function((function, retry_classes), name, captured)
         parts = function if isinstance(function, tuple) else (function,)  # of an actor: its class, and a description
-        modules = preload.heavy_modules((*parts, *excerpt.used.values()))
+        modules = preload.heavy_modules((*parts, *captured.used.values()))
         self._name = self._name or name
         pickled = PickledFunction(
-            blob, blake2b(blob, digest_size=16).digest(), excerpt, modules, context, Siblings(self._name)
+            blob, blake2b(blob, digest_size=16).digest(), captured, modules, context, Siblings(self._name)
         )
-        self._latest = None if excerpt.refs or len(blob) > CACHED_BYTES_MAX else pickled
+        self._latest = None if captured.refs or len(blob) > CACHED_BYTES_MAX else pickled
         return pickled

@@ -16,13 +16,13 @@ if TYPE_CHECKING:
     from concurrent.futures import Future
     from queue import SimpleQueue
 
-    from zmesh._runtime.session.session import Session
+    from zmesh._runtime.session.interface import SessionInterface
 
 
 class Futures:
     """The futures of one session. Any thread."""
 
-    def __init__(self, session: "Session") -> None:
+    def __init__(self, session: "SessionInterface") -> None:
         self._session = session
         self._actions: SimpleQueue[Callable[[], None] | None] | None = None  # made for the first future
 
@@ -37,11 +37,11 @@ class Futures:
             # The lambda refers to `ref`, so the object lives until its value was read.
             self.settle_later(future, lambda: session.values.read(ref._entry) if read else None)
 
-        self.call_when_there(ref._entry, resolved, future=future)
+        self.call_when_ready(ref._entry, resolved, future=future)
         session.nudge()
         return future
 
-    def call_when_there(
+    def call_when_ready(
         self, entry: Entry, call: Callable[[Entry], None], *, closely: bool = True, future: Any = None
     ) -> None:
         """Call `call`, under the lock, when an entry has its value or error.

@@ -15,7 +15,7 @@ from zmesh._wire.messages.actors import GROUPS, NAME_FIND
 from zmesh.exceptions import ConfigError, MeshError
 
 if TYPE_CHECKING:
-    from zmesh._runtime.session.session import Session
+    from zmesh._runtime.session.interface import SessionInterface
 
 _log = Log("zmesh.detached")
 
@@ -23,7 +23,7 @@ _log = Log("zmesh.detached")
 class Groups:
     """The placement groups of one session. Any thread."""
 
-    def __init__(self, session: "Session") -> None:
+    def __init__(self, session: "SessionInterface") -> None:
         self._session = session
         self._core, self._reactor = session.core, session.reactor
         self._warned = False  # see warn_if_private
@@ -42,32 +42,35 @@ class Groups:
         """
         session, reactor, core = self._session, self._reactor, self._core
         reactor.check_usable()
-        specs = [{one: amount / UNIT for one, amount in shape.items() if not is_label(one)} for shape in bundles]
-        told = serialization.to_inline(serialization.pack(specs))
+        specs = [
+            {resource: amount / UNIT for resource, amount in shape.items() if not is_label(resource)}
+            for shape in bundles
+        ]
+        description = serialization.to_inline(serialization.pack(specs))
         job = b"" if detached else core.me if own else session.job
         if detached:
             self.warn_if_private()
-        home = self.lasting_node() if detached else core.node[:NODE_ID_BYTES]
+        home = self.persistent_node() if detached else core.node[:NODE_ID_BYTES]
         durable = detached and session.actors.detached.is_in_mesh
         if durable and name:
             session.actors.detached.await_move(GROUPS, name)
-        tries = 0
+        attempts = 0
         while True:
             key = new_key((GROUPS, name), durable=True) if durable else os.urandom(GROUP_ID_BYTES - NODE_ID_BYTES)
             group: bytes = home + key
             with reactor.lock:
-                ticket = core.groups.create(group, job, name, strategy, bundles, told)
+                ticket = core.groups.create(group, job, name, strategy, bundles, description)
             try:
                 session.redeem(ticket)
                 break
             except ConfigError as error:
                 holder = getattr(error, "holder", b"")
-                if not holder or self._living(holder) is not None:
+                if not holder or self._live_group(holder) is not None:
                     raise
-            session.actors.await_name(name, tries)
-            tries += 1
+            session.actors.await_name(name, attempts)
+            attempts += 1
         if durable:
-            order = {"group": group, "called": (GROUPS, name), "creation": (name, strategy, bundles, told)}
+            order = {"group": group, "called": (GROUPS, name), "creation": (name, strategy, bundles, description)}
             try:
                 session.actors.detached.call(session.actors.detached.owner_on(home), "keep_group", order)
             except (MeshError, AttributeError) as error:  # the owner of an earlier release lacks this method
@@ -75,14 +78,14 @@ class Groups:
                 _log.warning("the detached placement group %s will stop with its node: %s", name or group.hex(), why)
         return group
 
-    def _living(self, holder: bytes) -> dict[str, Any] | None:
+    def _live_group(self, holder: bytes) -> dict[str, Any] | None:
         """Return a group's row of the table, or None if it has ended. `holder` is its coordinator's ID and its key."""
-        told = self._session.status()
+        status = self._session.status()
         node, key = holder[:NODE_ID_BYTES].hex(), holder[NODE_ID_BYTES:].hex()
-        if node != told["node"]:
-            living = [one["node"] for one in told["members"] if one["state"] in ("alive", "suspect")]
-            told = self._session.status(node=node) if node in living else {}
-        rows = told.get("placement_groups", {}).items()
+        if node != status["node"]:
+            alive = [member["node"] for member in status["members"] if member["state"] in ("alive", "suspect")]
+            status = self._session.status(node=node) if node in alive else {}
+        rows = status.get("placement_groups", {}).items()
         return next((row for group, row in rows if group.endswith(key) and row["state"] != "REMOVED"), None)
 
     def find(self, name: str) -> tuple[bytes, list[dict[str, float]]] | None:
@@ -92,48 +95,47 @@ class Groups:
         )
 
     def _find(self, name: str) -> tuple[bytes, list[dict[str, float]]] | None:
-        found = self._session.actors.ask_name(NAME_FIND, GROUPS, name)
-        row = self._living(found[2]) if found else None
-        if row is None:
+        holder = self._session.actors.ask_name(NAME_FIND, GROUPS, name)
+        if holder is None or (row := self._live_group(holder.id)) is None:
             return None
         group = bytes.fromhex(row["placement_group_id"])
         if is_durable(group):
             with self._reactor.turn():
-                self._core.groups.relocated(group, found[2][:NODE_ID_BYTES])
-        return group, serialization.unpack_inline(found[3])
+                self._core.groups.relocated(group, holder.id[:NODE_ID_BYTES])
+        return group, serialization.unpack_inline(holder.description)
 
     def coordinator(self, group: bytes) -> NodeID:
         """Return the node that coordinates a group, or did last. Waits while a detached group is being taken over."""
         node = self._core.groups.coordinator(group)
-        is_missing = is_durable(group) and self._living(node + group[NODE_ID_BYTES:]) is None
-        if is_missing and (found := records_of(self._session).locate_group(group)):
+        is_missing = is_durable(group) and self._live_group(node + group[NODE_ID_BYTES:]) is None
+        if is_missing and (new_node := records_of(self._session).locate_group(group)):
             with self._reactor.turn():
-                self._core.groups.relocated(group, found)
-            return found
+                self._core.groups.relocated(group, new_node)
+            return new_node
         return node
 
-    def only_host(self, shape: Shape) -> NodeID:
-        """Return the node of the bundles in which a shape may run, or b"" unless there is exactly one."""
+    def only_host(self, shape: Shape) -> NodeID | None:
+        """Return the node of the bundles in which a shape may run, or None unless there is exactly one."""
         group = group_of(shape)
-        row = self._living(self.coordinator(group) + group[NODE_ID_BYTES:])
+        row = self._live_group(self.coordinator(group) + group[NODE_ID_BYTES:])
         nodes = row["bundles_to_node_id"] if row is not None else {}
         named = {node for index, node in nodes.items() if bundle_names(group, index, BUNDLE)[0] in shape}
         hosts = named or set(nodes.values())
-        return bytes.fromhex(hosts.pop()) if len(hosts) == 1 else b""
+        return bytes.fromhex(hosts.pop()) if len(hosts) == 1 else None
 
-    def lasting_node(self) -> NodeID:
+    def persistent_node(self) -> NodeID:
         """Return the node for detached actors and groups: that of this program, or if it is a guest, another member."""
         relay = self._session.information.get("relay")
         if not relay:
             return self._core.node[:NODE_ID_BYTES]
         members = self._session.status(brief=True)["members"]
-        living = [one["node"] for one in members if one["total"] and one["state"] == "alive"]
-        return bytes.fromhex(relay if relay in living or not living else living[0])
+        alive = [member["node"] for member in members if member["total"] and member["state"] == "alive"]
+        return bytes.fromhex(relay if relay in alive or not alive else alive[0])
 
     def warn_if_private(self) -> None:
         """Warn once that detached actors and groups end with this program, if its node is private."""
-        here = self._session.information
-        if here.get("private") and not (here.get("relay") or self._warned):
+        information = self._session.information
+        if information.get("private") and not (information.get("relay") or self._warned):
             self._warned = True
             _log.warning(
                 "detached actors and placement groups end with their node, and the node of this program is private and "

@@ -14,16 +14,16 @@ TIMEOUT_S = 5.0
 
 def list_objects(session: Session) -> list[dict[str, Any]]:
     """Return a dict for each object, the largest first; see zmesh.util.state. Waits 1 s if a process is busy."""
-    told = session.status()
-    if "store" not in told:
+    status = session.status()
+    if "store" not in status:
         return []  # local mode has no shared memory
-    members = [member for member in told["members"] if member["state"] in ("alive", "suspect")]
-    nodes = [member["node"] for member in members] or [told["node"]]
+    members = [member for member in status["members"] if member["state"] in ("alive", "suspect")]
+    nodes = [member["node"] for member in members] or [status["node"]]
     rows: list[dict[str, Any]] = []
     copies: dict[str, int] = {}
     for node in nodes:
         with contextlib.suppress(GetTimeoutError):
-            *objects, rest = _ask(session, bytes.fromhex(node))
+            *objects, rest = _request_objects(session, bytes.fromhex(node))
             rows += objects
             for oid in rest["copies"]:
                 copies[oid] = copies.get(oid, 0) + 1
@@ -32,9 +32,9 @@ def list_objects(session: Session) -> list[dict[str, Any]]:
     return sorted(rows, key=lambda row: -row["size"])
 
 
-def _ask(session: Session, node: bytes) -> list[dict[str, Any]]:
+def _request_objects(session: Session, node: bytes) -> list[dict[str, Any]]:
     with session.reactor.lock:
         ticket = session.core.tickets.ask()
         session.core.effects.append(Send(node_peer(node), ListObjects(ticket.seq)))
-    found: list[dict[str, Any]] = session.redeem(ticket, TIMEOUT_S)
-    return found
+    rows: list[dict[str, Any]] = session.redeem(ticket, TIMEOUT_S)
+    return rows

@@ -9,13 +9,13 @@ from zmesh._runtime.host import machine
 from zmesh.exceptions import MeshError
 
 if TYPE_CHECKING:
-    from zmesh._runtime.session.session import Session
+    from zmesh._runtime.session.interface import SessionInterface
 
 STATUS_TIMEOUT_S = 2.0
-_SIGNS = ("named 'numpy.", "module 'numpy", "BitGenerator", "SeedSequence")  # in the errors of unpickling
+_SYMPTOMS = ("named 'numpy.", "module 'numpy", "BitGenerator", "SeedSequence")  # in the errors of unpickling
 
 
-def add_note(error: BaseException, session: "Session", of_program: str = "") -> None:
+def add_note(error: BaseException, session: "SessionInterface", of_program: str = "") -> None:
     """Name the versions of NumPy in the mesh, if they differ and may be the cause of this error.
 
     Args:
@@ -24,16 +24,18 @@ def add_note(error: BaseException, session: "Session", of_program: str = "") -> 
     if not isinstance(error, ImportError | AttributeError | TypeError | ValueError) or isinstance(error, MeshError):
         return
     text = error.args[0] if error.args and type(error.args[0]) is str else ""
-    if not any(sign in text for sign in _SIGNS):
+    if not any(symptom in text for symptom in _SYMPTOMS):
         return
-    here = getattr(sys.modules.get("numpy"), "__version__", None) or machine.numpy_version()
+    own_version = getattr(sys.modules.get("numpy"), "__version__", None) or machine.numpy_version()
     with contextlib.suppress(MeshError, AttributeError):  # the error may refuse notes
         members = session.status(STATUS_TIMEOUT_S).get("members", ())
-        places = {one["numpy"]: f"on {one['address']}" for one in members if one["state"] == "alive"}
-        places[of_program] = "in the program"
-        others = [f"{version} {place}" for version, place in places.items() if version not in ("", here)]
+        locations = {member["numpy"]: f"on {member['address']}" for member in members if member["state"] == "alive"}
+        locations[of_program] = "in the program"
+        others = [
+            f"{version} {location}" for version, location in locations.items() if version not in ("", own_version)
+        ]
         if others:
             error.add_note(
-                f"NumPy has version {here} in this process (on {os.uname().nodename}), but {', '.join(others)}. "
+                f"NumPy has version {own_version} in this process (on {os.uname().nodename}), but {', '.join(others)}. "
                 "Values pickled by one version may not load in another: install the same version on all hosts"
             )

@@ -1,6 +1,5 @@
 """References to results: ObjectRef for one object, and ObjectRefGenerator for a stream of objects."""
 
-import functools
 from collections.abc import AsyncIterator, Generator, Iterator
 from types import GenericAlias
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
@@ -8,13 +7,14 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from zmesh._base.ray_variants import has_ray_variant
 from zmesh._base.tracebacks import USER_FACING_ERRORS, shorten, shortened
 from zmesh._options.limits import STREAMING
+from zmesh._runtime.session import active
 
 if TYPE_CHECKING:
     import asyncio
     from concurrent.futures import Future
 
     from zmesh._core.records import Entry, Task
-    from zmesh._runtime.session.session import Session
+    from zmesh._runtime.session.interface import SessionInterface
 
 T = TypeVar("T", covariant=True)  # a ref to an int is a ref to an object
 Item = TypeVar("Item")
@@ -47,7 +47,7 @@ class ObjectRef(Generic[T]):
     __module__ = "zmesh"
     __slots__ = ("__weakref__", "_entry", "_session")
 
-    def __init__(self, entry: "Entry", session: "Session") -> None:
+    def __init__(self, entry: "Entry", session: "SessionInterface") -> None:
         # The caller has counted this ref already.
         self._session = session
         self._entry = entry
@@ -148,15 +148,8 @@ class ObjectRef(Generic[T]):
 
 def _borrow(oid: bytes) -> "ObjectRef[Any]":
     """Rebuild a ref that was pickled inside a value."""
-    current = _session_module().current()
+    current = active.require()
     return ObjectRef(current.values.borrow(oid), current)
-
-
-@functools.cache  # an import statement for each of thousands of refs is slow
-def _session_module() -> Any:
-    from zmesh._runtime.session import session
-
-    return session
 
 
 class ObjectRefGenerator:
@@ -181,7 +174,7 @@ class ObjectRefGenerator:
 
     __module__ = "zmesh"
 
-    def __init__(self, task: "Task", session: "Session") -> None:
+    def __init__(self, task: "Task", session: "SessionInterface") -> None:
         self._taken = 0
         self._session = session
         self._task = task
@@ -241,7 +234,7 @@ class ObjectRefGenerator:
         return f"ObjectRefGenerator(taken={self._taken})"
 
 
-def handles_of(task: "Task", session: "Session") -> Any:
+def handles_of(task: "Task", session: "SessionInterface") -> Any:
     """Return what `.remote()` returns for a task: a ref, a list of refs, a generator of refs, or None."""
     returns = task.spec.num_returns
     if returns == 1:

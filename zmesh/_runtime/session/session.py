@@ -6,9 +6,10 @@ _core/. _runtime/connect/ finds or starts the node.
 
 import os
 from _thread import get_ident  # bound here, as a task may apply gevent's patches
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from time import monotonic
-from typing import Any
+from typing import Any, cast
 
 from zmesh._base.log import Log
 from zmesh._core import effects as fx
@@ -19,7 +20,7 @@ from zmesh._runtime.output.unhandled_errors import UnhandledErrorReport
 from zmesh._runtime.program import ray_mode
 from zmesh._runtime.reactor.reactor import Reactor
 from zmesh._runtime.reactor.waiter import Waiter, is_awaited, listen, unlisten
-from zmesh._runtime.session import numpy_versions
+from zmesh._runtime.session import active, numpy_versions
 from zmesh._runtime.session.actors import Actors
 from zmesh._runtime.session.environments import Environments
 from zmesh._runtime.session.futures import Futures
@@ -33,14 +34,16 @@ from zmesh._runtime.session.wait_loops import rest_of
 from zmesh._runtime.store.client import Store
 from zmesh._runtime.store.wait_for_space import when_full
 from zmesh._runtime.values.errors import build_error
-from zmesh._runtime.values.task_errors import told_error
+from zmesh._runtime.values.task_errors import describe_error
 from zmesh._wire.ids import PeerID, home_of
 from zmesh._wire.messages import ERROR, FAILED, INLINE, PENDING, UNIT, CancelObject
-from zmesh.exceptions import GetTimeoutError, LocalProtocolError, NotRunningError
+from zmesh.exceptions import GetTimeoutError, LocalProtocolError
 
 _log = Log("zmesh.session")
 
-ASK_S = 1.0  # after a wait of this length or more, the error asks other processes for the reason, which takes time
+EXPLAIN_TIMEOUT_MIN_S = (
+    1.0  # after a wait of this length or more, the error asks other processes for the reason, which takes time
+)
 
 
 class Session:
@@ -54,7 +57,7 @@ class Session:
         information: what `zmesh.init()` returns: "node", "pid" and more.
         began: directory, arguments and environment of the program when it started, as `job_config` returns them; None
             in a worker.
-        far_workers: workers on other hosts may run tasks of this program.
+        remote_workers: workers on other hosts may run tasks of this program.
         log_to_driver: print what tasks print.
     """
 
@@ -68,7 +71,7 @@ class Session:
         *,
         namespace: str = DEFAULT_NAMESPACE,
         began: Mapping[str, Any] | None = None,
-        far_workers: bool = False,
+        remote_workers: bool = False,
         log_to_driver: bool = False,
     ) -> None:
         self.core = core
@@ -78,22 +81,22 @@ class Session:
         self.information = information
         self.depth = 0  # see `enter`
         self.group: Any = None  # see `enter`
-        self.dropped = reactor.dropped
+        self.dropped: deque[Entry] = reactor.dropped
         self.nudge, self.nudge_for_drop = reactor.nudge, reactor.nudge_for_drop
         self.closed = False  # True also in a forked child, which must connect again
         self.ending: list[Callable[[], None]] = []  # see `end_calls`
         self._task_thread = 0  # ident of a worker's main thread
         # {thread whose last wait timed out: [since when, ...], see Stalls.waits}. If it waits again, that goes on.
-        self._impatient: dict[int, list[float]] = {}
+        self._timed_out_waits: dict[int, list[float]] = {}
         self.unseen = UnhandledErrorReport(lambda text: _log.error("%s", text))
         self.has_ray_semantics = core.unschedulable.stays_pending = core.groups.stays_pending = ray_mode.has_semantics
-        self.values = Values(self)
-        self.environments = Environments(self, began or {}, far_workers=far_workers)
-        self.tasks = Tasks(self)
-        self.actors = Actors(self, namespace)
-        self.groups = Groups(self)
-        self.futures = Futures(self)
-        self.streams = Streams(self)
+        self.values: Values = Values(self)
+        self.environments: Environments = Environments(self, began or {}, remote_workers=remote_workers)
+        self.tasks: Tasks = Tasks(self)
+        self.actors: Actors = Actors(self, namespace)
+        self.groups: Groups = Groups(self)
+        self.futures: Futures = Futures(self)
+        self.streams: Streams = Streams(self)
         self.output = TaskOutput(self, wanted=log_to_driver)
 
     def end_calls(self) -> None:
@@ -152,16 +155,16 @@ class Session:
         elif self.core.timers.next_deadline() is not None and monotonic() - self.reactor.last_pump > 0.1:
             self.reactor.nudge()
         if self.core.writers.unseen and not self._task_thread:
-            self.output.show_first(deadline)
+            self.output.flush_finished(deadline)
         value = self.values.read_only if read_only else self.values.read
         if len(entries) > 1 or timeout is not None:
             for entry in pending:
                 if entry.status in (FAILED, ERROR):
-                    self._looked_at(entries)
+                    self._mark_retrieved(entries)
                     value(entry)
             late = [entry for entry in pending if entry.status == PENDING]
             if late:
-                raise self._too_late(late, len(entries), timeout)
+                raise self._timeout_error(late, len(entries), timeout)
         if len(self.core.victim.totals) > 1 or deadline is not None:
             self.values.localize(entries, deadline)
         try:
@@ -169,21 +172,21 @@ class Session:
                 return [value(entry) for entry in entries]
             return when_full(lambda: [value(entry) for entry in entries])
         except Exception as error:
-            self._looked_at(entries)
+            self._mark_retrieved(entries)
             numpy_versions.add_note(error, self)
             raise
 
-    def _looked_at(self, entries: list[Entry]) -> None:
+    def _mark_retrieved(self, entries: list[Entry]) -> None:
         """One error of these entries will be raised: do not print the others as unread."""
         for entry in entries:
             self.core.tasks.unseen.looked(entry)
 
-    def _too_late(self, late: list[Entry], count: int, timeout: float | None) -> GetTimeoutError:
+    def _timeout_error(self, late: list[Entry], count: int, timeout: float | None) -> GetTimeoutError:
         """Return the error for a wait that timed out."""
         text = "the result was" if count == 1 else f"{len(late)} of {count} results were"
         text += f" not ready after timeout={timeout} s"
         if late:
-            ask = timeout is not None and timeout >= ASK_S
+            ask = timeout is not None and timeout >= EXPLAIN_TIMEOUT_MIN_S
             more = "" if ask else "; zmesh.explain(ref) may say more"
             text += f". {'The first waits' if len(late) > 1 else 'It waits'}: {self.waits_for(late[0], ask=ask)}{more}"
         return GetTimeoutError(text)
@@ -234,15 +237,15 @@ class Session:
     def wait_for(self, waiter: Waiter, deadline: float | None, prepare: Callable[[], None] | None = None) -> bool:
         """Do what Reactor.wait does. In a program, Ctrl-C also cancels all its unfinished tasks."""
         stalls, thread = self.core.stalls, get_ident()
-        seen = stalls.waits[waiter] = self._impatient.pop(thread, [])
+        wait_times = stalls.waits[waiter] = self._timed_out_waits.pop(thread, [])
         try:
             if not stalls.watching:
                 with self.reactor.lock:
                     stalls.watch(monotonic())
-            there = self.reactor.wait(waiter, deadline, in_task=thread == self._task_thread, prepare=prepare)
-            if not there:
-                self._impatient[thread] = seen
-            return there
+            satisfied = self.reactor.wait(waiter, deadline, in_task=thread == self._task_thread, prepare=prepare)
+            if not satisfied:
+                self._timed_out_waits[thread] = wait_times
+            return satisfied
         except KeyboardInterrupt:
             if not self._task_thread:
                 self.cancel_all()
@@ -276,11 +279,11 @@ class Session:
                 waiter.satisfied = bool(waiter.ready)
             if not self.wait_for(waiter, deadline):
                 late = [entry for entry in entries if entry.status == PENDING]
-                raise self._too_late(late, len(entries), timeout)
+                raise self._timeout_error(late, len(entries), timeout)
 
-    def rest(self, given: Any, rest: list[Any]) -> list[Any]:
-        """Return the list `rest` of a wait for `given`, so that another wait for it is cheap."""
-        return rest_of(self, given, rest)
+    def rest(self, waited_for: Any, rest: list[Any]) -> list[Any]:
+        """Return the list `rest` of a wait for `waited_for`, so that another wait for it is cheap."""
+        return rest_of(self, waited_for, rest)
 
     # Cancelling, and looking around.
 
@@ -301,7 +304,7 @@ class Session:
         if task is None or self.closed or self.has_ray_semantics():
             return
         with self.reactor.turn() as now:
-            needed = any(is_awaited(one) or tasks.is_passed_on(one) for one in (task, *(task.outputs or ())))
+            needed = any(is_awaited(output) or tasks.is_passed_on(output) for output in (task, *(task.outputs or ())))
             if not needed and not task.cancelled:
                 self.core.unresolved.cancel(task, now)
 
@@ -315,8 +318,8 @@ class Session:
         self.reactor.check_usable()
         with self.reactor.lock:
             ticket = self.core.ask_status(bytes.fromhex(node) if node else None, brief=brief)
-        answer: dict[str, Any] = self.redeem(ticket, timeout)
-        return answer
+        reply: dict[str, Any] = self.redeem(ticket, timeout)
+        return reply
 
     def total_cpus(self) -> float:
         """Return the number of CPUs of the node."""
@@ -330,7 +333,8 @@ class Session:
         if entry.status == PENDING:
             return f"{name}unfinished"
         if entry.status in (FAILED, ERROR):
-            return f"{name}failed with {told_error(entry.value)[0] if entry.status == FAILED else entry.value[0]}"
+            class_name, *_ = describe_error(entry.value) if entry.status == FAILED else entry.value
+            return f"{name}failed with {class_name}"
         return f"{name}ready"
 
     def waits_for(self, entry: Entry, *, ask: bool = True) -> str:
@@ -352,8 +356,8 @@ class Session:
             self.core.reasons.explain(
                 entry, lambda reason, _: tickets.answered(ticket.seq, INLINE, reason.text), monotonic()
             )
-        answer: str = self.redeem(ticket)
-        return answer
+        reply: str = self.redeem(ticket)
+        return reply
 
     # Of workers.
 
@@ -361,7 +365,7 @@ class Session:
         """Work for the program `job` from now on; with a namespace, look for names of actors there."""
         self.job = job
         if namespace is not None:
-            self.actors.look_in(namespace)
+            self.actors.set_namespace(namespace)
 
     def enter(self, depth: int, group: Any) -> None:
         """Another task or call runs.
@@ -426,16 +430,16 @@ class Session:
         self.store.close()
 
 
-_current: Session | None = None
 inherited: Session | None = None  # in a forked child that has not connected yet: the session of its parent, disowned
 
 
 def _forget() -> None:
     """In a forked child: drop the session of the parent, so that the child connects by itself if it uses zmesh."""
-    global _current, inherited
-    if _current is not None:
-        _current.disown()
-        _current, inherited = None, _current
+    global inherited
+    parent = get_current()
+    if parent is not None:
+        parent.disown()
+        active.session, inherited = None, parent
 
 
 os.register_at_fork(after_in_child=_forget)
@@ -447,23 +451,21 @@ def current() -> Session:
     Raises:
         NotRunningError: this process is not connected.
     """
-    if _current is None:
-        raise NotRunningError("zmesh is not running in this process: call zmesh.init()")
-    return _current
+    return cast(Session, active.require())
 
 
 def set_current(session: Session | None) -> None:
     """Set the session of this process."""
-    global _current, inherited
-    _current, inherited = session, None
+    global inherited
+    active.session, inherited = session, None
 
 
 def unset_current(session: Session) -> None:
     """Forget `session`, if it is the session of this process. That of an observer never is."""
-    if _current is session:
+    if active.session is session:
         set_current(None)
 
 
 def get_current() -> Session | None:
     """Return the session of this process, or None."""
-    return _current
+    return cast("Session | None", active.session)

@@ -13,13 +13,13 @@ from zmesh.exceptions import GetTimeoutError
 if TYPE_CHECKING:
     from concurrent.futures import Future
 
-    from zmesh._runtime.session.session import Session
+    from zmesh._runtime.session.interface import SessionInterface
 
 
 class Streams:
     """The streams that one session reads. Any thread."""
 
-    def __init__(self, session: "Session") -> None:
+    def __init__(self, session: "SessionInterface") -> None:
         self._session = session
         self._core, self._reactor = session.core, session.reactor
 
@@ -42,11 +42,11 @@ class Streams:
                 listen(task, waiter)
             deadline = None if timeout is None else monotonic() + timeout
             try:
-                there = self._session.wait_for(waiter, deadline)
+                satisfied = self._session.wait_for(waiter, deadline)
             finally:
                 with self._reactor.lock:
                     unlisten(task, waiter)
-            if not there:
+            if not satisfied:
                 raise GetTimeoutError(f"item {index} of {task.spec.name} was not ready after timeout={timeout} s")
         if task.spec.options.get("backpressure"):
             with self._reactor.turn():
@@ -59,22 +59,22 @@ class Streams:
 
         future: Future[Entry | None] = Future()
 
-        def look(_: Entry) -> None:
+        def check(_: Entry) -> None:
             if _is_ready(task, index):
                 self._session.futures.settle_later(future, lambda: self.next_item(task, index, None))
             else:
-                listen(task, Callback(look))
+                listen(task, Callback(check))
 
         with self._reactor.lock:
-            look(task)
+            check(task)
         self._reactor.nudge()
         return future
 
-    def wait(self, awaited: list[tuple[Entry, int]], needed: int, timeout: float | None) -> None:
+    def wait(self, awaited: list[tuple[Entry, int | None]], needed: int, timeout: float | None) -> None:
         """Wait until `needed` refs and streams are ready. A stream is ready if it has another item or has ended.
 
         Args:
-            awaited: (entry, -1) for a ref; (task, number of items taken) for a stream.
+            awaited: (entry, None) for a ref; (task, number of items taken) for a stream.
         """
         deadline = None if timeout is None else monotonic() + timeout
         self._reactor.check_usable()
@@ -124,10 +124,10 @@ class Streams:
 
         This closes the generator. Under Ray's semantics it runs to its end instead, unless it has backpressure.
         """
-        runs_on = self._session.has_ray_semantics() and not task.spec.options.get("backpressure")
+        keeps_running = self._session.has_ray_semantics() and not task.spec.options.get("backpressure")
 
         def discard() -> None:
-            if task.status != PENDING or not runs_on:
+            if task.status != PENDING or not keeps_running:
                 self._core.tasks.streams.abandon(task, taken)
                 return
             assert task.outputs is not None
@@ -140,8 +140,8 @@ class Streams:
         self._reactor.nudge()
 
 
-def _is_ready(entry: Entry, taken: int) -> bool:
+def _is_ready(entry: Entry, taken: int | None) -> bool:
     """Return whether a ref has a value or error, or a stream has another item or has ended."""
     if entry.status != PENDING:
         return True
-    return taken >= 0 and isinstance(entry, Task) and entry.outputs is not None and len(entry.outputs) > taken
+    return taken is not None and isinstance(entry, Task) and entry.outputs is not None and len(entry.outputs) > taken

@@ -12,9 +12,9 @@ from zmesh.exceptions import MeshError
 
 if TYPE_CHECKING:
     from zmesh._runtime.output.printer import Printer
-    from zmesh._runtime.session.session import Session
+    from zmesh._runtime.session.interface import SessionInterface
 
-SHOWN_FIRST_S = 1.0  # longest time that `get` waits for the output of its tasks, whose reader may be slow
+FLUSH_TIMEOUT_S = 1.0  # longest time that `get` waits for the output of its tasks, whose reader may be slow
 QUIET_S = 5.0  # at the end of the program, a node that sends nothing for this time is not waited for
 
 
@@ -25,24 +25,24 @@ class TaskOutput:
         wanted: print it. If False, it is dropped.
     """
 
-    def __init__(self, session: "Session", *, wanted: bool) -> None:
+    def __init__(self, session: "SessionInterface", *, wanted: bool) -> None:
         self._session = session
         self._core, self._reactor = session.core, session.reactor
-        self._wanted = wanted
-        self._made: Printer | None = None
+        self._enabled = wanted
+        self._lazy_printer: Printer | None = None
 
     @property
     def _printer(self) -> "Printer":
         """What prints; made for the first output, as its import would delay the start of each program."""
-        if self._made is None:
+        if self._lazy_printer is None:
             from zmesh._runtime.output.printer import Printer
 
-            self._made = Printer(self._shown)
-        return self._made
+            self._lazy_printer = Printer(self._shown)
+        return self._lazy_printer
 
     def show(self, effect: fx.Show) -> None:
         """Print some output of a task. Under the lock."""
-        if not self._wanted:
+        if not self._enabled:
             self._core.output.shown(effect)
         else:
             self._printer.put(effect)
@@ -51,12 +51,12 @@ class TaskOutput:
         with contextlib.suppress(MeshError), self._reactor.turn():  # this session may have ended
             self._core.output.shown(effect)
 
-    def show_first(self, deadline: float | None) -> None:
-        """Wait until the output of finished tasks was printed, for SHOWN_FIRST_S at most."""
-        if not self._wanted:
+    def flush_finished(self, deadline: float | None) -> None:
+        """Wait until the output of finished tasks was printed, for FLUSH_TIMEOUT_S at most."""
+        if not self._enabled:
             self._core.writers.take()
             return
-        until = min(monotonic() + SHOWN_FIRST_S, inf if deadline is None else deadline)
+        until = min(monotonic() + FLUSH_TIMEOUT_S, inf if deadline is None else deadline)
         with self._reactor.turn():
             tickets = self._core.output.flush_written()
         self._session.wait(tickets, len(tickets), until - monotonic())
@@ -65,36 +65,36 @@ class TaskOutput:
 
     def end_line(self) -> None:
         """End an unfinished line of a task, since the program goes on and may print."""
-        if self._made is not None and self._made.begun:
-            self._made.end_line(monotonic() + SHOWN_FIRST_S)
+        if self._lazy_printer is not None and self._lazy_printer.begun:
+            self._lazy_printer.end_line(monotonic() + FLUSH_TIMEOUT_S)
 
-    def show_rest(self) -> None:
+    def flush_at_exit(self) -> None:
         """Print what is still in the pipes of workers. Waits as long as the output of this program is not read."""
-        if not self._wanted:
+        if not self._enabled:
             return
         try:
             if self._core.welcome is not None:
                 with contextlib.suppress(MeshError):  # the node has died
-                    self._show_rest(self._printer)
+                    self._flush_all_nodes(self._printer)
         finally:
             self._printer.close()
 
-    def _show_rest(self, printer: "Printer") -> None:
-        asked = {self._core.node: True}
-        tickets = self._ask([self._core.node])
+    def _flush_all_nodes(self, printer: "Printer") -> None:
+        requested = {self._core.node: True}
+        tickets = self._request_flush([self._core.node])
         while tickets and self._core.lost is None:
             before = printer.printed
             self._session.wait(tickets, 1, QUIET_S)
-            there = [ticket for ticket in tickets if ticket.status == INLINE]
-            if not there and not printer.busy and printer.printed == before:
+            replied = [ticket for ticket in tickets if ticket.status == INLINE]
+            if not replied and not printer.busy and printer.printed == before:
                 break
-            more = [node for ticket in there for node in ticket.value if node not in asked]
-            asked |= dict.fromkeys(more, True)
-            tickets = [ticket for ticket in tickets if ticket.status == PENDING] + self._ask(more)
+            more = [node for ticket in replied for node in ticket.value if node not in requested]
+            requested |= dict.fromkeys(more, True)
+            tickets = [ticket for ticket in tickets if ticket.status == PENDING] + self._request_flush(more)
         printer.wait()
         printer.end_line()
 
-    def _ask(self, nodes: list[bytes]) -> list[Entry]:
+    def _request_flush(self, nodes: list[bytes]) -> list[Entry]:
         if not nodes:
             return []
         with self._reactor.turn():

@@ -16,7 +16,7 @@ from zmesh._runtime.values import change_detection
 from zmesh.exceptions import LocalProtocolError
 
 if TYPE_CHECKING:
-    from zmesh._runtime.session.session import Session
+    from zmesh._runtime.session.interface import SessionInterface
 
 # Specs that are kept after their RemoteFunction, so that `f.options(...).remote()` does not send `f` again each time.
 RECENT_MAX, RECENT_BYTES_MAX = 256, 16 << 20
@@ -26,7 +26,7 @@ IMPORT_DEPTH_MAX = 8  # of nested tasks, from which a module that calls its own 
 class Tasks:
     """The functions and tasks of one session. Any thread."""
 
-    def __init__(self, session: "Session") -> None:
+    def __init__(self, session: "SessionInterface") -> None:
         self._session = session
         self._core, self._reactor = session.core, session.reactor
         self._specs: weakref.WeakValueDictionary[Any, Spec] = weakref.WeakValueDictionary()  # by digest and options
@@ -42,17 +42,17 @@ class Tasks:
         num_returns: int,
         options: dict[str, Any],
         key: Any,
-        previous: change_detection.Excerpt | None = None,
+        previous: change_detection.CapturedGlobals | None = None,
         cache: FunctionCache | None = None,
-    ) -> tuple[Spec, change_detection.Excerpt | None]:
+    ) -> tuple[Spec, change_detection.CapturedGlobals | None]:
         """Register a function with its options.
 
         Args:
-            previous: the excerpt of its last registration.
+            previous: the captured of its last registration.
             cache: shared by the registrations of this function with other options.
 
         Returns:
-            Its spec, which is the same for the same content and options, and the excerpt that detects changes.
+            Its spec, which is the same for the same content and options, and the captured that detects changes.
 
         Raises:
             SerializationError: the function captures something that cannot be pickled.
@@ -65,24 +65,24 @@ class Tasks:
             code = function[0] if isinstance(function, tuple) else function
             self.has_user_code = not str(getattr(code, "__module__", "")).startswith("zmesh._jobs.")
         pickled = (cache or FunctionCache()).pickle(function, options.pop("retry_classes", ()), name, previous)
-        excerpt = pickled.excerpt
-        held = [ref._entry for ref in excerpt.refs]
+        captured = pickled.captured
+        held = [ref._entry for ref in captured.refs]
         if held:
             session.promote(held)
-        place = environments.place_of_tasks()
-        full = (pickled.digest, key, session.job, repr(place))
+        context = environments.task_context()
+        spec_key = (pickled.digest, key, session.job, repr(context))
         with self._reactor.lock:
-            spec = self._specs.get(full)  # this reference keeps it in the table
+            spec = self._specs.get(spec_key)  # this reference keeps it in the table
         if spec is None:  # listing the program's files takes milliseconds, and a known spec has its package already
-            sent = {**environments.program_package(), "place": place}
+            sent = {**environments.program_package(), "place": context}
             options["options"] = options.get("options", {}) | {
-                name: what for name, what in sent.items() if what is not None
+                name: value for name, value in sent.items() if value is not None
             }
         with self._reactor.lock:
             self._reactor.sockets.listen()  # thieves connect here; a worker needs this only if its tasks submit tasks
-            spec = self._specs.get(full)
+            spec = self._specs.get(spec_key)
             if spec is None:
-                spec = self._specs[full] = self._core.new_spec(
+                spec = self._specs[spec_key] = self._core.new_spec(
                     session.job,
                     name,
                     shape,
@@ -95,12 +95,12 @@ class Tasks:
                 spec.siblings = pickled.siblings
                 spec.inherit_times()
             spec.held = tuple(held)
-            spec.defined = excerpt.defined
+            spec.defined = captured.defined
             spec.modules = pickled.modules
-            self._keep(spec)
-        return spec, excerpt
+            self._mark_recent(spec)
+        return spec, captured
 
-    def _keep(self, spec: Spec) -> None:
+    def _mark_recent(self, spec: Spec) -> None:
         """Make a spec the most recent one, and drop the oldest ones beyond the limits. Under the lock."""
         recent = self._recent
         if spec in recent:

@@ -23,7 +23,7 @@ from zmesh._wire.messages import ERROR, FAILED, INLINE, PENDING, STORED
 from zmesh.exceptions import ArgumentError, GetTimeoutError, LocalProtocolError, ObjectLostError, SerializationError
 
 if TYPE_CHECKING:
-    from zmesh._runtime.session.session import Session
+    from zmesh._runtime.session.interface import SessionInterface
 
 INLINE_BYTES_MAX = 64 * 1024  # larger values go to shared memory: Source: perf/arrays.py, a put costs about 20 us
 
@@ -31,7 +31,7 @@ INLINE_BYTES_MAX = 64 * 1024  # larger values go to shared memory: Source: perf/
 class _Reading(threading.local):
     """State of each thread: `found` collects the entries of refs inside the borrowed value that it reads; else None."""
 
-    found: list[Entry] | None = None
+    entries: list[Entry] | None = None
 
 
 class _Entries(list[Entry]):
@@ -47,13 +47,15 @@ class Values:
 
     inline_bytes_max = INLINE_BYTES_MAX
 
-    def __init__(self, session: "Session") -> None:
+    def __init__(self, session: "SessionInterface") -> None:
         self._session = session
         self._pickled_by_user: dict[bytes, object] = {}  # {ObjectID: ref}, kept because pickles cannot be counted
         self._core, self._reactor, self._store = session.core, session.reactor, session.store
         self._reading = _Reading()
         self.borrows = 0  # refs that arrived inside values and functions
-        self._lack: tuple[int, int] | None = None  # (replicas wanted, made) of the last put that wanted some
+        self._last_replication: tuple[int, int] | None = (
+            None  # (replicas wanted, made) of the last put that wanted some
+        )
 
     # Putting.
 
@@ -84,7 +86,8 @@ class Values:
                     reactor.holder = 0
         except BaseException:
             if status == STORED and not owned:
-                self._store.recycle(packed[0])
+                segment, _, _ = packed
+                self._store.recycle(segment)
             raise
         if reactor.signalled is not None:
             reactor.raise_signal()
@@ -98,11 +101,10 @@ class Values:
         with self._reactor.lock:
             ticket = self._core.places.replicate(entry, replicas)
         copies, why = session.redeem(ticket)
-        before, self._lack = self._lack, (replicas, copies)
-        if copies < replicas and before != self._lack:  # else each checkpoint of a run would say it again
-            text = (
-                f"put(replicas={replicas}): only {copies} host(s) keep object {session.object_id(entry).hex()}: {why}"
-            )
+        before, self._last_replication = self._last_replication, (replicas, copies)
+        if copies < replicas and before != self._last_replication:  # else each checkpoint of a run would say it again
+            hosts = "1 host keeps" if copies == 1 else f"{copies} hosts keep"
+            text = f"put(replicas={replicas}): only {hosts} object {session.object_id(entry).hex()}: {why}"
             with self._reactor.turn():
                 self._core.effects.append(fx.Warn(text))
 
@@ -123,7 +125,7 @@ class Values:
         if inline and packed.nbytes <= self.inline_bytes_max:
             blob = serialization.to_inline(packed)
             return INLINE, blob, inside, len(blob)
-        return STORED, self._keep(packed), inside, 64
+        return STORED, self._write_segment(packed), inside, 64
 
     def pack_call(self, spec: Spec, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Inputs | None]:
         """Pack arguments with refs, keywords or large values. A ref that is itself an argument becomes a placeholder.
@@ -134,7 +136,7 @@ class Values:
         self._reactor.check_usable()
         deps: list[ObjectRef[Any]] = []
 
-        def place(value: Any) -> Any:
+        def substitute(value: Any) -> Any:
             if isinstance(value, ObjectRef):
                 value._session.check_open()
                 deps.append(value)
@@ -143,8 +145,9 @@ class Values:
 
         call = (args, kwargs)
         if kwargs or any(map(isinstance, args, repeat(ObjectRef))):
-            call = (tuple(map(place, args)), {name: place(value) for name, value in kwargs.items()})
-            plain = None if kwargs else calls.pack_plain(call[0])
+            positional = tuple(map(substitute, args))
+            call = (positional, {name: substitute(value) for name, value in kwargs.items()})
+            plain = None if kwargs else calls.pack_plain(positional)
             if plain is not None and len(plain) <= self.inline_bytes_max:
                 return plain, Inputs([ref._entry for ref in deps], [], refs=deps)
         try:
@@ -159,7 +162,7 @@ class Values:
         if packed.nbytes <= self.inline_bytes_max:
             payload = serialization.to_inline(packed)
         else:
-            location, site = self._keep(packed), calls.call_site()
+            location, site = self._write_segment(packed), calls.call_site()
             with self._reactor.lock:
                 entry = self._core.references.put(STORED, location, [], site)
                 entry.refs = 0  # only the task holds it
@@ -169,7 +172,7 @@ class Values:
             return payload, None
         return payload, Inputs([ref._entry for ref in deps], held, refs=(*deps, *packed.refs))
 
-    def _keep(self, packed: serialization.Packed) -> tuple[int, int, PeerID]:
+    def _write_segment(self, packed: serialization.Packed) -> tuple[int, int, PeerID]:
         """Copy a packed value into shared memory, and return (segment, bytes, producer)."""
         nbytes = serialization.segment_bytes(packed)
         slab = self._store.allocate(nbytes)
@@ -192,7 +195,10 @@ class Values:
             status, value = self._core.places.location(entry)
         if status == ERROR:
             raise build_error(value)
-        return status, bytes(self._store.view(value[0], value[1], lambda: None)) if status == STORED else value
+        if status != STORED:
+            return status, value
+        segment, nbytes, *_ = value
+        return status, bytes(self._store.view(segment, nbytes, lambda: None))
 
     def restore(self, status: int, data: bytes) -> ObjectRef[Any]:
         """Return the ref of a new object with the value that `export` returned."""
@@ -262,12 +268,13 @@ class Values:
 
         try:
             with self._reactor.lock:
-                status, place = self._core.places.location(entry)
+                status, location = self._core.places.location(entry)
                 if status == STORED:
                     references.pin(entry)
                     pinned = True
             if status == STORED:
-                view = self._store.view(place[0], place[1], on_unpin)
+                segment, nbytes, *_ = location
+                view = self._store.view(segment, nbytes, on_unpin)
         except ObjectLostError as error:
             on_unpin()
             if not may_recover or entry.share is None or entry.share.oid is None:
@@ -280,9 +287,9 @@ class Values:
             on_unpin()
             raise
         if status == INLINE:  # it was lost and made again, and is small this time
-            return serialization.unpack_inline(place, read_only=read_only)
+            return serialization.unpack_inline(location, read_only=read_only)
         if status != STORED:
-            raise build_error(place)
+            raise build_error(location)
         return serialization.unpack_segment(view.toreadonly() if read_only else view)
 
     def localize(self, entries: list[Entry], deadline: float | None = None) -> None:
@@ -304,16 +311,16 @@ class Values:
     def _borrowed(self, entry: Entry, read: Callable[[], Any]) -> Any:
         """Read a value that another process owns. The refs in it are registered, even if reading fails halfway."""
         reading = self._reading
-        before = reading.found
-        found: list[Entry] = []
-        reading.found = found
+        before = reading.entries
+        nested: list[Entry] = []
+        reading.entries = nested
         try:
             return read()
         finally:
-            reading.found = before
-            if found:
+            reading.entries = before
+            if nested:
                 with self._reactor.lock:
-                    self._core.nested.claim_inside(entry, found)
+                    self._core.nested.claim_inside(entry, nested)
 
     def borrow(self, oid: bytes) -> Entry:
         """Return the entry for a ref that arrived inside a value, and count one more reference to it."""
@@ -321,12 +328,12 @@ class Values:
             self.borrows += 1
             if (known := self._core.references.borrow_again(oid)) is not None:
                 return known
-            found = self._reading.found
-            if found is None:
+            nested = self._reading.entries
+            if nested is None:
                 return self._core.references.borrow(oid, caller=self._session.caller())
             entry, new = self._core.nested.borrow_inside(oid)
             if new:
-                found.append(entry)
+                nested.append(entry)
             return entry
 
 
@@ -340,6 +347,6 @@ def _in_terms_of_the_call(
         if not isinstance(value, ObjectRef):
             try:
                 serialization.pack(value, where)
-            except SerializationError as found:
-                return SerializationError(f"{name}.remote(): {found}", found.path)
+            except SerializationError as argument_error:
+                return SerializationError(f"{name}.remote(): {argument_error}", argument_error.path)
     return error

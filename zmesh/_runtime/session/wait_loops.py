@@ -17,7 +17,7 @@ from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._wire.messages import PENDING
 
 if TYPE_CHECKING:
-    from zmesh._runtime.session.session import Session
+    from zmesh._runtime.session.interface import SessionInterface
 
 
 class RestList(list[Any]):
@@ -41,9 +41,9 @@ class WaitLoop:
         refs: refs without duplicates.
     """
 
-    def __init__(self, session: "Session", refs: list[ObjectRef[Any]]) -> None:
+    def __init__(self, session: "SessionInterface", refs: list[ObjectRef[Any]]) -> None:
         self._session = session
-        self._alone = threading.Lock()
+        self._in_use = threading.Lock()
         self._waiter = Waiter(1)
         self._refs: list[ObjectRef[Any]] = []  # in the order of the list
         self._numbers: list[int] = []  # number of each ref, in the same order. They grow, so bisection finds them
@@ -71,17 +71,17 @@ class WaitLoop:
         self, refs: list[Any], num_returns: int, timeout: float | None
     ) -> tuple[list[ObjectRef[Any]], RestList] | None:
         """Do what zmesh.wait does; None if `refs` are not those of the last call, perhaps with more at the end."""
-        if not self._alone.acquire(blocking=False):
+        if not self._in_use.acquire(blocking=False):
             return None
         try:
-            if not self._takes(refs) or not 0 < num_returns <= len(refs):
+            if not self._extend_to(refs) or not 0 < num_returns <= len(refs):
                 return None
             self._wait(num_returns, None if timeout is None else monotonic() + timeout)
             return self._take(num_returns), RestList(self._refs, self)
         finally:
-            self._alone.release()
+            self._in_use.release()
 
-    def _takes(self, refs: list[Any]) -> bool:
+    def _extend_to(self, refs: list[Any]) -> bool:
         """Return whether these are the known refs, perhaps with more at the end. Those are added."""
         known = len(self._refs)
         more = refs[known:]
@@ -109,17 +109,17 @@ class WaitLoop:
         self._drain()
 
     def _drain(self) -> None:
-        told, number_of = self._waiter.ready, self._number_of
-        while told:
-            heappush(self._ready, number_of[id(told.popleft())])
+        resolved, number_of = self._waiter.ready, self._number_of
+        while resolved:
+            heappush(self._ready, number_of[id(resolved.popleft())])
 
     def _take(self, count: int) -> list[ObjectRef[Any]]:
         """Remove the first `count` ready refs from the list, and return them in its order."""
         taken = []
         for _ in range(min(count, len(self._ready))):
-            place = bisect_left(self._numbers, heappop(self._ready))
-            del self._numbers[place]
-            taken.append(self._refs.pop(place))
+            index = bisect_left(self._numbers, heappop(self._ready))
+            del self._numbers[index]
+            taken.append(self._refs.pop(index))
             del self._number_of[id(taken[-1]._entry)]
         return taken
 
@@ -135,7 +135,7 @@ def _unlisten_all(entries: list[Entry], waiter: Waiter) -> None:
             unlisten(entry, waiter)
 
 
-def rest_of(session: "Session", given: Any, rest: list[Any]) -> RestList:
-    """Return the list `rest` of a wait for `given`. It gets a WaitLoop if `given` was itself such a list."""
+def rest_of(session: "SessionInterface", waited_for: Any, rest: list[Any]) -> RestList:
+    """Return the list `rest` of a wait for `waited_for`. It gets a WaitLoop if `waited_for` was itself such a list."""
     # A program that waits a second time for a rest does it in a loop. For a single wait a WaitLoop would not pay.
-    return RestList(rest, WaitLoop(session, rest) if rest and isinstance(given, RestList) else None)
+    return RestList(rest, WaitLoop(session, rest) if rest and isinstance(waited_for, RestList) else None)

@@ -43,7 +43,7 @@ def pack_plain_value(value: Any) -> bytes | None:
     return _dumps(value) if type(value) in _PLAIN else None
 
 
-def put_off(number: int, frame: FrameType | None) -> bool:
+def defer_signal(number: int, frame: FrameType | None) -> bool:
     """If a signal came during a finalizer of zmesh, send it again later: Python only prints exceptions of finalizers.
 
     Args:
@@ -62,22 +62,22 @@ def put_off(number: int, frame: FrameType | None) -> bool:
     return False
 
 
-def fill(values: tuple[Any, ...], found: list[Any]) -> tuple[Any, ...]:
+def fill(values: tuple[Any, ...], dependencies: list[Any]) -> tuple[Any, ...]:
     """Replace placeholders by the values of their dependencies."""
-    return tuple([found[value.index] if type(value) is Placeholder else value for value in values])
+    return tuple([dependencies[value.index] if type(value) is Placeholder else value for value in values])
 
 
-def several(value: Any, count: int, name: str) -> list[Any] | Exception:
+def split_results(value: Any, count: int, name: str) -> list[Any] | Exception:
     """Return the `count` results of a function, or an error if it returned another number of values.
 
     The error is returned, not raised, so that it has no traceback inside zmesh. Runs user code, which may raise.
     """
     try:
-        found = iter(value)
+        iterator = iter(value)
     except TypeError:
         kind = type(value).__name__
         return TypeError(f"{name} has num_returns={count}, but returned a single {kind}: return {count} values")
-    values = list(found)
+    values = list(iterator)
     if len(values) != count:
         return ValueError(f"{name} has num_returns={count}, but returned {len(values)} values: return {count}")
     return values

@@ -29,7 +29,7 @@ from zmesh._runtime.values import (
     reducers,
     registrations,
 )
-from zmesh._runtime.values.change_detection import Excerpt
+from zmesh._runtime.values.change_detection import CapturedGlobals
 from zmesh._runtime.values.code_names import assigned_names, global_names, lists_subclasses, resolve_lazy_imports
 from zmesh._runtime.values.errors import reduce_error
 from zmesh._runtime.values.state import PROCESS, THREAD, Capsule, CapsuleContent
@@ -61,22 +61,22 @@ def dumps(
     value: Any,
     buffer_callback: Any = None,
     known: Mapping[str, Any] | None = None,
-    excerpt: Excerpt | None = None,
+    captured: CapturedGlobals | None = None,
     reducer: Callable[[Any], Any] | None = None,
 ) -> bytes:
     """Pickle a value. Functions and classes that cannot be imported are pickled by value. Any thread; runs user code.
 
     Args:
         known: {name: function or class of `__main__`} that the reader has already under this name.
-        excerpt: is filled with the variables of the script that are pickled with the value.
+        captured: is filled with the variables of the script that are pickled with the value.
         reducer: a `reducer_override` that is tried first. It must see every object, so no capsules are used.
     """
-    given = buffer_callback is not None, known, excerpt, reducer
-    data, buffers, pickler = _dump(_Pickler, value, *given)
+    arguments = buffer_callback is not None, known, captured, reducer
+    data, buffers, pickler = _dump(_Pickler, value, *arguments)
     if pickler.lists_subclasses:
-        subclasses = _subclasses_of(pickler.classes, excerpt)
+        subclasses = _subclasses_of(pickler.classes, captured)
         if subclasses:
-            data, buffers, _ = _dump(_Pickler, _after(subclasses, value), *given)
+            data, buffers, _ = _dump(_Pickler, _after(subclasses, value), *arguments)
     for buffer in buffers:
         buffer_callback(buffer)
     return data
@@ -100,12 +100,12 @@ def join(left_out: list[Any]) -> Iterator[None]:
         THREAD.left_out = before
 
 
-def _dump(kind: type, value: Any, out_of_band: bool, *given: Any) -> tuple[bytes, list[Any], Any]:
+def _dump(mixin: type, value: Any, out_of_band: bool, *arguments: Any) -> tuple[bytes, list[Any], Any]:
     if len(importability.unimportable()) > len(PROCESS.by_value_modules):
         _register_by_value_modules()
     buffers: list[Any] = []
     with io.BytesIO() as file:
-        pickler = _with_cloudpickle(kind)(file, buffers.append if out_of_band else None, *given)
+        pickler = _with_cloudpickle(mixin)(file, buffers.append if out_of_band else None, *arguments)
         pickler.dump(value)
         return file.getvalue(), buffers, pickler
 
@@ -120,11 +120,11 @@ def _register_by_value_modules() -> None:
 
 
 @functools.cache
-def _with_cloudpickle(kind: type) -> Any:
+def _with_cloudpickle(mixin: type) -> Any:
     """Return the pickler class. Importing cloudpickle takes 20 ms, and few processes need it."""
     import cloudpickle
 
-    return type(kind.__name__, (kind, cloudpickle.Pickler), {})
+    return type(mixin.__name__, (mixin, cloudpickle.Pickler), {})
 
 
 class _Pickler:
@@ -135,12 +135,12 @@ class _Pickler:
         file: io.BytesIO,
         buffer_callback: Any,
         known: Mapping[str, Any] | None = None,
-        excerpt: Excerpt | None = None,
+        captured: CapturedGlobals | None = None,
         reducer: Callable[[Any], Any] | None = None,
     ) -> None:
         self.dispatch_table = reducers.table()
         self._known = known or _NOTHING_KNOWN
-        self._excerpt = excerpt
+        self._captured = captured
         self._reducer = reducer
         self._pool = THREAD.pool if reducer is None else None
         self._shares = False  # after a lambda: the functions it calls must have its globals, so they are no capsules
@@ -157,8 +157,8 @@ class _Pickler:
         cls = type(value)
         if cls is types.ModuleType and importability.is_by_value(value):
             resolve_lazy_imports(vars(value), vars(value))
-            if self._excerpt is not None:
-                self._excerpt.add_module(value)
+            if self._captured is not None:
+                self._captured.add_module(value)
         if cls is not types.FunctionType and cls is not _Cached and not issubclass(cls, type):
             reduced = reducers.reduce_singleton(value, stored=self._reducer is not None)
             return reduce_error(value) if reduced is NotImplemented else reduced
@@ -176,14 +176,14 @@ class _Pickler:
 
     def _reduce_definition(self, value: Any, name: str) -> Any:
         shares = self._shares and type(value) is types.FunctionType
-        if self._excerpt is None and self._reducer is None and not (shares or THREAD.is_initializer):
+        if self._captured is None and self._reducer is None and not (shares or THREAD.is_initializer):
             capsule = _capsule_of(value, name)
             if capsule is not None:
                 return _open, capsule
         reduced = self._cloudpickle(value)
         if not _is_by_value(reduced):
             return reduced
-        of_module = modules.reduce_wrapped(value, self._excerpt)
+        of_module = modules.reduce_wrapped(value, self._captured)
         if of_module is not None:
             return of_module
         if isinstance(value, type):
@@ -195,10 +195,10 @@ class _Pickler:
             if "." in name:
                 return reduced  # a method needs no name in `__main__`
         if value.__module__ == "__main__" and _is_bound(value):
-            if self._excerpt is not None:
-                self._excerpt.defined[name] = value
-            make, given, state, _, _, setter = reduced
-            return make, given, (setter, state), None, None, _define
+            if self._captured is not None:
+                self._captured.defined[name] = value
+            create, arguments, state, _, _, setter = reduced
+            return create, arguments, (setter, state), None, None, _define
         return reduced
 
     def _cloudpickle(self, value: Any) -> Any:
@@ -208,35 +208,37 @@ class _Pickler:
         return super().reducer_override(value)  # type: ignore[misc]
 
     def _reduce_function(self, function: types.FunctionType, reduced: Any) -> Any:
-        space, names = function.__globals__, global_names(function.__code__)
-        if resolve_lazy_imports(space, names, function.__code__):
+        namespace, names = function.__globals__, global_names(function.__code__)
+        if resolve_lazy_imports(namespace, names, function.__code__):
             reduced = self._cloudpickle(function)  # now with the submodules that the worker must import
-        make, given, (attributes, slots), _, _, setter = reduced
+        create, arguments, (attributes, slots), _, _, setter = reduced
         if self._pool is not None:
             names = self._without_initialized(function, names, self._pool.initialized)
-        used = slots["__globals__"] = {name: space[name] for name in names if name in space}
+        used = slots["__globals__"] = {name: namespace[name] for name in names if name in namespace}
         self.lists_subclasses = self.lists_subclasses or lists_subclasses(function.__code__)
-        if self._excerpt is not None:
-            self._excerpt.add_function(function, names)
+        if self._captured is not None:
+            self._captured.add_function(function, names)
         if self._pool is None:
             return reduced
-        code, initial, *rest = given
-        if id(space) not in self._namespaces:
-            self._namespaces[id(space)] = Call(pool_globals.namespace, (space.get("__name__"), id(space)), initial)
+        code, initial, *rest = arguments
+        if id(namespace) not in self._namespaces:
+            self._namespaces[id(namespace)] = Call(
+                pool_globals.namespace, (namespace.get("__name__"), id(namespace)), initial
+            )
         state = setter, (attributes, slots | {"__globals__": {}}), used, self._versions_of(used)
-        return make, (code, self._namespaces[id(space)], *rest), state, None, None, pool_globals.fill_function
+        return create, (code, self._namespaces[id(namespace)], *rest), state, None, None, pool_globals.fill_function
 
     def _without_initialized(
         self, function: types.FunctionType, names: tuple[str, ...], initialized: set[tuple[int, str]]
     ) -> tuple[str, ...]:
-        space = function.__globals__
+        namespace = function.__globals__
         if THREAD.is_initializer:
-            initialized.update((id(space), name) for name in assigned_names(function.__code__))
+            initialized.update((id(namespace), name) for name in assigned_names(function.__code__))
 
         def is_needed(name: str) -> bool:
             try:
-                if (id(space), name) in initialized and name in space:
-                    self._versions_of({name: space[name]})
+                if (id(namespace), name) in initialized and name in namespace:
+                    self._versions_of({name: namespace[name]})
             except Exception:
                 return False
             return True
@@ -246,8 +248,8 @@ class _Pickler:
     def _reduce_class(self, cls: type[Any], reduced: Any) -> Any:
         _, arguments, (body, _), *_ = reduced
         recipe = classes.recipe_of(cls, arguments, body)
-        if self._excerpt is not None:
-            self._excerpt.add_class(cls)
+        if self._captured is not None:
+            self._captured.add_class(cls)
         versions = self._versions_of(recipe.attributes) if self._pool is not None else None
         state = recipe.attributes, recipe.members, versions, registrations.registrations_of(cls)
         return classes.make_class, (recipe.create, recipe.arguments), state, None, None, _set_class_state
@@ -306,27 +308,31 @@ def _is_by_value(reduced: Any) -> bool:
     return reduced is not NotImplemented and len(reduced) == 6
 
 
-def _is_always_importable(thing: Any, name: str) -> bool:
+def _is_always_importable(definition: Any, name: str) -> bool:
     """Return whether a function or class has this name in a module that each process has."""
-    module = str(thing.__module__)
-    return module.startswith(_ALWAYS_IMPORTABLE) and getattr(sys.modules.get(module), name, None) is thing
+    module = str(definition.__module__)
+    return module.startswith(_ALWAYS_IMPORTABLE) and getattr(sys.modules.get(module), name, None) is definition
 
 
 # Classes.
 
 
-def _subclasses_of(bases: list[type[Any]], excerpt: Excerpt | None) -> list[type[Any]]:
+def _subclasses_of(bases: list[type[Any]], captured: CapturedGlobals | None) -> list[type[Any]]:
     """Return the script's classes that derive from these, so that `__subclasses__()` finds them in the worker too."""
-    found: list[type[Any]] = []
+    descendants: list[type[Any]] = []
     todo = [cls for cls in bases if cls.__module__.partition(".")[0] not in sys.stdlib_module_names]
     for cls in todo:
-        subclasses = [one for one in type.__subclasses__(cls) if one.__module__ == "__main__" and _is_bound(one)]
-        if excerpt is not None:
-            excerpt.add_base(cls)
-        new = [one for one in subclasses if one not in found]
-        found += new
+        subclasses = [
+            subclass
+            for subclass in type.__subclasses__(cls)
+            if subclass.__module__ == "__main__" and _is_bound(subclass)
+        ]
+        if captured is not None:
+            captured.add_base(cls)
+        new = [subclass for subclass in subclasses if subclass not in descendants]
+        descendants += new
         todo += new
-    return found
+    return descendants
 
 
 def _set_class_state(cls: type[Any], state: tuple[Any, dict[str, Any], dict[str, bytes] | None, Any]) -> None:
@@ -354,27 +360,29 @@ def _fill_class(cls: type[Any], state: tuple[Any, Any, dict[str, dict[str, Any]]
 # is pickled once.
 
 
-def _new_capsule(thing: Any) -> Capsule:
-    excerpt = Excerpt()
-    blob, _, pickler = _dump(_Pickler, thing, False, None, excerpt)
+def _new_capsule(definition: Any) -> Capsule:
+    captured = CapturedGlobals()
+    blob, _, pickler = _dump(_Pickler, definition, False, None, captured)
     # A value with ObjectRefs must be pickled each time, to count them.
-    if len(blob) > CAPSULE_BYTES_MAX or b"_borrow" in blob or pickler.lists_subclasses or not excerpt.is_constant():
-        return Capsule(thing, None, lambda: False)
-    excerpt.complete()
-    return Capsule(thing, (blake2b(blob, digest_size=16).digest(), blob, thing.__qualname__), excerpt.outdated)
+    if len(blob) > CAPSULE_BYTES_MAX or b"_borrow" in blob or pickler.lists_subclasses or not captured.is_constant():
+        return Capsule(definition, None, lambda: False)
+    captured.complete()
+    return Capsule(
+        definition, (blake2b(blob, digest_size=16).digest(), blob, definition.__qualname__), captured.outdated
+    )
 
 
-def _capsule_of(thing: Any, name: str) -> CapsuleContent | None:
+def _capsule_of(definition: Any, name: str) -> CapsuleContent | None:
     """Return the content of the capsule of a function or class of the script; None if it has none."""
-    key = id(thing), THREAD.pool
+    key = id(definition), THREAD.pool
     capsule = PROCESS.capsules.get(key)
     if capsule is None or capsule.is_outdated():
-        is_method = "." in name and not isinstance(thing, type)
-        if thing.__module__ != "__main__" or is_method or not _is_bound(thing):
+        is_method = "." in name and not isinstance(definition, type)
+        if definition.__module__ != "__main__" or is_method or not _is_bound(definition):
             return None
         if len(PROCESS.capsules) >= CAPSULES_MAX:
             PROCESS.capsules.clear()
-        capsule = PROCESS.capsules[key] = _new_capsule(thing)
+        capsule = PROCESS.capsules[key] = _new_capsule(definition)
     return capsule.content
 
 
@@ -384,46 +392,46 @@ def _open(digest: bytes, blob: bytes, name: str) -> Any:
         return pickle.loads(blob)
     opened = PROCESS.opened_capsules.get(digest)
     if opened is not None:
-        thing, defined = opened
+        definition, defined = opened
         definitions.install(defined)
-        return thing
+        return definition
     if len(PROCESS.opened_capsules) >= CAPSULES_MAX:
         PROCESS.opened_capsules.clear()
-    here = vars(sys.modules["__main__"]).get(name)
+    existing = vars(sys.modules["__main__"]).get(name)
 
     def read() -> Any:
-        thing = pickle.loads(blob)
-        if type(thing) in (types.FunctionType, _Cached) and _are_equal(here, thing, set()):
-            definitions.define(name, here)
-            return here
-        return thing
+        definition = pickle.loads(blob)
+        if type(definition) in (types.FunctionType, _Cached) and _are_equal(existing, definition, set()):
+            definitions.define(name, existing)
+            return existing
+        return definition
 
-    thing, _ = PROCESS.opened_capsules[digest] = definitions.load(read, is_private=False)
-    return thing
+    definition, _ = PROCESS.opened_capsules[digest] = definitions.load(read, is_private=False)
+    return definition
 
 
-def _are_equal(one: Any, other: Any, seen: set[tuple[int, int]]) -> bool:
+def _are_equal(first: Any, second: Any, seen: set[tuple[int, int]]) -> bool:
     """Return whether two functions, or values to which they refer, are equal. Pairs in `seen` count as equal."""
-    if one is other or (id(one), id(other)) in seen:
+    if first is second or (id(first), id(second)) in seen:
         return True
-    seen.add((id(one), id(other)))
-    if type(one) is not type(other):
+    seen.add((id(first), id(second)))
+    if type(first) is not type(second):
         return False
-    if isinstance(one, _Cached):
-        return _are_equal(one.__wrapped__, other.__wrapped__, seen)
-    if isinstance(one, types.FunctionType):
-        if one.__code__ != other.__code__ or one.__closure__ or other.__closure__:
+    if isinstance(first, _Cached):
+        return _are_equal(first.__wrapped__, second.__wrapped__, seen)
+    if isinstance(first, types.FunctionType):
+        if first.__code__ != second.__code__ or first.__closure__ or second.__closure__:
             return False
-        theirs, ours = other.__globals__, one.__globals__
-        parts = [(one.__defaults__, other.__defaults__), (one.__kwdefaults__, other.__kwdefaults__)]
-        parts.append((vars(one), vars(other)))
-        parts += [(ours.get(name), theirs.get(name)) for name in global_names(one.__code__)]
+        theirs, ours = second.__globals__, first.__globals__
+        parts = [(first.__defaults__, second.__defaults__), (first.__kwdefaults__, second.__kwdefaults__)]
+        parts.append((vars(first), vars(second)))
+        parts += [(ours.get(name), theirs.get(name)) for name in global_names(first.__code__)]
         return all(_are_equal(*part, seen) for part in parts)
-    if isinstance(one, dict):
-        return list(one) == list(other) and all(_are_equal(one[key], other[key], seen) for key in one)
-    if isinstance(one, tuple):
-        return len(one) == len(other) and all(_are_equal(*pair, seen) for pair in zip(one, other, strict=True))
-    return type(one) in main_module.PLAIN and bool(one == other)
+    if isinstance(first, dict):
+        return list(first) == list(second) and all(_are_equal(first[key], second[key], seen) for key in first)
+    if isinstance(first, tuple):
+        return len(first) == len(second) and all(_are_equal(*pair, seen) for pair in zip(first, second, strict=True))
+    return type(first) in main_module.PLAIN and bool(first == second)
 
 
 # Functions with a cache.
@@ -449,16 +457,16 @@ def _fill_cached(cached: Any, own: dict[str, Any]) -> None:
 # Names.
 
 
-def _is_bound(thing: Any) -> bool:
+def _is_bound(definition: Any) -> bool:
     """Return whether the name of a function or class refers to it in its module."""
     try:
-        return operator.attrgetter(thing.__qualname__)(sys.modules.get(thing.__module__)) is thing
+        return operator.attrgetter(definition.__qualname__)(sys.modules.get(definition.__module__)) is definition
     except AttributeError:
         return False
 
 
-def _define(thing: Any, state: tuple[Any, Any]) -> None:
+def _define(definition: Any, state: tuple[Any, Any]) -> None:
     """Set the state of a function or class, and in a worker define its name in `__main__`."""
     setter, state = state
-    setter(thing, state)
-    definitions.define(thing.__qualname__, thing)
+    setter(definition, state)
+    definitions.define(definition.__qualname__, definition)

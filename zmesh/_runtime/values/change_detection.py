@@ -33,11 +33,11 @@ _ALWAYS = notebook.Cell(None, over=True)
 _UNDEFINED = object()
 
 
-class Excerpt:
+class CapturedGlobals:
     """The parts of the script that are pickled with a function.
 
     Args:
-        previous: the excerpt that this one replaces. Variables that changed in place there are always compared.
+        previous: the captured that this one replaces. Variables that changed in place there are always compared.
 
     Attributes:
         defined: {name: function or class} that workers define in `__main__`.
@@ -60,7 +60,7 @@ class Excerpt:
         "used",
     )
 
-    def __init__(self, previous: "Excerpt | None" = None) -> None:
+    def __init__(self, previous: "CapturedGlobals | None" = None) -> None:
         self.defined: dict[str, Any] = {}
         self.used: dict[str, Any] = {}
         self.refs: list[Any] = []
@@ -82,12 +82,12 @@ class Excerpt:
 
     def add_function(self, function: types.FunctionType, names: Iterable[str]) -> None:
         """Note a function that is pickled by value, and the global names that it uses."""
-        space = function.__globals__
-        if space.get("__name__") in _REPR_MODULES:
+        namespace = function.__globals__
+        if namespace.get("__name__") in _REPR_MODULES:
             return
         self._functions.append((function, _outline(function)))
-        self.add_globals(space, names)
-        self.used |= {name: space[name] for name in names if name in space}
+        self.add_globals(namespace, names)
+        self.used |= {name: namespace[name] for name in names if name in namespace}
         cells = {
             name: cell
             for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
@@ -127,11 +127,11 @@ class Excerpt:
         """Note a class whose subclasses are pickled with it."""
         self._watch(lambda: type.__subclasses__(cls))
 
-    def add_globals(self, space: Mapping[str, Any], names: Iterable[str]) -> None:
+    def add_globals(self, namespace: Mapping[str, Any], names: Iterable[str]) -> None:
         """Note variables, including those that are not defined yet or are still builtins."""
         for name in names:
-            value = space.get(name, _UNDEFINED)
-            self._bindings[id(space), name] = space, name, value
+            value = namespace.get(name, _UNDEFINED)
+            self._bindings[id(namespace), name] = namespace, name, value
             self.add_value(name, value)
             if _file_of(name, value):  # a module keeps its identity when the program reloads it
                 self._bindings[id(vars(value)), "__spec__"] = vars(value), "__spec__", value.__spec__
@@ -168,8 +168,8 @@ class Excerpt:
             return True
         if exactly and any(_outline(function) != outline for function, outline in self._functions):
             return True
-        for space, name, value in self._bindings.values():
-            if space.get(name, _UNDEFINED) is not value:
+        for namespace, name, value in self._bindings.values():
+            if namespace.get(name, _UNDEFINED) is not value:
                 return True
         for read, before in self._readings:
             try:
@@ -209,7 +209,7 @@ def changes() -> notebook.Cell:
     """
     if sys.path != PROCESS.import_path:
         PROCESS.import_path = list(sys.path)
-        notebook.go_on_elsewhere()
+        notebook.invalidate()
     return notebook.cell()
 
 
@@ -241,7 +241,7 @@ def _wrapper_of(original: Callable[..., None]) -> Callable[..., None]:
     @functools.wraps(original)
     def wrapper(*args: Any, **kwargs: Any) -> None:
         original(*args, **kwargs)
-        notebook.go_on_elsewhere()
+        notebook.invalidate()
 
     wrapper.__module__ = "os"  # so that pickle finds it by name
     return wrapper
@@ -264,9 +264,9 @@ def edited_modules() -> dict[str, int]:
     edited = dict(PROCESS.reimport_counts)
     for name in list(PROCESS.module_specs) if PROCESS.in_notebook else ():
         with contextlib.suppress(OSError):
-            changed = os.stat(_file_of(name, sys.modules.get(name))).st_mtime_ns
-            if PROCESS.module_mtimes.setdefault(name, changed) != changed:
-                edited[name] = changed + PROCESS.reimport_counts.get(name, 0)
+            mtime_ns = os.stat(_file_of(name, sys.modules.get(name))).st_mtime_ns
+            if PROCESS.module_mtimes.setdefault(name, mtime_ns) != mtime_ns:
+                edited[name] = mtime_ns + PROCESS.reimport_counts.get(name, 0)
     return edited | PROCESS.module_versions  # a worker passes on the versions that it was given
 
 
@@ -288,9 +288,9 @@ def _second(_: Any, value: Any) -> Any:
 
 
 def _reload(modules: dict[str, int]) -> None:
-    for name, changed in modules.items():
-        if PROCESS.module_versions.get(name) != changed:
-            PROCESS.module_versions[name] = changed
+    for name, version in modules.items():
+        if PROCESS.module_versions.get(name) != version:
+            PROCESS.module_versions[name] = version
             if name in sys.modules:
                 importlib.invalidate_caches()
                 with contextlib.suppress(ModuleNotFoundError):  # the program has left its directory

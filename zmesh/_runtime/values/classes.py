@@ -45,14 +45,14 @@ def identity_in(arguments: tuple[Any, ...]) -> str:
 # In the sender.
 
 
-def recipe_of(cls: type[Any], given: tuple[Any, ...], body: dict[str, Any]) -> Recipe:
+def recipe_of(cls: type[Any], arguments: tuple[Any, ...], body: dict[str, Any]) -> Recipe:
     """Complete cloudpickle's recipe for a class.
 
     Args:
-        given: its arguments for the empty class. They end with (identity, None).
+        arguments: its arguments for the empty class. They end with (identity, None).
         body: its attributes. They are sorted by name, and lack those that equal an inherited one.
     """
-    identity = identity_in(given)
+    identity = identity_in(arguments)
     PROCESS.class_by_identity[identity] = cls
     PROCESS.by_value_classes.add(cls)
     inherited = {name for base in cls.__bases__ for name in vars(base)}.difference(_OWN_STORAGE)
@@ -60,7 +60,7 @@ def recipe_of(cls: type[Any], given: tuple[Any, ...], body: dict[str, Any]) -> R
     attributes.pop("__annotate_func__", None)  # of Python 3.14; it refers to the namespace of the class statement
     if issubclass(cls, enum.Enum):
         return _recipe_of_enum(cls, attributes, identity)
-    metaclass, name, bases, namespace = given[:4]
+    metaclass, name, bases, namespace = arguments[:4]
     if typing.is_typeddict(cls) and cls.__bases__ == bases:
         bases = (typing.TypedDict,)  # dict, which Python 3.11 refuses for one that has a TypedDict as its base
     namespace = {**namespace, "__qualname__": cls.__qualname__}
@@ -69,7 +69,9 @@ def recipe_of(cls: type[Any], given: tuple[Any, ...], body: dict[str, Any]) -> R
         names = namespace["__slots__"] = (declared,) if isinstance(declared, str) else tuple(declared)
         # Creating the class also creates its slots. A descriptor that has replaced one since must be pickled.
         attributes |= {name: vars(cls)[name] for name in names if name in vars(cls) and name[:2] != "__"}
-        attributes = {name: one for name, one in attributes.items() if getattr(one, "__objclass__", None) is not cls}
+        attributes = {
+            name: value for name, value in attributes.items() if getattr(value, "__objclass__", None) is not cls
+        }
     return Recipe(create_class, (metaclass, name, bases, namespace, identity, None), attributes, {})
 
 
@@ -143,22 +145,30 @@ def create_class(metaclass: Any, name: str, bases: tuple[Any, ...], namespace: d
 
 def _importable(metaclass: type[Any]) -> Any:
     """Return the nearest ancestor of a metaclass that does not travel by value, or the metaclass itself."""
-    return next(one for one in metaclass.__mro__ if one not in PROCESS.by_value_classes and issubclass(one, type))
+    return next(
+        ancestor
+        for ancestor in metaclass.__mro__
+        if ancestor not in PROCESS.by_value_classes and issubclass(ancestor, type)
+    )
 
 
 @contextlib.contextmanager
 def _without_hooks(bases: tuple[type[Any], ...]) -> Iterator[None]:
     """Hide `__init_subclass__` of the ancestors that travel by value."""
-    ancestors = {one for base in bases for one in base.__mro__ if one in PROCESS.by_value_classes}
+    ancestors = {ancestor for base in bases for ancestor in base.__mro__ if ancestor in PROCESS.by_value_classes}
     with PROCESS.class_hooks_lock:
-        hooks = {one: vars(one)["__init_subclass__"] for one in ancestors if "__init_subclass__" in vars(one)}
-        for one in hooks:
-            type.__delattr__(one, "__init_subclass__")
+        hooks = {
+            ancestor: vars(ancestor)["__init_subclass__"]
+            for ancestor in ancestors
+            if "__init_subclass__" in vars(ancestor)
+        }
+        for ancestor in hooks:
+            type.__delattr__(ancestor, "__init_subclass__")
         try:
             yield
         finally:
-            for one, hook in hooks.items():
-                type.__setattr__(one, "__init_subclass__", hook)
+            for ancestor, hook in hooks.items():
+                type.__setattr__(ancestor, "__init_subclass__", hook)
 
 
 def create_enum(

@@ -25,11 +25,14 @@ def global_names(code: types.CodeType) -> tuple[str, ...]:
     import dis
 
     instructions = list(dis.get_instructions(code))
-    own = {one.argval for one in instructions if one.opname == "STORE_NAME"} | {"__name__"}  # of a class body
+    own = {instruction.argval for instruction in instructions if instruction.opname == "STORE_NAME"} | {
+        "__name__"
+    }  # of a class body
     names = [
-        one.argval
-        for one in instructions
-        if one.opname in _GLOBAL_OPERATIONS and not (one.opname == "LOAD_NAME" and one.argval in own)
+        instruction.argval
+        for instruction in instructions
+        if instruction.opname in _GLOBAL_OPERATIONS
+        and not (instruction.opname == "LOAD_NAME" and instruction.argval in own)
     ]
     for constant in code.co_consts:
         if isinstance(constant, types.CodeType):
@@ -43,7 +46,7 @@ def assigned_names(code: types.CodeType) -> list[str]:
     """Return the globals that code itself assigns."""
     import dis
 
-    return [one.argval for one in dis.get_instructions(code) if one.opname == "STORE_GLOBAL"]
+    return [instruction.argval for instruction in dis.get_instructions(code) if instruction.opname == "STORE_GLOBAL"]
 
 
 def lists_subclasses(code: types.CodeType) -> bool:
@@ -51,17 +54,17 @@ def lists_subclasses(code: types.CodeType) -> bool:
     return _mentions(code, "__subclasses__")
 
 
-def resolve_lazy_imports(space: dict[str, Any], names: Collection[str], code: types.CodeType | None = None) -> bool:
+def resolve_lazy_imports(namespace: dict[str, Any], names: Collection[str], code: types.CodeType | None = None) -> bool:
     """Perform the lazy imports of Python 3.15 that bind these globals. Return whether there were any.
 
     `lazy import a.b` defers `b` even after `a` is bound, so the submodules that `code` mentions are imported too.
     """
     if _LAZY_IMPORT is None:
         return False
-    lazy = [name for name in names if type(space.get(name)) is _LAZY_IMPORT]
+    lazy = [name for name in names if type(namespace.get(name)) is _LAZY_IMPORT]
     for name in lazy:
-        space[name] = space[name].resolve()
-    modules = {space[name].__name__ for name in names if isinstance(space.get(name), types.ModuleType)}
+        namespace[name] = namespace[name].resolve()
+    modules = {namespace[name].__name__ for name in names if isinstance(namespace.get(name), types.ModuleType)}
     for pending in list(vars(sys)["lazy_modules"]) if modules else ():
         package, *path = pending.split(".")
         if package in modules and path and (code is None or _mentions(code, path[0])):

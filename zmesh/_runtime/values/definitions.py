@@ -64,21 +64,21 @@ def step(function: Callable[..., object], *arguments: Any) -> None:
     function(*arguments)
 
 
-def define(name: str, thing: Any) -> None:
+def define(name: str, definition: Any) -> None:
     """Give a function or class that has arrived its name in `__main__`."""
     definitions = THREAD.loading
     if definitions is not None and definitions.is_private:
         definitions.names.add(name)
-        step(main_module.define, name, thing)
+        step(main_module.define, name, definition)
     else:
-        step(_define_unless_in_use, name, thing)
+        step(_define_unless_in_use, name, definition)
 
 
-def _define_unless_in_use(name: str, thing: Any) -> None:
+def _define_unless_in_use(name: str, definition: Any) -> None:
     if (
         PROCESS.running is None or name not in PROCESS.running.names
     ):  # arguments refer to the running function's by name
-        main_module.define(name, thing)
+        main_module.define(name, definition)
 
 
 def fill_class(cls: type[Any], attributes: dict[str, Any]) -> None:

@@ -9,7 +9,7 @@ from zmesh import exceptions
 
 HEAP_TYPE = 1 << 9  # flag in type.__flags__: the class was made by a class statement
 DEPTH_MAX = 4  # depth of nested lists in which errors are searched
-_GROUPS = {dict, frozenset, list, set, tuple}
+_CONTAINERS = {dict, frozenset, list, set, tuple}
 
 
 def build_error(failure: Any) -> exceptions.MeshError:
@@ -31,15 +31,15 @@ def reduce_error(error: Any) -> Any:
     the class itself. So an error whose class has its own `__init__` is made without calling it.
     """
     cls = type(error)
-    if not _takes_more(cls):
+    if not _has_custom_constructor(cls):
         # tblib, which dask imports, registers functions that drop attributes of built-in errors.
         changed = cls in copyreg.dispatch_table and cls.__module__ == "builtins" and issubclass(cls, BaseException)
         return error.__reduce_ex__(5) if changed else NotImplemented
     # The attributes come last, as one of them may be the error itself.
-    return bare, (cls, arguments(error)), kept(error), None, None, restore
+    return bare, (cls, arguments(error)), attributes_of(error), None, None, restore
 
 
-def _takes_more(cls: type[Any]) -> bool:
+def _has_custom_constructor(cls: type[Any]) -> bool:
     """Return whether this is a class of errors that pickle could not unpickle."""
     if not issubclass(cls, BaseException):
         return False
@@ -53,12 +53,14 @@ def holds_errors(value: Any) -> bool:
     layer = [value]
     for _ in range(DEPTH_MAX):
         kinds = set(map(type, layer))
-        if any(map(_takes_more, kinds)):
+        if any(map(_has_custom_constructor, kinds)):
             return True
-        if not kinds & _GROUPS:
+        if not kinds & _CONTAINERS:
             return False
-        groups = [group for group in layer if type(group) in _GROUPS]
-        layer = [one for group in groups for one in (group.values() if type(group) is dict else group)]
+        containers = [container for container in layer if type(container) in _CONTAINERS]
+        layer = [
+            item for container in containers for item in (container.values() if type(container) is dict else container)
+        ]
     return False
 
 
@@ -72,24 +74,24 @@ def bare(cls: type[BaseException], args: tuple[Any, ...]) -> Any:
     return solid_base(cls).__new__(cls, *args)
 
 
-def kept(error: BaseException) -> dict[str, Any]:
+def attributes_of(error: BaseException) -> dict[str, Any]:
     """Return {name: value} of all attributes of an error."""
-    found = {}
+    attributes = {}
     for base in type(error).__mro__:
         for name, field in vars(base).items():
             # Slots of the class, and attributes that the interpreter stores in C, such as args and errno.
             if isinstance(field, types.MemberDescriptorType | types.GetSetDescriptorType) and name[:2] != "__":
-                held = getattr(error, name, None)
-                if held is not None:
-                    found[name] = held
-    return found | error.__dict__
+                value = getattr(error, name, None)
+                if value is not None:
+                    attributes[name] = value
+    return attributes | error.__dict__
 
 
-def restore(error: BaseException, found: dict[str, Any]) -> None:
-    """Set the attributes that `kept` returned."""
-    for name, held in found.items():
+def restore(error: BaseException, attributes: dict[str, Any]) -> None:
+    """Set the attributes that `attributes_of` returned."""
+    for name, value in attributes.items():
         with contextlib.suppress(AttributeError, TypeError):  # read-only attributes are set by __new__
-            object.__setattr__(error, name, held)  # the class may be a frozen dataclass
+            object.__setattr__(error, name, value)  # the class may be a frozen dataclass
 
 
 def solid_base(cls: type[BaseException]) -> Any:
@@ -109,8 +111,8 @@ def text_of(error: BaseException) -> str:
         return str(error)
     except TaskInterrupt:
         raise
-    except BaseException as trouble:  # the `__str__` of the class may raise anything
-        return f"<no text: its __str__ raised {type(trouble).__name__}>"
+    except BaseException as str_error:  # the `__str__` of the class may raise anything
+        return f"<no text: its __str__ raised {type(str_error).__name__}>"
 
 
 def clip(text: str, bytes_max: int) -> str:

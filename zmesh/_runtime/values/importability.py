@@ -45,39 +45,41 @@ def _is_importable(name: str) -> bool:
         module = sys.modules.get(name)
         if issubclass(type(module), types.ModuleType):  # the `lib` of cffi only claims to be one
             # Not by its attributes: a lazy module would be loaded.
-            facts = object.__getattribute__(module, "__dict__")
-            own = facts.get("__name__", name)
+            attributes = object.__getattribute__(module, "__dict__")
+            own_name = attributes.get("__name__", name)
             # multiprocessing names the script so, and in the processes that it spawns nothing else has that name. What
             # a module holds is pickled under its own name, whatever others it has: `sys.modules["ray"] = zmesh`.
-            is_alias = own != name and sys.modules.get(own) is module
+            is_alias = own_name != name and sys.modules.get(own_name) is module
             with contextlib.suppress(Exception):  # of a finder, or of odd attributes: no reason to fail a pickle
-                PROCESS.is_importable[name] = own == "__main__" or is_alias or _is_found(name, facts)
-            if not PROCESS.is_importable[name] and str(facts.get("__file__")).endswith(".so"):
-                PROCESS.is_importable[name], PROCESS.extensions[name] = True, facts["__file__"]
+                PROCESS.is_importable[name] = own_name == "__main__" or is_alias or _is_found(name, attributes)
+            if not PROCESS.is_importable[name] and str(attributes.get("__file__")).endswith(".so"):
+                PROCESS.is_importable[name], PROCESS.extensions[name] = True, attributes["__file__"]
     return PROCESS.is_importable[name]
 
 
-def _is_found(name: str, facts: dict[str, Any]) -> bool:
-    path, spec = facts.get("__file__"), facts.get("__spec__")
+def _is_found(name: str, attributes: dict[str, Any]) -> bool:
+    path, spec = attributes.get("__file__"), attributes.get("__spec__")
     if path and path.startswith(_INSTALLED):
         return True
-    if not (path or "__path__" in facts or any(type(one) is types.FunctionType for one in facts.values())):
+    if not (
+        path or "__path__" in attributes or any(type(value) is types.FunctionType for value in attributes.values())
+    ):
         return True  # part of a module in C
     parent, _, _ = name.rpartition(".")
-    places = None
+    search_path = None
     if parent:
         if not _is_importable(parent):
             return False
-        places = list(getattr(sys.modules.get(parent), "__path__", ()))
+        search_path = list(getattr(sys.modules.get(parent), "__path__", ()))
         folder = os.path.dirname(path or "")
-        if not (path and places) or folder in places or os.path.dirname(folder) in places:
+        if not (path and search_path) or folder in search_path or os.path.dirname(folder) in search_path:
             return True  # beside its package, or made by that
     elif spec is None:
         return False
     for finder in sys.meta_path:
-        found = finder.find_spec(name, places) if hasattr(finder, "find_spec") else None
-        if found is not None:
+        found_spec = finder.find_spec(name, search_path) if hasattr(finder, "find_spec") else None
+        if found_spec is not None:
             if path:
-                return found.origin is not None and os.path.realpath(found.origin) == os.path.realpath(path)
-            return set(facts.get("__path__", ())) <= set(found.submodule_search_locations or ())
+                return found_spec.origin is not None and os.path.realpath(found_spec.origin) == os.path.realpath(path)
+            return set(attributes.get("__path__", ())) <= set(found_spec.submodule_search_locations or ())
     return False

@@ -16,22 +16,22 @@ from zmesh._runtime.values.state import PROCESS
 PLAIN = (bool, int, float, complex, str, bytes, type(None))  # types of which two are alike if they are equal
 
 
-def define(name: str, thing: Any) -> None:
+def define(name: str, definition: Any) -> None:
     """Define a function or class in `__main__`, in place of an older one with the same name. Any thread.
 
     Args:
         name: qualified name. If the outer class of "Outer.Inner" is missing, a namespace takes its place.
     """
-    space: Any = PROCESS.main
-    if space is None:
+    namespace: Any = PROCESS.main
+    if namespace is None:
         return
     *outer, last = name.split(".")
-    for one in outer:
-        if not hasattr(space, one):
-            setattr(space, one, types.SimpleNamespace())
-        space = getattr(space, one)
-    if getattr(space, last, None) is not thing:
-        setattr(space, last, thing)
+    for part in outer:
+        if not hasattr(namespace, part):
+            setattr(namespace, part, types.SimpleNamespace())
+        namespace = getattr(namespace, part)
+    if getattr(namespace, last, None) is not definition:
+        setattr(namespace, last, definition)
 
 
 def is_worker() -> bool:
@@ -39,9 +39,9 @@ def is_worker() -> bool:
     return PROCESS.main is not None
 
 
-def is_defined(name: str, thing: Any) -> bool:
+def is_defined(name: str, definition: Any) -> bool:
     """Return whether a function or class has this name in the `__main__` of a worker."""
-    return name in names() and names()[name] is thing
+    return name in names() and names()[name] is definition
 
 
 def names() -> dict[str, Any]:
@@ -49,16 +49,16 @@ def names() -> dict[str, Any]:
     return {} if PROCESS.main is None else vars(PROCESS.main)
 
 
-def adopt(thing: Any, define: Callable[[str, Any], None]) -> None:
+def adopt(definition: Any, define: Callable[[str, Any], None]) -> None:
     """Define a remote function or actor class, although in the program its name refers to the wrapper."""
-    name = getattr(thing, "__qualname__", None)
-    if PROCESS.main is None or not name or getattr(thing, "__module__", None) != "__main__":
+    name = getattr(definition, "__qualname__", None)
+    if PROCESS.main is None or not name or getattr(definition, "__module__", None) != "__main__":
         return
     if "<locals>" not in name:
-        define(name, thing)
-    for one in (thing, *vars(thing).values()):
-        if type(one) is types.FunctionType and "__file__" in one.__globals__:
-            PROCESS.main.__file__ = one.__globals__["__file__"]  # inspect finds the source of classes with it
+        define(name, definition)
+    for member in (definition, *vars(definition).values()):
+        if type(member) is types.FunctionType and "__file__" in member.__globals__:
+            PROCESS.main.__file__ = member.__globals__["__file__"]  # inspect finds the source of classes with it
 
 
 def settle(module: str, settings: dict[str, Any]) -> None:
@@ -69,13 +69,13 @@ def settle(module: str, settings: dict[str, Any]) -> None:
             module may have changed it here, as if it had opened a connection.
     """
     is_new = module not in sys.modules
-    space = vars(importlib.import_module(module))
+    namespace = vars(importlib.import_module(module))
     if PROCESS.main is None:
         return
     known = PROCESS.driver_globals.setdefault(module, {})
     if is_new:
-        known |= {name: value for name, value in space.items() if type(value) in PLAIN}
+        known |= {name: value for name, value in namespace.items() if type(value) in PLAIN}
     for name, value in settings.items():
-        before = known.setdefault(name, space.get(name))
+        before = known.setdefault(name, namespace.get(name))
         if type(before) is not type(value) or before != value:
-            known[name] = space[name] = value
+            known[name] = namespace[name] = value

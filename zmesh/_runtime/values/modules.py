@@ -14,72 +14,72 @@ from typing import Any
 
 from zmesh._runtime.program import ray_mode
 from zmesh._runtime.values import definitions, main_module
-from zmesh._runtime.values.change_detection import Excerpt
+from zmesh._runtime.values.change_detection import CapturedGlobals
 from zmesh._runtime.values.importability import unimportable
 
 _WRAPPERS_MAX = 32
 
 
-def reduce_wrapped(thing: Any, excerpt: Excerpt | None) -> tuple[Any, ...] | None:
+def reduce_wrapped(definition: Any, captured: CapturedGlobals | None) -> tuple[Any, ...] | None:
     """Return how to pickle a function or class that its module's name stands for a wrapper of; None for others.
 
-    `excerpt` is told what goes with it.
+    `captured` is told what goes with it.
     """
-    module = sys.modules.get(thing.__module__)
-    if module is None or thing.__module__ == "__main__":
+    module = sys.modules.get(definition.__module__)
+    if module is None or definition.__module__ == "__main__":
         return None
-    if ray_mode.has_semantics() and thing.__module__.partition(".")[0] != "zmesh":
+    if ray_mode.has_semantics() and definition.__module__.partition(".")[0] != "zmesh":
         return None  # Ray sends these by value, with the current values of all the globals that they use
     try:
-        found = operator.attrgetter(thing.__qualname__)(module)
+        candidate = operator.attrgetter(definition.__qualname__)(module)
     except AttributeError:
         return None
     for depth in range(_WRAPPERS_MAX):
-        if found is thing:
-            if not depth or thing.__module__.encode() in unimportable():
+        if candidate is definition:
+            if not depth or definition.__module__.encode() in unimportable():
                 return None
-            settings = _settings(thing, vars(module))
-            if excerpt is not None:
-                excerpt.add_globals(vars(module), settings)
-            return _unwrap, (thing.__module__, thing.__qualname__, depth, settings)
-        found = getattr(found, "__wrapped__", None)
+            settings = _plain_globals(definition, vars(module))
+            if captured is not None:
+                captured.add_globals(vars(module), settings)
+            return _unwrap, (definition.__module__, definition.__qualname__, depth, settings)
+        candidate = getattr(candidate, "__wrapped__", None)
     return None
 
 
-def _settings(thing: Any, space: dict[str, Any]) -> dict[str, Any]:
+def _plain_globals(definition: Any, namespace: dict[str, Any]) -> dict[str, Any]:
     """Return {global: value} of what is plain among all that a thing of a module refers to there, also by others."""
     settings: dict[str, Any] = {}
     seen: set[int] = set()
-    todo = [thing]
+    todo = [definition]
     while todo:
-        one = todo.pop()
-        if id(one) in seen:
+        item = todo.pop()
+        if id(item) in seen:
             continue
-        seen.add(id(one))
-        if isinstance(one, types.CodeType):
-            todo += one.co_consts
-            for name in one.co_names:
-                if type(space.get(name, space)) in main_module.PLAIN:
-                    settings[name] = space[name]
+        seen.add(id(item))
+        if isinstance(item, types.CodeType):
+            todo += item.co_consts
+            for name in item.co_names:
+                if type(namespace.get(name, namespace)) in main_module.PLAIN:
+                    settings[name] = namespace[name]
                 else:
-                    todo.append(space.get(name))
-        elif isinstance(one, types.FunctionType):
-            todo += [one.__code__] if one.__globals__ is space else []
-        elif isinstance(one, type):
-            todo += vars(one).values() if one.__module__ == thing.__module__ else []
-        elif isinstance(one, staticmethod | classmethod):
-            todo.append(one.__func__)
-        elif isinstance(one, property):
-            todo += (one.fget, one.fset)
+                    todo.append(namespace.get(name))
+        elif isinstance(item, types.FunctionType):
+            todo += [item.__code__] if item.__globals__ is namespace else []
+        elif isinstance(item, type):
+            todo += vars(item).values() if item.__module__ == definition.__module__ else []
+        elif isinstance(item, staticmethod | classmethod):
+            todo.append(item.__func__)
+        elif isinstance(item, property):
+            todo += (item.fget, item.fset)
         else:  # what wraps a function: a cache, a remote function
-            todo.append(getattr(one, "__dict__", {}).get("__wrapped__"))
+            todo.append(getattr(item, "__dict__", {}).get("__wrapped__"))
     return settings
 
 
 def _unwrap(module: str, name: str, depth: int, settings: dict[str, Any]) -> Any:
     """Return what is under so many wrappers at that name, and set in the module what the program has set there."""
     definitions.step(main_module.settle, module, settings)
-    thing = operator.attrgetter(name)(sys.modules[module])
+    definition = operator.attrgetter(name)(sys.modules[module])
     for _ in range(depth):
-        thing = getattr(thing, "__wrapped__", thing)
-    return thing
+        definition = getattr(definition, "__wrapped__", definition)
+    return definition

@@ -88,4 +88,6 @@ def known_to_caller() -> Mapping[str, Any] | None:
     """Return {name: class} that the program of this pool has, so that results need not bring the worker's globals."""
     if not PROCESS.is_pool_worker:
         return None
-    return {name: thing for name, thing in main_module.names().items() if id(thing) in PROCESS.pool_scopes}
+    return {
+        name: definition for name, definition in main_module.names().items() if id(definition) in PROCESS.pool_scopes
+    }

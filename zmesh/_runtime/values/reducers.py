@@ -51,14 +51,14 @@ def table() -> DispatchTable:
 def _own_reducers() -> DispatchTable:
     import cloudpickle
 
-    theirs = cloudpickle.Pickler.dispatch_table
+    inherited = cloudpickle.Pickler.dispatch_table
 
     def reduce_code(code: types.CodeType) -> Any:
         """Keep the file name. cloudpickle 3.1.3 drops it, and tracebacks would show no source lines."""
-        make, fields, *rest = theirs[types.CodeType](code)
-        return (make, tuple(code.co_filename if field == "<dynamic-code>" else field for field in fields), *rest)
+        create, fields, *rest = inherited[types.CodeType](code)
+        return (create, tuple(code.co_filename if field == "<dynamic-code>" else field for field in fields), *rest)
 
-    return {cls: how for cls, how in theirs.items() if copyreg.dispatch_table.get(cls) is not how} | {
+    return {cls: reducer for cls, reducer in inherited.items() if copyreg.dispatch_table.get(cls) is not reducer} | {
         types.CodeType: reduce_code,
         functools.cached_property: lambda lazy: (make_cached_property, (lazy.func, lazy.attrname)),
         typing.NewType: lambda new: (typing.NewType, (new.__name__, new.__supertype__), vars(new)),
@@ -114,9 +114,11 @@ def _find_sentinel(value: object) -> tuple[str, str] | None:
         PROCESS.searched_for_sentinels.add(name)
         module = sys.modules.get(name)
         if issubclass(type(module), types.ModuleType) and name.encode() not in unimportable():
-            for attribute, one in list(object.__getattribute__(module, "__dict__").items()):  # loads no lazy module
-                if type(one) is object:
-                    PROCESS.sentinels.setdefault(id(one), (name, attribute))
+            for attribute, candidate in list(
+                object.__getattribute__(module, "__dict__").items()
+            ):  # loads no lazy module
+                if type(candidate) is object:
+                    PROCESS.sentinels.setdefault(id(candidate), (name, attribute))
     return PROCESS.sentinels.get(id(value))
 
 

@@ -21,11 +21,11 @@ _TREES = "jax._src.tree_util"
 def registrations_of(cls: type[Any]) -> list[Registration]:
     """Return how to register a class as a virtual subclass and as a JAX pytree, where it is one here."""
     bases = _virtual_bases(abc.get_cache_token()).get(weakref.ref(cls), ())
-    found: list[Registration] = [(register_virtual, (base,)) for base in bases]
+    registrations: list[Registration] = [(register_virtual, (base,)) for base in bases]
     entry = getattr(sys.modules.get(_TREES), "_registry", {}).get(cls)
     if entry is not None:
-        found.append((register_pytree, _pytree_arguments(cls, entry.to_iter, entry.from_iter)))
-    return found
+        registrations.append((register_pytree, _pytree_arguments(cls, entry.to_iter, entry.from_iter)))
+    return registrations
 
 
 # Abstract base classes. One that travels by value brings its virtual subclasses itself.
@@ -39,16 +39,18 @@ def virtual_subclasses(base: type[Any]) -> "set[weakref.ref[type[Any]]]":
 @functools.lru_cache(1)
 def _virtual_bases(_token: object) -> "dict[weakref.ref[type[Any]], list[type[Any]]]":
     """Return {class: the importable ABCs with which it is registered}. The token changes with each registration."""
-    bases = [one for module in (collections.abc, numbers) for one in vars(module).values() if type(one) is abc.ABCMeta]
+    bases = [
+        value for module in (collections.abc, numbers) for value in vars(module).values() if type(value) is abc.ABCMeta
+    ]
     derived: list[Any] = [abc.ABC]
     for base in derived:
         derived += type.__subclasses__(base)
-    found: dict[weakref.ref[type[Any]], list[type[Any]]] = {}
+    bases_by_class: dict[weakref.ref[type[Any]], list[type[Any]]] = {}
     for base in (*bases, *derived):
         if base.__module__ != "__main__" and "<locals>" not in base.__qualname__:
             for subclass in virtual_subclasses(base):
-                found.setdefault(subclass, []).append(base)
-    return found
+                bases_by_class.setdefault(subclass, []).append(base)
+    return bases_by_class
 
 
 def register_virtual(cls: type[Any], base: abc.ABCMeta) -> None:
@@ -97,7 +99,7 @@ def origin_of_model(cls: type[Any]) -> tuple[type[Any], tuple[Any, ...]] | None:
 def refresh_models(cls: type[Any]) -> None:
     """Rebuild the cached subclasses of a generic model, whose validators are those of its earlier attributes."""
     if "__pydantic_generic_metadata__" in vars(cls):
-        models: list[Any] = [one for one in cls.__subclasses__() if origin_of_model(one) is not None]
+        models: list[Any] = [subclass for subclass in cls.__subclasses__() if origin_of_model(subclass) is not None]
         for model in models:
             model.__pydantic_decorators__ = type(model.__pydantic_decorators__).build(model)
             model.model_rebuild(force=True, raise_errors=False, _parent_namespace_depth=0)

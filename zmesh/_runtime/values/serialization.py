@@ -24,7 +24,7 @@ from typing import Any
 from zmesh._base.dataclass import dataclass
 from zmesh._runtime.host.steps import in_steps
 from zmesh._runtime.values import by_value, change_detection, importability, reducers
-from zmesh._runtime.values.change_detection import Excerpt
+from zmesh._runtime.values.change_detection import CapturedGlobals
 from zmesh._runtime.values.errors import clip, holds_errors, reduce_error, text_of
 from zmesh._runtime.values.state import THREAD
 from zmesh.exceptions import LocalProtocolError, SerializationError
@@ -94,15 +94,15 @@ def pack(value: Any, what: str = "value", known: Mapping[str, Any] | None = None
     Raises:
         SerializationError: a part of the value cannot be pickled; the text and `path` name it.
     """
-    found: list[pickle.PickleBuffer] = []
+    pickle_buffers: list[pickle.PickleBuffer] = []
     refs: list[Any] = []
     stack = THREAD.ref_lists
     stack.append(refs)
     try:
-        data = _dump(value, refs, found, known=known)
-        if not found:
+        data = _dump(value, refs, pickle_buffers, known=known)
+        if not pickle_buffers:
             return Packed(data, [], refs, len(data))
-        buffers = [buffer.raw() for buffer in found]
+        buffers = [buffer.raw() for buffer in pickle_buffers]
     except Exception as error:
         raise _unpicklable(value, what, error) from error
     finally:
@@ -112,12 +112,12 @@ def pack(value: Any, what: str = "value", known: Mapping[str, Any] | None = None
 
 def pack_split(value: Any, what: str) -> tuple[Packed, list[Any]]:
     """Do the same as `pack`, but leave out the functions and classes that travel by value: see `by_value.split`."""
-    found: list[pickle.PickleBuffer] = []
+    pickle_buffers: list[pickle.PickleBuffer] = []
     refs: list[Any] = []
     THREAD.ref_lists.append(refs)
     try:
-        data, left_out = by_value.split(value, found.append)
-        buffers = [buffer.raw() for buffer in found]
+        data, left_out = by_value.split(value, pickle_buffers.append)
+        buffers = [buffer.raw() for buffer in pickle_buffers]
     except Exception as error:
         raise _unpicklable(value, what, error) from error
     finally:
@@ -128,25 +128,25 @@ def pack_split(value: Any, what: str) -> tuple[Packed, list[Any]]:
 def _dump(
     value: Any,
     refs: list[Any],
-    found: list[pickle.PickleBuffer] | None,
+    pickle_buffers: list[pickle.PickleBuffer] | None,
     is_error: bool = False,
     known: Mapping[str, Any] | None = None,
-    excerpt: Excerpt | None = None,
+    captured: CapturedGlobals | None = None,
 ) -> bytes:
     """Pickle functions and classes by name if the reader can import them, else by value.
 
     Args:
         refs: collects the ObjectRefs in the value.
-        found: collects the buffers; None: they become part of the stream.
+        pickle_buffers: collects the buffers; None: they become part of the stream.
     """
-    keep = None if found is None else found.append
+    buffer_callback = None if pickle_buffers is None else pickle_buffers.append
     try:
-        data = _dump_by_name(_ErrorPickler if is_error else pickle.Pickler, value, keep)
+        data = _dump_by_name(_ErrorPickler if is_error else pickle.Pickler, value, buffer_callback)
         if not is_error and _CLASS in data and holds_errors(value):
             refs.clear()
-            if found is not None:
-                found.clear()
-            data = _dump_by_name(_ErrorPickler, value, keep)
+            if pickle_buffers is not None:
+                pickle_buffers.clear()
+            data = _dump_by_name(_ErrorPickler, value, buffer_callback)
         unimportable = importability.unimportable()
         if not (
             b"__main__" in data
@@ -159,9 +159,9 @@ def _dump(
     except Exception:
         pass  # cloudpickle can pickle most of what pickle cannot, such as lambdas
     refs.clear()
-    if found is not None:
-        found.clear()
-    return by_value.dumps(value, keep, known, excerpt)
+    if pickle_buffers is not None:
+        pickle_buffers.clear()
+    return by_value.dumps(value, buffer_callback, known, captured)
 
 
 class _ErrorPickler(pickle.Pickler):
@@ -217,11 +217,11 @@ def inline_parts(packed: Packed) -> list[bytes | memoryview]:
         return [packed.data]
     head = _head(packed)
     parts: list[bytes | memoryview] = [head, packed.data]
-    at = len(head) + len(packed.data)
+    offset = len(head) + len(packed.data)
     for view in packed.buffers:
-        pad = -at % _INLINE_ALIGN
+        pad = -offset % _INLINE_ALIGN
         parts += (bytes(pad), view)
-        at += pad + view.nbytes
+        offset += pad + view.nbytes
     return parts
 
 
@@ -249,7 +249,7 @@ def loads(data: bytes) -> Any:
     return pickle.loads(data)
 
 
-def dumps_function(function: Any, what: str = "", excerpt: Excerpt | None = None) -> tuple[bytes, list[Any]]:
+def dumps_function(function: Any, what: str = "", captured: CapturedGlobals | None = None) -> tuple[bytes, list[Any]]:
     """Pickle a function or class: by name if it can be imported, else by value. Any thread; runs user code.
 
     Arrays to which it refers are copied into the bytes. In a notebook, the reader first reloads edited modules.
@@ -257,7 +257,7 @@ def dumps_function(function: Any, what: str = "", excerpt: Excerpt | None = None
     Args:
         function: a function or class, or a tuple that begins with one.
         what: its name in errors; by default its qualified name.
-        excerpt: is filled with the globals of the script that are pickled with it.
+        captured: is filled with the globals of the script that are pickled with it.
 
     Returns:
         (bytes, the ObjectRefs to which it refers).
@@ -273,16 +273,16 @@ def dumps_function(function: Any, what: str = "", excerpt: Excerpt | None = None
     THREAD.ref_lists.append(refs)
     try:
         data = _dump(
-            change_detection.reload_first(edited, function) if edited else function, refs, None, excerpt=excerpt
+            change_detection.reload_first(edited, function) if edited else function, refs, None, captured=captured
         )
     except Exception as error:
         name = what or getattr(first, "__qualname__", None) or type(first).__qualname__
         raise _unpicklable(first, name, error) from error
     finally:
         THREAD.ref_lists.pop()
-    if excerpt is not None:
-        excerpt.add_callable(first)
-        excerpt.complete()
+    if captured is not None:
+        captured.add_callable(first)
+        captured.complete()
     return data, refs
 
 
@@ -301,10 +301,10 @@ def dumps_error(error: BaseException) -> tuple[bytes, list[Any]]:
 
 def segment_bytes(packed: Packed) -> int:
     """Return the number of bytes that `write_segment` writes."""
-    at = _HEAD.size + 8 * len(packed.buffers) + len(packed.data)
+    offset = _HEAD.size + 8 * len(packed.buffers) + len(packed.data)
     for view in packed.buffers:
-        at += -at % _SEGMENT_ALIGN + view.nbytes
-    return at
+        offset += -offset % _SEGMENT_ALIGN + view.nbytes
+    return offset
 
 
 def write_segment(packed: Packed, target: memoryview) -> None:
@@ -314,14 +314,14 @@ def write_segment(packed: Packed, target: memoryview) -> None:
         packed: the buffers must not have changed since the value was pickled.
         target: (>= segment_bytes(packed),) bytes, writable, starting at a multiple of 64.
     """
-    at = 0
+    offset = 0
     for part in (_head(packed), packed.data):
-        _copy(target[at : at + len(part)], part)
-        at += len(part)
+        _copy(target[offset : offset + len(part)], part)
+        offset += len(part)
     for view in packed.buffers:
-        at += -at % _SEGMENT_ALIGN
-        _copy(target[at : at + view.nbytes], view)
-        at += view.nbytes
+        offset += -offset % _SEGMENT_ALIGN
+        _copy(target[offset : offset + view.nbytes], view)
+        offset += view.nbytes
 
 
 def _head(packed: Packed) -> bytes:
@@ -359,13 +359,13 @@ class _Thawing(pickle.Unpickler):
 
     def find_class(self, module: str, name: str) -> Any:
         """Replace the function that makes an array from a buffer."""
-        found = super().find_class(module, name)
-        return functools.partial(_thawed, found) if name == "_frombuffer" else found
+        loader = super().find_class(module, name)
+        return functools.partial(_thawed, loader) if name == "_frombuffer" else loader
 
 
-def _thawed(make: Any, buffer: Any, *layout: Any) -> Any:
+def _thawed(from_buffer: Any, buffer: Any, *layout: Any) -> Any:
     """Make an array of the buffer itself. The unpickler wraps a read-only one in a read-only memoryview."""
-    return make(buffer.obj if type(buffer) is memoryview else buffer, *layout)
+    return from_buffer(buffer.obj if type(buffer) is memoryview else buffer, *layout)
 
 
 def _copy(target: memoryview, source: bytes | memoryview) -> None:
@@ -374,25 +374,28 @@ def _copy(target: memoryview, source: bytes | memoryview) -> None:
         target[:] = source
     else:
         to, data = numpy.frombuffer(target, numpy.uint8), numpy.frombuffer(source, numpy.uint8)
-        in_steps(lambda at, nbytes: numpy.copyto(to[at : at + nbytes], data[at : at + nbytes]), target.nbytes)
+        in_steps(
+            lambda offset, nbytes: numpy.copyto(to[offset : offset + nbytes], data[offset : offset + nbytes]),
+            target.nbytes,
+        )
 
 
 def _split(view: memoryview, align: int) -> tuple[memoryview, list[memoryview], bool]:
     """Return the stream and the buffers of a packed value, and whether some of them were read-only."""
     try:
         zero, frozen, count, length = _HEAD.unpack_from(view)
-        at = _HEAD.size + 8 * count
-        if zero or not length or at > view.nbytes:
+        offset = _HEAD.size + 8 * count
+        if zero or not length or offset > view.nbytes:
             raise struct.error
         sizes = struct.unpack_from(f"<{count}Q", view, _HEAD.size)
-        stream = view[at : at + length]
-        at += length
+        stream = view[offset : offset + length]
+        offset += length
         buffers = []
         for size in sizes:
-            at += -at % align
-            buffers.append(view[at : at + size])
-            at += size
-        if at > view.nbytes:
+            offset += -offset % align
+            buffers.append(view[offset : offset + size])
+            offset += size
+        if offset > view.nbytes:
             raise struct.error
     except struct.error:
         raise SerializationError(f"these {view.nbytes:,} bytes are not a value that zmesh has packed") from None

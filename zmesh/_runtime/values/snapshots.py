@@ -95,10 +95,10 @@ class Snapshot:
         self.value = value
         self._budget_s = BUDGET_S
         self._warned = False
-        began = perf_counter()
+        started_at = perf_counter()
         self._record = _record_of(value, sys.maxsize)
         self._compared_at = perf_counter()
-        self._cost_s = self._compared_at - began
+        self._cost_s = self._compared_at - started_at
         small = self._record is not None and self._record.is_plain and self._record.size <= PLAIN_BYTES_MAX
         self._plain = pickle.dumps(value, 5) if small else None
 
@@ -115,17 +115,17 @@ class Snapshot:
                 return True
         if exactly or self._cost_s <= CHEAP_S:
             return self.differs()
-        began = perf_counter()
-        refilled = self._budget_s + BUDGET_SHARE * (began - self._compared_at)
+        started_at = perf_counter()
+        refilled = self._budget_s + BUDGET_SHARE * (started_at - self._compared_at)
         if refilled <= 0:
             self._warn()
             return False
         differs = self.differs()
         self._compared_at = perf_counter()
-        took = self._compared_at - began
-        self._cost_s = min(self._cost_s, took)
+        elapsed_s = self._compared_at - started_at
+        self._cost_s = min(self._cost_s, elapsed_s)
         if self._budget_s != math.inf:
-            self._budget_s = min(refilled, BUDGET_S) - took
+            self._budget_s = min(refilled, BUDGET_S) - elapsed_s
         return differs
 
     def differs(self) -> bool:

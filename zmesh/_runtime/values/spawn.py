@@ -47,21 +47,21 @@ class _Name(str):
 
 def _packed_names() -> bytes:
     """Return the pickled contents of `__main__`, without what cannot be pickled, e.g. functions that refer to refs."""
-    defined = {name: thing for name, thing in main_module.names().items() if name[:2] != "__"}
+    defined = {name: definition for name, definition in main_module.names().items() if name[:2] != "__"}
     try:
         return by_value.dumps(defined)
     except Exception:
-        kept = {}
-        for name, thing in defined.items():
+        picklable = {}
+        for name, definition in defined.items():
             with contextlib.suppress(Exception):
-                by_value.dumps(thing)
-                kept[name] = thing
-        return by_value.dumps(kept)
+                by_value.dumps(definition)
+                picklable[name] = definition
+        return by_value.dumps(picklable)
 
 
 def receive(packed: bytes) -> str:
     """Fill `__main__` in a process that multiprocessing has spawned from a worker. Return its name."""
     install_main()
-    for name, thing in pickle.loads(packed).items():
-        main_module.define(name, thing)
+    for name, definition in pickle.loads(packed).items():
+        main_module.define(name, definition)
     return "__main__"

@@ -13,7 +13,7 @@ import msgpack
 
 import zmesh.exceptions
 from zmesh._runtime.values import serialization
-from zmesh._runtime.values.errors import arguments, bare, clip, kept, restore, text_of
+from zmesh._runtime.values.errors import arguments, attributes_of, bare, clip, restore, text_of
 from zmesh._runtime.values.state import PROCESS
 from zmesh.exceptions import MeshError, RemoteTraceback, TaskError
 
@@ -24,7 +24,7 @@ ERROR_CLASSES_MAX = 1024
 # A frame of a traceback without a line of source. In the traceback of an ExceptionGroup a bar precedes it.
 _FRAME = r'(?m)^([ |]*)File "(.+)", line (\d+), in .*\n(?!\1  )'
 
-_HERE = os.path.dirname(os.path.abspath(zmesh.exceptions.__file__)) + os.sep
+_ZMESH_DIRECTORY = os.path.dirname(os.path.abspath(zmesh.exceptions.__file__)) + os.sep
 
 
 def pack_error(error: BaseException, function: str, pid: int) -> bytes:
@@ -69,22 +69,23 @@ def unpack_error(blob: bytes) -> BaseException:
     return cause
 
 
-def told_error(blob: bytes) -> tuple[str, str, str]:
+def describe_error(blob: bytes) -> tuple[str, str, str]:
     """Return (class, traceback, arguments) of a packed error as texts. Runs no user code."""
-    name, _, _, _, traceback_text, given, _ = msgpack.unpackb(blob)
-    return name, re.sub(_FRAME, _with_source, traceback_text), given
+    name, _, _, _, traceback_text, argument_types, _ = msgpack.unpackb(blob)
+    return name, re.sub(_FRAME, _with_source, traceback_text), argument_types
 
 
 def _with_source(frame: re.Match[str]) -> str:
     """Add the line of source to a frame. The worker did not have it if it is of a notebook or of another host."""
-    line = linecache.getline(frame[2], int(frame[3])).strip()
-    return f"{frame[0]}{frame[1]}  {line}\n" if line else frame[0]
+    indent, path, line_number = frame.groups()
+    line = linecache.getline(path, int(line_number)).strip()
+    return f"{frame.group()}{indent}  {line}\n" if line else frame.group()
 
 
 def _task_error(
     cause: BaseException | None, name: str, text: str, function: str, pid: int, traceback_text: str
 ) -> BaseException:
-    facts = {"cause": cause, "function": function, "traceback_text": traceback_text, "pid": pid}
+    details = {"cause": cause, "function": function, "traceback_text": traceback_text, "pid": pid}
     error = None
     if isinstance(cause, StopIteration):
         # It would silently end any iterator that calls `get`, and asyncio futures cannot carry it. See PEP 479.
@@ -101,7 +102,7 @@ def _task_error(
                 return cause
     if error is None:
         error = TaskError(f"{name}: {text}" if text else name)
-    error.__dict__.update(facts)
+    error.__dict__.update(details)
     return error
 
 
@@ -109,7 +110,7 @@ def _combined(cause: BaseException) -> TaskError:
     """Return an instance of TaskError and of the class of `cause`, with its attributes. Does not call its __init__."""
     combined = _task_error_class(type(cause))
     error: TaskError = bare(combined, arguments(cause))
-    restore(error, kept(cause))
+    restore(error, attributes_of(cause))
     return error
 
 
@@ -149,8 +150,8 @@ def _task_error_class(cls: type[BaseException]) -> type[TaskError]:
 def _reduce_task_error(error: TaskError, _: object) -> tuple[Any, ...]:
     """Return how to pickle a TaskError: as the bytes for `unpack_error`, which never fails."""
     pickled = None if error.cause is None else _pickled_error(error.cause)
-    facts = [str(error), error.function, error.pid, error.traceback_text, ""]
-    return unpack_error, (msgpack.packb([type(error.cause).__qualname__, *facts, pickled]),)
+    details = [str(error), error.function, error.pid, error.traceback_text, ""]
+    return unpack_error, (msgpack.packb([type(error.cause).__qualname__, *details, pickled]),)
 
 
 def _pickled_error(error: BaseException) -> bytes | None:
@@ -178,35 +179,35 @@ def _traceback_of(error: BaseException) -> str:
     import traceback
 
     try:
-        story = traceback.TracebackException.from_exception(error, compact=True)
-        todo = [story]
+        summary = traceback.TracebackException.from_exception(error, compact=True)
+        todo = [summary]
         while todo:
             part = todo.pop()
-            frames = [frame for frame in part.stack if not frame.filename.startswith(_HERE)]
+            frames = [frame for frame in part.stack if not frame.filename.startswith(_ZMESH_DIRECTORY)]
             if frames:
                 part.stack = traceback.StackSummary.from_list(frames)
             todo += [other for other in (part.__cause__, part.__context__, *(part.exceptions or ())) if other]
-        return clip("".join(story.format()), ERROR_TEXT_BYTES_MAX)
+        return clip("".join(summary.format()), ERROR_TEXT_BYTES_MAX)
     except BaseException:  # `__str__` and `__repr__` of the classes may raise anything
         return f"{type(error).__qualname__} (its traceback cannot be formatted)\n"
 
 
 def _arguments_of(error: BaseException) -> str:
     """Return the arguments of the function that failed, by type and size, never their values: `rows: list of 3`."""
-    place = error.__traceback__
-    while place is not None and place.tb_frame.f_code.co_filename.startswith(_HERE):
-        place = place.tb_next
-    if place is None:
+    trace = error.__traceback__
+    while trace is not None and trace.tb_frame.f_code.co_filename.startswith(_ZMESH_DIRECTORY):
+        trace = trace.tb_next
+    if trace is None:
         return ""
-    code, values = place.tb_frame.f_code, place.tb_frame.f_locals
+    code, values = trace.tb_frame.f_code, trace.tb_frame.f_locals
     names = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
     try:
-        return clip(", ".join(f"{name}: {_kind(values[name])}" for name in names if name in values), 400)
+        return clip(", ".join(f"{name}: {_describe_argument(values[name])}" for name in names if name in values), 400)
     except BaseException:  # a `__len__` of the user may raise anything
         return ""
 
 
-def _kind(value: Any) -> str:
+def _describe_argument(value: Any) -> str:
     """Return the type of an argument and how large it is, if that is easily told."""
     name = type(value).__qualname__
     if isinstance(value, str | bytes | list | tuple | dict | set | frozenset):
