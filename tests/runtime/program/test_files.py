@@ -1,4 +1,4 @@
-"""What workers take over of the directories of their program, on its host and on others."""
+"""Which of the driver's directories workers use, on its host and on others."""
 
 import os
 import pathlib
@@ -40,11 +40,11 @@ def elsewhere(config: dict[str, Any]) -> dict[str, Any]:
     return config | {"files": "another host"}
 
 
-def test_what_lies_beside_a_script_travels_but_not_what_is_hidden(project: pathlib.Path) -> None:
+def test_files_beside_a_script_are_packaged_unless_hidden(project: pathlib.Path) -> None:
     assert names(archives.files_beside(str(project), [])) == ["data.csv", "helper.py", "package/__init__.py"]
 
 
-def test_of_a_large_directory_only_loaded_modules_travel(
+def test_only_loaded_modules_are_packaged_from_a_large_directory(
     project: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     loaded = [str(project / "helper.py"), os.__file__]
@@ -55,7 +55,7 @@ def test_of_a_large_directory_only_loaded_modules_travel(
     assert names(archives.files_beside(str(project), loaded)) == ["helper.py"]
 
 
-def test_of_a_directory_that_others_may_write_and_of_a_home_only_loaded_modules_travel(
+def test_only_loaded_modules_are_packaged_from_a_home_or_world_writable_directory(
     project: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     loaded = [str(project / "helper.py")]
@@ -66,7 +66,7 @@ def test_of_a_directory_that_others_may_write_and_of_a_home_only_loaded_modules_
     assert names(archives.files_beside(str(project), loaded)) == ["helper.py"]
 
 
-def test_on_its_own_host_a_program_is_followed_wherever_it_is(project: pathlib.Path) -> None:
+def test_local_worker_uses_any_directory_of_its_driver(project: pathlib.Path) -> None:
     project.chmod(0o777)
     ours = ProgramFiles()
     ours.take_over(job_config() | {"cwd": str(project), "sys_path": [str(project)]})
@@ -75,7 +75,7 @@ def test_on_its_own_host_a_program_is_followed_wherever_it_is(project: pathlib.P
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="only root can give files to somebody else")
-def test_elsewhere_nothing_is_imported_from_what_somebody_else_may_have_put_there(project: pathlib.Path) -> None:
+def test_remote_worker_does_not_import_from_untrusted_directories(project: pathlib.Path) -> None:
     config = job_config()
     config |= {"cwd": str(project), "sys_path": [str(project), "/not/there"], "owners": {str(project): os.getuid()}}
     theirs = ProgramFiles()
@@ -89,7 +89,7 @@ def test_elsewhere_nothing_is_imported_from_what_somebody_else_may_have_put_ther
     assert str(project) not in sys.path
     assert os.getcwd() == "/"
     assert theirs.lacks(str(project))
-    # A directory of a colleague that the program imports from at home, too.
+    # A colleague's directory, from which the driver also imports on its own host.
     theirs.take_over(elsewhere(config | {"owners": {str(project): SOMEBODY}}))
     assert sys.path[0] == str(project)
 
@@ -118,7 +118,7 @@ def test_a_copy_takes_the_place_of_the_programs_directory(project: pathlib.Path,
     assert os.getcwd() == str(copy / "package")
 
 
-def test_the_files_of_a_program_are_those_of_its_script(project: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_program_root_contains_the_script(project: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> None:
     main = sys.modules["__main__"]
     monkeypatch.delitem(sys.modules, "zmesh_cli.main", raising=False)  # other tests import it
     monkeypatch.setattr(main, "__spec__", None, raising=False)
@@ -132,7 +132,7 @@ def test_the_files_of_a_program_are_those_of_its_script(project: pathlib.Path, m
     assert program_root() == str(project)
 
 
-def test_files_that_cannot_travel_are_left_out(project: pathlib.Path) -> None:
+def test_files_that_cannot_be_packaged_are_skipped(project: pathlib.Path) -> None:
     (project / os.fsdecode(b"bad\xff")).write_text("no text")
     files = archives.files_beside(str(project), [])
     assert names(files) == ["data.csv", "helper.py", "package/__init__.py"]
@@ -140,7 +140,7 @@ def test_files_that_cannot_travel_are_left_out(project: pathlib.Path) -> None:
     assert archives.pack(files)[0] == archives.pack(archives.files_beside(str(project), []))[0]
 
 
-def test_files_of_tasks_have_the_modes_of_the_programs_own(tmp_path: pathlib.Path) -> None:
+def test_tasks_inherit_the_drivers_umask(tmp_path: pathlib.Path) -> None:
     before = os.umask(0o027)
     try:
         config = job_config()

@@ -34,7 +34,7 @@ CHANGES = [
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_the_cached_function_gives_what_the_current_one_gives(seed, monkeypatch):
+def test_cached_pickle_behaves_like_the_current_function(seed, monkeypatch):
     for name in ("CHEAP_S", "BUDGET_S", "BUDGET_SHARE"):
         monkeypatch.setattr(snapshots, name, 0.0)
     rng, cache, space = random.Random(seed), FunctionCache(), {"np": np, "__name__": "script"}

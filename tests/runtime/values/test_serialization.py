@@ -1,4 +1,4 @@
-"""Values and functions survive the way to another process and back; what cannot go says why."""
+"""Values and functions survive a round trip, and errors name the part that cannot be pickled."""
 
 import contextlib
 import contextvars
@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from tests.runtime.values.support import Ref, inline
 from zmesh._runtime.values import serialization
 from zmesh._runtime.values.change_detection import CapturedGlobals
 from zmesh._runtime.values.serialization import pack, to_inline, unpack_inline
@@ -24,17 +25,6 @@ from zmesh.exceptions import (
     LocalProtocolError,
     SerializationError,
 )
-
-
-class Ref:
-    """Pickles as an ObjectRef does."""
-
-    def __init__(self, number: int) -> None:
-        self.number = number
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        serialization.note_ref(self)
-        return Ref, (self.number,)
 
 
 class Model:
@@ -47,10 +37,6 @@ class Slotted:
 
     def __init__(self, inner: Any) -> None:
         self.inner = inner
-
-
-def inline(value: Any) -> Any:
-    return unpack_inline(to_inline(pack(value)))
 
 
 def segment(value: Any) -> Any:
@@ -77,29 +63,29 @@ VALUES = {
 }
 
 
-def assert_same(one: Any, other: Any) -> None:
-    assert type(one) is type(other)
-    if isinstance(one, list):
-        for a, b in zip(one, other, strict=True):
+def assert_same(first: Any, other: Any) -> None:
+    assert type(first) is type(other)
+    if isinstance(first, list):
+        for a, b in zip(first, other, strict=True):
             assert_same(a, b)
-    elif isinstance(one, np.ndarray):
-        assert one.dtype == other.dtype
-        np.testing.assert_array_equal(one, other)
+    elif isinstance(first, np.ndarray):
+        assert first.dtype == other.dtype
+        np.testing.assert_array_equal(first, other)
     else:
-        assert one == other
+        assert first == other
 
 
 @pytest.mark.parametrize("name", VALUES)
-def test_a_value_is_the_same_after_a_message(name: str) -> None:
+def test_value_survives_an_inline_round_trip(name: str) -> None:
     assert_same(inline(VALUES[name]), VALUES[name])
 
 
 @pytest.mark.parametrize("name", VALUES)
-def test_a_value_is_the_same_after_a_segment(name: str) -> None:
+def test_value_survives_a_segment_round_trip(name: str) -> None:
     assert_same(segment(VALUES[name]), VALUES[name])
 
 
-def test_a_small_value_travels_as_its_bare_pickle() -> None:
+def test_small_value_is_sent_as_a_plain_pickle() -> None:
     packed = pack((1, "a"))
     assert to_inline(packed) is packed.data
     assert packed.data[:1] == b"\x80"
@@ -219,7 +205,7 @@ def test_packing_inside_a_pack_keeps_its_refs_apart() -> None:
     assert [ref.number for ref in inner_refs] == [1]
 
 
-def test_a_ref_cannot_be_pickled_by_anybody_else() -> None:
+def test_ref_cannot_be_pickled_outside_zmesh() -> None:
     pack(Ref(1))
     with pytest.raises(SerializationError):
         pack([Ref(1), threading.Lock()])
@@ -237,7 +223,7 @@ def test_refs_captured_by_a_function_are_returned() -> None:
 # Functions and classes.
 
 
-def test_an_importable_function_travels_by_name() -> None:
+def test_importable_function_is_pickled_by_name() -> None:
     data, _ = serialization.dumps_function(textwrap.dedent)
     assert len(data) < 60
     assert serialization.loads(data) is textwrap.dedent
@@ -254,7 +240,7 @@ def test_arrays_captured_by_a_function_stay_writable() -> None:
     assert (loaded(), loaded(), state[0]) == (1, 2, 0)
 
 
-def test_what_a_script_defines_travels_by_value() -> None:
+def test_script_definitions_are_pickled_by_value() -> None:
     script = """
         import sys
         from zmesh._runtime.values.serialization import dumps_function, pack, to_inline
@@ -271,8 +257,8 @@ def test_what_a_script_defines_travels_by_value() -> None:
     assert serialization.loads(bytes.fromhex(function))(3) == 6
 
 
-def test_variables_that_a_function_names_in_a_query_of_pandas_travel_with_it() -> None:
-    """Those whose name is in another text do not: often that is a column, and the variable a large table."""
+def test_variables_in_a_pandas_query_are_captured() -> None:
+    """Names in other strings are not captured: they are often columns, and the variable may be a large table."""
     script = """
         import sys
         from zmesh._runtime.values.serialization import dumps_function
@@ -283,8 +269,12 @@ def test_variables_that_a_function_names_in_a_query_of_pandas_travel_with_it() -
     """
     run = [sys.executable, "-c", textwrap.dedent(script)]
     function = subprocess.run(run, capture_output=True, text=True, check=True).stdout
-    found = serialization.loads(bytes.fromhex(function)).__globals__
-    assert {name: found.get(name) for name in ("limit", "price", "word")} == {"limit": 2, "price": None, "word": None}
+    namespace = serialization.loads(bytes.fromhex(function)).__globals__
+    assert {name: namespace.get(name) for name in ("limit", "price", "word")} == {
+        "limit": 2,
+        "price": None,
+        "word": None,
+    }
 
 
 def test_neither_numpy_nor_cloudpickle_is_imported_before_it_is_needed() -> None:
@@ -317,7 +307,7 @@ class Refusing:
 
 
 class Omitting:
-    """Has a lock that it leaves out, and something worse that it does not."""
+    """Omits its lock from its state, but includes another unpicklable value."""
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
@@ -332,9 +322,9 @@ def iter_frames() -> Any:
 
 
 def ring() -> Any:
-    one, two = Model(), Model()
-    one.other, two.other, one.lock = two, one, threading.Lock()
-    return one
+    first, second = Model(), Model()
+    first.other, second.other, first.lock = second, first, threading.Lock()
+    return first
 
 
 LOCK = "cannot pickle '_thread.lock' object"
@@ -364,7 +354,7 @@ def test_an_error_names_the_part_that_cannot_be_pickled(path: str) -> None:
     assert str(caught.value).startswith(f"{path}: {reason}")
 
 
-def test_an_error_about_what_belongs_to_a_process_says_what_to_do() -> None:
+def test_error_for_a_process_local_object_gives_advice() -> None:
     with (
         open(os.devnull, "w") as file,
         contextlib.closing(sqlite3.connect(":memory:")) as connection,
@@ -381,7 +371,7 @@ def test_an_error_names_the_global_that_a_function_uses() -> None:
         serialization.dumps_function(function)
 
 
-def test_the_search_ends_in_a_value_without_end() -> None:
+def test_search_for_unpicklable_part_stops_in_an_infinite_value() -> None:
     class Endless:
         @property
         def __dict__(self) -> Any:  # type: ignore[override]
@@ -395,12 +385,12 @@ def test_the_search_ends_in_a_value_without_end() -> None:
     assert reason == "never"
 
 
-def test_the_search_gives_up_after_many_objects() -> None:
+def test_search_for_unpicklable_part_has_an_object_limit() -> None:
     path, _ = serialization.find_unpicklable([*(Model() for _ in range(3000)), threading.Lock()], "x")
     assert path == "x"
 
 
-def test_a_value_nested_too_deeply_is_refused_with_a_clear_text() -> None:
+def test_deeply_nested_value_raises_a_clear_error() -> None:
     deep: list[Any] = []
     for _ in range(100_000):
         deep = [deep]
@@ -408,8 +398,8 @@ def test_a_value_nested_too_deeply_is_refused_with_a_clear_text() -> None:
         pack(deep, "args")
 
 
-def test_variables_of_a_console_are_noticed_when_they_change() -> None:
-    """Consoles, doctest and web notebooks run code by exec(), and its globals are no module."""
+def test_changes_to_console_variables_are_detected() -> None:
+    """Consoles, doctest and web notebooks run code with exec(), in globals that belong to no module."""
     space: dict[str, Any] = {"limit": 1, "found": [1]}
     exec("def read(): return limit, found", space)
 

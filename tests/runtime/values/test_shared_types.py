@@ -47,9 +47,9 @@ def test_tied_weights_train_as_before(is_shared):
     copy, memory = through_segment(model)
     assert copy[0].weight is copy[1].weight
     assert np.shares_memory(copy[0].weight.detach().numpy(), memory) == is_shared
-    for one in model, copy:
-        one(torch.ones(200)).sum().backward()
-        one[0].weight.data -= one[0].weight.grad
+    for network in model, copy:
+        network(torch.ones(200)).sum().backward()
+        network[0].weight.data -= network[0].weight.grad
     torch.testing.assert_close(copy[1].weight, model[1].weight)
 
 

@@ -88,7 +88,7 @@ def test_immutable_values_and_global_generators_need_no_snapshot(value):
     assert is_constant(value)
 
 
-def test_values_may_hold_each_other():
+def test_cyclic_values_are_supported():
     value = []
     value.append(value)
     snapshot = Snapshot("value", value)

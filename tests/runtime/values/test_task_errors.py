@@ -1,4 +1,4 @@
-"""What user code raised arrives as what it was, or says so; an odd class ends neither worker nor program."""
+"""Task exceptions keep their type or name it, and an unusual class crashes neither the worker nor the driver."""
 
 import copy
 import copyreg
@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from tests.runtime.values.test_serialization import Ref, inline
+from tests.runtime.values.support import Ref, inline
 from zmesh._runtime.values import serialization, task_errors
 from zmesh._runtime.values.serialization import pack
 from zmesh._runtime.values.state import PROCESS
@@ -64,9 +64,9 @@ class FrozenError(Exception):
 class OnlyKeywordsError(LookupError):
     __slots__ = ("needed",)
 
-    def __init__(self, *, needed: int, told: str) -> None:
+    def __init__(self, *, needed: int, detail: str) -> None:
         super().__init__(f"needs {needed}")
-        self.needed, self.told = needed, told
+        self.needed, self.detail = needed, detail
 
 
 class FinalError(Exception):
@@ -103,7 +103,7 @@ def raised(error: BaseException) -> BaseException:
         return caught
 
 
-def travelled(error: BaseException) -> Any:
+def round_trip(error: BaseException) -> Any:
     return unpack_error(pack_error(raised(error), "work", 42))
 
 
@@ -150,8 +150,8 @@ COMBINED = [
 
 
 @pytest.mark.parametrize("error", COMBINED, ids=lambda error: type(error).__name__)
-def test_an_error_is_of_the_users_class_and_a_task_error(error: BaseException) -> None:
-    result = travelled(error)
+def test_error_is_an_instance_of_its_class_and_of_task_error(error: BaseException) -> None:
+    result = round_trip(error)
     assert isinstance(result, TaskError)
     assert isinstance(result, type(error))
     assert type(result).__name__ == f"TaskError({type(error).__name__})"
@@ -162,14 +162,14 @@ def test_an_error_is_of_the_users_class_and_a_task_error(error: BaseException) -
     assert result.traceback_text in str(result.__cause__)
     assert "in raised\n" in result.traceback_text
     assert "raise error.with_traceback(None)\n" in result.traceback_text
-    assert type(travelled(error)) is type(result)
+    assert type(round_trip(error)) is type(result)
 
 
 def test_an_error_can_be_raised_and_caught_as_either_class() -> None:
     for expected in (PlainError, ValueError, TaskError, MeshError):
         with pytest.raises(expected):
-            raise travelled(PlainError("x"))
-    group = travelled(ExceptionGroup("both", [ValueError(1), KeyError(2)]))
+            raise round_trip(PlainError("x"))
+    group = round_trip(ExceptionGroup("both", [ValueError(1), KeyError(2)]))
     caught = []
     try:
         raise group
@@ -180,25 +180,25 @@ def test_an_error_can_be_raised_and_caught_as_either_class() -> None:
     assert [str(error) for error in caught] == ["2", "1"]
 
 
-def test_attributes_of_the_users_error_are_there() -> None:
+def test_exception_attributes_are_preserved() -> None:
     detailed = DetailedError(3, "x")
     detailed.add_note("a note")
-    result = travelled(detailed)
+    result = round_trip(detailed)
     assert (result.code, result.__notes__, result.cause.code) == (3, ["a note"], 3)
-    missing = travelled(os_error())
+    missing = round_trip(os_error())
     assert (missing.errno, missing.filename, missing.strerror) == (2, "/nonexistent/file", "No such file or directory")
-    decode = travelled(decode_error())
+    decode = round_trip(decode_error())
     assert (decode.object, decode.start, decode.end, decode.encoding) == (b"a\xff", 1, 2, "utf-8")
-    assert travelled(slotted_error(5)).detail == 5
-    assert [str(error) for error in travelled(ExceptionGroup("g", [KeyError(2)])).exceptions] == ["2"]
+    assert round_trip(slotted_error(5)).detail == 5
+    assert [str(error) for error in round_trip(ExceptionGroup("g", [KeyError(2)])).exceptions] == ["2"]
 
 
-def test_a_library_that_registers_how_to_pickle_built_in_errors_takes_nothing_away(
+def test_copyreg_reducer_for_a_builtin_exception_loses_no_attributes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """tblib does, which dask imports."""
+    """tblib, which dask imports, registers such reducers."""
     monkeypatch.setitem(copyreg.dispatch_table, UnicodeDecodeError, lambda error: (ValueError, ("less",)))
-    decode = travelled(decode_error())
+    decode = round_trip(decode_error())
     assert (decode.object, decode.start, decode.end) == (b"a\xff", 1, 2)
 
 
@@ -210,30 +210,30 @@ class PairError(OSError):
 
 class PairGroup(ExceptionGroup[Exception]):
     def __new__(cls, errors: list[Exception], code: int) -> "PairGroup":
-        made = super().__new__(cls, "pair", errors)
-        made.code = code  # type: ignore[attr-defined]
-        return made
+        group = super().__new__(cls, "pair", errors)
+        group.code = code  # type: ignore[attr-defined]
+        return group
 
 
-def test_errors_inside_an_error_arrive_whole() -> None:
+def test_nested_exceptions_are_preserved() -> None:
     inner = DetailedError(3, "x"), NeedsTwoError(1, 2), PairError(2, "y")
     held = ValueError("holds", {"deep": [inner]})
     held.found = inner  # type: ignore[attr-defined]
     for error in (ExceptionGroup("g", [ExceptionGroup("in", inner)]), ExceptionGroup("g", inner), held):
-        result = travelled(error)
+        result = round_trip(error)
         assert isinstance(result, type(error))
         assert repr(result.args) == repr(error.args)
     assert [str(error) for error in result.found] == ["code 3", "1 and 2", "[Errno 2] y"]
     assert result.found[2].inner is result.found[2]
     caught: list[Any] = []
     try:
-        raise travelled(PairGroup([*inner, KeyError(5)], 7))
+        raise round_trip(PairGroup([*inner, KeyError(5)], 7))
     except* NeedsTwoError as part:
         caught += part.exceptions
     except* Exception as part:
         caught += part.exceptions
     assert [str(error) for error in caught] == ["1 and 2", "code 3", "[Errno 2] y", "5"]
-    assert travelled(PairGroup([*inner], 7)).code == 7
+    assert round_trip(PairGroup([*inner], 7)).code == 7
 
 
 def local_class_error() -> BaseException:
@@ -252,7 +252,7 @@ PLAIN = {
     "ends who pickles it": (DeadlyError(), "DeadlyError: <no text: its __str__ raised SystemExit>"),
     "ends who unpickles it": (DeadlyToLoadError("x"), "DeadlyToLoadError: x"),
     "holds a group that cannot be one": (BaseExceptionGroup("g", [SystemExit(1)]), "BaseExceptionGroup: g (1 sub-"),
-    "holds a ref": (ValueError(Ref(1)), "ValueError: <tests.runtime.values.test_serialization.Ref object"),
+    "holds a ref": (ValueError(Ref(1)), "ValueError: <tests.runtime.values.support.Ref object"),
 }
 
 
@@ -263,7 +263,7 @@ def test_an_error_that_cannot_be_combined_becomes_a_task_error_that_names_it(
     # tblib, which a test before this one may have imported, cannot load such a group.
     monkeypatch.delitem(copyreg.dispatch_table, BaseExceptionGroup, raising=False)
     error, text = PLAIN[name]
-    result = travelled(error)
+    result = round_trip(error)
     assert type(result) is TaskError
     assert text in str(result)
     assert "in raised" in result.traceback_text or isinstance(error, DeadlyError)
@@ -271,20 +271,20 @@ def test_an_error_that_cannot_be_combined_becomes_a_task_error_that_names_it(
     assert str(pickle.loads(pickle.dumps(result))) == str(result)
 
 
-def test_an_error_is_itself_whatever_its_init_takes() -> None:
-    two: Any = travelled(NeedsTwoError(1, 2))
+def test_raised_exception_with_a_custom_init_is_preserved() -> None:
+    two: Any = round_trip(NeedsTwoError(1, 2))
     assert isinstance(two, NeedsTwoError)
     assert str(two) == str(two.cause) == "1 and 2"
-    frozen: Any = travelled(FrozenError(3))
+    frozen: Any = round_trip(FrozenError(3))
     assert isinstance(frozen, FrozenError)
     assert (frozen.number, frozen.cause) == (3, FrozenError(3))
-    keyed: Any = travelled(OnlyKeywordsError(needed=4, told="b"))
+    keyed: Any = round_trip(OnlyKeywordsError(needed=4, detail="b"))
     assert isinstance(keyed, OnlyKeywordsError)
-    assert (keyed.needed, keyed.told, str(keyed)) == (4, "b", "needs 4")
+    assert (keyed.needed, keyed.detail, str(keyed)) == (4, "b", "needs 4")
     local = local_class_error()
-    assert isinstance(travelled(local), type(local))
+    assert isinstance(round_trip(local), type(local))
     again: Any = pickle.loads(pickle.dumps(keyed))
-    assert (type(again), again.needed, again.told) == (type(keyed), 4, "b")
+    assert (type(again), again.needed, again.detail) == (type(keyed), 4, "b")
 
 
 def test_an_error_may_be_part_of_a_result() -> None:
@@ -292,21 +292,21 @@ def test_an_error_may_be_part_of_a_result() -> None:
     assert repr(inline([1, local])) == repr([1, local])
 
 
-def test_an_error_that_is_returned_is_itself_whatever_its_init_takes() -> None:
-    """Pickle would call the class with `args`: raised ones were made again, returned ones were not."""
-    for error in (NeedsTwoError(1, 2), OnlyKeywordsError(needed=4, told="b"), DetailedError(5, "five")):
+def test_returned_exception_with_a_custom_init_is_preserved() -> None:
+    """Plain pickle would call the class with `args`."""
+    for error in (NeedsTwoError(1, 2), OnlyKeywordsError(needed=4, detail="b"), DetailedError(5, "five")):
         alone, (_, listed), named = (inline(value) for value in (error, [True, error], {"why": (error,)}))
-        for found in (alone, listed, *named["why"]):
-            assert (type(found), found.args, vars(found)) == (type(error), error.args, vars(error))
+        for received in (alone, listed, *named["why"]):
+            assert (type(received), received.args, vars(received)) == (type(error), error.args, vars(error))
 
 
 def test_an_error_whose_str_raises_keeps_its_class() -> None:
-    result = travelled(MuteError())
+    result = round_trip(MuteError())
     assert isinstance(result, MuteError)
     assert str(result) == "<no text: its __str__ raised RuntimeError>"
 
 
-def test_a_class_that_the_reader_does_not_know_becomes_text() -> None:
+def test_exception_of_an_unknown_class_arrives_as_text() -> None:
     script = """
         import sys, types
         module = types.ModuleType("only_there"); sys.modules["only_there"] = module
@@ -321,8 +321,8 @@ def test_a_class_that_the_reader_does_not_know_becomes_text() -> None:
     assert str(result) == "only_there.ThereError: x"
 
 
-def test_the_class_of_a_script_comes_home_as_itself() -> None:
-    """It went to the worker by value; `except MyError` at home must still catch it."""
+def test_script_exception_class_keeps_its_identity_in_the_driver() -> None:
+    """The class is sent to the worker by value; `except MyError` in the driver must still catch it."""
     script = """
         import pickle, subprocess, sys
         from zmesh._runtime.values.serialization import dumps_function
@@ -345,7 +345,7 @@ def test_the_class_of_a_script_comes_home_as_itself() -> None:
     subprocess.run([sys.executable, "-c", textwrap.dedent(script)], check=True)
 
 
-def test_a_huge_message_is_cut() -> None:
+def test_huge_message_is_truncated() -> None:
     blob = pack_error(raised(ValueError("x" * 30_000_000 + "end")), "work", 1)
     assert len(blob) < 200_000
     result: Any = unpack_error(blob)
@@ -355,27 +355,27 @@ def test_a_huge_message_is_cut() -> None:
     assert len(str(result)) < 66_000
 
 
-def test_arguments_nested_too_deeply_do_not_stop_an_error() -> None:
+def test_exception_with_deeply_nested_arguments_is_still_reported() -> None:
     deep: list[Any] = []
     for _ in range(100_000):
         deep = [deep]
-    result = travelled(ValueError(deep))
+    result = round_trip(ValueError(deep))
     assert type(result) is TaskError
     assert str(result) == "ValueError: <no text: its __str__ raised RecursionError>"
 
 
-def test_text_that_is_no_unicode_travels_escaped() -> None:
-    assert str(travelled(ValueError("a\udc80b"))) == "a\\udc80b"
+def test_invalid_unicode_in_a_message_is_escaped() -> None:
+    assert str(round_trip(ValueError("a\udc80b"))) == "a\\udc80b"
 
 
 @pytest.mark.parametrize("blob", [b"", b"\xc1", b"\x00" * 9, b"\x96\x01\x02\x03\x04\x05\x06", b"\x92\xa1x"])
-def test_a_blob_that_is_no_error_gives_an_error_all_the_same(blob: bytes) -> None:
+def test_malformed_blob_still_unpacks_as_an_error(blob: bytes) -> None:
     assert isinstance(unpack_error(blob), TaskError)
 
 
 @pytest.mark.parametrize("error", [WorkerDiedError("died", exit_code=3), OwnMeshError("own", signal_name="SIGSEGV")])
-def test_an_error_of_the_mesh_passes_as_itself(error: WorkerDiedError) -> None:
-    result = travelled(error)
+def test_mesh_error_is_not_wrapped(error: WorkerDiedError) -> None:
+    result = round_trip(error)
     assert type(result) is type(error)
     assert not isinstance(result, TaskError)
     assert (str(result), result.exit_code, result.signal_name) == (str(error), error.exit_code, error.signal_name)
@@ -384,7 +384,7 @@ def test_an_error_of_the_mesh_passes_as_itself(error: WorkerDiedError) -> None:
 
 @pytest.mark.parametrize("error", COMBINED, ids=lambda error: type(error).__name__)
 def test_an_error_that_crosses_three_tasks_is_still_both_classes(error: BaseException) -> None:
-    inner = travelled(error)
+    inner = round_trip(error)
     outer: Any = unpack_error(pack_error(raised(unpack_error(pack_error(raised(inner), "middle", 2))), "outer", 1))
     assert isinstance(outer, TaskError)
     assert isinstance(outer, type(error))
@@ -395,7 +395,7 @@ def test_an_error_that_crosses_three_tasks_is_still_both_classes(error: BaseExce
 
 
 def test_a_task_error_can_be_pickled_and_copied() -> None:
-    error = travelled(DetailedError(3, "x"))
+    error = round_trip(DetailedError(3, "x"))
     for again in (pickle.loads(pickle.dumps(error)), copy.copy(error), inline([error])[0]):
         assert isinstance(again, DetailedError)
         assert isinstance(again, TaskError)
@@ -425,7 +425,7 @@ def test_an_error_raised_by_zmesh_alone_keeps_its_frames() -> None:
     assert "_runtime/values/serialization.py" in result.traceback_text
 
 
-def test_lines_that_only_the_program_knows_are_added_to_the_traceback(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_driver_adds_missing_source_lines_to_the_traceback(monkeypatch: pytest.MonkeyPatch) -> None:
     source = "def cell():\n    raise ValueError('in a cell')\n"
     space: dict[str, Any] = {}
     exec(compile(source, "/tmp/ipykernel_1/2.py", "exec"), space)
@@ -439,18 +439,18 @@ def test_lines_that_only_the_program_knows_are_added_to_the_traceback(monkeypatc
 
 
 def test_a_printed_error_shows_the_workers_traceback_first() -> None:
-    text = "".join(traceback.format_exception(travelled(PlainError("boom"))))
+    text = "".join(traceback.format_exception(round_trip(PlainError("boom"))))
     assert text.index("in raised") < text.index("direct cause") < text.index("TaskError(PlainError): ")
 
 
-def test_the_table_of_classes_has_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cache_of_error_classes_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(task_errors, "ERROR_CLASSES_MAX", 3)
     for number in range(10):
-        assert isinstance(travelled(type(f"Number{number}Error", (ValueError,), {})()), ValueError)
+        assert isinstance(round_trip(type(f"Number{number}Error", (ValueError,), {})()), ValueError)
     assert len(PROCESS.error_classes) <= 3
 
 
-def test_arguments_of_a_function_that_fails_are_told_by_type_and_size() -> None:
+def test_arguments_of_a_failed_task_are_described_by_type_and_size() -> None:
     class UnfairList(list[int]):
         def __len__(self) -> int:
             raise SystemExit
@@ -458,7 +458,7 @@ def test_arguments_of_a_function_that_fails_are_told_by_type_and_size() -> None:
     def work(rows: object, secret: str, *, scale: float = 1.0) -> None:
         raise ValueError(rows, secret, scale)
 
-    def given(rows: object) -> str:
+    def described(rows: object) -> str:
         try:
             work(rows, "password")
         except ValueError as error:
@@ -466,9 +466,9 @@ def test_arguments_of_a_function_that_fails_are_told_by_type_and_size() -> None:
             return describe_error(pack_error(error, "work", 42))[2]
         return "it did not fail"
 
-    assert given(np.zeros((2, 3))) == "rows: ndarray (2, 3), secret: str of 8, scale: float"
-    assert given({"a": 1}) == "rows: dict of 1, secret: str of 8, scale: float"
-    assert given(UnfairList()) == ""
+    assert described(np.zeros((2, 3))) == "rows: ndarray (2, 3), secret: str of 8, scale: float"
+    assert described({"a": 1}) == "rows: dict of 1, secret: str of 8, scale: float"
+    assert described(UnfairList()) == ""
 
 
 class ExhaustedError(StopIteration):
@@ -476,25 +476,25 @@ class ExhaustedError(StopIteration):
 
 
 @pytest.mark.parametrize("error", [StopIteration(5), ExhaustedError(5)], ids=repr)
-def test_the_end_of_an_iterator_becomes_a_runtime_error_that_names_it(error):
-    result = travelled(error)
-    for one in (result, pickle.loads(pickle.dumps(result)), travelled(result)):
-        assert isinstance(one, RuntimeError)
-        assert isinstance(one, TaskError)
-        assert not isinstance(one, StopIteration)
-        assert str(one) == f"work raised {type(error).__name__}: 5"
-        assert (type(one.cause), one.cause.args) == (type(error), (5,))
+def test_stop_iteration_becomes_a_runtime_error_that_names_it(error):
+    result = round_trip(error)
+    for received in (result, pickle.loads(pickle.dumps(result)), round_trip(result)):
+        assert isinstance(received, RuntimeError)
+        assert isinstance(received, TaskError)
+        assert not isinstance(received, StopIteration)
+        assert str(received) == f"work raised {type(error).__name__}: 5"
+        assert (type(received.cause), received.cause.args) == (type(error), (5,))
 
 
 def test_stop_async_iteration_still_ends_an_async_for_loop():
-    assert isinstance(travelled(StopAsyncIteration()), StopAsyncIteration)
+    assert isinstance(round_trip(StopAsyncIteration()), StopAsyncIteration)
 
 
 def test_an_error_whose_class_cannot_be_subclassed_is_raised_as_itself():
     pydantic = pytest.importorskip("pydantic")
     with pytest.raises(pydantic.ValidationError) as caught:
         pydantic.TypeAdapter(int).validate_python("many")
-    result = travelled(caught.value)
+    result = round_trip(caught.value)
     assert type(result) is pydantic.ValidationError
     assert result.errors() == caught.value.errors()
     assert "in raised" in str(result.__cause__)
@@ -506,7 +506,7 @@ class ImmutableError(Exception):
 
 
 def test_an_immutable_error_takes_notes_and_stays_immutable():
-    result = travelled(ImmutableError())
+    result = round_trip(ImmutableError())
     result.add_note("a note")
     assert result.__notes__ == ["a note"]
     with pytest.raises(AttributeError, match="immutable"):

@@ -1,1 +1,1 @@
-"""What workers take over from their program: directory, variables, modules. See docs/internals/host.md."""
+"""What workers inherit from their driver: directory, variables, modules. See docs/internals/host.md."""

@@ -17,7 +17,7 @@ class _Finder:
 
 
 def take_over(paths: dict[str, str]) -> None:
-    """Find these modules in this worker, if its host has their files."""
+    """Make these modules importable in this worker, if its host has their files."""
     _paths.update(paths)
     if _paths and _Finder not in sys.meta_path:
         sys.meta_path.append(_Finder)

@@ -21,7 +21,7 @@ _INTERPRETER_PATH = r"/(site|dist)-packages(/|$)|/lib(64)?/python3[.\dt]+(zip|/l
 
 
 def job_config() -> dict[str, Any]:
-    """Return what workers take over from this program, with the version of Python, which must be the same."""
+    """Return what workers inherit from this program, and its Python version, which theirs must match."""
     return program_context() | {"python": python_minor(), "numpy": numpy_version()}
 
 
@@ -40,7 +40,7 @@ def program_context() -> dict[str, Any]:
 
 
 def _encode_path(path: str) -> str | bytes:
-    """Return a path as a message can hold it: as bytes, if it is no UTF-8."""
+    """Return a path for a message: as bytes if it is not valid UTF-8."""
     return path if is_text(path) else os.fsencode(path)
 
 
@@ -54,9 +54,9 @@ def _owner_of(path: str) -> int:
 def program_root() -> str:
     """Return the directory with the files of this program, which other hosts get a copy of.
 
-    This is the working directory if the script lies in it, or if there is no script, as in a notebook or with `python
-    -m`. Otherwise it is the directory of the script. "" if the directory was deleted, and for the command `zmesh`,
-    unless that imports from it.
+    This is the working directory if it contains the script, or if there is no script, as in a notebook. The same holds
+    for `python -m`. Otherwise it is the script's directory. The result is "" if the directory was deleted, and for the
+    `zmesh` command unless the directory is on its import path.
     """
     cwd = current_directory()
     if "zmesh_cli.main" in sys.modules:
@@ -75,15 +75,15 @@ def program_root() -> str:
 
 
 def is_below(path: str, root: str) -> bool:
-    """Return whether an absolute path is `root` or lies in it."""
+    """Return whether an absolute path is `root` or is inside it."""
     return path == root or path.startswith(os.path.join(root, ""))
 
 
 class ProgramFiles:
-    """The directories that a worker has taken over from its program. Main thread only."""
+    """The directories that a worker has inherited from its driver. Main thread only."""
 
     def __init__(self) -> None:
-        self._files = _system.file_view_id()  # for all workers that are forked with this
+        self._files = _system.file_view_id()  # read once, for all workers that are forked later
         self._context: dict[str, Any] = {}
         self._added: list[str] = []  # paths that were added to sys.path
         self._copy: tuple[str, str] | None = None  # (directory of the program, its copy on this host)
@@ -101,10 +101,8 @@ class ProgramFiles:
         paths = [*map(os.fsdecode, context["sys_path"])]
         if self.has_own_interpreter:
             paths = [path for path in paths if not re.search(_INTERPRETER_PATH, path)]
-        self._context, self._added = (
-            context | {"cwd": os.fsdecode(context["cwd"]), "sys_path": paths, "owners": owners},
-            [],
-        )
+        self._context = context | {"cwd": os.fsdecode(context["cwd"]), "sys_path": paths, "owners": owners}
+        self._added = []
         self.elsewhere = context.get("files", "") != self._files
         os.umask(context.get("umask", 0o077))
         state.take_over(context, elsewhere=self.elsewhere)
@@ -117,14 +115,14 @@ class ProgramFiles:
         self.restore_directory()
 
     def restore_directory(self) -> None:
-        """Go to the working directory of the program."""
+        """Change to the program's working directory."""
         cwd = self._context["cwd"]
         root, copy = self._copy or ("", "")
         if copy and is_below(cwd, root):
             cwd = copy + cwd[len(root) :]
         elif not self._may_use(cwd):
             return
-        with contextlib.suppress(OSError):  # if it was removed, the errors about relative paths say so
+        with contextlib.suppress(OSError):  # if it was deleted, tasks get errors for relative paths
             os.chdir(cwd)
 
     def _may_use(self, path: str) -> bool:

@@ -11,7 +11,7 @@ from typing import Any
 
 from zmesh._runtime.program.files import is_installed
 
-# Modules that draw an ID when imported which workers may share: it only labels log records or telemetry.
+# Modules that generate an ID on import which workers may share, because it only labels logs or telemetry.
 HARMLESS_IDS = ("opentelemetry.", "transformers.utils.hub")
 
 _unseeded: list[Any] = []  # generators that imports have created without a seed
@@ -34,10 +34,10 @@ def reseed() -> None:
 
 @contextlib.contextmanager
 def watching_imports() -> Iterator[list[str]]:
-    """Note the generators that imports create without a seed, for `reseed`.
+    """Record the generators that imports create without a seed, for `reseed`.
 
     Yields:
-        The installed modules that draw an ID, such as a UUID. No fork can be given another one.
+        The installed modules that generate an ID, such as a UUID, which all forks would share.
     """
     urandom, seed = os.urandom, random.Random.seed
     with_ids: list[str] = []

@@ -11,11 +11,11 @@ _STYLES = {"StrFormatStyle": "{", "StringTemplateStyle": "$"}
 
 _settings_of = operator.attrgetter("level", "propagate", "handlers")
 _latest: "_Snapshot | None" = None
-_configured: list[str] = []  # the loggers that were set as in the program
+_configured: list[str] = []  # the loggers that have the driver's configuration
 
 
 def state() -> dict[str, Any]:
-    """Return {logger, "" for the root: [level, whether it propagates, its handlers]} of what the program has set.
+    """Return {name: [level, propagate, handlers]} for the loggers that are configured. The root's name is "".
 
     A handler is [file or name of a stream, level, format, format of dates, style]. Other handlers are left out.
     """
@@ -74,7 +74,7 @@ def _describe(handler: logging.Handler) -> list[Any]:
             return [name, *settings]
     # pytest's handler for os.devnull would keep Python from printing warnings and errors in the worker.
     if isinstance(handler, logging.FileHandler) and handler.baseFilename != os.devnull:
-        if stream is not None:  # so that neither overwrites what the other has written
+        if stream is not None:  # append, so that the driver and its workers do not overwrite each other
             fcntl.fcntl(stream, fcntl.F_SETFL, fcntl.fcntl(stream, fcntl.F_GETFL) | os.O_APPEND)
         return [handler.baseFilename, *settings]
     return []
@@ -100,7 +100,7 @@ def take_over(config: dict[str, Any], *, elsewhere: bool) -> None:
 
 
 class _ProgramHandler(logging.StreamHandler[Any]):
-    """Does what a handler of the program does: it writes in the same format, to the same stream or file."""
+    """Mirrors one of the driver's handlers: it writes in the same format, to the same stream or file."""
 
     def __init__(
         self, logger: logging.Logger, target: str, level: int, form: str, dates: str | None, style: Any
@@ -108,7 +108,7 @@ class _ProgramHandler(logging.StreamHandler[Any]):
         self._logger = logger
         self._file: logging.Handler | None = None
         if os.sep in target:
-            from logging.handlers import WatchedFileHandler  # which imports much
+            from logging.handlers import WatchedFileHandler  # slow to import
 
             self._file = WatchedFileHandler(target, delay=True)
         super().__init__(None if self._file else getattr(sys, target))

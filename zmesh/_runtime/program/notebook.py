@@ -1,4 +1,4 @@
-"""Knows which cell of a notebook runs now. A program that is not a notebook counts as one long cell."""
+"""Tracks which notebook cell is running. A program that is not a notebook counts as one long cell."""
 
 import sys
 from contextvars import Context, copy_context
@@ -11,7 +11,7 @@ class Cell:
     __slots__ = ("context", "over")
 
     def __init__(self, context: Context | None, *, over: bool = False) -> None:
-        self.context = context  # ipykernel shows output under the cell that it names; None outside notebooks
+        self.context = context  # tells ipykernel under which cell to show output; None outside notebooks
         self.over = over
 
 
@@ -19,7 +19,7 @@ _cell = Cell(None)
 
 
 def watch() -> bool:
-    """Notice from now on when a cell begins. Return whether this is a notebook. Call it while a cell runs."""
+    """Start tracking cells, and return whether this is a notebook. Call it while a cell is running."""
     if _cell.context is None and "IPython" in sys.modules:
         shell = sys.modules["IPython"].get_ipython()
         if shell is not None:

@@ -51,7 +51,7 @@ def differing_files(root: str, package: str, names: Iterable[str]) -> list[str]:
 
 
 def link_other_entries(root: str, copy: str) -> None:
-    """Add links to a copy of the package for what only this host's directory has, such as large data sets."""
+    """In a copy of the package, add symlinks to the files that only this host has, such as large data sets."""
     for name in os.listdir(root):
         source, target = os.path.join(root, name), os.path.join(copy, name)
         if os.path.isdir(target) and os.path.isdir(source):

@@ -1,6 +1,6 @@
 """Warns if another host has a different version of a module of the user that is not sent with the program.
 
-Such modules lie outside the script's directory: on PYTHONPATH, or in an editable installation. A difference may be
+Such modules are outside the script's directory: on PYTHONPATH, or in an editable installation. A difference may be
 intended, as in a module with the settings of each host, so it is not an error.
 """
 

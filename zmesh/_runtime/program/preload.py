@@ -23,8 +23,8 @@ from zmesh._runtime.program.files import ProgramFiles, is_installed
 
 HEAVY_MODULES = 50  # numpy has 80; importing a smaller package takes milliseconds, which is not worth a process
 MODULES_MAX = 64  # heavy packages that a program reports for one function
-# Threads that forks can do without. The first removes files with which polars extends memory. The second returns freed
-# memory of Arrow, which pandas and scikit-learn import: in a fork jemalloc does that when it is called.
+# Threads that forked workers do not need. The first deletes polars' spill files. The second releases memory freed by
+# Arrow, which pandas and scikit-learn import; in a fork, jemalloc does that during its own calls.
 DISPENSABLE_THREADS = ("polars-ooc-clea", "jemalloc_bg_thd")
 
 
@@ -34,8 +34,8 @@ DISPENSABLE_THREADS = ("polars-ooc-clea", "jemalloc_bg_thd")
 def heavy_modules(values: Iterable[Any]) -> list[str]:
     """Return the heavy packages that some values need: the modules among them, and those in which they are defined.
 
-    For a value from a module of the user, all contents of that module are searched. A class, object or function may
-    name modules that it imports later on, as `__preload__`, and values that it will get.
+    For a value from one of the user's modules, the whole module is searched. A class, object or function can declare
+    `__preload__`: the names of modules that it imports later, and values that it will receive.
     """
     seen: set[str] = set()
     todo = list(values)
@@ -74,9 +74,9 @@ def _is_heavy(package: str) -> bool:
 def preload_modules(order: dict[str, Any]) -> bool:
     """Import modules for the workers of a job, and return whether workers may be forked from this process.
 
-    They may not if a thread still runs that would be missing in the forks, if a descriptor was left open, as two
-    processes must not share a connection or device, or if a package has drawn an ID that should be unique. Failed
-    imports are ignored here: the worker raises the error.
+    Forking is unsafe in three cases: a thread is running that the forks would lack; a descriptor was left open, so two
+    processes would share a connection or device; or a package has generated an ID that should be unique. Failed imports
+    are ignored here, because the worker raises the error.
 
     Args:
         order: {"modules": names, "cpus": of each worker, "config": what `program_context` returned, or {}}.
@@ -86,7 +86,7 @@ def preload_modules(order: dict[str, Any]) -> bool:
     if "ZMESH_KEEP_THREADS" not in os.environ:
         os.environ["OMP_NUM_THREADS"] = str(order["cpus"])
     if not (ray_mode.has_semantics() and gpus.ray_leaves_visible({}, has_gpus=False)):
-        gpus.select([])  # as in its workers: those with GPUs import for themselves
+        gpus.select([])  # as in the forked workers; those with GPUs do their own imports
     before = _system.open_descriptors()
     with generators.watching_imports() as with_ids:
         for name in order["modules"]:

@@ -1,4 +1,4 @@
-"""Two settings that workers take over from their program: whether `import ray` gives zmesh, and Ray's semantics.
+"""Two settings that workers inherit from their driver: whether `import ray` gives zmesh, and Ray's semantics.
 
 The stand-in is a directory with a module `ray` and its metadata. First on the import path, it is all that `import`,
 `importlib.metadata`, pip and subprocesses need, and it hides an installed Ray.

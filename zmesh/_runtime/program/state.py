@@ -1,7 +1,7 @@
-"""What tasks take over from the process of their program: environment variables, arguments and logging.
+"""What tasks inherit from their driver's process: environment variables, arguments and logging.
 
-Workers have the environment of their node. On the host of the program they also get the variables with which it was
-started, on each host the changes that it has made since.
+Workers start with their node's environment. On the driver's host, they also get the variables with which the driver was
+started. On every host, they get the changes that it has made since.
 """
 
 import os
@@ -20,7 +20,7 @@ _PER_HOST = (b"HOME", b"LD_LIBRARY_PATH", b"PATH", *_NODE_PATHS)
 _JAX_X64 = b"JAX_ENABLE_X64"  # without it, JAX unpickles 64-bit arrays as 32-bit
 _WARNING = 30  # the level of the root logger, unless the program sets another
 
-_missing_in_node: dict[bytes, bytes] = {}  # {variable: value} with which this program started, and its node did not
+_missing_in_node: dict[bytes, bytes] = {}  # the driver's initial variables that differ from its node's
 _replaced: dict[bytes, bytes | None] = {}  # the values that the driver's have replaced; forks inherit them
 
 
@@ -56,10 +56,10 @@ def _changed_variables() -> dict[bytes, bytes | None]:
 
 
 def compare_with(pid: int) -> None:
-    """Note which variables of this program, as it started, its node lacks or has with other values.
+    """Record which of this program's initial variables are missing or different in its node.
 
     Args:
-        pid: of a node on this host. Its workers have its environment.
+        pid: the process ID of a node on this host, whose workers inherit its environment.
     """
     theirs = _system.initial_environment(pid)
     ours = _system.initial_environment(os.getpid())
@@ -72,8 +72,8 @@ def compare_with(pid: int) -> None:
 
 
 def logging_state() -> dict[str, Any]:
-    """Return what the program has set of its logging; see `loggers.state`."""
-    if "logging" not in sys.modules:  # its import takes 4 ms, to find that nothing is set
+    """Return the program's logging configuration. See `loggers.state`."""
+    if "logging" not in sys.modules:  # then nothing is configured, and the import would slow down startup
         return {"": [_WARNING, True, []]}
     from zmesh._runtime.program import loggers
 

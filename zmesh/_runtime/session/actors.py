@@ -27,8 +27,8 @@ from zmesh.exceptions import GetTimeoutError, MeshError, PendingCallsLimitExceed
 if TYPE_CHECKING:
     from zmesh._runtime.session.interface import SessionInterface
 
-KILLED_MAX = 1000  # number of killed actors that a process remembers, until their names are free some ms later
-NAME_ATTEMPTS_MAX = 150  # how often to ask for a name that still belongs to a dead actor or group: for some 12 s in all
+KILLED_MAX = 1000  # killed actors that a process remembers, because their names are freed with a short delay
+NAME_ATTEMPTS_MAX = 150  # requests for a name that a dead actor or group still has; about 12 s in total
 
 
 class Actors:
@@ -37,7 +37,7 @@ class Actors:
     Args:
         session: the session; it packs values and waits.
         namespace: see `set_namespace`.
-        detached: makes detached actors.
+        detached: the class that creates detached actors.
     """
 
     def __init__(self, session: "SessionInterface", namespace: str, detached: type[Detached] = Detached) -> None:
@@ -45,21 +45,19 @@ class Actors:
         self.namespace = namespace
         self.detached: Detached = detached(session)
         self._killed: deque[bytes] = deque(maxlen=KILLED_MAX)  # actors killed by this process whose names may remain
-        self._event_loop_thread: int | None = (
-            None  # ident of the thread whose event loop sends its calls at the end of each round
-        )
+        self._event_loop_thread: int | None = None  # see `batch_calls_per_iteration`
         self.specs: dict[Any, Spec] = {}  # {(class, method, options, retries, returns): its spec}
 
     def set_namespace(self, namespace: str) -> None:
-        """Look for names there from now on, unless a call gives another namespace."""
+        """Set the default namespace for actor names."""
         self.namespace = namespace
 
     def batch_calls_per_iteration(self, *, enabled: bool) -> None:
-        """The calls of this thread, which is an event loop, leave at the end of each of its rounds, or at once."""
+        """Choose whether this thread's event loop sends its calls at the end of each iteration, or immediately."""
         self._event_loop_thread = threading.get_ident() if enabled else None
 
     def create(self, spec: Spec, args: tuple[Any, ...], kwargs: dict[str, Any], *, name: str, ordered: bool) -> Handle:
-        """Make an actor, and return the entry of its first handle, with one reference counted. Does not wait.
+        """Create an actor, and return its first handle's entry with one reference counted. Does not block.
 
         Raises:
             SerializationError: an argument cannot be pickled.
@@ -85,17 +83,17 @@ class Actors:
         detached: bool = False,
         here: bool = True,
     ) -> tuple[Entry, Any, bool]:
-        """Make an actor with a name, or find the actor that has the name. Waits until the name is registered.
+        """Create a named actor, or find the actor that already has the name. Blocks until the name is registered.
 
         Args:
             called: (namespace, name).
             description: the Description for handles of processes that find the actor by its name.
-            detached: the actor outlives this program: the owner of detached actors makes it.
+            detached: the actor outlives this program. See detached.py.
             here: a detached actor should run on this node.
 
         Returns:
-            (entry of a handle of the actor that has the name, its description, whether this call made it). A reference
-            to the actor is counted in either case.
+            (entry of a handle of the actor that has the name, its description, whether this call created it). A
+            reference to the actor is counted in either case.
 
         Raises:
             SerializationError, StoreFullError: as `create`.
@@ -156,7 +154,7 @@ class Actors:
     def ask_name(
         self, kind: int, namespace: str, name: str, oid: bytes = b"", description: bytes = b""
     ) -> NameHolder | None:
-        """Ask the home node of a name about it, and wait for the answer."""
+        """Register or look up a name at its home node. Return its holder, or None if the name is unused."""
         with self._session.reactor.lock:
             ticket = self._session.core.actors.ask_name(kind, namespace, name, oid, description)
         reply = self._session.redeem(ticket)
@@ -212,7 +210,7 @@ class Actors:
         """Return (namespace, name) of all actors of the mesh that have one.
 
         Raises:
-            GetTimeoutError: a node did not answer; the text names it.
+            GetTimeoutError: a node did not answer; the message names it.
         """
         status = self._session.status()
         names = list(status["names"])
@@ -236,7 +234,7 @@ class Actors:
         ordered: bool,
         pending_max: int,
     ) -> Any:
-        """Call a method, and return a ref, refs or a generator for its results: see `handles_of`. Does not wait.
+        """Call a method, and return a ref, refs or a generator for its results: see `handles_of`. Does not block.
 
         Raises:
             PendingCallsLimitExceededError: `pending_max` calls of this process have no result yet.
@@ -255,10 +253,10 @@ class Actors:
             in_event_loop = reactor.holder == self._event_loop_thread
             if in_event_loop:
                 core.actors.outgoing.put_off(actor, now)
-            if not full:  # refs are made under the lock, so that Ctrl-C cannot come between a call and its refs
+            if not full:  # create refs under the lock, so that Ctrl-C cannot separate a call from its refs
                 task = core.submission.call(actor, handle, spec, payload, inputs, session.depth, now)
                 handles = ObjectRef(task, session) if spec.num_returns == 1 else handles_of(task, session)
-            if now - reactor.last_pump > LOOK_S and not in_event_loop:  # the event loop looks at the sockets itself
+            if now - reactor.last_pump > LOOK_S and not in_event_loop:  # the event loop polls by itself
                 reactor.pump(now)
             elif core.effects:
                 reactor.send_out(now)
@@ -275,7 +273,7 @@ class Actors:
     def call_each(
         self, handle: Entry, name: str, spec: Spec, each: list[tuple[Any, ...]], *, ordered: bool
     ) -> list[ObjectRef[Any]]:
-        """Call a method with each of these arguments, and return the refs. The calls leave in one message.
+        """Call a method once for each tuple of arguments, and return the refs. The calls are sent in one message.
 
         Raises:
             SerializationError, StoreFullError, MeshError: as `call`. No call was made.
@@ -301,7 +299,7 @@ class Actors:
         return payload, with_captured(spec, inputs) if spec.held else inputs
 
     def kill(self, handle: Entry, name: str, *, ordered: bool, no_restart: bool) -> None:
-        """Kill an actor. Waits only for the record of a durable one, which would otherwise bring it back."""
+        """Kill an actor. Blocks only to update a durable actor's record, which would otherwise restart it."""
         core, oid = self._session.core, self._session.object_id(handle)
         if no_restart:
             self._killed.append(actor_identity(oid))
@@ -313,7 +311,7 @@ class Actors:
             core.unresolved.kill(actor, now, no_restart=no_restart)
 
     def describe(self, handle: Entry, name: str, *, ordered: bool) -> str:
-        """Return a few words on an actor: whether it lives, and how many calls of this process are unfinished."""
+        """Return a short description of an actor: its state, and the number of unfinished calls from this process."""
         core = self._session.core
         with self._session.reactor.turn():
             actor = core.actors.find(handle, name, ordered=ordered)
@@ -329,6 +327,6 @@ class Actors:
 
 
 def _unpacked(description: bytes) -> Any:
-    """Unpack a Description. The class name in front of it is for the status of nodes."""
+    """Unpack a Description. The class name that precedes it is only used in node status reports."""
     _, _, packed = description.partition(b"\0")
     return serialization.unpack_inline(packed)

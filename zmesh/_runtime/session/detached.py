@@ -1,13 +1,14 @@
-"""Detached actors. A hidden actor of the program makes and owns them, and its process outlives the program.
+"""Detached actors. A hidden owner actor creates them, and its process outlives the program.
 
-    program --make--> owner       with the first, the owner's process becomes a program of its own: Outlive
-                      owner --creation task--> the detached actor, as any program makes one that has a name
+    program --make--> owner       at the first call, the owner becomes a job of its own (see Outlive)
+                      owner --creation task--> the detached actor, created like any named actor
 
-So restarts, names and deaths of detached actors work as for all others. The owner runs no code of the user: it passes
-on the packed class and arguments. It ends when its program and the last of its actors have ended.
+Restarts, names and deaths therefore work as for any other actor. The owner runs no user code: it only forwards the
+packed class and arguments. It exits once its program and all its actors have exited.
 
-An actor ends with its owner, so the owner is started on the node where the actor is expected to run. An actor that may
-restart on another node is also *durable*: zmesh/_detached/ replicates its order, and passes that to a new owner.
+An actor dies with its owner, so the owner is started on the node where the actor is expected to run. An actor that may
+restart on another node is also *durable*: zmesh/_detached/ replicates its creation request (the *order*), and passes
+that to a new owner.
 """
 
 import os
@@ -40,11 +41,11 @@ if TYPE_CHECKING:
     from zmesh._runtime.session.interface import SessionInterface
 
 NAME = "DetachedActors"  # name of the owner in errors and in the status
-ARGUMENTS_BYTES_MAX = 32 * 1024  # sum of the arguments of an actor; larger ones become objects of their own
-ORDER_BYTES_MAX = 256 << 20  # of a durable actor's arguments and files, which three hosts hold in memory
+ARGUMENTS_BYTES_MAX = 32 * 1024  # for all arguments of an actor; larger ones are stored as separate objects
+ORDER_BYTES_MAX = 256 << 20  # for a durable actor's arguments and files, which three hosts hold in memory
 BOOKING_TIMEOUT_S = 5.0  # how long an owner waits for its actor to take the free resources of its node
 ARGUMENTS_TIMEOUT_S = 5.0  # how long to wait for the size of arguments that tasks are still computing
-HOSTS_QUERIED_MAX = 16  # for free resources
+HOSTS_QUERIED_MAX = 16  # hosts that are asked for their free resources
 
 
 def new_key(called: tuple[str, str], *, durable: bool) -> bytes:
@@ -81,7 +82,7 @@ def suitable_hosts(shapes: Sequence[Shape], totals: Sequence[Shape]) -> tuple[li
 
 
 class Owner:
-    """Makes and owns detached actors, in a process of its own."""
+    """Creates and owns detached actors, in a dedicated process."""
 
     def __init__(self) -> None:
         # If memory runs out, the kernel kills workers first. Killing this one frees little and ends all its actors.
@@ -94,7 +95,7 @@ class Owner:
         records_of(self._session).add(order["group"], order, [], [])
 
     def make(self, order: dict[str, Any], deps: list[ObjectRef[Any]], held: list[ObjectRef[Any]]) -> Any:
-        """Make an actor, or find the one that has its name. Waits until the name is registered.
+        """Create an actor, or find the one that already has its name. Blocks until the name is registered.
 
         Args:
             order: see Detached.create.
@@ -102,7 +103,7 @@ class Owner:
             held: the refs inside arguments, and those to which the class refers.
 
         Returns:
-            (handle of the actor that has the name, its packed description, whether it was made, *warnings).
+            (handle of the actor that has the name, its packed description, whether it was created, *warnings).
         """
         session = self._session
         core, actors = session.core, session.actors
@@ -158,7 +159,7 @@ class Owner:
             raise build_error((kind, f"the detached actor {name!r} cannot be created: {text}", attributes))
 
     def _copy_pending_arguments(self, session: "SessionInterface", refs: list[ObjectRef[Any]], name: str) -> None:
-        """Do the same later for arguments whose tasks were unfinished when the actor was made."""
+        """Copy the arguments whose tasks were still running when the actor was created. Runs in its own thread."""
         try:
             self._copy_arguments(session, refs, name)
         except MeshError as error:
@@ -171,15 +172,13 @@ class Owner:
 
 
 class Detached:
-    """Makes detached actors for one process, through their owner. Any thread."""
+    """Creates detached actors for one process, through their owner. Thread-safe."""
 
     def __init__(self, session: "SessionInterface") -> None:
         self._session = session
         self._lock = threading.Lock()
         self._owners: dict[NodeID, Handle] = {}
-        self.relocating: set[Actor | bytes] = (
-            set()
-        )  # the actors and groups that threads look for; under the reactor's lock
+        self.relocating: set[Actor | bytes] = set()  # actors and groups being located; guarded by the reactor's lock
         session.core.actors.relocate = session.core.groups.relocate = self._relocate
 
     def _relocate(self, lost: Actor | bytes) -> None:
@@ -209,7 +208,7 @@ class Detached:
         ordered: bool,
         here: bool,
     ) -> tuple[Entry, bytes, bool]:
-        """Do what Actors.create_named does. The description is packed, as is the one returned."""
+        """Like `Actors.create_named`, but take and return a packed description."""
         session = self._session
         namespace, actor_name = called
         session.groups.warn_if_private()
@@ -231,7 +230,8 @@ class Detached:
                 node = home  # from where it can at least be restarted if its host dies
         elif namespace.startswith("_"):
             node = host_of(spec.shape) or home
-        # So that only the death of this node ends it; other nodes are fallbacks if this one lacks resources.
+        # Prefer the owner's node, so that the actor depends on only one node. Others are fallbacks if it lacks
+        # resources.
         shape, *fallbacks = [shapes[0] | _constraint_for(node), *shapes] if here and node == home else shapes
         spec_fields = {
             name: getattr(spec, name) for name in ("name", "options", "digest", "blob", "max_retries", "priority")
@@ -260,7 +260,7 @@ class Detached:
         return ref._entry, holder_description, created
 
     def _can_record(self, node: NodeID, inputs: Inputs) -> bool:
-        """Return whether an owner on this node is sure to get a record for an actor with these arguments."""
+        """Return whether an owner on this node is certain to be able to make an actor with these arguments durable."""
         if inputs.deps:
             self._session.wait(inputs.deps, len(inputs.deps), ARGUMENTS_TIMEOUT_S)
         if any(entry.status == PENDING for entry in inputs.deps):
@@ -300,7 +300,7 @@ class Detached:
         return session.get([reply._entry], None)[0]
 
     def owner_on(self, node: NodeID) -> Handle:
-        """Return this process's owner on a node. It is made for the first actor, and again if it died."""
+        """Return this process's owner actor on a node, and start one if there is none or it has died."""
         with self._lock:
             if node not in self._owners or self._owners[node].actor.failure is not None:
                 self._owners[node] = self.new_owner(node)

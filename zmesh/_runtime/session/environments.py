@@ -1,7 +1,7 @@
 """Runtime environments of a session: packs their directories and shares them with workers.
 
-A directory is packed again only if its files have changed. The same content is stored once, as an object that this
-program holds until its end, as workers that start later need it too.
+A directory is packed again only if its files have changed. Identical content is stored once, as an object that the
+program holds until it exits, because workers that start later need it too.
 """
 
 import sys
@@ -25,7 +25,7 @@ _packing = threading.Lock()  # if two threads stored the same package, one of th
 
 
 class Environments:
-    """The environments of one session. Any thread.
+    """The environments of one session. Thread-safe.
 
     Args:
         began, remote_workers: see Session.
@@ -35,14 +35,12 @@ class Environments:
         self._session = session
         self.began = began
         self._remote_workers = remote_workers
-        self.job_config: dict[str, Any] = {}  # in a worker: the settings that it took over from its program
+        self.job_config: dict[str, Any] = {}  # in a worker: the settings inherited from its driver
         self.here: Mapping[str, Any] = {}  # the runtime_env of this process, as users see it; replaced, never changed
-        self._for_workers: Any = None  # the same in the form for workers: see _options/environments.py, `describe`
-        self._program: dict[str, Any] = {}  # in a worker: what `program_package` returned in its program
-        self._inherited_context: Any = (
-            None  # in a worker: what `task_context` returned in its program for the running task
-        )
-        # In a program: (state of the process, `task_context` for it).
+        self._for_workers: Any = None  # `here` as workers receive it; see `describe` in _options/environments.py
+        self._program: dict[str, Any] = {}  # in a worker: the driver's `program_package()`
+        self._inherited_context: Any = None  # in a worker: the driver's `task_context()` for the running task
+        # In a driver: (process state, the `task_context()` computed for it).
         self._cached_context: tuple[Any, Any] = (
             self._state() if began and not importability.extensions() else None,
             None,
@@ -59,8 +57,8 @@ class Environments:
         """In a worker: give the tasks that the running task submits the same environment.
 
         Args:
-            place, program, told: from the options of the running task. If `program` or `for_workers` is None, it stays as it
-                is.
+            context, program, for_workers: from the running task's options. None for `program` or `for_workers` keeps
+                the current value.
             here: `for_workers` in the form for users.
         """
         self._inherited_context = context
@@ -74,7 +72,7 @@ class Environments:
         self._program = {}
 
     def of_task(self, given: Mapping[str, Any] | None) -> Any:
-        """Return the environment of a task in the form for workers: that of this process, with `given` laid over it.
+        """Return a task's environment as workers receive it: this process's, overridden by `given`.
 
         Returns:
             None if there is no environment.

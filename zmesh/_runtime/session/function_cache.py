@@ -20,13 +20,13 @@ class PickledFunction:
     blob: bytes
     digest: bytes
     captured: CapturedGlobals
-    modules: list[str]  # heavy ones that it refers to
-    context: tuple[Any, ...]  # what the pickle depends on beside the captured
+    modules: list[str]  # the heavy packages that it refers to
+    context: tuple[Any, ...]  # what the pickle depends on besides the captured globals
     siblings: Siblings
 
 
 class FunctionCache:
-    """The latest pickle of one function. Any thread."""
+    """The latest pickle of one function. Thread-safe."""
 
     def __init__(self) -> None:
         self._latest: PickledFunction | None = None

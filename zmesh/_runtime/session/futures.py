@@ -20,14 +20,14 @@ if TYPE_CHECKING:
 
 
 class Futures:
-    """The futures of one session. Any thread."""
+    """The futures of one session. Thread-safe."""
 
     def __init__(self, session: "SessionInterface") -> None:
         self._session = session
-        self._actions: SimpleQueue[Callable[[], None] | None] | None = None  # made for the first future
+        self._actions: SimpleQueue[Callable[[], None] | None] | None = None  # created on first use
 
     def of(self, ref: ObjectRef[Any], *, read: bool = True) -> "Future[Any]":
-        """Return a future for the value of a ref; without `read` it has none, and only says that the value is there."""
+        """Return a future for a ref's value. Without `read`, its result is None and only signals readiness."""
         from concurrent.futures import Future
 
         session = self._session
@@ -47,7 +47,7 @@ class Futures:
         """Call `call`, under the lock, when an entry has its value or error.
 
         Args:
-            closely: the background thread has to poll the sockets for that, as the caller does not.
+            closely: make the background thread poll the sockets frequently, because the caller does not poll them.
             future: see Callback.
         """
         session = self._session
@@ -64,7 +64,7 @@ class Futures:
             stalls.watch(monotonic())
 
     def settle_later(self, future: "Future[Any]", action: Callable[[], Any]) -> None:
-        """Give a future what `action` returns or raises, in the thread for futures. Under the lock."""
+        """Schedule `settle` in the futures thread. The caller holds the lock."""
         if self._actions is None:
             from queue import SimpleQueue
 
@@ -73,7 +73,7 @@ class Futures:
         self._actions.put(lambda: settle(future, action))
 
     def close(self) -> None:
-        """End the thread when it has done what is queued."""
+        """Stop the thread once it has run the queued actions."""
         if self._actions is not None:
             self._actions.put(None)
 
@@ -84,7 +84,7 @@ def _run_all(actions: "SimpleQueue[Callable[[], None] | None]") -> None:
 
 
 def settle(future: "Future[Any] | asyncio.Future[Any]", action: Callable[[], Any]) -> None:
-    """Give a future what `action` returns or raises."""
+    """Complete a future with the result or exception of `action`."""
     try:
         try:
             value = action()

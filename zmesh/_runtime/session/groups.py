@@ -1,4 +1,4 @@
-"""Make, find and remove placement groups, for the public functions. The rules are in _core/groups/."""
+"""Creates, finds and removes placement groups for the public functions. The rules are in _core/groups/."""
 
 import os
 from typing import TYPE_CHECKING, Any
@@ -21,7 +21,7 @@ _log = Log("zmesh.detached")
 
 
 class Groups:
-    """The placement groups of one session. Any thread."""
+    """The placement groups of one session. Thread-safe."""
 
     def __init__(self, session: "SessionInterface") -> None:
         self._session = session
@@ -31,14 +31,14 @@ class Groups:
     def create(
         self, name: str, strategy: str, bundles: list[dict[str, int]], *, detached: bool = False, own: bool = False
     ) -> bytes:
-        """Make a placement group, and return its ID when its node has accepted it.
+        """Create a placement group, and return its ID once its node has accepted it.
 
         Args:
             detached: it outlives the program.
-            own: it ends with this process.
+            own: it is removed when this process exits.
 
         Raises:
-            ConfigError: the node refused; the text says why.
+            ConfigError: the node refused; the message says why.
         """
         session, reactor, core = self._session, self._reactor, self._core
         reactor.check_usable()
@@ -79,7 +79,7 @@ class Groups:
         return group
 
     def _live_group(self, holder: bytes) -> dict[str, Any] | None:
-        """Return a group's row of the table, or None if it has ended. `holder` is its coordinator's ID and its key."""
+        """Return a group's status row, or None if it no longer exists. `holder` is as in `NameHolder.id`."""
         status = self._session.status()
         node, key = holder[:NODE_ID_BYTES].hex(), holder[NODE_ID_BYTES:].hex()
         if node != status["node"]:
@@ -105,7 +105,7 @@ class Groups:
         return group, serialization.unpack_inline(holder.description)
 
     def coordinator(self, group: bytes) -> NodeID:
-        """Return the node that coordinates a group, or did last. Waits while a detached group is being taken over."""
+        """Return a group's current or last coordinator. Blocks while a detached group moves to another node."""
         node = self._core.groups.coordinator(group)
         is_missing = is_durable(group) and self._live_group(node + group[NODE_ID_BYTES:]) is None
         if is_missing and (new_node := records_of(self._session).locate_group(group)):

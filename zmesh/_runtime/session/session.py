@@ -41,9 +41,7 @@ from zmesh.exceptions import GetTimeoutError, LocalProtocolError
 
 _log = Log("zmesh.session")
 
-EXPLAIN_TIMEOUT_MIN_S = (
-    1.0  # after a wait of this length or more, the error asks other processes for the reason, which takes time
-)
+EXPLAIN_TIMEOUT_MIN_S = 1.0  # shorter timeouts skip the slow step of asking other processes for the cause
 
 
 class Session:
@@ -86,7 +84,8 @@ class Session:
         self.closed = False  # True also in a forked child, which must connect again
         self.ending: list[Callable[[], None]] = []  # see `end_calls`
         self._task_thread = 0  # ident of a worker's main thread
-        # {thread whose last wait timed out: [since when, ...], see Stalls.waits}. If it waits again, that goes on.
+        # {thread whose last wait timed out: its entry in Stalls.waits}. The thread's next wait reuses the entry, so a
+        # loop of short waits counts as one long wait.
         self._timed_out_waits: dict[int, list[float]] = {}
         self.unseen = UnhandledErrorReport(lambda text: _log.error("%s", text))
         self.has_ray_semantics = core.unschedulable.stays_pending = core.groups.stays_pending = ray_mode.has_semantics
@@ -100,11 +99,11 @@ class Session:
         self.output = TaskOutput(self, wanted=log_to_driver)
 
     def end_calls(self) -> None:
-        """End the calls that would never end: this process ends, and waits for all that it has made."""
+        """Run the hooks that stop endless calls, before this process waits for its pending calls at exit."""
         while self.ending:
             self.ending.pop()()
 
-    # Asking.
+    # Requests.
 
     def check_open(self) -> None:
         """Check that refs and handles of this session are valid. Takes no lock, which may have been held at a fork.
@@ -116,7 +115,7 @@ class Session:
             self.reactor.check_usable()
 
     def redeem(self, ticket: Entry | None, timeout: float | None = None) -> Any:
-        """Wait for the answer to a request to a node, and return it."""
+        """Wait for a node's reply to a request, and return it."""
         if ticket is None:
             return None
         self.wait([ticket], 1, timeout)
@@ -127,7 +126,7 @@ class Session:
         return ticket.value
 
     def promote(self, entries: list[Entry]) -> None:
-        """Let the node count these entries, so that their refs may be sent. Waits for its answer."""
+        """Register entries with the node, so that their refs may be sent to other processes. Blocks for the reply."""
         if not entries:
             return
         with self.reactor.lock:
@@ -141,12 +140,12 @@ class Session:
     # Waiting.
 
     def get(self, entries: list[Entry], timeout: float | None, *, read_only: bool = False) -> list[Any]:
-        """Wait for the values of entries and return them. The first error that happens is raised, of any entry.
+        """Wait for the entries and return their values. If any of them fails, raise the earliest error.
 
         Raises:
-            GetTimeoutError: not all were ready in time; the text says what the first of them waits for.
+            GetTimeoutError: not all were ready in time; the message says what the first of them waits for.
         """
-        deadline = monotonic() + timeout if timeout else None  # for 0, bytes on other hosts are still waited for
+        deadline = monotonic() + timeout if timeout else None  # a timeout of 0 still waits for remote data
         pending = [entry for entry in entries if entry.status == PENDING]
         if len(pending) == 1 and len(entries) == 1 and timeout is None:
             self._wait_one(pending[0])
@@ -177,7 +176,7 @@ class Session:
             raise
 
     def _mark_retrieved(self, entries: list[Entry]) -> None:
-        """One error of these entries will be raised: do not print the others as unread."""
+        """Keep these entries' errors from being reported as unhandled, because one of them is about to be raised."""
         for entry in entries:
             self.core.tasks.unseen.looked(entry)
 
@@ -192,7 +191,7 @@ class Session:
         return GetTimeoutError(text)
 
     def _wait_one(self, entry: Entry) -> None:
-        """Wait for one entry without limit. This is what programs do most, so it does no more than needed."""
+        """Wait for one entry without a timeout. This is the fast path for the most common case."""
         reactor = self.reactor
         reactor.check_usable()
         waiter = Waiter(1)
@@ -235,7 +234,7 @@ class Session:
                             unlisten(entry, waiter)
 
     def wait_for(self, waiter: Waiter, deadline: float | None, prepare: Callable[[], None] | None = None) -> bool:
-        """Do what Reactor.wait does. In a program, Ctrl-C also cancels all its unfinished tasks."""
+        """Like `Reactor.wait`. In a driver, Ctrl-C also cancels all unfinished tasks."""
         stalls, thread = self.core.stalls, get_ident()
         wait_times = stalls.waits[waiter] = self._timed_out_waits.pop(thread, [])
         try:
@@ -282,13 +281,13 @@ class Session:
                 raise self._timeout_error(late, len(entries), timeout)
 
     def rest(self, waited_for: Any, rest: list[Any]) -> list[Any]:
-        """Return the list `rest` of a wait for `waited_for`, so that another wait for it is cheap."""
+        """Wrap the pending refs of a `wait`, so that waiting for them again is cheap. See wait_loops.py."""
         return rest_of(self, waited_for, rest)
 
-    # Cancelling, and looking around.
+    # Cancellation and inspection.
 
     def cancel(self, entry: Entry, *, force: bool, recursive: bool) -> None:
-        """Cancel the task that makes this entry, if it is unfinished. For a borrowed entry, its owner does that."""
+        """Cancel an entry's task if it is unfinished. For a borrowed entry, ask the owner to do so."""
         task = self.core.tasks.maker_of(entry)
         if task is not None:
             with self.reactor.turn() as now:
@@ -309,7 +308,7 @@ class Session:
                 self.core.unresolved.cancel(task, now)
 
     def cancel_all(self) -> None:
-        """Cancel all unfinished tasks that this process has submitted. Does not wait."""
+        """Cancel all unfinished tasks that this process has submitted. Does not block."""
         with self.reactor.turn() as now:
             self.core.unresolved.cancel_all(now)
 
@@ -327,7 +326,7 @@ class Session:
         return welcome.total.get("CPU", 0) / UNIT if welcome is not None else 1.0
 
     def describe(self, entry: Entry) -> str:
-        """Return a few words on an entry: which task makes it, if this process knows, and whether it is there."""
+        """Return a short description of an entry: its task, if known, and its state."""
         task = entry if isinstance(entry, Task) else self.core.tasks.maker_of(entry)
         name = f"{task.spec.name}, " if task is not None else ""
         if entry.status == PENDING:
@@ -359,25 +358,25 @@ class Session:
         reply: str = self.redeem(ticket)
         return reply
 
-    # Of workers.
+    # Methods for workers.
 
     def join(self, job: PeerID, namespace: str | None) -> None:
-        """Work for the program `job` from now on; with a namespace, look for names of actors there."""
+        """Join a job. If a namespace is given, it becomes the default for actor names."""
         self.job = job
         if namespace is not None:
             self.actors.set_namespace(namespace)
 
     def enter(self, depth: int, group: Any) -> None:
-        """Another task or call runs.
+        """Set the context of the task or actor call that is about to run.
 
         Args:
-            depth: of the tasks that it submits.
+            depth: the nesting level of the tasks that it submits.
             group: the placement group that captures them, or None: see zmesh/_options/tasks.py.
         """
         self.depth, self.group = depth, group
 
     def in_task_thread(self) -> None:
-        """Note that the calling thread runs tasks: while it waits, its CPU is lent."""
+        """Mark the calling thread as the one that runs tasks. Its CPU is lent out while it blocks."""
         self._task_thread = get_ident()
 
     def in_actor(self) -> Any:
@@ -389,18 +388,18 @@ class Session:
         raise LocalProtocolError("no actor runs in this process")
 
     def future_here(self, ref: ObjectRef[Any]) -> Any:
-        """Return a future of the event loop that the caller runs in, if that is the loop of an actor, else None."""
+        """Return an asyncio future for a ref if the caller runs in an actor's event loop, otherwise None."""
         del ref
         return None
 
     def caller(self) -> bytes:
-        """Return the PeerID of the process whose call of an actor this thread runs; empty if none."""
+        """Return the PeerID of the caller of the actor method that this thread is running, or b"" if there is none."""
         return b""
 
-    # The end.
+    # Releasing resources.
 
     def recycle(self, effect: fx.Recycle) -> None:
-        """Let the store reuse these segments. If none is named, free all unused ones. Under the lock."""
+        """Let the store reuse these segments. If none is named, free all unused ones. Requires the lock."""
         for segment in effect.segments:
             self.store.recycle(segment)
         if not effect.segments:
@@ -412,7 +411,7 @@ class Session:
         return self.core.lost is not None
 
     def disown(self) -> None:
-        """End the session in a forked child: it belongs to the parent."""
+        """Abandon the session in a forked child, because it belongs to the parent."""
         self.closed = True
         self.reactor.disown()
 
@@ -421,7 +420,7 @@ class Session:
         self.close()
 
     def close(self, linger_ms: int = 500) -> None:
-        """End the session; its refs are invalid afterwards."""
+        """Close the session, which invalidates its refs."""
         if self.closed:
             return
         self.closed = True
@@ -461,7 +460,7 @@ def set_current(session: Session | None) -> None:
 
 
 def unset_current(session: Session) -> None:
-    """Forget `session`, if it is the session of this process. That of an observer never is."""
+    """Clear the current session if it is `session`. An observer's session is never the current one."""
     if active.session is session:
         set_current(None)
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class Streams:
-    """The streams that one session reads. Any thread."""
+    """The streams that one session reads. Thread-safe."""
 
     def __init__(self, session: "SessionInterface") -> None:
         self._session = session
@@ -120,7 +120,7 @@ class Streams:
         return ObjectRef(entry, self._session)
 
     def abandon(self, task: Task, taken: int) -> None:
-        """Note that the reader of a stream was deleted. Called by a finalizer, so it takes no lock.
+        """Release a stream whose reader was deleted. Called by a finalizer, so it takes no lock.
 
         This closes the generator. Under Ray's semantics it runs to its end instead, unless it has backpressure.
         """

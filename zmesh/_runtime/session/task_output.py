@@ -14,12 +14,12 @@ if TYPE_CHECKING:
     from zmesh._runtime.output.printer import Printer
     from zmesh._runtime.session.interface import SessionInterface
 
-FLUSH_TIMEOUT_S = 1.0  # longest time that `get` waits for the output of its tasks, whose reader may be slow
-QUIET_S = 5.0  # at the end of the program, a node that sends nothing for this time is not waited for
+FLUSH_TIMEOUT_S = 1.0  # how long `get` waits for task output, whose consumer may be slow
+QUIET_S = 5.0  # at exit, stop waiting for a node that has been silent for this long
 
 
 class TaskOutput:
-    """The output of the tasks of one session. Any thread.
+    """The output of the tasks of one session. Thread-safe.
 
     Args:
         wanted: print it. If False, it is dropped.
@@ -33,7 +33,7 @@ class TaskOutput:
 
     @property
     def _printer(self) -> "Printer":
-        """What prints; made for the first output, as its import would delay the start of each program."""
+        """The printer. It is created on first use, because importing it would slow down every program's start."""
         if self._lazy_printer is None:
             from zmesh._runtime.output.printer import Printer
 
@@ -41,7 +41,7 @@ class TaskOutput:
         return self._lazy_printer
 
     def show(self, effect: fx.Show) -> None:
-        """Print some output of a task. Under the lock."""
+        """Print some output of a task. Requires the lock."""
         if not self._enabled:
             self._core.output.shown(effect)
         else:
@@ -64,12 +64,12 @@ class TaskOutput:
         self._printer.end_line(until)
 
     def end_line(self) -> None:
-        """End an unfinished line of a task, since the program goes on and may print."""
+        """Terminate a task's partial line, because the driver is resuming and may print."""
         if self._lazy_printer is not None and self._lazy_printer.begun:
             self._lazy_printer.end_line(monotonic() + FLUSH_TIMEOUT_S)
 
     def flush_at_exit(self) -> None:
-        """Print what is still in the pipes of workers. Waits as long as the output of this program is not read."""
+        """Print the output that remains in the workers' pipes. Blocks while this program's own output is not read."""
         if not self._enabled:
             return
         try:

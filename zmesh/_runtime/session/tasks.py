@@ -1,4 +1,4 @@
-"""Register functions and submit calls of them. A function is pickled once for all its calls."""
+"""Registers functions and submits tasks. A function is pickled once for all its calls."""
 
 import sys
 import threading
@@ -18,19 +18,19 @@ from zmesh.exceptions import LocalProtocolError
 if TYPE_CHECKING:
     from zmesh._runtime.session.interface import SessionInterface
 
-# Specs that are kept after their RemoteFunction, so that `f.options(...).remote()` does not send `f` again each time.
+# Recent specs outlive their RemoteFunction, so that `f.options(...).remote()` does not resend `f` each time.
 RECENT_MAX, RECENT_BYTES_MAX = 256, 16 << 20
-IMPORT_DEPTH_MAX = 8  # of nested tasks, from which a module that calls its own task when imported counts as endless
+IMPORT_DEPTH_MAX = 8  # task depth at which a module that submits its own task on import is assumed to recurse
 
 
 class Tasks:
-    """The functions and tasks of one session. Any thread."""
+    """The functions and tasks of one session. Thread-safe."""
 
     def __init__(self, session: "SessionInterface") -> None:
         self._session = session
         self._core, self._reactor = session.core, session.reactor
         self._specs: weakref.WeakValueDictionary[Any, Spec] = weakref.WeakValueDictionary()  # by digest and options
-        self._recent: dict[Spec, None] = {}  # the last registered ones, oldest first
+        self._recent: dict[Spec, None] = {}  # the most recently registered, oldest first
         self._recent_bytes = 0
         self.has_user_code = False  # whether any function or class has been registered, except by the job client
 
@@ -48,11 +48,11 @@ class Tasks:
         """Register a function with its options.
 
         Args:
-            previous: the captured of its last registration.
+            previous: the captured globals of its last registration.
             cache: shared by the registrations of this function with other options.
 
         Returns:
-            Its spec, which is the same for the same content and options, and the captured that detects changes.
+            Its spec, which is shared by equal functions with equal options, and its captured globals.
 
         Raises:
             SerializationError: the function captures something that cannot be pickled.
@@ -79,7 +79,7 @@ class Tasks:
                 name: value for name, value in sent.items() if value is not None
             }
         with self._reactor.lock:
-            self._reactor.sockets.listen()  # thieves connect here; a worker needs this only if its tasks submit tasks
+            self._reactor.sockets.listen()  # for work stealing; a worker needs this only if it submits tasks
             spec = self._specs.get(spec_key)
             if spec is None:
                 spec = self._specs[spec_key] = self._core.new_spec(
@@ -101,7 +101,7 @@ class Tasks:
         return spec, captured
 
     def _mark_recent(self, spec: Spec) -> None:
-        """Make a spec the most recent one, and drop the oldest ones beyond the limits. Under the lock."""
+        """Make a spec the most recent one, and drop the oldest ones beyond the limits. Requires the lock."""
         recent = self._recent
         if spec in recent:
             del recent[spec]
@@ -125,7 +125,7 @@ class Tasks:
         return [ObjectRef(entry, self._session) for entry in entries]
 
     def submit(self, spec: Spec, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """Submit one call, and return a ref, refs or a generator for its results: see `handles_of`. Does not wait.
+        """Submit one call, and return a ref, refs or a generator for its results: see `handles_of`. Does not block.
 
         Raises:
             SerializationError: an argument cannot be pickled.
@@ -142,7 +142,7 @@ class Tasks:
             reactor.holder = threading.get_ident()
             now = monotonic()
             task = core.submission.submit(spec, payload, inputs, session.depth, now)
-            # Refs are made under the lock, so that Ctrl-C cannot come between a task and its refs.
+            # Refs are created under the lock, so that Ctrl-C cannot separate a task from its refs.
             handles = ObjectRef(task, session) if spec.num_returns == 1 else handles_of(task, session)
             if task.spec.stores:
                 task.need_share().made_at = calls.call_site()
@@ -167,7 +167,7 @@ def _refuse_endless_import(function: Any) -> None:
 
 
 def with_captured(spec: Spec, inputs: Inputs | None) -> Inputs:
-    """Add the objects to which a function refers to those that a call of it holds."""
+    """Add the objects that a function has captured to those that its task keeps alive."""
     if inputs is None:
         return Inputs(held=list(spec.held))
     inputs.held = [*spec.held, *inputs.held]

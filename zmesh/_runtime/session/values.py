@@ -1,6 +1,6 @@
 """How a session turns values into bytes and back: small ones inline, large ones in shared memory.
 
-The sender of a task holds the refs in its arguments until the task is over (_core/objects/references.py). A ref inside
+The sender of a task holds the refs in its arguments until the task finishes (_core/objects/references.py). A ref inside
 a value that this process borrowed is registered at its home node here, before the value can be released
 (_core/objects/nested_references.py). Copies on other hosts: _core/objects/locations.py, _core/objects/replicas.py.
 """
@@ -25,17 +25,17 @@ from zmesh.exceptions import ArgumentError, GetTimeoutError, LocalProtocolError,
 if TYPE_CHECKING:
     from zmesh._runtime.session.interface import SessionInterface
 
-INLINE_BYTES_MAX = 64 * 1024  # larger values go to shared memory: Source: perf/arrays.py, a put costs about 20 us
+INLINE_BYTES_MAX = 64 * 1024  # larger values go to shared memory. Source: the cost of a put in perf/arrays.py
 
 
 class _Reading(threading.local):
-    """State of each thread: `found` collects the entries of refs inside the borrowed value that it reads; else None."""
+    """While a thread reads a borrowed value, `entries` collects the entries of the refs inside it."""
 
     entries: list[Entry] | None = None
 
 
 class _Entries(list[Entry]):
-    """The entries of refs, kept alive as long as this list. A ref that `__reduce__` made has no other holder."""
+    """Entries whose refs live as long as this list. A ref that `__reduce__` created has no other holder."""
 
     def __init__(self, refs: list[ObjectRef[Any]]) -> None:
         super().__init__([ref._entry for ref in refs])
@@ -43,7 +43,7 @@ class _Entries(list[Entry]):
 
 
 class Values:
-    """The values of one session. Any thread."""
+    """The values of one session. Thread-safe."""
 
     inline_bytes_max = INLINE_BYTES_MAX
 
@@ -53,9 +53,7 @@ class Values:
         self._core, self._reactor, self._store = session.core, session.reactor, session.store
         self._reading = _Reading()
         self.borrows = 0  # refs that arrived inside values and functions
-        self._last_replication: tuple[int, int] | None = (
-            None  # (replicas wanted, made) of the last put that wanted some
-        )
+        self._last_replication: tuple[int, int] | None = None  # (requested, created) copies of the last replicated put
 
     # Putting.
 
@@ -102,7 +100,7 @@ class Values:
             ticket = self._core.places.replicate(entry, replicas)
         copies, why = session.redeem(ticket)
         before, self._last_replication = self._last_replication, (replicas, copies)
-        if copies < replicas and before != self._last_replication:  # else each checkpoint of a run would say it again
+        if copies < replicas and before != self._last_replication:  # do not repeat the warning for every checkpoint
             hosts = "1 host keeps" if copies == 1 else f"{copies} hosts keep"
             text = f"put(replicas={replicas}): only {hosts} object {session.object_id(entry).hex()}: {why}"
             with self._reactor.turn():
@@ -114,7 +112,7 @@ class Values:
         """Return (status, value for the wire, entries of refs inside, size in a message in bytes).
 
         Args:
-            inline: small values may travel in messages. If False, they go to shared memory too.
+            inline: small values may be sent in messages. If False, they go to shared memory too.
             known: {name: function or class} that the reader has in `__main__`.
         """
         packed = serialization.pack(value, what, known)
@@ -212,7 +210,7 @@ class Values:
             return ObjectRef(self._core.references.put(status, value, []), self._session)
 
     def note(self, ref: ObjectRef[Any]) -> bytes:
-        """Note a ref that is pickled as part of a value, and return its ObjectID."""
+        """Record a ref that is pickled as part of a value, and return its ObjectID."""
         self._session.check_open()
         try:
             serialization.note_ref(ref)
@@ -242,7 +240,7 @@ class Values:
         raise build_error(entry.value)
 
     def read_only(self, entry: Entry) -> Any:
-        """Do what `read` does, but the arrays in the value are read-only."""
+        """Like `read`, but the arrays in the value are read-only."""
         if entry.status not in (INLINE, STORED):
             return self.read(entry)
         if entry.share is None or entry.share.oid is None:
@@ -279,24 +277,24 @@ class Values:
             on_unpin()
             if not may_recover or entry.share is None or entry.share.oid is None:
                 raise
-            with self._reactor.lock:  # its home may have left, and handed it over
+            with self._reactor.lock:  # its home node may have left and handed the object over
                 ticket = self._core.places.recover(entry, str(error))
             self._session.redeem(ticket)
             return self._open(entry, read_only=read_only, may_recover=False)
         except BaseException:
             on_unpin()
             raise
-        if status == INLINE:  # it was lost and made again, and is small this time
+        if status == INLINE:  # it was reconstructed, and the new value is small
             return serialization.unpack_inline(location, read_only=read_only)
         if status != STORED:
             raise build_error(location)
         return serialization.unpack_segment(view.toreadonly() if read_only else view)
 
     def localize(self, entries: list[Entry], deadline: float | None = None) -> None:
-        """Copy the bytes of entries on other hosts to this host. Lost ones are made again first.
+        """Copy the data of remote objects to this host. Lost objects are reconstructed first.
 
         Raises:
-            GetTimeoutError: the deadline (monotonic seconds) passed; the copying goes on.
+            GetTimeoutError: the deadline (monotonic seconds) has passed. The transfer continues.
         """
         with self._reactor.lock:
             ticket = self._core.places.localize(entries)

@@ -1,8 +1,8 @@
 """Makes a loop `ready, refs = zmesh.wait(refs)` fast: each call checks only the refs that are new.
 
-Checking n refs in each of n calls took 86 s for 20,000 refs. So the list `rest` that `wait` returns has a WaitLoop, to
-which the entries of its refs report. If the list comes back unchanged, or with more refs at its end, the old refs need
-not be checked.
+Checking n refs in each of n calls would take quadratic time. So the list of pending refs that `wait` returns carries a
+WaitLoop, which their entries notify when they resolve. If that list is passed in again, unchanged or with refs
+appended, the old refs need not be checked.
 """
 
 import threading
@@ -34,7 +34,7 @@ class RestList(list[Any]):
 
 
 class WaitLoop:
-    """Waits for the refs of one list, again and again. Used by one thread at a time; for a second one `wait` is None.
+    """Waits repeatedly for the refs of one list. While one thread uses it, `wait` returns None in others.
 
     Args:
         session: the session of the refs.
@@ -46,7 +46,7 @@ class WaitLoop:
         self._in_use = threading.Lock()
         self._waiter = Waiter(1)
         self._refs: list[ObjectRef[Any]] = []  # in the order of the list
-        self._numbers: list[int] = []  # number of each ref, in the same order. They grow, so bisection finds them
+        self._numbers: list[int] = []  # the sequence number of each ref; ascending, for binary search
         self._number_of: dict[int, int] = {}  # {id() of an entry: number of its ref}
         self._next = 0
         self._ready: list[int] = []  # heap: numbers of the refs that have a value or an error
@@ -70,7 +70,7 @@ class WaitLoop:
     def wait(
         self, refs: list[Any], num_returns: int, timeout: float | None
     ) -> tuple[list[ObjectRef[Any]], RestList] | None:
-        """Do what zmesh.wait does; None if `refs` are not those of the last call, perhaps with more at the end."""
+        """Like `zmesh.wait`. Return None unless `refs` starts with the pending refs of the last call."""
         if not self._in_use.acquire(blocking=False):
             return None
         try:
@@ -82,7 +82,7 @@ class WaitLoop:
             self._in_use.release()
 
     def _extend_to(self, refs: list[Any]) -> bool:
-        """Return whether these are the known refs, perhaps with more at the end. Those are added."""
+        """If `refs` consists of the known refs followed by any new ones, add those and return True."""
         known = len(self._refs)
         more = refs[known:]
         if (refs[:known] if more else refs) != self._refs:
@@ -124,7 +124,7 @@ class WaitLoop:
         return taken
 
     def __del__(self) -> None:
-        # May run in any thread, while the session's lock is held: so it only notes what is to be done.
+        # This may run in any thread, even while the session's lock is held, so it only queues the cleanup.
         waiter, entries = self._waiter, [ref._entry for ref in self._refs]
         self._session.reactor.unpinned.append(lambda: _unlisten_all(entries, waiter))
 
@@ -136,6 +136,6 @@ def _unlisten_all(entries: list[Entry], waiter: Waiter) -> None:
 
 
 def rest_of(session: "SessionInterface", waited_for: Any, rest: list[Any]) -> RestList:
-    """Return the list `rest` of a wait for `waited_for`. It gets a WaitLoop if `waited_for` was itself such a list."""
-    # A program that waits a second time for a rest does it in a loop. For a single wait a WaitLoop would not pay.
+    """Wrap the pending refs of a `wait`. They get a WaitLoop if `waited_for` came from an earlier `wait`."""
+    # A second wait suggests a loop. For a single wait, a WaitLoop would cost more than it saves.
     return RestList(rest, WaitLoop(session, rest) if rest and isinstance(waited_for, RestList) else None)

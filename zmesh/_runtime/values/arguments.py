@@ -33,7 +33,7 @@ _PLAIN = frozenset((int, float, str, bool, bytes, type(None), Placeholder))
 def pack_plain(args: tuple[Any, ...]) -> bytes | None:
     """Return the packed arguments, or None if plain pickle is not enough.
 
-    It is enough if no argument can hold a ref, a buffer or a class of the user. Then packing takes 0.4 us.
+    It is enough if no argument can hold a ref, a buffer or a user-defined class.
     """
     return _dumps((args, _NO_KEYWORDS)) if _PLAIN.issuperset(map(type, args)) else None
 
@@ -44,13 +44,13 @@ def pack_plain_value(value: Any) -> bytes | None:
 
 
 def defer_signal(number: int, frame: FrameType | None) -> bool:
-    """If a signal came during a finalizer of zmesh, send it again later: Python only prints exceptions of finalizers.
+    """Resend a signal that interrupted a zmesh finalizer, where Python would only print the handler's exception.
 
     Args:
         frame: the frame of the main thread that the signal has interrupted.
 
     Returns:
-        Whether the signal was put off, so that the caller must not handle it now.
+        Whether the signal was deferred, in which case the caller must not handle it now.
     """
     while frame is not None:
         module = str(frame.f_globals.get("__name__", ""))

@@ -1,8 +1,9 @@
 """Pickles functions and classes that workers cannot import: those of a script or notebook, lambdas, local ones.
 
-cloudpickle does most of it. This module records what was captured (edits.py), completes classes (classes.py), and gives
-functions and classes of `__main__` the same names in the worker (definitions.py). Functions with a cache arrive with an
-empty one. docs/internals/values.md explains how the parts implement the rule for the script's variables.
+cloudpickle does most of the work. This module records what was captured (change_detection.py), completes classes
+(classes.py), and gives functions and classes of `__main__` the same names in the worker (definitions.py). Cached
+functions arrive with an empty cache. docs/internals/values.md explains how these parts implement the rule for the
+script's variables.
 
 Source: the pickle protocol of reducers, https://docs.python.org/3/library/pickle.html#object.__reduce__
 """
@@ -38,7 +39,7 @@ from zmesh._runtime.values.state import Pool as Pool
 CAPSULES_MAX, CAPSULE_BYTES_MAX = 1024, 64 * 1024
 
 _Cached = type(functools.cache(len))
-_ALWAYS_IMPORTABLE = ("zmesh.", "cloudpickle.")  # each process has them, which takes cloudpickle long to find out
+_ALWAYS_IMPORTABLE = ("zmesh.", "cloudpickle.")  # cloudpickle is slow to find that out
 _SET_BY_CACHE = ("__wrapped__", "cache_parameters", "__annotate__")  # attributes that wrapping sets again
 _NOTHING_KNOWN: Mapping[str, Any] = {}
 
@@ -48,7 +49,7 @@ _make_class, _make_lazy, _open_temporary = classes.make_class, reducers.make_cac
 
 @contextlib.contextmanager
 def for_pool(pool: Pool, *, is_initializer: bool = False) -> Iterator[None]:
-    """Have this thread pickle for the workers of an Executor."""
+    """Within this block, pickle for the workers of an Executor. Affects only the calling thread."""
     before = THREAD.pool, THREAD.is_initializer
     THREAD.pool, THREAD.is_initializer = pool, is_initializer
     try:
@@ -64,11 +65,11 @@ def dumps(
     captured: CapturedGlobals | None = None,
     reducer: Callable[[Any], Any] | None = None,
 ) -> bytes:
-    """Pickle a value. Functions and classes that cannot be imported are pickled by value. Any thread; runs user code.
+    """Pickle a value. Functions and classes that cannot be imported are pickled by value. Thread-safe; runs user code.
 
     Args:
-        known: {name: function or class of `__main__`} that the reader has already under this name.
-        captured: is filled with the variables of the script that are pickled with the value.
+        known: {name: function or class of `__main__`} that the receiver already has.
+        captured: Records the script's variables that are pickled with the value.
         reducer: a `reducer_override` that is tried first. It must see every object, so no capsules are used.
     """
     arguments = buffer_callback is not None, known, captured, reducer
@@ -83,7 +84,7 @@ def dumps(
 
 
 def split(value: Any, buffer_callback: Any) -> tuple[bytes, list[Any]]:
-    """Pickle a value without the functions and classes that travel by value, and return these. See `join`."""
+    """Pickle a value without its by-value functions and classes, which are returned separately. See `join`."""
     data, buffers, pickler = _dump(_Splitter, value, True)
     for buffer in buffers:
         buffer_callback(buffer)
@@ -111,7 +112,7 @@ def _dump(mixin: type, value: Any, out_of_band: bool, *arguments: Any) -> tuple[
 
 
 def _register_by_value_modules() -> None:
-    """Have cloudpickle take by value what is in modules that the reader cannot import."""
+    """Make cloudpickle pickle the contents of unimportable modules by value."""
     import cloudpickle
 
     for name in importability.unimportable()[len(PROCESS.by_value_modules) :]:
@@ -121,7 +122,7 @@ def _register_by_value_modules() -> None:
 
 @functools.cache
 def _with_cloudpickle(mixin: type) -> Any:
-    """Return the pickler class. Importing cloudpickle takes 20 ms, and few processes need it."""
+    """Return the pickler class. cloudpickle is slow to import, and few processes need it."""
     import cloudpickle
 
     return type(mixin.__name__, (mixin, cloudpickle.Pickler), {})
@@ -143,8 +144,8 @@ class _Pickler:
         self._captured = captured
         self._reducer = reducer
         self._pool = THREAD.pool if reducer is None else None
-        self._shares = False  # after a lambda: the functions it calls must have its globals, so they are no capsules
-        self._namespaces: dict[int, Call] = {}  # {id() of globals: what stands for them in a pool}
+        self._shares = False  # set after a lambda, whose callees must share its globals and cannot be capsules
+        self._namespaces: dict[int, Call] = {}  # {id() of globals: their replacement in a pool}
         self._versions: dict[int, bytes] = {}  # {id() of a variable's value: its digest}
         self._versioned: list[Any] = []  # keeps those values alive, so that no other object gets their id()
         self.classes: list[type[Any]] = []
@@ -267,7 +268,7 @@ class _Pickler:
 
 
 class _Versioner(_Pickler):
-    """Pickles the value of one variable for a digest. Globals and class attributes have their own, and are left out."""
+    """Pickles one variable for its digest. Globals and class attributes are omitted: they have their own digests."""
 
     def _reduce_definition(self, value: Any, name: str) -> Any:
         reduced = self._cloudpickle(value)
@@ -281,7 +282,7 @@ class _Versioner(_Pickler):
 
 
 class _Splitter(_Pickler):
-    """Replaces each function and class that travels by value with its index in `left_out`."""
+    """Replaces each by-value function and class with its index in `left_out`."""
 
     def __init__(self, file: io.BytesIO, buffer_callback: Any) -> None:
         super().__init__(file, buffer_callback)
@@ -300,7 +301,7 @@ def _left_out(index: int) -> Any:
 
 
 def _after(first: Any, value: Any) -> Call:
-    """Return what is unpickled as `value`, after `first`."""
+    """Return an object that unpickles `first`, and then unpickles as `value`."""
     return Call(operator.getitem, (first, value), 1)
 
 
@@ -309,7 +310,7 @@ def _is_by_value(reduced: Any) -> bool:
 
 
 def _is_always_importable(definition: Any, name: str) -> bool:
-    """Return whether a function or class has this name in a module that each process has."""
+    """Return whether every process can import a function or class under this name."""
     module = str(definition.__module__)
     return module.startswith(_ALWAYS_IMPORTABLE) and getattr(sys.modules.get(module), name, None) is definition
 
@@ -336,7 +337,7 @@ def _subclasses_of(bases: list[type[Any]], captured: CapturedGlobals | None) -> 
 
 
 def _set_class_state(cls: type[Any], state: tuple[Any, dict[str, Any], dict[str, bytes] | None, Any]) -> None:
-    """Set the attributes of a class that another process has defined. The definer may have newer ones already."""
+    """Set the attributes of a received class. The defining process keeps its own, which may be newer."""
     attributes, members, versions, registered = state
     if classes.is_received(cls):
         classes.note_sent(cls, attributes)
@@ -351,13 +352,13 @@ def _set_class_state(cls: type[Any], state: tuple[Any, dict[str, Any], dict[str,
 
 
 def _fill_class(cls: type[Any], state: tuple[Any, Any, dict[str, dict[str, Any]]]) -> None:
-    """Do the same for a pickle of format version 1."""
+    """Like `_set_class_state`, for a pickle of format version 1."""
     _, (attributes, _), members = state
     _set_class_state(cls, (attributes, members, None, ()))
 
 
-# Capsules: pickling a class of the script takes 0.2 ms, and its instances often travel in great numbers. So the class
-# is pickled once.
+# Capsules. Pickling a class by value is slow, and its instances are often sent in large numbers, so the class is
+# pickled once and the bytes are reused.
 
 
 def _new_capsule(definition: Any) -> Capsule:
@@ -387,7 +388,7 @@ def _capsule_of(definition: Any, name: str) -> CapsuleContent | None:
 
 
 def _open(digest: bytes, blob: bytes, name: str) -> Any:
-    """Return the function or class in a capsule. Each capsule is unpickled once. Equal functions are made once."""
+    """Return a capsule's function or class, which is unpickled once. An equal function in `__main__` is reused."""
     if definitions.is_loading_private():
         return pickle.loads(blob)
     opened = PROCESS.opened_capsules.get(digest)

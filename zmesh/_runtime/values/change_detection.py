@@ -1,4 +1,4 @@
-"""Notices that the variables of a function have changed since it was pickled, so that it is pickled again.
+"""Detects that a function's variables have changed since it was pickled, so that it is pickled again.
 
 Each call compares the variables to which the function and its helpers refer by identity, and their contents with
 snapshots (snapshots.py). In a notebook, where modules are edited too, each function is pickled again at its first
@@ -26,7 +26,7 @@ from zmesh._runtime.values.state import PROCESS
 
 _PYTHON_PREFIXES = tuple(os.path.join(path, "") for path in {sys.prefix, sys.base_prefix, sys.exec_prefix})
 
-# They wrap the `__repr__` of each dataclass in a guard against recursion, whose mutable state is empty between calls.
+# These modules wrap each dataclass's `__repr__` in a recursion guard, whose mutable state is empty between calls.
 _REPR_MODULES = ("dataclasses", "reprlib")
 
 _ALWAYS = notebook.Cell(None, over=True)
@@ -37,13 +37,13 @@ class CapturedGlobals:
     """The parts of the script that are pickled with a function.
 
     Args:
-        previous: the captured that this one replaces. Variables that changed in place there are always compared.
+        previous: The record that this one replaces. Variables that it saw modified in place are always compared.
 
     Attributes:
         defined: {name: function or class} that workers define in `__main__`.
         used: {name: value} of the globals to which the function refers, directly or through other functions.
-        refs: the ObjectRefs in the pickle. One that `__reduce__` made has no other holder.
-        since: if `since.over` is False, which takes 10 ns to read, `outdated` need not be called.
+        refs: The ObjectRefs in the pickle. A ref that `__reduce__` created has no other holder.
+        since: A cheap first check: while `since.over` is False, `outdated` need not be called.
     """
 
     __slots__ = (
@@ -68,20 +68,20 @@ class CapturedGlobals:
         self._cell = changes()
         self.since = _ALWAYS
         self._bindings: dict[tuple[int, str], tuple[Mapping[str, Any], str, Any]] = {}  # (namespace, name, value)
-        self._readings: list[tuple[Callable[[], Collection[Any]], tuple[Any, ...]]] = []  # (reads objects, these)
-        self._values: dict[int, tuple[str, Any]] = {}  # {id(): (name, value)} of all that may be changed in place
+        self._readings: list[tuple[Callable[[], Collection[Any]], tuple[Any, ...]]] = []  # (getter, its result)
+        self._values: dict[int, tuple[str, Any]] = {}  # {id(): (name, value)} of the mutable values
         self._functions: list[tuple[types.FunctionType, tuple[Any, ...]]] = []  # each with its `_outline`
         self._snapshots: list[Snapshot] = []
         self._changed: set[str] = set() if previous is None else previous._changed
 
     def add_callable(self, function: Any) -> None:
-        """Note what is called: it may be a partial, a bound method or an object with a state of its own."""
-        if type(function).__module__.startswith("zmesh."):  # of a library, which does not change it
+        """Track the callable itself, which may be a partial, a bound method or an object with state."""
+        if type(function).__module__.startswith("zmesh."):  # a library's wrapper, which is never modified
             function = getattr(function, "__wrapped__", None)
         self.add_value(getattr(function, "__qualname__", type(function).__qualname__), function)
 
     def add_function(self, function: types.FunctionType, names: Iterable[str]) -> None:
-        """Note a function that is pickled by value, and the global names that it uses."""
+        """Track a function that is pickled by value, and the global names that it uses."""
         namespace = function.__globals__
         if namespace.get("__name__") in _REPR_MODULES:
             return
@@ -104,7 +104,7 @@ class CapturedGlobals:
             self._watch(vars(function).values, [f"{function.__qualname__}.{name}" for name in vars(function)])
 
     def add_class(self, cls: type[Any]) -> None:
-        """Note a class that is pickled by value."""
+        """Track a class that is pickled by value."""
         self._watch(vars(cls).values)
         if isinstance(cls, abc.ABCMeta):
             self._watch(lambda: virtual_subclasses(cls))
@@ -117,18 +117,18 @@ class CapturedGlobals:
                 self.add_value(f"{cls.__qualname__}.{name}", value)
 
     def add_module(self, module: types.ModuleType) -> None:
-        """Note a module that is pickled by value."""
+        """Track a module that is pickled by value."""
         self._watch(vars(module).values)
         for name, value in vars(module).items():
             if not name.startswith("__"):
                 self.add_value(f"{module.__name__}.{name}", value)
 
     def add_base(self, cls: type[Any]) -> None:
-        """Note a class whose subclasses are pickled with it."""
+        """Track a class whose subclasses are pickled with it."""
         self._watch(lambda: type.__subclasses__(cls))
 
     def add_globals(self, namespace: Mapping[str, Any], names: Iterable[str]) -> None:
-        """Note variables, including those that are not defined yet or are still builtins."""
+        """Track variables, including those that are not defined yet or are still builtins."""
         for name in names:
             value = namespace.get(name, _UNDEFINED)
             self._bindings[id(namespace), name] = namespace, name, value
@@ -137,12 +137,12 @@ class CapturedGlobals:
                 self._bindings[id(vars(value)), "__spec__"] = vars(value), "__spec__", value.__spec__
 
     def add_value(self, name: str, value: Any) -> None:
-        """Note a value that is pickled with the function."""
+        """Track a value that is pickled with the function."""
         if id(value) not in self._values and not is_constant(value):
             self._values[id(value)] = name, value
 
     def _watch(self, read: Callable[[], Collection[Any]], names: Iterable[str] = ()) -> None:
-        """Note objects that may be replaced, and those with a name as values."""
+        """Track objects by identity. Those that have a name are also tracked for changes in place."""
         objects = tuple(read())
         self._readings.append((read, objects))
         for name, value in zip(names, objects, strict=False):
@@ -153,7 +153,7 @@ class CapturedGlobals:
         return not self._values
 
     def complete(self) -> None:
-        """Note the current state of all values: the function was pickled."""
+        """Take a snapshot of every value. Call this once the function has been pickled."""
         self.add_globals(vars(sys.modules["__main__"]), [name for name in self.defined if "." not in name])
         self._snapshots = [Snapshot(name, value) for name, value in self._values.values()]
         for snapshot in self._snapshots:
@@ -202,10 +202,10 @@ def _detect_notebook() -> None:
 
 
 def changes() -> notebook.Cell:
-    """Return a Cell that is `over` after a change that concerns all functions. Any thread.
+    """Return a Cell that becomes `over` at the next change that affects all functions. Thread-safe.
 
-    Such changes are the next cell of a notebook, and after `wrap_os_functions`, of the directory, environment or import
-    path.
+    These are a new notebook cell, a change of the import path and, after `wrap_os_functions`, a change of the working
+    directory or the environment.
     """
     if sys.path != PROCESS.import_path:
         PROCESS.import_path = list(sys.path)
@@ -248,7 +248,7 @@ def _wrapper_of(original: Callable[..., None]) -> Callable[..., None]:
 
 
 def edited_modules() -> dict[str, int]:
-    """Return {module of the user: its version} of those that workers must reload.
+    """Return {name: version} for the user's modules that workers must reload.
 
     These are the modules that the program has reloaded or imported again, and in a notebook those that were edited.
     """
@@ -271,7 +271,7 @@ def edited_modules() -> dict[str, int]:
 
 
 def _file_of(name: str, module: Any) -> str:
-    """Return the source file of a module of the user; "" for other modules."""
+    """Return the source file of one of the user's modules, or "" for any other module."""
     if type(module) is not types.ModuleType or name.startswith(("zmesh", "__")):
         return ""
     path = str(vars(module).get("__file__"))

@@ -26,7 +26,7 @@ class Recipe(typing.NamedTuple):
     """The parts of a class that are pickled.
 
     Attributes:
-        create, arguments: `create(*arguments)` returns the empty class. The last but one argument is its identity.
+        create, arguments: `create(*arguments)` returns the empty class. See also `identity_in`.
         members: {name: attributes} of the members of an enum.
     """
 
@@ -57,12 +57,12 @@ def recipe_of(cls: type[Any], arguments: tuple[Any, ...], body: dict[str, Any]) 
     PROCESS.by_value_classes.add(cls)
     inherited = {name for base in cls.__bases__ for name in vars(base)}.difference(_OWN_STORAGE)
     attributes = {name: body.get(name, value) for name, value in vars(cls).items() if name in body or name in inherited}
-    attributes.pop("__annotate_func__", None)  # of Python 3.14; it refers to the namespace of the class statement
+    attributes.pop("__annotate_func__", None)  # new in Python 3.14; refers to the namespace of the class body
     if issubclass(cls, enum.Enum):
         return _recipe_of_enum(cls, attributes, identity)
     metaclass, name, bases, namespace = arguments[:4]
     if typing.is_typeddict(cls) and cls.__bases__ == bases:
-        bases = (typing.TypedDict,)  # dict, which Python 3.11 refuses for one that has a TypedDict as its base
+        bases = (typing.TypedDict,)  # instead of dict, which Python 3.11 rejects for a derived TypedDict
     namespace = {**namespace, "__qualname__": cls.__qualname__}
     declared = vars(cls).get("__slots__")
     if declared is not None and typing.NamedTuple not in vars(cls).get("__orig_bases__", ()):  # it makes its own
@@ -112,7 +112,7 @@ def make_class(create: Callable[..., type[Any]], arguments: tuple[Any, ...]) -> 
     if cls is None:
         from cloudpickle.cloudpickle import _lookup_class_or_track
 
-        # cloudpickle must know the identity too, as it gives it to the class when that is sent on.
+        # cloudpickle must know the identity too, because it supplies it when the class is pickled again.
         cls = PROCESS.class_by_identity[identity] = _lookup_class_or_track(identity, create(*arguments))
         PROCESS.by_value_classes.add(cls)
         PROCESS.received_classes[cls] = frozenset(vars(cls))
@@ -144,7 +144,7 @@ def create_class(metaclass: Any, name: str, bases: tuple[Any, ...], namespace: d
 
 
 def _importable(metaclass: type[Any]) -> Any:
-    """Return the nearest ancestor of a metaclass that does not travel by value, or the metaclass itself."""
+    """Return the first class in a metaclass's MRO that is not pickled by value."""
     return next(
         ancestor
         for ancestor in metaclass.__mro__
@@ -154,7 +154,7 @@ def _importable(metaclass: type[Any]) -> Any:
 
 @contextlib.contextmanager
 def _without_hooks(bases: tuple[type[Any], ...]) -> Iterator[None]:
-    """Hide `__init_subclass__` of the ancestors that travel by value."""
+    """Temporarily remove `__init_subclass__` from the ancestors that are pickled by value."""
     ancestors = {ancestor for base in bases for ancestor in base.__mro__ if ancestor in PROCESS.by_value_classes}
     with PROCESS.class_hooks_lock:
         hooks = {
@@ -216,7 +216,7 @@ def attributes_of(cls: type[Any]) -> dict[str, Any]:
 
 
 def note_sent(cls: type[Any], names: Iterable[str]) -> None:
-    """Note attributes of a received class that came from its sender, as opposed to those that code here has added."""
+    """Record which attributes of a received class came from its sender, rather than from code in this process."""
     PROCESS.sent_attributes.setdefault(cls, set()).update(names)
 
 

@@ -33,7 +33,7 @@ def _acquire(definitions: Definitions, cls: type[Any], attributes: dict[str, Any
 
 
 def load(read: Callable[[], T], *, is_private: bool) -> tuple[T, Definitions]:
-    """Call a function that unpickles, and return its result with what it defined. Any thread; runs user code."""
+    """Call a function that unpickles, and return its result with what it defined. Thread-safe; runs user code."""
     outer = THREAD.loading
     definitions = THREAD.loading = Definitions(is_private=is_private)
     try:
@@ -50,7 +50,7 @@ def is_loading_private() -> bool:
 def run_with(definitions: Definitions | None) -> None:
     """Switch to the definitions of a task or trial. Its classes keep their state when an instance arrives.
 
-    With None, an instance that arrives brings the current state of its class. Actors need that, as they outlive it.
+    With None, each instance that arrives updates the state of its class. Actors need that, because they are long-lived.
     """
     PROCESS.running = definitions
     if definitions is not None:
@@ -104,7 +104,7 @@ def _is_in_use(cls: type[Any]) -> bool:
 
 
 def _release(cls: type[Any]) -> None:
-    """Save the attributes of a class for the definitions whose turn ends."""
+    """Save a class's attributes in the definitions that currently own it, and clear the owner."""
     owner = _owner_of(cls)
     if owner is not None:
         owner.classes[cls] = classes.attributes_of(cls)
@@ -112,5 +112,5 @@ def _release(cls: type[Any]) -> None:
 
 
 def leave_to_pool(cls: type[Any]) -> None:
-    """Note that pool_globals.py keeps the attributes of a class up to date, so that other pickles leave them alone."""
+    """Mark a class as managed by pool_globals.py, so that other pickles do not change its attributes."""
     PROCESS.pool_classes.add(cls)

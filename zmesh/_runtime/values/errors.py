@@ -1,4 +1,4 @@
-"""Pickles and rebuilds exceptions, also those whose `__init__` has other parameters than Exception."""
+"""Pickles and rebuilds exceptions, including those whose `__init__` has a custom signature."""
 
 import contextlib
 import copyreg
@@ -27,8 +27,8 @@ def build_error(failure: Any) -> exceptions.MeshError:
 def reduce_error(error: Any) -> Any:
     """Return how to pickle an error that pickle could not unpickle; NotImplemented for anything else.
 
-    Pickle calls the class with `error.args`. These are the arguments of Exception.__init__, often a text, not those of
-    the class itself. So an error whose class has its own `__init__` is made without calling it.
+    Pickle calls the class with `error.args`. Those are the arguments of `Exception.__init__`, often a message, rather
+    than those of the class itself. So an exception with a custom `__init__` is rebuilt without calling it.
     """
     cls = type(error)
     if not _has_custom_constructor(cls):
@@ -70,7 +70,7 @@ def arguments(error: BaseException) -> tuple[Any, ...]:
 
 
 def bare(cls: type[BaseException], args: tuple[Any, ...]) -> Any:
-    """Make an error without calling `__init__` or `__new__` of a class of the user."""
+    """Create an exception without calling a user-defined `__init__` or `__new__`."""
     return solid_base(cls).__new__(cls, *args)
 
 
@@ -102,11 +102,11 @@ def solid_base(cls: type[BaseException]) -> Any:
 
 
 class TaskInterrupt(KeyboardInterrupt):
-    """Ends user code, as its task was cancelled."""
+    """Raised in user code when its task is cancelled."""
 
 
 def text_of(error: BaseException) -> str:
-    """Return the text of an error. Any thread; runs user code; raises only a TaskInterrupt."""
+    """Return an exception's message. Thread-safe; runs user code; raises only TaskInterrupt."""
     try:
         return str(error)
     except TaskInterrupt:

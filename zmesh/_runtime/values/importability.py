@@ -12,10 +12,10 @@ _INSTALLED = tuple(os.path.join(path, "") for path in {sys.prefix, sys.base_pref
 
 
 def unimportable() -> tuple[bytes, ...]:
-    """Return the modules, as pickles name them, that no reader could import: made by code, or loaded from a path.
+    """Return the encoded names of the modules that were created dynamically or loaded from a path. Thread-safe.
 
-    So are the tests that `pytest --import-mode=importlib` loads. They travel by value. Costs 50 ns, and more if modules
-    have come since. Any thread.
+    No receiver could import them, so they are pickled by value. The tests that `pytest --import-mode=importlib` loads
+    are an example. The result is cached until the number of modules changes.
     """
     if len(sys.modules) != PROCESS.importable_module_count:
         PROCESS.importable_module_count = len(sys.modules)
@@ -33,24 +33,24 @@ def is_by_value(module: types.ModuleType) -> bool:
 
 
 def extensions() -> dict[str, str]:
-    """Return {name: file} of the extension modules that no import finds. They cannot travel by value."""
+    """Return {name: file} of the extension modules that cannot be imported. They cannot be pickled by value either."""
     unimportable()
     return dict(PROCESS.extensions)
 
 
 def _is_importable(name: str) -> bool:
-    """Return whether an import would find a module, if it were not there yet."""
+    """Return whether an import would find a module if it were not already loaded."""
     if name not in PROCESS.is_importable:
-        PROCESS.is_importable[name] = True  # those that are none, and packages that import themselves
+        PROCESS.is_importable[name] = True  # the default for non-modules, and for packages that import themselves
         module = sys.modules.get(name)
         if issubclass(type(module), types.ModuleType):  # the `lib` of cffi only claims to be one
-            # Not by its attributes: a lazy module would be loaded.
+            # Normal attribute access would load a lazy module.
             attributes = object.__getattribute__(module, "__dict__")
             own_name = attributes.get("__name__", name)
-            # multiprocessing names the script so, and in the processes that it spawns nothing else has that name. What
-            # a module holds is pickled under its own name, whatever others it has: `sys.modules["ray"] = zmesh`.
+            # multiprocessing registers the script under a second name. A module's contents are pickled under its own
+            # name, so aliases such as `sys.modules["ray"] = zmesh` need not be importable.
             is_alias = own_name != name and sys.modules.get(own_name) is module
-            with contextlib.suppress(Exception):  # of a finder, or of odd attributes: no reason to fail a pickle
+            with contextlib.suppress(Exception):  # a faulty finder or an odd attribute must not fail the pickle
                 PROCESS.is_importable[name] = own_name == "__main__" or is_alias or _is_found(name, attributes)
             if not PROCESS.is_importable[name] and str(attributes.get("__file__")).endswith(".so"):
                 PROCESS.is_importable[name], PROCESS.extensions[name] = True, attributes["__file__"]
@@ -64,7 +64,7 @@ def _is_found(name: str, attributes: dict[str, Any]) -> bool:
     if not (
         path or "__path__" in attributes or any(type(value) is types.FunctionType for value in attributes.values())
     ):
-        return True  # part of a module in C
+        return True  # part of an extension module
     parent, _, _ = name.rpartition(".")
     search_path = None
     if parent:
@@ -73,7 +73,7 @@ def _is_found(name: str, attributes: dict[str, Any]) -> bool:
         search_path = list(getattr(sys.modules.get(parent), "__path__", ()))
         folder = os.path.dirname(path or "")
         if not (path and search_path) or folder in search_path or os.path.dirname(folder) in search_path:
-            return True  # beside its package, or made by that
+            return True  # in its package's directory, or created by the package
     elif spec is None:
         return False
     for finder in sys.meta_path:

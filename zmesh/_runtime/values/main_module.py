@@ -13,11 +13,11 @@ from typing import Any
 
 from zmesh._runtime.values.state import PROCESS
 
-PLAIN = (bool, int, float, complex, str, bytes, type(None))  # types of which two are alike if they are equal
+PLAIN = (bool, int, float, complex, str, bytes, type(None))  # equal values of these types are interchangeable
 
 
 def define(name: str, definition: Any) -> None:
-    """Define a function or class in `__main__`, in place of an older one with the same name. Any thread.
+    """Define a function or class in `__main__`, in place of an older one with the same name. Thread-safe.
 
     Args:
         name: qualified name. If the outer class of "Outer.Inner" is missing, a namespace takes its place.
@@ -62,11 +62,11 @@ def adopt(definition: Any, define: Callable[[str, Any], None]) -> None:
 
 
 def settle(module: str, settings: dict[str, Any]) -> None:
-    """Import a module, and if this is a worker, set there what the program has set since it imported it. Any thread.
+    """Import a module and, in a worker, apply the driver's assignments to its globals. Thread-safe.
 
     Args:
-        settings: {global: value, which is PLAIN} in the program. What is there as it was is left alone: the code of the
-            module may have changed it here, as if it had opened a connection.
+        settings: {name: value of a PLAIN type} in the driver. A value that has not changed there is not applied,
+            because the module's own code may have changed it in this worker, for example to open a connection.
     """
     is_new = module not in sys.modules
     namespace = vars(importlib.import_module(module))

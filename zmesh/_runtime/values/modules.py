@@ -1,8 +1,8 @@
 """Handles module-level functions and classes whose name is bound to a wrapper, such as that of `@zmesh.remote`.
 
-pickle looks for them under their name and finds another thing, so they would travel by value, each with a copy of the
-module's globals of its own. So the reader imports the module, and unwraps what it finds: all that run in one process
-then share the globals, as in the program. What the program has set in these since, if it is plain, goes with them.
+pickle finds a different object under their name, so they would be pickled by value, each with its own copy of the
+module's globals. Instead, the receiver imports the module and unwraps what it finds. All functions in one process then
+share the globals, as they do in the driver. The driver's current values of scalar globals are sent along.
 
 Source: `__wrapped__`, https://docs.python.org/3/library/functools.html#functools.update_wrapper
 """
@@ -21,9 +21,9 @@ _WRAPPERS_MAX = 32
 
 
 def reduce_wrapped(definition: Any, captured: CapturedGlobals | None) -> tuple[Any, ...] | None:
-    """Return how to pickle a function or class that its module's name stands for a wrapper of; None for others.
+    """Return how to pickle a function or class whose name is bound to a wrapper of it, or None for any other.
 
-    `captured` is told what goes with it.
+    The globals that are sent along are recorded in `captured`.
     """
     module = sys.modules.get(definition.__module__)
     if module is None or definition.__module__ == "__main__":
@@ -47,7 +47,7 @@ def reduce_wrapped(definition: Any, captured: CapturedGlobals | None) -> tuple[A
 
 
 def _plain_globals(definition: Any, namespace: dict[str, Any]) -> dict[str, Any]:
-    """Return {global: value} of what is plain among all that a thing of a module refers to there, also by others."""
+    """Return {name: value} of the scalar globals that a function or class uses, directly or indirectly."""
     settings: dict[str, Any] = {}
     seen: set[int] = set()
     todo = [definition]
@@ -71,13 +71,13 @@ def _plain_globals(definition: Any, namespace: dict[str, Any]) -> dict[str, Any]
             todo.append(item.__func__)
         elif isinstance(item, property):
             todo += (item.fget, item.fset)
-        else:  # what wraps a function: a cache, a remote function
+        else:  # a wrapper, such as a cache or a remote function
             todo.append(getattr(item, "__dict__", {}).get("__wrapped__"))
     return settings
 
 
 def _unwrap(module: str, name: str, depth: int, settings: dict[str, Any]) -> Any:
-    """Return what is under so many wrappers at that name, and set in the module what the program has set there."""
+    """Apply the driver's globals to a module, and return its attribute `name` without `depth` layers of wrappers."""
     definitions.step(main_module.settle, module, settings)
     definition = operator.attrgetter(name)(sys.modules[module])
     for _ in range(depth):

@@ -85,7 +85,7 @@ def fill_class(cls: type[Any], attributes: dict[str, Any], versions: dict[str, b
 
 
 def known_to_caller() -> Mapping[str, Any] | None:
-    """Return {name: class} that the program of this pool has, so that results need not bring the worker's globals."""
+    """Return {name: class} that the pool's driver already has, so that results need not carry the worker's globals."""
     if not PROCESS.is_pool_worker:
         return None
     return {

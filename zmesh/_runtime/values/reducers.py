@@ -127,11 +127,11 @@ def attribute_of(module: str, name: str) -> Any:
     return getattr(importlib.import_module(module), name)
 
 
-# Temporary files. A copy of one, as pickle would make it, removes the file when it is garbage collected.
+# Temporary files. A plain copy of the wrapper would delete the file when it is garbage collected.
 
 
 def _reduce_temporary(wrapper: Any) -> Any:
-    """Return how to open a NamedTemporaryFile again, where it is."""
+    """Return how to reopen a NamedTemporaryFile at its current position."""
     wrapper.flush()
     mode = "r+b" if "b" in wrapper.file.mode else "r+"
     return open_temporary, (wrapper.name, mode, getattr(wrapper.file, "encoding", None), wrapper.tell())

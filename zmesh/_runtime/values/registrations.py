@@ -19,7 +19,7 @@ _TREES = "jax._src.tree_util"
 
 
 def registrations_of(cls: type[Any]) -> list[Registration]:
-    """Return how to register a class as a virtual subclass and as a JAX pytree, where it is one here."""
+    """Return the calls that repeat a class's registrations as a virtual subclass and as a JAX pytree."""
     bases = _virtual_bases(abc.get_cache_token()).get(weakref.ref(cls), ())
     registrations: list[Registration] = [(register_virtual, (base,)) for base in bases]
     entry = getattr(sys.modules.get(_TREES), "_registry", {}).get(cls)
@@ -28,7 +28,7 @@ def registrations_of(cls: type[Any]) -> list[Registration]:
     return registrations
 
 
-# Abstract base classes. One that travels by value brings its virtual subclasses itself.
+# Abstract base classes. One that is pickled by value already includes its virtual subclasses.
 
 
 def virtual_subclasses(base: type[Any]) -> "set[weakref.ref[type[Any]]]":

@@ -2,7 +2,7 @@
 
 A value is pickled once (protocol 5). Its buffers, such as the data of arrays, are not part of the pickle stream. They
 are copied once, into a message (`to_inline`) or a shared segment (`write_segment`). They come back as writable views of
-private memory. runtime/store has the segments; the core counts the refs inside a value.
+private memory. _runtime/store has the segments; the core counts the refs inside a value.
 
     inline    the pickle stream itself (it starts with 0x80), or a head (it starts with 0x00), the stream, the buffers
     segment   a head, the stream, the buffers
@@ -37,7 +37,7 @@ _SEGMENT_ALIGN = 64  # a cache line, and the size of the widest vector loads
 # 0x00, whether some buffers were read-only, number of buffers, size of the stream; then the size of each buffer
 _HEAD = struct.Struct("<B?2xIQ")
 
-# From this size on numpy copies, since it releases the GIL. For smaller buffers that takes longer.
+# Buffers of at least this size are copied by NumPy, which releases the GIL but has more overhead.
 _THREADED_COPY_BYTES = 256 * 1024
 
 _PLAIN_TYPES = frozenset((bool, bytes, bytearray, complex, float, int, str, type(None)))
@@ -64,7 +64,7 @@ class Packed:
 
 
 def note_ref(ref: Any) -> None:
-    """Note a ref in the value that this thread pickles. ObjectRef.__reduce__ calls it. Any thread.
+    """Record a ref inside the value that this thread is pickling. Called by `ObjectRef.__reduce__`.
 
     Raises:
         LocalProtocolError: the pickle is not made by zmesh, so the ref could not be counted.
@@ -84,7 +84,7 @@ def current_pickle() -> object | None:
 
 
 def pack(value: Any, what: str = "value", known: Mapping[str, Any] | None = None) -> Packed:
-    """Pickle a value. Functions and classes of the script are pickled by value. Any thread; runs user code.
+    """Pickle a value. Functions and classes of the script are pickled by value. Thread-safe; runs user code.
 
     Args:
         value: anything. Contiguous arrays are not copied; others are copied into the stream.
@@ -92,7 +92,7 @@ def pack(value: Any, what: str = "value", known: Mapping[str, Any] | None = None
         known: {name: function or class} that the reader has in `__main__` already.
 
     Raises:
-        SerializationError: a part of the value cannot be pickled; the text and `path` name it.
+        SerializationError: a part of the value cannot be pickled; the message and `path` name it.
     """
     pickle_buffers: list[pickle.PickleBuffer] = []
     refs: list[Any] = []
@@ -111,7 +111,7 @@ def pack(value: Any, what: str = "value", known: Mapping[str, Any] | None = None
 
 
 def pack_split(value: Any, what: str) -> tuple[Packed, list[Any]]:
-    """Do the same as `pack`, but leave out the functions and classes that travel by value: see `by_value.split`."""
+    """Like `pack`, but return the by-value functions and classes separately. See `by_value.split`."""
     pickle_buffers: list[pickle.PickleBuffer] = []
     refs: list[Any] = []
     THREAD.ref_lists.append(refs)
@@ -203,7 +203,7 @@ def _unpicklable(value: Any, what: str, error: Exception) -> Exception:
     return SerializationError(f"{path}: {reason}", path)
 
 
-# What a message carries.
+# The inline format.
 
 
 def to_inline(packed: Packed) -> bytes:
@@ -226,9 +226,9 @@ def inline_parts(packed: Packed) -> list[bytes | memoryview]:
 
 
 def unpack_inline(blob: bytes | bytearray, *, read_only: bool = False) -> Any:
-    """Return the value that `to_inline` packed. Any thread; runs user code.
+    """Return the value that `to_inline` packed. Thread-safe; runs user code.
 
-    Its arrays are private copies; of a bytearray they are views.
+    Its arrays are private copies, or views if `blob` is a bytearray.
 
     Raises:
         SerializationError: the bytes are not from `to_inline`. Errors of the user's classes are not caught.
@@ -240,24 +240,24 @@ def unpack_inline(blob: bytes | bytearray, *, read_only: bool = False) -> Any:
 
 
 def dumps_plain(value: Any) -> bytes:
-    """Return the same as `to_inline(pack(value))`, for a value without refs, buffers and classes of the user."""
+    """Return the same as `to_inline(pack(value))`, for a value without refs, buffers and user-defined classes."""
     return _dumps(value, 5)
 
 
 def loads(data: bytes) -> Any:
-    """Return what `dumps_function` was given. Any thread; runs user code."""
+    """Unpickle the result of `dumps_function`. Thread-safe; runs user code."""
     return pickle.loads(data)
 
 
 def dumps_function(function: Any, what: str = "", captured: CapturedGlobals | None = None) -> tuple[bytes, list[Any]]:
-    """Pickle a function or class: by name if it can be imported, else by value. Any thread; runs user code.
+    """Pickle a function or class: by name if it can be imported, else by value. Thread-safe; runs user code.
 
     Arrays to which it refers are copied into the bytes. In a notebook, the reader first reloads edited modules.
 
     Args:
         function: a function or class, or a tuple that begins with one.
         what: its name in errors; by default its qualified name.
-        captured: is filled with the globals of the script that are pickled with it.
+        captured: records the script's globals that are pickled with it.
 
     Returns:
         (bytes, the ObjectRefs to which it refers).
@@ -287,7 +287,7 @@ def dumps_function(function: Any, what: str = "", captured: CapturedGlobals | No
 
 
 def dumps_error(error: BaseException) -> tuple[bytes, list[Any]]:
-    """Pickle an error, and return (bytes, refs in it). Any thread; runs user code; raises whatever that raises."""
+    """Pickle an error, and return (bytes, refs in it). Thread-safe; runs user code; raises whatever that raises."""
     refs: list[Any] = []
     THREAD.ref_lists.append(refs)
     try:
@@ -296,7 +296,7 @@ def dumps_error(error: BaseException) -> tuple[bytes, list[Any]]:
         THREAD.ref_lists.pop()
 
 
-# What a shared segment holds.
+# The segment format.
 
 
 def segment_bytes(packed: Packed) -> int:
@@ -308,7 +308,7 @@ def segment_bytes(packed: Packed) -> int:
 
 
 def write_segment(packed: Packed, target: memoryview) -> None:
-    """Copy the value into shared memory. Any thread; large buffers are copied without the GIL.
+    """Copy the value into shared memory. Thread-safe; large buffers are copied without the GIL.
 
     Args:
         packed: the buffers must not have changed since the value was pickled.
@@ -331,7 +331,7 @@ def _head(packed: Packed) -> bytes:
 
 
 def unpack_segment(view: memoryview) -> Any:
-    """Return the value in a segment. Its arrays are slices of `view` and keep it alive. Any thread; runs user code.
+    """Return the value in a segment. Its arrays are slices of `view` and keep it alive. Thread-safe; runs user code.
 
     Args:
         view: the segment, flat bytes; may be longer than the value. The caller of `get` may write to it.
@@ -354,7 +354,7 @@ def _load(view: memoryview, align: int) -> Any:
 class _Thawing(pickle.Unpickler):
     """Makes arrays writable that were read-only when pickled, such as views of pandas or of `bytes`.
 
-    The memory that this protected is not in this process.
+    The flag protected the sender's memory, which the receiver does not share.
     """
 
     def find_class(self, module: str, name: str) -> Any:
@@ -402,7 +402,7 @@ def _split(view: memoryview, align: int) -> tuple[memoryview, list[memoryview], 
     return stream, buffers, frozen
 
 
-# Which part of a value cannot be pickled.
+# Finding the part of a value that cannot be pickled.
 
 
 def find_unpicklable(value: Any, what: str) -> tuple[str, str]:

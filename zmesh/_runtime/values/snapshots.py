@@ -1,8 +1,8 @@
 """Detects that a value was changed in place, by pickling it again and comparing the bytes.
 
-Whatever a worker would receive is therefore compared: the order of a dict, the type of a number, the object behind a
-bound method, the data of a DataFrame. Functions, classes and modules inside a value count by identity; edits.py tracks
-their contents.
+This compares everything that a worker would receive: the order of a dict, the type of a number, the object behind a
+bound method, the data of a DataFrame. Functions, classes and modules inside a value are compared by identity;
+change_detection.py tracks their contents.
 """
 
 import collections
@@ -82,7 +82,7 @@ def _wrapped_by(handle: Any) -> Any:
 
 
 class Snapshot:
-    """The state of a value at one time. Any thread; runs user code.
+    """The state of a value at one time. Thread-safe; runs user code.
 
     Args:
         name: what the script calls the value, for the warning.
@@ -149,7 +149,7 @@ class _Record:
     """The file to which a value is pickled for comparison.
 
     Attributes:
-        identities: objects that count by `id()`. They are kept alive, so that no other object gets the same one.
+        identities: objects that are compared by `id()`. They are kept alive, so that no other object reuses it.
         is_plain: the value consists of built-in containers, numbers and strings only.
     """
 

@@ -18,7 +18,7 @@ from zmesh._runtime.values.state import PROCESS
 from zmesh.exceptions import MeshError, RemoteTraceback, TaskError
 
 ERROR_TEXT_BYTES_MAX = 64 * 1024
-ERROR_PICKLE_BYTES_MAX = 1024 * 1024  # errors travel in messages, which must stay small
+ERROR_PICKLE_BYTES_MAX = 1024 * 1024  # errors are sent in messages, which must stay small
 ERROR_CLASSES_MAX = 1024
 
 # A frame of a traceback without a line of source. In the traceback of an ExceptionGroup a bar precedes it.
@@ -28,9 +28,9 @@ _ZMESH_DIRECTORY = os.path.dirname(os.path.abspath(zmesh.exceptions.__file__)) +
 
 
 def pack_error(error: BaseException, function: str, pid: int) -> bytes:
-    """Pack the error of a task for `unpack_error`. Any thread; runs user code; raises only a TaskInterrupt.
+    """Pack the error of a task for `unpack_error`. Thread-safe; runs user code; raises only a TaskInterrupt.
 
-    An exception that cannot be pickled, is larger than 1 MiB or holds ObjectRefs travels as text.
+    An exception that cannot be pickled, is larger than 1 MiB or holds ObjectRefs is sent as text.
 
     Args:
         error: what the task raised, with its traceback.
@@ -45,15 +45,15 @@ def pack_error(error: BaseException, function: str, pid: int) -> bytes:
 
 
 def unpack_error(blob: bytes) -> BaseException:
-    """Return the error that `get` raises for a packed one. Any thread; runs user code; never raises.
+    """Return the error that `get` raises for a packed one. Thread-safe; runs user code; never raises.
 
     Returns:
-        A MeshError as it was. For other errors an instance of TaskError and of the error's class, such as
-        `TaskError(ValueError)`, with the same attributes and text. An exception whose class cannot be subclassed is
-        returned as it was. StopIteration becomes a `TaskError(RuntimeError)` whose `cause` is
-        the original. What cannot be unpickled, or would end the caller, becomes a plain TaskError that names the class.
-        An error that passed through several tasks has the function and pid of the first. `__cause__` has the traceback
-        of the task.
+        A MeshError is returned unchanged, and so is an exception whose class cannot be subclassed. Any other becomes an
+        instance of both TaskError and its own class, such as `TaskError(ValueError)`, with the same attributes and
+        message. StopIteration becomes a `TaskError(RuntimeError)` whose `cause` is the original. An exception that
+        cannot be unpickled, or that would make the caller exit, becomes a plain TaskError that names its class. An
+        error that passed through several tasks has the function and pid of the first. `__cause__` holds the task's
+        traceback.
     """
     try:
         name, text, function, pid, traceback_text, *_, pickled = msgpack.unpackb(blob)  # older pickles lack a field
@@ -70,13 +70,13 @@ def unpack_error(blob: bytes) -> BaseException:
 
 
 def describe_error(blob: bytes) -> tuple[str, str, str]:
-    """Return (class, traceback, arguments) of a packed error as texts. Runs no user code."""
+    """Return (class name, traceback, argument types) of a packed error, as strings. Runs no user code."""
     name, _, _, _, traceback_text, argument_types, _ = msgpack.unpackb(blob)
     return name, re.sub(_FRAME, _with_source, traceback_text), argument_types
 
 
 def _with_source(frame: re.Match[str]) -> str:
-    """Add the line of source to a frame. The worker did not have it if it is of a notebook or of another host."""
+    """Add the source line to a frame. The worker lacks it if the code is in a notebook or on another host."""
     indent, path, line_number = frame.groups()
     line = linecache.getline(path, int(line_number)).strip()
     return f"{frame.group()}{indent}  {line}\n" if line else frame.group()
@@ -92,7 +92,7 @@ def _task_error(
         detail = text_of(cause)
         text = f"{function} raised {type(cause).__name__}{detail and ': '}{clip(detail, ERROR_TEXT_BYTES_MAX)}"
         cause = RuntimeError(text)
-    # If `get` raised one of these classes, it would end the caller instead of reporting the error.
+    # Raising one of these classes from `get` would make the caller exit instead of reporting the error.
     if cause is not None and not isinstance(cause, SystemExit | KeyboardInterrupt | GeneratorExit):
         try:
             error = _combined(cause)
@@ -136,7 +136,7 @@ def _task_error_class(cls: type[BaseException]) -> type[TaskError]:
             "__doc__": f"A {cls.__name__} that was raised in a task.",
             "__module__": TaskError.__module__,
             "__qualname__": name,
-            # An instance that the program makes itself, as in `raise type(error)(text)`, has no text of a task.
+            # An instance that user code creates, as in `raise type(error)(text)`, has no stored message.
             "__str__": lambda self: vars(self)["_zmesh_text"] if "_zmesh_text" in vars(self) else cls.__str__(self),
             "__reduce_ex__": _reduce_task_error,
         }
@@ -208,9 +208,9 @@ def _arguments_of(error: BaseException) -> str:
 
 
 def _describe_argument(value: Any) -> str:
-    """Return the type of an argument and how large it is, if that is easily told."""
+    """Return an argument's type, with its length or shape if that is cheap to find."""
     name = type(value).__qualname__
     if isinstance(value, str | bytes | list | tuple | dict | set | frozenset):
         return f"{name} of {len(value):,}"
-    shape = getattr(value, "shape", None) if hasattr(type(value), "shape") else None  # of numpy, and its like
+    shape = getattr(value, "shape", None) if hasattr(type(value), "shape") else None  # arrays and similar types
     return f"{name} {shape}" if isinstance(shape, tuple) else name
