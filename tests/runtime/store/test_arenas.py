@@ -1,22 +1,25 @@
-"""Packed segments: no array ever changes under its reader, and all memory returns."""
+"""Packed segments: no array ever changes under its reader, and all memory is freed."""
 
 import contextlib
+import errno
 import os
 import random
 import resource
 import subprocess
 import sys
+from typing import NamedTuple
 
 import numpy as np
 import pytest
 
-from tests.runtime.store.test_client import ALICE, BOB, get
-from tests.runtime.store.test_spilling import Node, put
+from tests.runtime.store.support import ALICE, BOB, Location, SpillingNode, get, put
 from tests.until import HANGS_S, until
+from zmesh import _system
 from zmesh._core.store import spilling
 from zmesh._runtime.store import arenas, extents, leases, mappings, slabs
 from zmesh._runtime.store.client import Store
 from zmesh._runtime.store.spill_files import SpillDisk
+from zmesh.exceptions import StoreFullError
 
 WEIGHTS = {"put": 30, "get": 30, "write": 8, "release": 25, "recycle": 12, "drop": 5, "trim": 1, "close": 1}
 SMALL_LIMITS = [
@@ -34,7 +37,7 @@ SMALL_LIMITS = [
 def serving(tmp_path, monkeypatch, compression="none"):
     monkeypatch.setattr(leases, "RETRY_S", 0.01)
     monkeypatch.setattr(leases, "RECALL_DELAY_S", 0.0)
-    node = Node(tmp_path / "segments", SpillDisk(str(tmp_path), compression) if compression else None)
+    node = SpillingNode(tmp_path / "segments", SpillDisk(str(tmp_path), compression) if compression else None)
     try:
         yield node
     finally:
@@ -50,29 +53,38 @@ def connect(node, peer):
 
 def allocated_bytes(node):
     table = node.server._extents._arenas
-    return node.call(lambda: sum(os.fstat(arena.fd).st_blocks * 512 for same in table.values() for arena in same))
+    return node.call(lambda: sum(os.fstat(arena.fd).st_blocks * 512 for group in table.values() for arena in group))
 
 
-def play(node, rng):
+class View(NamedTuple):
+    location: Location
+    array: np.ndarray
+    expected: int
+
+
+def run_random_operations(node, rng):
     stores = [connect(node, rng.randbytes(16)) for _ in range(3)]
-    objects, views = {}, []  # {place: (producer, value)}, [(place, array, expected value)]
+    values, producers, views = {}, {}, []  # `values` has the objects that still exist, by location
     for step in range(1, 400):
         action = rng.choices([*WEIGHTS], WEIGHTS.values())[0]
-        store, place = rng.choice(stores), rng.choice([*objects] or [None])
+        store, location = rng.choice(stores), rng.choice([*values] or [None])
         if action == "put":
-            objects[put(store, np.full(rng.choice([9000, 9000, 9000, 15_000, 80_000, 140_000]), step))] = store, step
-        elif action == "get" and place and len(views) < 10:
-            place = rng.choice([place, *(one for one, _, _ in views[:1] if one in objects)])
-            views.append((place, get(store, place), objects[place][1]))
+            location = put(store, np.full(rng.choice([9000, 9000, 9000, 15_000, 80_000, 140_000]), step))
+            values[location], producers[location] = step, store
+        elif action == "get" and location and len(views) < 10:
+            location = rng.choice([location, *(view.location for view in views[:1] if view.location in values)])
+            views.append(View(location, get(store, location), values[location]))
         elif action == "write" and views:
-            views[-1][1][:] = -step
-            views[-1] = *views[-1][:2], -step
+            views[-1].array[:] = -step
+            views[-1] = views[-1]._replace(expected=-step)
         elif action == "release" and views:
             del views[rng.randrange(len(views))]
-        elif action == "recycle" and place and objects[place][0] in stores and all(one[0] != place for one in views):
-            objects.pop(place)[0].recycle(place[0])
-        elif action == "drop" and views and objects.pop(views[0][0], None):  # as when its owner dies
-            node.call(lambda: node.server.drop([views[0][0][0]]))
+        elif action == "recycle" and location and producers[location] in stores:
+            if all(view.location != location for view in views):
+                del values[location]
+                producers[location].recycle(location.segment)
+        elif action == "drop" and views and values.pop(views[0].location, None):  # as when its owner dies
+            node.call(lambda: node.server.drop([views[0].location.segment]))
         elif action == "trim":
             store.trim()
         elif action == "close":
@@ -82,21 +94,21 @@ def play(node, rng):
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("ZMESH_SEEDS", "6"))))
-def test_random_use_changes_no_array_and_returns_all_memory(tmp_path, monkeypatch, seed):
+def test_random_operations_change_no_array_and_leak_no_memory(tmp_path, monkeypatch, seed):
     rng = random.Random(seed)
     for limit in rng.sample(SMALL_LIMITS, 3):
         monkeypatch.setattr(*limit)
     with serving(tmp_path, monkeypatch, rng.choice(["none", "lz4"])) as node:
-        play(node, rng)
+        run_random_operations(node, rng)
         node.call(lambda: node.server.drop(list(node.server._segments)))
         until(lambda: allocated_bytes(node) == 0)
 
 
-def test_a_survivor_keeps_only_its_own_memory(tmp_path, monkeypatch):
+def test_surviving_array_keeps_only_its_own_slot_allocated(tmp_path, monkeypatch):
     with serving(tmp_path, monkeypatch) as node:
         alice = connect(node, ALICE)
-        places = [put(alice, np.full(9000, number)) for number in range(50)]
-        survivor = get(alice, places[20])
+        locations = [put(alice, np.full(9000, number)) for number in range(50)]
+        survivor = get(alice, locations[20])
         alice.close()
         node.call(lambda: node.server.drop_unused_of(ALICE, []))
         until(lambda: allocated_bytes(node) == 80 * 1024)
@@ -132,25 +144,43 @@ print(array.min(), array.max())
 def test_the_child_of_a_killed_reader_keeps_its_array(tmp_path, monkeypatch):
     with serving(tmp_path, monkeypatch) as node:
         alice = connect(node, ALICE)
-        place, unread = (put(alice, np.full(9000, 7)) for _ in range(2))
-        command = [sys.executable, "-c", ORPHAN, node.path, *map(str, place)]
+        location, unread = (put(alice, np.full(9000, 7)) for _ in range(2))
+        command = [sys.executable, "-c", ORPHAN, node.path, *map(str, location)]
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as reader:
             reader.wait(HANGS_S)
             until(lambda: len(node.server._connections) == 1)
-            node.call(lambda: node.server.drop([place[0], unread[0]]))
+            node.call(lambda: node.server.drop([location.segment, unread.segment]))
             until(lambda: allocated_bytes(node) <= 80 * 1024)
             assert reader.communicate(b"\n")[0] == b"7 7\n"
         until(lambda: allocated_bytes(node) == 0)
 
 
 @pytest.mark.parametrize("compression", ["none", ""], ids=["spilling", "no spilling"])
-def test_a_client_that_knows_no_arenas_exchanges_objects(tmp_path, monkeypatch, compression):
+def test_client_without_arena_support_exchanges_objects(tmp_path, monkeypatch, compression):
     with serving(tmp_path, monkeypatch, compression) as node:
         new, old = connect(node, ALICE), connect(node, BOB)
         old._channel.packed_bytes_max = 0
         for number in range(3):
             assert (get(old, put(new, np.full(9000, number))) == number).all()
             assert (get(new, put(old, np.full(9000, number))) == number).all()
+
+
+def test_failed_copy_leaks_no_descriptor(tmp_path, monkeypatch):
+    def exhausted(name):
+        raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+
+    with serving(tmp_path, monkeypatch) as node:
+        writer, reader = connect(node, ALICE), connect(node, BOB)
+        reader._channel.packed_bytes_max = 0  # so the node must copy packed segments for it
+        location = put(writer, np.full(9000, 7))
+        before = node.call(_system.count_descriptors)
+        with monkeypatch.context() as patch:
+            patch.setattr(_system, "memory_file", exhausted)
+            for _ in range(20):
+                with pytest.raises(StoreFullError, match="the node cannot copy it"):
+                    get(reader, location)
+        assert node.call(_system.count_descriptors) <= before
+        assert (get(reader, location) == 7).all()
 
 
 MANY = """

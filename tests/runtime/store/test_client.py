@@ -23,19 +23,15 @@ import msgpack
 import numpy as np
 import pytest
 
+from tests.runtime.store.support import ALICE, BOB, CAPACITY, MIB, Location, get, write
 from tests.until import HANGS_S, until
 from zmesh import _system
 from zmesh._runtime.store import client as store
-from zmesh._runtime.store import mappings, slabs
+from zmesh._runtime.store import mappings, protocol, slabs
 from zmesh._runtime.store.client import Store
 from zmesh._runtime.store.server import SegmentServer
 from zmesh._runtime.store.slabs import class_bytes
-from zmesh._runtime.values import serialization
 from zmesh.exceptions import LocalProtocolError, NodeDiedError, NotRunningError, ObjectLostError, StoreFullError
-
-MIB = 1024 * 1024
-CAPACITY = 16 * MIB
-ALICE, BOB = b"alice" * 3 + b"a", b"bobby" * 3 + b"b"
 
 
 class Node:
@@ -45,7 +41,6 @@ class Node:
         self.path = path
         self.server = SegmentServer(path, capacity)
         self.server._extents.packed_bytes_max = 0  # test_arenas.py covers packed segments
-        self.polled = dict.fromkeys(self.server.filenos())
         self._calls: list[tuple[Callable[[], Any], list[Any], threading.Event]] = []
         self._wake, self._waker = socket.socketpair()
         self._stopped = False
@@ -54,7 +49,7 @@ class Node:
 
     def _run(self) -> None:
         while not self._stopped:
-            ready, _, _ = select.select([*self.polled, self._wake], [], [])
+            ready, _, _ = select.select([*self.server.filenos(), self._wake], [], [])
             for fd in ready:
                 if fd is self._wake:
                     self._wake.recv(1)
@@ -62,12 +57,7 @@ class Node:
                     result.append(function())
                     done.set()
                     continue
-                for what, changed in self.server.handle(fd):
-                    if what == "opened":
-                        self.polled[changed] = None
-                    else:
-                        del self.polled[changed]
-            assert [*self.polled] == self.server.filenos()
+                self.server.handle(fd)
 
     def call(self, function: Callable[[], Any]) -> Any:
         result: list[Any] = []
@@ -107,20 +97,14 @@ def bob(node: Node) -> Iterator[Store]:
     bob.close()
 
 
-def put(store: Store, value: Any) -> tuple[int, int]:
-    packed = serialization.pack(value)
-    nbytes = serialization.segment_bytes(packed)
-    slab = store.allocate(nbytes)
-    serialization.write_segment(packed, slab.view)
-    return slab.segment, nbytes
-
-
-def get(store: Store, where: tuple[int, int], on_unpin: Any = int) -> Any:
-    return serialization.unpack_segment(store.view(*where, on_unpin))
+def put(store: Store, value: Any) -> Location:
+    """Write an object without committing it, which only spilling needs."""
+    slab, nbytes = write(store, value)
+    return Location(slab.segment, nbytes)
 
 
 def descriptors() -> int:
-    """Count them. The node closes one that it was passed just after it has answered, so this may be one too high."""
+    """Count open descriptors. This may be one too high, because the node closes a received one after replying."""
     gc.collect()
     return len(os.listdir("/proc/self/fd"))
 
@@ -145,11 +129,11 @@ def test_size_classes_are_quarters_of_powers_of_two() -> None:
 # Writing and reading.
 
 
-def test_another_client_reads_what_one_wrote(alice: Store, bob: Store) -> None:
+def test_object_is_readable_by_its_writer_and_by_other_clients(alice: Store, bob: Store) -> None:
     array = np.arange(100_000.0)
-    where = put(alice, {"a": array})
+    location = put(alice, {"a": array})
     for reader in (alice, bob):
-        result = get(reader, where)["a"]
+        result = get(reader, location)["a"]
         np.testing.assert_array_equal(result, array)
         assert result.ctypes.data % 64 == 0
 
@@ -157,7 +141,7 @@ def test_another_client_reads_what_one_wrote(alice: Store, bob: Store) -> None:
 def test_the_descriptor_a_reader_gets_is_read_only(node: Node, alice: Store) -> None:
     segment, _ = put(alice, np.arange(100_000))
     channel = store.Channel(node.path, b"x")
-    (size,), (fd,) = channel.ask("open", segment)
+    (size,), (fd,) = channel.request(protocol.OpenRequest(segment, accepts_slots=False))
     assert size == class_bytes(800_000)
     assert fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE == os.O_RDONLY
     assert fcntl.fcntl(fd, fcntl.F_GETFD) & fcntl.FD_CLOEXEC
@@ -169,26 +153,26 @@ def test_the_descriptor_a_reader_gets_is_read_only(node: Node, alice: Store) -> 
 
 def test_a_segment_cannot_shrink_under_its_readers(node: Node, alice: Store) -> None:
     segment, _ = put(alice, np.arange(100_000))
-    found: list[int] = []
-    node.call(lambda: node.server.open(segment, b"", found.append))
+    extents: list[Any] = []
+    node.call(lambda: node.server.open(segment, b"", extents.append))
     with pytest.raises(PermissionError):
-        os.ftruncate(found[0].fd, 0)
+        os.ftruncate(extents[0].fd, 0)
 
 
 @pytest.mark.parametrize("size", [10_000, 300_000])
-def test_no_reader_sees_what_another_wrote(alice: Store, bob: Store, size: int) -> None:
-    where = put(alice, np.arange(size))
+def test_modifications_by_a_reader_are_private(alice: Store, bob: Store, size: int) -> None:
+    location = put(alice, np.arange(size))
     for reader in (alice, bob):
         unpinned: list[int] = []
-        mine, other = (get(reader, where, lambda seen=unpinned: seen.append(1)) for _ in range(2))
-        mine += 1
-        mine[-1] = -1
-        for one in (other, get(alice, where), get(bob, where)):
-            assert (one[:3].tolist(), one[-1]) == ([0, 1, 2], size - 1)
+        modified, other = (get(reader, location, lambda seen=unpinned: seen.append(1)) for _ in range(2))
+        modified += 1
+        modified[-1] = -1
+        for array in (other, get(alice, location), get(bob, location)):
+            assert (array[:3].tolist(), array[-1]) == ([0, 1, 2], size - 1)
         assert unpinned == []
-        del mine, other, one
+        del modified, other, array
         assert unpinned == [1, 1]
-        assert (get(reader, where) == np.arange(size)).all()  # in the mapping of one that wrote
+        assert (get(reader, location) == np.arange(size)).all()  # reuses the mapping that was modified
 
 
 @pytest.mark.parametrize("size", [10_000, 300_000])
@@ -198,69 +182,69 @@ def test_a_recycled_slab_is_written_again_and_read_through_the_same_mapping(
     first = put(alice, np.full(size, 1))
     array = get(bob, first)
     array[0] = 5
-    place = array.ctypes.data
+    address = array.ctypes.data
     del array
-    alice.recycle(first[0])
+    alice.recycle(first.segment)
     second = put(alice, np.full(size - 10, 2))
-    assert second[0] == first[0]
+    assert second.segment == first.segment
     array = get(bob, second)
-    assert array.ctypes.data == place
+    assert array.ctypes.data == address
     assert (array == 2).all()
 
 
 def test_pages_that_were_only_read_stay_mapped(alice: Store, bob: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    """To map them again takes ten times as long as to look whether any was written."""
-    where = put(alice, np.ones(500_000))
+    """Mapping them again is much slower than checking whether any was written."""
+    location = put(alice, np.ones(500_000))
 
     def read() -> int:
         """Return how many page faults that took."""
         before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
-        assert get(bob, where)[::512].sum() == 977
+        assert get(bob, location)[::512].sum() == 977
         return resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before
 
     first = read()
     assert read() < first / 4
-    get(bob, where)[-1] = 5
+    get(bob, location)[-1] = 5
     assert read() > first / 2
     with monkeypatch.context() as patch:
-        patch.setattr(mappings, "LOOK_S", 1.0)  # as after a reader that wanted one item of a large array,
-        patch.setattr(mappings, "page_faults", itertools.count(1).__next__)  # while the process did other things
+        patch.setattr(mappings, "CHECK_S_PER_BYTE", 1.0)  # simulates a reader that held a large array only briefly,
+        patch.setattr(mappings, "page_faults", itertools.count(1).__next__)  # while the process had other faults
         read()
         assert read() > first / 2
-    monkeypatch.setattr(os, "pread", lambda *_: b"")  # as where /proc does not tell
+    monkeypatch.setattr(os, "pread", lambda *_: b"")  # simulates a system without /proc/self/pagemap
     read()
     assert read() > first / 2
 
 
-@pytest.mark.parametrize(("faults", "looks"), [(1, False), (0, True)])
-def test_nobody_looks_for_written_pages_if_no_page_fault_came(
-    alice: Store, bob: Store, monkeypatch: pytest.MonkeyPatch, faults: int, looks: bool
+@pytest.mark.parametrize(("faults", "expects_check"), [(1, False), (0, True)])
+def test_check_for_written_pages_is_skipped_without_page_faults(
+    alice: Store, bob: Store, monkeypatch: pytest.MonkeyPatch, faults: int, expects_check: bool
 ) -> None:
-    """A system that counts none says nothing by that."""
-    where = put(alice, np.ones(500_000))
-    looked: list[int] = []
-    monkeypatch.setattr(mappings, "LOOK_S", 0.0)
+    """A count of zero means that the system does not count faults, so the check must run."""
+    location = put(alice, np.ones(500_000))
+    checks: list[int] = []
+    monkeypatch.setattr(mappings, "CHECK_S_PER_BYTE", 0.0)
     monkeypatch.setattr(mappings, "page_faults", lambda: faults)
-    monkeypatch.setattr(_system, "has_private_pages", lambda memory, size: looked.append(size))
-    assert get(bob, where).sum() == 500_000
-    assert bool(looked) is looks
+    monkeypatch.setattr(_system, "has_private_pages", lambda memory, size: checks.append(size))
+    assert get(bob, location).sum() == 500_000
+    assert bool(checks) is expects_check
 
 
 def test_reading_works_where_private_memory_is_limited(alice: Store) -> None:
-    """As with vm.overcommit_memory=2. Python itself needs some, so the limit is what it has."""
-    where = put(alice, np.ones(1_000_000))
+    """Simulates vm.overcommit_memory=2, with a limit just above what the process already uses."""
+    location = put(alice, np.ones(1_000_000))
     limit = resource.getrlimit(resource.RLIMIT_DATA)
     used = int(re.search(r"VmData:\s+(\d+)", Path("/proc/self/status").read_text())[1]) * 1024  # type: ignore[index]
     resource.setrlimit(resource.RLIMIT_DATA, (used + 4 * MIB, limit[1]))
     try:
-        array = get(alice, where)
+        array = get(alice, location)
     finally:
         resource.setrlimit(resource.RLIMIT_DATA, limit)
     assert array.sum() == 1_000_000
     assert not array.flags.writeable
 
 
-def test_the_slab_used_last_is_taken_first(alice: Store) -> None:
+def test_most_recently_freed_slab_is_reused_first(alice: Store) -> None:
     slabs = [alice.allocate(100_000) for _ in range(3)]
     for slab in slabs:
         alice.recycle(slab.segment)
@@ -270,14 +254,14 @@ def test_the_slab_used_last_is_taken_first(alice: Store) -> None:
 
 
 def test_no_array_changes_while_a_reader_holds_it(alice: Store, bob: Store) -> None:
-    where = put(alice, np.full(100_000, 7))
-    array = get(bob, where)
+    location = put(alice, np.full(100_000, 7))
+    array = get(bob, location)
     later = [put(alice, np.full(100_000, number)) for number in range(10)]
-    assert where not in later
+    assert location not in later
     assert (array == 7).all()
 
 
-def test_a_slab_recycled_twice_is_given_out_once(alice: Store) -> None:
+def test_slab_recycled_twice_is_allocated_once(alice: Store) -> None:
     slab = alice.allocate(100_000)
     alice.recycle(slab.segment)
     alice.recycle(slab.segment)
@@ -286,24 +270,24 @@ def test_a_slab_recycled_twice_is_given_out_once(alice: Store) -> None:
 
 
 def test_a_discarded_slab_is_never_written_again_but_still_read(node: Node, alice: Store, bob: Store) -> None:
-    where = put(alice, np.full(100_000, 7))
-    mine = get(alice, where)
-    alice.discard(where[0])
-    alice.recycle(where[0])
+    location = put(alice, np.full(100_000, 7))
+    mine = get(alice, location)
+    alice.discard(location.segment)
+    alice.recycle(location.segment)
     put(alice, np.full(100_000, 8))
     assert (mine == 7).all()
     for reader in (alice, bob):
-        assert (get(reader, where) == 7).all()
-    assert where[0] in node.server.segments_of(ALICE)
+        assert (get(reader, location) == 7).all()
+    assert location.segment in node.server.segments_of(ALICE)
 
 
-def test_a_view_is_unpinned_once_when_its_last_array_goes(alice: Store, bob: Store) -> None:
-    where = put(alice, [np.arange(50_000), np.arange(60_000)])
+def test_view_is_unpinned_once_when_its_last_array_is_deleted(alice: Store, bob: Store) -> None:
+    location = put(alice, [np.arange(50_000), np.arange(60_000)])
     for reader in (alice, bob):
         unpinned: list[int] = []
-        one, other = get(reader, where, lambda seen=unpinned: seen.append(1))
+        first, other = get(reader, location, lambda seen=unpinned: seen.append(1))
         part = other[5:10]
-        del one, other
+        del first, other
         gc.collect()
         assert unpinned == []
         assert part.tolist() == [5, 6, 7, 8, 9]
@@ -327,24 +311,24 @@ def test_a_view_in_a_cycle_is_unpinned_by_the_garbage_collector(alice: Store, bo
     assert unpinned == [1]
 
 
-def test_views_stay_good_after_everything_is_closed(node: Node) -> None:
+def test_views_stay_valid_after_everything_is_closed(node: Node) -> None:
     alice, bob = Store(node.path, ALICE), Store(node.path, BOB)
-    where = put(alice, np.full(100_000, 7))
-    arrays = [get(alice, where), get(bob, where), get(bob, where)]
+    location = put(alice, np.full(100_000, 7))
+    arrays = [get(alice, location), get(bob, location), get(bob, location)]
     alice.close()
     bob.close()
     node.stop()
     assert [int(array.sum()) for array in arrays] == [700_000] * 3
 
 
-def test_a_lost_segment_says_so(node: Node, alice: Store, bob: Store) -> None:
+def test_missing_segment_raises_object_lost_error(node: Node, alice: Store, bob: Store) -> None:
     with pytest.raises(ObjectLostError, match="segment 7b"):
         bob.view(123, 1, int)
-    where = put(alice, np.arange(100_000))
-    node.call(lambda: node.server.drop([where[0]]))
+    location = put(alice, np.arange(100_000))
+    node.call(lambda: node.server.drop([location.segment]))
     unpinned: list[int] = []
     with pytest.raises(ObjectLostError):
-        bob.view(*where, lambda: unpinned.append(1))
+        bob.view(*location, lambda: unpinned.append(1))
     assert unpinned == []
 
 
@@ -360,42 +344,42 @@ def test_an_object_longer_than_its_segment_is_lost(alice: Store, bob: Store) -> 
 
 def test_idle_mappings_are_limited_in_number(monkeypatch: pytest.MonkeyPatch, alice: Store, bob: Store) -> None:
     monkeypatch.setattr(store, "MAPPINGS_MAX", 3)
-    places = [put(alice, np.arange(10_000)) for _ in range(8)]
+    locations = [put(alice, np.arange(10_000)) for _ in range(8)]
     before = mapped_segments()
-    for where in places:
-        get(bob, where)
+    for location in locations:
+        get(bob, location)
     assert mapped_segments() == before + 3
 
 
 def test_idle_mappings_are_limited_in_bytes(alice: Store, bob: Store) -> None:
-    places = [put(alice, np.zeros(MIB, np.uint8)) for _ in range(8)]
+    locations = [put(alice, np.zeros(MIB, np.uint8)) for _ in range(8)]
     before = mapped_segments()
-    for where in places:
-        get(bob, where)
+    for location in locations:
+        get(bob, location)
     assert mapped_segments() == before + 3  # of 1.25 MiB each, in a quarter of 16 MiB
 
 
 def test_mappings_in_use_stay_beyond_the_limit(monkeypatch: pytest.MonkeyPatch, alice: Store, bob: Store) -> None:
     monkeypatch.setattr(store, "MAPPINGS_MAX", 2)
-    places = [put(alice, np.full(10_000, number)) for number in range(8)]
+    locations = [put(alice, np.full(10_000, number)) for number in range(8)]
     before = mapped_segments()
-    arrays = [get(bob, where) for where in places]
+    arrays = [get(bob, location) for location in locations]
     assert mapped_segments() == before + 8
     assert [array[0] for array in arrays] == [*range(8)]
     del arrays
     assert mapped_segments() == before + 2
 
 
-def test_trim_unmaps_what_nobody_views(alice: Store, bob: Store) -> None:
-    places = [put(alice, np.arange(100_000)) for _ in range(3)]
-    arrays = [get(bob, where) for where in places]
+def test_trim_unmaps_segments_without_views(alice: Store, bob: Store) -> None:
+    locations = [put(alice, np.arange(100_000)) for _ in range(3)]
+    arrays = [get(bob, location) for location in locations]
     before = mapped_segments()
     del arrays[1:]
     bob.trim()
     assert mapped_segments() == before - 2
 
 
-# The ledger.
+# Accounting.
 
 
 @pytest.mark.slow
@@ -409,30 +393,30 @@ def test_trim_gives_free_slabs_back(node: Node, alice: Store) -> None:
     until(lambda: node.server.used_bytes == MIB)
     del slab
     assert node.server.segments_of(ALICE) == [kept.segment]
-    until(lambda: descriptors() <= before - 6)  # a mapping here and one descriptor at the node, of each
+    until(lambda: descriptors() <= before - 6)  # each slab had one descriptor for its mapping and one on the node
 
 
-def test_a_full_store_says_its_numbers(node: Node, alice: Store) -> None:
+def test_store_full_error_reports_sizes(node: Node, alice: Store) -> None:
     alice.allocate(10 * MIB)
     with pytest.raises(StoreFullError) as caught:
         alice.allocate(8 * MIB, wait_s=0.01)
     text = str(caught.value)
     for number in ("8,388,608 bytes", "6,291,456 of 16,777,216 are free", "object_store_memory"):
         assert number in text
-    facts = {"needed_bytes": 8 * MIB, "free_bytes": 6 * MIB, "capacity_bytes": CAPACITY}
-    assert facts.items() <= caught.value.__dict__.items()
+    attributes = {"needed_bytes": 8 * MIB, "free_bytes": 6 * MIB, "capacity_bytes": CAPACITY}
+    assert attributes.items() <= caught.value.__dict__.items()
     assert node.server.ledger.wants_trim
     assert node.server.used_bytes == 10 * MIB
 
 
-def test_what_can_never_fit_is_refused_without_waiting(alice: Store) -> None:
+def test_object_larger_than_the_store_is_refused_without_waiting(alice: Store) -> None:
     start = time.monotonic()
     with pytest.raises(StoreFullError):
         alice.allocate(CAPACITY + 1, wait_s=2 * HANGS_S)
     assert time.monotonic() - start < HANGS_S
 
 
-def test_own_free_slabs_make_room(node: Node, alice: Store) -> None:
+def test_own_free_slabs_are_released_when_the_store_is_full(node: Node, alice: Store) -> None:
     for slab in [alice.allocate(5 * MIB) for _ in range(3)]:
         alice.recycle(slab.segment)
     assert alice.allocate(12 * MIB, wait_s=0).size == 12 * MIB
@@ -452,7 +436,7 @@ def test_allocation_waits_for_others_to_trim(node: Node, alice: Store, bob: Stor
     helper.join()
 
 
-def test_reserved_bytes_count(node: Node, alice: Store) -> None:
+def test_reserved_bytes_count_towards_capacity(node: Node, alice: Store) -> None:
     assert node.call(lambda: node.server.reserve(10 * MIB))
     assert not node.call(lambda: node.server.reserve(7 * MIB))
     with pytest.raises(StoreFullError):
@@ -463,7 +447,7 @@ def test_reserved_bytes_count(node: Node, alice: Store) -> None:
         node.server.release(9 * MIB)
 
 
-def test_pages_that_the_host_does_not_have_are_refused(
+def test_allocation_fails_cleanly_when_the_host_is_out_of_memory(
     node: Node, alice: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(fd: int, offset: int, length: int) -> None:
@@ -479,7 +463,7 @@ def test_pages_that_the_host_does_not_have_are_refused(
     alice.allocate(MIB)
 
 
-def test_an_interrupted_allocation_is_not_booked(node: Node, alice: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_allocation_releases_its_space(node: Node, alice: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupt(fd: int, offset: int, length: int) -> None:
         raise KeyboardInterrupt
 
@@ -498,7 +482,7 @@ def test_free_slabs_are_limited_in_number(node: Node, alice: Store, monkeypatch:
     until(lambda: node.server.used_bytes == 2 * MIB)
 
 
-def test_free_slabs_make_way_for_those_of_another_size(
+def test_free_slabs_are_released_for_slabs_of_another_size(
     node: Node, alice: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(slabs, "FREE_BYTES", 2 * MIB)
@@ -508,10 +492,10 @@ def test_free_slabs_make_way_for_those_of_another_size(
     for _ in range(4):
         alice.allocate(2 * MIB)
         used.append(node.server.used_bytes // MIB)
-    assert used == [8, 8, 9, 11]  # three stay: FREE_BYTES, and one
+    assert used == [8, 8, 9, 11]  # three free slabs remain: FREE_BYTES, plus the one that each size keeps
 
 
-def test_objects_of_two_sizes_by_turns_keep_their_slabs(alice: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_alternating_between_two_sizes_reuses_slabs(alice: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(slabs, "FREE_BYTES", 0)
     segments = []
     for size in [MIB, 2 * MIB] * 3:
@@ -520,7 +504,7 @@ def test_objects_of_two_sizes_by_turns_keep_their_slabs(alice: Store, monkeypatc
     assert segments == segments[:2] * 3
 
 
-def test_a_slab_that_is_given_back_has_no_pages_though_it_is_mapped(alice: Store) -> None:
+def test_released_slab_loses_its_pages_even_while_mapped(alice: Store) -> None:
     slab = alice.allocate(MIB)
     slab.view[:] = b"x" * MIB
     alice.recycle(slab.segment)
@@ -530,45 +514,45 @@ def test_a_slab_that_is_given_back_has_no_pages_though_it_is_mapped(alice: Store
 
 def test_the_segments_of_a_client_outlive_it_until_they_are_dropped(node: Node, alice: Store, bob: Store) -> None:
     used, unused = put(alice, np.full(100_000, 7)), put(alice, np.arange(100_000))
-    polled = len(node.polled)
+    polled = len(node.server.filenos())
     alice.close()
-    until(lambda: len(node.polled) == polled - 1)
+    until(lambda: len(node.server.filenos()) == polled - 1)
     assert (get(bob, used) == 7).all()
-    node.call(lambda: node.server.drop_unused_of(ALICE, [used[0]]))
-    assert node.server.segments_of(ALICE) == [used[0]]
+    node.call(lambda: node.server.drop_unused_of(ALICE, [used.segment]))
+    assert node.server.segments_of(ALICE) == [used.segment]
     with pytest.raises(ObjectLostError):
         get(bob, unused)
-    node.call(lambda: node.server.drop([used[0], 12345]))
+    node.call(lambda: node.server.drop([used.segment, 12345]))
     assert node.server.used_bytes == 0
     assert node.server.segments_of(ALICE) == []
 
 
 def test_a_node_can_have_segments_of_its_own(node: Node, bob: Store) -> None:
-    made: list[Any] = []
-    node.call(lambda: node.server.make(MIB, b"node", lambda *told: made.append(told)))
-    segment = made[0][0]
+    results: list[Any] = []
+    node.call(lambda: node.server.create(MIB, b"node", lambda *result: results.append(result)))
+    ((segment, _),) = results
     node.call(lambda: node.server.open(segment, b"node", lambda extent: os.pwrite(extent.fd, b"hello", 0)))
-    node.call(lambda: node.server.make(CAPACITY, b"node", lambda *told: made.append(told)))
-    assert made[1:] == [(0, "full")]
+    node.call(lambda: node.server.create(CAPACITY, b"node", lambda *result: results.append(result)))
+    assert results[1:] == [(0, "full")]
     assert bytes(bob.view(segment, 5, int)) == b"hello"
     with pytest.raises(ObjectLostError):
         bob.view(segment ^ 1, 5, int)
 
 
-def test_dropped_descriptors_go_to_whoever_shall_close_them(tmp_path: Path) -> None:
+def test_descriptors_of_dropped_segments_are_passed_to_the_close_callback(tmp_path: Path) -> None:
     closed: list[int] = []
     server = SegmentServer(str(tmp_path / "s"), CAPACITY, closed.append)
-    kept: list[int] = []
-    made: list[int] = []
-    server.make(2 * MIB, b"node", lambda segment, why: made.append(segment))
-    server.open(made[0], b"", lambda extent: kept.append(extent.fd))
-    server.drop(made)
-    assert closed == kept
+    fds: list[int] = []
+    segments: list[int] = []
+    server.create(2 * MIB, b"node", lambda segment, result: segments.append(segment))
+    server.open(segments[0], b"", lambda extent: fds.append(extent.fd))
+    server.drop(segments)
+    assert closed == fds
     server.close()
-    os.close(kept[0])
+    os.close(fds[0])
 
 
-# What goes wrong on the channel.
+# Channel errors.
 
 
 @contextlib.contextmanager
@@ -604,14 +588,14 @@ def test_a_malformed_request_ends_that_connection_only(node: Node, alice: Store,
     alice.allocate(MIB)
 
 
-def test_a_client_that_did_not_say_hello_is_cut_off(node: Node) -> None:
+def test_request_before_hello_disconnects_the_client(node: Node) -> None:
     with raw_client(node) as client:
         client.send(msgpack.packb([1, "open", 1]))
         assert client.recv(100) == b""
 
 
 @pytest.mark.slow
-def test_a_descriptor_that_is_no_sealed_memfd_is_refused_and_closed(node: Node, tmp_path: Path) -> None:
+def test_unsealed_descriptor_is_refused_and_closed(node: Node, tmp_path: Path) -> None:
     loose = _system.memory_file("loose")
     file = os.open(tmp_path / "file", os.O_CREAT | os.O_RDWR)
     for fd in (loose, file):
@@ -626,7 +610,7 @@ def test_a_descriptor_that_is_no_sealed_memfd_is_refused_and_closed(node: Node, 
     assert node.server.used_bytes == 0
 
 
-def test_descriptors_that_nobody_asked_for_are_closed(node: Node) -> None:
+def test_unexpected_descriptors_are_closed(node: Node) -> None:
     reader, writer = os.pipe()
     with raw_client(node) as client:
         socket.send_fds(client, [msgpack.packb(HELLO)], [writer])
@@ -636,8 +620,8 @@ def test_descriptors_that_nobody_asked_for_are_closed(node: Node) -> None:
     os.close(reader)
 
 
-def test_what_a_client_said_before_it_died_registers_nothing_after_its_death(node: Node) -> None:
-    """The death of a process may be heard before its last words: nobody would ever drop that segment."""
+def test_request_read_after_a_client_died_registers_no_segment(node: Node) -> None:
+    """The node may learn of a death before it reads the last requests. Such a segment would never be dropped."""
     fd = _system.memory_file("late")
     os.ftruncate(fd, MIB)
     _system.seal(fd)
@@ -651,7 +635,7 @@ def test_what_a_client_said_before_it_died_registers_nothing_after_its_death(nod
     assert node.server.used_bytes == 0
 
 
-def test_nobody_unregisters_or_takes_over_the_segment_of_another(node: Node, alice: Store) -> None:
+def test_client_cannot_unregister_or_replace_another_clients_segment(node: Node, alice: Store) -> None:
     segment = alice.allocate(MIB).segment
     with raw_client(node) as client:
         client.send(msgpack.packb(HELLO))
@@ -664,7 +648,7 @@ def test_nobody_unregisters_or_takes_over_the_segment_of_another(node: Node, ali
     assert node.server.segments_of(ALICE) == [segment]
 
 
-def test_a_client_that_reads_no_answers_is_cut_off(node: Node, alice: Store) -> None:
+def test_client_that_reads_no_replies_is_disconnected(node: Node, alice: Store) -> None:
     with raw_client(node) as client:
         client.send(msgpack.packb(HELLO))
         with contextlib.suppress(BrokenPipeError, ConnectionResetError):
@@ -673,49 +657,49 @@ def test_a_client_that_reads_no_answers_is_cut_off(node: Node, alice: Store) -> 
     alice.allocate(MIB)
 
 
-def test_a_process_of_another_user_is_cut_off(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_process_of_another_user_is_disconnected(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 12345)
     with pytest.raises(NodeDiedError):
         Store(node.path, BOB)
 
 
-def test_a_late_store_talks_to_the_node_when_there_is_something_to_ask(node: Node, alice: Store) -> None:
-    where = put(alice, np.full(100_000, 7))
-    late = Store(node.path, BOB, late=True)
-    late.trim()
-    late.unmap([where[0]])
-    assert late._channel.socket is None
-    assert (get(late, where) == 7).all()
-    late.close()
+def test_lazy_store_connects_at_its_first_request(node: Node, alice: Store) -> None:
+    location = put(alice, np.full(100_000, 7))
+    lazy = Store(node.path, BOB, lazy=True)
+    lazy.trim()
+    lazy.unmap([location.segment])
+    assert lazy._channel.socket is None
+    assert (get(lazy, location) == 7).all()
+    lazy.close()
 
 
-def test_a_late_store_of_a_dead_node_says_so_when_it_is_needed(node: Node) -> None:
+def test_lazy_store_reports_a_dead_node_at_its_first_request(node: Node) -> None:
     node.stop()
-    late = Store(node.path, BOB, late=True)
+    lazy = Store(node.path, BOB, lazy=True)
     with pytest.raises(NodeDiedError, match="the node of this program has died"):
-        late.allocate(MIB)
-    late.close()
+        lazy.allocate(MIB)
+    lazy.close()
 
 
-def test_a_late_store_that_was_closed_connects_no_more(node: Node) -> None:
-    late = Store(node.path, BOB, late=True)
-    late.close()
+def test_closed_lazy_store_does_not_connect(node: Node) -> None:
+    lazy = Store(node.path, BOB, lazy=True)
+    lazy.close()
     with pytest.raises(NodeDiedError, match="closed"):
-        late._channel.ask("open", 1)
-    assert late._channel.socket is None
+        lazy._channel.request(protocol.OpenRequest(1, accepts_slots=False))
+    assert lazy._channel.socket is None
 
 
-def test_an_answer_left_unread_is_not_taken_for_the_next(node: Node, alice: Store, bob: Store) -> None:
-    """As after a KeyboardInterrupt between request and answer."""
-    where = put(alice, np.full(100_000, 7))
+def test_unread_reply_is_not_mistaken_for_the_next_one(node: Node, alice: Store, bob: Store) -> None:
+    """A KeyboardInterrupt between a request and its reply leaves the reply unread."""
+    location = put(alice, np.full(100_000, 7))
     other = put(alice, np.zeros(300_000))
     before = descriptors()
-    bob._channel.socket.send(msgpack.packb([0, "open", other[0]]))
-    assert (get(bob, where) == 7).all()
+    bob._channel.socket.send(msgpack.packb([0, "open", other.segment]))
+    assert (get(bob, location) == 7).all()
     until(lambda: descriptors() <= before + 1)  # the mapping; the node closes its own a moment later
 
 
-def test_a_node_that_is_gone_is_said_to_be(node: Node, alice: Store) -> None:
+def test_stopped_node_raises_node_died_error(node: Node, alice: Store) -> None:
     alice.allocate(MIB)
     node.stop()
     with pytest.raises(NodeDiedError):
@@ -726,14 +710,14 @@ def test_a_node_that_is_gone_is_said_to_be(node: Node, alice: Store) -> None:
         Store(node.path, BOB)
 
 
-def test_too_many_open_files_are_refused_with_the_limit(alice: Store, bob: Store) -> None:
-    where = put(alice, np.arange(100_000))
+def test_running_out_of_descriptors_reports_the_limit(alice: Store, bob: Store) -> None:
+    location = put(alice, np.arange(100_000))
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     held: list[int] = []
-    gc.collect()  # else what earlier tests left would give some back meanwhile
+    gc.collect()  # otherwise garbage from earlier tests could free descriptors during this one
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (200, hard))
-        for refused in (lambda: bob.view(*where, int), lambda: alice.allocate(MIB)):
+        for refused in (lambda: bob.view(*location, int), lambda: alice.allocate(MIB)):
             with contextlib.suppress(OSError):
                 while True:
                     held.append(os.dup(0))
@@ -747,7 +731,7 @@ def test_too_many_open_files_are_refused_with_the_limit(alice: Store, bob: Store
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-def test_a_closed_store_is_of_no_use(node: Node) -> None:
+def test_closed_store_raises_not_running_error(node: Node) -> None:
     alice = Store(node.path, ALICE)
     slab = alice.allocate(MIB)
     alice.close()
@@ -764,9 +748,9 @@ def test_no_descriptor_is_left_after_use(tmp_path: Path) -> None:
     node = Node(str(tmp_path / "segments"))
     alice, bob = Store(node.path, ALICE), Store(node.path, BOB)
     for number in range(20):
-        where = put(alice, np.arange(10_000 * number))
-        get(bob, where)
-        (alice.recycle if number % 2 else alice.discard)(where[0])
+        location = put(alice, np.arange(10_000 * number))
+        get(bob, location)
+        (alice.recycle if number % 2 else alice.discard)(location.segment)
     alice.close()
     bob.close()
     node.stop()
@@ -778,8 +762,8 @@ def test_no_descriptor_is_left_after_use(tmp_path: Path) -> None:
 # Processes.
 
 
-def test_a_forked_child_may_read_what_its_parent_let_go_of(alice: Store, bob: Store) -> None:
-    """As multiprocessing's workers do. A child that runs another program reads nothing."""
+def test_views_stay_pinned_while_a_forked_child_may_read_them(alice: Store, bob: Store) -> None:
+    """Workers of multiprocessing read inherited arrays. A child that has called exec cannot, and pins nothing."""
     unpinned: list[int] = []
     arrays = [get(reader, put(alice, np.full(100_000, 7)), lambda: unpinned.append(1)) for reader in (alice, bob)]
     reader, writer = os.pipe()
@@ -834,24 +818,24 @@ def test_a_forked_child_cannot_use_the_store_and_leaves_the_parents_alone(node: 
 
 
 def _produce(path: str, pipe: Any) -> None:
-    mine = Store(path, ALICE)
-    pipe.send(put(mine, np.full(100_000, 7)))
+    producer = Store(path, ALICE)
+    pipe.send(put(producer, np.full(100_000, 7)))
     pipe.recv()
 
 
 @pytest.mark.slow
 def test_a_spawned_process_shares_its_arrays(node: Node, bob: Store) -> None:
-    here, there = multiprocessing.Pipe()
-    process = multiprocessing.get_context("spawn").Process(target=_produce, args=(node.path, there))
+    parent_end, child_end = multiprocessing.Pipe()
+    process = multiprocessing.get_context("spawn").Process(target=_produce, args=(node.path, child_end))
     process.start()
-    where = here.recv()
-    array = get(bob, where)
+    location = parent_end.recv()
+    array = get(bob, location)
     process.kill()
     process.join()
     assert (array == 7).all()
-    assert (get(bob, where) == 7).all()
-    here.close()
-    there.close()
+    assert (get(bob, location) == 7).all()
+    parent_end.close()
+    child_end.close()
 
 
 def test_nothing_is_left_when_all_are_killed(tmp_path: Path) -> None:
@@ -881,25 +865,25 @@ def test_nothing_is_left_when_all_are_killed(tmp_path: Path) -> None:
 
 
 def test_threads_share_a_store(alice: Store, bob: Store) -> None:
-    trouble: list[BaseException] = []
+    errors: list[BaseException] = []
 
     def work(number: int) -> None:
         try:
             for round_ in range(30):
-                where = put(alice, np.full(20_000, number * 1000 + round_))
-                array = get(bob, where)
+                location = put(alice, np.full(20_000, number * 1000 + round_))
+                array = get(bob, location)
                 assert (array == number * 1000 + round_).all()
                 del array
-                alice.recycle(where[0])
+                alice.recycle(location.segment)
                 if round_ % 10 == number:
                     alice.trim()
                     bob.trim()
         except BaseException as error:
-            trouble.append(error)
+            errors.append(error)
 
     threads = [threading.Thread(target=work, args=(number,)) for number in range(4)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    assert trouble == []
+    assert errors == []

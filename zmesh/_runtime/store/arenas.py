@@ -4,18 +4,18 @@ import functools
 import io
 import weakref
 from collections import OrderedDict
-from collections.abc import Sequence
 from typing import Any
 
 from zmesh import _system
 from zmesh._base.dataclass import dataclass
+from zmesh._runtime.store.protocol import SlotsReply
 
 LEASES_MAX = 4096  # slots whose location a reader remembers
-OPEN_MAX = 32  # with this many arenas, it forgets them
+OPEN_MAX = 32  # a reader that has this many arenas open forgets its cached leases
 
 
 class Descriptor(io.FileIO):
-    """A file that is meant to be closed by the deletion of its last reference."""
+    """A file that is closed when its last reference is deleted."""
 
     __del__ = io.FileIO.close  # without a ResourceWarning
 
@@ -24,7 +24,7 @@ class MappedArena:
     """One arena. Slabs, leases and views keep it alive.
 
     Attributes:
-        lent: Offsets of the slots that a reader has in `private`, or may have left changes in.
+        lent: Offsets of the slots that a reader is using through `private`, or may have modified there.
     """
 
     def __init__(self, file: Descriptor, size: int, lifeline: list[Descriptor]) -> None:
@@ -40,7 +40,7 @@ class MappedArena:
 
     @functools.cached_property
     def private(self) -> Any:
-        """The copy-on-write mapping for readers, or None if the system allows none that can serve them in turn."""
+        """The copy-on-write mapping for readers, or None if the system cannot reuse one for successive readers."""
         try:
             memory = _system.map_private(self.file.fileno(), self._size) if _system.CAN_RESET_MAPPINGS else None
         except OSError:
@@ -50,7 +50,7 @@ class MappedArena:
 
 @dataclass(slots=True)
 class Slot:
-    """Where a packed segment lies."""
+    """The location of a packed segment."""
 
     arena: MappedArena
     offset: int
@@ -70,15 +70,14 @@ class Arenas:
         self.leases: OrderedDict[int, Slot] = OrderedDict()
         self.lifeline: list[Descriptor] = []
 
-    def slots(self, answer: Sequence[Any], file: Descriptor) -> dict[int, Slot]:
-        """Return {segment: slot} for the node's answer to "allocate" or "lease"."""
-        size, _, number, arena_bytes, places = answer
-        arena = self._open.get(number)
+    def slots(self, reply: SlotsReply, file: Descriptor) -> dict[int, Slot]:
+        """Return the slots that the node has leased, by segment. `file` is their arena."""
+        arena = self._open.get(reply.arena)
         if arena is None:
-            if len(self._open) >= OPEN_MAX:  # old leases may be all that keeps arenas which the node has closed
+            if len(self._open) >= OPEN_MAX:  # cached leases may be keeping arenas alive that the node has closed
                 self.leases.clear()
-            arena = self._open[number] = MappedArena(file, arena_bytes, self.lifeline)
-        return {segment: Slot(arena, offset, size) for segment, offset in places}
+            arena = self._open[reply.arena] = MappedArena(file, reply.arena_bytes, self.lifeline)
+        return {segment: Slot(arena, offset, reply.size) for segment, offset in reply.offsets}
 
     def remember(self, slots: dict[int, Slot]) -> None:
         """Keep leases for later reads."""

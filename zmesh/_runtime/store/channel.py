@@ -6,28 +6,31 @@ import itertools
 import os
 import struct
 import threading
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgpack
 
 from zmesh import _system
+from zmesh._runtime.store import protocol
 from zmesh._wire.ids import PeerID
-from zmesh.exceptions import (
-    NodeDiedError,
-)
+from zmesh.exceptions import NodeDiedError
 
 if TYPE_CHECKING:
-    import socket  # takes 3 ms, and many programs put nothing into shared memory
+    import socket  # slow to import, and many programs never use shared memory
 
-CHANNEL_TIMEOUT_S = 60.0  # a node that does not answer for this time counts as dead
+CHANNEL_TIMEOUT_S = 60.0  # a node that does not reply within this time is considered dead
 _MESSAGE_BYTES_MAX = 64 * 1024
 _SEGMENTS_MAX = 2048  # segments in one message, up to 19 bytes each
 
+T = TypeVar("T")
+RawReply = tuple[list[Any], list[int]]  # (fields, descriptors); protocol.py decodes the fields
+
 
 class Channel:
-    """A client's end of the channel. Any thread. One thread that waits reads the answers for all.
+    """A client's end of the channel. Thread-safe: one of the waiting threads reads the replies for all of them.
 
-    An answer may take long, if a segment is read from disk or there is no room. It does not delay other requests.
+    A reply can be slow if a segment is on disk or the store is full, but it does not delay other requests.
     """
 
     def __init__(self, path: str, peer: PeerID) -> None:
@@ -37,19 +40,19 @@ class Channel:
         self._condition = threading.Condition(self._lock)
         self._opening = threading.Lock()
         self._closed = False
-        self._reader = 0  # number of the request whose thread waits on the socket for all; 0: none
+        self._reader: int | None = None  # number of the request whose thread is reading the socket
         self._numbers = itertools.count(1)
-        self._answers: dict[int, Any] = {}  # {number of an open request: (facts, descriptors); None until answered}
+        self._replies: dict[int, RawReply | None] = {}  # by request number; None until the reply arrives
         self.socket: Any = None  # None before `open`
         self.capacity_bytes = 0  # capacity of the store; 0 before `open`
-        self.packed_bytes_max = 0  # segments up to this size lie in arenas; 0 with a node of 0.2.0
+        self.packed_bytes_max = 0  # segments up to this size are packed into arenas; 0 with a node of 0.2.0
 
     def begin(self, peer: PeerID) -> None:
-        """Ask for this process from now on."""
+        """Set the PeerID under which this process connects."""
         self._peer = peer
 
     def open(self) -> None:
-        """Connect to the node, unless that was done.
+        """Connect to the node, unless already connected.
 
         Raises:
             NodeDiedError: no node listens there.
@@ -69,32 +72,34 @@ class Channel:
                         f"the node of this program has died: nothing listens at {self._path} ({error.strerror})"
                     ) from error
                 self.socket = channel
-                self.packed_bytes_max, self.capacity_bytes = _limits(*self._request("hello", self._peer)[0])
+                fields, _ = self._request(protocol.HelloRequest(self._peer))
+                hello = protocol.decode_hello_reply(fields)
+                self.packed_bytes_max = hello.packed_bytes_max
+                self.capacity_bytes = hello.capacity_bytes  # last, because it marks the channel as open
             except BaseException:  # also a KeyboardInterrupt: the next call connects again
                 channel.close()
                 raise
 
-    def ask(self, verb: str, subject: Any, fd: int = -1) -> tuple[list[Any], list[int]]:
-        """Send a request, wait for the answer, and return its (facts, descriptors)."""
+    def request(self, request: protocol.Request, fd: int | None = None) -> RawReply:
+        """Send a request, optionally with a descriptor, and wait for the reply."""
         if not self.capacity_bytes:
             self.open()
-        return self._request(verb, subject, fd)
+        return self._request(request, fd)
 
-    def _request(self, verb: str, subject: Any, fd: int = -1) -> tuple[list[Any], list[int]]:
+    def _request(self, request: protocol.Request, fd: int | None = None) -> RawReply:
         number = next(self._numbers)
-        self._answers[number] = None
+        self._replies[number] = None
         try:
-            request = msgpack.packb([number, verb, subject])
-            if fd < 0:
-                self.socket.send(request)
+            data = protocol.encode_request(number, request)
+            if fd is None:
+                self.socket.send(data)
             else:
                 import socket
 
-                socket.send_fds(self.socket, [request], [fd])
-            while self._answers[number] is None:
+                socket.send_fds(self.socket, [data], [fd])
+            while (reply := self._replies[number]) is None:
                 self._wait(number)
-            facts, fds = self._answers[number]
-            return facts, fds
+            return reply
         except (OSError, ValueError, IndexError, TypeError) as error:
             if self.packed_bytes_max:  # a node that was only suspended must not free what this process still reads
                 self.send_lifeline([])
@@ -103,54 +108,58 @@ class Channel:
                 f"the node of this program has died: its object store does not respond ({error})"
             ) from error
         finally:
-            self._answers.pop(number, None)
+            self._replies.pop(number, None)
             self._stop_reading(number)  # if `_wait` was interrupted
 
     def _wait(self, number: int) -> None:
-        """Read one answer, for any request, or wait while another thread reads."""
+        """Read one reply, for any request, or wait while another thread reads."""
         with self._lock:
-            while self._reader and self._answers[number] is None:
+            while self._reader is not None and self._replies[number] is None:
                 self._condition.wait()
-            if self._answers[number] is not None:
+            if self._replies[number] is not None:
                 return
             self._reader = number
-        self._take(*receive(self.socket)[:2])
+        self._read_reply()
         self._stop_reading(number)
 
     def _stop_reading(self, number: int) -> None:
-        """Let another thread read, if that of this request is the reader. Can be repeated after an interrupt."""
+        """Hand the socket over if this request's thread is the reader. Safe to repeat after an interrupt."""
         if self._reader == number:
             with self._lock:
                 self._condition.notify_all()
-                self._reader = 0
+                self._reader = None
 
-    def _take(self, data: bytes, fds: list[int]) -> None:
+    def _read_reply(self) -> None:
+        data, fds, _ = receive(self.socket)
         if not data:
             raise ConnectionResetError(errno.ECONNRESET, "the channel was closed")
-        answer = msgpack.unpackb(data)
-        if answer[0] in self._answers:
-            self._answers[answer[0]] = (answer[1:], fds)
+        number, *fields = msgpack.unpackb(data)
+        if number in self._replies:
+            self._replies[number] = (fields, fds)
         else:  # a KeyboardInterrupt ended the wait for it
             for stale in fds:
                 os.close(stale)
 
-    def tell(self, verb: str, segments: list[Any]) -> None:
-        """Send a message about segments that has no answer. Dropped if the node has died or was never asked."""
-        if self.socket is None:
-            return
-        for start in range(0, len(segments), _SEGMENTS_MAX):
+    def notify(self, notice: protocol.Notice) -> None:
+        """Send a notice. It is dropped if the node has died or the channel was never opened."""
+        if self.socket is not None:
             with contextlib.suppress(OSError):
-                self.socket.send(msgpack.packb([0, verb, segments[start : start + _SEGMENTS_MAX]]))
+                self.socket.send(protocol.encode_request(0, notice))
+
+    def notify_in_batches(self, notice_type: Callable[[list[T]], protocol.Notice], segments: list[T]) -> None:
+        """Send as many notices as these segments need, and none for an empty list."""
+        for start in range(0, len(segments), _SEGMENTS_MAX):
+            self.notify(notice_type(segments[start : start + _SEGMENTS_MAX]))
 
     def send_lifeline(self, fds: list[int]) -> None:
         """Tell the node that mappings may outlive this connection; see leases.py."""
         import socket
 
         with contextlib.suppress(OSError):
-            socket.send_fds(self.socket, [msgpack.packb([0, "lifeline", None])], fds)
+            socket.send_fds(self.socket, [protocol.encode_request(0, protocol.LifelineNotice())], fds)
 
     def close(self) -> None:
-        """Close the channel. Open requests fail."""
+        """Close the channel. Pending requests fail."""
         self._closed = True
         if self.socket is not None:
             import socket
@@ -158,10 +167,6 @@ class Channel:
             with contextlib.suppress(OSError):
                 self.socket.shutdown(socket.SHUT_RDWR)
             self.socket.close()
-
-
-def _limits(capacity_bytes: int, packed_bytes_max: int = 0, *_: object) -> tuple[int, int]:
-    return packed_bytes_max, capacity_bytes
 
 
 def receive(channel: "socket.socket") -> tuple[bytes, list[int], int]:

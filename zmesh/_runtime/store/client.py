@@ -2,12 +2,12 @@
 
 A segment is a range of shared memory that its producer fills: a file of its own if it is large, otherwise a slot in one
 of the node's arenas. Each reader maps it copy-on-write, so its changes are private. Descriptors travel over one AF_UNIX
-channel per client (SCM_RIGHTS), whose requests docs/internals/protocol.md lists. The files have no names, so nothing is
-left behind if processes are killed. The core decides when a segment is reused or dropped, and serialization.py how a
-value lies in it. Writing fresh pages takes several times as long as a copy. So a producer keeps its segments ("slabs")
-mapped and reuses them by size class, and readers keep their mappings.
+channel per client (SCM_RIGHTS); protocol.py declares its messages. The files have no names, so nothing is left behind
+if processes are killed. The core decides when a segment is reused or dropped, and serialization.py defines the layout
+of a value in it. Faulting in fresh pages takes several times as long as copying the data, so a producer keeps its
+segments ("slabs") mapped and reuses them by size class, and readers cache their mappings.
 
-Source: first touch against touched pages in docs/internals/segments.md; memfd_create(2), unix(7).
+Sources: "Segments are reused" in docs/internals/segments.md; memfd_create(2), unix(7).
 """
 
 import errno
@@ -20,11 +20,10 @@ import time
 import weakref
 from collections import OrderedDict, deque
 from collections.abc import Callable
-from typing import Any
 
 from zmesh import _system
 from zmesh._runtime.host import descriptors
-from zmesh._runtime.store import forks
+from zmesh._runtime.store import forks, protocol
 from zmesh._runtime.store.arenas import Arenas, Descriptor, Slot
 from zmesh._runtime.store.channel import Channel
 from zmesh._runtime.store.mappings import Mapping, OwnMappings
@@ -44,7 +43,7 @@ MAPPINGS_SHARE = 4  # they cover at most capacity / 4
 FULL_WAIT_S = 1.0  # time for other processes to give back unused slabs
 DESCRIPTORS_WANTED = 65_536  # a program has a connection to each of its workers
 BATCH_SLABS_MAX, BATCH_BYTES_MAX = 32, 2 << 20  # slabs that are requested at once
-BATCH_SHARE = 4  # and at most this fraction of those that the process has needed of that size
+BATCH_SHARE = 4  # a batch is also at most a quarter of the slabs of its size that the process has requested so far
 
 
 class _Pin:
@@ -53,29 +52,33 @@ class _Pin:
     __slots__ = ("__weakref__",)
 
 
-def full(why: str, needed: int, free: int, capacity: int, spilling: str = "") -> StoreFullError:
-    """Return the error for a store without room.
+def _full_error(detail: str, needed: int, free: int, capacity: int, spill_error: str = "") -> StoreFullError:
+    """Return the error for a full store.
 
     Args:
-        why: the text after "... bytes of shared memory are needed", with its leading space or comma.
+        detail: the text after "... bytes of shared memory are needed", with its leading space or comma.
         needed, free, capacity: bytes; attributes of the error.
-        spilling: why no object could be moved to disk; "" if that is not the reason.
+        spill_error: why no object could be moved to disk; "" if that is not the reason.
     """
-    text = f"{needed:,} bytes of shared memory are needed{why}"
-    error = SpillError(f"{text} No object can be moved to disk: {spilling}.") if spilling else StoreFullError(text)
+    message = f"{needed:,} bytes of shared memory are needed{detail}"
+    error = (
+        SpillError(f"{message} No object can be moved to disk: {spill_error}.")
+        if spill_error
+        else StoreFullError(message)
+    )
     error.__dict__.update(needed_bytes=needed, free_bytes=free, capacity_bytes=capacity)
     return error
 
 
 class Store:
-    """A client's access to the shared memory of its host. Any thread; no call runs user code.
+    """A client's access to the shared memory of its host. Thread-safe; no call runs user code.
 
-    Some calls ask the node, as their docstrings say, and wait for some 100 microseconds.
+    Some methods block for a round trip to the node; their docstrings say so.
 
     Args:
         channel_path: the socket of the node's SegmentServer.
         peer: PeerID of this process; empty if `begin` is called with it, after a fork.
-        late: connect when there is something to ask. Most workers never ask.
+        lazy: connect at the first request. Most workers never make one.
 
     Raises:
         NodeDiedError: in calls that ask the node: it has died.
@@ -83,33 +86,33 @@ class Store:
         NotRunningError: in any call after `close`.
     """
 
-    def __init__(self, channel_path: str, peer: PeerID = b"", *, late: bool = False) -> None:
+    def __init__(self, channel_path: str, peer: PeerID = b"", *, lazy: bool = False) -> None:
         # Guards the tables. Finalizers must not take it, as they may run while it is held.
         self._lock = threading.Lock()
         self._slabs: dict[int, Slab] = {}  # {segment: slab of this process, in use or free}
         self._free = FreeSlabs()
-        self._needed: dict[int, int] = {}  # {size: slabs requested since the last `trim`}
+        self._requested: dict[int, int] = {}  # {size: slabs requested since the last `trim`}
         self._arenas = Arenas()
         self._own_mappings = OwnMappings()
         self._pins: weakref.WeakValueDictionary[int, _Pin] = weakref.WeakValueDictionary()  # by segment
-        self._unmaps = 0  # calls of `unmap`
-        self._recent: OrderedDict[int, Mapping] = OrderedDict()  # {segment: its last mapping}, last used last
+        self._unmaps = 0  # number of calls to `unmap`
+        self._recent: OrderedDict[int, Mapping] = OrderedDict()  # the latest mapping of each segment, in LRU order
         self._recent_bytes = 0
-        self._allocating: dict[int, range] = {}  # the segments for which threads ask the node, by the first of them
-        self._yielded: dict[int, None] = {}  # segments made by this process that hold an object, but are unmapped here
-        # Views that were deleted here, but may live in a forked child: a heap of (-forks before it, number,
-        # on_unpin, pin).
+        self._allocating: dict[int, range] = {}  # pending allocations, by their first segment
+        self._unmapped: dict[int, None] = {}  # own segments that hold an object but are no longer mapped here
+        # Views that were deleted here but may be alive in a forked child. This is a heap with the newest view on top:
+        # (-fork count when the view was created, tie-breaker, on_unpin, pin).
         self._inherited: list[tuple[int, int, Callable[[], None], _Pin]] = []
         self._numbers = itertools.count()
-        self._trouble: tuple[type[Exception], str] | None = None  # why this store cannot be used, see `_check`
+        self._error: tuple[type[Exception], str] | None = None  # (type, message) that `_check` raises
         self._channel = Channel(channel_path, peer)
         if peer:
             self.begin(peer)
-        if not late:
+        if not lazy:
             self._channel.open()
 
     def begin(self, peer: PeerID) -> None:
-        """Give this store to this process. Children that it forks cannot use it."""
+        """Bind this store to the current process. Its forked children cannot use it."""
         self._channel.begin(peer)
         descriptors.raise_limit(DESCRIPTORS_WANTED)
         forks.watch()
@@ -123,7 +126,7 @@ class Store:
         Otherwise asks the node for a new one, and waits up to `wait_s` while the store is full.
 
         Raises:
-            StoreFullError: there is no room; nothing was allocated.
+            StoreFullError: there is no space; nothing was allocated.
         """
         if not self._channel.capacity_bytes:  # the size depends on it
             with self._lock:
@@ -138,18 +141,18 @@ class Store:
                 if slab is not None:
                     return slab
                 count = self._batch_size(size)
-                surplus = self._forgotten(self._free.surplus(count * size))
+                surplus = self._forget(self._free.surplus(count * size))
                 first = int.from_bytes(os.urandom(8)) >> 2  # all stay below 2**63
                 segments = range(first, first + count)
                 self._allocating[first] = segments
-            self._give_back(surplus)
+            self._unregister(surplus)
             slabs = self._create(segments, size, nbytes, wait_s)
             with self._lock:
                 self._check()
-                self._slabs.update({one.segment: one for one in slabs})
-                surplus = self._forgotten([spare for spare in reversed(slabs[1:]) if not self._free.keep(spare)])
+                self._slabs.update({new_slab.segment: new_slab for new_slab in slabs})
+                surplus = self._forget([spare for spare in reversed(slabs[1:]) if not self._free.keep(spare)])
                 del self._allocating[first]
-            self._give_back(surplus)
+            self._unregister(surplus)
         except BaseException:  # also KeyboardInterrupt
             if segments:  # the node may have registered them
                 self._abandon(segments)
@@ -162,38 +165,38 @@ class Store:
         """Return how many slabs to ask the node for. Lock held."""
         if size > min(self._channel.packed_bytes_max, BATCH_BYTES_MAX):
             return 1
-        needed = self._needed.get(size, 0)
+        needed = self._requested.get(size, 0)
         count = max(1, min(needed // BATCH_SHARE, BATCH_SLABS_MAX, BATCH_BYTES_MAX // size))
-        self._needed[size] = needed + count
+        self._requested[size] = needed + count
         return count
 
     def _abandon(self, segments: range) -> None:
         """Return the segments of a failed allocation, except for spares that other threads can have taken."""
         with self._lock:
-            self._allocating.pop(segments[0], None)
-            self._slabs.pop(segments[0], None)
+            self._allocating.pop(segments.start, None)
+            self._slabs.pop(segments.start, None)
             unused = [segment for segment in segments if segment not in self._slabs]
-        self._channel.tell("unregister", unused)
+        self._channel.notify_in_batches(protocol.UnregisterNotice, unused)
 
     def commit(self, slab: Slab, nbytes: int) -> None:
-        """Note that the first `nbytes` of a slab hold an object."""
+        """Record that the first `nbytes` of a slab hold an object."""
         slab.written = nbytes
 
     def recycle(self, segment: int) -> None:
         """Keep a slab without readers for the next allocation. Segments of other processes are ignored."""
         with self._lock:
             slab = self._slabs.get(segment)
-            if self._trouble is not None:
+            if self._error is not None:
                 return
             if slab is None:
-                if segment not in self._yielded:
+                if segment not in self._unmapped:
                     return
-                del self._yielded[segment]
+                del self._unmapped[segment]
             elif slab.free or self._free.keep(slab):
                 return
             else:
                 del self._slabs[segment]
-        self._channel.tell("unregister", [segment])
+        self._channel.notify_in_batches(protocol.UnregisterNotice, [segment])
 
     def discard(self, segment: int) -> None:
         """Forget a slab that must not be written again. The node keeps it until it drops the object."""
@@ -201,38 +204,38 @@ class Store:
             slab = self._slabs.get(segment)
             if slab is not None and not slab.free:
                 del self._slabs[segment]
-            self._yielded.pop(segment, None)
+            self._unmapped.pop(segment, None)
 
     def trim(self) -> int:
         """Give free slabs back to the node, and drop unused mappings. Return the bytes of these slabs."""
         with self._lock:
             self._unpin_inherited()
-            if self._trouble is not None:
+            if self._error is not None:
                 return 0
-            slabs = self._forgotten(self._free.take_all())
+            slabs = self._forget(self._free.take_all())
             self._recent_bytes = 0
             self._recent.clear()
             self._arenas.leases.clear()
-            self._needed.clear()
-        self._give_back(slabs)
+            self._requested.clear()
+        self._unregister(slabs)
         return sum([slab.size for slab in slabs])
 
-    def _forgotten(self, slabs: list[Slab]) -> list[Slab]:
-        """Return slabs that were free, and are no longer of this process. Lock held."""
+    def _forget(self, slabs: list[Slab]) -> list[Slab]:
+        """Remove free slabs from the table, and return them. Lock held."""
         return [self._slabs.pop(slab.segment) for slab in slabs]
 
-    def _give_back(self, slabs: list[Slab]) -> None:
-        self._channel.tell("unregister", [slab.segment for slab in slabs])
-        for slab in slabs:  # else their pages would stay as long as a past reader keeps its mapping
+    def _unregister(self, slabs: list[Slab]) -> None:
+        self._channel.notify_in_batches(protocol.UnregisterNotice, [slab.segment for slab in slabs])
+        for slab in slabs:  # otherwise their pages would stay allocated while an earlier reader caches its mapping
             if slab.slot is None:
                 _system.free_pages(slab.memory)
 
     def unmap(self, segments: list[int]) -> None:
-        """Unmap segments that the node has dropped or wants to move to disk. Tell it which are still in use."""
-        closed: list[Any] = []
+        """Unmap segments that the node has dropped or wants to spill, and report which are still in use."""
+        closed: list[tuple[int, int]] = []
         busy, free = [], []
         with self._lock:
-            if self._trouble is not None:
+            if self._error is not None:
                 return
             self._unpin_inherited()
             self._unmaps += 1
@@ -254,11 +257,11 @@ class Store:
                 else:
                     closed.append((segment, 0 if slab is None else slab.written))
                     if slab is not None:
-                        self._yielded[segment] = None
-            # Under the lock, so that the node hears of it before this process asks for one of them again.
-            self._channel.tell("unregister", free)
-            self._channel.tell("closed", closed)
-            self._channel.tell("busy", busy)
+                        self._unmapped[segment] = None
+            # Sent under the lock, so that the node receives these before any new request for the same segments.
+            self._channel.notify_in_batches(protocol.UnregisterNotice, free)
+            self._channel.notify_in_batches(protocol.ClosedNotice, closed)
+            self._channel.notify_in_batches(protocol.BusyNotice, busy)
 
     def _is_busy(self, segment: int) -> bool:
         slab = self._slabs.get(segment)
@@ -270,71 +273,78 @@ class Store:
         """Return slabs for the first of the segments, and for as many more as the node grants."""
         try:
             if size <= self._channel.packed_bytes_max:
-                subject = segments[0], size, len(segments)
-                slots = self._slots(*self._ask_for_space("allocate", subject, -1, size, nbytes, wait_s))
+                request = protocol.AllocateRequest(segments.start, size, len(segments))
+                reply, fds = self._request_space(request, None, size, nbytes, wait_s)
+                assert isinstance(reply, protocol.SlotsReply)
+                slots = self._slots(reply, fds)
                 return [_packed_slab(segment, slot) for segment, slot in slots.items()]
             with Descriptor(_system.memory_file("zmesh")) as file:
                 fd = file.fileno()
                 os.ftruncate(fd, size)
                 _system.seal(fd)
-                self._ask_for_space("register", segments[0], fd, size, nbytes, wait_s)
+                self._request_space(protocol.RegisterRequest(segments.start), fd, size, nbytes, wait_s)
                 memory = _system.map_shared(fd, size)
                 allocate_pages(fd, memory, 0, size)
-            return [Slab(segments[0], size, memory, memoryview(memory))]
+            return [Slab(segments.start, size, memory, memoryview(memory))]
         except OSError as error:
             if error.errno in _EXHAUSTED:
-                raise self._exhausted(error, nbytes) from None
+                raise self._exhausted_error(error, nbytes) from None
             raise
 
-    def _slots(self, answer: list[Any], fds: list[int]) -> dict[int, Slot]:
-        file = _received(fds)
+    def _slots(self, reply: protocol.SlotsReply, fds: list[int]) -> dict[int, Slot]:
+        file = _received_file(fds)
         with self._lock:
             self._check()
-            return self._arenas.slots(answer, file)
+            return self._arenas.slots(reply, file)
 
-    def _ask_for_space(
-        self, verb: str, subject: Any, fd: int, size: int, nbytes: int, wait_s: float
-    ) -> tuple[list[Any], list[int]]:
+    def _request_space(
+        self, request: protocol.Request, fd: int | None, size: int, nbytes: int, wait_s: float
+    ) -> tuple[protocol.RegisteredReply | protocol.SlotsReply, list[int]]:
+        """Repeat a request until the node grants it, and return the reply and its descriptors."""
         deadline, pause = time.monotonic() + wait_s, 0.002
         while True:
-            answer, fds = self._channel.ask(verb, subject, fd=fd)
-            if not answer or answer[1] == "packed":
-                return answer, fds
-            used, capacity, segments, spilling = answer
-            left = deadline - time.monotonic()
-            if size > capacity or (not self.trim() and left <= 0):
-                free = max(capacity - used, 0)
-                if spilling and size <= free:  # the node lacks something else than room, such as file descriptors
-                    raise full(f" and there is space for them, but {spilling}.", nbytes, free, capacity)
-                why = (
+            fields, fds = self._channel.request(request, fd)
+            reply = protocol.decode_allocation_reply(fields)
+            if not isinstance(reply, protocol.NoSpaceReply):
+                return reply, fds
+            capacity, segments = reply.capacity_bytes, reply.segment_count
+            remaining_s = deadline - time.monotonic()
+            if size > capacity or (not self.trim() and remaining_s <= 0):
+                free = max(capacity - reply.used_bytes, 0)
+                if reply.reason and size <= free:  # the node is short of something else, such as file descriptors
+                    raise _full_error(f" and there is space for them, but {reply.reason}.", nbytes, free, capacity)
+                detail = (
                     f" (a segment of {size:,}), and {free:,} of {capacity:,} are free; {segments:,} segments are in "
                     "use. Delete refs and arrays that you do not need, or raise object_store_memory= of zmesh.init() "
                     "(in the shell: `zmesh drop`, `zmesh up --store-memory`)."
                 )
-                raise full(why, nbytes, free, capacity, spilling)
-            time.sleep(max(0.0, min(pause, left)))
+                raise _full_error(detail, nbytes, free, capacity, reply.reason)
+            time.sleep(max(0.0, min(pause, remaining_s)))
             pause = min(2 * pause, 0.05)
 
-    def _exhausted(self, error: OSError, nbytes: int) -> StoreFullError:
+    def _exhausted_error(self, error: OSError, nbytes: int) -> StoreFullError:
         if error.errno in (errno.EMFILE, errno.ENFILE):
             limit = descriptors.limit()
-            why = (
+            detail = (
                 f", but this process has reached its limit of {limit:,} open files. Delete arrays that you do not "
                 "need, or raise the limit with ulimit -n."
             )
         elif error.errno == errno.EFBIG:
-            why = (
-                f", but files of this process are limited to {resource.getrlimit(resource.RLIMIT_FSIZE)[0]:,} bytes, "
+            limit, _ = resource.getrlimit(resource.RLIMIT_FSIZE)
+            detail = (
+                f", but files of this process are limited to {limit:,} bytes, "
                 "which also applies to shared memory. Raise the limit with ulimit -f, for the program and its node."
             )
         elif error.errno == errno.ENOSPC and not _system.IS_LINUX:
-            why = ", but the disk of $TMPDIR, which holds it on this system, is full. Free some space, or set TMPDIR."
+            detail = (
+                ", but the disk of $TMPDIR, which holds it on this system, is full. Free some space, or set TMPDIR."
+            )
         else:
-            why = (
+            detail = (
                 f", but this host has no memory left ({error.strerror}). Delete refs and arrays that you do not need, "
                 "or lower object_store_memory= of zmesh.init(), so that objects move to disk earlier."
             )
-        return full(why, nbytes, 0, self._channel.capacity_bytes)
+        return _full_error(detail, nbytes, 0, self._channel.capacity_bytes)
 
     # Reading.
 
@@ -368,22 +378,22 @@ class Store:
             pins.clear()  # the traceback keeps this frame
             raise
         if mapping.is_copy:
-            pins[0] = _Pin()  # the segment may go to disk meanwhile
-        forked = forks.count()
+            pins[0] = _Pin()  # a copy need not pin the segment, which may be spilled
+        fork_count = forks.count()
 
-        def ended() -> None:
+        def release() -> None:
             try:
                 mapping.restore()  # first, because an unpinned slot may hold another object at once
             finally:
-                if forks.newest() > forked:
-                    heapq.heappush(self._inherited, (-forked, next(self._numbers), on_unpin, pins.pop()))
+                if forks.newest() > fork_count:
+                    heapq.heappush(self._inherited, (-fork_count, next(self._numbers), on_unpin, pins.pop()))
                 else:
                     pins.clear()
                     on_unpin()
 
         base = numpy.frombuffer(mapping.memory, numpy.uint8, mapping.size, mapping.offset)
         # Slices of the memoryview of an array keep the array alive, so its finalizer runs after the last of them.
-        weakref.finalize(base, unpin, mapping, ended, os.getpid()).atexit = False
+        weakref.finalize(base, _unpin, mapping, release, os.getpid()).atexit = False
         return memoryview(base)[:nbytes]  # type: ignore[arg-type]  # an array exports its buffer
 
     def _map(self, segment: int, nbytes: int) -> Mapping:
@@ -405,10 +415,10 @@ class Store:
         except OSError as error:
             if error.errno is None:  # NodeDiedError, or the TimeoutError of a signal handler
                 raise
-            raise self._exhausted(error, nbytes) from None
+            raise self._exhausted_error(error, nbytes) from None
 
     def _map_slot(self, slot: Slot) -> Mapping:
-        """Lend a slot of the arena's mapping, or map it again if another reader has that. Lock held."""
+        """Lend a slot of the arena's mapping, or map it separately if another reader is using it. Lock held."""
         arena = slot.arena
         if arena.private is None or slot.offset in arena.lent:
             mapping = self._own_mappings.map(arena.file.fileno(), slot.size, slot.offset)
@@ -422,29 +432,30 @@ class Store:
     def _fetch(self, segment: int, nbytes: int) -> Mapping:
         """Ask the node for a segment, and map it."""
         self._channel.open()
-        with self._lock:  # so that the node has been sent all that earlier calls of `unmap` say
+        with self._lock:  # waits until any running `unmap` has sent its notices
             unmaps = self._unmaps
-        answer, fds = self._channel.ask("lease" if self._channel.packed_bytes_max else "open", segment)
-        if isinstance(answer[0], str):
-            kind, why = answer
+        request = protocol.OpenRequest(segment, accepts_slots=bool(self._channel.packed_bytes_max))
+        fields, fds = self._channel.request(request)
+        reply = protocol.decode_open_reply(fields)
+        if isinstance(reply, protocol.OpenFailedReply):
+            kind, reason = reply.kind, reply.reason
             if kind == GONE:
-                raise lost(segment, why)
-            text = why if kind == FULL and why else "all objects in memory are in use. Delete arrays"
-            text = f" to read an object back from disk, but {text}, or raise object_store_memory= of zmesh.init()."
-            raise full(text, nbytes, 0, self._channel.capacity_bytes, why if kind == SPILL else "")
-        size, kind, *_ = *answer, ""
-        if kind == "packed":
-            slots = self._slots(answer, fds)
-            _check_size(segment, size, nbytes)
+                raise _lost_error(segment, reason)
+            cause = reason if kind == FULL and reason else "all objects in memory are in use. Delete arrays"
+            detail = f" to read an object back from disk, but {cause}, or raise object_store_memory= of zmesh.init()."
+            raise _full_error(detail, nbytes, 0, self._channel.capacity_bytes, reason if kind == SPILL else "")
+        if isinstance(reply, protocol.SlotsReply):
+            slots = self._slots(reply, fds)
+            _check_size(segment, reply.size, nbytes)
             with self._lock:
                 # The node adds leases on neighbours. They are not pinned, so `unmap` may have given them up already.
                 self._arenas.remember(slots if unmaps == self._unmaps else {segment: slots[segment]})
                 return self._map_slot(slots[segment])
-        with _received(fds) as file:
-            _check_size(segment, size, nbytes)
-            mapping = self._own_mappings.map(file.fileno(), size)
+        with _received_file(fds) as file:
+            _check_size(segment, reply.size, nbytes)
+            mapping = self._own_mappings.map(file.fileno(), reply.size)
         mapping.lend()
-        if kind == "copy":
+        if reply.is_copy:
             mapping.is_copy, mapping.is_reused = True, False
         elif mapping.is_reused:
             self._keep_recent(segment, mapping)
@@ -452,9 +463,10 @@ class Store:
 
     def _keep_recent(self, segment: int, mapping: Mapping) -> None:
         with self._lock:
-            # Signal handlers run after calls, so none separates a change of the table from that of its size.
-            before = self._recent.get(segment)
-            self._recent_bytes += mapping.size - (0 if before is None else before.size)
+            # A signal handler can raise after any call, so there must be no call between an update of the table and
+            # the matching update of its size.
+            previous = self._recent.get(segment)
+            self._recent_bytes += mapping.size - (0 if previous is None else previous.size)
             self._recent[segment] = mapping
             self._recent.move_to_end(segment)
             limit = self._channel.capacity_bytes // MAPPINGS_SHARE
@@ -463,17 +475,17 @@ class Store:
                 self._recent_bytes -= self._recent[oldest].size
                 del self._recent[oldest]
 
-    # The end.
+    # Closing and forking.
 
     def close(self) -> None:
         """Give free slabs back, drop unused mappings and close the channel. Existing views stay valid. Idempotent."""
         self.trim()
         with self._lock:
-            if self._trouble is None:
-                self._trouble = NotRunningError, "the object store is closed: zmesh was shut down"
+            if self._error is None:
+                self._error = NotRunningError, "the object store is closed: zmesh was shut down"
                 self._leave()
             self._slabs.clear()
-            self._yielded.clear()
+            self._unmapped.clear()
             self._arenas = Arenas()
         self._channel.close()
 
@@ -483,8 +495,8 @@ class Store:
             known = itertools.chain(list(self._pins), self._slabs, *self._allocating.values())
             if busy := list(filter(self._is_busy, known)):
                 self._extend_leases()
-            self._channel.tell("keep", busy)
-            self._channel.tell("leave", [None])
+            self._channel.notify_in_batches(protocol.KeepNotice, busy)
+            self._channel.notify(protocol.LeaveNotice())
 
     def _extend_leases(self) -> None:
         """Make the leases last as long as the mappings of this process and of its forked children. Takes no lock."""
@@ -499,26 +511,32 @@ class Store:
             os.close(read_end)
 
     def _unpin_inherited(self) -> None:
-        """Unpin the views of forked children that have ended. Lock held."""
+        """Unpin the views that only forked children could still read, once those have exited. Lock held."""
         newest = forks.newest() if self._inherited else 0
-        while self._inherited and newest <= -self._inherited[0][0]:
-            heapq.heappop(self._inherited)[2]()
+        # A view is released once no child that was forked after its creation is alive.
+        while self._inherited:
+            negated_fork_count, _, _, _ = self._inherited[0]
+            if newest > -negated_fork_count:
+                return
+            _, _, on_unpin, _ = heapq.heappop(self._inherited)
+            on_unpin()
 
     def _check(self) -> None:
         self._unpin_inherited()
-        if self._trouble is not None:
-            raise self._trouble[0](self._trouble[1])
+        if self._error is not None:
+            error_type, message = self._error
+            raise error_type(message)
 
-    def _forked(self) -> None:
+    def _disable_in_child(self) -> None:
         """Make the store of the parent unusable in a forked child."""
         self._lock = threading.Lock()  # the thread that may have held it does not exist here
         text = "a forked process cannot use the object store of its parent: use the spawn start method"
-        self._trouble = LocalProtocolError, text
+        self._error = LocalProtocolError, text
         if self._channel.socket is not None:
             self._channel.socket.close()
 
 
-def _received(fds: list[int]) -> Descriptor:
+def _received_file(fds: list[int]) -> Descriptor:
     if not fds:  # the kernel drops a descriptor if this process may not open more
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
     return Descriptor(fds[0])
@@ -532,15 +550,15 @@ def _packed_slab(segment: int, slot: Slot) -> Slab:
 
 def _check_size(segment: int, size: int, nbytes: int) -> None:
     if size < nbytes:
-        raise lost(segment, f"it has {size:,} bytes, the object {nbytes:,}")
+        raise _lost_error(segment, f"it has {size:,} bytes, the object {nbytes:,}")
 
 
-def lost(segment: int, why: str) -> ObjectLostError:
+def _lost_error(segment: int, reason: str) -> ObjectLostError:
     """Return the error for a segment whose bytes are lost."""
-    return ObjectLostError(f"the data of an object (segment {segment:x}) is lost: {why}")
+    return ObjectLostError(f"the data of an object (segment {segment:x}) is lost: {reason}")
 
 
-def unpin(kept: Any, on_unpin: Callable[[], None], pid: int) -> None:
+def _unpin(keep_alive: Mapping, on_unpin: Callable[[], None], pid: int) -> None:
     """Call `on_unpin` when the last view was deleted. Runs during a garbage collection: no locks."""
     if os.getpid() == pid:
         on_unpin()
@@ -550,5 +568,5 @@ _stores: "weakref.WeakSet[Store]" = weakref.WeakSet()
 _EXHAUSTED = frozenset((errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOSPC, errno.EFBIG))
 os.register_at_fork(
     before=lambda: deque(map(Store._extend_leases, list(_stores)), maxlen=0),
-    after_in_child=lambda: deque(map(Store._forked, list(_stores)), maxlen=0),
+    after_in_child=lambda: deque(map(Store._disable_in_child, list(_stores)), maxlen=0),
 )

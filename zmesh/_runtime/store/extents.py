@@ -1,8 +1,8 @@
 """The memory of a node's segments. A large segment is a file of its own, and smaller ones are slots of shared files.
 
-The kernel frees a file when its last descriptor and mapping are gone. It cannot do that for a slot, so an Extent stands
-in: whatever may still touch the bytes holds a reference to it, and the slot is freed after the last of them. These are
-the segment table, disk jobs, the bulk thread's mappings, and the leases of clients (leases.py).
+The kernel frees a file when its last descriptor and mapping are gone. It cannot do that for a slot, so Python's
+reference counting does: whatever may still access the bytes holds the slot's Extent, and the slot is freed after the
+last holder. The holders are the segment table, disk jobs, the bulk thread's mappings and clients' leases (leases.py).
 """
 
 import errno
@@ -18,7 +18,7 @@ from zmesh._runtime.host import descriptors
 
 ARENA_BYTES_MIN = 32 << 20
 PACKED_BYTES_MIN = 1 << 20  # segments up to this size are always packed into arenas
-OWN_FILES_SHARE, OWN_FILES_MAX = 8, 4096  # larger segments take at most an eighth of the descriptors, and this many
+OWN_FILES_SHARE, OWN_FILES_MAX = 8, 4096  # larger segments use at most 1/8 of the descriptors, up to 4,096
 FREE_STEP_BYTES = 16 << 20  # freed at a time, so that the node stays responsive
 
 
@@ -123,8 +123,8 @@ class Extents:
 
 
 def _create(size: int) -> int:
-    if why := descriptors.short(keep=descriptors.LAST):
-        raise OSError(errno.EMFILE, why)
+    if shortage := descriptors.short(keep=descriptors.LAST):
+        raise OSError(errno.EMFILE, shortage)
     fd = _system.memory_file("zmesh")
     try:
         os.ftruncate(fd, size)

@@ -1,7 +1,7 @@
-"""Knows which forked children of this process may still read its shared memory.
+"""Tracks which forked children of this process may still read its shared memory.
 
 A forked child has all mappings of its parent, and nothing counts its reads. So each child holds the write end of a
-pipe, into which it never writes. The pipe is closed when the child and all its own children have ended or run another
+pipe, into which it never writes. The pipe is closed when the child and all its own children have exited or run another
 program.
 """
 
@@ -10,8 +10,8 @@ import os
 import select
 import threading
 
-_children: dict[int, int] = {}  # {number of the fork: read end} of the children that may live
-_forking: dict[int, int] = {}  # {thread that forks now: write end}
+_children: dict[int, int] = {}  # {fork number: read end} for children that may be alive
+_forking: dict[int, int] = {}  # {thread that is forking: write end}
 _count = 0
 
 
@@ -27,7 +27,7 @@ def count() -> int:
 
 
 def newest() -> int:
-    """Return the number of the last fork with a child that may live; 0 if there is none. Any thread, without locks."""
+    """Return the number of the latest fork whose child may be alive, or 0. Thread-safe, and takes no lock."""
     if _children:
         poll = select.poll()
         ends = {end: number for number, end in list(_children.items())}
@@ -41,7 +41,7 @@ def newest() -> int:
 
 def _before() -> None:
     global _count
-    newest()  # closes the pipes of children that have ended
+    newest()  # closes the pipes of children that have exited
     try:
         read_end, write_end = os.pipe()
     except OSError:  # too many open files: this child is not tracked

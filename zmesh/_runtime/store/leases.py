@@ -1,6 +1,6 @@
 """Which clients may touch which slots of the node's arenas. A slot is not freed while a client has a lease on it.
 
-A lease ends when the client says "closed", or when its connection ends. But arrays can outlive a connection, in a
+A lease ends when the client sends a ClosedNotice or disconnects. However, arrays can outlive a connection, in a
 forked child or after `zmesh.shutdown()`. Before either happens, the client sends the read end of a pipe, whose write
 end lives as long as its mappings. Its leases then last until that pipe is closed as well.
 """
@@ -15,8 +15,9 @@ from zmesh._base.dataclass import dataclass
 from zmesh._runtime.store.extents import Extent
 from zmesh._wire.ids import PeerID
 
-RECALL_DELAY_S = 0.02  # to ask for many segments in one message
+RECALL_DELAY_S = 0.02  # recalls wait this long, so that one message can carry many segments
 RETRY_S = 1.0  # between requests for a segment that is still in use, and between checks of a pipe
+PIPE_MISSING = -1  # the client may outlive its connection, but the node has no pipe to watch: its leases never end
 
 
 @dataclass(slots=True, eq=False)
@@ -25,10 +26,10 @@ class Lessee:
 
     peer: PeerID = b""
     extents: dict[int, Extent] = field(default_factory=dict)  # by segment
-    recalled: set[int] = field(default_factory=set)  # segments that were dropped; it has not been asked for them yet
-    refused: set[int] = field(default_factory=set)  # dropped segments that it has called busy
+    recalled: set[int] = field(default_factory=set)  # dropped segments that it has yet to be asked to unmap
+    refused: set[int] = field(default_factory=set)  # dropped segments that it has reported as busy
     kept: set[int] = field(default_factory=set)  # segments that it will still use after it has left
-    pipe: int | None = None  # -1 if the descriptor was lost, so that its leases never end
+    pipe: int | None = None  # the read end of its lifeline, or PIPE_MISSING
 
 
 class Leases:
@@ -38,13 +39,13 @@ class Leases:
         unmap: Asks a process to give up segments.
 
     Attributes:
-        due: When to call `look`.
+        due: When to call `poll`.
     """
 
     def __init__(self, unmap: Callable[[PeerID, list[int]], None]) -> None:
         self._unmap = unmap
         self._lessees: dict[int, list[Lessee]] = {}  # by segment
-        self._to_ask: set[Lessee] = set()
+        self._to_recall: set[Lessee] = set()
         self._disconnected: list[Lessee] = []
         self._retry_s = inf
         self.due = inf
@@ -68,17 +69,17 @@ class Leases:
             del lessee.extents[segment]
 
     def recall(self, segment: int, now: float) -> None:
-        """Ask for the leases on a dropped segment, which clients may still be reading."""
+        """Schedule a request to unmap a dropped segment, which clients may still be reading."""
         for lessee in self._lessees.get(segment, ()):
             lessee.recalled.add(segment)
-            self._to_ask.add(lessee)
+            self._to_recall.add(lessee)
             self.due = min(self.due, now + RECALL_DELAY_S)
 
     def refuse(self, lessee: Lessee, segment: int, now: float) -> None:
-        """Note that a client still uses a dropped segment."""
+        """Record that a client still uses a dropped segment."""
         if segment in lessee.extents:
             lessee.refused.add(segment)
-            self._to_ask.add(lessee)
+            self._to_recall.add(lessee)
             self._retry_later(now)
 
     def leave(self, lessee: Lessee) -> None:
@@ -87,7 +88,7 @@ class Leases:
             self.end(lessee, segment)
 
     def disconnect(self, lessee: Lessee, now: float) -> None:
-        """Note that a connection has ended."""
+        """End the leases of a closed connection, or check again later if its lifeline is still open."""
         lessee.peer = b""
         if lessee.extents and lessee.pipe is not None and not _is_closed(lessee.pipe):
             self._disconnected.append(lessee)
@@ -95,14 +96,14 @@ class Leases:
             return
         lessee.kept.clear()
         self.leave(lessee)
-        if lessee.pipe is not None and lessee.pipe >= 0:
+        if lessee.pipe is not None and lessee.pipe != PIPE_MISSING:
             os.close(lessee.pipe)
 
     def _retry_later(self, now: float) -> None:
         self._retry_s = min(self._retry_s, now + RETRY_S)
         self.due = min(self.due, self._retry_s)
 
-    def look(self, now: float) -> None:
+    def poll(self, now: float) -> None:
         """Send the requests that are due, and check the pipes."""
         if now < self.due:
             return
@@ -111,19 +112,19 @@ class Leases:
             disconnected, self._disconnected = self._disconnected, []
             for lessee in disconnected:
                 self.disconnect(lessee, now)
-            for lessee in self._to_ask:
+            for lessee in self._to_recall:
                 lessee.recalled |= lessee.refused
                 lessee.refused.clear()
         self.due = self._retry_s
-        for lessee in self._to_ask:
+        for lessee in self._to_recall:
             if lessee.peer and lessee.recalled:
                 self._unmap(lessee.peer, list(lessee.recalled))
             lessee.recalled.clear()
-        self._to_ask = {lessee for lessee in self._to_ask if lessee.refused}
+        self._to_recall = {lessee for lessee in self._to_recall if lessee.refused}
 
 
 def _is_closed(pipe: int) -> bool:
-    if pipe < 0:
+    if pipe == PIPE_MISSING:
         return False
     poll = select.poll()
     poll.register(pipe, select.POLLHUP)

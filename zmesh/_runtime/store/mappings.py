@@ -1,10 +1,10 @@
 """Copy-on-write mappings of shared memory. Pages that a reader writes become private, all others stay shared.
 
-The changes of a reader must be undone before the next one gets the mapping. Unchanged pages should stay mapped: for 64
-MB, mapping them again takes 2 ms, and checking whether any was written 0.4 ms. The first write to a page is a page
-fault. So the check is skipped if the process had no page faults, as in most tasks whose arrays are mapped already. If a
-reader had the mapping for a shorter time than the check takes, all pages are dropped without a check.
-Where the system cannot undo changes, no mapping serves a second reader.
+A reader's changes must be undone before the next reader gets the mapping. Unchanged pages should stay mapped, because
+faulting them in again takes several times as long as checking whether any was written. The first write to a page causes
+a page fault, so the check is skipped if the process had no faults, as in most tasks whose arrays are already mapped. If
+a reader held the mapping for less time than the check takes, all pages are dropped without a check. On systems that
+cannot undo changes, a mapping is never reused.
 
 Source: proc_pid_pagemap(5), mmap(2), getrusage(2).
 """
@@ -19,8 +19,8 @@ from zmesh import _system
 from zmesh._base.dataclass import dataclass
 from zmesh._runtime.store.arenas import MappedArena
 
-LOOK_BYTES_MIN = 512 * 1024  # for smaller mappings the check takes longer than mapping the pages again
-LOOK_S = 3e-12  # seconds for each byte: half of the time of a check
+CHECK_BYTES_MIN = 512 * 1024  # for smaller mappings the check takes longer than mapping the pages again
+CHECK_S_PER_BYTE = 3e-12  # half of the time that the check takes
 OWN_MAPPINGS_MAX = 16_384  # a quarter of the default vm.max_map_count
 
 _ALIGN = 64
@@ -35,11 +35,11 @@ class Mapping:
         size: bytes.
         memory: copy-on-write, page-aligned; stays mapped while any view of it exists.
         offset: where the segment begins in `memory`.
-        arena: of a packed segment.
-        is_reused: `memory` serves further readers.
-        is_copy: `memory` does not depend on the segment.
-        used: a reader has views of it, so no other reader may get it.
-        since: when this reader got it, in monotonic seconds.
+        arena: the arena, if the segment is packed.
+        is_reused: whether later readers will get the same `memory`.
+        is_copy: whether `memory` is independent of the segment.
+        used: whether a reader has views of it, so that no other reader may get it.
+        since: when the current reader got it, in monotonic seconds.
         faults: number of page faults of this process at that time.
     """
 
@@ -54,15 +54,15 @@ class Mapping:
     faults: int = 0
 
     def lend(self) -> None:
-        """Note that a reader gets this mapping."""
+        """Mark this mapping as in use by a reader."""
         self.used, self.since, self.faults = True, monotonic(), page_faults()
 
     def restore(self) -> None:
         """Prepare for the next reader: drop the written pages. Any thread, without locks."""
-        # No faults at all: the system does not count them.
+        # A count of zero means that the system does not count page faults.
         if self.is_reused and (not self.faults or self.faults != page_faults()):
-            short = self.size < LOOK_BYTES_MIN or monotonic() - self.since < LOOK_S * self.size
-            if short or _system.has_private_pages(memoryview(self.memory)[self.offset :], self.size):
+            skip_check = self.size < CHECK_BYTES_MIN or monotonic() - self.since < CHECK_S_PER_BYTE * self.size
+            if skip_check or _system.has_private_pages(memoryview(self.memory)[self.offset :], self.size):
                 _system.reset_mapping(self.memory, self.offset, self.size)
         if self.is_reused and self.arena is not None:
             self.arena.lent.discard(self.offset)
@@ -76,7 +76,7 @@ class OwnMappings:
         self._live: weakref.WeakSet[Mapping] = weakref.WeakSet()
 
     def map(self, fd: int, size: int, offset: int = 0) -> Mapping:
-        """Return the contents of a range of a file. `is_reused` of the result says whether it could be."""
+        """Map or copy a range of a file. The result's `is_reused` is True if it can serve later readers."""
         if len(self._live) < OWN_MAPPINGS_MAX:
             mapping = Mapping(size, _system.map_private(fd, size, offset), is_reused=_system.CAN_RESET_MAPPINGS)
             self._live.add(mapping)

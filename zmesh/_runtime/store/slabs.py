@@ -1,4 +1,4 @@
-"""The segments that a process has made, and which of them it keeps for later objects."""
+"""The segments that a process has created, and which of them it keeps for later objects."""
 
 import mmap
 from typing import Any
@@ -10,15 +10,15 @@ from zmesh._runtime.store.arenas import Slot
 
 SLAB_BYTES_MIN = 64 * 1024
 FREE_SLABS_MAX = 1024  # unused slabs that a process keeps; further ones go back to the node
-FREE_BYTES = 256 << 20  # with more in unused slabs, a process gives some back for each new one
+FREE_BYTES = 256 << 20  # above this many bytes in free slabs, a process releases some for each new slab
 
 
 def allocate_pages(fd: int, memory: Any, start: int, size: int) -> None:
     """Allocate a range of a mapped file, so that a lack of memory raises OSError now instead of SIGBUS later."""
 
-    def allocate(at: int, nbytes: int) -> None:
-        if not _system.populate(memory, start + at, nbytes):
-            _system.allocate(fd, start + at, nbytes)
+    def allocate(offset: int, nbytes: int) -> None:
+        if not _system.populate(memory, start + offset, nbytes):
+            _system.allocate(fd, start + offset, nbytes)
 
     in_steps(allocate, size)
 
@@ -45,16 +45,16 @@ def class_bytes(nbytes: int) -> int:
 
 @dataclass(slots=True, eq=False)
 class Slab:
-    """A segment that this process has made.
+    """A segment that this process has created.
 
     Attributes:
         segment: its ID, 63 random bits.
         size: bytes of its size class.
         memory: its mapping.
         view: (size,) bytes, writable, page-aligned, shared with all readers.
-        slot: where it lies, if it is packed.
-        written: bytes of the object in it; 0 while it is written.
-        free: no object lies in it.
+        slot: its location, if it is packed.
+        written: bytes of the object in it; 0 while it is being written.
+        free: whether it is available for a new object.
     """
 
     segment: int
@@ -67,10 +67,10 @@ class Slab:
 
 
 class FreeSlabs:
-    """The slabs of a process in which no object lies. Not thread-safe."""
+    """The slabs of a process that hold no object. Not thread-safe."""
 
     def __init__(self) -> None:
-        self._by_size: dict[int, list[Slab]] = {}  # {size: slabs, the last used one last}
+        self._by_size: dict[int, list[Slab]] = {}  # {size: slabs, in LRU order}
         self._count = 0
 
     def keep(self, slab: Slab) -> bool:
@@ -94,22 +94,22 @@ class FreeSlabs:
         return slab
 
     def remove(self, slab: Slab) -> None:
-        """Keep a slab no longer."""
+        """Remove a slab from the free list."""
         if slab in self._by_size.get(slab.size, ()):  # else an interrupt came after `take_all` or `surplus`
             self._by_size[slab.size].remove(slab)
             self._count -= 1
 
     def take_all(self) -> list[Slab]:
-        """Return all slabs, and keep none."""
+        """Remove and return all slabs."""
         slabs = [slab for free in self._by_size.values() for slab in free]
         self._by_size.clear()
         self._count = 0
         return slabs
 
     def surplus(self, size: int) -> list[Slab]:
-        """Return the slabs that make way for a new one of this size, and keep them no longer.
+        """Remove and return the slabs to release in exchange for `size` bytes of new ones.
 
-        One of each size stays, so objects of some sizes by turns never need fresh pages again.
+        One slab of each size is kept, so a program that alternates between sizes does not need fresh pages.
         """
         spare = [free for free in self._by_size.values() if len(free) > 1]
         wanted = min(size, sum(free[0].size * (len(free) - 1) for free in spare) - FREE_BYTES)

@@ -1,7 +1,7 @@
 """Segments on disk. A helper thread writes and reads them, so that the loop of the node never waits for a disk.
 
 The files have no names, so none is left behind if the node is killed, and no other process can open them. Many segments
-lie in one file, as a node may open fewer files than it has objects. What is dropped leaves a hole, which takes no room.
+share one file, because a node can have more objects than descriptors. Dropping a segment punches a hole in its file.
 If a segment cannot be read, only its object is lost. _core/store/spilling.py decides which segments are written.
 Uncompressed data is copied inside the kernel, on Linux. Compressed data is a sequence of blocks [size, bytes], raw if
 they do not shrink.
@@ -24,10 +24,10 @@ from zmesh._runtime.store.extents import Extent
 
 BLOCK_BYTES = 1024 * 1024
 STEP_BYTES = 16 * 1024 * 1024  # bytes that one call copies
-FILE_BYTES = 1 << 30  # a file gets no further segment from this size on
+FILE_BYTES = 1 << 30  # a file of this size receives no more segments
 FREE_SHARE = 0.05  # share of the file system that stays free. Source: Ray spills until a disk is 95 % full
 
-_HEAD = struct.Struct("<IB")  # number of bytes that follow; 1 if they are compressed
+_HEADER = struct.Struct("<IB")  # number of bytes that follow; 1 if they are compressed
 _NO_MEMORY = (errno.ENOMEM, errno.ENOSPC, errno.EMFILE, errno.ENFILE)
 _PAGE_BYTES = 4096  # a hole begins and ends at a multiple of it
 
@@ -40,7 +40,7 @@ class Spilled:
     start: int  # in the file
     nbytes: int  # size of the data in the segment
     file_bytes: int
-    packed: bool
+    compressed: bool
 
 
 class DamagedError(OSError):
@@ -50,7 +50,7 @@ class DamagedError(OSError):
 class SpillDisk:
     """Writes segments to files in one directory and reads them back. Loop thread only.
 
-    When `fileno` is readable, call `answers`: it calls the `done` functions of finished jobs.
+    When `fileno` is readable, call `run_callbacks`: it calls the `done` functions of finished jobs.
 
     Args:
         directory: should be on a disk, not in memory.
@@ -59,29 +59,30 @@ class SpillDisk:
 
     def __init__(self, directory: str, compression: str = "none") -> None:
         self.directory = directory
-        self._packs = compression == "lz4"
+        self._compresses = compression == "lz4"
         self._condition = threading.Condition()
         self._reads: deque[Callable[[], None]] = deque()  # done before writes, as tasks wait for them
         self._writes: deque[Callable[[], None]] = deque()
         self._files: dict[int, int] = {}  # {descriptor: segments in the file}
-        self._last, self._end = -1, 0  # the file that takes the next segment, and where
-        self._answers = Mailbox()
+        self._current_fd: int | None = None  # the file that receives the next segment
+        self._end = 0  # the offset of that segment
+        self._callbacks = Mailbox()
         self._thread: threading.Thread | None = None  # started by the first job; most nodes never spill
         self._closed = False
 
     def write(self, extent: Extent, nbytes: int, done: Callable[[Spilled | None, str], None]) -> None:
-        """Copy the first `nbytes` of a segment to disk. `done` gets (where, "") or (None, the error)."""
-        self._order(self._writes, lambda: self._write(extent, nbytes, done))
+        """Copy the first `nbytes` of a segment to disk. `done` gets (location, "") or (None, the error)."""
+        self._submit(self._writes, lambda: self._write(extent, nbytes, done))
 
     def read(self, source: Spilled | Extent, extent: Extent, done: Callable[[str, bool], None]) -> None:
         """Fill a segment. `done` gets the error, "" if there is none, and whether the file is damaged."""
-        self._order(self._reads, lambda: self._read(source, extent, done))
+        self._submit(self._reads, lambda: self._read(source, extent, done))
 
     def drop(self, spilled: Spilled) -> None:
-        """Free the room of a segment, when all that was ordered to be read before has been read."""
-        self._order(self._writes, lambda: self._drop(spilled))
+        """Free a segment's disk space, after all reads that are already queued."""
+        self._submit(self._writes, lambda: self._drop(spilled))
 
-    def _order(self, jobs: "deque[Callable[[], None]]", job: Callable[[], None]) -> None:
+    def _submit(self, jobs: "deque[Callable[[], None]]", job: Callable[[], None]) -> None:
         if self._thread is None:
             self._thread = threading.Thread(target=self._run, name="zmesh-spill", daemon=True)
             self._thread.start()
@@ -90,15 +91,15 @@ class SpillDisk:
             self._condition.notify()
 
     def fileno(self) -> int:
-        """Return the descriptor that is readable when there are answers."""
-        return self._answers.fileno()
+        """Return the descriptor that is readable when jobs have finished."""
+        return self._callbacks.fileno()
 
-    def answers(self) -> None:
+    def run_callbacks(self) -> None:
         """Call the `done` functions of finished jobs."""
-        self._answers.empty()
+        self._callbacks.empty()
 
     def close(self) -> None:
-        """End the helper thread after its current job, for which this waits 5 s at most. Drop all other jobs."""
+        """Stop the helper thread, waiting up to 5 s for its current job. Queued jobs are dropped."""
         with self._condition:
             self._closed = True
             self._condition.notify()
@@ -106,7 +107,7 @@ class SpillDisk:
             self._thread.join(timeout=5.0)
         for fd in self._files:
             os.close(fd)
-        self._answers.close()
+        self._callbacks.close()
 
     # The helper thread.
 
@@ -126,52 +127,52 @@ class SpillDisk:
         try:
             os.makedirs(self.directory, 0o700, exist_ok=True)  # the user may have emptied ~/.cache
             self._check_free(nbytes)
-            if self._last < 0 or self._end >= FILE_BYTES:
-                self._last, self._end = _system.unnamed_file(self.directory), 0
-                self._files[self._last] = 0
-            os.lseek(self._last, self._end, os.SEEK_SET)
-            written = (_pack if self._packs else _move)(self._last, extent.fd, extent.offset, nbytes)
-            spilled = Spilled(self._last, self._end, nbytes, written, self._packs)
-            self._files[self._last] += 1
-            self._end += _in_pages(written)
+            if self._current_fd is None or self._end >= FILE_BYTES:
+                self._current_fd, self._end = _system.unnamed_file(self.directory), 0
+                self._files[self._current_fd] = 0
+            os.lseek(self._current_fd, self._end, os.SEEK_SET)
+            written = (_compress if self._compresses else _copy)(self._current_fd, extent.fd, extent.offset, nbytes)
+            spilled = Spilled(self._current_fd, self._end, nbytes, written, self._compresses)
+            self._files[self._current_fd] += 1
+            self._end += _round_to_pages(written)
         except OSError as problem:
             error = f"cannot write {nbytes:,} bytes to {self.directory}: {problem.strerror or problem}"
-            if self._last >= 0:
+            if self._current_fd is not None:
                 with contextlib.suppress(OSError):
-                    os.ftruncate(self._last, self._end)
-        self._answers.put(lambda: done(spilled, error))
+                    os.ftruncate(self._current_fd, self._end)
+        self._callbacks.put(lambda: done(spilled, error))
 
     def _drop(self, spilled: Spilled) -> None:
         self._files[spilled.fd] -= 1
         if self._files[spilled.fd]:
-            # Where a file system knows no holes, the room is free when the last segment of the file goes.
-            _system.punch_hole(spilled.fd, spilled.start, _in_pages(spilled.file_bytes))
+            # On a file system without holes, the space is freed only with the file's last segment.
+            _system.punch_hole(spilled.fd, spilled.start, _round_to_pages(spilled.file_bytes))
             return
         del self._files[spilled.fd]
         os.close(spilled.fd)
-        if spilled.fd == self._last:
-            self._last = -1
+        if spilled.fd == self._current_fd:
+            self._current_fd = None
 
     def _check_free(self, nbytes: int) -> None:
-        found = os.statvfs(self.directory)
-        free, total = found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize
+        stats = os.statvfs(self.directory)
+        free, total = stats.f_bavail * stats.f_frsize, stats.f_blocks * stats.f_frsize
         if free - nbytes < total * FREE_SHARE:
             raise OSError(errno.ENOSPC, f"{free:,} of {total:,} bytes are free, and {FREE_SHARE:.0%} must stay free")
 
     def _read(self, source: Spilled | Extent, extent: Extent, done: Callable[[str, bool], None]) -> None:
         error, damaged = restore(source, extent, self.directory)
-        self._answers.put(lambda: done(error, damaged))
+        self._callbacks.put(lambda: done(error, damaged))
 
 
 def restore(source: Spilled | Extent, extent: Extent, directory: str) -> tuple[str, bool]:
     """Fill an extent, and return (the error or "", whether the source is damaged). It moves the file position."""
     if isinstance(source, Extent):
-        source = Spilled(source.fd, source.offset, source.size, source.size, packed=False)
+        source = Spilled(source.fd, source.offset, source.size, source.size, compressed=False)
     try:  # all pages are written, so they need not be allocated first
         os.lseek(extent.fd, extent.offset, os.SEEK_SET)
-        if source.packed:
-            _unpack(source, extent)
-        elif _move(extent.fd, source.fd, source.start, source.nbytes) != source.nbytes:
+        if source.compressed:
+            _decompress(source, extent)
+        elif _copy(extent.fd, source.fd, source.start, source.nbytes) != source.nbytes:
             raise DamagedError(errno.EIO, "it is too short")
     except OSError as problem:
         if problem.errno in _NO_MEMORY:
@@ -180,30 +181,30 @@ def restore(source: Spilled | Extent, extent: Extent, directory: str) -> tuple[s
     return "", False
 
 
-def _in_pages(nbytes: int) -> int:
-    """Return the bytes of the pages that hold so many."""
+def _round_to_pages(nbytes: int) -> int:
+    """Round a size up to a multiple of the page size."""
     return -(-nbytes // _PAGE_BYTES) * _PAGE_BYTES
 
 
-def _move(to: int, source: int, start: int, nbytes: int) -> int:
+def _copy(to: int, source: int, start: int, nbytes: int) -> int:
     """Copy `nbytes` of a file to the current position of another. Return the number of bytes copied."""
     done = 0
     while done < nbytes:
-        moved = _system.copy_range(to, source, start + done, min(STEP_BYTES, nbytes - done))
-        if not moved:
+        copied = _system.copy_range(to, source, start + done, min(STEP_BYTES, nbytes - done))
+        if not copied:
             break
-        done += moved
+        done += copied
     return done
 
 
-def _pack(out: int, fd: int, offset: int, nbytes: int) -> int:
+def _compress(out: int, fd: int, offset: int, nbytes: int) -> int:
     written = 0
     for start in range(0, nbytes, BLOCK_BYTES):
         block = os.pread(fd, min(BLOCK_BYTES, nbytes - start), offset + start)
-        packed = lz4.block.compress(block, store_size=False)
-        smaller = len(packed) < len(block)
-        data = packed if smaller else block
-        written += _write_all(out, _HEAD.pack(len(data), smaller) + data)
+        compressed = lz4.block.compress(block, store_size=False)
+        smaller = len(compressed) < len(block)
+        data = compressed if smaller else block
+        written += _write_all(out, _HEADER.pack(len(data), smaller) + data)
     return written
 
 
@@ -214,17 +215,17 @@ def _write_all(fd: int, data: bytes) -> int:
     return len(data)
 
 
-def _unpack(spilled: Spilled, extent: Extent) -> None:
-    at = spilled.start
+def _decompress(spilled: Spilled, extent: Extent) -> None:
+    position = spilled.start
     for start in range(0, spilled.nbytes, BLOCK_BYTES):
         length = min(BLOCK_BYTES, spilled.nbytes - start)
-        head = os.pread(spilled.fd, _HEAD.size, at)
-        if len(head) < _HEAD.size:
+        header = os.pread(spilled.fd, _HEADER.size, position)
+        if len(header) < _HEADER.size:
             raise DamagedError(errno.EIO, "it is too short")
-        size, packed = _HEAD.unpack(head)
-        block = os.pread(spilled.fd, min(size, BLOCK_BYTES), at + _HEAD.size)
-        at += _HEAD.size + size
-        if packed:
+        size, compressed = _HEADER.unpack(header)
+        block = os.pread(spilled.fd, min(size, BLOCK_BYTES), position + _HEADER.size)
+        position += _HEADER.size + size
+        if compressed:
             try:
                 block = lz4.block.decompress(block, uncompressed_size=length)
             except lz4.block.LZ4BlockError as error:

@@ -1,7 +1,7 @@
-"""Tries again to read the arguments of a task while the store is full.
+"""Retries reading the arguments of a task while the store is full.
 
-A task that holds some of its arguments while it waits for room for the others blocks other tasks that do the same. So a
-task that finds no room releases all its arguments, and tries again after a random pause.
+Two tasks that each hold some of their arguments while waiting for space for the rest would deadlock. A task that finds
+no space therefore releases all its arguments, and retries after a random pause.
 """
 
 import random
@@ -11,26 +11,27 @@ from typing import TypeVar
 
 from zmesh.exceptions import StoreFullError, TaskError
 
-PATIENCE_S = 4.0  # also for arguments that will never fit
-PAUSE_S = (0.02, 0.4)
+SPACE_TIMEOUT_S = 4.0  # arguments that can never fit also wait this long
+PAUSE_MIN_S, PAUSE_MAX_S = 0.02, 0.4
 
 T = TypeVar("T")
 
 
-def when_full(attempt: Callable[[], T]) -> T:
-    """Return what `attempt` returns. While it raises StoreFullError, call it again, for PATIENCE_S at most.
+def retry_while_full(attempt: Callable[[], T]) -> T:
+    """Return the result of `attempt`, retrying for up to SPACE_TIMEOUT_S while it raises StoreFullError.
 
     Args:
         attempt: must keep no references to objects when it raises.
 
     Raises:
-        StoreFullError: the last attempt found no room.
+        StoreFullError: the last attempt found no space.
     """
-    deadline = monotonic() + PATIENCE_S
+    deadline = monotonic() + SPACE_TIMEOUT_S
     while True:
         try:
             return attempt()
         except StoreFullError as error:
             if isinstance(error, TaskError) or monotonic() >= deadline:
-                raise  # if the argument is itself a StoreFullError of a task, it will not change
-        sleep(random.uniform(*PAUSE_S))  # after the `except`: the error's traceback refers to what `attempt` had read
+                raise  # a TaskError is the stored result of a failed task, so retrying cannot change it
+        # Sleep outside the `except` block, because the traceback keeps alive whatever `attempt` had read.
+        sleep(random.uniform(PAUSE_MIN_S, PAUSE_MAX_S))

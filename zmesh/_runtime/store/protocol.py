@@ -1,0 +1,242 @@
+"""The messages between a client and its node's segment server, and their encoding.
+
+A request is the msgpack array `[number, verb, subject]`, and its reply is `[number, *fields]`. A notice is a request
+that gets no reply; its number is 0. Replies have no type tag, so the client decodes each according to the request that
+it sent. Clients and nodes of different releases exchange these messages; see docs/internals/protocol.md.
+"""
+
+from typing import Any
+
+import msgpack
+
+from zmesh._base.dataclass import dataclass
+from zmesh._wire.ids import PeerID
+
+# Requests.
+
+
+@dataclass(slots=True)
+class HelloRequest:
+    """The first message of a connection. Reply: HelloReply."""
+
+    peer: PeerID
+
+
+@dataclass(slots=True)
+class RegisterRequest:
+    """Register the attached sealed file as a segment. Reply: RegisteredReply or NoSpaceReply."""
+
+    segment: int
+
+
+@dataclass(slots=True)
+class AllocateRequest:
+    """Create and lease up to `count` packed segments with consecutive IDs. Reply: SlotsReply or NoSpaceReply."""
+
+    first: int
+    size: int
+    count: int
+
+
+@dataclass(slots=True)
+class OpenRequest:
+    """Open a segment for reading. Reply: FileReply, SlotsReply or OpenFailedReply."""
+
+    segment: int
+    accepts_slots: bool  # False if either side is 0.2.0, which has no arenas; a packed segment is then copied
+
+
+@dataclass(slots=True)
+class UnregisterNotice:
+    """The producer has dropped these segments, which have no readers."""
+
+    segments: list[int]
+
+
+@dataclass(slots=True)
+class ClosedNotice:
+    """The client no longer maps these segments."""
+
+    segments: list[tuple[int, int]]  # (segment, bytes written if the client is its producer, otherwise 0)
+
+
+@dataclass(slots=True)
+class BusyNotice:
+    """The client cannot unmap these segments, because they are in use."""
+
+    segments: list[int]
+
+
+@dataclass(slots=True)
+class KeepNotice:
+    """The client will still use these segments after its LeaveNotice."""
+
+    segments: list[int]
+
+
+class LeaveNotice:
+    """End all of the client's leases, except those listed in a KeepNotice."""
+
+
+class LifelineNotice:
+    """Extend the client's leases until the attached pipe is closed, or forever if none is attached."""
+
+
+Notice = UnregisterNotice | ClosedNotice | BusyNotice | KeepNotice | LeaveNotice | LifelineNotice
+Request = HelloRequest | RegisterRequest | AllocateRequest | OpenRequest | Notice
+
+
+def encode_request(number: int, request: Request) -> bytes:
+    """Return the bytes of a request."""
+    match request:
+        case HelloRequest():
+            return _pack(number, "hello", request.peer)
+        case RegisterRequest():
+            return _pack(number, "register", request.segment)
+        case AllocateRequest():
+            return _pack(number, "allocate", [request.first, request.size, request.count])
+        case OpenRequest():
+            return _pack(number, "lease" if request.accepts_slots else "open", request.segment)
+        case UnregisterNotice():
+            return _pack(number, "unregister", request.segments)
+        case ClosedNotice():
+            return _pack(number, "closed", request.segments)
+        case BusyNotice():
+            return _pack(number, "busy", request.segments)
+        case KeepNotice():
+            return _pack(number, "keep", request.segments)
+        case LeaveNotice():
+            return _pack(number, "leave", [None])
+        case LifelineNotice():
+            return _pack(number, "lifeline", None)
+
+
+def decode_request(data: bytes) -> tuple[int, Request]:
+    """Return a request's number and the request. The items of a list of segments are not validated.
+
+    Raises:
+        ValueError, TypeError: The request is malformed or unknown.
+    """
+    number, verb, subject = msgpack.unpackb(data)
+    match verb:
+        case "hello" if type(subject) is bytes and subject:
+            return number, HelloRequest(subject)
+        case "register" if type(subject) is int:
+            return number, RegisterRequest(subject)
+        case "allocate" if type(subject) is list and all(type(field) is int and field > 0 for field in subject):
+            first, size, count = subject
+            return number, AllocateRequest(first, size, count)
+        case "open" | "lease" if type(subject) is int:
+            return number, OpenRequest(subject, accepts_slots=verb == "lease")
+        case "unregister" if type(subject) is list:
+            return number, UnregisterNotice(subject)
+        case "closed" if type(subject) is list:
+            return number, ClosedNotice(subject)
+        case "busy" if type(subject) is list:
+            return number, BusyNotice(subject)
+        case "keep" if type(subject) is list:
+            return number, KeepNotice(subject)
+        case "leave":
+            return number, LeaveNotice()
+        case "lifeline":
+            return number, LifelineNotice()
+        case _:
+            raise ValueError("unknown or malformed request")
+
+
+# Replies.
+
+
+@dataclass(slots=True)
+class HelloReply:
+    """The limits of the store."""
+
+    capacity_bytes: int
+    packed_bytes_max: int = 0  # a node of 0.2.0 omits it
+
+
+class RegisteredReply:
+    """The segment was registered."""
+
+
+@dataclass(slots=True)
+class SlotsReply:
+    """Leases on segments of one size in one arena, whose descriptor is attached."""
+
+    size: int
+    arena: int
+    arena_bytes: int
+    offsets: list[tuple[int, int]]  # (segment, offset in the arena)
+
+
+@dataclass(slots=True)
+class FileReply:
+    """The attached descriptor is the segment, or a private copy of it."""
+
+    size: int
+    is_copy: bool
+
+
+@dataclass(slots=True)
+class NoSpaceReply:
+    """The store cannot take another segment."""
+
+    used_bytes: int
+    capacity_bytes: int
+    segment_count: int
+    reason: str  # why the node cannot spill or create a segment; "" if the store is simply full
+
+
+@dataclass(slots=True)
+class OpenFailedReply:
+    """The segment cannot be opened."""
+
+    kind: str  # GONE, FULL or SPILL of _wire/messages/store.py
+    reason: str
+
+
+Reply = HelloReply | RegisteredReply | SlotsReply | FileReply | NoSpaceReply | OpenFailedReply
+
+
+def encode_reply(number: int, reply: Reply) -> bytes:
+    """Return the bytes of the reply to the request with this number."""
+    match reply:
+        case HelloReply():
+            return _pack(number, reply.capacity_bytes, reply.packed_bytes_max)
+        case RegisteredReply():
+            return _pack(number)
+        case SlotsReply():
+            return _pack(number, reply.size, "packed", reply.arena, reply.arena_bytes, reply.offsets)
+        case FileReply():
+            return _pack(number, reply.size, "copy") if reply.is_copy else _pack(number, reply.size)
+        case NoSpaceReply():
+            return _pack(number, reply.used_bytes, reply.capacity_bytes, reply.segment_count, reply.reason)
+        case OpenFailedReply():
+            return _pack(number, reply.kind, reply.reason)
+
+
+def decode_hello_reply(fields: list[Any]) -> HelloReply:
+    """Decode the reply to a HelloRequest, ignoring fields that a later release has added."""
+    return HelloReply(*fields[:2])
+
+
+def decode_allocation_reply(fields: list[Any]) -> RegisteredReply | SlotsReply | NoSpaceReply:
+    """Decode the reply to a RegisterRequest or an AllocateRequest."""
+    if not fields:
+        return RegisteredReply()
+    size, tag, *location = fields
+    return SlotsReply(size, *location) if tag == "packed" else NoSpaceReply(*fields)
+
+
+def decode_open_reply(fields: list[Any]) -> FileReply | SlotsReply | OpenFailedReply:
+    """Decode the reply to an OpenRequest."""
+    size_or_kind, *rest = fields
+    if isinstance(size_or_kind, str):
+        return OpenFailedReply(*fields)
+    tag = rest.pop(0) if rest else None
+    return SlotsReply(size_or_kind, *rest) if tag == "packed" else FileReply(size_or_kind, is_copy=tag == "copy")
+
+
+def _pack(*fields: object) -> bytes:
+    data: bytes = msgpack.packb(fields)
+    return data
