@@ -1,4 +1,4 @@
-"""A driver's sockets: what is drained when, and what a program without descriptors or keys does about shortcuts."""
+"""A driver's sockets: when they are drained, and how direct links cope without descriptors or keys."""
 
 import pathlib
 import shutil
@@ -31,14 +31,14 @@ class Driver:
         self.sockets.open(ME)
         effects: list[Any] = []
         self.core = DirectLinks(ME, effects, Links(effects, Timers()))
-        self.far = DirectSockets(self.core, self.sockets, self.keyring, lambda source, frame: None)
+        self.direct = DirectSockets(self.core, self.sockets, self.keyring, lambda source, frame: None)
         self.context = context
 
     def do(self, effect: Any) -> None:
-        self.far.handlers[type(effect)](effect)
+        self.direct.handlers[type(effect)](effect)
 
     def dialled(self) -> int:
-        return len(self.sockets.descriptors()) - 1  # but for the one to the node
+        return len(self.sockets.descriptors()) - 1  # excluding the socket to the node
 
 
 @pytest.fixture
@@ -46,15 +46,15 @@ def driver(request: pytest.FixtureRequest, tmp_path: pathlib.Path, monkeypatch: 
     context = zmq.Context()
     context.max_sockets = getattr(request, "param", 100)
     monkeypatch.setattr(sockets_module, "new_context", lambda **limits: context)
-    made = Driver(tmp_path, context)
-    yield made
-    made.sockets.close(0)
+    driver = Driver(tmp_path, context)
+    yield driver
+    driver.sockets.close(0)
     assert context.closed
 
 
 @pytest.mark.parametrize("driver", [1, 2, 3], indirect=True)
-def test_a_program_that_may_have_no_more_sockets_goes_on_without_a_direct_link(driver: Driver) -> None:
-    """One is its link to the node; a connection takes three, and what was opened of it is closed again."""
+def test_driver_at_its_socket_limit_continues_without_a_direct_link(driver: Driver) -> None:
+    """The link to the node takes one socket. A direct link takes three, and a partly opened one is closed."""
     driver.do(NOWHERE)
     driver.do(fx.Redial(THERE))
     assert driver.dialled() == 0
@@ -70,7 +70,7 @@ def test_a_connection_is_a_socket_and_a_monitor_and_both_are_closed(driver: Driv
     assert driver.dialled() == 0
 
 
-def test_a_keyring_that_was_away_for_a_moment_costs_no_direct_link(driver: Driver) -> None:
+def test_direct_link_recovers_from_a_temporarily_missing_keyring(driver: Driver) -> None:
     driver.do(NOWHERE)
     shutil.move(driver.keyring, driver.keyring + ".away")
     driver.do(fx.Redial(THERE))
@@ -80,8 +80,8 @@ def test_a_keyring_that_was_away_for_a_moment_costs_no_direct_link(driver: Drive
     assert driver.dialled() == 2
 
 
-def test_a_descriptor_that_was_closed_after_a_sleeper_saw_it_is_passed_over(driver: Driver) -> None:
-    """A sleeper says so without the lock: its victim may be gone by then."""
+def test_descriptor_closed_after_a_poll_reported_it_is_skipped(driver: Driver) -> None:
+    """A polling thread calls `ready` without the lock, so the link may have been closed by then."""
     victim = HERE + b"victim.."
     driver.sockets.connect(victim)
     fd = driver.sockets.descriptors()[-1]
@@ -91,19 +91,19 @@ def test_a_descriptor_that_was_closed_after_a_sleeper_saw_it_is_passed_over(driv
     assert not driver.sockets.touched
 
 
-def test_a_look_at_all_sockets_leaves_none_touched(driver: Driver) -> None:
-    """A monitor is drained after its socket, and takes its edge: nobody may sleep on that."""
-    looks: list[str] = []
+def test_drain_leaves_no_socket_with_a_possibly_consumed_event(driver: Driver) -> None:
+    """A monitor is drained after its socket and consumes that socket's edge, so the socket must be read again."""
+    reads: list[str] = []
 
     def monitor() -> None:
-        if looks == ["socket"]:
+        if reads == ["socket"]:
             driver.sockets.touch(1001)
-        looks.append("monitor")
+        reads.append("monitor")
 
-    driver.sockets.adopt(1001, lambda: looks.append("socket"))
+    driver.sockets.adopt(1001, lambda: reads.append("socket"))
     driver.sockets.adopt(1002, monitor)
     driver.sockets.drain(lambda peer, frame: None)
-    assert looks == ["socket", "monitor", "socket"]
+    assert reads == ["socket", "monitor", "socket"]
     assert not driver.sockets.touched
     driver.sockets.disown(1001)
     driver.sockets.disown(1002)

@@ -1,4 +1,4 @@
-"""The key of a mesh on disk: who may read it, what is refused, and that it never shows."""
+"""The keyring file: its permissions, its validation, and that secrets never appear in output."""
 
 import base64
 import copy
@@ -23,7 +23,7 @@ def path(tmp_path: pathlib.Path) -> str:
     return str(tmp_path / "mesh" / "keyring.json")
 
 
-def test_derivation_is_that_of_rfc_5869() -> None:
+def test_key_derivation_matches_rfc_5869() -> None:
     """Test cases 1 and 3 of appendix A."""
     secret = bytes([0x0B] * 22)
     expected = "3cb25f25faacd57a90434f64d0362f2a2d2d0a90cf1a5a4c5db02d56ecc4c5bf34007208d5b887185865"
@@ -32,14 +32,14 @@ def test_derivation_is_that_of_rfc_5869() -> None:
     assert hkdf(secret, b"", 42).hex() == expected
 
 
-def test_a_new_keyring_is_for_its_user_alone_and_reads_back(path: str) -> None:
-    made = Keyring.create(path)
+def test_new_keyring_is_private_and_can_be_loaded(path: str) -> None:
+    created = Keyring.create(path)
     assert stat.S_IMODE(os.stat(path).st_mode) == 0o600
     assert stat.S_IMODE(os.stat(os.path.dirname(path)).st_mode) == 0o700
     assert os.listdir(os.path.dirname(path)) == ["keyring.json"]
-    read = Keyring.load(path)
-    assert (read.cluster, [key.id for key in read.keys]) == (made.cluster, [key.id for key in made.keys])
-    key = read.keys[0]
+    loaded = Keyring.load(path)
+    assert (loaded.cluster, [key.id for key in loaded.keys]) == (created.cluster, [key.id for key in created.keys])
+    key = loaded.keys[0]
     derived = [key.server_secret.reveal(), key.client_secret.reveal(), key.derive("http", 32).reveal()]
     assert len(set(derived)) == 3
     assert all(len(secret) == 32 for secret in derived)
@@ -47,18 +47,18 @@ def test_a_new_keyring_is_for_its_user_alone_and_reads_back(path: str) -> None:
         Keyring.create(path)
 
 
-def test_of_two_who_create_at_once_one_wins_and_both_have_the_same(path: str) -> None:
-    found: list[Keyring] = []
-    threads = [threading.Thread(target=lambda: found.append(Keyring.load_or_create(path))) for _ in range(8)]
+def test_concurrent_creators_get_the_same_key(path: str) -> None:
+    keyrings: list[Keyring] = []
+    threads = [threading.Thread(target=lambda: keyrings.append(Keyring.load_or_create(path))) for _ in range(8)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    assert len(found) == 8
-    assert len({ring.keys[0].id for ring in found}) == 1
+    assert len(keyrings) == 8
+    assert len({ring.keys[0].id for ring in keyrings}) == 1
 
 
-def test_a_key_that_is_gone_is_not_replaced_by_that_of_a_new_mesh(path: str) -> None:
+def test_deleted_key_is_not_silently_replaced(path: str) -> None:
     Keyring.load_or_create(path)
     os.unlink(path)
     with pytest.raises(ConfigError, match=r"is missing in .*/mesh: copy it from another host"):
@@ -74,16 +74,16 @@ def test_whatever_the_umask_others_can_neither_read_nor_replace_a_key(tmp_path: 
         Keyring.load_or_create(str(tmp_path / "other" / "mesh" / "keyring.json"))
     finally:
         os.umask(before)
-    made = [one for one in tmp_path.rglob("*") if one.is_dir()]
-    assert {stat.S_IMODE(one.stat().st_mode) for one in made} == {0o700}
-    assert len(made) == 5
+    directories = [entry for entry in tmp_path.rglob("*") if entry.is_dir()]
+    assert {stat.S_IMODE(entry.stat().st_mode) for entry in directories} == {0o700}
+    assert len(directories) == 5
     (tmp_path / "config").chmod(0o777)
     with pytest.raises(ConfigError, match=rf"could replace the key file .*: run chmod o-w {tmp_path}/config"):
         Keyring.load(path)
 
 
 @pytest.mark.parametrize("make", [Keyring.create, Keyring.load_or_create])
-def test_a_key_that_cannot_be_written_is_an_error_that_says_where(make: Callable[[str], Keyring]) -> None:
+def test_write_error_names_the_path(make: Callable[[str], Keyring]) -> None:
     with pytest.raises(ConfigError, match=r"cannot write the key to /proc/none/keyring\.json: .* --key-file"):
         make("/proc/none/keyring.json")
 
@@ -146,17 +146,17 @@ def test_a_file_of_another_user_is_refused(path: str, monkeypatch: pytest.Monkey
         Keyring.load(path)
 
 
-def test_none_is_an_error_that_says_what_to_do(path: str) -> None:
+def test_missing_keyring_error_suggests_creating_one(path: str) -> None:
     with pytest.raises(ConfigError, match="zmesh key create"):
         Keyring.load(path)
 
 
-def test_a_key_is_carried_as_one_line(path: str, tmp_path: pathlib.Path) -> None:
-    made = Keyring.create(path).rotated()
-    line = made.export()
+def test_keyring_is_exported_and_imported_as_one_line(path: str, tmp_path: pathlib.Path) -> None:
+    original = Keyring.create(path).rotated()
+    line = original.export()
     assert "\n" not in line
-    taken = Keyring.from_text(str(tmp_path / "other.json"), f"  {line}\n")
-    assert [key.id for key in taken.keys] == [key.id for key in made.keys]
+    imported = Keyring.from_text(str(tmp_path / "other.json"), f"  {line}\n")
+    assert [key.id for key in imported.keys] == [key.id for key in original.keys]
     for bad in (
         line[:-4],
         line[:30] + ("B" if line[30] == "A" else "A") + line[31:],
@@ -183,12 +183,12 @@ def test_rotation_keeps_the_old_key_until_it_is_finished(path: str) -> None:
 
 
 def test_another_mesh_is_not_merged(path: str, tmp_path: pathlib.Path) -> None:
-    one, other = Keyring.create(path), Keyring.create(str(tmp_path / "other" / "keyring.json"))
+    keyring, other = Keyring.create(path), Keyring.create(str(tmp_path / "other" / "keyring.json"))
     with pytest.raises(ConfigError, match="another mesh"):
-        one.merged(other)
+        keyring.merged(other)
 
 
-def test_a_secret_does_not_show() -> None:
+def test_secret_cannot_be_printed_pickled_or_hashed() -> None:
     secret = Secret(b"s" * 32)
     key = Key(secret, "now")
     assert "ssss" not in f"{secret!r} {secret} {key!r} {[secret]}"
@@ -199,7 +199,7 @@ def test_a_secret_does_not_show() -> None:
             take(secret)
 
 
-def test_where_the_keyring_lies(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_keyring_path_follows_xdg_and_home(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CONFIG_HOME", "/x")
     assert keyring_path() == "/x/zmesh/default/keyring.json"
     monkeypatch.delenv("XDG_CONFIG_HOME")
@@ -208,7 +208,7 @@ def test_where_the_keyring_lies(monkeypatch: pytest.MonkeyPatch) -> None:
     assert keyring_path(key_file="~/k.json") == "/home/me/k.json"
 
 
-def test_a_user_without_a_home_is_told_where_a_key_can_go(path, monkeypatch):
+def test_missing_home_directory_error_suggests_variables_to_set(path, monkeypatch):
     for name in ("HOME", "XDG_CONFIG_HOME"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setattr(pwd, "getpwuid", lambda uid: {}[uid])

@@ -1,4 +1,4 @@
-"""The sockets of processes on one host: who dials whom, and what happens to words for those who hung up."""
+"""Sockets within a host: which side connects, and what happens to messages for a closed peer."""
 
 import pathlib
 import select
@@ -14,8 +14,8 @@ N = b"n" * 8
 A, B = N + b"peer..aa", N + b"peer..bb"
 
 
-class Two:
-    """Two processes' sockets; the node they dial is not there."""
+class Pair:
+    """The sockets of two processes, without a node."""
 
     def __init__(self, directory: pathlib.Path) -> None:
         self.sides = {me: ClientSockets(node_peer(N), lambda peer: str(directory / peer.hex())) for me in (A, B)}
@@ -23,100 +23,100 @@ class Two:
             side.open(me)
             side.listen()
 
-    def hear(self, me: bytes, count: int) -> list[tuple[bytes, bytes]]:
-        """Wait until so many frames are there, and return them with who sent them."""
-        found: list[tuple[bytes, bytes]] = []
+    def receive(self, me: bytes, count: int) -> list[tuple[bytes, bytes]]:
+        """Wait for `count` frames, and return them as (sender, frame)."""
+        frames: list[tuple[bytes, bytes]] = []
         side = self.sides[me]
         poll = select.poll()
         for fd in side.descriptors():
             poll.register(fd, select.POLLIN)
         for _ in range(6_000):  # a minute
-            side.drain(lambda peer, frame: found.append((peer, frame)))
-            if len(found) >= count:
+            side.drain(lambda peer, frame: frames.append((peer, frame)))
+            if len(frames) >= count:
                 break
             poll.poll(10)
-        return found
+        return frames
 
 
 @pytest.fixture
-def two(tmp_path: pathlib.Path) -> Iterator[Two]:
-    made = Two(tmp_path)
-    yield made
-    for side in made.sides.values():
+def pair(tmp_path: pathlib.Path) -> Iterator[Pair]:
+    pair = Pair(tmp_path)
+    yield pair
+    for side in pair.sides.values():
         side.close(0)
 
 
-def test_who_was_dialled_answers_and_asks_over_the_same_connection(two: Two) -> None:
-    a, b = two.sides[A], two.sides[B]
+def test_accepting_side_reuses_the_inbound_connection(pair: Pair) -> None:
+    a, b = pair.sides[A], pair.sides[B]
     a.connect(B)
     a.send(B, b"one")
-    assert two.hear(B, 1) == [(A, b"one")]
+    assert pair.receive(B, 1) == [(A, b"one")]
     before = len(b.descriptors())
     b.connect(A)
     assert len(b.descriptors()) == before, "a second connection could overtake the first"
     for i in range(20):
         b.send(A, b"%d" % i)
-    assert two.hear(A, 20) == [(B, b"%d" % i) for i in range(20)]
+    assert pair.receive(A, 20) == [(B, b"%d" % i) for i in range(20)]
 
 
-def test_who_dials_first_and_is_dialled_too_keeps_to_its_own_connection(two: Two) -> None:
-    a, b = two.sides[A], two.sides[B]
+def test_peers_that_dial_each_other_each_use_their_own_connection(pair: Pair) -> None:
+    a, b = pair.sides[A], pair.sides[B]
     a.connect(B)
     b.connect(A)
     a.send(B, b"one")
     b.send(A, b"two")
-    assert two.hear(B, 1) == [(A, b"one")]
-    assert two.hear(A, 1) == [(B, b"two")]
+    assert pair.receive(B, 1) == [(A, b"one")]
+    assert pair.receive(A, 1) == [(B, b"two")]
     b.send(A, b"three")
-    assert two.hear(A, 1) == [(B, b"three")]
+    assert pair.receive(A, 1) == [(B, b"three")]
 
 
-def test_a_reader_takes_some_frames_at_a_time_and_knows_that_there_may_be_more(two: Two) -> None:
-    a, b = two.sides[A], two.sides[B]
+def test_partial_read_remembers_that_frames_may_remain(pair: Pair) -> None:
+    a, b = pair.sides[A], pair.sides[B]
     a.connect(B)
     a.send(B, b"first")
-    two.hear(B, 1)
+    pair.receive(B, 1)
     for i in range(SOME_FRAMES + 1):
         a.send(B, b"%d" % i)
     poll = select.poll()
     poll.register(b.descriptors()[-1], select.POLLIN)
-    found: list[bytes] = []
-    looks = 0
-    while len(found) <= SOME_FRAMES:
+    frames: list[bytes] = []
+    reads = 0
+    while len(frames) <= SOME_FRAMES:
         assert b.touched or poll.poll(60_000), "an edge was swallowed"
-        before = len(found)
-        b.take_some(lambda peer, frame: found.append(frame), of_all=not b.touched)
-        assert len(found) - before <= SOME_FRAMES
-        looks += 1
-    assert looks > 1
-    assert found == [b"%d" % i for i in range(SOME_FRAMES + 1)]
+        before = len(frames)
+        b.take_some(lambda peer, frame: frames.append(frame), of_all=not b.touched)
+        assert len(frames) - before <= SOME_FRAMES
+        reads += 1
+    assert reads > 1
+    assert frames == [b"%d" % i for i in range(SOME_FRAMES + 1)]
 
 
-def test_a_word_for_a_peer_that_hung_up_is_lost_without_an_error(two: Two) -> None:
-    a, b = two.sides[A], two.sides[B]
+def test_message_to_a_closed_peer_is_dropped_silently(pair: Pair) -> None:
+    a, b = pair.sides[A], pair.sides[B]
     a.connect(B)
     a.send(B, b"one")
-    two.hear(B, 1)
+    pair.receive(B, 1)
     b.close(0)
     for _ in range(50):
         a.send(B, b"lost")
-        two.hear(A, 0)
+        pair.receive(A, 0)
         select.select([], [], [], 0.002)
-    del two.sides[B]
+    del pair.sides[B]
 
 
-def test_a_word_that_a_node_should_pass_on_is_lost_without_an_error_when_that_is_gone(tmp_path: pathlib.Path) -> None:
+def test_message_forwarded_through_a_closed_node_is_dropped_silently(tmp_path: pathlib.Path) -> None:
     context = zmq.Context()
     node = context.socket(zmq.ROUTER)
     node.bind(f"ipc://{tmp_path}/{node_peer(N).hex()}")
     a = ClientSockets(node_peer(N), lambda peer: str(tmp_path / peer.hex()))
     a.open(A)
-    far = b"m" * 8 + b"peer..cc"
-    a.send(far, b"one")
-    assert node.recv_multipart() == [A, far, b"one"]
+    remote = b"m" * 8 + b"peer..cc"
+    a.send(remote, b"one")
+    assert node.recv_multipart() == [A, remote, b"one"]
     context.destroy(0)
     for _ in range(50):
-        a.send(far, b"lost")
+        a.send(remote, b"lost")
         a.drain(lambda peer, frame: None)
         select.select([], [], [], 0.002)
     a.close(0)

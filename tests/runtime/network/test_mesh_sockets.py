@@ -1,4 +1,4 @@
-"""Sockets between hosts: who gets in, what gets through, and what the owner hears of connections."""
+"""Sockets between hosts: authentication, delivery and connection events."""
 
 import contextlib
 import secrets
@@ -10,138 +10,73 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import zmq
 
-from tests.ports import free_ports
 from tests.relay import Relay
-from tests.until import HANGS_S
+from tests.runtime.network.support import A, B, C, Peer, drain_for, new_keys, until
 from zmesh._runtime.network import link_frames as parcels
 from zmesh._runtime.network import mesh_sockets, tcp
 from zmesh._runtime.network.bulk import Bulk
-from zmesh._runtime.network.curve import CurveKeys, Gate, check_library, curve_keys, secure_client
-from zmesh._runtime.network.link_frames import ReceivedFrames
+from zmesh._runtime.network.curve import CurveKeys, check_library, secure_client
 from zmesh._runtime.network.local_sockets import new_context
 from zmesh._runtime.network.mesh_sockets import MeshSockets
 from zmesh.exceptions import ConfigError
 
-A, B, C = (name * 8 for name in (b"a", b"b", b"c"))
-
-
-def new_keys(key_id: str = "k1") -> CurveKeys:
-    return curve_keys(key_id, secrets.token_bytes(32), secrets.token_bytes(32))
-
-
-class Peer:
-    """One node's sockets, and what it heard."""
-
-    def __init__(self, me: bytes, keys: CurveKeys, accepted: list[CurveKeys] | None = None) -> None:
-        self.me = me
-        self.heard: list[Any] = []
-        self.context = new_context()
-        self.gate = Gate(self.context, accepted or [keys])
-        self.port = free_ports()
-        note = self.heard.append
-        told = ReceivedFrames(
-            parcel=lambda *args: note(("parcel", *args)),
-            ack=lambda *args: note(("ack", *args)),
-            word=lambda *args: note(("word", *args)),
-            bulk=lambda *args: note(("bulk", *args)),
-            up=lambda node: note(("up", node)),
-            down=lambda node, refused: note(("down", node, refused)),
-            bad=lambda what: note(("bad", what)),
-        )
-        self.key = keys
-        self.sockets = MeshSockets(self.context, self.gate, me, "127.0.0.1", self.port, [keys], told)
-
-    @property
-    def address(self) -> tuple[str, int]:
-        return "127.0.0.1", self.port
-
-    def close(self) -> None:
-        self.sockets.close()
-        self.gate.close()
-        self.context.term()
-
-    def drain(self) -> None:
-        """As a loop does that saw everything readable."""
-        for fd in self.sockets.descriptors():
-            self.sockets.ready(fd)
-        self.sockets.drain()
-
-    def has(self, kind: str) -> list[Any]:
-        return [heard for heard in self.heard if heard[0] == kind]
-
 
 @pytest.fixture
 def peers() -> Iterator[Callable[..., Peer]]:
-    made: list[Peer] = []
+    created: list[Peer] = []
 
     def make(*args: Any) -> Peer:
-        made.append(Peer(*args))
-        return made[-1]
+        created.append(Peer(*args))
+        return created[-1]
 
     yield make
-    for peer in made:
+    for peer in created:
         peer.close()
 
 
-def until(condition: Callable[[], Any], *peers: Peer, seconds: float = HANGS_S) -> None:
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline, [peer.heard for peer in peers]
-        for peer in peers:
-            peer.drain()
-        time.sleep(0.002)
-
-
-def quiet(*peers: Peer, seconds: float = 0.4) -> None:
-    end = time.monotonic() + seconds
-    while time.monotonic() < end:
-        for peer in peers:
-            peer.drain()
-        time.sleep(0.002)
-
-
-def test_parcels_acks_and_words_arrive_as_they_were_sent(peers: Any) -> None:
+def test_parcels_acks_and_gossip_arrive_unchanged(peers: Any) -> None:
     keys = new_keys()
     a, b = peers(A, keys), peers(B, keys)
-    a.sockets.knows(B, b.address, b.key.id)
+    a.sockets.add_member(B, b.address, b.key.id)
     a.sockets.post(B, 1, 7, 3, True, A + b"client.." + B + b"worker..", b"frame")  # not connected yet: lost
-    until(lambda: a.has("up"), a, b)
+    until(lambda: a.events_of("up"), a, b)
     a.sockets.post(B, 1, 8, 3, True, A + b"client.." + B + b"worker..", b"frame")
     a.sockets.post_ack(B, 1, 9, True)
-    a.sockets.tell(B, b.address, b"word")
-    until(lambda: len(b.heard) == 3, a, b)
-    assert b.heard == [
+    a.sockets.send_gossip(B, b.address, b"gossip")
+    until(lambda: len(b.events) == 3, a, b)
+    assert b.events == [
         ("parcel", A, (1, 8, 3, True, A + b"client..", B + b"worker..", b"frame")),
         ("ack", A, 1, 9, True),
-        ("word", A, b"word"),
+        ("gossip", A, b"gossip"),
     ]
 
 
-def test_a_burst_that_nobody_reads_yet_is_not_dropped(peers: Any) -> None:
-    """What is under way is bounded by the window of the link; what is dropped costs it half a second."""
+def test_unread_burst_is_not_dropped(peers: Any) -> None:
+    """The link's window already bounds the data in flight, and a dropped parcel would wait for retransmission."""
     keys = new_keys()
     a, b = peers(A, keys), peers(B, keys)
-    a.sockets.knows(B, b.address, keys.id)
+    a.sockets.add_member(B, b.address, keys.id)
     until(lambda: a.sockets.post(B, 0, 1, 0, False, A + bytes(8) + B + bytes(8), b""), a, b)
     ids, frame = A + bytes(8) + B + bytes(8), bytes(200)
     assert all(a.sockets.post(B, 0, number, 0, False, ids, frame) for number in range(2, 40_000))
 
 
-def test_what_is_published_reaches_those_who_subscribe(peers: Any) -> None:
+def test_published_gossip_reaches_subscribers(peers: Any) -> None:
     keys = new_keys()
     a, b = peers(A, keys), peers(B, keys)
     b.sockets.subscribe(A, a.address)
 
-    def heard() -> bool:
+    def is_delivered() -> bool:
         a.sockets.publish(b"news")
-        return bool(b.has("word"))
+        return bool(b.events_of("gossip"))
 
-    until(heard, a, b)
-    assert b.has("word")[0] == ("word", A, b"news")
+    until(is_delivered, a, b)
+    assert b.events_of("gossip")[0] == ("gossip", A, b"news")
 
 
 def test_a_publication_that_arrives_before_the_handshake_is_noticed_is_read(peers: Any) -> None:
@@ -150,7 +85,7 @@ def test_a_publication_that_arrives_before_the_handshake_is_noticed_is_read(peer
     a, b = peers(A, keys), peers(B, keys)
     b.sockets.subscribe(A, a.address)
     b.drain()
-    subscription = b.sockets._heard_from[A]
+    subscription = b.sockets._publishers[A]
 
     def arrived() -> bool:
         a.sockets.publish(b"news")
@@ -160,55 +95,55 @@ def test_a_publication_that_arrives_before_the_handshake_is_noticed_is_read(peer
     b.sockets.ready(subscription.monitor.getsockopt(zmq.FD))
     while b.sockets.drain():
         pass
-    assert b.has("word")
+    assert b.events_of("gossip")
 
 
-def test_a_word_to_a_seed_waits_for_the_connection(peers: Any) -> None:
+def test_gossip_to_a_seed_waits_for_the_connection(peers: Any) -> None:
     keys = new_keys()
     a, b = peers(A, keys), peers(B, keys)
-    a.sockets.tell(b"", b.address, b"join")
-    until(lambda: b.has("word"), a, b)
-    assert b.has("word") == [("word", A, b"join")]
+    a.sockets.send_gossip(b"", b.address, b"join")
+    until(lambda: b.events_of("gossip"), a, b)
+    assert b.events_of("gossip") == [("gossip", A, b"join")]
 
 
-def test_words_to_an_address_leave_the_link_to_the_node_that_is_there_alone(peers: Any) -> None:
+def test_gossip_to_an_address_does_not_disturb_the_link_to_the_node_there(peers: Any) -> None:
     """A dead member is redialled, and a restarted node may be at its address: it must not lose its connection."""
     keys = new_keys()
     a, b = peers(A, keys), peers(B, keys)
-    a.sockets.knows(B, b.address, b.key.id)
+    a.sockets.add_member(B, b.address, b.key.id)
     a.sockets.post_ack(B, 1, 1, False)
-    until(lambda: a.has("up"), a, b)
-    a.sockets.tell(C, b.address, b"are you back?")
-    until(lambda: b.has("word"), a, b)
-    assert b.has("word") == [("word", A, b"are you back?")]
+    until(lambda: a.events_of("up"), a, b)
+    a.sockets.send_gossip(C, b.address, b"are you back?")
+    until(lambda: b.events_of("gossip"), a, b)
+    assert b.events_of("gossip") == [("gossip", A, b"are you back?")]
     a.sockets.post_ack(B, 1, 2, False)
-    until(lambda: ("ack", A, 1, 2, False) in b.heard, a, b)
-    assert not a.has("down")
+    until(lambda: ("ack", A, 1, 2, False) in b.events, a, b)
+    assert not a.events_of("down")
 
 
-def test_only_so_many_addresses_are_kept_dialled(peers: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_of_seed_connections_is_limited(peers: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mesh_sockets, "SEEDS_MAX", 2)
     a = peers(A, new_keys())
     addresses = [("127.0.0.1", 1), ("127.0.0.1", 2), ("127.0.0.1", 3)]
     for address in addresses:
-        a.sockets.tell(b"", address, b"join")
-    assert a.sockets.state_of(addresses[:1]) == "not dialled"
-    assert a.sockets.state_of(addresses[2:]) != "not dialled"
+        a.sockets.send_gossip(b"", address, b"join")
+    assert a.sockets.seed_state(addresses[:1]) == "not dialled"
+    assert a.sockets.seed_state(addresses[2:]) != "not dialled"
 
 
-def test_a_lost_connection_and_a_refused_redial_are_told(peers: Any) -> None:
+def test_lost_connection_and_refused_reconnect_are_reported(peers: Any) -> None:
     keys = new_keys()
     a, b = peers(A, keys), Peer(B, keys)
-    a.sockets.knows(B, b.address, b.key.id)
+    a.sockets.add_member(B, b.address, b.key.id)
     a.sockets.post_ack(B, 0, 0, False)
-    until(lambda: a.has("up"), a, b)
+    until(lambda: a.events_of("up"), a, b)
     b.close()
-    until(lambda: ("down", B, True) in a.heard, a)
-    assert ("down", B, False) in a.heard
+    until(lambda: ("down", B, True) in a.events, a)
+    assert ("down", B, False) in a.events
 
 
 @pytest.mark.parametrize("wrong", ["client", "server"])
-def test_another_key_gets_nothing_through(peers: Any, wrong: str) -> None:
+def test_wrong_key_delivers_no_messages(peers: Any, wrong: str) -> None:
     right, other = new_keys("right"), new_keys("other")
     mixed = CurveKeys(
         "mixed",
@@ -218,60 +153,60 @@ def test_another_key_gets_nothing_through(peers: Any, wrong: str) -> None:
         (other if wrong == "client" else right).client_secret,
     )
     a, b = peers(A, mixed), peers(B, right)
-    a.sockets.tell(b"", b.address, b"let me in")
+    a.sockets.send_gossip(b"", b.address, b"let me in")
     b.sockets.subscribe(A, a.address)
-    quiet(a, b, seconds=0.7)
-    assert not b.heard
+    drain_for(a, b, seconds=0.7)
+    assert not b.events
     if wrong == "client":
-        assert b.gate.denied
+        assert b.authenticator.denied
 
 
-def test_without_an_answer_to_zap_nothing_is_taken_in(peers: Any) -> None:
-    """libzmq lets everybody in when nobody answers ZAP: the User-Id on each frame is what counts."""
+def test_messages_are_rejected_without_a_zap_handler(peers: Any) -> None:
+    """libzmq accepts every connection if there is no ZAP handler, so each frame's User-Id must be checked."""
     right, other = new_keys("right"), new_keys("other")
     b = peers(B, right)
-    b.gate.close()
-    b.gate.serve = b.gate.fileno = lambda: False
+    b.authenticator.close()
+    b.authenticator.serve = b.authenticator.fileno = lambda: False
     a = peers(A, CurveKeys("mixed", right.server_public, right.server_secret, other.client_public, other.client_secret))
-    a.sockets.tell(b"", b.address, b"let me in")
-    until(lambda: b.gate.denied, a, b)  # it is refused frame by frame
-    quiet(a, b)
-    assert not b.heard
+    a.sockets.send_gossip(b"", b.address, b"let me in")
+    until(lambda: b.authenticator.denied, a, b)  # it is refused frame by frame
+    drain_for(a, b)
+    assert not b.events
 
 
-def test_a_key_that_is_accepted_no_more_gets_nothing_through_on_an_old_connection(peers: Any) -> None:
+def test_retired_key_is_rejected_on_an_existing_connection(peers: Any) -> None:
     old, new = new_keys("old"), new_keys("new")
     a, b = peers(A, old), peers(B, old, [old, new])
-    a.sockets.tell(b"", b.address, b"before")
-    until(lambda: b.has("word"), a, b)
-    b.gate.accept([new])
-    a.sockets.tell(b"", b.address, b"after")
-    quiet(a, b)
-    assert b.has("word") == [("word", A, b"before")]
+    a.sockets.send_gossip(b"", b.address, b"before")
+    until(lambda: b.events_of("gossip"), a, b)
+    b.authenticator.accept([new])
+    a.sockets.send_gossip(b"", b.address, b"after")
+    drain_for(a, b)
+    assert b.events_of("gossip") == [("gossip", A, b"before")]
 
 
 def test_a_node_changes_its_key_on_the_same_ports(peers: Any) -> None:
     old, new = new_keys("old"), new_keys("new")
     a, b = peers(A, old, [old, new]), peers(B, old, [old, new])
-    a.sockets.knows(B, b.address, b.key.id)
-    a.sockets.tell(B, b.address, b"1")
-    until(lambda: b.has("word"), a, b)
+    a.sockets.add_member(B, b.address, b.key.id)
+    a.sockets.send_gossip(B, b.address, b"1")
+    until(lambda: b.events_of("gossip"), a, b)
     for peer in (a, b):
-        peer.sockets.take_keys([new, old])
+        peer.sockets.set_keys([new, old])
     b.sockets.rekey(new)
-    a.sockets.knows(B, b.address, new.id)
-    until(lambda: len(a.has("up")) == 2, a, b)
-    a.sockets.tell(B, b.address, b"2")
-    until(lambda: len(b.has("word")) == 2, a, b)
+    a.sockets.add_member(B, b.address, new.id)
+    until(lambda: len(a.events_of("up")) == 2, a, b)
+    a.sockets.send_gossip(B, b.address, b"2")
+    until(lambda: len(b.events_of("gossip")) == 2, a, b)
 
 
-def test_a_port_that_is_taken_is_an_error_that_names_it(peers: Any) -> None:
+def test_port_in_use_error_names_the_port(peers: Any) -> None:
     a = peers(A, new_keys())
     with pytest.raises(ConfigError, match=f"port {a.port} is in use"):
-        MeshSockets(a.context, a.gate, B, "127.0.0.1", a.port, [new_keys()], a.sockets._heard)
+        MeshSockets(a.context, a.authenticator, B, "127.0.0.1", a.port, [new_keys()], a.sockets._handlers)
 
 
-# Bytes from strangers.
+# Invalid input.
 
 
 def greeting(mechanism: bytes) -> bytes:
@@ -293,7 +228,7 @@ def greeting(mechanism: bytes) -> bytes:
     ],
     ids=["random", "http", "tls", "null", "plain", "4 GiB frame", "garbage hello"],
 )
-def test_bytes_of_strangers_are_cut_off_and_members_still_get_through(peers: Any, data: bytes, port: int) -> None:
+def test_invalid_handshake_is_disconnected_and_members_can_still_connect(peers: Any, data: bytes, port: int) -> None:
     keys = new_keys()
     b = peers(B, keys)
     with socket.create_connection(("127.0.0.1", b.port + port)) as stranger:
@@ -316,9 +251,9 @@ def test_bytes_of_strangers_are_cut_off_and_members_still_get_through(peers: Any
 
         until(cut, b, seconds=2 * tcp.HANDSHAKE_MS / 1000)
     a = peers(A, keys)
-    a.sockets.tell(b"", b.address, b"hello")
-    until(lambda: b.has("word"), a, b)
-    assert b.heard == [("word", A, b"hello")]
+    a.sockets.send_gossip(b"", b.address, b"hello")
+    until(lambda: b.events_of("gossip"), a, b)
+    assert b.events == [("gossip", A, b"hello")]
 
 
 @pytest.mark.slow
@@ -333,8 +268,8 @@ def test_a_thousand_half_open_connections_do_not_keep_members_out(peers: Any) ->
             if index % 100 == 0:
                 b.drain()
         a = peers(A, keys)
-        a.sockets.tell(b"", b.address, b"hello")
-        until(lambda: b.has("word"), a, b, seconds=5.0)
+        a.sockets.send_gossip(b"", b.address, b"hello")
+        until(lambda: b.events_of("gossip"), a, b, seconds=5.0)
     finally:
         for stranger in strangers:
             stranger.close()
@@ -358,38 +293,38 @@ def raw_dealer(context: Any, keys: CurveKeys, identity: bytes, address: tuple[st
         [b"P"],
         [b"P" * 54, b"short"],
         [b"W"],
-        [b"W", b"word", b"more"],
-        [parcels._HEAD.pack(b"A", 0, 1, 0, False), b"more"],
+        [b"W", b"gossip", b"more"],
+        [parcels._HEADER.pack(b"A", 0, 1, 0, False), b"more"],
         [b"x"] * 1000,
-        [parcels._HEAD.pack(b"P", 0, 1, 0, False) + bytes(32), b"from nobody"],
-        [parcels._HEAD.pack(b"P", 0, 1, 0, False) + C + bytes(8) + B + bytes(8), b"in the name of another"],
+        [parcels._HEADER.pack(b"P", 0, 1, 0, False) + bytes(32), b"from nobody"],
+        [parcels._HEADER.pack(b"P", 0, 1, 0, False) + C + bytes(8) + B + bytes(8), b"in the name of another"],
     ],
     ids=lambda frames: f"{len(frames)} frames of {len(frames[0])}",
 )
-def test_nonsense_of_a_member_is_dropped(peers: Any, frames: list[bytes]) -> None:
+def test_malformed_message_from_a_member_is_dropped(peers: Any, frames: list[bytes]) -> None:
     keys = new_keys()
     b = peers(B, keys)
     context = new_context()
     dealer = raw_dealer(context, keys, mesh_sockets.ROUTING_ID + A, b.address)
     dealer.send_multipart(frames)
     dealer.send_multipart([b"W", b"sense"])
-    until(lambda: b.has("word"), b)
-    assert b.has("word") == [("word", A, b"sense")]
-    assert not b.has("parcel")
+    until(lambda: b.events_of("gossip"), b)
+    assert b.events_of("gossip") == [("gossip", A, b"sense")]
+    assert not b.events_of("parcel")
     dealer.close()
     context.term()
 
 
-def test_a_guest_by_the_name_of_another_node_is_not_heard(peers: Any) -> None:
+def test_guest_using_another_nodes_id_is_ignored(peers: Any) -> None:
     keys = new_keys()
     b = peers(B, keys)
     context = new_context()
     dealer = raw_dealer(context, keys, mesh_sockets.GUEST_ID + A, b.address)
-    head = parcels.parcel_head(0, 1, 0, False, C + bytes(8) + B + bytes(8))
-    dealer.send_multipart([parcels.letter_head(C, B), head, b"frame"])
-    dealer.send_multipart([parcels.letter_head(A, B), head, b"frame"])
-    until(lambda: len(b.has("bad")) == 2, b)
-    assert not b.has("parcel")
+    head = parcels.parcel_header(0, 1, 0, False, C + bytes(8) + B + bytes(8))
+    dealer.send_multipart([parcels.envelope(C, B), head, b"frame"])
+    dealer.send_multipart([parcels.envelope(A, B), head, b"frame"])
+    until(lambda: len(b.events_of("invalid")) == 2, b)
+    assert not b.events_of("parcel")
     dealer.close()
     context.term()
 
@@ -400,30 +335,30 @@ def test_a_frame_over_the_limit_ends_the_connection_and_the_next_gets_through(pe
     context = new_context()
     dealer = raw_dealer(context, keys, mesh_sockets.ROUTING_ID + A, b.address)
     dealer.send_multipart([b"W", bytes(mesh_sockets.CONTROL_BYTES_MAX + 1)])
-    quiet(b)
+    drain_for(b)
     again = raw_dealer(context, keys, mesh_sockets.ROUTING_ID + C, b.address)
     again.send_multipart([b"W", b"sense"])
-    until(lambda: b.has("word"), b)
-    assert b.has("word") == [("word", C, b"sense")]
+    until(lambda: b.events_of("gossip"), b)
+    assert b.events_of("gossip") == [("gossip", C, b"sense")]
     dealer.close()
     again.close()
     context.term()
 
 
-def test_a_recorded_session_played_again_says_nothing(peers: Any) -> None:
+def test_replayed_session_delivers_nothing(peers: Any) -> None:
     keys = new_keys()
     a, b = peers(A, keys), peers(B, keys)
     with Relay("127.0.0.1", b.port) as relay:
         relay.record()
-        a.sockets.tell(b"", ("127.0.0.1", relay.port), b"once")
-        until(lambda: b.has("word"), a, b)
+        a.sockets.send_gossip(b"", ("127.0.0.1", relay.port), b"once")
+        until(lambda: b.events_of("gossip"), a, b)
         (recorded,) = relay.recorded()
         assert len(recorded) > 300
         replay = threading.Thread(target=relay.replay, args=(recorded,), kwargs={"wait_s": 0.5})
         replay.start()
-        quiet(b, seconds=0.7)
+        drain_for(b, seconds=0.7)
         replay.join()
-    assert b.has("word") == [("word", A, b"once")]
+    assert b.events_of("gossip") == [("gossip", A, b"once")]
 
 
 def test_a_flipped_bit_ends_the_connection_and_the_next_one_works(peers: Any) -> None:
@@ -431,18 +366,18 @@ def test_a_flipped_bit_ends_the_connection_and_the_next_one_works(peers: Any) ->
     a, b = peers(A, keys), peers(B, keys)
     with Relay("127.0.0.1", b.port) as relay:
         address = ("127.0.0.1", relay.port)
-        a.sockets.tell(b"", address, b"before")
-        until(lambda: b.has("word"), a, b)
+        a.sockets.send_gossip(b"", address, b"before")
+        until(lambda: b.events_of("gossip"), a, b)
         relay.flip_bit("up")
-        a.sockets.tell(b"", address, b"x" * 500)
-        quiet(a, b)
-        assert all(word in (b"before", b"x" * 500) for _, _, word in b.has("word")), "nothing arrives changed"
+        a.sockets.send_gossip(b"", address, b"x" * 500)
+        drain_for(a, b)
+        assert all(frame in (b"before", b"x" * 500) for _, _, frame in b.events_of("gossip")), "nothing arrives changed"
 
-        def heard() -> bool:
-            a.sockets.tell(b"", address, b"after")
-            return ("word", A, b"after") in b.heard
+        def is_delivered() -> bool:
+            a.sockets.send_gossip(b"", address, b"after")
+            return ("gossip", A, b"after") in b.events
 
-        until(heard, a, b)
+        until(is_delivered, a, b)
         assert relay.flips == 1
 
 
@@ -457,59 +392,58 @@ def test_an_old_libzmq_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
         check_library()
 
 
-def test_another_takes_over_an_identity_and_the_parcels_name_their_sender(peers: Any) -> None:
-    """Only a member can: it has the key. Its parcels are for us to number, so nothing is doubled
-    (_core/links/reliable_link.py)."""
+def test_new_connection_takes_over_a_routing_id(peers: Any) -> None:
+    """This requires the mesh's key. Parcels are numbered, so none is delivered twice; see reliable_link.py."""
     keys = new_keys()
     b = peers(B, keys)
     context = new_context()
     first = raw_dealer(context, keys, mesh_sockets.ROUTING_ID + A, b.address)
     first.send_multipart([b"W", b"1"])
-    until(lambda: b.has("word"), b)
+    until(lambda: b.events_of("gossip"), b)
     second = raw_dealer(context, keys, mesh_sockets.ROUTING_ID + A, b.address)
     second.send_multipart([b"W", b"2"])
-    until(lambda: len(b.has("word")) == 2, b)
-    assert b.has("word") == [("word", A, b"1"), ("word", A, b"2")]
+    until(lambda: len(b.events_of("gossip")) == 2, b)
+    assert b.events_of("gossip") == [("gossip", A, b"1"), ("gossip", A, b"2")]
     first.close()
     second.close()
     context.term()
 
 
 def test_a_second_connection_of_a_node_does_not_silence_the_first(peers: Any) -> None:
-    """A node dials anew in a network that loses packets, and what it sent before comes late."""
+    """On a lossy network, messages on a node's old connection can arrive after it has reconnected."""
     keys = new_keys()
     old, new, b = peers(A, keys), peers(A, keys), peers(B, keys)
-    for sockets, word in ((old.sockets, b"1"), (new.sockets, b"2"), (old.sockets, b"3")):
-        sockets.knows(B, b.address, b.key.id)
-        sockets.tell(B, b.address, word)
-        until(lambda word=word: ("word", A, word) in b.heard, old, new, b)  # type: ignore[misc]
+    for sockets, frame in ((old.sockets, b"1"), (new.sockets, b"2"), (old.sockets, b"3")):
+        sockets.add_member(B, b.address, b.key.id)
+        sockets.send_gossip(B, b.address, frame)
+        until(lambda frame=frame: ("gossip", A, frame) in b.events, old, new, b)  # type: ignore[misc]
 
 
 def outlive_broken_connections() -> None:
-    """Break connections whose input libzmq has stopped, and live on: as one process, which libzmq would abort."""
+    """Break connections whose input libzmq has paused. Runs in a subprocess, because a failure aborts it."""
     keys = new_keys()
     b = Peer(B, keys)
-    bulk = Bulk(B, "127.0.0.1", b.port + 2, [keys], *[lambda *args: None] * 3)
+    bulk = Bulk(B, "127.0.0.1", b.port + 2, [keys], Mock())
     context = new_context()
     full = raw_dealer(context, keys, mesh_sockets.ROUTING_ID + C, b.address)
     full.send_multipart([b"W", b"once"])
-    until(lambda: b.has("word"), b)
-    # Two with the same name: the first is not listened to any more, and speaks.
+    until(lambda: b.events_of("gossip"), b)
+    # Two connections share a routing ID. The first is no longer read, but keeps sending.
     taken_over = []
     for port in (b.port, b.port + 2):
         for _ in range(2):
             taken_over.append(raw_dealer(context, keys, mesh_sockets.ROUTING_ID + A, ("127.0.0.1", port)))
             taken_over[-1].send_multipart([b"W", b"mine"])
-            quiet(b)
+            drain_for(b)
         taken_over[-2].send_multipart([b"W", b"still mine"])
-    # One that says more than a pipe of libzmq holds by default, while we do not listen.
+    # Another sends more than libzmq's default queue holds, while the node is not reading.
     for _ in range(5000):
         full.send_multipart([b"W", b"again"])
     time.sleep(1.0)
     for dealer in (full, *taken_over):
         dealer.close()
-    until(lambda: len(b.has("word")) > 5000, b)
-    # The process ended with the second heartbeat of ZeroMQ after that.
+    until(lambda: len(b.events_of("gossip")) > 5000, b)
+    # With ZeroMQ's heartbeats enabled, the second one from now would abort the process.
     router = tcp.tune(context.socket(zmq.ROUTER), "127.0.0.1", 1000)
     assert router.getsockopt(zmq.HEARTBEAT_IVL) == 0
     router.close()
@@ -517,13 +451,13 @@ def outlive_broken_connections() -> None:
 
 
 @pytest.mark.slow
-def test_a_node_outlives_connections_that_break_while_it_does_not_listen() -> None:
+def test_node_survives_connections_that_break_while_their_input_is_paused() -> None:
     code = "from tests.runtime.network.test_mesh_sockets import outlive_broken_connections as outlive; outlive()"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr
 
 
-def test_a_seed_that_is_too_busy_for_a_handshake_is_not_said_to_have_another_key(peers, monkeypatch):
+def test_handshake_timeout_is_not_reported_as_a_wrong_key(peers, monkeypatch):
     for module in (tcp, mesh_sockets):
         monkeypatch.setattr(module, "HANDSHAKE_MS", 1000)
     a, accepted = peers(A, new_keys()), []
@@ -534,46 +468,46 @@ def test_a_seed_that_is_too_busy_for_a_handshake_is_not_said_to_have_another_key
         def was_dialled_often():
             with contextlib.suppress(BlockingIOError):
                 accepted.append(stack.enter_context(server.accept()[0]))
-            return len(accepted) > mesh_sockets.SHUT_OUT
+            return len(accepted) > mesh_sockets.REJECTIONS_MAX
 
-        a.sockets.tell(b"", seed, b"join")
+        a.sockets.send_gossip(b"", seed, b"join")
         until(was_dialled_often, a)
-        assert not a.sockets.shut_out([seed])
+        assert not a.sockets.is_rejected([seed])
         assert a.sockets.seed_is_connected()
-        assert a.sockets.state_of([seed]) == mesh_sockets.NO_HANDSHAKE
+        assert a.sockets.seed_state([seed]) == mesh_sockets.NO_HANDSHAKE
 
 
 def test_a_seed_with_another_key_is_not_waited_for(peers):
     a, b = peers(A, new_keys()), peers(B, new_keys())
-    a.sockets.tell(b"", b.address, b"join")
-    until(lambda: a.sockets.shut_out([b.address]), a, b)
+    a.sockets.send_gossip(b"", b.address, b"join")
+    until(lambda: a.sockets.is_rejected([b.address]), a, b)
     assert not a.sockets.seed_is_connected()
-    assert a.sockets.state_of([b.address]) == mesh_sockets.OTHER_KEY
+    assert a.sockets.seed_state([b.address]) == mesh_sockets.OTHER_KEY
 
 
-def test_members_meet_again_if_the_old_key_is_retired_before_they_announce_the_new_one(peers):
+def test_members_reconnect_if_the_old_key_is_retired_before_they_announce_the_new_one(peers):
     old, new = new_keys("old"), new_keys("new")
     a, b = peers(A, old), peers(B, old)
-    a.sockets.knows(B, b.address, old.id)
-    a.sockets.tell(B, b.address, b"hello")
-    until(lambda: a.has("up"), a, b)
+    a.sockets.add_member(B, b.address, old.id)
+    a.sockets.send_gossip(B, b.address, b"hello")
+    until(lambda: a.events_of("up"), a, b)
     for peer in (a, b):
-        peer.gate.accept([new])
-        peer.sockets.take_keys([new])
-    quiet(a, b)
+        peer.authenticator.accept([new])
+        peer.sockets.set_keys([new])
+    drain_for(a, b)
     b.sockets.rekey(new)
-    until(lambda: len(a.has("up")) == 2, a, b)
+    until(lambda: len(a.events_of("up")) == 2, a, b)
 
 
 @pytest.mark.parametrize("keeps_old_key", [False, True])
-def test_a_member_that_announces_a_key_before_this_node_has_it_is_reached_and_heard(peers, keeps_old_key):
+def test_member_is_reachable_once_the_key_that_it_announced_arrives(peers, keeps_old_key):
     old, new = new_keys("old"), new_keys("new")
     a, b = peers(A, old), peers(B, new)
-    a.sockets.knows(B, b.address, new.id)
+    a.sockets.add_member(B, b.address, new.id)
     a.sockets.subscribe(B, b.address)
-    a.sockets.tell(B, b.address, b"hello")
-    quiet(a, b)
-    assert not a.has("up")
-    a.sockets.take_keys([new, old] if keeps_old_key else [new])
-    until(lambda: a.has("up"), a, b)
-    until(lambda: b.sockets.publish(b"heartbeat") or a.has("word"), a, b)
+    a.sockets.send_gossip(B, b.address, b"hello")
+    drain_for(a, b)
+    assert not a.events_of("up")
+    a.sockets.set_keys([new, old] if keeps_old_key else [new])
+    until(lambda: a.events_of("up"), a, b)
+    until(lambda: b.sockets.publish(b"heartbeat") or a.events_of("gossip"), a, b)

@@ -27,7 +27,7 @@ def test_a_signal_does_not_stop_a_monitor_from_opening():
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_the_monitor_of_an_earlier_socket_with_the_same_descriptor_is_not_in_the_way():
+def test_monitor_address_does_not_collide_with_that_of_a_reused_descriptor():
     with zmq.Context() as context, context.socket(zmq.DEALER) as socket, context.socket(zmq.PAIR) as earlier:
         earlier.bind(f"inproc://monitor.s-{socket.FD}")  # the address that pyzmq would choose
         with open_monitor(socket, zmq.EVENT_LISTENING) as monitor:

@@ -22,12 +22,12 @@ def guard(port: Any) -> None:
     """Watch a socket that will be bound to a TCP port, in a thread that ends with the socket."""
     events = open_monitor(port, zmq.EVENT_ACCEPTED | zmq.EVENT_ACCEPT_FAILED | zmq.EVENT_MONITOR_STOPPED)
     recent_s = port.handshake_ivl / 1000 + 1  # an older connection is authenticated, or libzmq has closed it
-    # A thread of its own, as a flood may take all descriptors while the loop is busy.
+    # This needs its own thread, because a flood can exhaust the descriptors while the loop is busy.
     threading.Thread(target=_watch, args=(events, recent_s), name="zmesh-accept", daemon=True).start()
 
 
 def _watch(events: Any, recent_s: float) -> None:
-    came: deque[tuple[float, int]] = deque()  # (time, descriptor), the oldest first; some may be closed
+    accepted: deque[tuple[float, int]] = deque()  # (time, descriptor), the oldest first; some may be closed
     with contextlib.suppress(zmq.ZMQError):  # the context was terminated
         while True:
             event, fd = read_event(events)
@@ -35,13 +35,17 @@ def _watch(events: Any, recent_s: float) -> None:
                 break
             now = monotonic()
             if event == zmq.EVENT_ACCEPTED:
-                came.append((now, fd))
-            while came and now - came[0][0] > recent_s:
-                came.popleft()
-            left, reserve = descriptors.free(), descriptors.reserve()
-            if left < reserve // 2:
-                for _ in range(min(len(came), reserve - left)):
-                    _hang_up(came.popleft()[1])
+                accepted.append((now, fd))
+            while accepted:
+                accepted_s, _ = accepted[0]
+                if now - accepted_s <= recent_s:
+                    break
+                accepted.popleft()
+            free, reserve = descriptors.free(), descriptors.reserve()
+            if free < reserve // 2:
+                for _ in range(min(len(accepted), reserve - free)):
+                    _, oldest_fd = accepted.popleft()
+                    _hang_up(oldest_fd)
     events.close()
 
 

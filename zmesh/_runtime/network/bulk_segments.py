@@ -1,7 +1,7 @@
 """The memory of the objects that the bulk thread receives or serves.
 
-Segments stay mapped between transfers: a fresh mapping of touched memory takes in 2.5 GB/s, an old one 11. An object of
-one chunk is read and written through its descriptor instead, which costs less than mapping it. Bulk thread only.
+Segments stay mapped between transfers, because receiving into a fresh mapping is several times slower. An object of one
+chunk is read and written through its descriptor instead, which costs less than mapping it. Bulk thread only.
 """
 
 import os
@@ -12,14 +12,15 @@ from time import monotonic
 from zmesh import _system
 from zmesh._base.dataclass import dataclass
 from zmesh._core.store.object_transfer import CHUNK_BYTES
+from zmesh._runtime.network.bulk_frames import ChunkRequest
 from zmesh._runtime.store.extents import Extent
 from zmesh._wire.ids import ObjectID
 
 KEEP_MAPPED_S = 30.0  # a served object stays mapped for this time after the last request
 SERVED_MAPS_MAX = 256  # limit on these mappings
-PLACES_MAX = 4096  # segments that stay mapped for the next object that is received
-# It counts as in use only for this time, and may then be moved to disk. If it counted longer, served objects would fill
-# the store, and no other could be read from disk to be served.
+DESTINATIONS_MAX = 4096  # segments that stay mapped for the next object that is received
+# A served object counts as in use for this long after a request, and may then be spilled. With a longer time, served
+# objects would fill the store, and no others could be restored from disk to be served.
 IN_USE_S = 0.1
 
 
@@ -29,14 +30,14 @@ class Mapped:
 
     view: memoryview
     nbytes: int
-    here: dict[int, bool] | None  # {offset: True} received so far; None: all there is
+    received: dict[int, bool] | None  # the offsets of the chunks received so far; None if the object is complete
     used_s: float
-    place: int  # the segment of this host it lies in
-    parked: list[tuple[bytes, int, int]] = field(default_factory=list)  # (client, offset, length) asked for too early
-    codec: int = 0
-    served: int = 0  # chunks
-    original: bool = False  # it was made here, so this node knows all that fetch it
-    extent: Extent | None = None  # until the only chunk of a small object has arrived; `view` is not that segment
+    segment: int  # its segment on this host
+    parked: list[ChunkRequest] = field(default_factory=list)  # requests for chunks that have not arrived yet
+    compress: bool = False
+    served: int = 0  # number of chunks sent
+    original: bool = False  # produced on this host, so this node knows every node that fetches it
+    extent: Extent | None = None  # the destination of a small object, for which `view` is only a receive buffer
 
     def store(self) -> None:
         """Write a small object, which has arrived in `view`, to its segment."""
@@ -49,12 +50,12 @@ class Segments:
     """The mappings of one bulk thread.
 
     Attributes:
-        objects: those that are being received, or were served lately.
+        objects: the objects that are being received or were recently served.
     """
 
     def __init__(self) -> None:
         self.objects: dict[ObjectID, Mapped] = {}
-        self._places: dict[int, memoryview] = {}  # {segment of this node: its bytes, writable}
+        self._destinations: dict[int, memoryview] = {}  # {segment of this node: its bytes, writable}
         self._sources: dict[int, tuple[memoryview, float]] = {}  # {segment of a client: (its bytes, when last used)}
         self._buffer = memoryview(bytearray(CHUNK_BYTES))  # holds a small object until it is written to its segment
         self._served: deque[tuple[ObjectID, int]] = deque()  # (object, segment) in the order they were mapped
@@ -67,7 +68,7 @@ class Segments:
     def expire(self, now: float) -> None:
         """Unmap what has not been served for a while."""
         for oid, mapped in list(self.objects.items()):
-            if mapped.here is None and now - mapped.used_s > KEEP_MAPPED_S:
+            if mapped.received is None and now - mapped.used_s > KEEP_MAPPED_S:
                 del self.objects[oid]
         for segment, (_, used_s) in list(self._sources.items()):
             if now - used_s > 2 * KEEP_MAPPED_S:
@@ -75,48 +76,50 @@ class Segments:
 
     # Receiving.
 
-    def expect(self, oid: ObjectID, nbytes: int, extent: Extent, place: int) -> None:
-        """Prepare the segment `place` to receive an object.
+    def expect(self, oid: ObjectID, nbytes: int, extent: Extent, segment: int) -> None:
+        """Prepare a segment of this node to receive an object.
 
         Raises:
             OSError: there is no memory for it.
         """
         if extent.size <= CHUNK_BYTES:
-            self.objects[oid] = Mapped(self._buffer[:nbytes], nbytes, {}, monotonic(), place, extent=extent)
+            self.objects[oid] = Mapped(self._buffer[:nbytes], nbytes, {}, monotonic(), segment, extent=extent)
             return
-        if place not in self._places:
-            if len(self._places) >= PLACES_MAX:
-                del self._places[next(iter(self._places))]
+        if segment not in self._destinations:
+            if len(self._destinations) >= DESTINATIONS_MAX:
+                del self._destinations[next(iter(self._destinations))]
             _system.allocate(extent.fd, extent.offset, extent.size)
-            self._places[place] = extent.map(writable=True)
-        self.objects[oid] = Mapped(self._places[place][:nbytes], nbytes, {}, monotonic(), place)
+            self._destinations[segment] = extent.map(writable=True)
+        self.objects[oid] = Mapped(self._destinations[segment][:nbytes], nbytes, {}, monotonic(), segment)
 
     # Serving.
 
-    def read(self, place: int, extent: Extent) -> memoryview | None:
+    def read(self, segment: int, extent: Extent) -> memoryview | None:
         """Return the bytes of a segment, or None if they cannot be read."""
         try:
             if extent.size <= CHUNK_BYTES:
                 return memoryview(os.pread(extent.fd, extent.size, extent.offset))
-            known = self._sources.get(place)
-            view = known[0] if known is not None else extent.map(writable=False)
+            if segment in self._sources:
+                view, _ = self._sources[segment]
+            else:
+                view = extent.map(writable=False)
         except OSError:
             return None
-        self._sources[place] = (view, monotonic())
+        self._sources[segment] = (view, monotonic())
         return view
 
     def served(self, oid: ObjectID, mapped: Mapped) -> None:
         """Keep a large object mapped for further requests, in place of the oldest one. Forget a small object."""
         if mapped.nbytes > CHUNK_BYTES:
-            self._served.append((oid, mapped.place))
+            self._served.append((oid, mapped.segment))
             if len(self._served) > SERVED_MAPS_MAX:
                 self._unmap_served(*self._served.popleft())
         elif self.objects.get(oid) is mapped:
             del self.objects[oid]
 
-    def _unmap_served(self, oid: ObjectID, place: int) -> None:
+    def _unmap_served(self, oid: ObjectID, segment: int) -> None:
         """Drop a mapping that was made to serve an object. A further request maps it again."""
-        self._sources.pop(place, None)
+        self._sources.pop(segment, None)
         if oid in self.objects and self.objects[oid].view.readonly:
             del self.objects[oid]
 
@@ -126,9 +129,9 @@ class Segments:
         """Drop an object. Its segment stays mapped."""
         self.objects.pop(oid, None)
 
-    def forget_place(self, place: int) -> None:
+    def forget_segment(self, segment: int) -> None:
         """Unmap a segment of this node that was dropped."""
-        self._places.pop(place, None)
+        self._destinations.pop(segment, None)
 
     def unmap(self, segments: list[int]) -> tuple[list[int], list[int]]:
         """Unmap those of the segments that are not in use. Return (unmapped, still in use)."""
@@ -137,16 +140,16 @@ class Segments:
         busy: dict[int, bool] = {}
         idle: list[ObjectID] = []
         for oid, mapped in self.objects.items():
-            if mapped.place in wanted:
-                if mapped.here is not None or mapped.parked or (mapped.served and now - mapped.used_s < IN_USE_S):
-                    busy[mapped.place] = True
+            if mapped.segment in wanted:
+                if mapped.received is not None or mapped.parked or (mapped.served and now - mapped.used_s < IN_USE_S):
+                    busy[mapped.segment] = True
                 else:
                     idle.append(oid)
         for oid in idle:
-            if self.objects[oid].place not in busy:
+            if self.objects[oid].segment not in busy:
                 del self.objects[oid]
         closed = [segment for segment in segments if segment not in busy]
         for segment in closed:
             self._sources.pop(segment, None)
-            self._places.pop(segment, None)
+            self._destinations.pop(segment, None)
         return closed, list(busy)

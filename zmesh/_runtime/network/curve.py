@@ -1,8 +1,8 @@
-"""Authentication: the CURVE key pairs of a mesh key, and the gate that decides which connections are accepted.
+"""Authentication: the CURVE key pairs of a mesh key, and the authenticator that accepts or denies connections.
 
-The gate answers the ZAP requests of all sockets in one context. It denies unknown client keys and invalid requests.
-libzmq accepts every connection if ZAP is not answered, so each received frame must also carry the User-Id that the gate
-has given, which takes 0.35 us to check.
+The authenticator handles the ZAP requests of all sockets in one context. It denies unknown client keys and invalid
+requests. libzmq accepts every connection if there is no ZAP handler, so each received message must also carry the
+User-Id that the authenticator assigned to its connection.
 
 Sources: RFC 27 (ZAP), RFC 26 (CurveZMQ); "fails open": curve_server.cpp of libzmq 4.3.5.
 """
@@ -61,7 +61,7 @@ def check_library() -> None:
         )
 
 
-class Gate:
+class ZapAuthenticator:
     """Accepts connections with a client key of the mesh, and denies all others."""
 
     def __init__(self, context: Any, keys: list[CurveKeys]) -> None:
@@ -73,7 +73,7 @@ class Gate:
         self.accept(keys)
 
     def accept(self, keys: list[CurveKeys]) -> None:
-        """Accept the client keys of these, and no others. Connections with other ones end at their next frame."""
+        """Accept only these keys. Messages on existing connections with other keys are dropped from now on."""
         self._accepted = {key.client_raw: key.id for key in keys}
 
     def fileno(self) -> int:
@@ -82,37 +82,38 @@ class Gate:
         return descriptor
 
     def serve(self) -> bool:
-        """Answer all waiting requests. Return False, as none is left."""
+        """Reply to all pending ZAP requests. Return False, which tells the caller's loop that none is left."""
         item = [(self._socket, _IN)]
         while _readable(item, 0):
             request = self._socket.recv_multipart(_DONTWAIT)
-            status, text, user = b"400", b"denied", b""
-            number = request[1] if len(request) > 1 else b""
-            if len(request) == 7 and request[0] == b"1.0" and request[2] == _DOMAIN and request[5] == b"CURVE":
-                key_id = self._accepted.get(request[6])
-                if key_id is not None:
-                    status, text, user = b"200", b"OK", key_id.encode()
-            if not user:
+            status, text, user_id = b"400", b"denied", b""
+            request_id = request[1] if len(request) > 1 else b""
+            if len(request) == 7:
+                version, _, domain, _address, _routing_id, mechanism, client_key = request
+                key_id = self._accepted.get(client_key)
+                if (version, domain, mechanism) == (b"1.0", _DOMAIN, b"CURVE") and key_id is not None:
+                    status, text, user_id = b"200", b"OK", key_id.encode()
+            if not user_id:
                 self.denied += 1
-            self._socket.send_multipart([b"1.0", number, status, text, user, b""], _DONTWAIT)
+            self._socket.send_multipart([b"1.0", request_id, status, text, user_id, b""], _DONTWAIT)
         return False
 
     def admits(self, frame: Any) -> bool:
         """Return whether the key of the connection that a frame came over is still accepted."""
         try:
             known = frame.get("User-Id") in self._accepted.values()
-        except zmq.ZMQError:  # the gate has not answered for this connection
+        except zmq.ZMQError:  # the connection has no User-Id, so it was never authenticated
             known = False
         self.denied += not known
         return known
 
     def close(self) -> None:
-        """Close at once."""
+        """Close immediately."""
         self._socket.close()
 
 
 def secure_server(socket: Any, keys: CurveKeys) -> None:
-    """Give the server key to a socket before it is bound, and let it ask the gate about connections."""
+    """Give a socket the server key and enable authentication. Call this before binding it."""
     socket.curve_server = True
     socket.curve_secretkey = keys.server_secret
     socket.zap_domain = _DOMAIN

@@ -15,11 +15,11 @@ from zmesh._core import effects as fx
 from zmesh._core.links.direct_links import DirectLinks
 from zmesh._runtime.network.curve import CurveKeys, curve_keys, secure_client
 from zmesh._runtime.network.keyring import KEYS_MAX, Keyring
-from zmesh._runtime.network.link_frames import ack_head, parcel_head, read_ack, read_parcel
+from zmesh._runtime.network.link_frames import ack_header, parcel_header, read_ack, read_parcel
 from zmesh._runtime.network.local_sockets import ClientSockets
 from zmesh._runtime.network.mesh_sockets import CONTROL_BYTES_MAX, DIRECT_LINK_ID, Dialled
 from zmesh._runtime.network.monitors import read_event
-from zmesh._runtime.network.tcp import CONNECT_MS, endpoint, receive, send, take_edge, tune
+from zmesh._runtime.network.tcp import CONNECT_MS, endpoint, process_events, receive, send, tune
 from zmesh._wire.ids import NodeID
 from zmesh.exceptions import ConfigError
 
@@ -34,8 +34,8 @@ class DirectSockets:
     """The connections of one driver.
 
     Args:
-        core: decides about direct links, and is told of their events.
-        sockets: the driver's sockets on its host, which also watch these.
+        core: manages the direct links, and receives their events.
+        sockets: the driver's local sockets, which also poll these connections.
         keyring: path of the keyring of the mesh.
         deliver: called with (source, frame) for each frame that arrived.
     """
@@ -47,8 +47,8 @@ class DirectSockets:
         self._sockets = sockets
         self._keyring = keyring
         self._dialled: dict[NodeID, Dialled] = {}
-        self._effects: dict[NodeID, fx.DialNode] = {}
-        sockets.take_direct_links(core.open, lambda to, frame: core.send(to, frame, monotonic()), self.close)
+        self._targets: dict[NodeID, fx.DialNode] = {}
+        sockets.use_direct_links(core.open, lambda to, frame: core.send(to, frame, monotonic()), self.close)
         self.handlers: dict[type[Any], Callable[[Any], None]] = {
             fx.DialNode: self._dial,
             fx.HangUp: lambda effect: self._hang_up(effect.node),
@@ -59,11 +59,11 @@ class DirectSockets:
         }
 
     def _dial(self, effect: fx.DialNode) -> None:
-        self._effects[effect.node] = effect
+        self._targets[effect.node] = effect
         self._connect(effect, 0)
 
     def _redial(self, node: NodeID) -> None:
-        effect, dialled = self._effects.get(node), self._dialled.get(node)
+        effect, dialled = self._targets.get(node), self._dialled.get(node)
         if effect is not None:
             self._connect(effect, dialled.attempt if dialled is not None else 0)
 
@@ -88,13 +88,14 @@ class DirectSockets:
         with contextlib.suppress(zmq.ZMQError):  # if the host name is unknown, it never connects
             dialled.socket.connect(endpoint(*effect.address))
         self._sockets.adopt(dialled.fd, lambda: self._drain(effect, dialled))
-        self._sockets.adopt(dialled.monitor.getsockopt(zmq.FD), lambda: self._events(effect, dialled))
+        self._sockets.adopt(dialled.monitor.getsockopt(zmq.FD), lambda: self._read_events(effect, dialled))
 
     def _open(self, effect: fx.DialNode, key: CurveKeys) -> Dialled | None:
-        """Return a connection that is not connected yet; None if the program may not open more files."""
+        """Return a new, unconnected socket with its monitor, or None if the process is out of descriptors."""
+        host, _ = effect.address
         socket = None
         try:
-            socket = tune(self._sockets.context.socket(zmq.DEALER), effect.address[0], CONTROL_BYTES_MAX)
+            socket = tune(self._sockets.context.socket(zmq.DEALER), host, CONTROL_BYTES_MAX)
             socket.routing_id = DIRECT_LINK_ID + effect.token
             socket.immediate = True
             socket.connect_timeout = CONNECT_MS
@@ -115,18 +116,17 @@ class DirectSockets:
             dialled.close()
 
     def _hang_up(self, node: NodeID) -> None:
-        self._effects.pop(node, None)
+        self._targets.pop(node, None)
         self._close(node)
 
     def _post(self, effect: fx.Post) -> None:
-        e = effect
-        if not self._send(e.node, parcel_head(e.epoch, e.seq, e.ack, e.more, e.source + e.to), e.frame):
-            self._core.unsent(e)
+        header = parcel_header(effect.epoch, effect.seq, effect.ack, effect.more, effect.source + effect.to)
+        if not self._send(effect.node, header, effect.frame):
+            self._core.unsent(effect)
 
     def _post_ack(self, effect: fx.PostAck) -> None:
-        e = effect
-        if not self._send(e.node, ack_head(e.epoch, e.ack, e.missing)):
-            self._core.unsent(e)
+        if not self._send(effect.node, ack_header(effect.epoch, effect.ack, effect.missing)):
+            self._core.unsent(effect)
 
     def _send(self, node: NodeID, *frames: bytes) -> bool:
         dialled = self._dialled.get(node)
@@ -146,33 +146,33 @@ class DirectSockets:
             frames, _ = receive(dialled.socket)
             if (parcel := read_parcel(frames)) is not None:
                 self._core.parcel(node, token, parcel, monotonic())
-            elif (word := read_ack(frames)) is not None:
-                self._core.acknowledged(node, token, *word, monotonic())
+            elif (ack := read_ack(frames)) is not None:
+                self._core.acknowledged(node, token, *ack, monotonic())
 
-    def _events(self, effect: fx.DialNode, dialled: Dialled) -> None:
+    def _read_events(self, effect: fx.DialNode, dialled: Dialled) -> None:
         """Read the events of a connection."""
         item = [(dialled.monitor, _IN)]
         while not dialled.monitor.closed and _readable(item, 0):
             event, _ = read_event(dialled.monitor, _DONTWAIT)
             if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
-                take_edge(dialled.socket)
+                process_events(dialled.socket)
                 self._sockets.touch(dialled.fd)
                 self._core.connected(effect.node, effect.token, monotonic())
                 dialled.failures = 0
             elif event not in (zmq.EVENT_DISCONNECTED, zmq.EVENT_CLOSED):
-                self._failed(effect, dialled)
+                self._on_handshake_failed(effect, dialled)
 
-    def _failed(self, effect: fx.DialNode, dialled: Dialled) -> None:
+    def _on_handshake_failed(self, effect: fx.DialNode, dialled: Dialled) -> None:
         """Handle a failed handshake: the node may use another key."""
         dialled.failures += 1
         if dialled.failures < FAILURES_MAX:
             return
         if dialled.attempt >= KEYS_MAX and effect.node not in self._core.open:
-            self._hang_up(effect.node)  # no key fits, and the link was never used
+            self._hang_up(effect.node)  # no key matches, and the link was never used
         else:
             self._connect(effect, dialled.attempt + 1)
 
     def close(self) -> None:
-        """Close everything at once."""
+        """Close everything immediately."""
         for node in list(self._dialled):
             self._close(node)

@@ -13,7 +13,7 @@ import zmq
 
 from zmesh._core.effects import Address
 from zmesh._runtime.network.curve import CurveKeys, secure_client
-from zmesh._runtime.network.link_frames import WORD
+from zmesh._runtime.network.link_frames import GOSSIP
 from zmesh._wire.ids import TOKEN_BYTES, NodeID
 from zmesh._wire.versions import FIRST_VERSION, PROTOCOL_MAJOR, incompatible
 
@@ -23,15 +23,15 @@ _KNOCK = msgpack.packb((0, 1, b""))
 
 
 def refusal_of(sender: bytes, frames: list[bytes], me: NodeID) -> bytes | None:
-    """Return the reply if this message is the knock of a program of the first release; else None."""
-    if frames != [WORD, _KNOCK] or not sender.startswith(_PROGRAM_ID):
+    """Return the reply if this message is the knock of a program of the first release; otherwise None."""
+    if frames != [GOSSIP, _KNOCK] or not sender.startswith(_PROGRAM_ID):
         return None
-    why = f"{incompatible('this program', FIRST_VERSION, 'the mesh')}: upgrade zmesh"
-    return bytes(msgpack.packb((1, me, (), why)))
+    reason = f"{incompatible('this program', FIRST_VERSION, 'the mesh')}: upgrade zmesh"
+    return bytes(msgpack.packb((1, me, (), reason)))
 
 
 class Probe:
-    """Knocks at seeds that have not replied. Only a member of the first release replies to that."""
+    """Sends a knock to seeds that have not replied. Only a member of the first release replies to it."""
 
     def __init__(self, context: Any, endpoints: dict[str, Address], keys: list[CurveKeys]) -> None:
         self._sockets: list[Any] = []
@@ -44,7 +44,7 @@ class Probe:
                 self._sockets.append(socket)
                 with contextlib.suppress(zmq.ZMQError):  # the host name is unknown
                     socket.connect(endpoint)
-                    socket.send_multipart((WORD, msgpack.packb((0, PROTOCOL_MAJOR))), zmq.DONTWAIT)
+                    socket.send_multipart((GOSSIP, msgpack.packb((0, PROTOCOL_MAJOR))), zmq.DONTWAIT)
 
     def has_reply(self) -> bool:
         """Return whether a seed has replied. Does not wait."""

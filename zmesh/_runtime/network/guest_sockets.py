@@ -18,23 +18,30 @@ from zmesh._core.effects import Address
 from zmesh._core.timers import Timers
 from zmesh._runtime.network.curve import CurveKeys, secure_client
 from zmesh._runtime.network.link_frames import (
-    WORD,
-    ReceivedFrames,
-    ack_head,
-    hear,
-    letter_head,
-    parcel_head,
-    read_letter,
+    GOSSIP,
+    LinkHandlers,
+    ack_header,
+    dispatch,
+    envelope,
+    parcel_header,
+    read_envelope,
 )
-from zmesh._runtime.network.mesh_sockets import CONTROL_BYTES_MAX, DIAL_BYTES, GUEST_ID, OTHER_KEY, SHUT_OUT, Dialled
+from zmesh._runtime.network.mesh_sockets import (
+    CONTROL_BYTES_MAX,
+    DIAL_BYTES,
+    GUEST_ID,
+    OTHER_KEY,
+    REJECTIONS_MAX,
+    Dialled,
+)
 from zmesh._runtime.network.monitors import read_event
-from zmesh._runtime.network.tcp import CONNECT_MS, endpoint, receive, send, take_edge, tune
+from zmesh._runtime.network.tcp import CONNECT_MS, endpoint, process_events, receive, send, tune
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID
 
-TRY_S = 3.0  # time for a member to answer before the next one is tried
+RELAY_TIMEOUT_S = 3.0  # time for a member to respond before the next one is tried
 PAUSE_S = 0.5  # pause after all members were tried
-GOODBYE_MS = 200  # time for the last message to be sent
-NOBODY = bytes(NODE_ID_BYTES)
+CLOSE_LINGER_MS = 200  # time for the last message to be sent
+NO_RELAY = bytes(NODE_ID_BYTES)
 
 _DONTWAIT = int(zmq.DONTWAIT)
 _IN = int(zmq.POLLIN)
@@ -48,11 +55,11 @@ class GuestSockets:
         seeds: members to dial first.
         keys: the keys of the mesh; each is tried.
         give_up_s: how long it tries to find a relay.
-        found: called with the NodeID of the relay each time it has connected to one.
+        on_connected: called with the relay's NodeID after each successful connection.
 
     Attributes:
-        why: why there is no relay now; "" if there is one.
-        since_s: since when there is none, in monotonic seconds.
+        problem: why there is no relay, or "" if there is one.
+        lost_at_s: when the last relay was lost, in monotonic seconds.
     """
 
     def __init__(
@@ -61,34 +68,34 @@ class GuestSockets:
         me: NodeID,
         seeds: list[Address],
         keys: list[CurveKeys],
-        heard: ReceivedFrames,
+        handlers: LinkHandlers,
         timers: Timers,
         give_up_s: float,
-        found: Callable[[NodeID], None],
+        on_connected: Callable[[NodeID], None],
     ) -> None:
         self._context = context
         self._me = me
         self._seeds = seeds
         self._keys = keys
-        self._heard = heard
+        self._handlers = handlers
         self._timers = timers
         self._give_up_s = give_up_s
-        self._found = found
+        self._on_connected = on_connected
         self._addresses: dict[NodeID, Address] = {}  # {member that may be the next relay: its address}
-        self._others: dict[NodeID, bool] = {}  # {member: True}
+        self._members: dict[NodeID, bool] = {}  # {member: True}
         self._untried = [(address, key) for address in seeds for key in keys]
         self._timer = 0
         self._rounds = 0  # how often all members were tried without success
         self._uplink: Dialled | None = None
-        self._relay: NodeID = NOBODY
-        self.why, self.since_s = "no answer", math.inf  # infinity before the first relay
+        self._relay: NodeID = NO_RELAY
+        self.problem, self.lost_at_s = "no answer", math.inf  # infinity before the first relay
         self.changed = True
         self._touched = True
-        self._next(monotonic())
+        self._dial_next(monotonic())
 
     # The relay.
 
-    def _next(self, now: float) -> None:
+    def _dial_next(self, now: float) -> None:
         """Dial the next member. Pause after all were tried."""
         self._timers.cancel(self._timer)
         self._hang_up()
@@ -97,7 +104,7 @@ class GuestSockets:
             random.shuffle(addresses)
             self._rounds += 1
             self._untried = [(address, key) for address in addresses for key in self._keys]
-            self._timer = self._timers.set(now + PAUSE_S, self._next)
+            self._timer = self._timers.set(now + PAUSE_S, self._dial_next)
             return
         (host, port), key = self._untried.pop(0)
         socket = tune(self._context.socket(zmq.DEALER), host, CONTROL_BYTES_MAX)
@@ -110,14 +117,14 @@ class GuestSockets:
         with contextlib.suppress(zmq.ZMQError):  # if the host name is unknown, it never connects
             socket.connect(endpoint(host, port))
         self.changed = self._touched = True
-        self._timer = self._timers.set(now + TRY_S, self._overdue)
+        self._timer = self._timers.set(now + RELAY_TIMEOUT_S, self._on_timeout)
 
-    def _overdue(self, now: float) -> None:
-        self._lost("no answer")
-        self._next(now)
+    def _on_timeout(self, now: float) -> None:
+        self._lose_relay("no answer")
+        self._dial_next(now)
 
     def _hang_up(self, linger_ms: int = 0) -> None:
-        self._lost(self.why or "it does not respond")
+        self._lose_relay(self.problem or "it does not respond")
         if self._uplink is not None:
             self._uplink.socket.linger = linger_ms
             self._uplink.socket.disable_monitor()
@@ -126,45 +133,45 @@ class GuestSockets:
             self._uplink = None
             self.changed = True
 
-    def _lost(self, why: str) -> None:
-        if not self.why:
-            self.since_s = monotonic()
-        self._relay, self.why = NOBODY, why
+    def _lose_relay(self, problem: str) -> None:
+        if not self.problem:
+            self.lost_at_s = monotonic()
+        self._relay, self.problem = NO_RELAY, problem
 
     def redial(self, node: NodeID) -> None:
-        """Look for another relay if this member, from which nothing arrives, is the relay."""
+        """Handle an unresponsive member: if it is the relay, find another."""
         if node == self._relay:
-            self._next(monotonic())
+            self._dial_next(monotonic())
 
-    def _arrived(self, relay: NodeID) -> None:
-        """Note that a member has accepted to be the relay."""
+    def _use_relay(self, relay: NodeID) -> None:
+        """Start using a member that has agreed to be the relay."""
         self._timers.cancel(self._timer)
-        self._relay, self.why, self._rounds = relay, "", 0
-        self._found(relay)
-        for node in self._others:
-            self._heard.up(node)
+        self._relay, self.problem, self._rounds = relay, "", 0
+        self._on_connected(relay)
+        for node in self._members:
+            self._handlers.up(node)
 
     # The methods of MeshSockets.
 
-    def knows(self, node: NodeID, address: Address, key_id: str, relay: NodeID = b"") -> None:
-        """Note a member and its address."""
-        self._others[node] = True
+    def add_member(self, node: NodeID, address: Address, key_id: str, relay: NodeID = b"") -> None:
+        """Record a member and its address."""
+        self._members[node] = True
         if not relay:
             self._addresses[node] = address
 
-    def forgets(self, node: NodeID) -> None:
+    def remove_member(self, node: NodeID) -> None:
         """Forget a dead member."""
-        self._others.pop(node, None)
+        self._members.pop(node, None)
         self._addresses.pop(node, None)
         self.redial(node)
 
     def subscribe(self, node: NodeID, address: Address) -> None:
-        """Do nothing: the relay sends all that it publishes."""
+        """Do nothing, because the relay already sends its guests everything that it publishes."""
 
     def unsubscribe(self, node: NodeID) -> None:
         """Do nothing, as in `subscribe`."""
 
-    def take_keys(self, keys: list[CurveKeys]) -> None:
+    def set_keys(self, keys: list[CurveKeys]) -> None:
         """Replace the keys of the mesh."""
         self._keys = keys
 
@@ -173,23 +180,23 @@ class GuestSockets:
 
     def publish(self, frame: bytes) -> None:
         """Let the relay publish a membership message."""
-        self.send(self._relay, WORD, frame)
+        self.send(self._relay, GOSSIP, frame)
 
-    def tell(self, node: NodeID, address: Address, frame: bytes) -> None:
+    def send_gossip(self, node: NodeID, address: Address, frame: bytes) -> None:
         """Send a membership message to a node."""
-        self.send(node or self._relay, WORD, frame)
+        self.send(node or self._relay, GOSSIP, frame)
 
     def post(self, link: bytes, epoch: int, seq: int, ack: int, more: bool, ids: bytes, frame: bytes) -> bool:
         """Send a parcel to a node. Return whether there was a connection."""
-        return self.send(link, parcel_head(epoch, seq, ack, more, ids), frame)
+        return self.send(link, parcel_header(epoch, seq, ack, more, ids), frame)
 
     def post_ack(self, link: bytes, epoch: int, ack: int, missing: bool) -> bool:
         """Send an acknowledgement. Return whether there was a connection."""
-        return self.send(link, ack_head(epoch, ack, missing))
+        return self.send(link, ack_header(epoch, ack, missing))
 
     def send(self, node: NodeID, *frames: Any) -> bool:
         """Send a message to a node through the relay. Return whether there was a connection."""
-        return self._relay != NOBODY and self._send(letter_head(self._me, node), *frames)
+        return self._relay != NO_RELAY and self._send(envelope(self._me, node), *frames)
 
     def _send(self, *frames: Any) -> bool:
         if self._uplink is None:
@@ -208,7 +215,7 @@ class GuestSockets:
         return [uplink.fd, uplink.monitor.getsockopt(zmq.FD)] if uplink is not None else []
 
     def ready(self, fd: int) -> None:
-        """Note that a descriptor is readable."""
+        """Record that a descriptor is readable."""
         self._touched = True
 
     def drain(self) -> bool:
@@ -217,57 +224,60 @@ class GuestSockets:
         if not self._touched or uplink is None:
             return False
         self._touched = False
-        self._events(uplink)
+        self._read_events(uplink)
         item = [(uplink.socket, _IN)]
         while self._uplink is uplink and _readable(item, 0):
-            (head, *frames), _ = receive(uplink.socket)
-            ids = read_letter(head)
+            (header, *frames), _ = receive(uplink.socket)
+            ids = read_envelope(header)
             if ids is None:
-                self._heard.bad(f"a header of {len(head)} bytes from the relay")
-            elif not frames:
-                self._arrived(ids[0])
-            else:
-                hear(self._heard, self._me, ids[0], frames)
+                self._handlers.invalid(f"a header of {len(header)} bytes from the relay")
+                continue
+            source, _ = ids
+            if frames:
+                dispatch(self._handlers, self._me, source, frames)
+            else:  # an empty envelope is the relay's greeting
+                self._use_relay(source)
         return self._touched
 
-    def _events(self, uplink: Dialled) -> None:
+    def _read_events(self, uplink: Dialled) -> None:
         """Read the events of the connection."""
         item = [(uplink.monitor, _IN)]
         while self._uplink is uplink and _readable(item, 0):
             event, _ = read_event(uplink.monitor, _DONTWAIT)
             if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 uplink.connected = True
-                take_edge(uplink.socket)
-                self._send(letter_head(self._me, NOBODY))
+                process_events(uplink.socket)
+                self._send(envelope(self._me, NO_RELAY))
             elif event == zmq.EVENT_DISCONNECTED:
                 uplink.connected = False
-                self._lost("the connection was closed")
+                self._lose_relay("the connection was closed")
                 self._timers.cancel(self._timer)
-                self._timer = self._timers.set(monotonic() + TRY_S, self._overdue)  # it is dialled again
+                # libzmq tries to reconnect until this timer fires.
+                self._timer = self._timers.set(monotonic() + RELAY_TIMEOUT_S, self._on_timeout)
             elif not uplink.connected:
-                self.why = "no node is listening there" if event == zmq.EVENT_CLOSED else OTHER_KEY
-                self._next(monotonic())
+                self.problem = "no node is listening there" if event == zmq.EVENT_CLOSED else OTHER_KEY
+                self._dial_next(monotonic())
 
     @property
-    def forlorn(self) -> str:
-        """A sentence if there has been no relay for `give_up_s`; "" otherwise, and before the first relay."""
-        if not self.why or monotonic() - self.since_s < self._give_up_s:
+    def give_up_reason(self) -> str:
+        """An error message if the relay was lost at least `give_up_s` ago; otherwise ""."""
+        if not self.problem or monotonic() - self.lost_at_s < self._give_up_s:
             return ""
-        return f"this program has reached no member of the mesh for {self._give_up_s:g} s: {self.why}"
+        return f"this program has reached no member of the mesh for {self._give_up_s:g} s: {self.problem}"
 
-    def link_to(self, node: NodeID) -> str:
+    def link_state(self, node: NodeID) -> str:
         """Return "connected", or why this guest reaches no member."""
-        return self.why or "connected"
+        return self.problem or "connected"
 
-    def shut_out(self, seeds: list[Address]) -> bool:
-        """Return whether all members have refused this guest SHUT_OUT times. Once may be chance on a busy machine."""
-        return self._rounds >= SHUT_OUT and self.why != "no answer"
+    def is_rejected(self, seeds: list[Address]) -> bool:
+        """Return whether every member has refused this guest repeatedly. One refusal may be due to overload."""
+        return self._rounds >= REJECTIONS_MAX and self.problem != "no answer"
 
-    def state_of(self, seeds: list[Address]) -> str:
+    def seed_state(self, seeds: list[Address]) -> str:
         """Return why there is no relay."""
-        return self.why
+        return self.problem
 
     def close(self) -> None:
         """Close the connection. The last messages are still sent."""
         self._timers.cancel(self._timer)
-        self._hang_up(GOODBYE_MS)
+        self._hang_up(CLOSE_LINGER_MS)

@@ -1,4 +1,4 @@
-"""The keys of a mesh on disk. With a key one can run any code on each node of the mesh.
+"""The keys of a mesh on disk. Anyone who has a key can run arbitrary code on every node of the mesh.
 
     $XDG_CONFIG_HOME/zmesh/<mesh>/keyring.json, or ~/.config/...     mode 0600, in a directory with mode 0700
 
@@ -105,16 +105,16 @@ class Key:
 
     @classmethod
     def new(cls) -> "Key":
-        """Make a new key."""
+        """Create a new key."""
         now = datetime.datetime.now(datetime.UTC).isoformat(timespec="microseconds")
         return cls(Secret(secrets.token_bytes(SECRET_BYTES)), now)
 
 
-def _check_format(found: Any, what: str) -> None:
+def _check_format(version: Any, source: str) -> None:
     """Raise ConfigError for a newer format, and ValueError for a value that is not a format version."""
-    if type(found) is not int or found < 1:
-        raise ValueError(found)
-    check_format(found, FORMAT, what)
+    if type(version) is not int or version < 1:
+        raise ValueError(version)
+    check_format(version, FORMAT, source)
 
 
 def keyring_path(mesh: str = "default", key_file: str | None = None) -> str:
@@ -134,7 +134,7 @@ def keyring_path(mesh: str = "default", key_file: str | None = None) -> str:
 
 
 def _make_private(directory: str) -> None:
-    """Make a directory and its parents, each with mode 0700."""
+    """Create a directory and its parents, each with mode 0700."""
     if not os.path.isdir(directory):
         _make_private(os.path.dirname(directory))
         with contextlib.suppress(FileExistsError):
@@ -179,23 +179,23 @@ class Keyring:
         try:
             fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK)
         except FileNotFoundError:
-            there = f" --key-file {shlex.quote(path)}"
+            flag = f" --key-file {shlex.quote(path)}"
             with contextlib.suppress(ConfigError):
-                there = "" if path == keyring_path() else there
-            make = (
-                f"`zmesh key create{there}` creates one, and `zmesh key import{there}` imports the key of another host"
+                flag = "" if path == keyring_path() else flag
+            advice = (
+                f"`zmesh key create{flag}` creates one, and `zmesh key import{flag}` imports the key of another host"
             )
-            raise ConfigError(f"there is no key for a mesh at {path}: {make}") from None
+            raise ConfigError(f"there is no key for a mesh at {path}: {advice}") from None
         except OSError as error:
             link = "it is a symbolic link. Use the path of the file itself"
-            why = link if error.errno == errno.ELOOP else error.strerror
-            raise ConfigError(f"the key file {path} cannot be opened: {why}") from None
+            reason = link if error.errno == errno.ELOOP else error.strerror
+            raise ConfigError(f"the key file {path} cannot be opened: {reason}") from None
         try:
-            found = os.fstat(fd)
-            if not stat.S_ISREG(found.st_mode) or found.st_uid != os.getuid():
+            status = os.fstat(fd)
+            if not stat.S_ISREG(status.st_mode) or status.st_uid != os.getuid():
                 raise ConfigError(f"the key file {path} must be a regular file that belongs to you")
-            if found.st_mode & 0o077:
-                mode = f"mode {found.st_mode & 0o777:04o}"
+            if status.st_mode & 0o077:
+                mode = f"mode {status.st_mode & 0o777:04o}"
                 raise ConfigError(f"other users can read the key file {path} ({mode}): run chmod 600 {path}")
             data = os.read(fd, FILE_BYTES_MAX)
         finally:
@@ -209,7 +209,9 @@ class Keyring:
             content = json.loads(decode(data, path, warn=lambda _: None))
             _check_format(content["version"], path)
             cluster = bytes.fromhex(content["cluster"])
-            keys = tuple(Key(Secret(bytes.fromhex(one["secret"])), str(one["created"])) for one in content["keys"])
+            keys = tuple(
+                Key(Secret(bytes.fromhex(entry["secret"])), str(entry["created"])) for entry in content["keys"]
+            )
         except ConfigError:
             raise
         except (ValueError, KeyError, TypeError, RecursionError):
@@ -232,7 +234,7 @@ class Keyring:
 
     @classmethod
     def create(cls, path: str) -> "Keyring":
-        """Make the keyring of a new mesh.
+        """Create the keyring of a new mesh.
 
         Raises:
             ConfigError: the file exists, or other users can write to its directory.
@@ -247,26 +249,26 @@ class Keyring:
 
     @classmethod
     def load_or_create(cls, path: str) -> "Keyring":
-        """Read the keyring, or make it if its directory does not exist. If two processes make it at once, both use one.
+        """Read the keyring, or create it if its directory does not exist. Concurrent callers get the same key.
 
         Raises:
-            ConfigError: the directory exists without the file. A new key would be a new mesh, so none is made.
+            ConfigError: the directory exists without the file. A new key would be a new mesh, so none is created.
         """
         directory, name = os.path.split(path)
         if not os.path.lexists(directory):
-            made = f"{directory}.{secrets.token_hex(4)}"
-            cls._new(path)._write(os.path.join(made, name), replace=False)
+            staging = f"{directory}.{secrets.token_hex(4)}"
+            cls._new(path)._write(os.path.join(staging, name), replace=False)
             try:
-                os.rename(made, directory)  # so that the directory appears with the key in it
-            except OSError:  # another process has made it
-                shutil.rmtree(made)
+                os.rename(staging, directory)  # so that the directory appears with the key in it
+            except OSError:  # another process has created it first
+                shutil.rmtree(staging)
         elif not os.path.lexists(path):
             remedy = "copy it from another host with `zmesh key import`, or create a new mesh with `zmesh key create`"
             raise ConfigError(f"the key of your mesh is missing in {directory}: {remedy}")
         return cls.load(path)
 
     def save(self) -> None:
-        """Write the file, in one step."""
+        """Write the file atomically."""
         self._write(self.path, replace=True)
 
     def _write(self, path: str, *, replace: bool) -> None:
@@ -328,7 +330,7 @@ class Keyring:
         newest = sorted(known.values(), key=lambda key: key.created, reverse=True)
         return Keyring(self.path, self.cluster, tuple(newest[:KEYS_MAX]))
 
-    # Text.
+    # Export and import.
 
     def export(self) -> str:
         """Return the keys as one line of text, for another host."""
@@ -344,17 +346,17 @@ class Keyring:
             ConfigError: the text is not from `export`, or is incomplete.
         """
         text = re.sub(r"[\s\ufeff\u200b]", "", text).strip("\"'`")  # mail and chat programs wrap and quote it
-        if named := re.match(r"zmesh-key-([1-9][0-9]{0,5}):", text):
-            _check_format(int(named[1]), "this key")
+        if versioned := re.match(r"zmesh-key-([1-9][0-9]{0,5}):", text):
+            _check_format(int(versioned[1]), "this key")
         try:
-            prefix, coded = text[: len(_TEXT)], text[len(_TEXT) :]
-            raw = base64.b64decode(coded, altchars=b"-_", validate=True)
+            prefix, encoded = text[: len(_TEXT)], text[len(_TEXT) :]
+            raw = base64.b64decode(encoded, altchars=b"-_", validate=True)
             data, checksum = raw[:-_CHECKSUM_BYTES], raw[-_CHECKSUM_BYTES:]
             if prefix != _TEXT or hashlib.sha256(data).digest()[:_CHECKSUM_BYTES] != checksum:
                 raise ValueError
             cluster, keys = json.loads(data)
-            found = tuple(Key(Secret(bytes.fromhex(secret)), str(created)) for secret, created in keys)
-            return cls(path, bytes.fromhex(cluster), found)._checked()
+            imported = tuple(Key(Secret(bytes.fromhex(secret)), str(created)) for secret, created in keys)
+            return cls(path, bytes.fromhex(cluster), imported)._checked()
         except (ValueError, TypeError, RecursionError):
             text = f"this is not a key: a key is one line that begins with {_TEXT}, as `zmesh key export` prints it"
             raise ConfigError(text) from None

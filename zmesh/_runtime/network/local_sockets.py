@@ -7,20 +7,20 @@ live: credit limits the flow, not high-water marks. Not thread-safe: the owner h
 A message is one frame. Messages to and from other hosts go through the node, with the PeerID of the receiver or sender
 in front.
 
-Source: traps and settings in docs/internals/network.md.
+Source: pitfalls and settings in docs/internals/network.md.
 """
 
 import contextlib
 import select
 from collections.abc import Callable, Container
-from select import poll as native_poll  # bound here: that of gevent would switch greenlets under the reactor's lock
+from select import poll as native_poll  # bound early: gevent's poll would switch greenlets under the reactor's lock
 from typing import Any
 
 import zmq
 
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
 
-# Plain integers, as calculating with zmq's enum flags takes 2 us each time, five times in a round trip.
+# Plain integers, because arithmetic on zmq's enum flags is slow, and a round trip needs it five times.
 _IN = int(zmq.POLLIN)
 _DONTWAIT = int(zmq.DONTWAIT)
 _MORE = int(zmq.SNDMORE | zmq.DONTWAIT)
@@ -28,7 +28,7 @@ _DEALER, _ROUTER = int(zmq.DEALER), int(zmq.ROUTER)
 _ROUTING_ID, _RECONNECT_IVL = int(zmq.ROUTING_ID), int(zmq.RECONNECT_IVL)
 _HANDOVER, _MANDATORY = int(zmq.ROUTER_HANDOVER), int(zmq.ROUTER_MANDATORY)
 _SNDHWM, _RCVHWM, _LINGER = int(zmq.SNDHWM), int(zmq.RCVHWM), int(zmq.LINGER)
-_readable = zmq.backend.zmq_poll  # says whether there is a frame, in half the time of EVENTS
+_readable = zmq.backend.zmq_poll  # checks for a pending frame faster than reading the EVENTS option
 _send = zmq.backend.Socket.send  # without the checks for draft sockets that zmq.Socket.send adds
 
 # pyzmq's low-level class. zmq.Socket adds enums, warnings and weak sets; running its code would copy some 80 pages in
@@ -41,10 +41,10 @@ SOCKETS_MAX = 16_384  # limit for a node, which has a link to each member; libzm
 # Limit for a client, which may have a link to each actor of its host, among at most 4,096 workers. libzmq fills a table
 # of this size at once, in each worker.
 CLIENT_SOCKETS_MAX = 4_352
-FEW_SOCKETS = 8  # up to so many are read one by one
+FEW_SOCKETS = 8  # up to this many sockets are read in turn, without polling them first
 SOME_FRAMES = 32  # frames read from a socket before the reader checks whether it has what it waits for
 ALL_FRAMES = 1 << 30
-CLOSE_LINGER_MS = 500  # time for the last results of a process that ends to be sent
+CLOSE_LINGER_MS = 500  # time for an exiting process to send its last results
 
 _ADOPTED = b"adopted"
 
@@ -69,6 +69,10 @@ def _receive_all(socket: Any) -> list[bytes]:
 class ClientSockets:
     """The sockets of a driver or worker. There are none before `open`.
 
+    A ZeroMQ descriptor is edge-triggered, and any operation on its socket can consume the edge. A socket that has been
+    used since it was last found empty is *touched*: it may hold a frame that no poll will report, so it must be read
+    before a thread sleeps.
+
     Args:
         node: PeerID of the node.
         path_of: returns the ipc path of a peer on this host.
@@ -76,22 +80,22 @@ class ClientSockets:
 
     def __init__(self, node: PeerID, path_of: Callable[[PeerID], str]) -> None:
         self._me: PeerID = b""
-        self._here = node[:NODE_ID_BYTES]
+        self._node_id = node[:NODE_ID_BYTES]
         self._node = node
         self._path_of = path_of
         self._context: Any = None
         self.changed = True  # `descriptors` has changed since it was last called
         self._poll: select.poll | None = None  # over all sockets; None after a change
         self._by_fd: dict[int, tuple[PeerID, Any]] = {}  # {descriptor: (peer, socket)}; the ROUTER's peer is b""
-        self._touched: dict[int, tuple[PeerID, Any]] = {}  # those that may hold a frame whose event was consumed
+        self._touched: dict[int, tuple[PeerID, Any]] = {}  # the touched entries of `_by_fd`
         self._seen: dict[int, bool] = {}  # {descriptor: True} that a poll found readable; it may be closed by now
         self._links: dict[PeerID, tuple[int, Any]] = {}  # {node or victim: (descriptor, DEALER)}
         self._direct_links: Container[NodeID] = ()  # nodes of other hosts with a direct link
-        self._send_over: Callable[[PeerID, bytes], None] = lambda to, frame: None  # sends over a direct link
+        self._send_direct: Callable[[PeerID, bytes], None] = lambda to, frame: None  # sends over a direct link
         self._before_close: Callable[[], None] = lambda: None  # closes adopted sockets
         self._router: Any = None
         self._router_fd = -1
-        self._dialled_us: dict[PeerID, bool] = {}  # {peer: True} that has connected to the ROUTER, which answers it
+        self._inbound_peers: dict[PeerID, bool] = {}  # connected to the ROUTER, which also carries replies to them
 
     def open(self, me: PeerID) -> None:
         """Connect to the node.
@@ -126,7 +130,7 @@ class ClientSockets:
             self._by_fd[self._router_fd] = (b"", router)
             self.changed, self._poll = True, None
 
-    def take_direct_links(
+    def use_direct_links(
         self, nodes: Container[NodeID], send: Callable[[PeerID, bytes], None], close: Callable[[], None]
     ) -> None:
         """Send messages for some nodes over direct links.
@@ -136,21 +140,21 @@ class ClientSockets:
             send: sends a frame to a peer on one of these nodes.
             close: closes the sockets of the direct links; called before these sockets are closed.
         """
-        self._direct_links, self._send_over, self._before_close = nodes, send, close
+        self._direct_links, self._send_direct, self._before_close = nodes, send, close
 
     def connect(self, peer: PeerID) -> None:
         """Open a link to a peer of this host. Messages to other hosts go through the node.
 
         Does nothing if the peer has connected to this process: two connections would not keep messages in order.
         """
-        if peer in self._links or peer in self._dialled_us:
+        if peer in self._links or peer in self._inbound_peers:
             return
-        if peer[:NODE_ID_BYTES] == self._here:
+        if peer[:NODE_ID_BYTES] == self._node_id:
             self._dial(peer)
 
     def disconnect(self, peer: PeerID) -> None:
         """Close the link to a victim. Queued messages are still sent."""
-        self._dialled_us.pop(peer, None)
+        self._inbound_peers.pop(peer, None)
         fd, link = self._links.pop(peer, (-1, None))
         if link is not None:
             del self._by_fd[fd]
@@ -161,17 +165,17 @@ class ClientSockets:
 
     def send(self, to: PeerID, frame: bytes) -> None:
         """Send one frame. If the peer is dead, it is lost; the core learns of the death from the node."""
-        found = self._links.get(to)
-        if found is not None:
-            fd, link = found
+        entry = self._links.get(to)
+        if entry is not None:
+            fd, link = entry
             self._touched[fd] = (to, link)
             try:
                 link.send(frame, _DONTWAIT)
             except zmq.Again:
                 return  # the peer has closed the link, which is not dialled again
-        elif to[:NODE_ID_BYTES] != self._here:
+        elif to[:NODE_ID_BYTES] != self._node_id:
             if to[:NODE_ID_BYTES] in self._direct_links:
-                self._send_over(to, frame)
+                self._send_direct(to, frame)
             else:
                 self.send_by_node(to, frame)
         elif self._router is not None:
@@ -198,7 +202,7 @@ class ClientSockets:
         return self._context
 
     def adopt(self, fd: int, drain: Callable[[], None]) -> None:
-        """Also watch a socket of another owner: `drain` reads it."""
+        """Also poll a socket that another object owns. `drain` is called to read it."""
         self._by_fd[fd] = (_ADOPTED, drain)
         self._touched[fd] = (_ADOPTED, drain)
         self.changed, self._poll = True, None
@@ -211,24 +215,24 @@ class ClientSockets:
         self.changed, self._poll = True, None
 
     def touch(self, fd: int) -> None:
-        """Note that the owner of an adopted socket has sent on it, which may have consumed its event."""
-        found = self._by_fd.get(fd)
-        if found is not None:
-            self._touched[fd] = found
+        """Record that the owner of an adopted socket has sent on it, which may have consumed its event."""
+        entry = self._by_fd.get(fd)
+        if entry is not None:
+            self._touched[fd] = entry
 
     def ready(self, fd: int) -> None:
-        """Note that a poll found a descriptor readable, so that `drain_touched` reads it. Takes no lock."""
+        """Record that a poll found a descriptor readable, so that `drain_touched` reads it. Takes no lock."""
         self._seen[fd] = True
 
     def take_seen(self, deliver: Deliver) -> None:
-        """Read one frame of each socket that a poll found readable. They count as touched, as more may be there."""
+        """Read one frame from each socket that a poll found readable, and mark it as touched: more may follow."""
         seen = self._seen
         while seen:
             fd, _ = seen.popitem()
-            found = self._by_fd.get(fd)
-            if found is None:
+            entry = self._by_fd.get(fd)
+            if entry is None:
                 continue
-            peer, socket = self._touched[fd] = found
+            peer, socket = self._touched[fd] = entry
             try:
                 if peer is _ADOPTED:
                     socket()
@@ -241,7 +245,7 @@ class ClientSockets:
                 else:
                     sender = socket.recv(_DONTWAIT)
                     frame = socket.recv(_DONTWAIT)
-                    self._dialled_us[sender] = True
+                    self._inbound_peers[sender] = True
             except zmq.Again:
                 continue
             deliver(sender, frame)
@@ -261,7 +265,7 @@ class ClientSockets:
                 self._touched[fd] = (peer, socket)
 
     def drain_touched(self, deliver: Deliver) -> None:
-        """Read all touched and readable sockets to their end. The others still have their events."""
+        """Read all touched or readable sockets until they are empty. A poll will report frames on the others."""
         self.take_seen(deliver)
         touched = self._touched
         while touched:
@@ -272,18 +276,19 @@ class ClientSockets:
     def touched(self) -> bool:
         """Whether a socket may hold a frame whose event was consumed, so that it must be read before sleeping.
 
-        Those that turn out to have none are touched no longer. Mostly that is so, and it saves a round of the reactor.
+        Sockets that turn out to be empty are no longer touched. That is the usual case, and saves a reactor iteration.
         """
         touched = self._touched
         while touched:
-            fd, found = touched.popitem()
-            if found[0] is _ADOPTED or found[1].closed or _readable([(found[1], _IN)], 0):
-                touched[fd] = found
+            fd, entry = touched.popitem()
+            peer, socket = entry
+            if peer is _ADOPTED or socket.closed or _readable([(socket, _IN)], 0):
+                touched[fd] = entry
                 return True
         return False
 
     def drain(self, deliver: Deliver) -> None:
-        """Read all sockets to their end."""
+        """Read all sockets until they are empty."""
         if not self._poll_many():
             self._touched.clear()
             self._seen.clear()
@@ -319,7 +324,7 @@ class ClientSockets:
                 deliver(peer, socket.recv(_DONTWAIT))
             else:
                 sender = socket.recv(_DONTWAIT)
-                self._dialled_us[sender] = True
+                self._inbound_peers[sender] = True
                 deliver(sender, socket.recv(_DONTWAIT))
         return False
 
@@ -338,7 +343,7 @@ class ClientSockets:
 
 
 def new_context(io_threads: int = 1, sockets_max: int = SOCKETS_MAX) -> Any:
-    """Return a context whose sockets do not prevent a process from ending."""
+    """Return a context whose sockets do not prevent a process from exiting."""
     context = zmq.Context(io_threads=io_threads)
     context.set(_BLOCKY, 0)
     context.set(_MAX_SOCKETS, sockets_max)
@@ -387,12 +392,14 @@ class NodeSocket:
                 return False
             parts = router.recv_multipart(_DONTWAIT)
             if len(parts) == 2:
-                deliver(parts[0], parts[1])
+                client, frame = parts
+                deliver(client, frame)
             elif len(parts) == 3:
-                forward(parts[0], parts[1], parts[2])
+                client, to, frame = parts
+                forward(client, to, frame)
         return True
 
     def close(self) -> None:
-        """Close at once."""
+        """Close immediately."""
         self._router.close(linger=0)
         self._context.term()

@@ -24,15 +24,15 @@ from zmesh._core.effects import Address
 from zmesh._core.links.direct_links import LINK_NAME
 from zmesh._runtime.host.machine import why_unreachable
 from zmesh._runtime.network import first_release
-from zmesh._runtime.network.curve import CurveKeys, Gate, secure_client, secure_server
+from zmesh._runtime.network.curve import CurveKeys, ZapAuthenticator, secure_client, secure_server
 from zmesh._runtime.network.link_frames import (
-    WORD,
-    ReceivedFrames,
-    ack_head,
-    hear,
-    letter_head,
-    parcel_head,
-    read_letter,
+    GOSSIP,
+    LinkHandlers,
+    ack_header,
+    dispatch,
+    envelope,
+    parcel_header,
+    read_envelope,
 )
 from zmesh._runtime.network.monitors import open_monitor, read_event
 from zmesh._runtime.network.tcp import (
@@ -43,11 +43,11 @@ from zmesh._runtime.network.tcp import (
     cannot_listen,
     endpoint,
     listen,
+    process_events,
     readable,
     rebind,
     receive,
     send,
-    take_edge,
     tune,
 )
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID
@@ -60,8 +60,8 @@ OTHER_KEY = (
     "key with `zmesh key export` and `zmesh key import`"
 )
 NO_HANDSHAKE = "it accepted the connection, but did not complete the handshake: check the port"
-SHUT_OUT = 3  # after this number of failed handshakes in a row, the key is wrong
-LATER_MAX = 4  # membership messages that wait for a connection; they are repeated anyway
+REJECTIONS_MAX = 3  # after this many consecutive failed handshakes, the key is assumed wrong
+PENDING_GOSSIP_MAX = 4  # membership messages that wait for a connection; they are repeated anyway
 
 ROUTING_ID = b"\x01"  # precedes a NodeID, as a routing ID must not begin with a zero
 # Random bytes after the NodeID, so that each connection of a node has an ID of its own. If two had the same, the ROUTER
@@ -70,22 +70,22 @@ DIAL_BYTES = 4
 GUEST_ID = b"\x02"  # precedes the NodeID of a guest, which accepts no connections
 DIRECT_LINK_ID = LINK_NAME  # precedes the token of a direct link; both together are the name of the link
 _KINDS = (ROUTING_ID, GUEST_ID, DIRECT_LINK_ID)
-LETTER_FRAMES_MAX = 5  # two letter heads, and a chunk of an object
-SEEDS_MAX = 64  # connections to addresses with an unknown NodeID; then the oldest is closed
+FORWARDED_FRAMES_MAX = 5  # two envelopes and a tunnelled chunk
+SEEDS_MAX = 64  # connections to addresses with an unknown NodeID; beyond this, the oldest is closed
 
 
 class Dialled:
     """A connection that this node has dialled, and its state according to its monitor.
 
     Args:
-        more_events: those that the monitor reports besides handshakes and the end of the connection.
+        more_events: events to monitor in addition to handshakes and disconnections.
     """
 
     def __init__(self, socket: Any, address: Address, more_events: int = 0) -> None:
         self.socket = socket
         self.fd: int = socket.getsockopt(zmq.FD)
         self.address = address
-        self.kind = ROUTING_ID  # how its routing ID begins
+        self.kind = ROUTING_ID  # the prefix of its routing ID
         self.monitor = open_monitor(
             socket,
             more_events
@@ -97,29 +97,29 @@ class Dialled:
             | zmq.EVENT_HANDSHAKE_FAILED_AUTH,
         )
         self.connected = False
-        self.handshakes = 0  # that `events` has seen
+        self.handshakes = 0  # successful handshakes that `read_events` has seen
         self.accepted_s: float | None = None  # when TCP last connected, unless the other end has refused since
         self.refused = False  # the node has refused connections since it was last connected
         self.attempt = 0  # number of keys that were tried before
         self.failures = 0  # refused handshakes in a row
-        self.later: list[bytes] = []  # membership messages to send when it is connected
+        self.pending_gossip: list[bytes] = []  # membership messages to send when it is connected
 
-    def events(self) -> bool:
-        """Read the events of the connection. Return whether it was made again."""
-        anew = False
+    def read_events(self) -> bool:
+        """Read the events of the connection. Return whether a handshake has succeeded."""
+        succeeded = False
         while True:
             try:
                 event, _ = read_event(self.monitor, DONTWAIT)
             except zmq.Again:
-                return anew
+                return succeeded
             if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
-                anew = self.connected = True
+                succeeded = self.connected = True
                 self.handshakes += 1
             elif event == zmq.EVENT_DISCONNECTED:
                 self.connected = False
 
     def close(self) -> None:
-        """Close at once."""
+        """Close immediately."""
         self.socket.disable_monitor()
         self.monitor.close()
         self.socket.close(linger=0)
@@ -132,38 +132,41 @@ class MeshSockets:
         me: NodeID of this node.
         host, port: address or name to bind, and the base port P.
         keys: all keys of the mesh, newest first. This node uses the first as server key until `rekey`, and connects to
-            each node with the key which that node uses. The gate says which client keys are accepted.
-        heard: the functions to call with received messages.
+            each node with the key that this peer has announced. The authenticator decides which clients are accepted.
+        handlers: the functions to call with received messages.
     """
 
     def __init__(
-        self, context: Any, gate: Gate, me: NodeID, host: str, port: int, keys: list[CurveKeys], heard: ReceivedFrames
+        self,
+        context: Any,
+        authenticator: ZapAuthenticator,
+        me: NodeID,
+        host: str,
+        port: int,
+        keys: list[CurveKeys],
+        handlers: LinkHandlers,
     ) -> None:
         self._context = context
-        self._gate = gate
+        self._authenticator = authenticator
         self._me = me
         self._host, self._port = host, port
         self._keys = {key.id: key for key in keys}
         self._key = keys[0]  # the server key of this node
-        self._known_by: dict[NodeID, str] = {}  # {member: ID of its server key}
-        self._heard = heard
+        self._key_ids: dict[NodeID, str] = {}  # {member: ID of its server key}
+        self._handlers = handlers
         self.relay_for: Callable[[NodeID], NodeID] = lambda node: b""  # see _core/links/detours.py
         self._addresses: dict[NodeID, Address] = {}  # {member: its address}; dialled with the first message
         self._nodes: dict[NodeID, Dialled] = {}  # control connections
         self._seeds: dict[Address, Dialled] = {}  # control connections to addresses with an unknown NodeID
-        self._heard_from: dict[NodeID, Dialled] = {}  # gossip subscriptions
+        self._publishers: dict[NodeID, Dialled] = {}  # gossip subscriptions
         self._guests: dict[NodeID, bytes] = {}  # {guest that has dialled this node: ID of its connection}
         self._relays: dict[NodeID, NodeID] = {}  # {guest: the member that it has dialled}
         self._monitored: dict[int, tuple[NodeID, Dialled]] = {}  # {descriptor of a monitor: (node, its connection)}
         self._subscriptions: dict[int, Dialled] = {}  # {descriptor: subscription}
-        self._of_first_release = b""  # the last node of that release that has asked to join
+        self._first_release_node = b""  # the last node of that release that has asked to join
         self.changed = True  # `descriptors` has changed since it was last called
-        self._looks: dict[
-            int, Callable[[], bool]
-        ] = {}  # {descriptor: function that reads it; True if more may be there}
-        self._touched: dict[
-            int, bool
-        ] = {}  # {descriptor: True} if it was readable, or sending may have consumed its event
+        self._readers: dict[int, Callable[[], bool]] = {}  # by descriptor; each returns whether more may be waiting
+        self._touched: dict[int, bool] = {}  # descriptors that were readable, or whose edge a send may have consumed
         self.owners: dict[int, object] = {}  # {descriptor: its socket}, as of the last call of `descriptors`
         self._router: Any = None
         self._pub: Any = None
@@ -197,22 +200,22 @@ class MeshSockets:
         self._router_fd: int = router.getsockopt(zmq.FD)
         self.changed = True
 
-    def take_keys(self, keys: list[CurveKeys]) -> None:
+    def set_keys(self, keys: list[CurveKeys]) -> None:
         """Replace the keys of the mesh.
 
-        Connections with a retired key are made again with the newest one. Otherwise they would wait for the member to
-        announce its new key, which it cannot do over them. Those to a member that announced a key before this node had
-        it are made again too.
+        Connections that use a retired key are reopened with the newest one. Otherwise they would wait for the member to
+        announce its new key, which it cannot do over them. Connections to a member that announced a key before this
+        node had it are reopened too.
         """
-        before, self._keys = self._keys, {key.id: key for key in keys}
+        old_keys, self._keys = self._keys, {key.id: key for key in keys}
         for node, address in list(self._addresses.items()):
-            key_id = self._known_by[node]
-            if (key_id in before) != (key_id in self._keys):
-                del self._known_by[node]
-                self.knows(node, address, key_id if key_id in self._keys else keys[0].id)
+            key_id = self._key_ids[node]
+            if (key_id in old_keys) != (key_id in self._keys):
+                del self._key_ids[node]
+                self.add_member(node, address, key_id if key_id in self._keys else keys[0].id)
 
     def rekey(self, key: CurveKeys) -> None:
-        """Use another server key on the same ports. All connections are made again; links lose nothing."""
+        """Use another server key on the same ports. All connections are reopened; links lose nothing."""
         self._router.close(linger=0)
         self._pub.close(linger=0)
         self._key = key
@@ -220,7 +223,7 @@ class MeshSockets:
 
     def _key_of(self, node: NodeID, attempt: int = 0) -> CurveKeys:
         """Return the server key of a node. If that is unknown, each attempt uses the next key."""
-        known = self._keys.get(self._known_by.get(node, ""))
+        known = self._keys.get(self._key_ids.get(node, ""))
         keys = list(self._keys.values())
         return known or keys[attempt % len(keys)]
 
@@ -259,28 +262,28 @@ class MeshSockets:
             dialled.close()
             self.changed = True
 
-    def knows(self, node: NodeID, address: Address, key_id: str, relay: NodeID = b"") -> None:
-        """Note the address and server key of a node, or the relay of a guest."""
+    def add_member(self, node: NodeID, address: Address, key_id: str, relay: NodeID = b"") -> None:
+        """Record the address and server key of a node, or the relay of a guest."""
         if relay:
             self._relays[node] = relay
             if relay != self._me:
                 self._guests.pop(node, None)
             return
         self._addresses[node] = address
-        same_key = self._known_by.get(node) == key_id
-        self._known_by[node] = key_id
-        dialled, heard = self._nodes.get(node), self._heard_from.get(node)
+        same_key = self._key_ids.get(node) == key_id
+        self._key_ids[node] = key_id
+        dialled, subscription = self._nodes.get(node), self._publishers.get(node)
         if dialled is not None and (dialled.address != address or not same_key):
             self._hang_up(self._nodes, node)
-            self._to(node)  # the link sends unacknowledged messages again when it is connected
-        if heard is not None and not same_key:
+            self._connection_to(node)  # the link sends unacknowledged messages again when it is connected
+        if subscription is not None and not same_key:
             self.unsubscribe(node)
             self.subscribe(node, address)
 
-    def forgets(self, node: NodeID) -> None:
+    def remove_member(self, node: NodeID) -> None:
         """Close the connection to a dead node."""
         self._addresses.pop(node, None)
-        self._known_by.pop(node, None)
+        self._key_ids.pop(node, None)
         self._relays.pop(node, None)
         self._guests.pop(node, None)
         self._hang_up(self._nodes, node)
@@ -288,9 +291,9 @@ class MeshSockets:
     def redial(self, node: NodeID) -> None:
         """Close the connection to a node, and make a new one."""
         self._hang_up(self._nodes, node)
-        self._to(node)
+        self._connection_to(node)
 
-    def _to(self, node: NodeID) -> Dialled | None:
+    def _connection_to(self, node: NodeID) -> Dialled | None:
         """Return the connection to a node, and dial if there is none; None if its address is unknown."""
         dialled = self._nodes.get(node)
         if dialled is None and node in self._addresses and node != self._me:
@@ -299,24 +302,25 @@ class MeshSockets:
 
     def subscribe(self, node: NodeID, address: Address) -> None:
         """Receive what a node publishes."""
-        known = self._heard_from.get(node)
+        known = self._publishers.get(node)
         if known is not None and known.address == address:
             return
-        self._hang_up(self._heard_from, node)
-        socket = tune(self._context.socket(zmq.SUB), address[0], GOSSIP_BYTES_MAX)
+        self._hang_up(self._publishers, node)
+        host, port = address
+        socket = tune(self._context.socket(zmq.SUB), host, GOSSIP_BYTES_MAX)
         socket.rcvhwm = 1024
         socket.subscribe(b"")
         secure_client(socket, self._key_of(node))
-        dialled = self._heard_from[node] = Dialled(socket, address, zmq.EVENT_CONNECTED)
+        dialled = self._publishers[node] = Dialled(socket, address, zmq.EVENT_CONNECTED)
         with contextlib.suppress(zmq.ZMQError):
-            socket.connect(endpoint(address[0], address[1] + 1))
+            socket.connect(endpoint(host, port + 1))
         self._subscriptions[socket.getsockopt(zmq.FD)] = dialled
         self._monitored[dialled.monitor.getsockopt(zmq.FD)] = (node, dialled)
         self.changed = True
 
     def unsubscribe(self, node: NodeID) -> None:
         """Stop receiving what a node publishes."""
-        self._hang_up(self._heard_from, node)
+        self._hang_up(self._publishers, node)
 
     # Sending.
 
@@ -326,57 +330,57 @@ class MeshSockets:
         with contextlib.suppress(zmq.ZMQError):
             self._pub.send(self._me + frame, DONTWAIT)
         for guest in list(self._guests):
-            self.send(guest, WORD, frame)
+            self.send(guest, GOSSIP, frame)
 
-    def tell(self, node: NodeID, address: Address, frame: bytes) -> None:
+    def send_gossip(self, node: NodeID, address: Address, frame: bytes) -> None:
         """Send a membership message to a node, or to an address if the node is not a member."""
         if node in self._guests or node in self._relays:
-            self.send(node, WORD, frame)
+            self.send(node, GOSSIP, frame)
             return
-        dialled = self._to(node) if node in self._addresses else None
+        dialled = self._connection_to(node) if node in self._addresses else None
         if dialled is None:  # a seed, or a node that is not a member
-            kind = first_release.SEED_ID if node and node == self._of_first_release else ROUTING_ID
+            kind = first_release.SEED_ID if node and node == self._first_release_node else ROUTING_ID
             dialled = self._seeds.get(address)
             if dialled is None or dialled.kind != kind:  # a node of another release may have had this address
                 dialled = self._dial_seed(address, kind)
-        if not self._send(dialled, (WORD, frame)):
-            dialled.later = [*dialled.later[-LATER_MAX + 1 :], frame]
+        if not self._send(dialled, (GOSSIP, frame)):
+            dialled.pending_gossip = [*dialled.pending_gossip[-PENDING_GOSSIP_MAX + 1 :], frame]
 
     def post(self, link: bytes, epoch: int, seq: int, ack: int, more: bool, ids: bytes, frame: bytes) -> bool:
         """Send a parcel over a link. Return whether there was a connection. `ids` are those of sender and receiver."""
-        return self._send_over_link(link, (parcel_head(epoch, seq, ack, more, ids), frame))
+        return self._send_over_link(link, (parcel_header(epoch, seq, ack, more, ids), frame))
 
     def post_ack(self, link: bytes, epoch: int, ack: int, missing: bool) -> bool:
         """Send an acknowledgement over a link. Return whether there was a connection."""
-        return self._send_over_link(link, (ack_head(epoch, ack, missing),))
+        return self._send_over_link(link, (ack_header(epoch, ack, missing),))
 
     def send(self, node: NodeID, *frames: Any) -> bool:
         """Send a message to a node, through its relay if it is a guest. Return whether there was a connection."""
         if node in self._guests or node in self._relays:
-            return self._pass_on(node, (letter_head(self._me, node), *frames))
+            return self._forward(node, (envelope(self._me, node), *frames))
         return self._send_or_detour(node, frames)
 
     def _send_directly(self, node: NodeID, frames: tuple[Any, ...]) -> bool:
-        dialled = self._to(node)
+        dialled = self._connection_to(node)
         return dialled is not None and self._send(dialled, frames)
 
     def _send_or_detour(self, node: NodeID, frames: tuple[Any, ...]) -> bool:
         if self._send_directly(node, frames):
             return True
         relay = b"" if self.connected(node) else self.relay_for(node)
-        return bool(relay) and self._send_directly(relay, (letter_head(self._me, node), *frames))
+        return bool(relay) and self._send_directly(relay, (envelope(self._me, node), *frames))
 
-    def _pass_on(self, to: NodeID, letter: tuple[Any, ...], *, far: bool = True) -> bool:
-        """Forward a letter to a guest of this node, or with `far` to a member or the relay of a guest."""
+    def _forward(self, to: NodeID, frames: tuple[Any, ...], *, allow_remote: bool = True) -> bool:
+        """Forward a message to a guest of this node or, if `allow_remote`, to a member or another guest's relay."""
         connection = self._guests.get(to)
         if connection is None:
-            return far and self._send_or_detour(self._relays.get(to, to), letter)
-        sent = self._answer(connection, letter)
+            return allow_remote and self._send_or_detour(self._relays.get(to, to), frames)
+        sent = self._reply(connection, frames)
         if not sent:
             del self._guests[to]  # the guest registers again when it connects
         return sent
 
-    def _answer(self, connection: bytes, frames: tuple[Any, ...]) -> bool:
+    def _reply(self, connection: bytes, frames: tuple[Any, ...]) -> bool:
         self._touched[self._router_fd] = True
         try:
             send(self._router, connection, *frames)
@@ -387,7 +391,7 @@ class MeshSockets:
     def _send_over_link(self, link: bytes, frames: tuple[bytes, ...]) -> bool:
         if len(link) == NODE_ID_BYTES:
             return self.send(link, *frames)
-        return self._answer(link, frames)  # a driver, which has dialled this node
+        return self._reply(link, frames)  # a driver, which has dialled this node
 
     def _send(self, dialled: Dialled, frames: tuple[bytes, ...]) -> bool:
         """Send frames. Return False if there is no connection or its pipe is full; then nothing was sent."""
@@ -403,33 +407,33 @@ class MeshSockets:
     def descriptors(self) -> list[int]:
         """Return the descriptors to sleep on: edge-triggered, so drain before each sleep."""
         self.changed = False
-        looks: dict[int, Callable[[], bool]] = {
-            self._gate.fileno(): self._gate.serve,
+        readers: dict[int, Callable[[], bool]] = {
+            self._authenticator.fileno(): self._authenticator.serve,
             self._router.getsockopt(zmq.FD): self._drain_control,
             self._pub.getsockopt(zmq.FD): self._drain_subscribers,
         }
-        owners: dict[int, object] = dict(zip(looks, (self._gate, self._router, self._pub), strict=True))
+        owners: dict[int, object] = dict(zip(readers, (self._authenticator, self._router, self._pub), strict=True))
         for dialled in (*self._nodes.values(), *self._seeds.values()):
-            looks[dialled.fd], owners[dialled.fd] = functools.partial(take_edge, dialled.socket), dialled.socket
+            readers[dialled.fd], owners[dialled.fd] = functools.partial(process_events, dialled.socket), dialled.socket
         for fd, dialled in self._subscriptions.items():
-            looks[fd], owners[fd] = functools.partial(self._drain_subscription, dialled), dialled.socket
+            readers[fd], owners[fd] = functools.partial(self._drain_subscription, dialled), dialled.socket
         for fd, (node, dialled) in self._monitored.items():
-            looks[fd], owners[fd] = functools.partial(self._drain_monitor, node, dialled), dialled.monitor
+            readers[fd], owners[fd] = functools.partial(self._drain_monitor, node, dialled), dialled.monitor
         # Messages may have arrived on a new socket before the loop sleeps on it.
         self._touched |= {fd: True for fd, owner in owners.items() if self.owners.get(fd) is not owner}
-        self._looks, self.owners = looks, owners
-        return list(looks)
+        self._readers, self.owners = readers, owners
+        return list(readers)
 
     def ready(self, fd: int) -> None:
-        """Note that a descriptor is readable."""
+        """Record that a descriptor is readable."""
         self._touched[fd] = True
 
     def drain(self) -> bool:
         """Read the sockets that may have messages. Return whether more may be waiting."""
         touched, self._touched = self._touched, {}
         for fd in touched:
-            look = self._looks.get(fd)
-            if look is not None and look():
+            read = self._readers.get(fd)
+            if read is not None and read():
                 self._touched[fd] = True
         return bool(self._touched)
 
@@ -439,7 +443,7 @@ class MeshSockets:
             if not readable(item, 0):
                 return False
             frames, last = receive(self._router)
-            if self._gate.admits(last):
+            if self._authenticator.admits(last):
                 self._received(frames)
         return True
 
@@ -448,37 +452,40 @@ class MeshSockets:
         kind, node = sender[:1], sender[1:]
         if kind != DIRECT_LINK_ID and len(node) == NODE_ID_BYTES + DIAL_BYTES:
             node = node[:NODE_ID_BYTES]
-        if kind == first_release.SEED_ID and rest[:1] == [WORD]:  # its request to join gets a refusal
-            kind, self._of_first_release = ROUTING_ID, node
+        if kind == first_release.SEED_ID and rest[:1] == [GOSSIP]:  # its request to join gets a refusal
+            kind, self._first_release_node = ROUTING_ID, node
         if kind == GUEST_ID and (refusal := first_release.refusal_of(sender, rest, self._me)) is not None:
-            self._answer(sender, (WORD, refusal))
+            self._reply(sender, (GOSSIP, refusal))
         elif len(node) != NODE_ID_BYTES or kind not in _KINDS or not rest:
-            self._heard.bad(f"{len(frames)} frames from {sender[:20].hex()}")
-        elif (ids := read_letter(rest[0])) is not None and kind != DIRECT_LINK_ID:
-            self._letter(sender, *ids, rest)
+            self._handlers.invalid(f"{len(frames)} frames from {sender[:20].hex()}")
+        elif (ids := read_envelope(rest[0])) is not None and kind != DIRECT_LINK_ID:
+            self._on_envelope(sender, *ids, rest)
         elif kind != GUEST_ID:
-            hear(self._heard, self._me, node if kind == ROUTING_ID else sender, rest)
+            dispatch(self._handlers, self._me, node if kind == ROUTING_ID else sender, rest)
 
-    def _letter(self, sender: bytes, source: NodeID, to: NodeID, letter: list[bytes]) -> None:
-        """Handle or forward a message of a guest or on a detour. An empty one asks for the ID of this node."""
+    def _on_envelope(self, sender: bytes, source: NodeID, to: NodeID, frames: list[bytes]) -> None:
+        """Deliver or forward a message whose first frame is an envelope.
+
+        A guest registers by sending an envelope alone, and learns this node's ID from the reply.
+        """
         from_guest = sender[:1] == GUEST_ID
         if from_guest and sender[1 : 1 + NODE_ID_BYTES] != source:
-            self._heard.bad(f"a guest that calls itself {source.hex()}")
+            self._handlers.invalid(f"a guest that calls itself {source.hex()}")
             return
         if from_guest:
             self._guests[source] = sender
-        if from_guest and len(letter) == 1:
-            self._answer(sender, (letter_head(self._me, source),))
-        elif to == self._me and len(letter) > 1:
-            inner = None if from_guest or len(letter) > LETTER_FRAMES_MAX else read_letter(letter[1])
+        if from_guest and len(frames) == 1:
+            self._reply(sender, (envelope(self._me, source),))
+        elif to == self._me and len(frames) > 1:
+            inner = None if from_guest or len(frames) > FORWARDED_FRAMES_MAX else read_envelope(frames[1])
             if inner is None:
-                hear(self._heard, self._me, source, letter[1:])
+                dispatch(self._handlers, self._me, source, frames[1:])
             else:  # a guest's message has taken a detour
-                self._letter(ROUTING_ID + source, *inner, letter[1:])
+                self._on_envelope(ROUTING_ID + source, *inner, frames[1:])
         elif to in self._addresses and not from_guest:
-            self._send_directly(to, tuple(letter))
+            self._send_directly(to, tuple(frames))
         elif to != self._me:
-            self._pass_on(to, tuple(letter), far=from_guest)
+            self._forward(to, tuple(frames), allow_remote=from_guest)
 
     def _drain_subscription(self, dialled: Dialled) -> bool:
         item = [(dialled.socket, POLLIN)]
@@ -487,7 +494,7 @@ class MeshSockets:
                 return False
             frames, _ = receive(dialled.socket)
             if len(frames) == 1 and len(frames[0]) > NODE_ID_BYTES:
-                self._heard.word(frames[0][:NODE_ID_BYTES], frames[0][NODE_ID_BYTES:])
+                self._handlers.gossip(frames[0][:NODE_ID_BYTES], frames[0][NODE_ID_BYTES:])
         return True
 
     def _drain_subscribers(self) -> bool:
@@ -503,25 +510,25 @@ class MeshSockets:
             event, _ = read_event(dialled.monitor, DONTWAIT)
             if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 dialled.connected, dialled.refused, dialled.failures = True, False, 0
-                take_edge(dialled.socket)
-                self._touched[dialled.fd] = True  # that may have been the only event of a subscription's messages
-                later, dialled.later = dialled.later, []
-                for frame in later:
-                    self._send(dialled, (WORD, frame))
+                process_events(dialled.socket)
+                self._touched[dialled.fd] = True  # that call may have consumed the edge of a subscription's messages
+                pending_gossip, dialled.pending_gossip = dialled.pending_gossip, []
+                for frame in pending_gossip:
+                    self._send(dialled, (GOSSIP, frame))
                 if self._nodes.get(node) is dialled:
-                    self._heard.up(node)
+                    self._handlers.up(node)
             elif event == zmq.EVENT_CONNECTED:
                 dialled.accepted_s = monotonic()
             elif event == zmq.EVENT_DISCONNECTED:
                 if node and dialled.connected:
-                    self._heard.down(node, False)
+                    self._handlers.down(node, False)
                 dialled.connected = False
             elif event == zmq.EVENT_CLOSED:  # the node refused a new connection
                 dialled.accepted_s = None
                 if not dialled.connected and not dialled.refused:
                     dialled.refused = True
                     if node:
-                        self._heard.down(node, True)
+                        self._handlers.down(node, True)
             elif dialled.accepted_s is None or monotonic() - dialled.accepted_s < HANDSHAKE_MS / 1000 / 2:
                 # A node with another key closes the connection at once. A timeout has the same event, but comes later.
                 dialled.accepted_s = None
@@ -535,9 +542,9 @@ class MeshSockets:
         dialled = self._nodes.get(node)
         return dialled is not None and dialled.connected
 
-    def link_to(self, node: NodeID) -> str:
+    def link_state(self, node: NodeID) -> str:
         """Return the state of the connection to a member: "connected", "unused", or why it is down."""
-        dialled = self._nodes.get(node) or self._heard_from.get(node)
+        dialled = self._nodes.get(node) or self._publishers.get(node)
         if dialled is None:
             return "unused"
         if dialled.connected:
@@ -548,39 +555,42 @@ class MeshSockets:
 
     def seed_is_connected(self) -> bool:
         """Return whether any seed has accepted the connection, and has not refused the key."""
-        return any(one.accepted_s is not None and not one.failures for one in self._seeds.values())
+        return any(dialled.accepted_s is not None and not dialled.failures for dialled in self._seeds.values())
 
-    def shut_out(self, seeds: list[Address]) -> bool:
-        """Return whether the handshake with each seed has failed SHUT_OUT times."""
-        found = [self._seeds.get(seed) for seed in seeds]
-        return all(one is not None and not one.connected and one.failures >= SHUT_OUT for one in found)
+    def is_rejected(self, seeds: list[Address]) -> bool:
+        """Return whether the handshake with each seed has failed REJECTIONS_MAX times."""
+        connections = [self._seeds.get(seed) for seed in seeds]
+        return all(
+            dialled is not None and not dialled.connected and dialled.failures >= REJECTIONS_MAX
+            for dialled in connections
+        )
 
     def _dial_again(self, dialled: Dialled) -> None:
         """Dial a seed again with the next key, as it has refused the last one."""
-        failures, later = dialled.failures, dialled.later
-        again = self._dial(self._seeds, dialled.address, b"", dialled.address)
-        again.failures, again.later = failures, later
+        failures, pending_gossip = dialled.failures, dialled.pending_gossip
+        replacement = self._dial(self._seeds, dialled.address, b"", dialled.address)
+        replacement.failures, replacement.pending_gossip = failures, pending_gossip
 
-    def state_of(self, seeds: list[Address]) -> str:
+    def seed_state(self, seeds: list[Address]) -> str:
         """Return the state of the connections to seeds. May take seconds."""
-        found = []
+        states = []
         for seed in seeds:
             dialled = self._seeds.get(seed)
             if dialled is None:
-                found.append("not dialled")
+                states.append("not dialled")
             elif dialled.connected:
-                found.append("connected, but received no response")
+                states.append("connected, but received no response")
             elif dialled.failures:
-                found.append(OTHER_KEY)
+                states.append(OTHER_KEY)
             elif dialled.accepted_s is not None:
-                found.append(NO_HANDSHAKE)
+                states.append(NO_HANDSHAKE)
             else:
-                found.append(why_unreachable(*seed) or "no connection")
-        return "; ".join(dict.fromkeys(found))
+                states.append(why_unreachable(*seed) or "no connection")
+        return "; ".join(dict.fromkeys(states))
 
     def close(self) -> None:
-        """Close everything at once."""
-        for table in (self._nodes, self._seeds, self._heard_from):
+        """Close everything immediately."""
+        for table in (self._nodes, self._seeds, self._publishers):
             for key in list(table):
                 self._hang_up(table, key)
         self._router.close(linger=0)

@@ -13,16 +13,15 @@ from zmesh._runtime.host import addresses, descriptors
 from zmesh._runtime.network import accept_guard
 from zmesh.exceptions import ConfigError
 
-CONNECT_MS = 3000  # an attempt to connect that gets no answer is repeated after this time
+CONNECT_MS = 3000  # an attempt to connect that gets no response is repeated after this time
 HANDSHAKE_MS = 10_000  # a connection without a handshake is closed after this time; an overloaded node needs seconds
-UNSENT_MS = (
-    10_000  # a connection whose data is not acknowledged for this time is dead. Source: TCP_USER_TIMEOUT, tcp(7)
-)
+# A connection whose data stays unacknowledged for this long is dead. Source: TCP_USER_TIMEOUT in tcp(7).
+UNACKNOWLEDGED_MS = 10_000
 KEEPALIVE_IDLE_S = 30  # an idle connection is probed after this time, ...
 KEEPALIVE_S = 10  # ... and is dead if the probe is not answered within this time
 RECONNECT_MS = 100  # a random time of up to the same length is added, as libzmq adds none if a maximum is set
 RECONNECT_MAX_MS = 2000
-# Connections that wait to be accepted: fewer if they could take the last descriptors.
+# The listen backlog. It is reduced if accepting that many connections could exhaust the descriptors.
 BACKLOG, BACKLOG_MIN = 1024, 16
 REBIND_S = 2.0
 DONTWAIT = int(zmq.DONTWAIT)
@@ -54,7 +53,7 @@ def receive(socket: zmq.Socket[bytes]) -> tuple[list[bytes], zmq.Frame]:
     return frames, frame
 
 
-def take_edge(socket: Any) -> bool:
+def process_events(socket: Any) -> bool:
     """Let a socket process its connection events. Otherwise a send may miss a new connection. Return False."""
     if not socket.closed:
         readable([(socket, POLLIN)], 0)
@@ -69,12 +68,12 @@ def endpoint(host: str, port: int) -> str:
 def cannot_listen(host: str, port: int, error: zmq.ZMQError) -> ConfigError:
     """Return the error for a port that could not be bound."""
     if error.errno == errno.EADDRINUSE:
-        why = f"port {port} is in use, and a node needs its --port and the next two. Pass another --port, or omit it"
+        reason = f"port {port} is in use, and a node needs its --port and the next two. Pass another --port, or omit it"
     elif error.errno in (errno.EADDRNOTAVAIL, errno.ENODEV):
-        why = "this machine does not have this address. Pass one of its addresses with --host"
+        reason = "this machine does not have this address. Pass one of its addresses with --host"
     else:
-        why = f"port {port}: {os.strerror(error.errno or 0)}. Check --host and --port"
-    return ConfigError(f"cannot listen on {host}: {why}")
+        reason = f"port {port}: {os.strerror(error.errno or 0)}. Check --host and --port"
+    return ConfigError(f"cannot listen on {host}: {reason}")
 
 
 def listen(socket: Any, host: str, port: int) -> None:
@@ -107,7 +106,7 @@ def tune(socket: Any, host: str, bytes_max: int) -> Any:
     socket.ipv6 = addresses.needs_ipv6(host)
     socket.maxmsgsize = bytes_max
     socket.handshake_ivl = HANDSHAKE_MS
-    socket.tcp_maxrt = UNSENT_MS
+    socket.tcp_maxrt = UNACKNOWLEDGED_MS
     # ZeroMQ's heartbeats stay off: if a connection breaks while its input is stopped, the next heartbeat aborts the
     # process. Source: stream_engine_base.cpp of libzmq 4.3.5, timer_event; zeromq/libzmq#4841.
     socket.reconnect_ivl = RECONNECT_MS + random.randrange(RECONNECT_MS)

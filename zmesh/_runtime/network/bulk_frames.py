@@ -1,0 +1,35 @@
+"""The messages of object transfer. The first byte of each is its kind.
+
+    receiver to server   REQUEST, object, segment, offset, length, whether a referral is forbidden
+    server to receiver   CHUNK, object, offset, whether it is compressed | the data
+                         REFERRAL, object, NodeID of another node that serves it
+                         ERROR or STORE_FULL, object, the error message
+
+They normally use the bulk sockets. If one side is a guest or the bulk port is blocked, they are *tunnelled* through the
+control sockets instead.
+"""
+
+import struct
+
+from zmesh._base.dataclass import dataclass
+from zmesh._core.store.object_transfer import CHUNK_BYTES
+from zmesh._wire.ids import OBJECT_ID_BYTES
+
+FRAME_BYTES_MAX = 2 * CHUNK_BYTES
+MESSAGES_MAX = 32  # messages read from one socket before the others have their turn
+
+REQUEST, CHUNK, REFERRAL, ERROR, STORE_FULL = b"R", b"C", b"S", b"E", b"F"
+
+REQUEST_FRAME = struct.Struct(f">c{OBJECT_ID_BYTES}sQQQ?")
+CHUNK_HEADER = struct.Struct(f">c{OBJECT_ID_BYTES}sQB")
+STATUS_HEADER = struct.Struct(f">c{OBJECT_ID_BYTES}s")  # of REFERRAL, ERROR and STORE_FULL
+
+
+@dataclass(slots=True)
+class ChunkRequest:
+    """A request that the server has received for part of an object."""
+
+    client: bytes  # the routing ID to reply to
+    offset: int
+    length: int
+    forbids_referral: bool

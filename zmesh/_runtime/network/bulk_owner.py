@@ -1,0 +1,30 @@
+"""The interface through which object transfer calls the rest of the node."""
+
+from collections.abc import Callable
+from typing import Protocol
+
+from zmesh._core.effects import Address
+from zmesh._runtime.store.extents import Extent
+from zmesh._runtime.store.server import Unavailable
+from zmesh._wire.ids import NodeID, ObjectID
+
+OpenCallback = Callable[[Extent | Unavailable, int], None]  # the second argument is the object's segment on this host
+
+
+class BulkOwner(Protocol):
+    """The owner of a Bulk. All methods are called in the loop thread."""
+
+    def open_object(self, oid: ObjectID, segment: int, callback: OpenCallback) -> None:
+        """Find the data of a requested object, now or later. `segment` is its segment on the producer's host."""
+
+    def tunnel(self, node: NodeID, frames: tuple[bytes, ...]) -> None:
+        """Send a message to another node's bulk thread through the control sockets."""
+
+    def on_transfer_finished(self, oid: ObjectID, error: str, store_full: bool) -> None:
+        """Handle the end of a fetch. `error` is "" on success; `store_full` is whether a full store caused it."""
+
+    def on_port_blocked(self, address: Address) -> None:
+        """Report that the bulk port of the member with this base address cannot be reached."""
+
+    def on_source_silent(self, node: NodeID) -> None:
+        """Report that a node has stopped sending the chunks requested from it."""

@@ -1,0 +1,297 @@
+"""Requests chunks of objects from other hosts, and writes them into this host's segments."""
+
+import contextlib
+from time import monotonic
+from typing import Any
+
+import lz4.block
+import zmq
+
+from zmesh._core.effects import Address
+from zmesh._core.store.object_transfer import CHUNK_BYTES, Ask, Finished, Receiver
+from zmesh._runtime.host.mailbox import Mailbox
+from zmesh._runtime.network import bulk_frames as wire
+from zmesh._runtime.network.bulk_owner import BulkOwner
+from zmesh._runtime.network.bulk_segments import Segments
+from zmesh._runtime.network.bulk_server import BulkServer
+from zmesh._runtime.network.curve import CurveKeys, secure_client
+from zmesh._runtime.network.mesh_sockets import ROUTING_ID, Dialled
+from zmesh._runtime.network.tcp import DONTWAIT, endpoint, tune
+from zmesh._runtime.store.extents import Extent
+from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID
+
+
+class _TunnelledMessage:
+    """The frames of a tunnelled message, with the methods of a socket that the receiver uses."""
+
+    def __init__(self, frames: list[bytes]) -> None:
+        self._frames = frames
+
+    def recv(self, flags: int) -> bytes:
+        del flags
+        if not self._frames:
+            raise zmq.Again
+        return self._frames.pop(0)
+
+    def recv_into(self, buffer: memoryview, flags: int) -> int:
+        """Copy the next frame into a buffer if their lengths are equal. Return the frame's length."""
+        frame = self.recv(flags)
+        if len(frame) == len(buffer):
+            buffer[:] = frame
+        return len(frame)
+
+    def getsockopt(self, option: int) -> int:
+        """Return whether more frames follow. RCVMORE is the only option that the receiver reads."""
+        del option
+        return len(self._frames)
+
+
+class BulkReceiver:
+    """The receiving half of object transfer. Bulk thread only.
+
+    Args:
+        lanes: The maximum number of connections to one node.
+        bulk_server: Forwards arriving chunks to the nodes that are waiting for them.
+        to_loop: The call queue of the loop thread.
+
+    Attributes:
+        received_bytes: The object data received, after decompression.
+        own_key: This node's server key, which is also tried for members whose key this node lacks.
+        sockets_changed: Whether the result of `sockets` has changed since its last call.
+    """
+
+    def __init__(
+        self,
+        context: Any,
+        me: NodeID,
+        keys: list[CurveKeys],
+        lanes: int,
+        segments: Segments,
+        bulk_server: BulkServer,
+        owner: BulkOwner,
+        to_loop: Mailbox,
+    ) -> None:
+        self.received_bytes = 0
+        self.own_key = keys[0]
+        self.sockets_changed = True
+        self._context = context
+        self._me = me
+        self._keys = {key.id: key for key in keys}
+        self._lanes = lanes
+        self._segments = segments
+        self._bulk_server = bulk_server
+        self._owner = owner
+        self._to_loop = to_loop
+        self._addresses: dict[NodeID, Address] = {}
+        self._key_ids: dict[NodeID, str] = {}  # {member: ID of its server key}
+        self._tunnelled: dict[NodeID, bool] = {}  # the guests, or every member if this node is a guest
+        self._blocked: dict[NodeID, bool] = {}  # members whose requests are tunnelled until their bulk port responds
+        self._links: dict[tuple[NodeID, int], Dialled] = {}  # {(node, lane): connection}
+        self._effects: list[Ask | Finished] = []
+        self._receiver = Receiver(self._effects, reachable=self._addresses.__contains__, lanes=lanes)
+
+    # Members and connections.
+
+    def add_member(self, node: NodeID, address: Address, key_id: str, *, tunnelled: bool) -> None:
+        """Record or update how to reach a member."""
+        if tunnelled:
+            self._tunnelled[node] = True
+            if node in self._addresses:  # a guest may have changed its relay
+                self._receiver.reconnected(node, monotonic())
+        same_key = self._key_ids.get(node, key_id) == key_id
+        self._addresses[node], self._key_ids[node] = address, key_id
+        if not same_key:
+            self._hang_up(node)
+            self._receiver.reconnected(node, monotonic())
+
+    def remove_member(self, node: NodeID) -> None:
+        """Forget a dead member, and close the connections to it."""
+        self._addresses.pop(node, None)
+        self._key_ids.pop(node, None)
+        self._tunnelled.pop(node, None)
+        self._blocked.pop(node, None)
+        self._receiver.node_gone(node, monotonic())
+        self._hang_up(node)
+
+    def set_keys(self, keys: list[CurveKeys]) -> None:
+        """Replace the keys of the mesh."""
+        old_keys, self._keys = self._keys, {key.id: key for key in keys}
+        for node, key_id in list(self._key_ids.items()):
+            if key_id in self._keys and key_id not in old_keys:  # the member announced it before this node had it
+                self._hang_up(node)
+                self._receiver.reconnected(node, monotonic())
+
+    def sockets(self) -> dict[Any, tuple[NodeID, int]]:
+        """Return the sockets to poll, each with the (node, lane) to pass to `read` when it is readable."""
+        self.sockets_changed = False
+        return {socket: key for key, link in self._links.items() for socket in (link.socket, link.monitor)}
+
+    def close(self) -> None:
+        """Close all connections immediately."""
+        for link in self._links.values():
+            link.close()
+
+    def _dial(self, node: NodeID, lane: int, address: Address) -> Dialled:
+        host, port = address
+        socket = tune(self._context.socket(zmq.DEALER), host, wire.FRAME_BYTES_MAX)
+        socket.routing_id = ROUTING_ID + self._me + bytes([lane])
+        socket.sndhwm = socket.rcvhwm = 0
+        secure_client(socket, self._keys.get(self._key_ids.get(node, ""), self.own_key))
+        link = self._links[node, lane] = Dialled(socket, address)
+        self.sockets_changed = True
+        with contextlib.suppress(zmq.ZMQError):
+            socket.connect(endpoint(host, port + 2))
+        return link
+
+    def _hang_up(self, node: NodeID) -> None:
+        for lane in range(self._lanes):
+            if (link := self._links.pop((node, lane), None)) is not None:
+                link.close()
+                self.sockets_changed = True
+
+    # Transfers.
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a transfer is in progress."""
+        return bool(self._receiver.transfers)
+
+    def fetch(
+        self, oid: ObjectID, segment: int, nbytes: int, origin: NodeID, extent: Extent, local_segment: int
+    ) -> None:
+        """Start to copy an object from `segment` of its origin into `local_segment`, whose memory is `extent`."""
+        try:
+            self._segments.expect(oid, nbytes, extent, local_segment)
+        except OSError as error:
+            self._finish(Finished(oid, _no_memory(error)))
+        else:
+            self._receiver.start(oid, segment, nbytes, origin, monotonic())
+
+    def drop(self, oid: ObjectID) -> None:
+        """Forget an object, and cancel its transfer if there is one."""
+        self._receiver.stop(oid, monotonic())
+        self._segments.forget(oid)
+
+    def check_timeouts(self, now: float) -> None:
+        """Retry overdue chunks, and report a source that has stopped sending."""
+        self._receiver.look(now)
+        if silent := self._receiver.silent_sources(now):
+            self._to_loop.put(lambda: self._owner.on_source_silent(silent[0]))
+
+    def run_effects(self) -> None:
+        """Send the pending requests, and report finished transfers."""
+        while self._effects:
+            effects, self._effects[:] = self._effects[:], []
+            for effect in effects:
+                if isinstance(effect, Ask):
+                    self._request_chunk(effect)
+                else:
+                    self._finish(effect)
+
+    def _request_chunk(self, ask: Ask) -> None:
+        request = wire.REQUEST_FRAME.pack(wire.REQUEST, ask.oid, ask.segment, ask.offset, ask.length, ask.insist)
+        if ask.node in self._tunnelled:
+            self._tunnel(ask.node, request)
+            return
+        link = self._links.get((ask.node, ask.lane))
+        if link is None:
+            address = self._addresses.get(ask.node)
+            if address is None:
+                self._receiver.node_gone(ask.node, monotonic())
+                return
+            link = self._dial(ask.node, ask.lane, address)
+        if not link.connected and ask.repeated and ask.node not in self._blocked:
+            self._blocked[ask.node] = True
+            self._to_loop.stage(lambda: self._owner.on_port_blocked(link.address))
+        if not link.connected and ask.node in self._blocked:
+            self._tunnel(ask.node, request)
+            return
+        with contextlib.suppress(zmq.ZMQError):
+            link.socket.send(request, DONTWAIT)
+
+    def _tunnel(self, node: NodeID, request: bytes) -> None:
+        self._to_loop.stage(lambda: self._owner.tunnel(node, (request,)))
+
+    def _finish(self, effect: Finished) -> None:
+        oid, error = effect.oid, effect.error
+        if error:
+            self._bulk_server.fail_requests(oid, error)
+            self._segments.forget(oid)
+        elif (mapped := self._segments.objects.get(oid)) is not None:
+            mapped.received = None
+        self._to_loop.stage(lambda: self._owner.on_transfer_finished(oid, error, effect.full))
+
+    # Replies.
+
+    def read(self, node: NodeID, lane: int) -> None:
+        """Handle the replies and events of one connection, unless it has been closed."""
+        link = self._links.get((node, lane))
+        if link is None:
+            return
+        self._receive(node, link.socket)
+        if link.read_events():
+            self._blocked.pop(node, None)
+            if link.handshakes > 1:  # until the first one, requests wait in the socket
+                self._receiver.reconnected(node, monotonic())
+
+    def receive_tunnelled(self, node: NodeID, frames: list[bytes]) -> None:
+        """Handle a reply that arrived through the control sockets."""
+        self._receive(node, _TunnelledMessage(frames))
+
+    def _receive(self, node: NodeID, socket: Any) -> None:
+        for _ in range(wire.MESSAGES_MAX):
+            try:
+                header = socket.recv(DONTWAIT)
+            except zmq.ZMQError:
+                return
+            has_payload = socket.getsockopt(zmq.RCVMORE)
+            if header[:1] == wire.CHUNK and len(header) == wire.CHUNK_HEADER.size and has_payload:
+                _, oid, offset, is_compressed = wire.CHUNK_HEADER.unpack(header)
+                self._receive_chunk(node, socket, oid, offset, bool(is_compressed))
+            elif len(header) >= wire.STATUS_HEADER.size:
+                kind, oid = wire.STATUS_HEADER.unpack_from(header)
+                body = header[wire.STATUS_HEADER.size :]
+                if kind == wire.REFERRAL:
+                    self._receiver.referred(node, oid, body[:NODE_ID_BYTES], monotonic())
+                elif kind in (wire.ERROR, wire.STORE_FULL):
+                    error = body.decode(errors="replace")
+                    self._receiver.refused(node, oid, error, monotonic(), full=kind == wire.STORE_FULL)
+            while socket.getsockopt(zmq.RCVMORE):
+                socket.recv(DONTWAIT)
+            self.run_effects()
+
+    def _receive_chunk(self, node: NodeID, socket: Any, oid: ObjectID, offset: int, is_compressed: bool) -> None:
+        """Read one chunk into its segment. An unexpected chunk, or one of the wrong length, is dropped."""
+        mapped = self._segments.objects.get(oid)
+        if mapped is None or mapped.received is None or offset in mapped.received or not 0 <= offset < mapped.nbytes:
+            return
+        if offset % CHUNK_BYTES:
+            return
+        length = min(CHUNK_BYTES, mapped.nbytes - offset)
+        buffer = mapped.view[offset : offset + length]
+        if is_compressed:
+            try:
+                data = lz4.block.decompress(socket.recv(DONTWAIT), uncompressed_size=length)
+            except lz4.block.LZ4BlockError:
+                return
+            if len(data) != length:
+                return
+            buffer[:] = data
+        elif socket.recv_into(buffer, flags=DONTWAIT) != length:
+            return
+        try:
+            mapped.store()
+        except OSError as error:
+            self._receiver.stop(oid, monotonic(), _no_memory(error))
+            return
+        self.received_bytes += length
+        mapped.received[offset] = True
+        self._receiver.arrived(node, oid, offset, monotonic())
+        if mapped.parked:
+            self._bulk_server.serve_parked(oid, mapped, offset)
+        if mapped.extent is not None:  # a small object, whose view is the shared receive buffer
+            self._segments.forget(oid)
+
+
+def _no_memory(error: OSError) -> str:
+    return f"this host has no memory for it: {error.strerror}"

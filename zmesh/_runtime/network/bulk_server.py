@@ -1,0 +1,229 @@
+"""Serves chunks of objects to other hosts, including objects that this host is still receiving."""
+
+import contextlib
+from time import monotonic
+from typing import Any
+
+import lz4.block
+import zmq
+
+from zmesh._core.store.object_transfer import CHUNK_BYTES, Server
+from zmesh._runtime.host.mailbox import Mailbox
+from zmesh._runtime.network import bulk_frames as wire
+from zmesh._runtime.network.bulk_frames import ChunkRequest
+from zmesh._runtime.network.bulk_owner import BulkOwner
+from zmesh._runtime.network.bulk_segments import Mapped, Segments
+from zmesh._runtime.network.curve import CurveKeys, ZapAuthenticator, secure_server
+from zmesh._runtime.network.mesh_sockets import ROUTING_ID
+from zmesh._runtime.network.tcp import DONTWAIT, cannot_listen, listen, rebind, tune
+from zmesh._runtime.store.extents import Extent
+from zmesh._runtime.store.server import Unavailable
+from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID
+
+SAMPLE_BYTES = 32 * 1024
+SAMPLE_EVERY = 16  # chunks
+COMPRESS_BELOW = 0.6  # compress if a sample shrinks below this ratio; lz4 is as fast as the encryption that it saves
+TUNNEL_ID = b"\x04"  # precedes the NodeID of a client whose requests are tunnelled, in place of ROUTING_ID
+STORE_FULL_MESSAGE = (
+    "it is on the disk of a host whose store is full, so it cannot be read. Raise --store-memory on that host"
+)
+
+_MORE = int(zmq.SNDMORE | zmq.DONTWAIT)
+
+
+class BulkServer:
+    """The serving half of object transfer. Bulk thread only, unless a method says otherwise.
+
+    Args:
+        port: The port to bind, or None for a guest.
+        to_loop, to_bulk: The call queues of the loop thread and the bulk thread.
+
+    Attributes:
+        sent_bytes: The object data sent, before compression.
+
+    Raises:
+        ConfigError: The port is in use.
+    """
+
+    def __init__(
+        self,
+        context: Any,
+        authenticator: ZapAuthenticator,
+        host: str,
+        port: int | None,
+        key: CurveKeys,
+        segments: Segments,
+        owner: BulkOwner,
+        to_loop: Mailbox,
+        to_bulk: Mailbox,
+    ) -> None:
+        self.sent_bytes = 0
+        self._context = context
+        self._authenticator = authenticator
+        self._host, self._port = host, port
+        self._segments = segments
+        self._owner = owner
+        self._to_loop, self._to_bulk = to_loop, to_bulk
+        self._server = Server()
+        self._opening: dict[ObjectID, list[ChunkRequest]] = {}  # requests that wait for the loop thread
+        self.router: Any = None
+        self._bind(key)
+
+    def _bind(self, key: CurveKeys) -> None:
+        router = tune(self._context.socket(zmq.ROUTER), self._host, wire.FRAME_BYTES_MAX)
+        router.router_mandatory = True
+        router.router_handover = True
+        router.sndhwm = router.rcvhwm = 0  # the receivers' requests already bound the data in flight
+        secure_server(router, key)
+        if self._port is None:
+            router.bind("inproc://nobody")
+            self.router = router
+            return
+        try:
+            listen(router, self._host, self._port)
+        except zmq.ZMQError as error:
+            router.close()
+            raise cannot_listen(self._host, self._port, error) from None
+        self.router = router
+
+    def rekey(self, key: CurveKeys) -> None:
+        """Replace `router` with a socket that has another server key, on the same port."""
+        self.router.close(linger=0)
+        rebind(lambda: self._bind(key))
+
+    def remove_member(self, node: NodeID) -> None:
+        """Stop referring clients to a dead node."""
+        self._server.node_gone(node)
+
+    def check_timeouts(self, now: float) -> None:
+        """Expire the records of which nodes have fetched which objects."""
+        self._server.look(now)
+
+    def close(self) -> None:
+        """Close the socket immediately."""
+        self.router.close(linger=0)
+
+    # Requests.
+
+    def read_requests(self) -> None:
+        """Handle some of the requests that are waiting in the socket."""
+        for _ in range(wire.MESSAGES_MAX):
+            try:
+                frames = self.router.recv_multipart(DONTWAIT, copy=False)
+            except zmq.ZMQError:
+                return
+            if not self._authenticator.admits(frames[-1]):
+                continue
+            client, frame = frames[0].bytes, frames[-1].bytes
+            if len(frames) == 2 and len(client) == len(ROUTING_ID) + NODE_ID_BYTES + 1:  # the last byte is the lane
+                self._on_request(client, frame)
+
+    def receive_tunnelled(self, node: NodeID, frame: bytes) -> None:
+        """Handle a request that arrived through the control sockets. The reply takes the same route."""
+        self._on_request(TUNNEL_ID + node, frame)
+
+    def _on_request(self, client: bytes, frame: bytes) -> None:
+        if len(frame) == wire.REQUEST_FRAME.size:
+            kind, oid, segment, offset, length, forbids_referral = wire.REQUEST_FRAME.unpack(frame)
+            if kind == wire.REQUEST and length <= CHUNK_BYTES:
+                self._serve(oid, segment, ChunkRequest(client, offset, length, forbids_referral))
+
+    def _serve(self, oid: ObjectID, segment: int, request: ChunkRequest) -> None:
+        mapped = self._segments.objects.get(oid)
+        if mapped is None:
+            if oid in self._opening:
+                self._opening[oid].append(request)
+            else:
+                waiting = self._opening[oid] = [request]
+                self._to_loop.stage(lambda: self._open(oid, segment, waiting))
+            return
+        client, start, end = request.client, request.offset, request.offset + request.length
+        if end > mapped.nbytes or start % CHUNK_BYTES:
+            error = f"bytes {start}-{end} of {mapped.nbytes} were asked for"
+            self._send_status(client, wire.ERROR, oid, error.encode())
+            return
+        if mapped.received is not None:
+            if start in mapped.received:
+                self._send_chunk(oid, mapped, request)
+            else:
+                mapped.parked.append(request)
+            return
+        if not request.forbids_referral and mapped.original and client[:1] == ROUTING_ID:  # guests serve no other node
+            parent = self._server.parent(client[len(ROUTING_ID) : -1], oid, monotonic())
+            if parent is not None:
+                self._send_status(client, wire.REFERRAL, oid, parent)
+                return
+        self._send_chunk(oid, mapped, request)
+
+    def _open(self, oid: ObjectID, segment: int, waiting: list[ChunkRequest]) -> None:
+        """Ask the owner for an object's data. This runs in the loop thread."""
+
+        def opened(extent: Extent | Unavailable, local_segment: int) -> None:
+            original = local_segment == segment
+            self._to_bulk.put(lambda: self._on_opened(oid, local_segment, extent, waiting, original=original))
+
+        self._owner.open_object(oid, segment, opened)
+
+    def _on_opened(
+        self, oid: ObjectID, segment: int, extent: Extent | Unavailable, waiting: list[ChunkRequest], *, original: bool
+    ) -> None:
+        if self._opening.get(oid) is not waiting:  # the transfer that was to fill this segment has failed
+            return
+        del self._opening[oid]
+        view = self._segments.read(segment, extent) if isinstance(extent, Extent) else None
+        if view is None:
+            for request in waiting:
+                if extent is Unavailable.NO_SPACE:
+                    self._send_status(request.client, wire.STORE_FULL, oid, STORE_FULL_MESSAGE.encode())
+                else:
+                    self._send_status(request.client, wire.ERROR, oid, b"its node released it, or never had it")
+            return
+        mapped = Mapped(view, len(view), None, monotonic(), segment, original=original)
+        self._segments.objects.setdefault(oid, mapped)
+        for request in waiting:
+            self._serve(oid, segment, request)
+        self._segments.served(oid, mapped)
+
+    # Objects that this host is still receiving.
+
+    def serve_parked(self, oid: ObjectID, mapped: Mapped, offset: int) -> None:
+        """Reply to the requests that were waiting for the chunk at `offset`, which has just arrived."""
+        ready = [request for request in mapped.parked if request.offset == offset]
+        mapped.parked = [request for request in mapped.parked if request.offset != offset]
+        for request in ready:
+            self._send_chunk(oid, mapped, request)
+
+    def fail_requests(self, oid: ObjectID, error: str) -> None:
+        """Send an error for every pending request for an object whose transfer to this host has failed."""
+        mapped = self._segments.objects.get(oid)
+        for request in self._opening.pop(oid, []) + (mapped.parked if mapped is not None else []):
+            self._send_status(request.client, wire.ERROR, oid, error.encode())
+
+    # Replies.
+
+    def _send_chunk(self, oid: ObjectID, mapped: Mapped, request: ChunkRequest) -> None:
+        chunk = mapped.view[request.offset : request.offset + request.length]
+        mapped.used_s = monotonic()
+        if mapped.served % SAMPLE_EVERY == 0:
+            sample = chunk[:SAMPLE_BYTES]
+            mapped.compress = len(lz4.block.compress(sample, store_size=False)) < COMPRESS_BELOW * len(sample)
+        mapped.served += 1
+        self.sent_bytes += request.length
+        header = wire.CHUNK_HEADER.pack(wire.CHUNK, oid, request.offset, mapped.compress)
+        payload = lz4.block.compress(chunk, store_size=False) if mapped.compress else chunk
+        # A small object may be in the receive buffer, which the next one overwrites, so ZeroMQ must copy it.
+        self._send(request.client, header, payload, copy=mapped.nbytes <= CHUNK_BYTES)
+
+    def _send_status(self, client: bytes, kind: bytes, oid: ObjectID, body: bytes) -> None:
+        self._send(client, wire.STATUS_HEADER.pack(kind, oid) + body)
+
+    def _send(self, client: bytes, *frames: bytes | memoryview, copy: bool = True) -> None:
+        if client[:1] == TUNNEL_ID:
+            copies = tuple(map(bytes, frames))  # the memory may be reused before the loop thread sends them
+            self._to_loop.stage(lambda: self._owner.tunnel(client[1:], copies))
+            return
+        with contextlib.suppress(zmq.ZMQError):
+            self.router.send(client, _MORE)
+            for frame in frames[:-1]:
+                self.router.send(frame, _MORE)
+            self.router.send(frames[-1], DONTWAIT, copy=copy)
