@@ -1,5 +1,4 @@
-"""The three rules of _runtime/reactor/reactor.py, each against what breaks it: other threads, signals, garbage
-collections."""
+"""The three rules of _runtime/reactor/reactor.py, under concurrent threads, signals and garbage collection."""
 
 import gc
 import os
@@ -34,8 +33,8 @@ def same(value: int) -> int:
     return value
 
 
-def test_a_thread_that_swallows_an_edge_wakes_the_one_that_slept_on_it(mesh: Any) -> None:
-    """Others enter the reactor all the time, at no moment of the sleeper's choosing."""
+def test_thread_that_consumes_a_socket_event_wakes_the_sleeper(mesh: Any) -> None:
+    """Other threads poll the reactor at arbitrary moments while this one waits."""
     reactor = mesh.reactor
     stop = threading.Event()
 
@@ -66,7 +65,7 @@ def test_an_error_inside_the_lock_does_not_swallow_the_next_ctrl_c(mesh: Any) ->
         signal.raise_signal(signal.SIGINT)
 
 
-def test_what_another_thread_took_from_the_socket_is_seen_before_one_sleeps(mesh: Any) -> None:
+def test_result_read_by_an_earlier_poll_is_seen_without_sleeping(mesh: Any) -> None:
     reactor = mesh.reactor
     ref = same.remote(1)
     with reactor.lock:
@@ -78,7 +77,7 @@ def test_what_another_thread_took_from_the_socket_is_seen_before_one_sleeps(mesh
     assert zmesh.get(ref, timeout=0) == 1
 
 
-def test_many_threads_wait_at_once_and_each_gets_its_own(mesh: Any) -> None:
+def test_concurrent_waiters_each_get_their_own_result(mesh: Any) -> None:
     wrong: list[Any] = []
 
     def loop(base: int) -> None:
@@ -102,34 +101,34 @@ def test_a_leader_that_times_out_hands_the_lead_to_a_follower(mesh: Any, tmp_pat
         return "awake"
 
     slow, slower = nap.remote(), nap.remote()
-    found: list[Any] = []
-    first = threading.Thread(target=lambda: found.append(_timed_out(slow)))
-    second = threading.Thread(target=lambda: found.append(zmesh.get(slower, timeout=60)))
+    results: list[Any] = []
+    first = threading.Thread(target=lambda: results.append(_timed_out(slow)))
+    second = threading.Thread(target=lambda: results.append(zmesh.get(slower, timeout=60)))
     first.start()
     second.start()
     first.join(60)
     (tmp_path / "end").touch()
     second.join(60)
-    assert sorted(map(str, found)) == ["True", "awake"]
+    assert sorted(map(str, results)) == ["True", "awake"]
 
 
-def test_the_background_thread_looks_again_when_it_was_asked_to(mesh: Any) -> None:
-    """A task that had just begun at the first look may be a long one, and nothing comes that wakes anybody."""
-    looks: list[float] = []
+def test_background_callback_runs_again_at_the_time_it_returns(mesh: Any) -> None:
+    """A task that had just started at the first call may run for long, with no message to wake any thread."""
+    calls: list[float] = []
 
-    def look(now: float) -> float | None:
-        looks.append(now)
-        return now + 0.01 if len(looks) < 5 else None
+    def callback(now: float) -> float | None:
+        calls.append(now)
+        return now + 0.01 if len(calls) < 5 else None
 
-    before, mesh.reactor.look = mesh.reactor.look, look
+    before, mesh.reactor.on_background = mesh.reactor.on_background, callback
     try:
         mesh.reactor.nudge()
         deadline = time.monotonic() + 60
-        while len(looks) < 5 and time.monotonic() < deadline:
+        while len(calls) < 5 and time.monotonic() < deadline:
             time.sleep(0.01)
     finally:
-        mesh.reactor.look = before
-    assert len(looks) >= 5
+        mesh.reactor.on_background = before
+    assert len(calls) >= 5
 
 
 def _timed_out(ref: Any) -> bool:
@@ -142,17 +141,17 @@ def _timed_out(ref: Any) -> bool:
 
 @pytest.fixture
 def loop_fd() -> Iterator[int]:
-    """Return a descriptor as that of an event loop."""
+    """Return a descriptor that stands in for an event loop's."""
     fd = os.eventfd(0)
     yield fd
     os.close(fd)
 
 
-def test_clients_of_an_event_loop_do_not_make_it_poll(mesh: Any, loop_fd: int) -> None:
-    """Polling is worth its CPU time where the mesh answers soon. Clients of a server are no sign of that."""
+def test_event_loop_traffic_does_not_enable_spinning(mesh: Any, loop_fd: int) -> None:
+    """Spinning pays off only if the mesh replies soon, which traffic from a server's clients does not indicate."""
     mesh.reactor.spinning.waited(0.0)
     os.eventfd_write(loop_fd, 1)
-    assert mesh.reactor.rest(Waiter(1, condition=bool), loop_fd, time.monotonic() + 600)
+    assert mesh.reactor.sleep_for_event_loop(Waiter(1, condition=bool), loop_fd, time.monotonic() + 600)
     assert mesh.reactor.spinning._spin_s == 0.0
 
 
@@ -160,13 +159,15 @@ def test_clients_of_an_event_loop_do_not_make_it_poll(mesh: Any, loop_fd: int) -
 def test_an_event_loop_wakes_while_another_thread_sleeps_on_the_sockets(
     mesh: Any, loop_fd: int, *, by_mesh: bool
 ) -> None:
-    """It wakes for its own descriptor, or as its condition holds."""
-    reactor, over, news = mesh.reactor, [], []
-    other, loop = Waiter(1), Waiter(1, condition=lambda: bool(news))
+    """It wakes when its own descriptor is readable, or when its condition becomes true."""
+    reactor, finished, messages = mesh.reactor, [], []
+    other, loop = Waiter(1), Waiter(1, condition=lambda: bool(messages))
     loop.gate = SimpleNamespace(release=lambda: os.eventfd_write(loop_fd, 1))
     threads = [
-        threading.Thread(target=reactor.wait_until, args=(other, lambda: bool(over)), daemon=True),
-        threading.Thread(target=reactor.rest, args=(loop, loop_fd, time.monotonic() + 600), daemon=True),
+        threading.Thread(target=reactor.wait_until, args=(other, lambda: bool(finished)), daemon=True),
+        threading.Thread(
+            target=reactor.sleep_for_event_loop, args=(loop, loop_fd, time.monotonic() + 600), daemon=True
+        ),
     ]
     try:
         for thread, waiter in zip(threads, (other, loop), strict=True):
@@ -174,14 +175,14 @@ def test_an_event_loop_wakes_while_another_thread_sleeps_on_the_sockets(
             until(lambda waiter=waiter: waiter.sleeping)
         if by_mesh:
             with reactor.turn():
-                news.append(True)
+                messages.append(True)
         else:
             os.eventfd_write(loop_fd, 1)
         threads[1].join(60)
         assert not threads[1].is_alive()
     finally:
         with reactor.turn():
-            over.append(True)
+            finished.append(True)
         threads[0].join()
 
 
@@ -189,20 +190,20 @@ def test_an_event_loop_wakes_while_another_thread_sleeps_on_the_sockets(
 def test_finalizers_inside_the_lock_never_wait_for_it(mesh: Any) -> None:
     """A collection at nearly every allocation, with refs and views in cycles: a lock in a finalizer would deadlock."""
 
-    class Knot:
+    class Cycle:
         def __init__(self, *held: Any) -> None:
             self.held = held
             self.me = self
 
-    gc_was = gc.get_threshold()
+    thresholds = gc.get_threshold()
     gc.set_threshold(5, 2, 2)
     try:
         for i in range(300):
             ref = zmesh.put(np.full(20_000, i))
-            Knot(ref, zmesh.get(ref), same.remote(i))
+            Cycle(ref, zmesh.get(ref), same.remote(i))
             assert zmesh.get(same.remote(i), timeout=60) == i
     finally:
-        gc.set_threshold(*gc_was)
+        gc.set_threshold(*thresholds)
     gc.collect()
     deadline = time.monotonic() + 60
     mesh.nudge()
@@ -221,7 +222,7 @@ def call(value):
 
 def interrupt(number, frame):
     # Not between two `try` blocks of the loop below.
-    if any(one.f_code is call.__code__ for one, _ in traceback.walk_stack(sys._getframe())):
+    if any(caller.f_code is call.__code__ for caller, _ in traceback.walk_stack(sys._getframe())):
         raise KeyboardInterrupt
 
 signal.signal(signal.SIGINT, interrupt)
@@ -261,7 +262,7 @@ print(interrupts, "interrupts,", good, "good")
 """
 
 
-def test_interrupts_at_any_moment_glue_no_messages_together(tmp_path: pathlib.Path) -> None:
+def test_interrupts_never_corrupt_message_framing(tmp_path: pathlib.Path) -> None:
     script = tmp_path / "interrupted.py"
     script.write_text(INTERRUPTED)
     done = subprocess.run([sys.executable, str(script)], capture_output=True, text=True, timeout=60, check=False)

@@ -1,11 +1,11 @@
-"""When a wait polls before it sleeps, and how often the processes are counted for that."""
+"""When a wait spins before it sleeps, and how often the runnable threads are counted."""
 
-from zmesh._runtime.reactor.spinning import COUNT_S, SHORT_WAIT_S, SPIN_MAX_S, SPIN_S, Spinning
+from zmesh._runtime.reactor.spinning import COUNT_INTERVAL_S, SHORT_WAIT_S, SPIN_MAX_S, SPIN_S, Spinning
 from zmesh._system import running_threads
 
 
 class Machine:
-    """A machine of two CPUs on which so many processes want to run."""
+    """A machine with two CPUs and a given number of runnable threads."""
 
     def __init__(self, running: int) -> None:
         self.running = running
@@ -18,7 +18,7 @@ class Machine:
         return self.running
 
 
-def test_a_wait_polls_after_a_short_one_only() -> None:
+def test_wait_spins_only_after_a_short_wait() -> None:
     spinning = Spinning(2, 2, lambda: 2)
     assert spinning.seconds(0.0) == 0.0
     spinning.waited(SPIN_S / 4)
@@ -29,24 +29,24 @@ def test_a_wait_polls_after_a_short_one_only() -> None:
     assert spinning.seconds(3.0) == 0.0
 
 
-def test_no_wait_polls_while_more_processes_want_to_run_than_there_are_cpus() -> None:
+def test_no_spinning_while_the_machine_is_overloaded() -> None:
     machine = Machine(running=4)  # two others, this one, and a thread of ZeroMQ
     assert machine.spinning.seconds(1.0) == 0.0
     machine.running = 3
-    assert machine.spinning.seconds(1.0 + COUNT_S) == SPIN_S
+    assert machine.spinning.seconds(1.0 + COUNT_INTERVAL_S) == SPIN_S
 
 
-def test_processes_are_counted_once_in_a_while_and_only_if_a_wait_would_poll() -> None:
+def test_threads_are_counted_periodically_and_only_before_spinning() -> None:
     machine = Machine(running=2)
     for trip in range(100):
-        machine.spinning.seconds(1.0 + trip * COUNT_S / 99.5)
+        machine.spinning.seconds(1.0 + trip * COUNT_INTERVAL_S / 99.5)
     assert machine.counted == 1
     machine.spinning.waited(SHORT_WAIT_S)
     machine.spinning.seconds(9.0)
     assert machine.counted == 1
 
 
-def test_with_one_cpu_no_wait_polls() -> None:
+def test_no_spinning_with_one_cpu() -> None:
     spinning = Spinning(8, 1, lambda: 1)
     spinning.waited(0.0)
     assert spinning.seconds(1.0) == 0.0

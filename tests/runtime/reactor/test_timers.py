@@ -1,9 +1,9 @@
-"""What the reactor reads of the timers."""
+"""The deadline that the reactor reads from the timers."""
 
 from zmesh._core.timers import Timers
 
 
-def test_the_soonest_deadline_follows_what_is_set_cancelled_and_fired() -> None:
+def test_soonest_deadline_tracks_set_cancelled_and_fired_timers() -> None:
     timers = Timers()
     tokens = [timers.set(deadline, lambda now: None) for deadline in (3.0, 1.0, 2.0)]
     seen = [timers.soonest_s]

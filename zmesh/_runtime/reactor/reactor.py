@@ -2,18 +2,20 @@
 
 Three rules, each with a test that fails without it (tests/runtime/reactor/test_reactor.py):
 
-- Lost wake-up. ZeroMQ signals an edge: a thread that uses a socket consumes the event on which another thread sleeps.
-  So if a thread sleeps, the thread that used the sockets reads them to EAGAIN, feeds the core and carries out the
-  effects before it releases the lock, and wakes the sleeper through a descriptor if that has got what it waits for.
-  If no thread sleeps, the next one that wants to sleep reads the sockets first.
-- Signals. A KeyboardInterrupt between the two frames of a message would join it to the next. So while the main thread
-  holds the lock, the handler only notes the signal, and the thread raises it after releasing the lock.
-- Finalizers take no lock: they append to a deque, and write that descriptor if a thread should look soon.
+- No lost wake-ups. ZeroMQ descriptors are edge-triggered, so a thread that uses a socket can consume the event on which
+  another thread is sleeping. If there is such a sleeper, the thread that used the sockets must read them until EAGAIN,
+  feed the core and run the effects before it releases the lock. If that satisfies the sleeper's wait, it wakes the
+  sleeper through a descriptor. If there is no sleeper, the next thread to sleep reads the sockets first.
+- Signals are deferred. A KeyboardInterrupt between the two frames of a message would join it to the next message. While
+  the main thread holds the lock, the handler only records the signal, which is raised after the lock is released.
+- Finalizers take no lock. They append to a deque, and wake the sleeper if the item should be handled soon.
 
-At most one thread sleeps on the sockets, the *leader*: one in `wait`, else the background thread. That one stays asleep
-while others have polled the sockets in the last WATCH_S, so a loop of get() calls runs in one thread.
+At most one thread, the *leader*, sleeps on the sockets: a thread in `wait`, or else the background thread. Other
+waiting threads are *followers*, and each sleeps on a lock of its own, its *gate*. The background thread stays inactive
+if another thread has polled the sockets within the last WATCH_S, so a loop of get() calls needs no thread switches.
 """
 
+import enum
 import os
 import signal
 import threading
@@ -22,7 +24,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from math import inf
 from time import monotonic, sleep
-from typing import TYPE_CHECKING, Any
+from types import FrameType
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zmesh._core import effects as fx
 from zmesh._core.records import Entry
@@ -38,15 +41,35 @@ from zmesh._wire.ids import PeerID
 from zmesh.exceptions import InternalError, MeshError, NotRunningError, RemoteProtocolError, UnknownWordError
 
 if TYPE_CHECKING:
-    from zmesh._core.roles.blocking import Blocking  # of workers alone
+    from zmesh._core.roles.blocking import Blocking  # only workers load this module
 
 WATCH_S = 0.02  # when no thread has polled the sockets for this time, the background thread does
-WATCH_FUTURES_S = 0.0005  # the same from the first future on, as no thread polls the sockets for that
-FULL_LOOK_S = 0.005  # a thread that is busy with one socket polls the others this often: the node may send something
-LOOK_S = 0.001  # a thread that submits tasks in a loop polls the sockets this often
-LOOK_MAX_S, LOOK_SHARE = 0.004, 8  # or less often, up to this time, if polling takes over an eighth of its time
+WATCH_FUTURES_S = 0.0005  # replaces WATCH_S once a future exists, because no thread polls on a future's behalf
+FULL_POLL_INTERVAL_S = 0.005  # a thread that is busy with one socket polls the others, such as the node's, this often
+POLL_INTERVAL_S = 0.001  # a thread that submits tasks in a loop polls the sockets this often
+# That interval grows, up to this maximum, so that polling takes at most an eighth of the thread's time.
+POLL_INTERVAL_MAX_S, POLL_SHARE = 0.004, 8
 
-_NOBODY, _FOREGROUND, _BACKGROUND = 0, 1, 2
+
+class _Leader(enum.Enum):
+    """Which thread sleeps on the sockets."""
+
+    NOBODY = enum.auto()
+    FOREGROUND = enum.auto()
+    BACKGROUND = enum.auto()
+
+
+# Looking up an enum member is slow, and these are read for every task.
+_NOBODY, _FOREGROUND, _BACKGROUND = _Leader.NOBODY, _Leader.FOREGROUND, _Leader.BACKGROUND
+
+
+class _DeferredSignal(NamedTuple):
+    """A signal that arrived while `thread` held the lock."""
+
+    number: int
+    frame: FrameType | None
+    handler: Callable[[int, Any], None]
+    thread: int
 
 
 class Reactor:
@@ -55,9 +78,9 @@ class Reactor:
     Args:
         handlers: {effect class: the function that carries it out}, beyond the effects that the reactor handles itself.
         node_pidfd: a pidfd of the node, readable when it has died; None if there is none.
-        obituary: returns the error text for a node that has died.
-        blocking: in a worker, told when its task waits.
-        look: called with the time whenever the background thread leads; returns when to call it again.
+        describe_node_death: returns the error message for a node that has died.
+        blocking: in a worker, is notified when the running task starts and stops waiting.
+        on_background: called with the time whenever the background thread leads; returns when to call it again.
     """
 
     def __init__(
@@ -66,10 +89,10 @@ class Reactor:
         sockets: ClientSockets,
         handlers: dict[type[Any], Callable[[Any], None]],
         node_pidfd: int | None,
-        obituary: Callable[[], str] = str,
+        describe_node_death: Callable[[], str] = str,
         *,
         blocking: "Blocking | None" = None,
-        look: Callable[[float], float | None] = lambda now: None,
+        on_background: Callable[[float], float | None] = lambda now: None,
     ) -> None:
         self.core = core
         self._blocking = blocking
@@ -78,31 +101,30 @@ class Reactor:
         self.lock = threading.Lock()
         self.holder = 0  # ident of the thread inside the lock
         self.dropped: deque[Entry] = deque()  # entries that lost a reference, from finalizers
-        self.unpinned: deque[Callable[[], None]] = deque()  # what to do for deleted views, from finalizers
+        self.unpinned: deque[Callable[[], None]] = deque()  # callbacks for deleted views, from finalizers
         self._nudged_for_drop = False  # the sleeping thread was woken, and no thread has polled since
         self.last_pump = 0.0
-        self.look_s = LOOK_S
+        self.poll_interval_s = POLL_INTERVAL_S
         self._watch_s = WATCH_S
         self._last_full = 0.0  # when all sockets were polled last
         self.pumps = 0  # number of calls of `pump`, for tests
-        # (number, frame, handler, thread) noted while that thread held the lock
-        self.signalled: tuple[int, Any, Callable[[int, Any], None], int] | None = None
-        self._broken: MeshError | None = None
-        self._node_pidfd, self._obituary = node_pidfd, obituary
+        self.signalled: _DeferredSignal | None = None
+        self._error: MeshError | None = None
+        self._node_pidfd, self._describe_node_death = node_pidfd, describe_node_death
         self._leader = _NOBODY
-        self._leading: Waiter | None = None  # of the foreground leader
-        self._until = inf  # when that leader wakes by itself
+        self._leading: Waiter | None = None  # the foreground leader's waiter
+        self._until = inf  # when the foreground leader's sleep times out
         self._followers: deque[Waiter] = deque()
         self._front_wake = self._back_wake = -1  # before `start`
         self._front_poll, self._back_poll = poll_of(), poll_of()
         self._registered: list[int] = []
-        self._loop_poll: Any = None  # `_front_poll` with the descriptor of an event loop; see `rest`
+        self._loop_poll: Any = None  # `_front_poll` with the descriptor of an event loop; see `sleep_for_event_loop`
         self._back_gate = threading.Lock()
         self._back_gate.acquire()
         self._back_parked = False
-        self.spinning = Spinning(os.cpu_count() or 1, len(allowed_cpus()))  # of foreground leaders
+        self.spinning = Spinning(os.cpu_count() or 1, len(allowed_cpus()))  # used only by foreground leaders
         self._closed = self._disowned = False
-        self.look = look
+        self.on_background = on_background
         self.handlers: dict[type[Any], Callable[[Any], None]] = {  # DirectSockets add theirs
             fx.Send: self._send,
             fx.SendByNode: lambda effect: sockets.send_by_node(effect.to, encode(effect.message)),
@@ -127,7 +149,7 @@ class Reactor:
                 signal.signal(signal.SIGINT, self._on_signal)
 
     def watch_closely(self) -> None:
-        """There are futures, for which no thread waits: the background thread polls the sockets soon."""
+        """Make the background thread take over sooner. Futures need this, because no thread waits for them."""
         self._watch_s = WATCH_FUTURES_S
 
     @property
@@ -135,7 +157,7 @@ class Reactor:
         """Whether a thread sleeps on the sockets."""
         return self._leader != _NOBODY
 
-    # Entering.
+    # Driving the core.
 
     @contextmanager
     def turn(self) -> Iterator[float]:
@@ -162,11 +184,11 @@ class Reactor:
 
     def send_out(self, now: float) -> None:
         """Carry out effects without polling the sockets, unless another thread sleeps on them. Under the lock."""
-        if self._leader == _NOBODY and self._broken is None and now - self._last_full < FULL_LOOK_S:
+        if self._leader == _NOBODY and self._error is None and now - self._last_full < FULL_POLL_INTERVAL_S:
             try:
-                self._carry_out()
+                self._run_effects()
             except Exception as error:
-                self._break(error)
+                self._fail(error)
             self.last_pump = now
         else:
             self.pump(now, everything=False)
@@ -175,15 +197,15 @@ class Reactor:
         """Read the sockets, feed the core and carry out its effects, until nothing is left. Under the lock.
 
         Args:
-            everything: read all sockets. Else only those on which this process has sent, or that a poll found readable:
-                the others still wake the thread that sleeps on them.
-            one: read one frame of each, which is mostly the only one. The rest is read before a thread sleeps.
-            some: read some frames of each, unless a thread sleeps on the rest. Before a thread sleeps this is repeated
-                until no socket is touched. Reading one socket to its end might never end if its writer is fast.
+            everything: read all sockets. Otherwise read only those that this process has sent on or that a poll found
+                readable; the others will still wake a sleeping thread.
+            one: read one frame per socket, which is usually all there is. Any more are read before a thread sleeps.
+            some: read a limited number of frames per socket, because a fast writer may never let it become empty.
+                Ignored while a leader sleeps. Before a thread sleeps, it repeats this until no socket is touched.
         """
         self.pumps += 1
         self._nudged_for_drop = False
-        if everything or now - self._last_full >= FULL_LOOK_S:
+        if everything or now - self._last_full >= FULL_POLL_INTERVAL_S:
             everything = True
             self._last_full = now
         core, effects = self.core, self.core.effects
@@ -194,14 +216,14 @@ class Reactor:
         try:
             while True:
                 if self.dropped or self.unpinned:
-                    self.drop_noted()
+                    self.drop_finalized()
                 if core.timers.soonest_s <= now:
                     core.timers.tick(now)
                 if effects:
-                    self._carry_out()
+                    self._run_effects()
                 if some:
                     self.sockets.take_some(self.deliver, of_all=everything)
-                    self._carry_out()
+                    self._run_effects()
                     break
                 if everything:
                     self.sockets.drain(self.deliver)
@@ -209,16 +231,16 @@ class Reactor:
                     self.sockets.take_seen(self.deliver)
                 else:
                     self.sockets.drain_touched(self.deliver)
-                # Each socket said EAGAIN. Only sending could consume a new event.
+                # Every socket returned EAGAIN, and only a send could consume a new event.
                 if not effects and not self.dropped and not self.unpinned:
                     break
-        except Exception as error:  # a bug of zmesh: threads that wait must get an error instead of waiting for ever
-            self._break(error)
+        except Exception as error:  # a bug in zmesh: waiting threads must get an error rather than hang
+            self._fail(error)
         self.last_pump = monotonic()  # not `now`: a long poll must not make the next one due at once
         leading = self._leading
         if leading is not None and leading.sleeping:
-            concerned = leading.condition is not None and leading.condition()
-            if concerned or self.sockets.changed or core.timers.soonest_s < self._until:
+            is_satisfied = leading.condition is not None and leading.condition()
+            if is_satisfied or self.sockets.changed or core.timers.soonest_s < self._until:
                 send_wakeup(self._front_wake, 1)
         for follower in self._followers:
             if follower.sleeping and follower.condition is not None and follower.condition():
@@ -227,20 +249,20 @@ class Reactor:
     def pump_between_calls(self, now: float) -> None:
         """Poll the sockets in a loop of submissions, and decide when to do so again. Under the lock."""
         self.pump(now)
-        self.look_s = min(max(LOOK_S, LOOK_SHARE * (self.last_pump - now)), LOOK_MAX_S)
+        self.poll_interval_s = min(max(POLL_INTERVAL_S, POLL_SHARE * (self.last_pump - now)), POLL_INTERVAL_MAX_S)
 
     def deliver(self, peer: PeerID, frame: bytes) -> None:
         """Feed the core with a frame. Under the lock."""
         try:
             message = decode(frame)
-        except UnknownWordError:  # of a later release, which must do without a reply
+        except UnknownWordError:  # from a later release, which must not depend on a reply
             return
         except RemoteProtocolError as error:
             self.core.effects.append(fx.Warn(str(error)))
             return
         self.core.receive(peer, message, monotonic())
 
-    def _carry_out(self) -> None:
+    def _run_effects(self) -> None:
         effects, handlers = self.core.effects, self.handlers
         for effect in effects:
             handlers[type(effect)](effect)
@@ -251,13 +273,13 @@ class Reactor:
 
     def _resolved(self, effect: fx.Resolved) -> None:
         for entry in effect.entries:
-            waiter, entry.waiter = entry.waiter, None
-            if waiter is None:
+            waiters, entry.waiter = entry.waiter, None
+            if waiters is None:
                 continue
-            for one in waiter if isinstance(waiter, list) else (waiter,):
-                one.resolved(entry)
-                if one.satisfied and one.sleeping:
-                    self._wake(one)
+            for waiter in waiters if isinstance(waiters, list) else (waiters,):
+                waiter.resolved(entry)
+                if waiter.satisfied and waiter.sleeping:
+                    self._wake(waiter)
 
     def _wake(self, waiter: Waiter) -> None:
         """Wake a thread that sleeps in `wait`, unless it is this one."""
@@ -267,8 +289,8 @@ class Reactor:
             waiter.sleeping = False
             waiter.gate.release()
 
-    def drop_noted(self) -> None:
-        """Drop the references and views that finalizers have noted. Under the lock."""
+    def drop_finalized(self) -> None:
+        """Drop the references and views that finalizers have queued. Under the lock."""
         drop = self.core.references.drop
         dropped = self.dropped
         while dropped:
@@ -276,12 +298,12 @@ class Reactor:
         while self.unpinned:
             self.unpinned.popleft()()
 
-    def _break(self, error: Exception) -> None:
-        if self._broken is None:
-            self._broken = InternalError(f"this is a bug in zmesh; please report it with the traceback: {error!r}")
-            self._broken.__cause__ = error
+    def _fail(self, error: Exception) -> None:
+        if self._error is None:
+            self._error = InternalError(f"this is a bug in zmesh; please report it with the traceback: {error!r}")
+            self._error.__cause__ = error
             self.core.effects.clear()
-            self.core.node_lost(str(self._broken), monotonic())
+            self.core.node_lost(str(self._error), monotonic())
             for effect in self.core.effects:
                 if isinstance(effect, fx.Resolved):
                     self._resolved(effect)
@@ -289,7 +311,7 @@ class Reactor:
 
     def nudge(self) -> None:
         """Wake the thread that sleeps on the sockets. Takes no lock, so finalizers and signal handlers may call it."""
-        if self._closed or self._broken is not None:
+        if self._closed or self._error is not None:
             return
         if self._leader == _FOREGROUND:
             send_wakeup(self._front_wake, 1)
@@ -297,7 +319,7 @@ class Reactor:
             send_wakeup(self._back_wake, 1)
 
     def nudge_for_drop(self) -> None:
-        """Do the same after appending to `dropped`, once for all references that are freed together."""
+        """Call `nudge` after appending to `dropped`, but only once for references that are freed together."""
         if self._leader != _NOBODY and self.dropped and not self._nudged_for_drop:
             self._nudged_for_drop = True
             self.nudge()
@@ -307,10 +329,10 @@ class Reactor:
 
         Raises:
             NotRunningError: it was closed.
-            MeshError: it has failed, or this process was forked from the one that made it.
+            MeshError: it has failed, or this process was forked from the one that created it.
         """
-        if self._broken is not None:
-            raise self._broken
+        if self._error is not None:
+            raise self._error
         if self._closed:
             raise NotRunningError(
                 "zmesh was shut down, so refs and handles from before are invalid: call zmesh.init() and submit the "
@@ -320,34 +342,33 @@ class Reactor:
     def disown(self) -> None:
         """Make this reactor unusable in a forked child: its sockets and threads belong to the parent."""
         where = "this ObjectRef or handle belongs to the parent of this forked process"
-        self._broken = MeshError(f"{where}: call zmesh.init() and submit the work again")
+        self._error = MeshError(f"{where}: call zmesh.init() and submit the work again")
         self._disowned = True
 
     # Signals.
 
     def _on_signal(self, number: int, frame: Any) -> None:
         previous = self._previous_handler
-        assert previous is not None, "this handler is in its place"
+        assert previous is not None, "set before this handler was installed"
         if self.holder == self._main_ident:
             self.note_signal(number, frame, previous)
         elif not (calls.put_off(number, frame) or defer_if_entering(number, frame)):
             previous(number, frame)
 
     def note_signal(self, number: int, frame: Any, handler: Callable[[int, Any], None]) -> None:
-        """Note a signal that came while this thread held the lock, to call `handler` after releasing it."""
-        self.signalled = (number, frame, handler, threading.get_ident())
+        """Defer a signal that arrived while this thread held the lock. `raise_signal` will call `handler`."""
+        self.signalled = _DeferredSignal(number, frame, handler, threading.get_ident())
 
     def raise_signal(self) -> None:
-        """Call the handler of a signal that came while this thread held the lock. Called after releasing the lock."""
-        noted = self.signalled
-        if noted is not None and threading.get_ident() == noted[3]:
+        """Call the handler of this thread's deferred signal, if any. The lock must not be held."""
+        deferred = self.signalled
+        if deferred is not None and threading.get_ident() == deferred.thread:
             self.signalled = None
-            number, frame, handler, _ = noted
-            handler(number, frame)
+            deferred.handler(deferred.number, deferred.frame)
 
     def _is_signalled(self) -> bool:
-        """Return whether a signal was noted for this thread."""
-        return self.signalled is not None and threading.get_ident() == self.signalled[3]
+        """Return whether a signal was deferred for this thread."""
+        return self.signalled is not None and threading.get_ident() == self.signalled.thread
 
     # Waiting.
 
@@ -371,7 +392,7 @@ class Reactor:
             in_task: this thread runs a task, whose CPU is lent while it waits.
         """
         me = threading.get_ident()
-        begun = slept = left = False
+        task_blocked = slept = has_left = False
         try:
             while True:
                 with self.lock:
@@ -384,39 +405,39 @@ class Reactor:
                         prepare()
                         prepare = None
                         if waiter.satisfied and not self.core.effects:
-                            left = True
+                            has_left = True
                             self.holder = 0
                             break
-                    if in_task and self._blocking is not None and not begun:
+                    if in_task and self._blocking is not None and not task_blocked:
                         self._blocking.begin(now)
                         self._task_waits += 1
-                        begun = True
+                        task_blocked = True
                     if slept or self.core.effects or self.dropped or self.unpinned:
                         self.pump(now, everything=False, one=True)  # further frames wake this thread at once
-                    now = self._look_for(waiter, now, deadline)
+                    now = self._pump_until_idle(waiter, now, deadline)
                     if waiter.satisfied or self._is_signalled() or (deadline is not None and now >= deadline):
-                        if begun:
+                        if task_blocked:
                             self._resume_task(timed_out=not waiter.satisfied)
                         self._leave(waiter)
                         self.holder = 0
-                        left = True
+                        has_left = True
                         break
-                    lead = self._lead(waiter)
+                    is_leader = self._lead(waiter)
                     until = min(now + (IDLE_S if waiter.idle else SIGNAL_S), inf if deadline is None else deadline)
-                    if lead:
+                    if is_leader:
                         self._until = until = min(self.core.timers.soonest_s, until)
                     slept = True
                     self.holder = 0
-                self.raise_signal()  # one that came since the check above would not wake this thread
-                if lead:
+                self.raise_signal()  # a signal deferred since the check above would not end the sleep
+                if is_leader:
                     self._sleep(self._front_poll, self._front_wake, until)
                 else:
                     waiter.gate.acquire(timeout=max(0.0, until - monotonic()))
         finally:
-            if not left:  # an exception of a signal handler
+            if not has_left:  # a signal handler raised, or the reactor was closed
                 with self.lock:
                     self.holder = me
-                    if begun:
+                    if task_blocked:
                         self._resume_task()
                     self._leave(waiter)
                     self.holder = 0
@@ -426,19 +447,19 @@ class Reactor:
             self.check_usable()
         return waiter.satisfied
 
-    def rest(self, waiter: Waiter, fd: int, deadline: float) -> bool:
-        """Sleep once for an event loop, unless the condition of its waiter holds. Return whether `fd` may be readable.
+    def sleep_for_event_loop(self, waiter: Waiter, fd: int, deadline: float) -> bool:
+        """Sleep once for an event loop, unless its waiter's condition holds. Return whether `fd` may be readable.
 
         Args:
-            fd: of the loop, always the same. The gate of the waiter makes it readable when it is released.
+            fd: the loop's descriptor, the same in every call. Releasing the waiter's gate makes it readable.
         """
         me = threading.get_ident()
         with self.lock:
             self.holder = me
             waiter.satisfied = False
             if self.dropped or self.unpinned:
-                self.drop_noted()
-            self._look_for(waiter, monotonic(), deadline)
+                self.drop_finalized()
+            self._pump_until_idle(waiter, monotonic(), deadline)
             poll = None
             if not waiter.satisfied and self._lead(waiter):
                 if self._loop_poll is None:
@@ -446,32 +467,32 @@ class Reactor:
                 poll = self._loop_poll
                 self._until = deadline = min(deadline, self.core.timers.soonest_s)
             self.holder = 0
-        found = {fd: 0}
+        ready = {fd: 0}
         try:
             if self.signalled is not None:
                 self.raise_signal()
             elif poll is not None:
-                found = self._sleep(poll, self._front_wake, deadline, fd)
+                ready = self._sleep(poll, self._front_wake, deadline, fd)
             elif not waiter.satisfied:
                 poll_of(fd).poll(max(0.0, deadline - monotonic()) * 1000)
         finally:
             with self.lock:
                 self.holder = me
                 self._leave(waiter)
-                if len(found) != 1 or fd not in found:
+                if len(ready) != 1 or fd not in ready:
                     self.pump(monotonic(), everything=False, one=True)
-                    waiter.condition()  # type: ignore[misc]  # an event loop has one
+                    waiter.condition()  # type: ignore[misc]  # an event loop's waiter always has a condition
                 self.holder = 0
-        return fd in found
+        return fd in ready
 
-    def _look_for(self, waiter: Waiter, now: float, deadline: float | None) -> float:
-        """Read the sockets until the waiter is satisfied or nothing is left to do; return the time then."""
+    def _pump_until_idle(self, waiter: Waiter, now: float, deadline: float | None) -> float:
+        """Read the sockets until the waiter is satisfied or nothing is left to do. Return the current time."""
         while True:
             if waiter.condition is not None and not waiter.satisfied and waiter.condition():
                 waiter.satisfied = True
             if waiter.satisfied or not (self.core.effects or self.core.timers.soonest_s <= now or self.sockets.touched):
-                return now  # a timer that is due has work that was put off until the next poll
-            if self._broken is not None or self._is_signalled() or (deadline is not None and now >= deadline):
+                return now  # due timers count as work, because the core uses them to defer it to the next poll
+            if self._error is not None or self._is_signalled() or (deadline is not None and now >= deadline):
                 return now
             self.pump(now, everything=False, some=True)
             now = monotonic()
@@ -525,17 +546,18 @@ class Reactor:
 
     def _sleep(self, poll: Any, wake: int, until: float | None, loop_fd: int = -1) -> dict[int, int]:
         """Sleep on the sockets, and return {descriptor that is readable: its events}. Outside the lock."""
-        begun = monotonic()
-        found: Any = ()
-        in_front = wake == self._front_wake
-        if in_front and (spin_s := self.spinning.seconds(begun)):
-            while not (found := poll.poll(0)) and monotonic() < begun + spin_s:
+        started_s = monotonic()
+        events: Any = ()
+        in_foreground = wake == self._front_wake
+        if in_foreground and (spin_s := self.spinning.seconds(started_s)):
+            while not (events := poll.poll(0)) and monotonic() < started_s + spin_s:
                 os.sched_yield()
         # `poll` rounds up to whole milliseconds, so the loop does not spin before a deadline.
-        ready = dict(found or poll.poll(None if until is None else max(0.0, (until - monotonic()) * 1000)))
-        if in_front:  # how soon clients of an event loop come says nothing of how soon the mesh answers
+        ready = dict(events or poll.poll(None if until is None else max(0.0, (until - monotonic()) * 1000)))
+        if in_foreground:
             self._last_full = self.last_pump = now = monotonic()
-            self.spinning.waited(inf if loop_fd in ready else now - begun)
+            # A wake-up by an event loop's own clients does not predict how soon the mesh replies.
+            self.spinning.waited(inf if loop_fd in ready else now - started_s)
         for fd in ready:
             if fd == wake:
                 clear_wakeup(wake)
@@ -546,7 +568,7 @@ class Reactor:
         return ready
 
     def _register(self) -> None:
-        """Make poll objects for the current sockets. Under the lock."""
+        """Create poll objects for the current sockets. Under the lock."""
         self._registered = self.sockets.descriptors()
         if self._node_pidfd is not None:
             self._registered.append(self._node_pidfd)
@@ -560,7 +582,7 @@ class Reactor:
             if self._node_pidfd is not None:
                 self._node_pidfd = None
                 self._register()
-                self.core.node_lost(self._obituary(), monotonic())
+                self.core.node_lost(self._describe_node_death(), monotonic())
                 self.pump(monotonic())
             self.holder = 0
 
@@ -579,12 +601,12 @@ class Reactor:
                 if park:
                     self._back_parked = True
                 else:
-                    again = self.look(monotonic())
+                    next_call_s = self.on_background(monotonic())
                     self._leader = _BACKGROUND
                     self.pump(monotonic())
                     if self.sockets.changed:
                         self._register()
-                    due = [time for time in (again, self.core.timers.next_deadline()) if time is not None]
+                    due = [time for time in (next_call_s, self.core.timers.next_deadline()) if time is not None]
                     until = min(due, default=None)
                 self.holder = 0
             if park:
@@ -592,7 +614,7 @@ class Reactor:
                 continue
             ready = self._sleep(self._back_poll, self._back_wake, until)
             if self.unpinned and self._watch_s == WATCH_S and ready.keys() == {self._back_wake}:
-                sleep(FULL_LOOK_S)  # a list of arrays may be being deleted: free them in one message
+                sleep(FULL_POLL_INTERVAL_S)  # a list of arrays may be in mid-deletion: free them in one message
             with self.lock:
                 self.holder = me
                 if self._leader == _BACKGROUND:

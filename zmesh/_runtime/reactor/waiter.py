@@ -8,8 +8,8 @@ from typing import Any
 from zmesh._core.records import WAITED, Entry
 from zmesh._wire.messages import ERROR, FAILED
 
-SIGNAL_S = 0.5  # a signal just before a thread sleeps does not wake it, so it wakes by itself after this time
-IDLE_S = 60.0  # the same for an idle worker, and for an event loop, which has a socket for its signals
+SIGNAL_S = 0.5  # the longest sleep, because a signal that arrives just before a sleep does not interrupt it
+IDLE_S = 60.0  # replaces SIGNAL_S for an idle worker, and for an event loop, which has a wake-up socket for signals
 _native_poll = select.poll
 
 
@@ -39,10 +39,10 @@ class Waiter:
         self.satisfied = remaining <= 0
         self.idle = idle
         self.sleeping = False
-        self.gate: Any = None  # a lock, made when a second thread has to wait
+        self.gate: Any = None  # the lock on which the thread sleeps as a follower; created on demand
 
     def resolved(self, entry: Entry) -> None:
-        """Note that an entry of this waiter has its value or error."""
+        """Record that an entry of this waiter has its value or error."""
         self.ready.append(entry)
         self.remaining -= 1
         if self.remaining <= 0 or (self.first_error and entry.status in (FAILED, ERROR)):
@@ -54,7 +54,7 @@ class Callback:
 
     Args:
         call: called under the lock with the entry when that resolves. It must only pass the entry on.
-        waits: a table in which this is a key until then; see _core/waiting/stalls.py.
+        waits: a table that lists this callback until then; see _core/waiting/stalls.py.
         future: the future that `call` serves, if any. Once that is cancelled, this does not count as a wait.
     """
 
@@ -100,7 +100,7 @@ def is_awaited(entry: Entry) -> bool:
     if entry.waiter is None or entry.waiter is WAITED:
         return False
     waiters = entry.waiter if isinstance(entry.waiter, list) else [entry.waiter]
-    return any(getattr(one, "future", None) is None or not one.future.cancelled() for one in waiters)
+    return any(getattr(waiter, "future", None) is None or not waiter.future.cancelled() for waiter in waiters)
 
 
 def poll_of(*fds: int, native: bool = False) -> "select.poll":
