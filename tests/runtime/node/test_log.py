@@ -1,4 +1,4 @@
-"""The log of a node: it has a limit, and a disk without room ends nobody."""
+"""A node's log has a size limit, and tolerates a full disk."""
 
 import datetime
 import os
@@ -23,21 +23,21 @@ def log_to(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], None]]:
         os.close(fd)
 
 
-def test_a_line_that_a_full_disk_does_not_take_is_no_error(log_to: Callable[[str], None]) -> None:
+def test_logging_to_a_full_disk_does_not_raise(log_to: Callable[[str], None]) -> None:
     with pytest.raises(OSError, match="No space left"), open("/dev/full", "w") as file:
         file.write("x" * 100_000)
     log_to("/dev/full")
-    node_log.say("lost")
+    node_log.log_line("lost")
 
 
-def test_a_log_over_its_limit_keeps_its_younger_half(
+def test_log_over_its_limit_keeps_its_newer_half(
     log_to: Callable[[str], None], tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(node_log, "LOG_BYTES_MAX", 1000)
     log = tmp_path / "log"
     log_to(str(log))
     for number in range(500):
-        node_log.say(f"line {number}")
+        node_log.log_line(f"line {number}")
         assert log.stat().st_size <= 1000
     times, lines = zip(*(line.split(" ", 1) for line in log.read_text().splitlines()), strict=True)
     assert all(datetime.datetime.fromisoformat(time).tzinfo for time in times)

@@ -1,4 +1,4 @@
-"""_runtime/node/memory.py: what it says of this machine, and of cgroups it is shown."""
+"""Memory measurements, of this machine and of fake cgroups."""
 
 import mmap
 import os
@@ -12,7 +12,7 @@ from zmesh._system import anonymous_bytes, cgroups
 
 @pytest.fixture
 def cgroup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A hierarchy of one cgroup with a limit of 1000 bytes around one without."""
+    """A cgroup with a limit of 1000 bytes, whose child has no limit."""
     monkeypatch.setattr(cgroups, "PROC", str(tmp_path))
     (tmp_path / "cgroup").write_text("0::/inner\n")
     (tmp_path / "mountinfo").write_text(f"30 25 0:26 / {tmp_path} rw - cgroup2 cgroup2 rw\n")
@@ -22,13 +22,13 @@ def cgroup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_a_cgroups_share_leaves_out_what_can_be_dropped(cgroup: Path) -> None:
+def test_cgroup_usage_excludes_reclaimable_cache(cgroup: Path) -> None:
     assert MemoryGauge().read(0) == 0.8
     (cgroup / "memory.current").write_text("1000\n")
     assert MemoryGauge().read(0) == 0.9
 
 
-def test_a_cgroup_without_a_limit_or_without_sense_does_not_count(cgroup: Path) -> None:
+def test_unlimited_or_unreadable_cgroup_is_ignored(cgroup: Path) -> None:
     gauge = MemoryGauge()
     (cgroup / "memory.current").write_text("nonsense")
     assert 0 < gauge.read(0) < 0.8
@@ -37,15 +37,15 @@ def test_a_cgroup_without_a_limit_or_without_sense_does_not_count(cgroup: Path) 
     assert 0 < MemoryGauge().read(0) < 0.8
 
 
-def test_a_limit_of_the_node_counts_what_its_workers_use() -> None:
+def test_node_limit_applies_to_the_memory_of_workers() -> None:
     assert MemoryGauge(1000).read(2000) == 2.0
 
 
-def test_shared_memory_is_nobodys_own() -> None:
+def test_shared_memory_does_not_count_as_private() -> None:
     before = anonymous_bytes(os.getpid())
     shared = mmap.mmap(-1, 50_000_000)
     shared[:] = b"x" * len(shared)
-    assert anonymous_bytes(os.getpid()) - before < 60_000_000  # the bytes written, which are gone again, at most
+    assert anonymous_bytes(os.getpid()) - before < 60_000_000  # at most the temporary bytes object
     own = bytearray(os.urandom(1) * 100_000_000)
     assert anonymous_bytes(os.getpid()) - before >= 90_000_000
     del own

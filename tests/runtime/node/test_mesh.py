@@ -1,4 +1,4 @@
-"""What other hosts say to a real node, well or badly made: it lives on, and can say what it knows."""
+"""A real node survives valid and malformed messages from other hosts, and can still report its status."""
 
 import pathlib
 import random
@@ -19,7 +19,7 @@ from zmesh._core.records import Limits
 from zmesh._core.roles.node import NodeCore
 from zmesh._core.timers import Timers
 from zmesh._runtime.network.keyring import Keyring
-from zmesh._runtime.network.link_frames import BULK, WORD, letter_head, parcel_head
+from zmesh._runtime.network.link_frames import BULK, GOSSIP, envelope, parcel_header
 from zmesh._runtime.network.mesh_sockets import GUEST_ID, ROUTING_ID
 from zmesh._runtime.node.mesh import Mesh
 from zmesh._runtime.store.server import SegmentServer
@@ -39,7 +39,7 @@ LOAD = {
     "backlog": [({"CPU": m.UNIT}, 3, b"")], "available": {"CPU": 1.5}, "held": {}, "workers": 2, "store": [10, 100],
     "objects": 1,
 }  # fmt: skip
-# What a node sends is lost: nobody is at the addresses it hears of.
+# These effects are discarded, because the members in these tests do not exist.
 OUTPUTS = (fx.Publish, fx.Subscribe, fx.Unsubscribe, fx.SendGossip, fx.Post, fx.PostAck, fx.Redial)
 
 
@@ -51,8 +51,8 @@ class Node:
         keyring = Keyring.load_or_create(str(directory / "key" / "keyring.json"))
         self.cluster = keyring.cluster
         self.effects: list[fx.Effect] = []
-        self.told: list[Any] = []  # to the driver
-        self.warned: list[str] = []
+        self.sent: list[Any] = []  # to the driver
+        self.warnings: list[str] = []
         self.timers = Timers()
         self.segments = SegmentServer(str(directory / "segments"), 1 << 20)
         self.core = NodeCore(
@@ -66,49 +66,50 @@ class Node:
             {"host": "127.0.0.1", "port": port, "name": "n"}, keyring, self.core, self.effects, self.timers,
             random.Random(1), self.segments, lambda to, source, frame: None, self.arrived,
         )  # fmt: skip
-        self.mesh._bad = self.warned.append  # type: ignore[method-assign]
+        self.mesh._on_invalid = self.warnings.append  # type: ignore[method-assign]
         self.mesh.start(monotonic())
         self.core.receive(DRIVER, m.Hello("driver", 5, {"cwd": "/"}), monotonic())
-        self.carry_out()
+        self.run_effects()
 
     def arrived(self, source: bytes, frame: bytes) -> None:
         try:
             message = checked(frame)
         except RemoteProtocolError as error:
-            self.warned.append(str(error))
+            self.warnings.append(str(error))
         else:
             self.core.receive(source, message, monotonic())
 
-    def carry_out(self) -> None:
+    def run_effects(self) -> None:
         while self.effects:
             taken, self.effects[:] = self.effects[:], []
             for effect in taken:
                 if isinstance(effect, fx.Send):
                     encode(effect.message)
-                    self.told += [effect.message] if effect.to == DRIVER else []
+                    self.sent += [effect.message] if effect.to == DRIVER else []
                 elif isinstance(effect, fx.Warn):
-                    self.warned.append(effect.text)
+                    self.warnings.append(effect.text)
                 elif type(effect) in self.mesh.handlers and not isinstance(effect, OUTPUTS):
                     self.mesh.handlers[type(effect)](effect)
 
-    def hears(self, sender: bytes, *frames: bytes) -> None:
-        """Take frames as they come from the socket, and do what follows from them."""
+    def receive_frames(self, sender: bytes, *frames: bytes) -> None:
+        """Handle frames as if they came from the socket, and run the resulting effects."""
         self.mesh._sockets._received([ROUTING_ID + sender + b"dial", *frames])
-        self.carry_out()
+        self.run_effects()
         self.timers.tick(monotonic())
-        self.carry_out()
+        self.run_effects()
 
-    def says(self, word: type[Any], sender: bytes, *fields: Any) -> None:
-        """Hear a well-made word of membership."""
-        self.hears(sender, WORD, g.GOSSIP_CODEC.encode(word(self.cluster, sender, *fields)))
+    def receive_gossip(self, message_type: type[Any], sender: bytes, *fields: Any) -> None:
+        """Handle a well-formed gossip message."""
+        self.receive_frames(sender, GOSSIP, g.GOSSIP_CODEC.encode(message_type(self.cluster, sender, *fields)))
 
     def status(self) -> str:
         """Return what `zmesh status` prints."""
-        self.told.clear()
+        self.sent.clear()
         self.core.receive(DRIVER, m.StatusRequest(1), monotonic())
-        self.carry_out()
-        (reply,) = (message for message in self.told if isinstance(message, m.StatusReply))
-        return report.describe("n", msgpack.unpackb(encode(reply))[2])
+        self.run_effects()
+        (reply,) = (message for message in self.sent if isinstance(message, m.StatusReply))
+        _code, _request, status, *_ = msgpack.unpackb(encode(reply))
+        return report.describe("n", status)
 
     def close(self) -> None:
         self.mesh.close()
@@ -117,13 +118,14 @@ class Node:
 
 @pytest.fixture
 def node(tmp_path: pathlib.Path) -> Iterator[Node]:
-    one = Node(tmp_path)
-    yield one
-    one.close()
+    node = Node(tmp_path)
+    yield node
+    node.close()
 
 
-def row(node: bytes, inc: int = 0, **meta: Any) -> list[Any]:
-    return [node, inc, g.ALIVE, "name", "10.0.0.9", 1000 + node[0], META | meta]
+def row(node: bytes, inc: int = 0, state: int = g.ALIVE, address: Any = None, **meta: Any) -> list[Any]:
+    host, port = address or ("10.0.0.9", 1000 + node[0])
+    return [node, inc, state, "name", host, port, META | meta]
 
 
 @pytest.mark.parametrize(
@@ -131,10 +133,10 @@ def row(node: bytes, inc: int = 0, **meta: Any) -> list[Any]:
     [{"keys": 5}, {"keys": [5]}, {"total": {"CPU": "x"}}, {"total": {7: 1}}, {"total": 3}, {"pid": "x"}, {"key": b"k"}],
     ids=str,
 )
-def test_a_member_whose_row_makes_no_sense_is_not_taken_in(node: Node, meta: dict[str, Any]) -> None:
-    node.says(g.Join, OTHERS[0], row(OTHERS[0], **meta))
+def test_member_with_invalid_metadata_is_not_admitted(node: Node, meta: dict[str, Any]) -> None:
+    node.receive_gossip(g.Join, OTHERS[0], row(OTHERS[0], **meta))
     assert not node.mesh.membership.members
-    assert any("dropped an invalid" in text for text in node.warned)
+    assert any("dropped an invalid" in text for text in node.warnings)
     assert "members" not in node.status()
 
 
@@ -144,49 +146,48 @@ def test_a_member_whose_row_makes_no_sense_is_not_taken_in(node: Node, meta: dic
      {"store": [1]}, {"available": [1]}, {"available": {"CPU": "x"}}, {"available": {"CPU": 1e308}}, {"held": {1: 1}}],
     ids=str,
 )  # fmt: skip
-def test_a_load_that_makes_no_sense_is_dropped_and_its_member_lives(node: Node, load: dict[str, Any]) -> None:
-    node.says(g.Join, OTHERS[0], row(OTHERS[0]))
-    node.says(g.Heartbeat, OTHERS[0], 1, 0, 0.0, LOAD)
-    node.says(g.Heartbeat, OTHERS[0], 2, 0, 0.0, LOAD | load)
-    assert any("dropped an invalid" in text for text in node.warned)
+def test_invalid_load_is_dropped_but_its_member_is_kept(node: Node, load: dict[str, Any]) -> None:
+    node.receive_gossip(g.Join, OTHERS[0], row(OTHERS[0]))
+    node.receive_gossip(g.Heartbeat, OTHERS[0], 1, 0, 0.0, LOAD)
+    node.receive_gossip(g.Heartbeat, OTHERS[0], 2, 0, 0.0, LOAD | load)
+    assert any("dropped an invalid" in text for text in node.warnings)
     assert "CPU 2.5 of 4" in node.status()
 
 
-def test_what_a_newer_version_adds_is_ignored(node: Node) -> None:
-    """So hosts can be upgraded one after the other."""
+def test_fields_and_messages_of_a_newer_version_are_ignored(node: Node) -> None:
+    """This allows rolling upgrades."""
     newer = [*row(OTHERS[0], new={"a": [1]}), "new"]
     load = LOAD | {"backlog": [({"CPU": m.UNIT}, 3, b"", "new")], "store": [10, 100, "new"], "new": 1}
-    node.says(g.Join, OTHERS[0], newer, g.GOSSIP_MAJOR, 7)
-    node.hears(OTHERS[0], WORD, msgpack.packb([0, node.cluster, OTHERS[0], 1, 0, 0.0, load, "new"]))
+    node.receive_gossip(g.Join, OTHERS[0], newer, g.GOSSIP_MAJOR, 7)
+    node.receive_frames(OTHERS[0], GOSSIP, msgpack.packb([0, node.cluster, OTHERS[0], 1, 0, 0.0, load, "new"]))
     rumours = [[g.ROW, [*row(OTHERS[1]), "new"], b"", 0, False, "new"], [g.LOAD, OTHERS[1], 5, load, "new"]]
     rumours += [[9, b"of a kind", "that is", "new"], [g.VOUCH, OTHERS[1], 0, 1, 0.5, "new"]]
-    node.says(g.News, OTHERS[0], 2, rumours)
-    node.hears(OTHERS[0], WORD, msgpack.packb([99, node.cluster, OTHERS[0], "a new word"]))
+    node.receive_gossip(g.News, OTHERS[0], 2, rumours)
+    node.receive_frames(OTHERS[0], GOSSIP, msgpack.packb([99, node.cluster, OTHERS[0], "a new message"]))
     assert list(node.mesh.membership.members) == OTHERS[:2]
     assert node.status().count("CPU 2.5 of 4") == 2
-    for number, word in enumerate((m.FreeResources({"CPU": m.UNIT}), m.WatchPeers([DRIVER])), 1):
-        fields = [*msgpack.unpackb(encode(word)), "new"]
+    for number, message in enumerate((m.FreeResources({"CPU": m.UNIT}), m.WatchPeers([DRIVER])), 1):
+        fields = [*msgpack.unpackb(encode(message)), "new"]
         ids = node_peer(OTHERS[0]) + node_peer(ME)
-        node.warned.clear()
-        node.hears(OTHERS[0], parcel_head(0, number, 0, False, ids), msgpack.packb(fields))
-        assert not node.warned
+        node.warnings.clear()
+        node.receive_frames(OTHERS[0], parcel_header(0, number, 0, False, ids), msgpack.packb(fields))
+        assert not node.warnings
     assert node.core.node_leases._offers
 
 
-def words(node: Node, rng: Any, number: int) -> tuple[bytes, Any]:
-    """Return the sender and the unpacked form of something another node says, well made."""
+def random_gossip(node: Node, rng: Any, number: int) -> tuple[bytes, Any]:
+    """Return the sender and the fields of a well-formed gossip message."""
     sender, other = rng.choice(OTHERS), rng.choice([*OTHERS, ME])
-    theirs = row(other, number)
-    theirs[2] = rng.randrange(5)
+    other_row = row(other, number, rng.randrange(5))
     rumours = [
-        [g.ROW, theirs, rng.choice([b"", *OTHERS]), number, rng.random() < 0.5],
+        [g.ROW, other_row, rng.choice([b"", *OTHERS]), number, rng.random() < 0.5],
         [g.VOUCH, other, number, number, 0.5],
         [g.LOAD, other, number, LOAD],
     ]
     kind, *fields = rng.choice(
         [
             (g.Heartbeat, number, number, 0.0, LOAD), (g.News, number, rumours), (g.Join, row(sender, number)),
-            (g.JoinRefused, ME, "why"), (g.Busy, 3, [["10.0.0.9", 1000]]), (g.Rows, [theirs], [1], True, False),
+            (g.JoinRefused, ME, "why"), (g.Busy, 3, [["10.0.0.9", 1000]]), (g.Rows, [other_row], [1], True, False),
             (g.Digest, row(sender, number), bytes(2048)), (g.Ping, ME, number, number - 1), (g.Pong, ME, 1, 1, number),
         ]
     )  # fmt: skip
@@ -194,30 +195,30 @@ def words(node: Node, rng: Any, number: int) -> tuple[bytes, Any]:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_whatever_other_nodes_say_a_node_lives_and_tells_its_status(node: Node, seed: int) -> None:
+def test_node_survives_random_messages_and_reports_its_status(node: Node, seed: int) -> None:
     rng = random.Random(seed)
     talk = Talk(rng, node)  # type: ignore[arg-type]
-    between = [word for kind, word in talk.words().items() if kind in node.core._of_nodes]
+    node_messages = [factory for kind, factory in talk.words().items() if kind in node.core._of_nodes]
     for number in range(1, 300):
-        sender, fields = words(node, rng, number)
+        sender, fields = random_gossip(node, rng, number)
         if rng.random() < 0.5:
-            at = rng.randrange(3, len(fields))
-            fields[at] = bent(rng, fields[at])
-        node.hears(sender, WORD, msgpack.packb(fields))
-        fields = msgpack.unpackb(encode(rng.choice(between)()), strict_map_key=False)
-        head = parcel_head(0, number, 0, False, node_peer(OTHERS[0]) + node_peer(ME))
-        node.hears(OTHERS[0], head, msgpack.packb(bent(rng, fields) if rng.random() < 0.5 else fields))
-        letter = letter_head(OTHERS[1], rng.choice([ME, OTHERS[0], b"nobody.."]))
-        rest = rng.choice([[], [WORD, b"x"], [BULK], [BULK, b"R"], [BULK, rng.randbytes(38), b"chunk"], [b""]])
-        node.mesh._sockets._received([GUEST_ID + OTHERS[1] + b"dial", letter, *rest])
+            index = rng.randrange(3, len(fields))
+            fields[index] = bent(rng, fields[index])
+        node.receive_frames(sender, GOSSIP, msgpack.packb(fields))
+        fields = msgpack.unpackb(encode(rng.choice(node_messages)()), strict_map_key=False)
+        header = parcel_header(0, number, 0, False, node_peer(OTHERS[0]) + node_peer(ME))
+        node.receive_frames(OTHERS[0], header, msgpack.packb(bent(rng, fields) if rng.random() < 0.5 else fields))
+        envelope_frame = envelope(OTHERS[1], rng.choice([ME, OTHERS[0], b"nobody.."]))
+        rest = rng.choice([[], [GOSSIP, b"x"], [BULK], [BULK, b"R"], [BULK, rng.randbytes(38), b"chunk"], [b""]])
+        node.mesh._sockets._received([GUEST_ID + OTHERS[1] + b"dial", envelope_frame, *rest])
     assert node.mesh.membership.members
     node.status()
     node.core.check()
     node.mesh.membership.check()
 
 
-def steps_to_hear_of(node: Node, count: int) -> int:
-    """Return how many instructions it takes a node to hear at once that so many members came, and that they left."""
+def count_instructions(node: Node, count: int) -> int:
+    """Return the number of bytecode instructions that a node needs when `count` members join and then leave."""
     steps = 0
 
     def trace(frame: Any, event: str, arg: Any) -> Any:
@@ -227,28 +228,26 @@ def steps_to_hear_of(node: Node, count: int) -> int:
         steps += event == "opcode"
         return trace
 
-    rows = [row(index.to_bytes(8, "big")) for index in range(1, count)]
-    for number, one in enumerate(rows):
-        one[4], one[5] = f"10.0.{number // 200}.1", 1000 + number % 200
+    addresses = {(n + 1).to_bytes(8, "big"): (f"10.0.{n // 200}.1", 1000 + n % 200) for n in range(count - 1)}
+    joined = [row(member, 0, g.ALIVE, address) for member, address in addresses.items()]
+    left = [row(member, 1, g.LEFT, address) for member, address in addresses.items()]
     sys.settrace(trace)
     try:
-        node.says(g.Rows, OTHERS[0], [row(OTHERS[0]), *rows], [], False, False)
+        node.receive_gossip(g.Rows, OTHERS[0], [row(OTHERS[0]), *joined], [], False, False)
         assert len(node.core.remote_nodes.totals) == count
-        for one in rows:
-            one[1], one[2] = 1, g.LEFT
-        node.says(g.Rows, OTHERS[0], rows, [], False, False)
+        node.receive_gossip(g.Rows, OTHERS[0], left, [], False, False)
         assert len(node.core.remote_nodes.totals) == 1
     finally:
         sys.settrace(None)
     return steps
 
 
-def test_to_hear_of_four_times_the_members_takes_four_times_the_work(tmp_path: pathlib.Path) -> None:
-    """A node that was busy with this for seconds would be dead to the others."""
-    found = []
+def test_membership_updates_take_linear_time(tmp_path: pathlib.Path) -> None:
+    """A node that was busy with them for seconds would be declared dead."""
+    instructions = []
     for count in (50, 200):
         (tmp_path / str(count)).mkdir()
         node = Node(tmp_path / str(count))
-        found.append(steps_to_hear_of(node, count))
+        instructions.append(count_instructions(node, count))
         node.close()
-    assert found[1] < 5 * found[0]
+    assert instructions[1] < 5 * instructions[0]

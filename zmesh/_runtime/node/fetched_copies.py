@@ -8,12 +8,16 @@ from collections.abc import Callable
 from time import monotonic
 from typing import Any
 
+from zmesh._base.dataclass import dataclass
 from zmesh._core import effects as fx
 from zmesh._core.roles.node import NodeCore
 from zmesh._core.store.recycled_segments import RecycledSegments
 from zmesh._core.timers import Timers
+from zmesh._runtime.host import machine
 from zmesh._runtime.network.bulk import Bulk
+from zmesh._runtime.network.bulk_owner import OpenCallback
 from zmesh._runtime.network.curve import CurveKeys
+from zmesh._runtime.node.log import log_line
 from zmesh._runtime.store.extents import Extent
 from zmesh._runtime.store.server import SegmentServer
 from zmesh._runtime.store.slabs import segment_size
@@ -25,12 +29,19 @@ SPARE_BYTES_SHARE = 4  # segments of dropped copies are kept for the next ones: 
 INCOMING_SHARE = 2
 
 
+@dataclass(slots=True)
+class _Copy:
+    segment: int
+    segment_bytes: int
+    nbytes: int  # the size of the object
+
+
 class FetchedCopies:
-    """The copies that one node has. Loop thread only.
+    """The copies on one node. Implements BulkOwner. Loop thread only.
 
     Args:
-        host, port: where other nodes fetch bytes.
-        keys, post: see Bulk.
+        host, port, keys: see Bulk.
+        send_tunnelled: sends a tunnelled bulk message to a node through the control sockets.
     """
 
     def __init__(
@@ -40,21 +51,22 @@ class FetchedCopies:
         timers: Timers,
         segments: SegmentServer,
         host: str,
-        port: int,
+        port: int | None,
         keys: list[CurveKeys],
-        post: Callable[[NodeID, tuple[bytes, ...]], Any],
+        send_tunnelled: Callable[[NodeID, tuple[bytes, ...]], object],
     ) -> None:
         self._core = core
         self._effects = effects
         self._segments = segments
         self._me = node_peer(core.node)
-        self._copies: dict[ObjectID, tuple[int, int, int]] = {}  # {object: (segment, bytes of it, nbytes)}
+        self._send_tunnelled = send_tunnelled
+        self._copies: dict[ObjectID, _Copy] = {}
         self._queued: deque[fx.FetchCopy] = deque()
-        self._incoming: dict[ObjectID, int] = {}  # {object that has left that queue: its bytes}
+        self._incoming: dict[ObjectID, int] = {}  # {object whose fetch has been admitted: its size}
         self._incoming_bytes = 0
-        self._crowded: dict[ObjectID, bool] = {}  # {object that found no room before others were dropped: True}
+        self._crowded: dict[ObjectID, bool] = {}  # objects that did not fit, and are retried once after a trim
         self._spares = RecycledSegments(timers, segments.ledger.capacity_bytes // SPARE_BYTES_SHARE, self._drop_segment)
-        self.bulk = Bulk(core.node, host, port, keys, self._open, self._arrived, post)
+        self.bulk = Bulk(core.node, host, port, keys, self)
         self.handlers: dict[type[Any], Callable[[Any], None]] = {
             fx.FetchCopy: self._fetch,
             fx.DropCopies: self._drop,
@@ -65,11 +77,12 @@ class FetchedCopies:
         """Return how many bytes of objects were sent to and received from other hosts."""
         return {"sent": self.bulk.sent_bytes, "received": self.bulk.received_bytes}
 
-    def _admit(self, finished: ObjectID = b"") -> None:
+    def _admit(self, finished: ObjectID | None = None) -> None:
         """Start queued fetches while the unfinished ones take at most their share of the store."""
-        self._incoming_bytes -= self._incoming.pop(finished, 0)
-        most = self._segments.ledger.capacity_bytes // INCOMING_SHARE
-        while self._queued and (not self._incoming or self._incoming_bytes + self._queued[0].nbytes <= most):
+        if finished is not None:
+            self._incoming_bytes -= self._incoming.pop(finished, 0)
+        limit = self._segments.ledger.capacity_bytes // INCOMING_SHARE
+        while self._queued and (not self._incoming or self._incoming_bytes + self._queued[0].nbytes <= limit):
             effect = self._queued.popleft()
             self._incoming[effect.oid] = effect.nbytes
             self._incoming_bytes += effect.nbytes
@@ -86,52 +99,38 @@ class FetchedCopies:
             self._fill(effect, segment, self._segments.reuse(segment))
             return
 
-        def made(segment: int, result: Extent | str) -> None:
+        def created(segment: int, result: Extent | str) -> None:
             if isinstance(result, Extent):
                 self._fill(effect, segment, result)
                 return
             self._admit(effect.oid)
             used, capacity = self._segments.used_bytes, self._segments.ledger.capacity_bytes
             error = f"{size:,} bytes do not fit into the store of this host, where {used:,} of {capacity:,} are in use"
-            text = error if result == FULL else f"{error}: {result}"
-            self._core.copies.fetched(effect.oid, None, text, monotonic(), full=True)
+            message = error if result == FULL else f"{error}: {result}"
+            self._core.copies.fetched(effect.oid, None, message, monotonic(), full=True)
 
         crowded = self._segments.used_bytes + size > self._segments.ledger.capacity_bytes
         if crowded and effect.oid not in self._crowded:
             self._crowded[effect.oid] = True
             self.trim()
-            self._effects.append(effect)  # after what trim() asks for
+            self._effects.append(effect)  # retried after the effects that `trim` has queued
             return
         self._crowded.pop(effect.oid, None)
-        self._segments.make(size, self._me, made, mapped=True)
+        self._segments.create(size, self._me, created, mapped=True)
 
     def _fill(self, effect: fx.FetchCopy, segment: int, extent: Extent) -> None:
-        """Fetch an object's bytes into a segment of ours."""
-        self._copies[effect.oid] = (segment, extent.size, effect.nbytes)
+        """Fetch an object's data into a segment of this node."""
+        self._copies[effect.oid] = _Copy(segment, extent.size, effect.nbytes)
         origin = effect.producer[:NODE_ID_BYTES]
         self.bulk.fetch(effect.oid, effect.segment, effect.nbytes, origin, extent, segment)
 
-    def _arrived(self, oid: ObjectID, error: str, full: bool) -> None:
-        self._admit(oid)
-        found = self._copies.get(oid)
-        if found is None:
-            return
-        segment, _, nbytes = found
-        if error:
-            del self._copies[oid]
-            self._drop_segment(segment)
-            self._core.copies.fetched(oid, None, error, monotonic(), full=full)
-        else:
-            self._segments.fill(segment)
-            self._core.copies.fetched(oid, (segment, nbytes, self._me), "", monotonic())
-
     def _drop(self, effect: fx.DropCopies) -> None:
         for oid in effect.oids:
-            segment, size, _ = self._copies.pop(oid)
+            copy = self._copies.pop(oid)
             self.bulk.drop(oid)
-            reusable = effect.clean and self._segments.ledger.reusable(segment, self._me)
-            if not reusable or not self._spares.keep(segment, size, monotonic()):
-                self._drop_segment(segment)
+            reusable = effect.clean and self._segments.ledger.reusable(copy.segment, self._me)
+            if not reusable or not self._spares.keep(copy.segment, copy.segment_bytes, monotonic()):
+                self._drop_segment(copy.segment)
 
     def _drop_segment(self, segment: int) -> None:
         self.bulk.forget(segment)
@@ -144,19 +143,45 @@ class FetchedCopies:
         self._spares.clear()
 
     def unmap(self, segments: list[int]) -> None:
-        """Unmap segments that the store wants to move to disk, except those that the bulk thread uses."""
+        """Unmap segments that the store wants to spill, except those that the bulk thread uses."""
         for segment in [segment for segment in segments if segment in self._spares]:
             segments.remove(segment)
             self._spares.drop(segment)
         if segments:
             self.bulk.unmap(segments, lambda closed, busy: self._segments.closed(self._me, closed, busy))
 
-    def _open(self, oid: ObjectID, segment: int, then: Callable[[Extent | int, int], None]) -> None:
-        """Find the data of an object that another node asks for.
+    # The methods of BulkOwner.
 
-        Args:
-            then: called with (its extent, or LOST or NO_ROOM; the segment).
-        """
+    def open_object(self, oid: ObjectID, segment: int, callback: OpenCallback) -> None:
+        """Open this node's copy of an object, or else the original segment."""
         copy = self._copies.get(oid)
-        place = copy[0] if copy is not None else segment
-        self._segments.open(place, self._me, lambda extent: then(extent, place))
+        local_segment = copy.segment if copy is not None else segment
+        self._segments.open(local_segment, self._me, lambda extent: callback(extent, local_segment))
+
+    def tunnel(self, node: NodeID, frames: tuple[bytes, ...]) -> None:
+        """Send a bulk message through the control sockets."""
+        self._send_tunnelled(node, frames)
+
+    def on_transfer_finished(self, oid: ObjectID, error: str, store_full: bool) -> None:
+        """Report the outcome of a fetch to the core, and admit further fetches."""
+        self._admit(oid)
+        copy = self._copies.get(oid)
+        if copy is None:
+            return
+        if error:
+            del self._copies[oid]
+            self._drop_segment(copy.segment)
+            self._core.copies.fetched(oid, None, error, monotonic(), full=store_full)
+        else:
+            self._segments.fill(copy.segment)
+            self._core.copies.fetched(oid, (copy.segment, copy.nbytes, self._me), "", monotonic())
+
+    def on_port_blocked(self, address: fx.Address) -> None:
+        """Log that a member's bulk port cannot be reached."""
+        host, port = address
+        bulk_address = machine.format_address(host, port + 2)
+        log_line(f"zmesh node: cannot connect to {bulk_address}, so objects take a slower route")
+
+    def on_source_silent(self, node: NodeID) -> None:
+        """Report a stalled transfer to the core."""
+        self._core.traffic_stalled(node, monotonic())

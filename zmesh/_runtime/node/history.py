@@ -7,49 +7,65 @@ from time import monotonic
 from zmesh import _system
 from zmesh._core.timers import Timers
 
-STEPS = ((1.0, 300), (10.0, 360), (60.0, 1440))  # (seconds, how many of them)
-VALUES = ("cpu", "memory", "store", "net")  # shares from 0 to 1; bytes a second to and from other hosts
+SAMPLE_INTERVAL_S = 1.0
+RESOLUTIONS = ((SAMPLE_INTERVAL_S, 300), (10.0, 360), (60.0, 1440))  # (seconds per sample, samples kept)
+VALUES = ("cpu", "memory", "store", "net")  # fractions from 0 to 1, except "net": bytes per second in both directions
+
+
+class _Series:
+    """A ring buffer of samples, each the mean over `interval_s`."""
+
+    def __init__(self, interval_s: float, capacity: int) -> None:
+        self.interval_s = interval_s
+        self._capacity = capacity
+        self._ring = array("f", bytes(4 * len(VALUES) * capacity))
+        self._written = 0
+        self._sums = [0.0] * len(VALUES)  # of the current interval
+        self._summed = 0
+
+    def add(self, sample: list[float]) -> None:
+        self._sums = [total + value for total, value in zip(self._sums, sample, strict=True)]
+        self._summed += 1
+        if self._summed == round(self.interval_s / SAMPLE_INTERVAL_S):
+            start = self._written % self._capacity * len(VALUES)
+            self._ring[start : start + len(VALUES)] = array("f", [total / self._summed for total in self._sums])
+            self._written += 1
+            self._sums, self._summed = [0.0] * len(VALUES), 0
+
+    def last(self, limit: int) -> dict[str, list[float]]:
+        first = self._written - min(self._written, self._capacity, limit)
+        starts = [index % self._capacity * len(VALUES) for index in range(first, self._written)]
+        return {name: [round(self._ring[start + column], 4) for start in starts] for column, name in enumerate(VALUES)}
 
 
 class History:
     """The samples of one node. Loop thread only.
 
     Args:
-        memory, store: return the shares in use.
+        memory, store: return the fractions in use.
     """
 
     def __init__(self, timers: Timers, memory: Callable[[], float], store: Callable[[], float]) -> None:
         self._timers = timers
         self._memory = memory
         self._store = store
-        self._rings = [array("f", bytes(4 * len(VALUES) * count)) for _, count in STEPS]
-        self._written = [0] * len(STEPS)
-        self._sums = [[0.0] * len(VALUES) for _ in STEPS]
-        self._ticks = 0
+        self._series = [_Series(interval_s, capacity) for interval_s, capacity in RESOLUTIONS]
         self._cpu, self._net = _system.cpu_ticks(), _system.network_bytes()
         self._since = monotonic()
         self._last: list[float] = []
 
     def start(self) -> None:
         """Take a sample each second from now on."""
-        self._timers.set(monotonic() + STEPS[0][0], self._tick)
+        self._timers.set(monotonic() + SAMPLE_INTERVAL_S, self._tick)
 
     def _tick(self, now: float) -> None:
-        self._timers.set(now + STEPS[0][0], self._tick)
-        sample = self._last = self.sample(now)
-        self._ticks += 1
-        for number, (seconds, count) in enumerate(STEPS):
-            sums, every = self._sums[number], round(seconds / STEPS[0][0])
-            for at, value in enumerate(sample):
-                sums[at] += value
-            if self._ticks % every == 0:
-                at = self._written[number] % count * len(VALUES)
-                self._rings[number][at : at + len(VALUES)] = array("f", [total / every for total in sums])
-                self._written[number] += 1
-                self._sums[number] = [0.0] * len(VALUES)
+        self._timers.set(now + SAMPLE_INTERVAL_S, self._tick)
+        self._last = self.sample(now)
+        for series in self._series:
+            series.add(self._last)
 
     def sample(self, now: float) -> list[float]:
-        """Return what was in use since the last call, in the order of VALUES."""
+        """Return the usage since the last call, in the order of VALUES."""
         (busy, total), net = _system.cpu_ticks(), _system.network_bytes()
         (busy_before, total_before), net_before = self._cpu, self._net
         seconds = max(now - self._since, 1e-3)
@@ -58,16 +74,9 @@ class History:
         return [min(1.0, max(0.0, cpu)), self._memory(), self._store(), max(0, net - net_before) / seconds]
 
     def now(self, now: float) -> dict[str, float]:
-        """Return the last sample; of a node that takes none, what was in use since the last call."""
+        """Return the latest sample or, if sampling has not started, the usage since the last call."""
         return dict(zip(VALUES, self._last or self.sample(now), strict=True))
 
-    def last(self, seconds: float, most: int) -> dict[str, list[float]]:
-        """Return {value: samples, the oldest first} of one of the STEPS."""
-        number = next((at for at, (step, _) in enumerate(STEPS) if step >= seconds), len(STEPS) - 1)
-        count, width = min(self._written[number], STEPS[number][1], most), len(VALUES)
-        ring, size = self._rings[number], STEPS[number][1]
-        first = self._written[number] - count
-        return {
-            name: [round(ring[(first + at) % size * width + column], 4) for at in range(count)]
-            for column, name in enumerate(VALUES)
-        }
+    def last(self, seconds: float, limit: int) -> dict[str, list[float]]:
+        """Return up to `limit` samples per value, oldest first, at the finest resolution of at least `seconds`."""
+        return next((series for series in self._series if series.interval_s >= seconds), self._series[-1]).last(limit)

@@ -1,6 +1,7 @@
 """Keeps the latest worker output for each program, so that it can be read later.
 
-It lies in files without a name, which end with the node. A record is read from its end, as people want the last lines:
+The files have no names, so they vanish with the node. Readers want the last lines, so each record also ends with its
+length, and a file is read backwards:
 
     length, time, pid, stream, length of the function's name | name | text | length
 """
@@ -8,53 +9,64 @@ It lies in files without a name, which end with the node. A record is read from 
 import contextlib
 import os
 import struct
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from zmesh import _system
+from zmesh._base.dataclass import dataclass
 from zmesh._core.output.lines import Text
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages.monitoring import Look
 from zmesh._wire.runs import is_of
 
-FILE_BYTES_MAX = 4 << 20  # of each of two files a program, the older of which is dropped
+FILE_BYTES_MAX = 4 << 20  # a program has up to two files; starting a third drops the oldest
 JOBS_MAX = 32  # programs whose output is kept
-SCAN_BYTES = 1 << 20  # looked through for one answer: the node has other things to do
+SCAN_BYTES = 1 << 20  # limit for one query, which blocks the node's loop
 TEXT_BYTES_MAX = 64 * 1024
-_HEAD = struct.Struct("=IdIBB")
+_HEADER = struct.Struct("=IdIBB")
 _LENGTH = struct.Struct("=I")
 
 
+@dataclass(slots=True)
+class _Record:
+    length: int  # in the file
+    time: float  # monotonic
+    pid: int
+    stream: int
+    function: str
+    text: bytes
+
+
 class _File:
-    """One file. Closed when it is dropped."""
+    """One file of records."""
 
     def __init__(self, directory: str) -> None:
         try:
             fd = _system.unnamed_file(directory)
         except OSError:  # there is no such directory, or it is not writable
             fd = _system.memory_file("zmesh-log")
-        self._file = open(fd, "r+b", buffering=0)  # noqa: SIM115  # as long as this object
+        self._file = open(fd, "r+b", buffering=0)  # noqa: SIM115  # closed by `close`
         self.size = 0
 
     def add(self, record: bytes) -> None:
         self.size += os.pwrite(self._file.fileno(), record, self.size)
 
-    def records(self) -> Iterator[tuple[int, float, int, int, str, bytes]]:
-        """Yield (bytes it takes, time, pid, stream, function, text) of each record, the newest first."""
+    def records(self) -> Iterator[_Record]:
+        """Yield the records, newest first."""
         fd, end = self._file.fileno(), self.size
         while end > 0:
             start = max(0, end - SCAN_BYTES // 8)
             data = os.pread(fd, end - start, start)
-            while len(data) > _HEAD.size:
-                length = _LENGTH.unpack_from(data, len(data) - _LENGTH.size)[0]
+            while len(data) > _HEADER.size:
+                (length,) = _LENGTH.unpack_from(data, len(data) - _LENGTH.size)
                 if length > len(data):
                     break
                 record = data[len(data) - length :]
-                _, when, pid, stream, named = _HEAD.unpack_from(record)
-                name = record[_HEAD.size : _HEAD.size + named].decode(errors="replace")
-                yield length, when, pid, stream, name, record[_HEAD.size + named : -_LENGTH.size]
+                _, time, pid, stream, name_length = _HEADER.unpack_from(record)
+                name = record[_HEADER.size : _HEADER.size + name_length].decode(errors="replace")
+                yield _Record(length, time, pid, stream, name, record[_HEADER.size + name_length : -_LENGTH.size])
                 data = data[: len(data) - length]
-            if start + len(data) == end:  # nothing fitted, which cannot be unless the disk has lost something
+            if start + len(data) == end:  # no complete record was found, so the file is corrupt
                 return
             end = start + len(data)
 
@@ -66,17 +78,17 @@ class JobLogs:
     """The output of all programs on one node. Loop thread only.
 
     Args:
-        directory: where the files go.
+        directory: where the files are created.
     """
 
     def __init__(self, directory: str) -> None:
         self._directory = directory
-        self._jobs: dict[PeerID, list[_File]] = {}  # {program: its files, the newest last}, the last to write last
+        self._jobs: dict[PeerID, list[_File]] = {}  # {program: its files, oldest first}, in LRU order
         self._last = 0.0
 
     def add(self, job: PeerID, pid: int, stream: int, texts: list[Text], now: float) -> None:
-        """Keep lines that a worker has printed to stream 1 or 2. Without room on the disk they are lost."""
-        self._last = now = max(now, self._last + 1e-6)  # no two have the same time, so one can go on behind any
+        """Store lines that a worker has printed to stream 1 or 2. They are lost if the disk is full."""
+        self._last = now = max(now, self._last + 1e-6)  # strictly increasing, so that a time can serve as a cursor
         files = self._jobs.pop(job, None) or [_File(self._directory)]
         self._jobs[job] = files
         if files[-1].size > FILE_BYTES_MAX:
@@ -89,28 +101,31 @@ class JobLogs:
                 file.close()
         with contextlib.suppress(OSError):
             for name, text in texts:
-                named, kept = name.encode(errors="replace")[:255], text[-TEXT_BYTES_MAX:]
-                length = _HEAD.size + len(named) + len(kept) + _LENGTH.size
-                head = _HEAD.pack(length, now, pid, stream, len(named))
-                files[-1].add(head + named + kept + _LENGTH.pack(length))
+                encoded_name, tail = name.encode(errors="replace")[:255], text[-TEXT_BYTES_MAX:]
+                length = _HEADER.size + len(encoded_name) + len(tail) + _LENGTH.size
+                header = _HEADER.pack(length, now, pid, stream, len(encoded_name))
+                files[-1].add(header + encoded_name + tail + _LENGTH.pack(length))
 
-    def look(self, look: Look, worker_of: Any, clock: float) -> tuple[list[Any], int]:
-        """Return rows of the kind "line", the newest first, and 1 if there are more behind them.
+    def query(self, query: Look, worker_of: Callable[[int, PeerID], object], clock: float) -> tuple[list[Any], int]:
+        """Return rows of the kind "line", newest first, and 1 if a limit was reached, otherwise 0.
 
         Args:
-            worker_of: returns what names a worker in a row: (pid, job).
+            worker_of: called with (pid, job); returns the value that identifies the worker in a row.
+            clock: the offset from monotonic time to wall-clock time.
         """
         rows: list[Any] = []
-        filters, scanned = look.filters, 0
+        filters, scanned = query.filters, 0
         pid, function, before = filters.get("pid", 0), filters.get("function", ""), filters.get("before", 0.0)
         wanted = filters.get("job")
         for job in [wanted] if isinstance(wanted, bytes) else list(self._jobs):
             records = (record for file in reversed(self._jobs.get(job, ())) for record in file.records())
-            for length, when, of, stream, name, text in records:
-                scanned += length
-                if when + clock <= look.since or scanned > SCAN_BYTES or len(rows) >= look.limit:
+            for record in records:
+                scanned += record.length
+                time = record.time + clock
+                if time <= query.since or scanned > SCAN_BYTES or len(rows) >= query.limit:
                     break
-                if (before and when + clock >= before) or (pid and of != pid) or not is_of(name, function):
+                if (before and time >= before) or (pid and record.pid != pid) or not is_of(record.function, function):
                     continue
-                rows.append(["line", worker_of(of, job), when + clock, name, stream, text.decode(errors="replace")])
-        return rows, int(scanned > SCAN_BYTES or len(rows) >= look.limit)
+                text = record.text.decode(errors="replace")
+                rows.append(["line", worker_of(record.pid, job), time, record.function, record.stream, text])
+        return rows, int(scanned > SCAN_BYTES or len(rows) >= query.limit)

@@ -30,7 +30,7 @@ from zmesh._runtime.host.processes import JOIN_BUSY_S, JOIN_TIMEOUT_S, WallClock
 from zmesh._runtime.host.rundir import RunDir, state_directory
 from zmesh._runtime.node.history import History
 from zmesh._runtime.node.job_logs import JobLogs
-from zmesh._runtime.node.log import say
+from zmesh._runtime.node.log import log_line
 from zmesh._runtime.node.memory import MemoryGauge
 from zmesh._runtime.node.recordings import Recordings
 from zmesh._runtime.node.stack_reader import StackReader
@@ -53,17 +53,18 @@ if TYPE_CHECKING:
     from zmesh._runtime.monitoring.dashboard import DashboardProcess
     from zmesh._runtime.node.mesh import Mesh
 
-LEAVE_S = 62.0  # a node that is told to stop has ended after this time, unless it is given another
-# Half of that, without the end, is for tasks of other hosts, and half for members to copy objects that lie only here.
-GOODBYE_S = 1.1  # in this time membership says three times that this node leaves
+# The default time limit for a graceful shutdown. After subtracting END_S, half is for finishing other hosts' tasks, and
+# half for members to copy the objects that are stored only here.
+LEAVE_S = 62.0
+GOODBYE_S = 1.1  # time to announce this node's departure three times
 END_S = GOODBYE_S + 0.9
-WORKERS_END_S = 0.5  # when a guest's program has ended, its workers on other hosts have so long to drop their refs
-TELL_S = 0.1  # time for the last messages of a guest to arrive
-GUEST_GOODBYE_S = 0.03  # in this time a guest says once, to its relay, that it leaves
-TRIM_S = 0.1  # shortest time between two requests to free memory that is kept for reuse
-DIRECTORY_LOOK_S = 2.0
+WORKERS_END_S = 0.5  # time for a guest's workers on other hosts to drop their refs after its program has exited
+DELIVERY_S = 0.1  # time for messages in flight to arrive
+GUEST_GOODBYE_S = 0.03  # time for a guest to announce its departure once, to its relay
+TRIM_INTERVAL_S = 0.1  # shortest time between two requests to free memory that is kept for reuse
+DIRECTORY_CHECK_INTERVAL_S = 2.0
 RESOLVE_INTERVAL_S = 2.0
-UNKNOWN_MAX = 256
+UNKNOWN_MAX = 256  # distinct unknown message types that are logged
 LAG_S = 0.25  # after such a delay of its own loop, the node does not suspect others for their silence
 
 
@@ -71,7 +72,7 @@ class Node:
     """The main loop of a node, and what it handles. Loop thread only.
 
     Args:
-        settings: what zmesh.init or `zmesh up` was given; see _runtime/host/machine.py for the defaults.
+        settings: the options of zmesh.init or `zmesh up`; see _runtime/host/machine.py for the defaults.
         run_dir: its directory, locked.
         forks: the forkserver, started before any socket or thread.
         boxes: the workers' black boxes, mapped before the forkserver was forked.
@@ -103,10 +104,10 @@ class Node:
         self._effects: list[fx.Effect] = trace.effects("node")
         total = machine.total_resources(settings)
         self._python = "" if settings.get("guest") and settings.get("any_python") else machine.python_minor()
-        # Closing the last descriptor of 1 GB takes 180 ms. So a thread does it: the loop must not wait.
+        # Closing the last descriptor of a large segment is slow, so a thread does it instead of the loop.
         self._closing: queue.SimpleQueue[int] = queue.SimpleQueue()
         threading.Thread(target=_close_all, args=(self._closing,), name="zmesh-close", daemon=True).start()
-        self._segments = self._make_store(settings)
+        self._segments = self._create_store(settings)
         self._store_timer, self._store_due = 0, 0.0
         self._trimmed_s = 0.0
         self._ticked_s = monotonic()
@@ -135,21 +136,21 @@ class Node:
             MemoryGauge(machine.memory_limit(settings)),
             settings.get("preload") or (),
             settings["libraries"],
-            self._make_recordings(settings),
+            self._create_recordings(settings),
             run_dir,
         )
         self._unknown: set[str] = set()  # unknown message codes that were logged
         self._running = True
-        self._handlers = self._handlers_of_effects()
+        self._handlers = self._effect_handlers()
         if not driver or settings.get("guest"):
-            self._open_to_others(settings)
+            self._start_mesh(settings)
         self._watch_all(driver)
         self._dashboard = _dashboard(settings, self.record, self._watch, self._timers)
         self._commands = Commands(self._watch, self._timers)
         self._notice = settings.get("leave_when")
         self._leave_s = settings.get("leave_within") or LEAVE_S
-        self._reasons: list[str] = []  # why it ends, if it was not told to
-        self._directory_timer = self._timers.set(monotonic() + DIRECTORY_LOOK_S, self._look_at_directory)
+        self._stop_reasons: list[str] = []  # why the node is stopping, if it was not asked to
+        self._directory_timer = self._timers.set(monotonic() + DIRECTORY_CHECK_INTERVAL_S, self._check_directory)
 
     def _host_calls(self) -> HostCalls:
         return HostCalls(
@@ -169,7 +170,7 @@ class Node:
             stacks=lambda pid, then: self._stacks.read(pid, then),
             is_stopped=_system.is_stopped,
             is_output_blocked=lambda worker: self._workers.is_output_blocked(worker),
-            recorded=lambda *asked: self._workers.recordings.look(*asked),
+            recorded=lambda *args: self._workers.recordings.look(*args),
             keep_metrics=lambda rows: self._workers.recordings.keep_metrics(rows),
             tables=lambda: table_sizes(self, ("zmesh._core.", "zmesh._runtime.")),
         )
@@ -185,17 +186,16 @@ class Node:
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             signal.signal(number, self._on_signal)
         self._watch.add(self._wake_read, self._on_wake)
-        self._driver_fd = -1
         if driver:
             fd = open_pidfd(driver)
             if fd is None:
                 raise ConfigError(f"the program that started this private node (process {driver}) has exited")
-            self._driver_fd = fd
-            self._watch.add(fd, self._driver_ended)
+            self._watch.add(fd, self._on_driver_exit)
 
-    def _make_store(self, settings: dict[str, Any]) -> SegmentServer:
+    def _create_store(self, settings: dict[str, Any]) -> SegmentServer:
         spill = machine.spill_settings(settings)
-        gauge, steady_at = MemoryGauge(), machine.memory_shares(settings)[0]
+        gauge = MemoryGauge()
+        steady_at, _ = machine.memory_shares(settings)
         return SegmentServer(
             self._run_dir.segments_socket(),
             machine.store_bytes(settings),
@@ -206,8 +206,8 @@ class Node:
             has_memory=lambda: gauge.read(0) < steady_at,
         )
 
-    def _make_recordings(self, settings: dict[str, Any]) -> Recordings:
-        """Return what watchers ask. The load of a private node is measured only then."""
+    def _create_recordings(self, settings: dict[str, Any]) -> Recordings:
+        """Create the data source for monitoring queries. A private node measures its load only when queried."""
         gauge, ledger = MemoryGauge(machine.memory_limit(settings)), self._segments.ledger
         history = History(
             self._timers, lambda: gauge.read(0), lambda: ledger.used_bytes / max(1, ledger.capacity_bytes)
@@ -221,27 +221,31 @@ class Node:
             lambda: list(self.core.matchmaking.workers.values()),
             logs,
             history,
-            lambda: {peer: one.pid for peer, one in self.core.clients.here.items() if one.kind in ("driver", "owner")},
+            lambda: {
+                peer: client.pid
+                for peer, client in self.core.clients.here.items()
+                if client.kind in ("driver", "owner")
+            },
             self._traffic,
         )
 
     def _traffic(self) -> dict[str, int]:
-        """Return how many bytes went to other hosts, came from them, and lie on disk."""
-        told = {"spilled": self._segments.ledger.disk_bytes, "resends": self.core.links.resends}
-        return told if self._mesh is None else told | self._mesh.copies.traffic
+        """Return the counts of bytes sent, received and spilled, and of retransmissions."""
+        counters = {"spilled": self._segments.ledger.disk_bytes, "resends": self.core.links.resends}
+        return counters if self._mesh is None else counters | self._mesh.copies.traffic
 
-    def _handlers_of_effects(self) -> dict[type[Any], Callable[[Any], None]]:
+    def _effect_handlers(self) -> dict[type[Any], Callable[[Any], None]]:
         return {
             fx.Send: self._send,
             fx.DropSegments: lambda effect: self._segments.drop(effect.segments),
             fx.DropUnused: self._drop_unused,
-            fx.Warn: lambda effect: say(f"zmesh node: {effect.text}"),
-            fx.LeaveNow: lambda effect: None if self.core.foreign_work.draining else self._stop(),  # it leaves already
-            fx.RunCommand: lambda effect: run_for_pool(effect, self._commands, self.core.pools, say),
+            fx.Warn: lambda effect: log_line(f"zmesh node: {effect.text}"),
+            fx.LeaveNow: lambda effect: None if self.core.foreign_work.draining else self._stop(),  # already leaving
+            fx.RunCommand: lambda effect: run_for_pool(effect, self._commands, self.core.pools, log_line),
             **self._workers.handlers,
         }
 
-    def _open_to_others(self, settings: dict[str, Any]) -> None:
+    def _start_mesh(self, settings: dict[str, Any]) -> None:
         """Become a member of a mesh."""
         from zmesh._runtime.network.keyring import Keyring, keyring_path
         from zmesh._runtime.node.mesh import Mesh
@@ -254,10 +258,10 @@ class Node:
         if settings.get("alone"):
             self._warn_alone()
         path = keyring_path("default", settings.get("key_file"))
-        # A node that joins a mesh needs its key, and a file that is named must exist. A new key would not fit; after a
-        # typo in the name it would start another mesh.
-        old = settings.get("join") or settings.get("key_file")
-        keyring = Keyring.load(path) if old else Keyring.load_or_create(path)
+        # Never create a key when joining, because it would not match the mesh's, or when a key file is named, because
+        # a typo in the name would then start a separate mesh.
+        must_exist = settings.get("join") or settings.get("key_file")
+        keyring = Keyring.load(path) if must_exist else Keyring.load_or_create(path)
         self._mesh = Mesh(
             settings,
             keyring,
@@ -267,17 +271,18 @@ class Node:
             random.Random(os.urandom(16)),
             self._segments,
             self._socket.relay,
-            self._arrived,
+            self._receive_remote,
         )
         self._handlers |= self._mesh.handlers
-        self.record |= {"host": self._mesh.address[0], "port": self._mesh.address[1], "keyring": path}
+        host, port = self._mesh.address
+        self.record |= {"host": host, "port": port, "keyring": path}
         if not settings.get("guest"):
             self.record["state_directory"] = state_directory(str(self.record["name"]), path)
         self._mesh.start(monotonic())
 
     def _warn_alone(self) -> None:
-        first = "--join names only this host, so this node starts a new mesh"
-        self.record["warning"] = f"{first}. {descriptors.warning()}".removesuffix(". ")
+        warning = "--join names only this host, so this node starts a new mesh"
+        self.record["warning"] = f"{warning}. {descriptors.warning()}".removesuffix(". ")
 
     def _resolve_seeds_later(self, names: list[fx.Address], settings: dict[str, Any]) -> None:
         """Resolve `--join` again while no member responds: Kubernetes registers a pod only after it has started."""
@@ -297,21 +302,21 @@ class Node:
         if self._mesh is not None:
             self._mesh.announce(load, now, urgent)
 
-    def _arrived(self, source: PeerID, frame: bytes) -> None:
+    def _receive_remote(self, source: PeerID, frame: bytes) -> None:
         """Handle a message from another host to this node."""
         try:
             message = checked(frame)
         except RemoteProtocolError as error:
-            self._complain(source, error)
+            self._log_protocol_error(source, error)
             return
         self.core.receive(source, message, monotonic())
 
-    def _complain(self, source: PeerID, error: RemoteProtocolError) -> None:
+    def _log_protocol_error(self, source: PeerID, error: RemoteProtocolError) -> None:
         if isinstance(error, UnknownWordError):  # a later release may send many of these
             if str(error) in self._unknown or len(self._unknown) >= UNKNOWN_MAX:
                 return
             self._unknown.add(str(error))
-        say(f"zmesh node: {source.hex()}: {error}")
+        log_line(f"zmesh node: {source.hex()}: {error}")
 
     def _forward(self, source: PeerID, to: PeerID, frame: bytes) -> None:
         """Forward a message of a client of this host to a peer that only the node can reach."""
@@ -338,8 +343,8 @@ class Node:
         with contextlib.suppress(BlockingIOError):
             os.read(fd, 512)
 
-    def _driver_ended(self, fd: int) -> None:
-        self._watch.remove(fd)  # it stays readable, and a guest still has to say goodbye
+    def _on_driver_exit(self, fd: int) -> None:
+        self._watch.remove(fd)  # it stays readable, and a guest's loop runs on to announce its departure
         self._stop()
 
     def _stop(self) -> None:
@@ -348,71 +353,72 @@ class Node:
     # The loop.
 
     def run(self) -> None:
-        """Serve until told to stop, or until the program of a private node has ended."""
+        """Serve until asked to stop, or until the program of a private node has exited."""
         if self._dashboard is not None:
             self._dashboard.start(monotonic())
         if self._notice:
-            TerminationNotice(self._notice, self._commands, self._timers, self._stop, say).ask(monotonic())
-        while self._running and not self._broken:
+            TerminationNotice(self._notice, self._commands, self._timers, self._stop, log_line).ask(monotonic())
+        while self._running and not self._fatal_error:
             self._work()
             self._sleep()
-        broken = self._broken
-        if not broken:
+        fatal_error = self._fatal_error
+        if not fatal_error:
             self._leave()
-            broken = self._broken
+            fatal_error = self._fatal_error
         self._close()
-        if broken:  # the directory stays, as after every crash
-            raise SystemExit(f"zmesh node: {broken}, so this node is stopping")
+        if fatal_error:  # the directory stays, as after every crash
+            raise SystemExit(f"zmesh node: {fatal_error}, so this node is stopping")
         self._run_dir.remove()
 
     @property
-    def _broken(self) -> str:
-        """Why this node cannot go on, or ""."""
+    def _fatal_error(self) -> str:
+        """Why this node cannot continue, or ""."""
         if self._forks.died:
             return "the process that starts workers was killed"
-        return self._mesh.forlorn if self._mesh is not None else ""
+        return self._mesh.give_up_reason if self._mesh is not None else ""
 
     def _leave(self) -> None:
         """Finish tasks of other hosts, have objects copied that exist only here, and leave."""
         self._timers.cancel(self._directory_timer)
-        ending = self._reasons + self.core.status.ending(is_last=not self.core.remote_nodes.hosts)
+        notes = self._stop_reasons + self.core.status.ending(is_last=not self.core.remote_nodes.hosts)
         pools = self.core.pools
         if self._mesh is not None and self._mesh.guest:
             self._leave_as_guest(self._mesh)
             return
         if self._mesh is None or not (self.core.remote_nodes.totals or pools.abandoned()):
-            if ending:
-                self._run_dir.write_leave_report({"notes": ending})
+            if notes:
+                self._run_dir.write_leave_report({"notes": notes})
             return
         self._running = True
-        part_s = max(0.0, (self._run_dir.leave_within() or self._leave_s) - END_S) / 2
-        doing = f"it finishes tasks of other hosts, for up to {part_s:g} s"
+        phase_s = max(0.0, (self._run_dir.leave_within() or self._leave_s) - END_S) / 2
+        activity = f"it finishes tasks of other hosts, for up to {phase_s:g} s"
         if pools.abandoned():
-            doing = f"it stops the hosts of its pools, for up to {2 * part_s:g} s"
-        self._run_dir.write_leave_report({"doing": doing})
-        self.core.leave(part_s, monotonic())
-        deadline, directory, replicas = monotonic() + part_s, self.core.directory, self.core.replicas
-        self._serve_until(lambda: self.core.foreign_work.drained and not pools.stopping(), part_s)
+            activity = f"it stops the hosts of its pools, for up to {2 * phase_s:g} s"
+        self._run_dir.write_leave_report({"doing": activity})
+        self.core.leave(phase_s, monotonic())
+        deadline, directory, replicas = monotonic() + phase_s, self.core.directory, self.core.replicas
+        self._serve_until(lambda: self.core.foreign_work.drained and not pools.stopping(), phase_s)
         self._finish_returned_tasks(deadline)
         pools.hurry(monotonic())
         if self.core.remote_nodes.totals:
-            doing = f"other hosts copy the objects that only it stores, for up to {part_s:g} s"
-            self._run_dir.write_leave_report({"doing": doing})
+            activity = f"other hosts copy the objects that only it stores, for up to {phase_s:g} s"
+            self._run_dir.write_leave_report({"doing": activity})
         directory.tell_small()
         replicas.leave(self._held_objects())  # first, so that the replies to the next step also confirm small values
         self.core.evacuation.leave()
-        self._serve_until(lambda: self.core.evacuation.done and replicas.complete and not pools.stopping(), part_s)
+        self._serve_until(lambda: self.core.evacuation.done and replicas.complete and not pools.stopping(), phase_s)
         copied, lost = replicas.count_copied()
         leave_report = self.core.evacuation.report(lost)
         leave_report.moved += copied
         if busy := self.core.foreign_work.busy_actors:
-            leave_report.notes.append(f"{busy} actor(s) did not finish their calls or save their state in time")
+            actors, their = ("actor", "its") if busy == 1 else ("actors", "their")
+            leave_report.notes.append(f"{busy} {actors} did not finish {their} calls or save {their} state in time")
         if hosts := pools.abandoned():
             leave_report.notes.append(f"no node is left that could stop these hosts of pools: {', '.join(hosts)}")
         for note in leave_report.notes:
-            say(f"zmesh node: {note}")
+            log_line(f"zmesh node: {note}")
         self._run_dir.write_leave_report(
-            {"moved": leave_report.moved, "lost": leave_report.lost, "notes": ending + leave_report.notes}
+            {"moved": leave_report.moved, "lost": leave_report.lost, "notes": notes + leave_report.notes}
         )
         self._mesh.leave(monotonic())
         self._serve_until(lambda: False, GOODBYE_S)
@@ -426,7 +432,7 @@ class Node:
         """Wait for the tasks that workers here have submitted, if other hosts hold their refs."""
         directory, workers = self.core.directory, self.core.matchmaking.workers
         while self._running and not self._forks.died and monotonic() < deadline:
-            self._serve_until(lambda: False, TELL_S)  # the receiver of a last result may not hold its refs yet
+            self._serve_until(lambda: False, DELIVERY_S)  # the receiver of a last result may not hold its refs yet
             if not any(directory.is_pending(oid) and oid[:PEER_ID_BYTES] in workers for oid in self._held_objects()):
                 return
 
@@ -438,7 +444,7 @@ class Node:
         if held():
             self.core.directory.tell_small()
             self.core.replicas.leave(held())
-            self._serve_until(lambda: False, TELL_S)
+            self._serve_until(lambda: False, DELIVERY_S)
             self._serve_until(lambda: self.core.replicas.complete, (LEAVE_S - END_S) / 2)
         mesh.leave(monotonic())
         self._serve_until(lambda: False, GUEST_GOODBYE_S)
@@ -460,23 +466,23 @@ class Node:
             give_up_s: how long to try. By default JOIN_TIMEOUT_S, and longer if a member is connected but busy.
 
         Raises:
-            ConfigError: the mesh refused this node, or no member answered in time.
-            NotRunningError: this is a guest, and no member answered in time.
+            ConfigError: the mesh refused this node, or no member responded in time.
+            NotRunningError: this is a guest, and no member responded in time.
         """
         mesh = self._mesh
         if mesh is None:
             return
         started = monotonic()
-        self._serve_until(lambda: mesh.joined is not None or mesh.shut_out, give_up_s or JOIN_TIMEOUT_S)
+        self._serve_until(lambda: mesh.joined is not None or mesh.is_rejected, give_up_s or JOIN_TIMEOUT_S)
         if mesh.joined is None and mesh.seed_is_connected and not give_up_s:
-            self._serve_until(lambda: mesh.joined is not None or mesh.shut_out, JOIN_BUSY_S)
+            self._serve_until(lambda: mesh.joined is not None or mesh.is_rejected, JOIN_BUSY_S)
         if mesh.refused or not mesh.joined:
-            self._run_dir.remove()  # else it would look as if this node had been killed
+            self._run_dir.remove()  # otherwise it would look as if this node had been killed
         if mesh.refused:
             raise ConfigError(f"the mesh refused this node: {mesh.refused}")
         if not mesh.joined:
-            why = mesh.why_not_joined(monotonic() - started)
-            raise NotRunningError(why) if mesh.guest else ConfigError(why)
+            reason = mesh.why_not_joined(monotonic() - started)
+            raise NotRunningError(reason) if mesh.guest else ConfigError(reason)
         self.record["relay"] = mesh.relay.hex()
 
     def _work(self) -> None:
@@ -486,10 +492,10 @@ class Node:
         while more:  # under overload this never ends, and heartbeats must still go out
             self._tick()
             more = mesh is not None and mesh.drain(monotonic())
-            more = self._socket.drain(self._deliver, self._forward) or more
+            more = self._socket.drain(self._receive_local, self._forward) or more
             more = bool(self._effects) or more
-            self._carry_out()
-            self._look_at_store()
+            self._run_effects()
+            self._check_store()
             if mesh is not None and mesh.changed:
                 self._watch.replace(mesh.descriptors(), mesh.ready)
                 more = True
@@ -501,39 +507,39 @@ class Node:
         if self._mesh is not None and late_s > LAG_S:
             self._mesh.lagged(late_s)
         self._timers.tick(now)
-        self._carry_out()
+        self._run_effects()
 
     def _sleep(self) -> None:
         """Sleep until the next deadline, or until a descriptor is ready."""
         deadline = self._timers.next_deadline()
         self._watch.dispatch(self._watch.wait(None if deadline is None else max(0.0, deadline - monotonic())))
 
-    def _deliver(self, peer: PeerID, frame: bytes) -> None:
+    def _receive_local(self, peer: PeerID, frame: bytes) -> None:
         if not self._is_client(peer):
             return
         try:
             message = checked(frame)
         except UnknownWordError as error:
-            self._complain(peer, error)
+            self._log_protocol_error(peer, error)
             return
         except RemoteProtocolError as error:
             self.core.expel(peer, str(error), monotonic())
-            self._carry_out()
+            self._run_effects()
             return
         self.core.receive(peer, message, monotonic())
         if peer not in self._workers and peer not in self._pidfds:
-            self._note(peer)
-        self._carry_out()
+            self._watch_client(peer)
+        self._run_effects()
 
-    def _note(self, peer: PeerID) -> None:
+    def _watch_client(self, peer: PeerID) -> None:
         """Watch the process of a new client."""
         pid = self.core.clients.pid_of(peer)
         fd = open_pidfd(pid) if pid else None
         if fd is not None:
             self._pidfds[peer] = fd
-            self._watch.add(fd, lambda _: self._client_ended(peer))
+            self._watch.add(fd, lambda _: self._on_client_exit(peer))
 
-    def _carry_out(self) -> None:
+    def _run_effects(self) -> None:
         while self._effects:
             effects, self._effects[:] = self._effects[:], []
             for effect in effects:
@@ -545,21 +551,21 @@ class Node:
             return None
         return Executing(box.owner, box.seq, box.attempt, box.job, box.over, box.start_s, box.caller, box.call)
 
-    def _look_at_directory(self, now: float) -> None:
+    def _check_directory(self, now: float) -> None:
         if self._run_dir.is_found():
-            self._directory_timer = self._timers.set(now + DIRECTORY_LOOK_S, self._look_at_directory)
+            self._directory_timer = self._timers.set(now + DIRECTORY_CHECK_INTERVAL_S, self._check_directory)
             return
         text = f"its directory {self._run_dir.path} was deleted, so programs cannot find this node, and it is stopping"
-        self._reasons.append(f"{text}. If logout deletes it, run `loginctl enable-linger` once")
-        say(f"zmesh node: {self._reasons[0]}")
+        self._stop_reasons.append(f"{text}. If logout deletes it, run `loginctl enable-linger` once")
+        log_line(f"zmesh node: {self._stop_reasons[0]}")
         self._stop()
 
-    def _client_ended(self, peer: PeerID) -> None:
-        self._watch_no_more(peer)
+    def _on_client_exit(self, peer: PeerID) -> None:
+        self._unwatch_client(peer)
         self.core.client_ended(peer, monotonic())
 
-    def _watch_no_more(self, peer: PeerID) -> None:
-        """Stop watching a driver that has ended or disconnected. Its process may live on and connect again."""
+    def _unwatch_client(self, peer: PeerID) -> None:
+        """Stop watching a driver that has exited or disconnected. Its process may live on and connect again."""
         self._workers.job_ended(peer)
         self._run_dir.remove_socket(peer)
         fd = self._pidfds.pop(peer, None)
@@ -570,7 +576,7 @@ class Node:
     def _drop_unused(self, effect: fx.DropUnused) -> None:
         in_use = dict.fromkeys(self.core.segments_in_use())
         for producer in effect.producers:
-            self._watch_no_more(producer)
+            self._unwatch_client(producer)
             self._segments.drop_unused_of(producer, in_use)
 
     # Shared memory.
@@ -587,27 +593,27 @@ class Node:
         elif not self._segments.serves(fd):
             self._watch.remove(fd)
 
-    def _look_at_store(self) -> None:
-        """Ask processes to free memory if a request waits for room, and set a timer for when it has waited too long."""
+    def _check_store(self) -> None:
+        """Ask processes to free memory if a request is waiting for space, and schedule the store's next poll."""
         segments, ledger = self._segments, self._segments.ledger
         self.core.status.store_changed(ledger.used_bytes, ledger.capacity_bytes, ledger.disk_bytes)
-        if ledger.wants_trim and monotonic() - self._trimmed_s >= TRIM_S:
+        if ledger.wants_trim and monotonic() - self._trimmed_s >= TRIM_INTERVAL_S:
             ledger.trimmed()
             self._trimmed_s = monotonic()
             if self._mesh is not None:
                 self._mesh.copies.trim()
             for peer in (*self._pidfds, *self._workers):
                 self._socket.send(peer, encode(Trim()))
-            self._carry_out()
+            self._run_effects()
         due = segments.due()
         if due is not None and (not self._store_timer or due < self._store_due):
             self._timers.cancel(self._store_timer)
-            self._store_timer, self._store_due = self._timers.set(due, self._look_later), due
+            self._store_timer, self._store_due = self._timers.set(due, self._poll_store), due
 
-    def _look_later(self, now: float) -> None:
+    def _poll_store(self, now: float) -> None:
         del now
         self._store_timer = 0
-        self._segments.look()
+        self._segments.poll()
 
     def _unmap(self, peer: PeerID, segments: list[int]) -> None:
         """Ask a process, or the bulk thread of this node, to unmap segments."""
@@ -628,16 +634,16 @@ class Node:
 
 
 def _dashboard(
-    settings: dict[str, Any], record: dict[str, Any], watch: Poller, timers: Timers
+    settings: dict[str, Any], record: dict[str, Any], poller: Poller, timers: Timers
 ) -> "DashboardProcess | None":
     """Return the dashboard that `zmesh up --dashboard` asks for, and put its address into the record."""
     if settings.get("dashboard") is None:
         return None
     from zmesh._runtime.monitoring.dashboard import DashboardProcess
 
-    made = DashboardProcess(record["name"], settings["dashboard"], watch, timers, say)
-    record["dashboard"] = made.address
-    return made
+    process = DashboardProcess(record["name"], settings["dashboard"], poller, timers, log_line)
+    record["dashboard"] = process.address
+    return process
 
 
 def _close_all(descriptors: "queue.SimpleQueue[int]") -> None:

@@ -5,10 +5,10 @@ from zmesh._system import cgroups
 
 
 class MemoryGauge:
-    """Reads shares of the memory that are in use, some 50 microseconds a time.
+    """Reads the fraction of memory that is in use.
 
     Args:
-        limit_bytes: what the workers of this node may use together; 0: what the host and the cgroup have.
+        limit_bytes: the limit for this node's workers together, or 0 for none beyond the host's and the cgroups'.
     """
 
     def __init__(self, limit_bytes: int = 0) -> None:
@@ -16,10 +16,10 @@ class MemoryGauge:
         self._cgroups = list(cgroups.memory_limits())
 
     def read(self, anonymous_bytes: int) -> float:
-        """Return the largest of the shares in use: of the limit, of the cgroup, of the host.
+        """Return the highest fraction in use among the host, the cgroups and `limit_bytes`.
 
         Args:
-            anonymous_bytes: what the workers use.
+            anonymous_bytes: the private memory of all workers.
         """
         shares = [machine.host_memory_share(), *map(cgroups.memory_share, self._cgroups)]
         if self.limit_bytes:

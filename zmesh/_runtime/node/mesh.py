@@ -22,16 +22,16 @@ from zmesh._core.roles.status import labels, natural
 from zmesh._core.timers import Timers
 from zmesh._options.archives import digest_of
 from zmesh._runtime.host import machine
-from zmesh._runtime.network.curve import CurveKeys, Gate, check_library, curve_keys
+from zmesh._runtime.network.curve import CurveKeys, ZapAuthenticator, check_library, curve_keys
 from zmesh._runtime.network.first_release import Probe
-from zmesh._runtime.network.guest_sockets import NOBODY, GuestSockets
+from zmesh._runtime.network.guest_sockets import NO_RELAY, GuestSockets
 from zmesh._runtime.network.keyring import Keyring
-from zmesh._runtime.network.link_frames import BULK, ReceivedFrames
+from zmesh._runtime.network.link_frames import BULK, LinkHandlers
 from zmesh._runtime.network.local_sockets import new_context
 from zmesh._runtime.network.mesh_sockets import MeshSockets
 from zmesh._runtime.network.tcp import endpoint
 from zmesh._runtime.node.fetched_copies import FetchedCopies
-from zmesh._runtime.node.log import say
+from zmesh._runtime.node.log import log_line
 from zmesh._runtime.store.server import SegmentServer
 from zmesh._version import __version__
 from zmesh._wire.gossip import ALIVE, GOSSIP_CODEC, Row
@@ -41,12 +41,12 @@ from zmesh._wire.versions import FIRST_VERSION, PROTOCOL_MAJOR, different_releas
 from zmesh.exceptions import ConfigError, RemoteProtocolError, UnknownWordError
 
 STATES = ("alive", "suspect", "dead", "leaving", "left")
-KEYRING_LOOK_S = 2.0
+KEYRING_CHECK_INTERVAL_S = 2.0
 PROBE_S = 0.5
-KEY_CHOICE_S = 0.05  # members that come within this time lead to one choice of a key, as each choice reads all members
+KEY_CHOICE_S = 0.05  # membership changes within this time share one key choice, because each scans all members
 KEY_NOTICE_S = 0.3  # between the announcement of this node's next key and its first use
-KEY_SWITCH_S = 30.0  # after this node has changed its key, the others have done so too
-LOAD_S = 0.5  # the load in heartbeats is at most so old
+KEY_SWITCH_S = 30.0  # all members are assumed to have switched keys this long after this node did
+LOAD_S = 0.5  # the maximum age of the load that heartbeats carry
 
 
 class Mesh:
@@ -83,7 +83,7 @@ class Mesh:
         self._relay = relay
         self._deliver = deliver
         self._me = node_peer(core.node)
-        self.joined: bool | None = None  # once the first member answered, or refused
+        self.joined: bool | None = None  # None until a member has accepted or refused this node
         self.refused = ""
         self._probe: Probe | None = None
         self._detoured: set[NodeID] = set()  # members whose detour has been logged
@@ -93,14 +93,14 @@ class Mesh:
         self.address = machine.parse_address(settings["advertise"], port) if settings.get("advertise") else (host, port)
         self._host, self._port = host, port
         self._keyring = keyring
-        self._keyring_looked_s = 0.0
+        self._keyring_checked_s = 0.0
         self._keyring_mtime = _mtime(keyring.path)
-        self._keys = keys = _curve(keyring)
-        self._key = keys[0]  # by which other nodes know this one
+        self._keys = keys = _curve_keys_of(keyring)
+        self._key = keys[0]  # this node's server key
         self._key_timer = 0
         self._switching_until_s = 0.0
         self._context = new_context(io_threads=1)
-        self._gate = Gate(self._context, keys)
+        self._authenticator = ZapAuthenticator(self._context, keys)
         self._seeds: list[Address] = [(seed_host, seed_port) for seed_host, seed_port in settings.get("join") or ()]
         self.guest = bool(settings.get("guest"))
         self._sockets = self._open(settings)
@@ -110,13 +110,11 @@ class Mesh:
             timers,
             segments,
             host,
-            0 if self.guest else port + 2,
+            None if self.guest else port + 2,
             keys,
             lambda node, frames: self._sockets.send(node, BULK, *frames),
         )
         self._bulk = self.copies.bulk
-        self._bulk.on_blocked = _log_blocked_port
-        self._bulk.on_silent = lambda node: core.traffic_stalled(node, monotonic())
         meta = {
             "total": dict(core.resources.total),
             "version": __version__,
@@ -128,40 +126,41 @@ class Mesh:
             "key": self._key.id,
             "keys": [key.id for key in keys],
         }
-        meta |= {"relay": NOBODY} if self.guest else {}
-        row = Row(core.node, 0, ALIVE, settings["name"] or "", self.address[0], self.address[1], meta)
+        meta |= {"relay": NO_RELAY} if self.guest else {}
+        advertised_host, advertised_port = self.address
+        row = Row(core.node, 0, ALIVE, settings["name"] or "", advertised_host, advertised_port, meta)
         limits = GossipLimits(leave_s=0.02, leave_times=1) if self.guest else None  # its relay tells the others
         self.membership = Membership(
             row, rng, effects, timers, limits, cluster=keyring.cluster, heard_load=core.load_changed
         )
-        self.handlers = self._handlers_of_effects()
+        self.handlers = self._effect_handlers()
 
     def _open(self, settings: dict[str, Any]) -> MeshSockets | GuestSockets:
         node, keys = self._core.node, self._keys
-        heard = ReceivedFrames(
-            self._parcel,
-            self._ack,
-            self._word,
-            lambda node, frames: self._bulk.heard(node, frames),
-            self._up,
-            self._down,
-            self._bad,
+        handlers = LinkHandlers(
+            parcel=self._on_parcel,
+            ack=self._on_ack,
+            gossip=self._on_gossip,
+            bulk=lambda node, frames: self._bulk.receive_tunnelled(node, frames),
+            up=self._on_connected,
+            down=self._on_disconnected,
+            invalid=self._on_invalid,
         )
         if not self.guest:
-            sockets = MeshSockets(self._context, self._gate, node, self._host, self._port, keys, heard)
+            sockets = MeshSockets(self._context, self._authenticator, node, self._host, self._port, keys, handlers)
             sockets.relay_for = self._relay_for
             return sockets
         return GuestSockets(
-            self._context, node, self._seeds, keys, heard, self._timers, settings["guest"], self._relay_found
+            self._context, node, self._seeds, keys, handlers, self._timers, settings["guest"], self._relay_found
         )
 
-    def _handlers_of_effects(self) -> dict[type[Any], Callable[[Any], None]]:
+    def _effect_handlers(self) -> dict[type[Any], Callable[[Any], None]]:
         core = self._core
         return {
             fx.Publish: lambda effect: self._sockets.publish(GOSSIP_CODEC.encode(effect.message)),
             fx.Subscribe: lambda effect: self._sockets.subscribe(effect.node, effect.address),
             fx.Unsubscribe: lambda effect: self._sockets.unsubscribe(effect.node),
-            fx.SendGossip: self._tell,
+            fx.SendGossip: self._send_gossip,
             fx.Joined: self._on_joined,
             fx.MemberUp: self._member_up,
             fx.MemberDown: self._member_down,
@@ -169,7 +168,7 @@ class Mesh:
             fx.PostAck: self._post_ack,
             fx.Redial: lambda effect: self._sockets.redial(effect.node),
             fx.Relay: self._relayed,
-            fx.LinkEnded: lambda e: core.link_ended(e.node, "it declared this host dead", monotonic()),
+            fx.LinkEnded: lambda effect: core.link_ended(effect.node, "it declared this host dead", monotonic()),
             **self.copies.handlers,
         }
 
@@ -186,7 +185,7 @@ class Mesh:
         self.membership.replace_seeds(seeds)
 
     def _probe_seeds(self, now: float) -> None:
-        """While no seed replies, find out whether one is of the first release, which ignores requests to join."""
+        """While no seed replies, find out whether one runs the first release, which ignores requests to join."""
         if self.joined is None and self._probe is None:
             self._probe = Probe(self._context, {endpoint(*seed): seed for seed in self._seeds}, self._keys)
         elif self.joined is None and self._probe is not None and self._probe.has_reply():
@@ -197,46 +196,47 @@ class Mesh:
             self._probe.close()
 
     def _relay_found(self, relay: NodeID) -> None:
-        first = self.membership.me.relay == NOBODY
+        first = self.membership.me.relay == NO_RELAY
         self.membership.set_relay(relay, monotonic())
         if first:
             self.membership.start(monotonic(), self._seeds)
 
     @property
     def relay(self) -> NodeID:
-        """The member that relays messages to this node, if it is a guest; else b""."""
+        """The member that relays messages to this node, if it is a guest; otherwise b""."""
         return self.membership.me.relay
 
     @property
     def connected(self) -> bool:
         """Whether this guest has a relay now."""
-        return isinstance(self._sockets, GuestSockets) and not self._sockets.why
+        return isinstance(self._sockets, GuestSockets) and not self._sockets.problem
 
     @property
-    def forlorn(self) -> str:
-        """Why this guest gives up, after it has found no relay for too long; else ""."""
-        return self._sockets.forlorn if isinstance(self._sockets, GuestSockets) else ""
+    def give_up_reason(self) -> str:
+        """Why this guest gives up, after it has found no relay for too long; otherwise ""."""
+        return self._sockets.give_up_reason if isinstance(self._sockets, GuestSockets) else ""
 
     @property
-    def shut_out(self) -> bool:
-        """Whether every member that this node asked has another key."""
-        return bool(self._seeds) and self._sockets.shut_out(self._seeds)
+    def is_rejected(self) -> bool:
+        """Whether every seed has refused this node's connection, usually because the keys differ."""
+        return bool(self._seeds) and self._sockets.is_rejected(self._seeds)
 
     @property
     def seed_is_connected(self) -> bool:
-        """Whether a member that this node asked to join has accepted its connection."""
+        """Whether any seed has accepted this node's connection."""
         return isinstance(self._sockets, MeshSockets) and self._sockets.seed_is_connected()
 
     def why_not_joined(self, timeout_s: float) -> str:
         """Return the error text of a failed attempt to join."""
         if self.guest:
-            return f"could not join the mesh: {self._sockets.state_of(self._seeds)}"
+            return f"could not join the mesh: {self._sockets.seed_state(self._seeds)}"
         seeds = ", ".join(f"{host}:{port}" for host, port in self._seeds)
+        own_host, own_port = self.address
         overloaded = "That member may be overloaded. " if self.seed_is_connected else ""
         return (
-            f"could not join the mesh at {seeds} in {timeout_s:.0f} s: {self._sockets.state_of(self._seeds)}. "
-            f"{overloaded}Members must also be able to connect to this host, at {self.address[0]}, ports "
-            f"{self.address[1]} to {self.address[1] + 2}: check --host, --advertise and the firewall"
+            f"could not join the mesh at {seeds} in {timeout_s:.0f} s: {self._sockets.seed_state(self._seeds)}. "
+            f"{overloaded}Members must also be able to connect to this host, at {own_host}, ports "
+            f"{own_port} to {own_port + 2}: check --host, --advertise and the firewall"
         )
 
     # The loop.
@@ -255,7 +255,7 @@ class Mesh:
     def ready(self, fd: int) -> None:
         """Handle a descriptor that became readable."""
         if fd == self._bulk.fileno():
-            self._bulk.answers()
+            self._bulk.run_callbacks()
         else:
             self._sockets.ready(fd)
 
@@ -264,9 +264,9 @@ class Mesh:
         if now - self._load_s >= LOAD_S:
             self._load_s = now
             self.membership.set_load(self._core.status.load(), now, urgent=False)
-        if now - self._keyring_looked_s >= KEYRING_LOOK_S:
-            self._keyring_looked_s = now
-            self._look_at_keyring(now)
+        if now - self._keyring_checked_s >= KEYRING_CHECK_INTERVAL_S:
+            self._keyring_checked_s = now
+            self._check_keyring(now)
         return self._sockets.drain()
 
     def announce(self, load: dict[str, Any], now: float, urgent: bool) -> None:
@@ -276,16 +276,16 @@ class Mesh:
 
     # Membership.
 
-    def _tell(self, effect: fx.SendGossip) -> None:
-        self._sockets.tell(effect.node, effect.address, GOSSIP_CODEC.encode(effect.message))
+    def _send_gossip(self, effect: fx.SendGossip) -> None:
+        self._sockets.send_gossip(effect.node, effect.address, GOSSIP_CODEC.encode(effect.message))
 
-    def _word(self, node: NodeID, frame: bytes) -> None:
+    def _on_gossip(self, node: NodeID, frame: bytes) -> None:
         try:
             message = GOSSIP_CODEC.decode(frame)
-        except UnknownWordError:  # of a later release, which must do without a reply
+        except UnknownWordError:  # from a later release, which must not depend on a reply
             return
         except RemoteProtocolError as error:
-            self._bad(f"from {node.hex()}: {error}")
+            self._on_invalid(f"from {node.hex()}: {error}")
             return
         self.membership.receive(node, message, monotonic())
 
@@ -298,8 +298,8 @@ class Mesh:
         if row.node == self._core.node or total is None:
             return
         key_id = row.meta.get("key", "")
-        self._sockets.knows(row.node, (row.host, row.port), key_id, row.relay)
-        self._bulk.member(row.node, (row.host, row.port), key_id, guest=bool(row.relay))
+        self._sockets.add_member(row.node, (row.host, row.port), key_id, row.relay)
+        self._bulk.add_member(row.node, (row.host, row.port), key_id, guest=bool(row.relay))
         self._choose_key_soon()
         if total and row.meta.get("files") != self.membership.me.meta["files"]:
             self._core.clients.others_lack_files = True
@@ -307,7 +307,7 @@ class Mesh:
         minor = ".".join(python.split(".")[:2])
         if self._core.host.is_foreign(minor) and minor not in self._versions:
             self._versions[minor] = True
-            say(
+            log_line(
                 f"zmesh node: {row.name or row.node.hex()} runs Python {python}, this node "
                 f"{platform.python_version()}: neither runs tasks of the other, as functions pickled by "
                 "one may fail to load in the other"
@@ -319,17 +319,17 @@ class Mesh:
     def _member_down(self, effect: fx.MemberDown) -> None:
         member = self.membership.members.get(effect.node)
         if effect.why != IT_LEFT and member is not None and not member.row.relay:
-            where = machine.format_address(*member.row.address)
-            say(f"zmesh node: node {effect.node.hex()} at {where} is considered dead: {effect.why}")
+            address = machine.format_address(*member.row.address)
+            log_line(f"zmesh node: node {effect.node.hex()} at {address} is considered dead: {effect.why}")
         self._core.member_down(effect.node, effect.why, monotonic())
         self._detoured.discard(effect.node)
-        self._sockets.forgets(effect.node)
-        self._bulk.gone(effect.node)
+        self._sockets.remove_member(effect.node)
+        self._bulk.remove_member(effect.node)
         self._choose_key_soon()
 
     # Keys.
 
-    def _look_at_keyring(self, now: float) -> None:
+    def _check_keyring(self, now: float) -> None:
         """Use keys that were rotated or imported while this node runs. An invalid file changes nothing."""
         mtime = _mtime(self._keyring.path)
         if mtime == self._keyring_mtime:
@@ -340,15 +340,15 @@ class Mesh:
             if ring.cluster != self._keyring.cluster:
                 raise ConfigError(f"{ring.path} now holds the key of another mesh: restart the node to join that one")
         except ConfigError as error:
-            say(f"zmesh node: still uses its old keys: {error}")
+            log_line(f"zmesh node: still uses its old keys: {error}")
             return
         self._keyring = ring
-        self._keys = _curve(ring)
-        self._gate.accept(self._keys)
-        self._sockets.take_keys(self._keys)
+        self._keys = _curve_keys_of(ring)
+        self._authenticator.accept(self._keys)
+        self._sockets.set_keys(self._keys)
         self._choose_key(now)
-        self._tell_keys(now)
-        self._bulk.take_keys(self._keys)
+        self._announce_keys(now)
+        self._bulk.set_keys(self._keys)
 
     def _choose_key_soon(self) -> None:
         if not self._key_timer:
@@ -358,22 +358,22 @@ class Mesh:
         """Choose the newest key that every living member has, so that all can connect while a new one is copied."""
         self._timers.cancel(self._key_timer)
         self._key_timer = 0
-        theirs = [row.meta.get("keys", ()) for row in self.membership.living() if row.node != self._core.node]
-        shared = [key for key in self._keys if all(key.id in ids for ids in theirs)]
+        member_key_ids = [row.meta.get("keys", ()) for row in self.membership.living() if row.node != self._core.node]
+        shared = [key for key in self._keys if all(key.id in ids for ids in member_key_ids)]
         key = (shared or self._keys)[0]
         if key.id != self._key.id:
-            # Announced before the switch: afterwards only members that know the new key can hear this node.
+            # Announced before the switch: afterwards only members that know the new key can connect to this node.
             self._key, self._switching_until_s = key, now + KEY_SWITCH_S
-            self._tell_keys(now)
-            self._timers.set(now + KEY_NOTICE_S, lambda then: self._switch(key, then))
+            self._announce_keys(now)
+            self._timers.set(now + KEY_NOTICE_S, lambda then: self._switch_key(key, then))
 
-    def _switch(self, key: CurveKeys, now: float) -> None:
+    def _switch_key(self, key: CurveKeys, now: float) -> None:
         if key is self._key:
             self._sockets.rekey(key)
             self._bulk.rekey(key)
             self.membership.sync(now)
 
-    def _tell_keys(self, now: float) -> None:
+    def _announce_keys(self, now: float) -> None:
         ids = {"key": self._key.id, "keys": [key.id for key in self._keys]}
         self.membership.set_meta(self.membership.me.meta | ids, now)
 
@@ -382,23 +382,23 @@ class Mesh:
         if relay and node not in self._detoured:
             self._detoured.add(node)
             address = machine.format_address(*self.membership.members[node].row.address)
-            say(f"zmesh node: cannot connect to {address}, so messages for it go through another member")
+            log_line(f"zmesh node: cannot connect to {address}, so messages for it go through another member")
         return relay
 
-    def _up(self, node: NodeID) -> None:
+    def _on_connected(self, node: NodeID) -> None:
         self._detoured.discard(node)
         self._core.detours.forget(node)
         self._core.links.reconnected(node, monotonic())
 
-    def _down(self, node: NodeID, refused: bool) -> None:
+    def _on_disconnected(self, node: NodeID, refused: bool) -> None:
         # All members change their key at about the same time, and close their ports for a moment to do so.
         now = monotonic()
-        self._look_at_keyring(now)  # that member may have read its own first
+        self._check_keyring(now)  # that member may have noticed a new key before this node did
         switching = self._key.id != self._keys[0].id or now < self._switching_until_s
         self.membership.link_down(node, refused and not switching, now)
 
-    def _bad(self, what: str) -> None:
-        say(f"zmesh node: ignored an invalid message: {what}")
+    def _on_invalid(self, what: str) -> None:
+        log_line(f"zmesh node: ignored an invalid message: {what}")
 
     def describe(self, now: float) -> list[dict[str, Any]]:
         """Return members as `zmesh status` shows them, this one first. Leaves out guests and replaced dead nodes."""
@@ -430,37 +430,41 @@ class Mesh:
                 "numpy": row.meta.get("numpy", ""),
                 "pid": row.meta.get("pid"),
                 "key": row.meta.get("key", ""),
-                "link": "" if row.node == membership.me.node else self._sockets.link_to(row.node),
+                "link": "" if row.node == membership.me.node else self._sockets.link_state(row.node),
             }
             for row in rows
         ]
 
     def guests(self) -> dict[NodeID, dict[str, Any]]:
-        """Return the guests whose messages this node passes on, with their loads."""
+        """Return the guests whose messages this node relays, with their loads."""
         members, relay = self.membership.members, self.membership.me.node
-        guests = [one for one in members.values() if one.row.relay == relay and one.alive] if members.guests else []
-        return {one.row.node: one.load for one in guests}
+        if not members.guests:
+            return {}
+        return {
+            member.row.node: member.load for member in members.values() if member.row.relay == relay and member.alive
+        }
 
     # Links.
 
     def _post(self, effect: fx.Post) -> None:
-        e = effect
-        sent = self._sockets.post(e.node, e.epoch, e.seq, e.ack, e.more, e.source + e.to, e.frame)
-        if not sent and len(e.node) == LINK_NAME_BYTES:
-            self._core.offered_links.unsent(e, monotonic())
+        sent = self._sockets.post(
+            effect.node, effect.epoch, effect.seq, effect.ack, effect.more, effect.source + effect.to, effect.frame
+        )
+        if not sent and len(effect.node) == LINK_NAME_BYTES:
+            self._core.offered_links.unsent(effect, monotonic())
 
     def _post_ack(self, effect: fx.PostAck) -> None:
-        e = effect
-        if not self._sockets.post_ack(e.node, e.epoch, e.ack, e.missing) and len(e.node) == LINK_NAME_BYTES:
-            self._core.offered_links.unsent(e, monotonic())
+        sent = self._sockets.post_ack(effect.node, effect.epoch, effect.ack, effect.missing)
+        if not sent and len(effect.node) == LINK_NAME_BYTES:
+            self._core.offered_links.unsent(effect, monotonic())
 
-    def _parcel(self, link: bytes, parcel: Parcel) -> None:
+    def _on_parcel(self, link: bytes, parcel: Parcel) -> None:
         if len(link) == NODE_ID_BYTES:
             self._core.links.receive(link, *parcel, monotonic())
         elif len(link) == LINK_NAME_BYTES:
             self._core.offered_links.parcel(link, parcel, monotonic())
 
-    def _ack(self, link: bytes, epoch: int, ack: int, missing: bool) -> None:
+    def _on_ack(self, link: bytes, epoch: int, ack: int, missing: bool) -> None:
         if len(link) == NODE_ID_BYTES:
             self._core.links.acknowledged(link, epoch, ack, missing, monotonic())
         elif len(link) == LINK_NAME_BYTES:
@@ -475,33 +479,28 @@ class Mesh:
         else:
             self._core.forward(source, to, effect.frame, monotonic())
 
-    # The end.
+    # Lag and shutdown.
 
     def lagged(self, seconds: float) -> None:
         """Tell membership that the loop ran late, so that it does not suspect others for this node's delay."""
         self.membership.lagged(seconds, monotonic())
 
     def leave(self, now: float) -> None:
-        """Tell the others that this node leaves."""
+        """Announce that this node is leaving."""
         self.membership.leave(now)
 
     def close(self) -> None:
-        """Close everything at once."""
+        """Close everything immediately."""
         if self._probe is not None:
             self._probe.close()
         self._bulk.close()
         self._sockets.close()
-        self._gate.close()
+        self._authenticator.close()
         self._context.term()
 
 
-def _curve(ring: Keyring) -> list[CurveKeys]:
+def _curve_keys_of(ring: Keyring) -> list[CurveKeys]:
     return [curve_keys(key.id, key.server_secret.reveal(), key.client_secret.reveal()) for key in ring.keys]
-
-
-def _log_blocked_port(address: Address) -> None:
-    host, port = address
-    say(f"zmesh node: cannot connect to {machine.format_address(host, port + 2)}, so objects take a slower route")
 
 
 def _mtime(path: str) -> int:

@@ -13,27 +13,27 @@ from zmesh._wire.ids import NodeID
 
 
 class StackReader:
-    """Called by the node's loop.
+    """The stack reader of one node. Loop thread only.
 
     Args:
-        watch: has the loop make the calls that threads leave.
+        poller: the loop's poller, through which results return to the loop thread.
     """
 
-    def __init__(self, node: NodeID, run_dir: RunDir, watch: Poller) -> None:
+    def __init__(self, node: NodeID, run_dir: RunDir, poller: Poller) -> None:
         self._node = node
         self._run_dir = run_dir
         self._mail = Mailbox()
-        watch.add(self._mail.fileno(), lambda fd: self._mail.empty())
+        poller.add(self._mail.fileno(), lambda fd: self._mail.empty())
 
-    def read(self, pid: int, then: Callable[[list[Any]], None]) -> None:
-        """Read the stacks of a process, or of all for 0, and call `then` with rows of the kind "text"."""
+    def read(self, pid: int, callback: Callable[[list[Any]], None]) -> None:
+        """Read the stacks of a process, or of all if `pid` is 0, and pass rows of the kind "text" to `callback`."""
         name = "zmesh-stacks"
-        threading.Thread(target=self._read, args=(pid, then), name=name, daemon=True).start()
+        threading.Thread(target=self._read, args=(pid, callback), name=name, daemon=True).start()
 
-    def _read(self, pid: int, then: Callable[[list[Any]], None]) -> None:
-        found = [
-            ["text", self._node, one, what, stacks.read(self._run_dir, one)]
-            for one, what in stacks.processes_of(os.getpid())
-            if pid in (0, one)
+    def _read(self, pid: int, callback: Callable[[list[Any]], None]) -> None:
+        rows = [
+            ["text", self._node, process_pid, description, stacks.read(self._run_dir, process_pid)]
+            for process_pid, description in stacks.processes_of(os.getpid())
+            if pid in (0, process_pid)
         ]
-        self._mail.put(lambda: then(found))
+        self._mail.put(lambda: callback(rows))

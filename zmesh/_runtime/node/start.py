@@ -1,8 +1,8 @@
 """Starts a node process: imports what it shares with its workers, forks the fork server, and imports the rest.
 
 A program waits for this each time it starts a private node. After the fork, the node and the forkserver import their
-own modules at the same time. If the program uses a library whose processes stay, memory counts for more than the start:
-an import writes to most pages of a process, so all is imported before the fork then.
+own modules in parallel. If the program uses a library with long-lived processes, memory matters more than start-up
+time. Everything is then imported before the fork, because a later import would unshare most pages.
 """
 
 import contextlib
@@ -32,31 +32,29 @@ if TYPE_CHECKING:
     from zmesh._runtime.node.main import Node
 
 BOX_SLOTS = 4096
-PICKLED = ("cloudpickle", "zmesh.actor", "zmesh.runtime_context")  # what many functions and handles refer to
-# What the first job of `zmesh map` would wait for. All workers have it at no cost: they share it.
-JOBS = tuple(f"zmesh_cli.map.jobs.{name}" for name in ("lines", "shell", "worker"))
+PICKLED = ("cloudpickle", "zmesh.actor", "zmesh.runtime_context")  # modules that many pickles refer to
 
 
 def main(ready: int) -> None:
     """Run a node. It reads its settings as JSON from stdin, and writes a line of JSON to `ready` when it is up."""
     os.umask(0o077)
-    time_slices.shorten()  # of the workers, too
-    _system.mark_descendants(0)  # also if a task has started the program
+    time_slices.shorten()  # workers inherit this
+    _system.mark_descendants(0)  # even if the program was started by a task
     _leave_terminal()
-    errors = os.dup(2)  # read by the program that waits; `_start` turns stderr to the log
+    errors = os.dup(2)  # the waiting program reads this; `_start` redirects stderr to the log
     try:
         settings = json.load(sys.stdin)
         node = _start(settings, [ready, errors])
         node.join(settings.get("give_up"))
     except (MeshError, OSError) as error:
         if isinstance(error, MeshError):
-            answer = {"error": str(error), "kind": type(error).__name__}
+            reply = {"error": str(error), "kind": type(error).__name__}
         else:
-            answer = {"error": _trouble(error), "kind": "ConfigError"}
-        os.write(ready, json.dumps(answer).encode() + b"\n")
+            reply = {"error": _describe_os_error(error), "kind": "ConfigError"}
+        os.write(ready, json.dumps(reply).encode() + b"\n")
         raise SystemExit(2) from None
-    except BaseException:  # a module that cannot be imported, for one
-        os.dup2(errors, 2)  # Python prints the traceback when this process ends
+    except BaseException:  # for example, a failed import
+        os.dup2(errors, 2)  # Python prints the traceback when this process exits
         raise
     os.close(errors)
     os.write(ready, json.dumps(node.record).encode() + b"\n")
@@ -64,7 +62,7 @@ def main(ready: int) -> None:
     gc.enable()
     node.run()
     sys.stderr.flush()
-    os._exit(0)  # all is closed; the interpreter would free each object first, while `zmesh.shutdown` waits
+    os._exit(0)  # everything is closed; a normal exit would free every object while `zmesh.shutdown` waits
 
 
 def _leave_terminal() -> None:
@@ -80,8 +78,8 @@ def _leave_terminal() -> None:
             os.close(terminal)
 
 
-def _trouble(error: OSError) -> str:
-    """Return the error for a node that the system did not let start, with advice if it could not write its files."""
+def _describe_os_error(error: OSError) -> str:
+    """Return the message for an OS error during start-up, with advice if the node could not write its files."""
     text = f"the node could not be started: {error}"
     keys, path = os.path.abspath(os.path.expanduser("~/.config/zmesh/")), str(error.filename)
     if f"{keys}/".startswith(f"{path}/") or path.startswith(f"{keys}/"):
@@ -96,9 +94,9 @@ def _start(settings: dict[str, Any], to_program: list[int]) -> "Node":
     """Take the lock, fork the forkserver, and only then open sockets.
 
     Args:
-        to_program: descriptors that workers must not keep: the program that starts this node reads them to their end.
+        to_program: descriptors that workers must not keep: the program that starts this node reads them until EOF.
     """
-    machine.total_resources(settings)  # a setting that makes no sense is refused before anything is made
+    machine.total_resources(settings)  # validates the settings before anything is created
     machine.store_bytes(settings)
     machine.spill_settings(settings)
     if not may_preload():
@@ -118,8 +116,8 @@ def _start(settings: dict[str, Any], to_program: list[int]) -> "Node":
         trace.write_to_program(settings["driver"])
         boxes = BlackBoxes(BOX_SLOTS)
         node_id = os.urandom(NODE_ID_BYTES)
-        named = node_peer(node_id)
-        make_worker = _no_worker if settings.get("guest") else _maker(named, run_dir, settings)
+        peer = node_peer(node_id)
+        make_worker = _no_worker if settings.get("guest") else _fork_server_initializer(peer, run_dir, settings)
         if not settings["driver"]:
             make_worker = functools.partial(_in_own_session, make_worker)
         forks = ForkServer.start(boxes, make_worker, [*run_dir.locks, *to_program], _prepare)
@@ -134,16 +132,18 @@ def _start(settings: dict[str, Any], to_program: list[int]) -> "Node":
     return node
 
 
-def _maker(node: PeerID, run_dir: RunDir, settings: dict[str, Any]) -> Callable[[], Callable[[WorkerStart], None]]:
-    """Return what the forkserver calls first. With libraries, all of that is done here, so the node shares it."""
+def _fork_server_initializer(
+    node: PeerID, run_dir: RunDir, settings: dict[str, Any]
+) -> Callable[[], Callable[[WorkerStart], None]]:
+    """Return the fork server's initializer. With libraries, its work is done here, so the node shares the memory."""
     libraries = settings["libraries"]
     if not libraries:
         return lambda: _make_worker(node, run_dir)
     for name in ("zmesh._runtime.node.main", "zmesh._runtime.worker.main"):
         importlib.import_module(name)
-    gc.collect()  # what these imports have left makes room for the next ones
+    gc.collect()  # the next imports reuse the memory of this garbage
     for name in libraries:
-        with contextlib.suppress(ModuleNotFoundError):  # of an extra that is not installed: the worker raises the error
+        with contextlib.suppress(ModuleNotFoundError):  # an extra is not installed: the worker will raise the error
             importlib.import_module(name)
     run = _make_worker(node, run_dir)
     settle()
@@ -157,9 +157,12 @@ def _make_worker(node: PeerID, run_dir: RunDir) -> Callable[[WorkerStart], None]
 
     for name in PICKLED:
         importlib.import_module(name)
+    # This is the engine's only import of the command-line package. Any node may run jobs of `zmesh map`, and without
+    # it each worker would import these modules while the first job waits.
     with contextlib.suppress(ModuleNotFoundError):  # the library was copied without the command
-        for name in JOBS:
-            importlib.import_module(name)
+        import zmesh_cli.map.jobs.lines
+        import zmesh_cli.map.jobs.shell
+        import zmesh_cli.map.jobs.worker  # noqa: F401
     return functools.partial(interpreter.run, make_worker(node, run_dir))
 
 
@@ -174,7 +177,7 @@ def _in_own_session(make_worker: Callable[[], Callable[[WorkerStart], None]]) ->
 
 
 def _no_worker() -> Callable[[WorkerStart], None]:
-    """Stand for `_make_worker` in the node of a guest, which has no workers."""
+    """Replace `_make_worker` in a guest node, which has no workers."""
     return lambda start: None
 
 

@@ -10,30 +10,30 @@ DEPTH_MAX = 6
 
 
 def table_sizes(root: Any, packages: tuple[str, ...] = ("zmesh._core.",)) -> dict[str, int]:
-    """Return {path of a table: entries in it}, of all that belongs to `root`.
+    """Return {path of a table: its length} for every table reachable from `root`.
 
     Args:
         packages: only objects of modules whose names begin with one of these are searched.
     """
-    found: dict[str, int] = {}
+    sizes: dict[str, int] = {}
     seen = {id(root): True}
     todo = deque([(root, "", 0)])
-    while todo:  # what is near the root first, so that names are short
+    while todo:  # breadth first, so that each table gets its shortest path
         owner, path, depth = todo.popleft()
         for name, value in _attributes(owner):
-            here = f"{path}.{name}" if path else name
+            child_path = f"{path}.{name}" if path else name
             is_table = isinstance(value, dict | list | deque)
             if id(value) in seen or not (is_table or type(value).__module__.startswith(packages)):
                 continue
             seen[id(value)] = True
             if is_table:
-                found[here] = len(value)
+                sizes[child_path] = len(value)
             elif depth < DEPTH_MAX:
-                todo.append((value, here, depth + 1))
-    return found
+                todo.append((value, child_path, depth + 1))
+    return sizes
 
 
 def _attributes(owner: Any) -> list[tuple[str, Any]]:
     slots = [name for kind in type(owner).__mro__ for name in getattr(kind, "__slots__", ())]
-    named = [(name, getattr(owner, name)) for name in slots if name != "__weakref__" and hasattr(owner, name)]
-    return named + list(getattr(owner, "__dict__", {}).items())
+    slot_values = [(name, getattr(owner, name)) for name in slots if name != "__weakref__" and hasattr(owner, name)]
+    return slot_values + list(getattr(owner, "__dict__", {}).items())

@@ -19,7 +19,7 @@ from zmesh._runtime.host import descriptors
 from zmesh._runtime.host.poller import Poller
 from zmesh._runtime.host.processes import describe_status
 from zmesh._runtime.host.rundir import RunDir
-from zmesh._runtime.node.log import say
+from zmesh._runtime.node.log import log_line
 from zmesh._runtime.node.memory import MemoryGauge
 from zmesh._runtime.node.recordings import Recordings
 from zmesh._runtime.output.pipes import Outputs
@@ -28,9 +28,9 @@ from zmesh._runtime.worker.forkserver import Ended, ForkServer, Started
 from zmesh._runtime.worker.templates import Templates
 from zmesh._wire.ids import PeerID
 
-MEMORY_LOOK_S = 0.5
-MEMORY_IDLE_LOOK_S = 2.0  # while no task runs
-FILES_LATER = 2  # that a worker takes of its node once it runs: a connection, and a channel to the store
+MEMORY_CHECK_INTERVAL_S = 0.5
+IDLE_MEMORY_CHECK_INTERVAL_S = 2.0  # while no task runs
+DESCRIPTORS_PER_WORKER = 2  # that the node opens once a worker runs: its connection and its store channel
 _PROCESS_LIMIT = "the limit on processes and threads is reached; see `ulimit -u` and the cgroup's pids.max"
 
 
@@ -40,10 +40,10 @@ class WorkerProcesses:
     Args:
         forks: the forkserver.
         boxes: the workers' black boxes.
-        gauge: tells how much memory is in use.
-        preload: modules that all workers have from their start.
-        libraries: those that the forkserver has imported.
-        recordings: keeps what they ran and printed.
+        gauge: measures memory use.
+        preload: modules to import in every worker.
+        libraries: the libraries that the forkserver has imported.
+        recordings: stores what the workers ran and printed.
     """
 
     def __init__(
@@ -51,7 +51,7 @@ class WorkerProcesses:
         core: NodeCore,
         effects: list[fx.Effect],
         timers: Timers,
-        watch: Poller,
+        poller: Poller,
         forks: ForkServer,
         boxes: BlackBoxes,
         gauge: MemoryGauge,
@@ -69,10 +69,10 @@ class WorkerProcesses:
         self.recordings = recordings
         self._slots: dict[PeerID, int] = {}
         self._oom_kills = _system.oom_kills()
-        self._outputs = Outputs(watch, timers, self._function, self._wrote, effects)
-        self._templates = Templates(forks, timers, watch, self._on_reports, libraries)
+        self._outputs = Outputs(poller, timers, self._function, self._on_output, effects)
+        self._templates = Templates(forks, timers, poller, self._on_reports, libraries)
         self._templates.prepare_for_all(preload)
-        watch.add(forks.fileno(), self._on_reports)
+        poller.add(forks.fileno(), self._on_reports)
         self.handlers: dict[type[Any], Callable[[Any], None]] = {
             fx.Spawn: self._spawn,
             fx.Prepare: lambda effect: self._templates.prepare(effect.template),
@@ -92,18 +92,18 @@ class WorkerProcesses:
         return self._outputs.is_blocked(peer)
 
     def job_ended(self, job: PeerID) -> None:
-        """Note that a program of this host has ended, so that branches for its workers may end."""
+        """Record that a program on this host has exited, so that its fork server branches can be stopped."""
         self._templates.job_ended(job)
 
     # Starting.
 
     def _spawn(self, effect: fx.Spawn) -> None:
         if not self._memory_timer:
-            self._memory_timer = self._timers.set(monotonic() + MEMORY_LOOK_S, self._look_at_memory)
+            self._memory_timer = self._timers.set(monotonic() + MEMORY_CHECK_INTERVAL_S, self._check_memory)
         self._slots[effect.peer] = effect.slot
         try:
             self._boxes.clear(effect.slot)
-            if self._look_at_files() and len(self._slots) > 1:  # one can always work
+            if self._check_descriptors() and len(self._slots) > 1:  # the first worker is always allowed
                 raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
             self._templates.spawn(effect, lambda forks: self._fork(forks, effect))
         except OSError as error:
@@ -119,16 +119,16 @@ class WorkerProcesses:
 
     def _not_started(self, peer: PeerID, error: OSError) -> None:
         self._templates.not_started(peer)
-        self._ended(Ended(peer, 0, (error.errno or 1) << 8))
+        self._on_exit(Ended(peer, 0, (error.errno or 1) << 8))
 
-    # What becomes of them.
+    # Output and exits.
 
     def _function(self, peer: PeerID) -> str:
         """Return the name of the function that a worker runs or ran last."""
         return self._boxes.label(self._slots[peer])[0]
 
-    def _wrote(self, peer: PeerID, stream: int, texts: list[Text]) -> bool:
-        """A worker has printed lines: keep them, and send them to its program."""
+    def _on_output(self, peer: PeerID, stream: int, texts: list[Text]) -> bool:
+        """Store lines that a worker has printed, and send them to its program."""
         worker = self._core.matchmaking.workers.get(peer)
         if worker is not None and worker.job:
             self.recordings.printed(worker, stream, texts, monotonic())
@@ -139,48 +139,49 @@ class WorkerProcesses:
             if isinstance(report, Started):
                 self._core.job_workers.started(report.peer, report.pid)
             else:
-                self._ended(report)
+                self._on_exit(report)
 
-    def _ended(self, report: Ended) -> None:
+    def _on_exit(self, report: Ended) -> None:
         tail = self._outputs.close(report.peer)
         self._run_dir.remove_socket(report.peer)
         if not report.pid and not self._core.memory_monitor.short:
             tail = _PROCESS_LIMIT if report.status >> 8 == errno.EAGAIN else os.strerror(report.status >> 8)
-            say(f"zmesh node: no worker could be started: {tail}")
+            log_line(f"zmesh node: no worker could be started: {tail}")
         kills = _system.oom_kills()
         reason = "oom" if report.status == signal.SIGKILL and kills > self._oom_kills else ""
         self._oom_kills = kills
-        self._record_end(report, reason, tail)
+        self._record_exit(report, reason, tail)
         self._core.worker_ended(report.peer, report.status, monotonic(), tail, reason)
         with contextlib.suppress(OSError):  # `ulimit -f` has kept the slot from being created
             self._boxes.clear(self._slots.pop(report.peer))
 
-    def _record_end(self, report: Ended, reason: str, tail: str) -> None:
+    def _record_exit(self, report: Ended, reason: str, tail: str) -> None:
         worker = self._core.matchmaking.workers.get(report.peer)
         if worker is not None and report.pid:
             worker.pid = report.pid
-            code, _, how = describe_status(report.status)
-            why = worker.reason or reason or ("signal" if code is None else "exit")
-            self.recordings.ended(worker, why, worker.detail or how, tail, monotonic())
+            code, _, description = describe_status(report.status)
+            cause = worker.reason or reason or ("signal" if code is None else "exit")
+            self.recordings.ended(worker, cause, worker.detail or description, tail, monotonic())
 
-    # Memory and files. Looked at while there are workers, which can be told to use less, and until a shortage ends.
+    # Memory and descriptors. They are checked while there are workers, and until a shortage ends.
 
-    def _look_at_memory(self, now: float) -> None:
-        self._look_at_files()
+    def _check_memory(self, now: float) -> None:
+        self._check_descriptors()
         pids = [worker.pid for worker in self._core.matchmaking.workers.values() if worker.pid]
         anonymous = sum(map(_system.anonymous_bytes, pids)) if self._gauge.limit_bytes else 0
         self._core.job_workers.memory(self._gauge.read(anonymous), self._usage, now)
         workers = self._core.matchmaking.workers.values()
-        wait_s = MEMORY_LOOK_S if any(map(self._core.matchmaking.executes, workers)) else MEMORY_IDLE_LOOK_S
+        is_busy = any(map(self._core.matchmaking.executes, workers))
+        wait_s = MEMORY_CHECK_INTERVAL_S if is_busy else IDLE_MEMORY_CHECK_INTERVAL_S
         is_needed = self._slots or self._core.memory_monitor.short
-        self._memory_timer = self._timers.set(now + wait_s, self._look_at_memory) if is_needed else 0
+        self._memory_timer = self._timers.set(now + wait_s, self._check_memory) if is_needed else 0
 
     def _usage(self, pid: int, slot: int) -> tuple[int, str, bool]:
         return _system.anonymous_bytes(pid), *self._boxes.label(slot)
 
-    def _look_at_files(self) -> str:
-        """Have the core know whether this process may open few more files; returns why it should not, or ""."""
+    def _check_descriptors(self) -> str:
+        """Report to the core whether the node is short of descriptors. Return the explanation, or "" if it is not."""
         starting = sum(worker.state == STARTING for worker in self._core.matchmaking.workers.values())
-        short = descriptors.short(starting * FILES_LATER)
-        self._core.job_workers.short_of_files(short, monotonic())
-        return short
+        shortage = descriptors.short(starting * DESCRIPTORS_PER_WORKER)
+        self._core.job_workers.short_of_files(shortage, monotonic())
+        return shortage
