@@ -15,37 +15,34 @@ import dataclasses
 from collections.abc import Callable, Collection
 from typing import Any
 
+from zmesh._core.autoscaling.member_status import MemberStatus
 from zmesh._core.autoscaling.policy import (
     DEAD_S,
     LATE_FACTOR,
     Group,
     Host,
     Member,
-    Stall,
-    Work,
     hosts_for,
     review,
     slots,
 )
 from zmesh._core.effects import Effect, LeaveNow, RunCommand, Send
 from zmesh._core.timers import Timers
-from zmesh._wire.constraints import CONSTRAINT_PLENTY, LABEL
 from zmesh._wire.ids import NodeID, PeerID, node_peer
-from zmesh._wire.messages import UNIT, Shape
+from zmesh._wire.messages import Shape
 from zmesh._wire.messages.pools import LEAVING, ORDERED, STOPPING, UP, LeaveMesh, Pool, PoolKept, PoolReply, PoolRequest
 
 REVIEW_INTERVAL_S = 1.0  # on leaders and followers
 BYSTANDER_INTERVAL_S = 10.0  # on all other nodes
-KEEPERS = 3
-STOP_AGAIN_S = 60  # a failed stop command is retried until it succeeds; each failure adds this to the delay
+REPLICAS = 3
+STOP_RETRY_S = 60  # a failed stop command is retried until it succeeds; each failure adds this to the delay
 STOP_FAILURES_MAX = 10  # the delay stops growing after this many failures
 SEEDS = 3  # members that a new host is told to join
 TERM = 1 << 20  # a new leader advances the version to the next multiple, so its predecessor's messages are stale
 CUT_OFF = "waiting: most members of the last 10 minutes are gone, so this part of the mesh may be partitioned"
 UNSTOPPED = "the stop command fails, so hosts may still cost money. It is retried until it succeeds"
 _OUTPUT_CHARS_MAX = 200
-_ACTIVE_STATES = ("alive", "suspect")  # states of members that are not about to leave
-_SETTINGS = [one.name for one in dataclasses.fields(PoolRequest)][1:]
+_SETTINGS = [field.name for field in dataclasses.fields(PoolRequest)][1:]
 
 
 class Autoscaler:
@@ -53,7 +50,7 @@ class Autoscaler:
 
     Args:
         node: This node's ID.
-        members: Returns a row per member, as shown by `zmesh status`, with this node first.
+        members: Returns the status of each member, with this node first.
         others: Returns the other live members, including guests.
         guest: Whether this node is a guest. A guest never leads; it only learns which work a pool could run.
         clock: Returns the offset from `now` to Unix time.
@@ -68,7 +65,7 @@ class Autoscaler:
         effects: list[Effect],
         timers: Timers,
         *,
-        members: Callable[[], list[dict[str, Any]]],
+        members: Callable[[], list[MemberStatus]],
         others: Callable[[], Collection[NodeID]],
         clock: Callable[[], float],
         guest: bool = False,
@@ -83,7 +80,7 @@ class Autoscaler:
         self.known: dict[str, Pool] = {}
         self._acked_versions: dict[tuple[str, NodeID], int] = {}  # {(pool, member): the version that it has}
         # {pool: (the summary sent to all members, the version at which it last changed)}
-        self._settings: dict[str, tuple[Pool, int]] = {}
+        self._summaries: dict[str, tuple[Pool, int]] = {}
         self._begun: dict[tuple[str, int], str] = {}  # {(pool, host): state for which this node has run a command}
         self._busy_s: dict[NodeID, float] = {}  # {member: when it was last seen to run something}
         self._seen_s: dict[NodeID, float] = {}  # {member: when it was last seen alive}
@@ -95,7 +92,7 @@ class Autoscaler:
         self.of_nodes: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
             Pool: self._on_pool,
             PoolKept: self._on_pool_ack,
-            LeaveMesh: lambda node, m, now: effects.append(LeaveNow()),
+            LeaveMesh: lambda node, message, now: effects.append(LeaveNow()),
         }
         self.of_clients: dict[type[Any], Callable[[PeerID, Any, float], None]] = {PoolRequest: self._request}
 
@@ -109,7 +106,7 @@ class Autoscaler:
     def could_hold(self, strategy: str, bundles: list[Shape]) -> str:
         """Return the name of a pool whose hosts would make a placement group feasible, or ""."""
         group = Group(strategy, dict(enumerate(bundles)), 0.0)
-        members = [_member(row) for row in self._members() if row["state"] in _ACTIVE_STATES]
+        members = [status.to_member() for status in self._members() if status.is_active]
         names = (
             pool.name for pool in self.known.values() if not pool.removed and hosts_for(group, pool, members, 0, 0.0)
         )
@@ -117,34 +114,34 @@ class Autoscaler:
 
     # Client requests.
 
-    def _request(self, peer: PeerID, m: PoolRequest, now: float) -> None:
-        if not m.name:
+    def _request(self, peer: PeerID, message: PoolRequest, now: float) -> None:
+        if not message.name:
             why = CUT_OFF if self._may_be_partitioned(now) else ""
             pools = [
                 dataclasses.replace(pool, why=why or pool.why or self._backoff_reason(pool, now))
                 for pool in self.known.values()
                 if not pool.removed or pool.why
             ]
-            self._effects.append(Send(peer, PoolReply(m.request, [_packed(pool) for pool in pools])))
+            self._effects.append(Send(peer, PoolReply(message.request, [_packed(pool) for pool in pools])))
             return
-        requested = Pool(**{name: getattr(m, name) for name in _SETTINGS})
+        requested = Pool(**{name: getattr(message, name) for name in _SETTINGS})
         known = self.known.get(requested.name)
-        rows = self._members()
+        statuses = self._members()
         leader = next((node for node in known.keepers if self._lives(node)), b"") if known is not None else b""
-        eligible = self._eligible_leaders(requested, rows)
+        eligible = self._eligible_leaders(requested, statuses)
         if not leader and eligible:
             leader = self._node if self._node in eligible else eligible[0]
         if not leader:
             text = "no live member can lead this pool: none has the labels in `where`"
-            self._effects.append(Send(peer, PoolReply(m.request, [], b"", text)))
+            self._effects.append(Send(peer, PoolReply(message.request, [], b"", text)))
         elif leader != self._node:
-            self._effects.append(Send(peer, PoolReply(m.request, [], leader)))
+            self._effects.append(Send(peer, PoolReply(message.request, [], leader)))
         else:
             old = known or dataclasses.replace(requested, keepers=[], hosts=[])
             kept = {name: getattr(old, name) for name in ("keepers", "number", "came_s", "hosts", "version")}
-            self._change(dataclasses.replace(requested, failed_s=0, stuck=False, **kept), rows, now)
+            self._change(dataclasses.replace(requested, failed_s=0, stuck=False, **kept), statuses, now)
             self._wake(now)
-            self._effects.append(Send(peer, PoolReply(m.request, [_packed(self.known[requested.name])])))
+            self._effects.append(Send(peer, PoolReply(message.request, [_packed(self.known[requested.name])])))
 
     def _backoff_reason(self, pool: Pool, now: float) -> str:
         """Describe the backoff after a host failed to join in time, or return "" if there is none."""
@@ -153,25 +150,27 @@ class Autoscaler:
 
     # Replication.
 
-    def _on_pool(self, node: NodeID, m: Pool, now: float) -> None:
+    def _on_pool(self, node: NodeID, message: Pool, now: float) -> None:
         """Store and acknowledge a pool record from another node. If it is stale, reply with ours instead."""
-        known = self.known.get(m.name)
-        if known is not None and _rank(known) > _rank(m):
+        known = self.known.get(message.name)
+        if known is not None and _rank(known) > _rank(message):
             self._effects.append(Send(node_peer(node), known))
             return
-        if self._node in m.keepers and not (known is not None and self._node in known.keepers):
+        if self._node in message.keepers and not (known is not None and self._node in known.keepers):
             self._timers.cancel(self._timer)  # a new follower switches to the shorter interval
             self._timer = 0
-        self.known[m.name] = m
-        self._settings.pop(m.name, None)
-        self._effects.append(Send(node_peer(node), PoolKept(m.name, m.version)))
+        self.known[message.name] = message
+        self._summaries.pop(message.name, None)
+        self._effects.append(Send(node_peer(node), PoolKept(message.name, message.version)))
         self._wake(now)
 
-    def _on_pool_ack(self, node: NodeID, m: PoolKept, now: float) -> None:
-        self._acked_versions[m.name, node] = max(m.version, self._acked_versions.get((m.name, node), 0))
-        pool = self.known.get(m.name)
+    def _on_pool_ack(self, node: NodeID, message: PoolKept, now: float) -> None:
+        self._acked_versions[message.name, node] = max(
+            message.version, self._acked_versions.get((message.name, node), 0)
+        )
+        pool = self.known.get(message.name)
         if pool is not None and self._is_leader(pool):
-            self._carry_out(pool, now)
+            self._run_commands(pool, now)
 
     def _alive(self, node: NodeID) -> bool:
         return node in self._others()
@@ -182,33 +181,34 @@ class Autoscaler:
     def _is_leader(self, pool: Pool) -> bool:
         return next((node for node in pool.keepers if self._lives(node)), b"") == self._node
 
-    def _eligible_leaders(self, pool: Pool, rows: list[dict[str, Any]]) -> list[NodeID]:
+    def _eligible_leaders(self, pool: Pool, statuses: list[MemberStatus]) -> list[NodeID]:
         """Return the live members that may lead a pool: they have the labels in `where`, and no pool started them."""
         return [
-            bytes.fromhex(row["node"])
-            for row in rows
-            if row["state"] in _ACTIVE_STATES
-            and row["name"].rpartition("-")[0] not in self.known
-            and all(row["labels"].get(label) == value for label, value in pool.where)
+            status.node
+            for status in statuses
+            if status.is_active
+            and status.pool_name not in self.known
+            and all(status.labels.get(label) == value for label, value in pool.where)
         ]
 
-    def _change(self, pool: Pool, rows: list[dict[str, Any]], now: float) -> None:
+    def _change(self, pool: Pool, statuses: list[MemberStatus], now: float) -> None:
         """Store a new version of a pool's record, with this node as leader, and send it to the followers."""
         took_over = pool.keepers[:1] != [self._node]
         others = [
             node
-            for node in (*pool.keepers, *self._eligible_leaders(pool, rows))
+            for node in (*pool.keepers, *self._eligible_leaders(pool, statuses))
             if node != self._node and self._alive(node)
         ]
-        keepers = [self._node, *list(dict.fromkeys(others))[: KEEPERS - 1]]
+        keepers = [self._node, *list(dict.fromkeys(others))[: REPLICAS - 1]]
         version = (pool.version // TERM + 1) * TERM if took_over else pool.version + 1
         if not pool.number:  # the host counter is new or was lost with its replicas, so seed it from the clock
             pool = dataclasses.replace(pool, number=int(self._clock() + now) % 10**9)
-        why = UNSTOPPED if any(Host(*row).failures for row in pool.hosts) else ""
+        why = UNSTOPPED if any(host.failures for host in _hosts(pool)) else ""
         pool = self.known[pool.name] = dataclasses.replace(pool, keepers=keepers, version=version, why=why)
         self._effects += [Send(node_peer(node), pool) for node in keepers[1:]]
-        if self._settings.get(pool.name, (None, 0))[0] != _summary(pool):
-            self._settings[pool.name] = _summary(pool), version
+        published, _ = self._summaries.get(pool.name, (None, 0))
+        if published != _summary(pool):
+            self._summaries[pool.name] = _summary(pool), version
 
     # Deciding.
 
@@ -218,23 +218,25 @@ class Autoscaler:
 
     def _review_pools(self, now: float) -> None:
         """Periodically track the members, and scale the pools that this node leads."""
-        keeps = any(self._node in pool.keepers for pool in self.known.values())
-        self._timer = self._timers.set(now + (REVIEW_INTERVAL_S if keeps else BYSTANDER_INTERVAL_S), self._review_pools)
-        rows = self._members()
-        members = self._track_members(rows, now)  # on every node, because any of them may become the leader
-        self._leave_if_forgotten(rows, now)
-        self.tell_others()
-        if not rows or rows[0]["state"] not in _ACTIVE_STATES or self._may_be_partitioned(now):
+        is_replica = any(self._node in pool.keepers for pool in self.known.values())
+        self._timer = self._timers.set(
+            now + (REVIEW_INTERVAL_S if is_replica else BYSTANDER_INTERVAL_S), self._review_pools
+        )
+        statuses = self._members()
+        members = self._track_members(statuses, now)  # on every node, because any of them may become the leader
+        self._leave_if_forgotten(statuses, now)
+        self.publish_summaries()
+        if not statuses or not statuses[0].is_active or self._may_be_partitioned(now):
             return
         if not self._is_leaving:
-            self._take_over(rows, now)
+            self._take_over(statuses, now)
         led_pools = [pool for pool in self.known.values() if self._is_leader(pool)]
-        work = [Work(*item) for row in rows if row["state"] in _ACTIVE_STATES for item in row["work"]]
-        stalls = [Stall(*item) for row in rows if row["state"] in _ACTIVE_STATES for item in row["stalled"]]
-        groups = self._note_groups(rows, now)
+        work = [item for status in statuses if status.is_active for item in status.work]
+        stalls = [item for status in statuses if status.is_active for item in status.stalls]
+        groups = self._note_groups(statuses, now)
         for pool in led_pools:
             if pool.keepers[0] != self._node:  # the previous leader may already have run the start commands
-                self._begun |= {(pool.name, row[0]): ORDERED for row in pool.hosts if row[1] == ORDERED}
+                self._begun |= {(pool.name, host.number): ORDERED for host in _hosts(pool) if host.state == ORDERED}
             preferred = [
                 item for item in self.known.values() if item.name < pool.name and not item.stuck and not item.removed
             ]
@@ -245,7 +247,7 @@ class Autoscaler:
             unserved_groups = [
                 item for item in groups if not any(hosts_for(item, other, members, 0, 0.0) for other in preferred)
             ]
-            closing = self._is_leaving and self._is_last_eligible(pool, rows)
+            closing = self._is_leaving and self._is_last_eligible(pool, statuses)
             changed = review(
                 pool,
                 members,
@@ -256,14 +258,14 @@ class Autoscaler:
                 closing=closing,
             )
             living = sum(map(self._lives, pool.keepers))
-            lacks_followers = living < min(KEEPERS, len(self._eligible_leaders(pool, rows)))
+            lacks_followers = living < min(REPLICAS, len(self._eligible_leaders(pool, statuses)))
             if changed != pool or pool.keepers[0] != self._node or lacks_followers:
-                self._change(changed, rows, now)
-            self._carry_out(self.known[pool.name], now)
+                self._change(changed, statuses, now)
+            self._run_commands(self.known[pool.name], now)
 
-    def _note_groups(self, rows: list[dict[str, Any]], now: float) -> list[Group]:
+    def _note_groups(self, statuses: list[MemberStatus], now: float) -> list[Group]:
         """Return the pending placement groups of the whole mesh, and track how long each has waited."""
-        reported = [pending for row in rows if row["state"] in _ACTIVE_STATES for pending in row["groups"]]
+        reported = [pending for status in statuses if status.is_active for pending in status.groups]
         self._waits_s = {group: self._waits_s.get(group, now) for group, _, _ in reported}
         shapes = {group: [shape for shape, count in bundles for _ in range(count)] for group, _, bundles in reported}
         return [
@@ -271,42 +273,42 @@ class Autoscaler:
             for group, strategy, _ in reported
         ]
 
-    def _leave_if_forgotten(self, rows: list[dict[str, Any]], now: float) -> None:
+    def _leave_if_forgotten(self, statuses: list[MemberStatus], now: float) -> None:
         """Leave the mesh if this is an idle pool host, and its pool has had no eligible leader for DEAD_S."""
-        pool = self.known.get(rows[0]["name"].rpartition("-")[0]) if rows else None
-        if pool is None or self._eligible_leaders(pool, rows):
+        pool = self.known.get(statuses[0].pool_name) if statuses else None
+        if pool is None or self._eligible_leaders(pool, statuses):
             self._stoppable_s = now
         elif now - self._stoppable_s > DEAD_S and now - self._busy_s[self._node] > pool.idle_s:
             self._effects.append(LeaveNow())
 
-    def _take_over(self, rows: list[dict[str, Any]], now: float) -> None:
+    def _take_over(self, statuses: list[MemberStatus], now: float) -> None:
         """Take over pools whose leader and followers are all dead, or send them to the node that must."""
         orphaned = [known for known in self.known.values() if not any(map(self._lives, known.keepers))]
         for pool in [known for known in orphaned if known.hosts or not known.removed]:
-            first = min(self._eligible_leaders(pool, rows), default=b"")
+            first = min(self._eligible_leaders(pool, statuses), default=b"")
             if first == self._node:  # back off, because hosts ordered by the previous leader may still join
-                self._change(dataclasses.replace(pool, failed_s=int(now + self._clock())), rows, now)
+                self._change(dataclasses.replace(pool, failed_s=int(now + self._clock())), statuses, now)
             elif first and self._acked_versions.get((pool.name, first), -1) < pool.version:
                 self._effects.append(Send(node_peer(first), pool))
 
-    def _is_last_eligible(self, pool: Pool, rows: list[dict[str, Any]]) -> bool:
+    def _is_last_eligible(self, pool: Pool, statuses: list[MemberStatus]) -> bool:
         """Return whether no other node could stop the hosts of a pool."""
-        return not any(node != self._node for node in self._eligible_leaders(pool, rows))
+        return not any(node != self._node for node in self._eligible_leaders(pool, statuses))
 
-    def _track_members(self, rows: list[dict[str, Any]], now: float) -> list[Member]:
+    def _track_members(self, statuses: list[MemberStatus], now: float) -> list[Member]:
         """Return the members, and record when each was last alive and busy, to detect idleness and partitions."""
         members = []
-        for row in rows:
-            node, alive = bytes.fromhex(row["node"]), row["state"] in ("alive", "suspect", "leaving")
-            if row["busy"] or node not in self._busy_s:
+        for status in statuses:
+            node, alive = status.node, status.is_alive
+            if status.is_busy or node not in self._busy_s:
                 self._busy_s[node] = now
             if alive or node not in self._seen_s:
                 self._seen_s[node] = now
-            if row["state"] == "left":
+            if status.has_left:
                 self._seen_s.pop(node)
                 continue
             idle_s = now - self._busy_s[node] if alive else 0.0
-            members.append(_member(row)._replace(alive=alive, idle_s=idle_s, dead_s=now - self._seen_s[node]))
+            members.append(status.to_member()._replace(alive=alive, idle_s=idle_s, dead_s=now - self._seen_s[node]))
         for table in (self._busy_s, self._seen_s):
             for node in [
                 node for node, since_s in table.items() if now - since_s > 2 * DEAD_S and not self._lives(node)
@@ -324,13 +326,13 @@ class Autoscaler:
         half = 2 * len(living) == len(recent) and min(recent, default=b"") not in living
         return bool(recent) and (half or 2 * len(living) < len(recent))
 
-    def tell_others(self) -> None:
+    def publish_summaries(self) -> None:
         """Send a summary of each pool that this node leads to all members, so they know its resources and leader."""
         others = self._others()
-        for key in [key for key in self._acked_versions if key[1] not in others]:
+        for key in [(name, node) for name, node in self._acked_versions if node not in others]:
             del self._acked_versions[key]
         for pool in [known for known in self.known.values() if self._is_leader(known)]:
-            summary, version = self._settings.setdefault(pool.name, (_summary(pool), pool.version))
+            summary, version = self._summaries.setdefault(pool.name, (_summary(pool), pool.version))
             for node in others:
                 if node not in pool.keepers and self._acked_versions.get((pool.name, node), -1) < version:
                     self._acked_versions[pool.name, node] = pool.version
@@ -338,7 +340,7 @@ class Autoscaler:
 
     # Running commands.
 
-    def _carry_out(self, pool: Pool, now: float) -> None:
+    def _run_commands(self, pool: Pool, now: float) -> None:
         """Start and stop hosts according to the record, once all live followers have acknowledged it."""
         unacked = [
             node
@@ -347,7 +349,7 @@ class Autoscaler:
         ]
         if unacked:
             return
-        for host in (Host(*row) for row in pool.hosts):
+        for host in _hosts(pool):
             key, waited_s = (pool.name, host.number), now + self._clock() - host.since_s
             untried = self._is_leaving and f"{pool.name}-{host.number}" not in self._unstopped
             last_chance = untried and self._is_last_eligible(pool, self._members())
@@ -355,48 +357,53 @@ class Autoscaler:
                 self._effects.append(Send(node_peer(host.node), LeaveMesh()))
             elif host.state == UP or self._begun.get(key) == host.state:
                 continue
-            elif not host.failures or waited_s > STOP_AGAIN_S * host.failures or last_chance:
+            elif not host.failures or waited_s > STOP_RETRY_S * host.failures or last_chance:
                 self._begun[key] = host.state
-                text = self._filled_in(pool.start if host.state == ORDERED else pool.stop, pool, host)
+                text = self._expand_placeholders(pool.start if host.state == ORDERED else pool.stop, pool, host)
                 self._effects.append(RunCommand(pool.name, host.number, host.state, text))
 
-    def _filled_in(self, text: str, pool: Pool, host: Host) -> str:
+    def _expand_placeholders(self, text: str, pool: Pool, host: Host) -> str:
         """Return a command with its placeholders replaced; other braces stay."""
         name = f"{pool.name}-{host.number}"
-        rows = self._members()
-        allowed = [node.hex() for node in self._eligible_leaders(pool, rows)]
-        seeds = [row["address"] for row in rows if row["node"] in allowed][:SEEDS] or [rows[0]["address"]]
+        statuses = self._members()
+        allowed = self._eligible_leaders(pool, statuses)
+        seeds = [status.address for status in statuses if status.node in allowed][:SEEDS] or [statuses[0].address]
         up = f"zmesh up --name {name} --host auto {' '.join(f'--join {seed}' for seed in seeds)}"
-        return text.replace("{up}", up).replace("{id}", name).replace("{host}", host.place)
+        return text.replace("{up}", up).replace("{id}", name).replace("{host}", host.machine)
 
-    def ran(self, name: str, number: int, state: str, code: int, output: str, now: float) -> None:
+    def command_finished(self, name: str, number: int, state: str, code: int, output: str, now: float) -> None:
         """Record the exit code and final output of a start or stop command."""
         pool = self.known.get(name)
         if pool is None or not self._is_leader(pool):
             return
         error = (output[-_OUTPUT_CHARS_MAX:] or f"exit code {code}") if code else ""
         hosts: list[Host] = []
-        for host in (Host(*row) for row in pool.hosts):
+        for host in _hosts(pool):
             if host.number != number or host.state != state:
                 hosts.append(host)
             elif state == ORDERED:  # the host may join even if the command failed
-                hosts.append(host._replace(said=error))
+                hosts.append(host._replace(error=error))
             elif code:
                 self._begun.pop((name, number), None)
                 if self._is_leaving:
                     self._unstopped[f"{name}-{number}"] = True
                 failures = min(host.failures + 1, STOP_FAILURES_MAX)
-                hosts.append(host._replace(failures=failures, since_s=int(now + self._clock()), said=error))
+                hosts.append(host._replace(failures=failures, since_s=int(now + self._clock()), error=error))
             else:
                 self._begun.pop((name, number), None)
         if hosts != list(pool.hosts):
             self._change(dataclasses.replace(pool, hosts=[*hosts]), self._members(), now)
 
+    def _pools_without_successor(self, statuses: list[MemberStatus]) -> list[Pool]:
+        """Return the pools that this node leads, and that no other node could take over."""
+        return [
+            pool for pool in self.known.values() if self._is_leader(pool) and self._is_last_eligible(pool, statuses)
+        ]
+
     def abandoned(self) -> list[str]:
         """Return the hosts that no node can stop once this one has gone."""
-        rows = self._members()
-        mine = [pool for pool in self.known.values() if self._is_leader(pool) and self._is_last_eligible(pool, rows)]
-        return [f"{pool.name}-{row[0]}" for pool in mine for row in pool.hosts]
+        pools = self._pools_without_successor(self._members())
+        return [f"{pool.name}-{host.number}" for pool in pools for host in _hosts(pool)]
 
     def stopping(self) -> bool:
         """Return whether a leaving node should wait for abandoned hosts. It does not after their stop has failed."""
@@ -408,45 +415,36 @@ class Autoscaler:
 
     def hurry(self, now: float) -> None:
         """Shortly before this node exits, stop the remaining hosts that no other node could stop."""
-        rows, wall_s = self._members(), int(now + self._clock())
-        for pool in [one for one in self.known.values() if self._is_leader(one) and self._is_last_eligible(one, rows)]:
-            hosts = [Host(*row) for row in pool.hosts]
+        statuses, wall_s = self._members(), int(now + self._clock())
+        for pool in self._pools_without_successor(statuses):
+            hosts = _hosts(pool)
             if any(host.state != STOPPING for host in hosts):
                 hosts = [
-                    one if one.state == STOPPING else one._replace(state=STOPPING, since_s=wall_s) for one in hosts
+                    host if host.state == STOPPING else host._replace(state=STOPPING, since_s=wall_s) for host in hosts
                 ]
-                self._change(dataclasses.replace(pool, hosts=[*hosts]), rows, now)
-            self._carry_out(self.known[pool.name], now)
+                self._change(dataclasses.replace(pool, hosts=[*hosts]), statuses, now)
+            self._run_commands(self.known[pool.name], now)
 
     def check(self) -> None:
         """Verify the tables; for tests and the simulator."""
         for pool in self.known.values():
-            numbers = [row[0] for row in pool.hosts]
-            assert len(dict.fromkeys(numbers)) == len(numbers), "a host is there once"
+            numbers = [host.number for host in _hosts(pool)]
+            assert len(dict.fromkeys(numbers)) == len(numbers), "host numbers must be unique"
+
+
+def _hosts(pool: Pool) -> list[Host]:
+    return [Host(*row) for row in pool.hosts]
 
 
 def _summary(pool: Pool) -> Pool:
     """Return the pool record for ordinary members. It lists only hosts that are leaving, stopping or dead."""
-    hosts = [Host(*row) for row in pool.hosts]
-    going = [host for host in hosts if host.state in (LEAVING, STOPPING) or (host.state == UP and host.said)]
+    hosts = _hosts(pool)
+    going = [host for host in hosts if host.state in (LEAVING, STOPPING) or (host.state == UP and host.error)]
     return dataclasses.replace(pool, hosts=[*going], number=0, came_s=0.0, failed_s=0, version=0)
 
 
 def _packed(pool: Pool) -> tuple[Any, ...]:
     return tuple(getattr(pool, field.name) for field in dataclasses.fields(Pool))
-
-
-def _member(row: dict[str, Any]) -> Member:
-    """Convert a status row to a live Member, with labels encoded as in _core/scheduling/labels.py."""
-    constraints = [
-        mark for label, value in row["labels"].items() for mark in (f"{LABEL}{label}", f"{LABEL}{label}={value}")
-    ]
-    # A new member has not yet reported its free resources.
-    reported = row["total"], row["available"] or row["total"], row["kept"]
-    total, free, kept = ({name: round(amount * UNIT) for name, amount in amounts.items()} for amounts in reported)
-    total |= dict.fromkeys(constraints, CONSTRAINT_PLENTY)
-    store = row["store"][0] if row["store"] else 0
-    return Member(bytes.fromhex(row["node"]), row["name"], True, total, store_bytes=store, free=free, kept=kept)
 
 
 def _rank(pool: Pool) -> tuple[int, list[NodeID]]:

@@ -32,9 +32,9 @@ class Host(NamedTuple):
     state: HostState
     since_s: int  # Unix time
     node: NodeID = b""
-    place: str = ""
-    said: str = ""
-    failures: int = 0
+    machine: str = ""  # the value of `{host}` in its commands
+    error: str = ""  # the output of a failed command, or another problem
+    failures: int = 0  # failed attempts to stop it
 
 
 class Work(NamedTuple):
@@ -117,14 +117,14 @@ def review(
             came_s = 0.7 * came_s + 0.3 * took_s if came_s else max(1.0, took_s)
         elif host.state == ORDERED and wall_s - host.since_s > LATE_FACTOR * pool.boot_s:
             failed_s = wall_s
-            host = host._replace(state=STOPPING, since_s=wall_s, said=host.said or "it did not join in time")
+            host = host._replace(state=STOPPING, since_s=wall_s, error=host.error or "it did not join in time")
         elif host.state in (UP, LEAVING) and not is_alive and (member is None or member.dead_s > DEAD_S):
             host = host._replace(state=STOPPING, since_s=wall_s)
         elif host.state == UP:
-            host = host._replace(said="" if is_alive else "its node is dead")
+            host = host._replace(error="" if is_alive else "its node is dead")
         # STOPPING: it joined after the timeout.
         if is_alive and member is not None and host.state in (ORDERED, STOPPING):
-            host = host._replace(state=UP, since_s=wall_s, node=member.node, said="", failures=0)
+            host = host._replace(state=UP, since_s=wall_s, node=member.node, error="", failures=0)
         hosts.append(host)
     for name, member in named.items():  # adopt hosts that joined after their record was removed
         suffix = name.removeprefix(f"{pool.name}-")
@@ -142,9 +142,9 @@ def review(
         for_stalls = _for_stalls(pool, hosts, stalls, boot_s, wall_s) - coming
         wanted = max([lacking, _hosts_for_work(pool, hosts, members, work, boot_s), for_stalls, *for_groups])
     number = pool.number
-    free = [place for place in pool.places if place not in [host.place for host in hosts]]
+    free = [machine for machine in pool.places if machine not in [host.machine for host in hosts]]
     for _ in range(min(wanted, max_hosts - len(hosts), len(free) if pool.places else max_hosts)):
-        hosts.append(Host(number, ORDERED, wall_s, place=free.pop(0) if free else ""))
+        hosts.append(Host(number, ORDERED, wall_s, machine=free.pop(0) if free else ""))
         number += 1
     stuck = backing_off or len(hosts) >= max_hosts or bool(pool.places and not free)
     return dataclasses.replace(pool, hosts=[*hosts], number=number, came_s=came_s, failed_s=failed_s, stuck=stuck)

@@ -1,1 +1,1 @@
-"""Hosts that come and go: commands that tell of it, or cause it. See docs/internals/autoscaling.md."""
+"""Shell commands that start and stop hosts, or detect their preemption. See docs/internals/autoscaling.md."""

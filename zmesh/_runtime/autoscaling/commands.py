@@ -1,4 +1,4 @@
-"""Shell commands that a node runs beside its loop. None of them can hold it up."""
+"""Runs shell commands for a node without blocking its event loop."""
 
 import os
 from collections.abc import Callable
@@ -10,35 +10,35 @@ from zmesh._core.timers import Timers
 from zmesh._runtime.host import processes
 from zmesh._runtime.host.poller import Poller
 
-OUTPUT_BYTES_MAX = 2000  # the last that a command wrote, which mostly says what is wrong
+OUTPUT_BYTES_MAX = 2000  # only the end of the output is reported, since it usually contains the error
 
 
 @dataclass(slots=True)
 class _Command:
     process: processes.Child
-    output: int  # descriptor of the memory into which it writes
+    output: int  # the descriptor of the in-memory file that receives its output
     timer: int
     then: Callable[[int, str], None]
-    late: bool = False
+    timed_out: bool = False
 
 
 class Commands:
-    """The commands that run now. Loop thread only."""
+    """The running commands of one node. Loop thread only."""
 
-    def __init__(self, watch: Poller, timers: Timers) -> None:
-        self._watch = watch
+    def __init__(self, poller: Poller, timers: Timers) -> None:
+        self._poller = poller
         self._timers = timers
         self._running: dict[int, _Command] = {}  # {pidfd: command}
 
     def run(self, text: str, seconds: float, then: Callable[[int, str], None]) -> None:
-        """Run a command, and call `then` with (exit code, last output) when it has ended.
+        """Start a command, and call `then` with its exit code and the end of its output when it exits.
 
-        A command that takes longer than `seconds` is killed with all that it started in its session; its exit code is
-        negative. One that cannot be started has the exit code 126, as in a shell.
+        After `seconds`, the command is killed along with all processes in its session, and its exit code is negative.
+        A command that cannot be started has the exit code 126, as in a shell.
         """
         output = -1
         try:
-            output = _system.memory_file("zmesh-command")  # a pipe would stay open in what it leaves running
+            output = _system.memory_file("zmesh-command")  # its background processes would keep a pipe open
             process = processes.start_command(text, output)
         except OSError as error:  # the system is out of processes, memory or descriptors
             if output >= 0:
@@ -49,26 +49,26 @@ class Commands:
         pidfd = _system.watch_process(process.pid)
         timer = self._timers.set(monotonic() + seconds, lambda now: self._kill(pidfd))
         self._running[pidfd] = _Command(process, output, timer, then)
-        self._watch.add(pidfd, self._ended)
+        self._poller.add(pidfd, self._on_exit)
 
     def _kill(self, pidfd: int) -> None:
         command = self._running[pidfd]
-        command.late = True
+        command.timed_out = True
         processes.kill_session(command.process.pid)
 
-    def _ended(self, pidfd: int) -> None:
+    def _on_exit(self, pidfd: int) -> None:
         command = self._running.pop(pidfd)
-        self._watch.remove(pidfd)
+        self._poller.remove(pidfd)
         os.close(pidfd)
         self._timers.cancel(command.timer)
         code = command.process.wait()
         size = os.fstat(command.output).st_size
         text = os.pread(command.output, OUTPUT_BYTES_MAX, max(0, size - OUTPUT_BYTES_MAX)).decode(errors="replace")
         os.close(command.output)
-        command.then(code, "it took too long" if command.late else text.strip())
+        command.then(code, "it took too long" if command.timed_out else text.strip())
 
     def close(self) -> None:
-        """Kill what still runs."""
+        """Kill the commands that are still running."""
         for command in self._running.values():
             processes.kill_session(command.process.pid)
             command.process.wait()

@@ -1,4 +1,4 @@
-"""Runs the commands by which a pool starts and stops its hosts, and says what became of them."""
+"""Runs a pool's start and stop commands, and reports their results to the autoscaler."""
 
 from collections.abc import Callable
 from time import monotonic
@@ -7,15 +7,15 @@ from zmesh._core.autoscaling.autoscaler import Autoscaler
 from zmesh._core.effects import RunCommand
 from zmesh._runtime.autoscaling.commands import Commands
 
-COMMAND_S = 60.0  # a command that takes longer is killed
+COMMAND_TIMEOUT_S = 60.0  # a command that takes longer is killed
 
 
-def run_for_pool(order: RunCommand, commands: Commands, pools: Autoscaler, say: Callable[[str], None]) -> None:
-    """Run one command for one host. `say` writes what failed into the log of the node."""
+def run_for_pool(effect: RunCommand, commands: Commands, autoscaler: Autoscaler, log: Callable[[str], None]) -> None:
+    """Run one command for one host. `log` writes a failure to the node's log."""
 
-    def ended(code: int, output: str) -> None:
+    def on_exit(code: int, output: str) -> None:
         if code:
-            say(f"zmesh node: {order.text}: exit code {code}: {output}")
-        pools.ran(order.pool, order.number, order.state, code, output, monotonic())
+            log(f"zmesh node: {effect.text}: exit code {code}: {output}")
+        autoscaler.command_finished(effect.pool, effect.number, effect.state, code, output, monotonic())
 
-    commands.run(order.text, COMMAND_S, ended)
+    commands.run(effect.text, COMMAND_TIMEOUT_S, on_exit)

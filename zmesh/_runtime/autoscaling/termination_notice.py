@@ -1,4 +1,4 @@
-"""`zmesh up --leave-when CMD`: asks a command again and again whether this host is about to be taken away.
+"""`zmesh up --leave-when CMD`: polls a command to learn whether this host is about to be preempted.
 
 Each cloud announces this in its own way, 30 to 120 s ahead. docs/hosts.md has a command for each.
 """
@@ -8,18 +8,18 @@ from collections.abc import Callable
 from zmesh._core.timers import Timers
 from zmesh._runtime.autoscaling.commands import Commands
 
-ASK_S = 5.0
-COMMAND_S = 5.0  # one that takes longer says nothing
+POLL_INTERVAL_S = 5.0
+COMMAND_TIMEOUT_S = 5.0  # a timeout does not count as a notice
 _CANNOT_RUN = (126, 127)  # the exit codes of a shell for "not executable" and "not found"
 
 
 class TerminationNotice:
-    """The question, and the wait for the next one. Loop thread only.
+    """Polls for a termination notice. Loop thread only.
 
     Args:
-        command: for the shell. Exit code 0: this host is about to go.
-        leave: called once, when the command has said so.
-        log: writes a line to the log of the node.
+        command: A shell command that exits with code 0 if this host is about to be terminated.
+        leave: Called once, when the command reports a notice.
+        log: Writes a line to the node's log.
     """
 
     def __init__(
@@ -32,16 +32,16 @@ class TerminationNotice:
         self._leave = leave
         self._logged: set[int] = set()  # exit codes
 
-    def ask(self, now: float) -> None:
-        """Ask now, and every 5 s from now on."""
-        self._commands.run(self._command, COMMAND_S, lambda code, text: self._heard(now, code, text))
+    def poll(self, now: float) -> None:
+        """Run the command now, and then every POLL_INTERVAL_S until it reports a notice."""
+        self._commands.run(self._command, COMMAND_TIMEOUT_S, lambda code, text: self._on_exit(now, code, text))
 
-    def _heard(self, asked_s: float, code: int, output: str) -> None:
+    def _on_exit(self, started_at: float, code: int, output: str) -> None:
         if code == 0:
             self._leave()
             return
-        # Output counts as trouble too: a pipeline has the exit code of its last command, even if another is missing.
+        # Output also means failure: a pipeline has the exit code of its last command, even if another is missing.
         if (code < 0 or code in _CANNOT_RUN or output) and code not in self._logged:
             self._logged.add(code)
             self._log(f"zmesh node: --leave-when failed with exit code {code}, so a notice may be missed: {output!r}")
-        self._timers.set(asked_s + ASK_S, self.ask)
+        self._timers.set(started_at + POLL_INTERVAL_S, self.poll)

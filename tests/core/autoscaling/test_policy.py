@@ -15,7 +15,7 @@ SEED = Member(b"seed....", "seed", True, {"CPU": 4 * UNIT})
 
 
 def states(pool: Pool) -> list[str]:
-    return [row[1] for row in pool.hosts]
+    return [Host(*row).state for row in pool.hosts]
 
 
 @pytest.mark.parametrize(
@@ -53,8 +53,8 @@ def test_a_stalled_queue_gets_hosts_once(stalls: list[Stall], ordered: int) -> N
     pool = review(POOL, [SEED], [], 100, stalls=stalls)
     assert states(pool) == [ORDERED] * ordered
     assert review(pool, [SEED], [], 101, stalls=stalls) == pool, "they are on their way"
-    came = [Member(b"%08d" % row[0], f"p-{row[0]}", True, POOL.resources) for row in pool.hosts]
-    assert states(review(pool, [SEED, *came], [], 160, stalls=stalls)) == [UP] * ordered, "the report is out of date"
+    joined = [Member(b"%08d" % number, f"p-{number}", True, POOL.resources) for number, *_ in pool.hosts]
+    assert states(review(pool, [SEED, *joined], [], 160, stalls=stalls)) == [UP] * ordered, "the report is out of date"
 
 
 def test_infeasible_work_gets_a_host_without_a_run_time_estimate() -> None:
@@ -119,7 +119,7 @@ def test_a_dead_host_is_replaced_at_once_and_stopped_when_it_stays_dead() -> Non
 def test_each_listed_machine_is_assigned_to_one_host_at_a_time() -> None:
     pool = dataclasses.replace(POOL, least=3, most=3, places=["a", "b"])
     after = review(pool, [SEED], [], 100)
-    assert [row[4] for row in after.hosts] == ["a", "b"]
+    assert [Host(*row).machine for row in after.hosts] == ["a", "b"]
     assert after.stuck
 
 

@@ -1,0 +1,87 @@
+"""The autoscaler's input: the state and load that each member has gossiped."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from zmesh._base.dataclass import dataclass
+from zmesh._core.autoscaling.policy import Member, Stall, Work
+from zmesh._wire.constraints import CONSTRAINT_PLENTY, LABEL
+from zmesh._wire.ids import NodeID
+from zmesh._wire.messages import UNIT, Shape
+
+ReportedGroup = tuple[str, str, Sequence[tuple[Shape, int]]]  # (ID, strategy, [(shape, number of unplaced bundles)])
+
+
+@dataclass(slots=True)
+class MemberStatus:
+    """One member of the mesh. `total`, `available` and `kept` are in the user's units, such as {"CPU": 4.0}."""
+
+    node: NodeID
+    name: str
+    state: str  # as shown by `zmesh status`
+    address: str
+    labels: Mapping[str, str]
+    total: Mapping[str, float]
+    available: Mapping[str, float]  # empty until a new member has reported its load
+    kept: Mapping[str, float]  # held by actors and bundles
+    store_bytes: int  # the used part of its object store
+    is_busy: bool
+    work: Sequence[Work]
+    stalls: Sequence[Stall]
+    groups: Sequence[ReportedGroup]  # pending placement groups
+
+    @property
+    def is_active(self) -> bool:
+        """Whether it is alive and not about to leave."""
+        return self.state in ("alive", "suspect")
+
+    @property
+    def is_alive(self) -> bool:
+        """Whether it is neither dead nor has left."""
+        return self.is_active or self.state == "leaving"
+
+    @property
+    def has_left(self) -> bool:
+        """Whether it has shut down gracefully."""
+        return self.state == "left"
+
+    @property
+    def pool_name(self) -> str:
+        """The name of its pool, if a pool started it. Such hosts are named POOL-NUMBER."""
+        return self.name.rpartition("-")[0]
+
+    def to_member(self) -> Member:
+        """Return it as a live member for the scaling policy, with labels encoded as in _core/scheduling/labels.py."""
+        total = _to_shape(self.total)
+        for label, value in self.labels.items():
+            total[f"{LABEL}{label}"] = total[f"{LABEL}{label}={value}"] = CONSTRAINT_PLENTY
+        free, kept = _to_shape(self.available or self.total), _to_shape(self.kept)
+        return Member(self.node, self.name, True, total, store_bytes=self.store_bytes, free=free, kept=kept)
+
+
+def parse_members(rows: Iterable[Mapping[str, Any]]) -> list[MemberStatus]:
+    """Convert the members of a status report."""
+    return [_parse_member(row) for row in rows]
+
+
+def _parse_member(row: Mapping[str, Any]) -> MemberStatus:
+    store_bytes, *_ = row["store"] or [0]
+    return MemberStatus(
+        node=bytes.fromhex(row["node"]),
+        name=row["name"],
+        state=row["state"],
+        address=row["address"],
+        labels=row["labels"],
+        total=row["total"],
+        available=row["available"],
+        kept=row["kept"],
+        store_bytes=store_bytes,
+        is_busy=bool(row["busy"]),
+        work=[Work(*item) for item in row["work"]],
+        stalls=[Stall(*item) for item in row["stalled"]],
+        groups=row["groups"],
+    )
+
+
+def _to_shape(amounts: Mapping[str, float]) -> Shape:
+    return {name: round(amount * UNIT) for name, amount in amounts.items()}
