@@ -1,6 +1,7 @@
-"""Metrics as Prometheus needs them: counters that never fall, distinct series, and text that promtool accepts."""
+"""Metrics as Prometheus needs them: counters that never decrease, distinct series, and text that promtool accepts."""
 
 import contextlib
+import dataclasses
 import os
 import random
 import shutil
@@ -12,8 +13,12 @@ import pytest
 import zmesh
 from tests.mesh.test_hosts import nodes_in
 from tests.until import until
-from tests.watch.test_answers import MEMBERS, NODE
+from tests.watch.members import MEMBERS, NODE
 from zmesh._core.monitoring.rows import merge
+from zmesh._wire.rows import (
+    FunctionStats,
+    MetricSample,
+)
 from zmesh.util.metrics import Counter, Gauge, Histogram
 from zmesh.watch._counters import Counters
 from zmesh.watch.metrics import exposition, families
@@ -24,7 +29,7 @@ PROMTOOL = shutil.which("promtool", path=f"{os.path.dirname(sys.executable)}:{os
 
 def samples(text):
     pairs = [line.rsplit(" ", 1) for line in text.splitlines() if not line.startswith("#")]
-    assert len(dict(pairs)) == len(pairs), "each series is there once"
+    assert len(dict(pairs)) == len(pairs), "series must be unique"
     return {series: float(value) for series, value in pairs}
 
 
@@ -34,53 +39,54 @@ def scrape(rows, counters, incomplete=()):
 
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize("functions", [70, 600])
-def test_task_counters_never_fall_whichever_functions_lead(seed, functions):
+def test_task_counters_never_decrease_when_the_top_functions_change(seed, functions):
     rng, counters, before, totals = random.Random(seed), Counters(), {}, {}
     for _ in range(20):
         for number in rng.sample(range(functions), functions // 7):
-            row = totals.setdefault(number, ["function", f"f{number}", 0, 0, 0, 0, 0.0, 1.0, 0])
-            row[2], row[6] = row[2] + 1, row[6] + rng.expovariate(1) ** 4
+            row = totals.setdefault(number, FunctionStats(f"f{number}", 0, 0, 0, 0, 0.0, 1.0, 0))
+            row.runs += 1
+            row.total_s += rng.expovariate(1) ** 4
         now = {key: value for key, value in scrape(merge(totals.values(), 100)[0], counters).items() if "_total" in key}
         assert all(now[key] >= value for key, value in before.items())
         done = [value for key, value in now.items() if "succeeded" in key]
         assert len(done) <= 51
-        assert sum(done) == sum(row[2] for row in totals.values())
+        assert sum(done) == sum(row.runs for row in totals.values())
         before = now
 
 
-def test_a_users_counter_survives_the_end_or_the_silence_of_one_of_its_programs():
+def test_user_counter_does_not_decrease_when_a_program_exits_or_is_unresponsive():
     counters, shown = Counters(), []
     for value, is_silent in ((10, False), (4, True), (11, False), (5, False), (7, False)):
-        rows = [["metric", "counter", "rows", "", "", {}, float(value), 0.0]]
+        rows = [MetricSample("counter", "rows", "", "", {}, float(value), 0.0)]
         shown.append(scrape(rows, counters, [NODE.hex()] * is_silent)['rows_total{node="a"}'])
     assert shown == [10, 10, 11, 11, 13]
 
 
-def test_counters_go_on_when_a_node_is_restarted_under_its_name():
+def test_counters_continue_when_a_node_restarts_with_the_same_name():
     counters, shown = Counters(), []
     for node, value in (("1", 8), ("2", 2), ("2", 3), ("3", 0), ("3", 1), ("4", 20)):
         rows = [
-            ["metric", "counter", "k", "", "", {}, float(value), 0.0],
-            ["metric", "histogram", "h", "", "+Inf", {}, float(value), 0.0],
-            ["function", "f", value, 0, 0, 0, 0.0, 0.0, 0],
+            MetricSample("counter", "k", "", "", {}, float(value), 0.0),
+            MetricSample("histogram", "h", "", "+Inf", {}, float(value), 0.0),
+            FunctionStats("f", value, 0, 0, 0, 0.0, 0.0, 0),
         ]
         members = [MEMBERS[0] | {"node": node}]
-        found = samples(exposition(families({node: rows if value else []}, members, "1", "3.11", counters)))
-        done = found['zmesh_tasks_total{function="f",outcome="succeeded",node="a"}']
-        assert found['k_total{node="a"}'] == found['h_count{node="a"}'] == done
+        scraped = samples(exposition(families({node: rows if value else []}, members, "1", "3.11", counters)))
+        done = scraped['zmesh_tasks_total{function="f",outcome="succeeded",node="a"}']
+        assert scraped['k_total{node="a"}'] == scraped['h_count{node="a"}'] == done
         shown.append(done)
     assert shown == [8, 10, 11, 11, 12, 32]
 
 
-def test_beyond_the_limit_the_same_whole_series_are_left_out():
+def test_series_limit_always_omits_the_same_complete_series():
     rows = [
-        ["metric", "histogram", name, "", part, {}, 1.0, float(at)]
+        MetricSample("histogram", name, "", part, {}, 1.0, float(at))
         for at, name in enumerate(["c", "zmesh_serve", "b", "a"])
         for part in ("1", "+Inf", "sum")
     ]
-    for some in (rows, [[*row[:7], 9 - row[7]] for row in rows]):
-        kept, left = merge(some, 7)
-        assert ([row[2] for row in kept], left) == (["zmesh_serve"] * 3 + ["a"] * 3, 6)
+    for variant in (rows, [dataclasses.replace(row, updated_at=9 - row.updated_at) for row in rows]):
+        kept, omitted = merge(variant, 7)
+        assert ([row.name for row in kept], omitted) == (["zmesh_serve"] * 3 + ["a"] * 3, 6)
 
 
 @pytest.mark.parametrize(
@@ -123,13 +129,13 @@ def test_a_node_keeps_the_counts_of_programs_that_ended_before_any_scrape(tmp_pa
         with contextlib.closing(Watch(name)) as watch:
 
             def totals():
-                return {one["name"]: [value for *_, value in one["samples"]] for one in watch.metrics()}
+                return {family["name"]: [value for *_, value in family["samples"]] for family in watch.metrics()}
 
             until(lambda: "zmesh_jobs" not in totals())
-            found = totals()
-    assert (found["rows_total"], found["sizes"]) == ([7], [0, 1, 3, 1])
-    assert sum(found["first_total"]) == sum(found["second_total"]) == 600
-    assert "level" not in found
+            scraped = totals()
+    assert (scraped["rows_total"], scraped["sizes"]) == ([7], [0, 1, 3, 1])
+    assert sum(scraped["first_total"]) == sum(scraped["second_total"]) == 600
+    assert "level" not in scraped
 
 
 @pytest.fixture(scope="module")
@@ -148,17 +154,19 @@ def text():
         return exposition(Watch().metrics())
 
 
-def test_tags_and_bounds_of_users_are_kept(text):
-    found = samples(text)
-    visits = {series.partition(",zmesh_zmesh_node=")[0]: value for series, value in found.items() if "visits" in series}
+def test_user_tags_and_histogram_boundaries_are_preserved(text):
+    scraped = samples(text)
+    visits = {
+        series.partition(",zmesh_zmesh_node=")[0]: value for series, value in scraped.items() if "visits" in series
+    }
     assert visits == {'visits_total{node="x",zmesh_node="z"': 1, 'visits_total{node="y",zmesh_node="z"': 5}
-    buckets = {key.split('"')[-2]: value for key, value in found.items() if 'bucket{exported_le="mine"' in key}
+    buckets = {key.split('"')[-2]: value for key, value in scraped.items() if 'bucket{exported_le="mine"' in key}
     assert buckets == {"0.1": 0, "1048576": 0, "1048577": 1, "+Inf": 1}
 
 
 def test_histograms_of_one_name_with_different_boundaries_stay_apart(text):
-    found = {key: value for key, value in samples(text).items() if key.startswith("wait_seconds_bucket{zmesh_bound")}
-    assert {(key.split('"')[1], key.split('"')[-2]): value for key, value in found.items()} == {
+    scraped = {key: value for key, value in samples(text).items() if key.startswith("wait_seconds_bucket{zmesh_bound")}
+    assert {(key.split('"')[1], key.split('"')[-2]): value for key, value in scraped.items()} == {
         ("1,2", "1"): 0,
         ("1,2", "2"): 0,
         ("1,2", "+Inf"): 1,
@@ -170,10 +178,10 @@ def test_histograms_of_one_name_with_different_boundaries_stay_apart(text):
 
 
 def test_a_gauge_with_the_name_of_a_histograms_series_is_renamed(caplog):
-    rows = [["metric", "gauge", "lat_count", "", "", {}, 99.0, 0.0]]
-    rows += [["metric", "histogram", "lat", "", part, {}, 1.0, 0.0] for part in ("+Inf", "sum")]
-    found = scrape(rows, Counters())
-    assert (found['lat_count{node="a"}'], found['gauge_lat_count{node="a"}']) == (1, 99)
+    rows = [MetricSample("gauge", "lat_count", "", "", {}, 99.0, 0.0)]
+    rows += [MetricSample("histogram", "lat", "", part, {}, 1.0, 0.0) for part in ("+Inf", "sum")]
+    scraped = scrape(rows, Counters())
+    assert (scraped['lat_count{node="a"}'], scraped['gauge_lat_count{node="a"}']) == (1, 99)
     assert "exported as gauge_lat_count" in caplog.text
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 FUNCTIONS_MAX = 50  # functions with their own label; the rest are summed
 OTHERS = "others"
-SERIES_MAX = 20_000  # of a node; beyond that, those that it no longer reports are forgotten
+SERIES_MAX = 20_000  # per node; above this, series that the node no longer reports are dropped
 
 
 class Counters:
@@ -64,24 +64,26 @@ class Counters:
             series: The values that the node reported.
             is_complete: Whether all processes responded. If not, missing counts keep their last values.
         """
-        before = self._series.get(node, {})  # {series: (what the node reported, what was returned)}
-        now = dict(before)
+        previous = self._series.get(node, {})  # {series: (what the node reported, what was returned)}
+        current = dict(previous)
         if is_complete:
-            now = {key: ({}, returned) for key, (_, returned) in before.items()} if len(before) <= SERIES_MAX else {}
+            current = (
+                {key: ({}, returned) for key, (_, returned) in previous.items()} if len(previous) <= SERIES_MAX else {}
+            )
         for key, parts in series.items():
-            reported, returned = before.get(key, ({}, {}))
+            reported, returned = previous.get(key, ({}, {}))
             growth = {part: parts.get(part, 0.0) - reported.get(part, 0.0) for part in {**returned, **parts}}
             if any(change < 0 for part, change in growth.items() if part != "sum"):  # observations may be negative
                 if not is_complete:
                     continue
                 growth = {part: max(0.0, change) for part, change in growth.items()}
-            elif returned == reported:  # nothing has ever ended, so there is no need to accumulate rounding errors
-                now[key] = parts, dict(parts)
+            elif returned == reported:  # no count has ever decreased, so avoid the rounding errors of adding increments
+                current[key] = parts, dict(parts)
                 continue
-            now[key] = parts, {part: returned.get(part, 0.0) + change for part, change in growth.items()}
-        self._series[node] = now
-        return {key: returned for key, (_, returned) in now.items()}
+            current[key] = parts, {part: returned.get(part, 0.0) + change for part, change in growth.items()}
+        self._series[node] = current
+        return {key: returned for key, (_, returned) in current.items()}
 
 
-def _added(one: Mapping[str, float], other: Mapping[str, float]) -> dict[str, float]:
-    return {name: one.get(name, 0) + other.get(name, 0) for name in {**one, **other}}
+def _added(first: Mapping[str, float], second: Mapping[str, float]) -> dict[str, float]:
+    return {name: first.get(name, 0) + second.get(name, 0) for name in {**first, **second}}

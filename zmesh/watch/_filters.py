@@ -27,15 +27,18 @@ def check_filters(
     Raises:
         ConfigError: A filter is not (key, "=" or "!=", value), or its key is unknown.
     """
-    known, found = list(keys), []
-    for one in filters or ():
-        if isinstance(one, str) or len(one) != 3 or one[1] not in ("=", "!="):
-            raise ConfigError(f'a filter must be (key, "=" or "!=", value), e.g. ("state", "=", "FAILED"); got {one!r}')
-        key = _RAY_KEYS.get(one[0], one[0]) if translate else one[0]
+    known, checked = list(keys), []
+    for item in filters or ():
+        name, relation, value = item if not isinstance(item, str) and len(item) == 3 else ("", "", None)
+        if relation not in ("=", "!="):
+            raise ConfigError(
+                f'a filter must be (key, "=" or "!=", value), e.g. ("state", "=", "FAILED"); got {item!r}'
+            )
+        key = _RAY_KEYS.get(name, name) if translate else name
         if key not in known:
-            raise ConfigError(f"unknown filter key {one[0]!r}: use one of {', '.join(known)}")
-        found.append((key, one[1], one[2]))
-    return found
+            raise ConfigError(f"unknown filter key {name!r}: use one of {', '.join(known)}")
+        checked.append((key, relation, value))
+    return checked
 
 
 def passes(row: Any, filters: Iterable[Filter]) -> bool:

@@ -30,14 +30,14 @@ def expand_id(text: str, programs: Callable[[], Iterable[str]]) -> str:
     Raises:
         ConfigError: The short ID matches no program, or several.
     """
-    found = _SHORT.fullmatch(text)
-    if not found:
+    match = _SHORT.fullmatch(text)
+    if not match:
         return text
-    program, number = found[1].lower(), found[2]
-    known = {one for one in programs() if one[_PROGRAM_DIGITS] == program}
+    program, number = match.groups()
+    known = {candidate for candidate in programs() if candidate[_PROGRAM_DIGITS] == program.lower()}
     if len(known) != 1:
-        many = f"{len(known)} programs match" if known else "no program matches"
-        raise ConfigError(f"{many} the short ID {text!r}: `zmesh tasks` lists tasks, and shows full IDs with --json")
+        problem = f"{len(known)} programs match" if known else "no program matches"
+        raise ConfigError(f"{problem} the short ID {text!r}: `zmesh tasks` lists tasks, and shows full IDs with --json")
     return known.pop() + (number.lower().zfill(16) if number else "")
 
 

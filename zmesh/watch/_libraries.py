@@ -1,18 +1,18 @@
 """Summarizes the metrics of zmesh.tune, zmesh.serve and zmesh.data as rows for the dashboard."""
 
 from collections.abc import Sequence
-from typing import Any
 
+from zmesh._wire.rows import MetricSample, Row, of_type
 from zmesh.watch.schema import OperatorRow, SearchRow, ServedRow
 
 
-def search_rows(rows: Sequence[Any]) -> list[SearchRow]:
+def search_rows(rows: Sequence[Row]) -> list[SearchRow]:
     """Return the `zmesh.tune` searches, based on the metrics that their programs report."""
-    found: dict[str, SearchRow] = {}
-    for row in rows:
-        if row[0] == "metric" and row[2] in ("zmesh_search_trials", "zmesh_search_best"):
-            tags, value = row[5], row[6]
-            one = found.setdefault(
+    searches: dict[str, SearchRow] = {}
+    for row in of_type(MetricSample, rows):
+        if row.name in ("zmesh_search_trials", "zmesh_search_best"):
+            tags, value = row.tags, row.value
+            search = searches.setdefault(
                 tags["search"],
                 {
                     "name": tags["search"],
@@ -26,25 +26,25 @@ def search_rows(rows: Sequence[Any]) -> list[SearchRow]:
                 },
             )
             if "state" in tags:
-                one[tags["state"]] = int(value)  # type: ignore[literal-required]  # zmesh.tune defines the keys
+                search[tags["state"]] = int(value)  # type: ignore[literal-required]  # zmesh.tune defines the keys
             else:
-                one["metric"], one["mode"], one["best"] = tags["metric"], tags["mode"], value
-    return sorted(found.values(), key=lambda one: (not one["running"], one["name"]))
+                search["metric"], search["mode"], search["best"] = tags["metric"], tags["mode"], value
+    return sorted(searches.values(), key=lambda search: (not search["running"], search["name"]))
 
 
-def served_rows(rows: Sequence[Any]) -> list[ServedRow]:
+def served_rows(rows: Sequence[Row]) -> list[ServedRow]:
     """Return the `zmesh.serve` deployments that have replicas, based on replica and controller metrics."""
-    found: dict[tuple[str, str], ServedRow] = {}
-    for row in rows:
-        if row[0] != "metric" or not row[2].startswith("zmesh_serve_"):
+    deployments: dict[tuple[str, str], ServedRow] = {}
+    for row in of_type(MetricSample, rows):
+        if not row.name.startswith("zmesh_serve_"):
             continue
-        _, _, name, _, part, tags, value, _ = row
+        name, part, tags, value = row.name, row.part, row.tags, row.value
         key = tags["application"], tags["deployment"]
-        one = found.setdefault(
+        served = deployments.setdefault(
             key,
             {
-                "application": key[0],
-                "deployment": key[1],
+                "application": tags["application"],
+                "deployment": tags["deployment"],
                 "replicas": 0,
                 "hosts": 0,
                 "answered": 0,
@@ -53,24 +53,26 @@ def served_rows(rows: Sequence[Any]) -> list[ServedRow]:
             },
         )
         if name == "zmesh_serve_replicas":
-            one["replicas"] += int(value)
-            one["hosts"] += value > 0
+            served["replicas"] += int(value)
+            served["hosts"] += value > 0
         elif name == "zmesh_serve_requests":
-            one["answered"] += int(value)
-            one["failed"] += int(value) if tags["status"][0] in "5e" else 0
+            served["answered"] += int(value)
+            served["failed"] += int(value) if tags["status"][0] in "5e" else 0
         elif part not in ("sum", "+Inf"):
-            one["times"].append((float(part), int(value)))
-    for one in found.values():
-        one["times"].sort()
-    return sorted((one for one in found.values() if one["replicas"]), key=lambda one: -one["answered"])
+            served["times"].append((float(part), int(value)))
+    for served in deployments.values():
+        served["times"].sort()
+    return sorted(
+        (served for served in deployments.values() if served["replicas"]), key=lambda served: -served["answered"]
+    )
 
 
-def operator_rows(rows: Sequence[Any]) -> list[OperatorRow]:
+def operator_rows(rows: Sequence[Row]) -> list[OperatorRow]:
     """Return the operators of datasets, based on the metrics that their programs report."""
-    found: dict[str, OperatorRow] = {}
-    for row in rows:
-        if row[0] == "metric" and row[2] == "zmesh_data_tasks":
-            name, state = row[5]["operator"], row[5]["state"]
-            one = found.setdefault(name, {"name": name, "done": 0, "running": 0, "waiting": 0})
-            one[state] += int(row[6])  # type: ignore[literal-required]  # zmesh.data defines the keys
-    return sorted(found.values(), key=lambda one: (not one["running"], one["name"]))
+    operators: dict[str, OperatorRow] = {}
+    for row in of_type(MetricSample, rows):
+        if row.name == "zmesh_data_tasks":
+            name, state = row.tags["operator"], row.tags["state"]
+            operator = operators.setdefault(name, {"name": name, "done": 0, "running": 0, "waiting": 0})
+            operator[state] += int(row.value)  # type: ignore[literal-required]  # zmesh.data defines the keys
+    return sorted(operators.values(), key=lambda operator: (not operator["running"], operator["name"]))

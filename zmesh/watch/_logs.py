@@ -7,6 +7,7 @@ from math import inf
 from typing import Any
 
 from zmesh._api.observer import Observer
+from zmesh._wire.rows import LogChunk, of_type
 from zmesh.watch._grep import matches
 from zmesh.watch.schema import LogLine
 
@@ -29,41 +30,40 @@ def read_lines(
     Returns:
         The lines, oldest first, and messages about processes that did not respond.
     """
-    found: list[LogLine] = []
+    all_lines: list[LogLine] = []
     silent: list[str] = []
     for node in nodes:
         lines: list[LogLine] = []
         before = 0.0 if until == inf else until
         for _ in range(PAGES_MAX):
             page_filters = filters | ({"before": before} if before else {})
-            seen = observer.look([node], ["line"], filters=page_filters, since=since, limit=LINES_MAX)
-            silent += seen.silent
-            chunks = [row for row in seen.rows if row[0] == "line"]
-            page = [line for row in chunks for line in log_lines(row, names)]
+            result = observer.query([node], [LogChunk.KIND], filters=page_filters, since=since, limit=LINES_MAX)
+            silent += result.silent
+            chunks = of_type(LogChunk, result.rows)
+            page = [line for chunk in chunks for line in log_lines(chunk, names)]
             lines += compress(page, matches(pattern, [line["text"] for line in page]))
-            if not seen.more or not chunks or len(lines) >= tail:
+            if not result.more or not chunks or len(lines) >= tail:
                 break
-            before = chunks[-1][2]
-        found += lines[:tail]
-    found.reverse()  # the stable sort then keeps lines with equal timestamps in order
-    found.sort(key=lambda line: line["time_s"])
-    return found[-tail:], silent
+            before = chunks[-1].printed_at
+        all_lines += lines[:tail]
+    all_lines.reverse()  # the stable sort then keeps lines with equal timestamps in order
+    all_lines.sort(key=lambda line: line["time_s"])
+    return all_lines[-tail:], silent
 
 
-def log_lines(row: Any, names: Mapping[str, str]) -> list[LogLine]:
+def log_lines(chunk: LogChunk, names: Mapping[str, str]) -> list[LogLine]:
     """Split one chunk of a worker's output into lines, newest first."""
-    _, (node, pid, _, job), when, function, stream, text = row
-    host = node.hex()
+    host = chunk.process.node.hex()
     return [
         {
-            "time_s": when,
+            "time_s": chunk.printed_at,
             "node": host,
             "node_name": names.get(host, ""),
-            "pid": pid,
-            "job": job.hex(),
-            "function": function,
-            "stream": "stdout" if stream == 1 else "stderr",
+            "pid": chunk.process.pid,
+            "job": chunk.process.job.hex(),
+            "function": chunk.function,
+            "stream": "stdout" if chunk.stream == 1 else "stderr",
             "text": line,
         }
-        for line in reversed(text.splitlines())
+        for line in reversed(chunk.text.splitlines())
     ]

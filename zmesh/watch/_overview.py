@@ -1,11 +1,26 @@
 """Pure functions that compute the overview: failures, waiting tasks, CPU time and progress."""
 
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from math import inf
 from typing import Any
 
 from zmesh._base.urls import redact
-from zmesh._wire.runs import DIED, FAILED, OUTCOME_OFFSET, RUN, RUN_BYTES, RUNS
+from zmesh._wire.rows import (
+    DebugSession,
+    FailureGroup,
+    FunctionStats,
+    HostInfo,
+    PendingGroup,
+    ProcessIdentity,
+    Row,
+    Run,
+    WorkerRuns,
+    iter_runs,
+    of_type,
+    run_at,
+)
+from zmesh._wire.runs import DIED, FAILED, RUN, RUNS
 from zmesh.watch._tasks import task_id
 from zmesh.watch.schema import FailureRow, FunctionRow, Now, Part, Wait
 
@@ -18,100 +33,99 @@ BEHIND = "run other calls of it"  # marks a wait reason in which only other call
 WAITS_MAX, FAILURES_MAX, FUNCTIONS_MAX = 50, 20, 50
 
 
-def failure_rows(rows: Iterable[Any], names: Mapping[str, str]) -> list[FailureRow]:
+def failure_rows(rows: Iterable[Row], names: Mapping[str, str]) -> list[FailureRow]:
     """Return the failures grouped by cause, newest first."""
-    found: list[FailureRow] = []
-    for row in rows:
-        if row[0] != "failure":
-            continue
-        _, function, kind, where, count, first, last, nodes, text, owner, seq = row
-        hosts = [node.hex() for node in nodes]
-        found.append(
+    failures: list[FailureRow] = []
+    for row in of_type(FailureGroup, rows):
+        hosts = [node.hex() for node in row.nodes]
+        failures.append(
             {
-                "function": function,
-                "error_type": kind,
-                "at": where,
-                "count": count,
-                "first_s": first,
-                "last_s": last,
+                "function": row.function,
+                "error_type": row.error_type,
+                "at": row.location,
+                "count": row.count,
+                "first_s": row.first_at,
+                "last_s": row.last_at,
                 "nodes": hosts,
                 "node_names": [names.get(host, "") for host in hosts],
-                "error": redact(text),
-                "task_id": task_id(owner, seq),
+                "error": redact(row.traceback),
+                "task_id": task_id(row.owner, row.seq),
             }
         )
-    return sorted(found, key=lambda one: -one["last_s"])
+    return sorted(failures, key=lambda failure: -failure["last_s"])
 
 
-def _longest(rows: Sequence[Any]) -> dict[str, tuple[float, int]]:
+def _longest_running(rows: Sequence[Row]) -> dict[str, tuple[float, int]]:
     """Return {function: (start time of its longest-running task, pid of the worker)}."""
-    found: dict[str, tuple[float, int]] = {}
-    for row in rows:
-        if row[0] == "runs" and row[5][OUTCOME_OFFSET - RUN_BYTES] == RUNS:  # what runs is the last of its worker
-            run = RUN.unpack_from(row[5], len(row[5]) - RUN_BYTES)
-            name, began = row[4].get(run[7], ""), run[2] + row[3]
-            found[name] = min(found.get(name, (began, row[1][1])), (began, row[1][1]))
-    return found
+    longest: dict[str, tuple[float, int]] = {}
+    for row in of_type(WorkerRuns, rows):
+        run = run_at(row.data, -1)  # only a worker's last run can be in progress
+        if run.outcome == RUNS:
+            name, candidate = row.functions.get(run.function, ""), (run.started_at + row.clock, row.process.pid)
+            longest[name] = min(longest.get(name, candidate), candidate)
+    return longest
 
 
-def wait_rows(rows: Sequence[Any], now: float) -> list[Wait]:
+def _count_running_calls(rows: Sequence[Row]) -> Counter[str]:
+    """Return the number of running calls of each actor method. Workers record these only when they finish."""
+    counts: Counter[str] = Counter()
+    for group in of_type(PendingGroup, rows):
+        if group.state == "RUNNING":
+            counts[group.function] += group.count
+    return counts
+
+
+def wait_rows(rows: Sequence[Row], now: float) -> list[Wait]:
     """Return the groups of waiting tasks, largest first."""
-    longest = _longest(rows)
-    running: dict[str, int] = {}  # calls of actors
+    longest, running = _longest_running(rows), _count_running_calls(rows)
+    waits: list[Wait] = []
     for row in rows:
-        if row[0] == "open" and row[2] == "RUNNING":
-            running[row[1]] = running.get(row[1], 0) + row[3]
-    found: list[Wait] = []
-    for row in rows:
-        if row[0] == "debug":
-            why = f"{row[3]} is in breakpoint() at {row[4]}: `zmesh debug` opens its debugger"
-            found.append(
-                {
-                    "count": 1,
-                    "function": row[3],
-                    "what": "a debugger",
-                    "why": why,
-                    "holder": "",
-                    "since_s": row[5],
-                    "task_id": "",
-                }
+        if isinstance(row, DebugSession):
+            why = f"{row.function} is in breakpoint() at {row.location}: `zmesh debug` opens its debugger"
+            waits.append(
+                Wait(
+                    count=1, function=row.function, what="a debugger", why=why, holder="", since_s=row.since, task_id=""
+                )
             )
-        if row[0] != "open" or row[2] == "RUNNING":
-            continue
-        _, function, state, count, needs, why, _, since, owner, seq, _ = row
-        if state == "SENT":  # what a worker has starts soon, what an actor has may wait for long
-            count -= running.get(function, 0) if needs.startswith("actor ") else count
-        if count > 0:
-            holder = why.partition(" held by ")[2].partition(". ")[0].partition(" (")[0]
-            scarce = ", ".join(one for one in needs.split(", ") if not one.startswith("CPU "))
-            if needs.startswith("actor ") and " runs, for " in why:
-                why = f"{function} waits for its {needs}: {why}"
-            elif BEHIND in why and not scarce:
-                why = f"{function} waits for {needs}, as other calls have all"
-            elif BEHIND in why and function in longest:
-                began, pid = longest[function]
-                held = f"has held it for {now - began:.0f} s" if now - began >= 1 else "has it"
-                holder, why = function, f"{function} waits for {scarce}: {function} (pid {pid}) {held}"
-            found.append(
-                {
-                    "count": count,
-                    "function": function,
-                    "what": needs,
-                    "why": why,
-                    "holder": holder,
-                    "since_s": since or None,
-                    "task_id": task_id(owner, seq),
-                }
-            )
-    return sorted(found, key=lambda one: -one["count"])
+        elif isinstance(row, PendingGroup) and row.state != "RUNNING":
+            count = row.count
+            if row.state == "SENT":  # a task that was sent to a worker starts soon, but a call may queue in its actor
+                count = count - running[row.function] if row.needs.startswith("actor ") else 0
+            if count > 0:
+                waits.append(_describe_wait(row, count, longest, now))
+    return sorted(waits, key=lambda wait: -wait["count"])
 
 
-def function_rows(rows: Sequence[Any], cpus: float) -> list[FunctionRow]:
+def _describe_wait(group: PendingGroup, count: int, longest: Mapping[str, tuple[float, int]], now: float) -> Wait:
+    """Describe `count` waiting tasks of a group, and name the holder of their resources if it is known."""
+    function, needs, why = group.function, group.needs, group.reason
+    holder = why.partition(" held by ")[2].partition(". ")[0].partition(" (")[0]
+    scarce = ", ".join(need for need in needs.split(", ") if not need.startswith("CPU "))
+    if needs.startswith("actor ") and " runs, for " in why:
+        why = f"{function} waits for its {needs}: {why}"
+    elif BEHIND in why and not scarce:
+        why = f"{function} waits for {needs}, as other calls have all"
+    elif BEHIND in why and function in longest:
+        started_at, pid = longest[function]
+        held = f"has held it for {now - started_at:.0f} s" if now - started_at >= 1 else "has it"
+        holder, why = function, f"{function} waits for {scarce}: {function} (pid {pid}) {held}"
+    return {
+        "count": count,
+        "function": function,
+        "what": needs,
+        "why": why,
+        "holder": holder,
+        "since_s": group.since or None,
+        "task_id": task_id(group.owner, group.seq),
+    }
+
+
+def function_rows(rows: Sequence[Row], cpus: float) -> list[FunctionRow]:
     """Return the call statistics of each function, sorted by total run time, longest first."""
-    found: dict[str, FunctionRow] = {}
+    by_name: dict[str, FunctionRow] = {}
 
-    def of(name: str) -> FunctionRow:
-        return found.setdefault(
+    def row_for(name: str) -> FunctionRow:
+        return by_name.setdefault(
             name,
             {
                 "function": name,
@@ -129,66 +143,67 @@ def function_rows(rows: Sequence[Any], cpus: float) -> list[FunctionRow]:
             },
         )
 
-    for row in rows:
-        if row[0] == "function":
-            _, name, runs, failed, cancelled, died, seconds, longest, running = row
-            one = of(name)
-            one["done"], one["failed"] = runs - failed - cancelled - died, failed
-            one["cancelled"], one["died"], one["running"] = cancelled, died, running
-            one["total_s"], one["longest_s"], one["mean_s"] = seconds, longest, seconds / runs if runs else 0.0
-    calls: dict[str, int] = {}  # running actor calls, which workers do not record individually
-    for row in rows:
-        if row[0] == "open":
-            one, state, count = of(row[1]), row[2], row[3]
-            if state == "RUNNING":
-                calls[row[1]] = calls.get(row[1], 0) + count
-            else:
-                one["waiting" if state == "WAITING" else "queued"] += count
-    for name, one in found.items():
-        one["running"] += calls.get(name, 0)
-        one["queued"] = max(0, one["queued"] - one["running"])  # a worker has those that run, and their owner does, too
-        left = one["queued"] + one["waiting"]
-        if one["mean_s"] and (left or one["running"]):
-            side_by_side = max(1, one["running"]) if left else max(1.0, cpus)
-            one["rest_s"] = (left + one["running"] / 2) * one["mean_s"] / side_by_side
-    return sorted(found.values(), key=lambda one: -one["total_s"])
+    for stats in of_type(FunctionStats, rows):
+        row = row_for(stats.function)
+        row["done"] = stats.runs - stats.failed - stats.cancelled - stats.died
+        row["failed"], row["cancelled"], row["died"] = stats.failed, stats.cancelled, stats.died
+        row["running"], row["total_s"], row["longest_s"] = stats.running, stats.total_s, stats.longest_s
+        row["mean_s"] = stats.total_s / stats.runs if stats.runs else 0.0
+    for group in of_type(PendingGroup, rows):
+        row = row_for(group.function)
+        if group.state == "RUNNING":  # actor calls, which the nodes' counters do not include
+            row["running"] += group.count
+        else:
+            row["waiting" if group.state == "WAITING" else "queued"] += group.count
+    for row in by_name.values():
+        row["queued"] = max(0, row["queued"] - row["running"])  # owners also report the running tasks, as SENT
+        remaining = row["queued"] + row["waiting"]
+        if row["mean_s"] and (remaining or row["running"]):
+            parallelism = max(1, row["running"]) if remaining else max(1.0, cpus)
+            row["rest_s"] = (remaining + row["running"] / 2) * row["mean_s"] / parallelism
+    return sorted(by_name.values(), key=lambda row: -row["total_s"])
 
 
-def running_calls(rows: Iterable[Any], now: float) -> list[Any]:
-    """Return the running actor calls as "runs" rows. Nodes learn about these calls only when they finish."""
-    found = []
-    for row in rows:
-        if row[0] == "open" and row[2] == "RUNNING":
-            node, pid = row[4].split()
-            run = RUN.pack(row[8], row[9], row[7], now, max(0.0, now - row[7]), row[3], 0, 0, 0, RUNS, 0, 0)
-            found.append(["runs", (bytes.fromhex(node), int(pid), b"", b""), b"", 0.0, {0: row[1]}, run, {}])
-    return found
+def running_calls(rows: Iterable[Row], now: float) -> list[WorkerRuns]:
+    """Return the running actor calls as runs. Nodes learn about these calls only when they finish."""
+    calls = []
+    for group in of_type(PendingGroup, rows):
+        if group.state == "RUNNING":
+            node, pid = group.needs.split()
+            process = ProcessIdentity(bytes.fromhex(node), int(pid), peer=b"", job=b"")
+            run = Run(group.owner, group.seq, group.since, now, max(0.0, now - group.since), group.count, outcome=RUNS)
+            calls.append(
+                WorkerRuns(process, actor=b"", clock=0.0, functions={0: group.function}, data=RUN.pack(*run), errors={})
+            )
+    return calls
 
 
-def _seconds(rows: Iterable[Any], since: float, now: float) -> dict[str, float]:
-    """Return each function's run time within an interval. Overlapping calls of an actor share its time."""
-    found: dict[str, float] = {}
-    for row in rows:
-        if row[0] != "runs":
-            continue
-        clock, names = row[3], row[4]
-        mine: dict[str, float] = {}
-        total = covered = 0.0
-        first = inf  # beginning of the runs that were seen: the last to end come first
-        for _, _, started, ended, busy, _, _, function, _, _, _, _ in reversed(list(RUN.iter_unpack(row[5]))):
-            begin, end = max(since, started + clock), min(now, ended + clock)
-            if end > begin:
-                total += end - begin
-                covered += min(end, first) - min(begin, first)
-                first = min(begin, first)
-                name = names.get(function, "")
-                mine[name] = mine.get(name, 0.0) + busy * min(1.0, (end - begin) / max(ended - started, 1e-9))
-        for name, seconds in mine.items():
-            found[name] = found.get(name, 0.0) + seconds * covered / total
-    return found
+def _seconds(rows: Iterable[Row], since: float, now: float) -> dict[str, float]:
+    """Return each function's run time within an interval.
+
+    The calls of an actor can overlap, but one process should not count for more than the elapsed time. Each worker's
+    run times are therefore scaled by the length of the union of its runs, divided by the sum of their lengths.
+    """
+    by_function: dict[str, float] = {}
+    for row in of_type(WorkerRuns, rows):
+        unscaled: dict[str, float] = {}
+        sum_s = union_s = 0.0
+        earliest = inf  # the earliest start so far; runs are visited in descending order of their end
+        for run in reversed(list(iter_runs(row.data))):
+            start, end = max(since, run.started_at + row.clock), min(now, run.ended_at + row.clock)
+            if end > start:
+                sum_s += end - start
+                union_s += min(end, earliest) - min(start, earliest)
+                earliest = min(start, earliest)
+                name = row.functions.get(run.function, "")
+                fraction = min(1.0, (end - start) / max(run.ended_at - run.started_at, 1e-9))
+                unscaled[name] = unscaled.get(name, 0.0) + run.busy_s * fraction
+        for name, seconds in unscaled.items():
+            by_function[name] = by_function.get(name, 0.0) + seconds * union_s / sum_s
+    return by_function
 
 
-def spent(rows: Sequence[Any], waits: list[Wait], cpus: float, now: float) -> dict[str, Any]:
+def spent(rows: Sequence[Row], waits: list[Wait], cpus: float, now: float) -> dict[str, Any]:
     """Break down the CPU time of the last minute. The parts add up to at least the available core-seconds."""
     seconds = _seconds(rows, now - SPENT_S, now)
     used = sum(seconds.values())
@@ -197,7 +212,7 @@ def spent(rows: Sequence[Any], waits: list[Wait], cpus: float, now: float) -> di
         for name, amount in sorted(seconds.items(), key=lambda pair: -pair[1])
     ]
     idle = max(0.0, cpus * SPENT_S - used)
-    waiting = [one["since_s"] for one in waits if one["since_s"]]
+    waiting = [wait["since_s"] for wait in waits if wait["since_s"]]
     since = max(now - SPENT_S, min(waiting, default=now))
     starved = min(idle, max(0.0, cpus * (now - since) - sum(_seconds(rows, since, now).values())))
     if starved > STARVED_MIN_S:
@@ -207,75 +222,65 @@ def spent(rows: Sequence[Any], waits: list[Wait], cpus: float, now: float) -> di
     return {"span_s": SPENT_S, "core_s": sum(part["seconds"] for part in parts), "parts": parts}
 
 
-def lanes(rows: Iterable[Any], names: Mapping[str, str], since: float, now: float) -> dict[str, Any]:
+def lanes(rows: Iterable[Row], names: Mapping[str, str], since: float, now: float) -> dict[str, Any]:
     """Return one lane of runs per worker. If there are too many, workers with failures are preferred."""
     functions: dict[str, int] = {}
-    workers: dict[Any, list[Any]] = {}
-    for row in rows:
-        if row[0] != "runs":
-            continue
-        _, (node, pid, _, _), _, clock, of, data, _ = row
-        runs = workers.setdefault((node, pid), [])
-        for owner, seq, started, ended, _, count, _, function, _, outcome, _, _ in RUN.iter_unpack(data):
-            if ended + clock > since:
-                number = functions.setdefault(of.get(function, ""), len(functions))
-                over = outcome != RUNS
-                runs.append(
-                    [
-                        started + clock,
-                        ended + clock if over else None,
-                        number,
-                        outcome if over else 0,
-                        count,
-                        task_id(owner, seq),
-                    ]
+    workers: dict[tuple[str, int], list[list[Any]]] = {}  # {(node, pid): runs in the format of `Now.lanes`}
+    failures: Counter[tuple[str, int]] = Counter()
+    for row in of_type(WorkerRuns, rows):
+        worker = row.process.node.hex(), row.process.pid
+        for run in iter_runs(row.data):
+            if run.ended_at + row.clock > since:
+                index = functions.setdefault(row.functions.get(run.function, ""), len(functions))
+                ended_s, outcome = (None, 0) if run.outcome == RUNS else (run.ended_at + row.clock, run.outcome)
+                workers.setdefault(worker, []).append(
+                    [run.started_at + row.clock, ended_s, index, outcome, run.calls, task_id(run.owner, run.seq)]
                 )
-    found = [
-        {"node": node.hex(), "node_name": names.get(node.hex(), ""), "pid": pid, "runs": runs}
-        for (node, pid), runs in workers.items()
-        if runs
+                if outcome in (FAILED, DIED):
+                    failures[worker] += 1
+    shown: list[dict[str, Any]] = [
+        {"node": node, "node_name": names.get(node, ""), "pid": pid, "runs": workers[node, pid]}
+        for node, pid in sorted(workers, key=lambda worker: (-failures[worker], worker))[:LANES_MAX]
     ]
-    found.sort(key=lambda lane: (-sum(run[3] in (FAILED, DIED) for run in lane["runs"]), lane["node"], lane["pid"]))
-    shown = found[:LANES_MAX]
     shown.sort(key=lambda lane: (lane["node_name"], lane["node"], lane["pid"]))
-    return {"from_s": since, "to_s": now, "functions": list(functions), "more": len(found) - len(shown), "rows": shown}
+    more = len(workers) - len(shown)
+    return {"from_s": since, "to_s": now, "functions": list(functions), "more": more, "rows": shown}
 
 
 def overview(
-    rows: Sequence[Any], silent: list[str], members: list[dict[str, Any]], *, version: str, now: float, since: float
+    rows: Sequence[Row], silent: list[str], members: list[dict[str, Any]], *, version: str, now: float, since: float
 ) -> Now:
     """Assemble the overview.
 
     Args:
-        rows: Rows of the kinds function, failure, runs, open and host.
+        rows: FunctionStats, FailureGroup, WorkerRuns, PendingGroup, HostInfo and DebugSession rows.
         silent: Messages about processes that did not respond.
         members: The members, as listed by `zmesh.status()`.
         version: The zmesh version.
         now: The current Unix time.
         since: Lanes include only runs that finished after this time.
     """
-    names = {one["node"]: one["name"] for one in members}
-    living = [one for one in members if one["state"] in ("alive", "suspect", "leaving")]
-    cpus = sum(one["total"].get("CPU", 0.0) for one in living)
-    free = sum(one["available"].get("CPU", one["total"].get("CPU", 0.0)) for one in living)
-    hosts = [row[2] for row in rows if row[0] == "host"]
+    names = {member["node"]: member["name"] for member in members}
+    living = [member for member in members if member["state"] in ("alive", "suspect", "leaving")]
+    cpus = sum(member["total"].get("CPU", 0.0) for member in living)
+    free = sum(member["available"].get("CPU", member["total"].get("CPU", 0.0)) for member in living)
+    hosts = [row.stats for row in of_type(HostInfo, rows)]
     functions = function_rows(rows, cpus)
     waits = wait_rows(rows, now)
     rows = [*rows, *running_calls(rows, now)]
-    queued_work = sum(one["mean_s"] * (one["queued"] + one["waiting"]) for one in functions)
+    queued_work = sum(function["mean_s"] * (function["queued"] + function["waiting"]) for function in functions)
     recent = 0
-    for row in rows:
-        if row[0] == "runs":
-            limit = now - RATE_S - row[3]
-            recent += sum(run[5] for run in RUN.iter_unpack(row[5]) if run[3] > limit and run[9] != RUNS)
+    for row in of_type(WorkerRuns, rows):
+        cutoff = now - RATE_S - row.clock
+        recent += sum(run.calls for run in iter_runs(row.data) if run.ended_at > cutoff and run.outcome != RUNS)
     total = {
-        key: sum(int(one[key]) for one in functions)
+        key: sum(int(function[key]) for function in functions)
         for key in ("done", "failed", "died", "running", "queued", "waiting")
     }
-    rests = [one["rest_s"] for one in functions if one["rest_s"] is not None]
+    remaining_s = [function["rest_s"] for function in functions if function["rest_s"] is not None]
     memory = {
-        "used": round(sum(one["memory"] * one["now"]["memory"] for one in hosts)),
-        "total": sum(one["memory"] for one in hosts),
+        "used": round(sum(host["memory"] * host["now"]["memory"] for host in hosts)),
+        "total": sum(host["memory"] for host in hosts),
     }
     return {
         "cursor": f"{now:.6f}",
@@ -292,7 +297,7 @@ def overview(
             "queued": total["queued"],
             "waiting": total["waiting"],
         },
-        "rest_s": max([queued_work / max(1.0, cpus), *rests]) if rests else None,
+        "rest_s": max([queued_work / max(1.0, cpus), *remaining_s]) if remaining_s else None,
         "queued_work_s": queued_work,
         "spent": spent(rows, waits, cpus, now),
         "lanes": lanes(rows, names, since, now),

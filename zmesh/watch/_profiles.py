@@ -17,16 +17,16 @@ def speedscope(stacks: Iterable[dict[str, int]], name: str) -> dict[str, Any]:
             name, file and first line number separated by tabs.
         name: The title of the profile.
     """
-    numbers: dict[str, int] = {}
+    indexes: dict[str, int] = {}
     total: dict[str, int] = {}
-    for one in stacks:
-        for stack, count in one.items():
+    for counts in stacks:
+        for stack, count in counts.items():
             total[stack] = total.get(stack, 0) + count
-    samples = [[numbers.setdefault(call, len(numbers)) for call in stack.split("\n")] for stack in total]
+    samples = [[indexes.setdefault(frame, len(indexes)) for frame in stack.split("\n")] for stack in total]
     weights = [count * SAMPLE_INTERVAL_S for count in total.values()]
     frames = []
-    for call in numbers:
-        function, _, rest = call.partition("\t")
+    for frame in indexes:
+        function, _, rest = frame.partition("\t")
         file, _, line = rest.rpartition("\t")
         frames.append({"name": function, "file": file, "line": int(line) if line.isdecimal() else 0})
     profile = {

@@ -1,40 +1,48 @@
 """Caches the runs of the last minute between queries, so that each run is transferred only once."""
 
-from typing import Any
-
+from zmesh._base.dataclass import dataclass
+from zmesh._wire.rows import ProcessIdentity, WorkerRuns
 from zmesh._wire.runs import ENDED_AT, ENDED_OFFSET, OUTCOME_OFFSET, RUN_BYTES, RUNS
 
 _KEY_BYTES = 32  # owner, sequence number and start time, which identify a run
 
 
+@dataclass(slots=True)
+class _CachedWorker:
+    header: WorkerRuns  # its `data` is not used
+    runs: dict[bytes, bytes]  # {the first _KEY_BYTES of a run: the run}
+
+
 class RecentRuns:
-    """The recent runs of one mesh, as "runs" rows."""
+    """The recent runs of one mesh."""
 
     def __init__(self) -> None:
         self.since = 0.0  # all runs that finished up to this time are cached
-        self._workers: dict[Any, tuple[list[Any], dict[bytes, bytes]]] = {}  # {worker: (its row, its runs)}
+        self._workers: dict[ProcessIdentity, _CachedWorker] = {}
 
-    def add(self, rows: list[Any], since: float, now: float) -> list[Any]:
+    def add(self, rows: list[WorkerRuns], since: float, now: float) -> list[WorkerRuns]:
         """Add the rows of a query for runs after `self.since`, and return all cached runs after `since`."""
-        for _, runs in self._workers.values():
-            for key in [key for key, run in runs.items() if run[OUTCOME_OFFSET] == RUNS]:
-                del runs[key]  # it is in the new rows, or over
+        for cached in self._workers.values():
+            for key in [key for key, run in cached.runs.items() if run[OUTCOME_OFFSET] == RUNS]:
+                del cached.runs[key]  # if it is still running, the new rows contain it again
         for row in rows:
-            known, runs = self._workers.setdefault(tuple(row[1]), (row, {}))
-            known[3] = row[3]
-            known[4] = {**known[4], **row[4]}
-            for at in range(0, len(row[5]), RUN_BYTES):
-                run = row[5][at : at + RUN_BYTES]
-                runs.pop(run[:_KEY_BYTES], None)  # one that has grown moves to the end
-                runs[run[:_KEY_BYTES]] = run
+            cached = self._workers.setdefault(row.process, _CachedWorker(row, {}))
+            cached.header.clock = row.clock
+            cached.header.functions = cached.header.functions | row.functions
+            for offset in range(0, len(row.data), RUN_BYTES):
+                run = row.data[offset : offset + RUN_BYTES]
+                cached.runs.pop(run[:_KEY_BYTES], None)  # a merged run that has grown moves to the end
+                cached.runs[run[:_KEY_BYTES]] = run
         self.since = now
-        found = []
-        for worker, (row, runs) in list(self._workers.items()):
-            old = since - row[3]
-            for key in [key for key, run in runs.items() if ENDED_AT.unpack_from(run, ENDED_OFFSET)[0] <= old]:
+        recent = []
+        for worker, cached in list(self._workers.items()):
+            runs, cutoff = cached.runs, since - cached.header.clock
+            for key in [key for key, run in runs.items() if ENDED_AT.unpack_from(run, ENDED_OFFSET)[0] <= cutoff]:
                 del runs[key]
             if runs:
-                found.append([*row[:5], b"".join(runs.values()), row[6]])
+                row = cached.header.copy()
+                row.data = b"".join(runs.values())
+                recent.append(row)
             else:
                 del self._workers[worker]
-        return found
+        return recent

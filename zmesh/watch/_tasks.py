@@ -1,10 +1,21 @@
 """Merges the runs recorded by workers with the pending tasks reported by owners, into one row per task attempt."""
 
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 from zmesh._base.urls import redact
-from zmesh._wire.runs import CANCELLED, DIED, FAILED, FINISHED, RUN, RUNS, error_parts
+from zmesh._wire.rows import (
+    CallSite,
+    FailedTask,
+    PendingTask,
+    ProcessIdentity,
+    Row,
+    SubmissionTime,
+    WorkerInfo,
+    WorkerRuns,
+    iter_runs,
+    of_type,
+)
+from zmesh._wire.runs import CANCELLED, DIED, FAILED, FINISHED, RUNS, error_parts
 from zmesh.watch.schema import State, TaskRow
 
 STATES = ("WAITING", "QUEUED", "RUNNING", "FINISHED", "FAILED", "CANCELLED")
@@ -18,122 +29,123 @@ _STATE_OF: dict[int, State] = {
 _RANKS = {"FAILED": 0, "RUNNING": 1, "QUEUED": 1, "WAITING": 1, "FINISHED": 2, "CANCELLED": 2}
 
 
-def task_rows(rows: Sequence[Any], names: Mapping[str, str]) -> list[TaskRow]:
+def task_rows(rows: Sequence[Row], names: Mapping[str, str]) -> list[TaskRow]:
     """Return one row per task attempt: failed ones first, then running and waiting ones, then the most recent.
 
     Args:
-        rows: Rows of the kinds runs, task, origin and call, as defined in _core/monitoring/rows.py.
+        rows: WorkerRuns, WorkerInfo, PendingTask, FailedTask, SubmissionTime and CallSite rows.
         names: {NodeID: name}.
     """
-    kinds: dict[str, list[Any]] = {"runs": [], "task": [], "origin": [], "call": []}
-    for row in rows:
-        if row[0] in kinds:
-            kinds[row[0]].append(row)
-    submitted = {(row[1][0], row[1][1]): row[2] for row in kinds["origin"]}
-    called = {(row[1], row[2]): row[3] for row in kinds["call"]}
-    workers = {row[1][2]: row[1] for row in rows if row[0] in ("runs", "worker")}
-    found = [one for row in kinds["runs"] for one in run_rows(row, names)]
-    by_attempt = {(one["task_id"], one["attempt"]): one for one in found}
-    for row in sorted(kinds["task"], key=lambda row: row[4] != "RUNNING"):  # the actor's own report takes precedence
-        one = _open_row(row, names, workers)
-        known = by_attempt.get((one["task_id"], one["attempt"]))
+    submitted = {row.task: row.submitted_at for row in of_type(SubmissionTime, rows)}
+    call_sites = {(row.owner, row.function): row.location for row in of_type(CallSite, rows)}
+    workers = {row.process.peer: row.process for row in rows if isinstance(row, WorkerRuns | WorkerInfo)}
+    tasks = [task for row in of_type(WorkerRuns, rows) for task in run_rows(row, names)]
+    by_attempt = {(task["task_id"], task["attempt"]): task for task in tasks}
+    # An actor's own report of a call takes precedence over the caller's.
+    for row in sorted(of_type(PendingTask, rows), key=lambda row: row.state != "RUNNING"):
+        task = _pending_row(row, names, workers)
+        known = by_attempt.get((task["task_id"], task["attempt"]))
         if known is None:
-            found.append(one)
-            by_attempt[one["task_id"], one["attempt"]] = one
-        else:  # it was sent, and a worker has it by now
-            known["submitted_s"], known["made_at"] = one["submitted_s"], one["made_at"]
-            known["parent_id"], known["actor_id"] = one["parent_id"], known["actor_id"] or one["actor_id"]
-    found += [_failed_row(row) for row in rows if row[0] == "failed" and (task_id(*row[1]), row[2]) not in by_attempt]
-    for one in found:
-        owner, seq = bytes.fromhex(one["task_id"][:32]), int(one["task_id"][32:], 16)
-        if not one["submitted_s"]:
-            one["submitted_s"] = submitted.get((owner, seq)) or None
-        started = one["started_s"]
-        if one["submitted_s"] is not None and started is not None:
-            one["submitted_s"] = min(one["submitted_s"], started)  # known to within 50 ms
-        one["made_at"] = one["made_at"] or called.get((owner, one["function"]), "")
-    found.sort(key=lambda one: (_RANKS[one["state"]], -(one["ended_s"] or one["started_s"] or one["submitted_s"] or 0)))
-    return found
+            tasks.append(task)
+            by_attempt[task["task_id"], task["attempt"]] = task
+        else:  # the worker has reported it too, so add what only the owner knows
+            known["submitted_s"], known["made_at"] = task["submitted_s"], task["made_at"]
+            known["parent_id"], known["actor_id"] = task["parent_id"], known["actor_id"] or task["actor_id"]
+    tasks += [
+        _failed_row(row) for row in of_type(FailedTask, rows) if (task_id(*row.task), row.attempt) not in by_attempt
+    ]
+    for task in tasks:
+        owner, seq = bytes.fromhex(task["task_id"][:32]), int(task["task_id"][32:], 16)
+        if not task["submitted_s"]:
+            task["submitted_s"] = submitted.get((owner, seq)) or None
+        started = task["started_s"]
+        if task["submitted_s"] is not None and started is not None:
+            task["submitted_s"] = min(task["submitted_s"], started)  # known to within 50 ms
+        task["made_at"] = task["made_at"] or call_sites.get((owner, task["function"]), "")
+    tasks.sort(
+        key=lambda task: (_RANKS[task["state"]], -(task["ended_s"] or task["started_s"] or task["submitted_s"] or 0))
+    )
+    return tasks
 
 
-def run_rows(row: Any, names: Mapping[str, str]) -> list[TaskRow]:
+def run_rows(row: WorkerRuns, names: Mapping[str, str]) -> list[TaskRow]:
     """Return the rows of one worker's runs, oldest first."""
-    _, (node, pid, _, job), actor, clock, functions, data, texts = row
-    host = node.hex()
-    found: list[TaskRow] = []
-    for owner, seq, started, ended, _, count, text, function, attempt, outcome, _, _ in RUN.iter_unpack(data):
-        name = functions.get(function, "")
-        error_text = texts.get(text, "") if outcome == FAILED else texts.get(0, "") if outcome == DIED else ""
-        kind, _, given, traceback = error_parts(error_text)
-        found.append(
+    host = row.process.node.hex()
+    tasks: list[TaskRow] = []
+    for run in iter_runs(row.data):
+        name = row.functions.get(run.function, "")
+        error_text = row.errors.get(run.error_position, "") if run.outcome in (FAILED, DIED) else ""
+        error_type, _, arguments, traceback = error_parts(error_text)
+        tasks.append(
             {
-                "task_id": task_id(owner, seq),
-                "attempt": attempt,
+                "task_id": task_id(run.owner, run.seq),
+                "attempt": run.attempt,
                 "name": name,
                 "function": name,
-                "state": _STATE_OF[outcome],
+                "state": _STATE_OF[run.outcome],
                 "node": host,
                 "node_name": names.get(host, ""),
-                "pid": pid,
-                "job": job.hex(),
-                "actor_id": actor.hex(),
+                "pid": row.process.pid,
+                "job": row.process.job.hex(),
+                "actor_id": row.actor.hex(),
                 "parent_id": "",
                 "submitted_s": None,
-                "started_s": started + clock,
-                "ended_s": None if outcome == RUNS else ended + clock,
+                "started_s": run.started_at + row.clock,
+                "ended_s": None if run.outcome == RUNS else run.ended_at + row.clock,
                 "waits_for": "",
-                "error_type": kind,
+                "error_type": error_type,
                 "error": redact(traceback),
-                "arguments": given,
+                "arguments": arguments,
                 "made_at": "",
-                "count": count,
+                "count": run.calls,
             }
         )
-    return found
+    return tasks
 
 
-def _open_row(row: Any, names: Mapping[str, str], workers: Mapping[bytes, Any]) -> TaskRow:
+def _pending_row(row: PendingTask, names: Mapping[str, str], workers: Mapping[bytes, ProcessIdentity]) -> TaskRow:
     """Return the row of a task that has no result yet.
 
     Args:
-        workers: {PeerID: (node, pid, itself, job)}, as far as known.
+        workers: The known workers, by PeerID.
     """
-    _, (owner, seq), attempt, name, state, since, why, parent, actor, made_at, worker = row
-    runs = state == "RUNNING"
-    host, pid = worker[:8].hex() if runs else "", workers[worker][1] if runs and worker in workers else 0
-    job = workers[owner][3] if owner in workers else owner  # a program is its own job
+    owner, seq = row.task
+    is_running = row.state == "RUNNING"
+    host = row.worker[:8].hex() if is_running else ""
+    pid = workers[row.worker].pid if is_running and row.worker in workers else 0
+    job = workers[owner].job if owner in workers else owner  # a driver's PeerID is its job's ID
     return {
         "task_id": task_id(owner, seq),
-        "attempt": attempt,
-        "name": name,
-        "function": name,
-        "state": "QUEUED" if state == "SENT" else state,
+        "attempt": row.attempt,
+        "name": row.function,
+        "function": row.function,
+        "state": "QUEUED" if row.state == "SENT" else row.state,
         "node": host,
         "node_name": names.get(host, ""),
         "pid": pid,
         "job": job.hex(),
-        "actor_id": actor.hex(),
-        "parent_id": task_id(*parent) if parent else "",
-        "submitted_s": None if runs else since,
-        "started_s": since if runs else None,
+        "actor_id": row.actor.hex(),
+        "parent_id": task_id(*row.parent) if row.parent else "",
+        "submitted_s": None if is_running else row.since,
+        "started_s": row.since if is_running else None,
         "ended_s": None,
-        "waits_for": why,
+        "waits_for": row.reason,
         "error_type": "",
         "error": "",
         "arguments": "",
-        "made_at": made_at,
+        "made_at": row.call_site,
         "count": 1,
     }
 
 
-def _failed_row(row: Any) -> TaskRow:
+def _failed_row(row: FailedTask) -> TaskRow:
     """Return the row of a task that failed without a run."""
-    _, (owner, seq), attempt, name, kind, text, line, submitted, ended = row
+    owner, seq = row.task
     return {
         "task_id": task_id(owner, seq),
-        "attempt": attempt,
-        "name": name,
-        "function": name,
+        "attempt": row.attempt,
+        "name": row.function,
+        "function": row.function,
         "state": "FAILED",
         "node": "",
         "node_name": "",
@@ -141,14 +153,14 @@ def _failed_row(row: Any) -> TaskRow:
         "job": owner.hex(),
         "actor_id": "",
         "parent_id": "",
-        "submitted_s": submitted,
+        "submitted_s": row.submitted_at,
         "started_s": None,
-        "ended_s": ended,
+        "ended_s": row.ended_at,
         "waits_for": "",
-        "error_type": kind,
-        "error": redact(text),
+        "error_type": row.error_type,
+        "error": redact(row.error),
         "arguments": "",
-        "made_at": line,
+        "made_at": row.call_site,
         "count": 1,
     }
 

@@ -16,8 +16,8 @@ def chrome_trace(tasks: Iterable[TaskRow], names: Mapping[str, str], *, now: flo
         names: {NodeID: name}.
         now: The Unix time at which the slices of running tasks end.
     """
-    runs = sorted((one for one in tasks if one["started_s"] is not None), key=lambda one: one["started_s"] or 0.0)
-    hosts = {node: number for number, node in enumerate(dict.fromkeys(one["node"] for one in runs), 1)}
+    runs = sorted((task for task in tasks if task["started_s"] is not None), key=lambda task: task["started_s"] or 0.0)
+    hosts = {node: number for number, node in enumerate(dict.fromkeys(task["node"] for task in runs), 1)}
     events: list[dict[str, Any]] = [
         {
             "ph": "M",
@@ -29,23 +29,23 @@ def chrome_trace(tasks: Iterable[TaskRow], names: Mapping[str, str], *, now: flo
         for host, number in hosts.items()
     ]
     ends: dict[tuple[int, int], list[int]] = {}  # {worker: the end of the last slice in each of its rows}
-    for one in runs:
-        start = round((one["started_s"] or 0.0) * 1e6)
-        end = max(start, round((one["ended_s"] or now) * 1e6))
-        rows = ends.setdefault((hosts[one["node"]], one["pid"]), [])
+    for task in runs:
+        start = round((task["started_s"] or 0.0) * 1e6)
+        end = max(start, round((task["ended_s"] or now) * 1e6))
+        rows = ends.setdefault((hosts[task["node"]], task["pid"]), [])
         lane = next((number for number, last in enumerate(rows) if last <= start), len(rows))
         rows[lane : lane + 1] = [end]
         # Linux PIDs do not exceed 2^22, so these numbers cannot collide with another worker's.
-        thread = one["pid"] + lane * (1 << 22)
-        args = {"task_id": one["task_id"], "state": one["state"], "attempt": one["attempt"], "count": one["count"]}
-        if one["error_type"]:
-            args["error_type"] = one["error_type"]
+        thread = task["pid"] + lane * (1 << 22)
+        args = {"task_id": task["task_id"], "state": task["state"], "attempt": task["attempt"], "count": task["count"]}
+        if task["error_type"]:
+            args["error_type"] = task["error_type"]
         events.append(
             {
                 "ph": "X",
-                "cat": "task" if one["count"] == 1 else "burst",
-                "name": one["name"],
-                "pid": hosts[one["node"]],
+                "cat": "task" if task["count"] == 1 else "burst",
+                "name": task["name"],
+                "pid": hosts[task["node"]],
                 "tid": thread,
                 "ts": start,
                 "dur": end - start,

@@ -1,11 +1,23 @@
 """Builds the Prometheus metrics of a mesh, and formats them as text. Per-node series have a `node` label."""
 
 import logging
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import cache, partial
 from typing import Any, NamedTuple
 
 from zmesh._api.observer import BOUNDS_TAG
+from zmesh._wire.rows import (
+    ActorInfo,
+    DriverInfo,
+    DurationHistogram,
+    FunctionStats,
+    HostInfo,
+    MetricSample,
+    Row,
+    WorkerInfo,
+    of_type,
+)
 from zmesh.watch._counters import Counters
 from zmesh.watch._overview import function_rows
 from zmesh.watch.schema import Family
@@ -28,7 +40,7 @@ class _Families:
 
 
 def families(
-    seen: Mapping[str, Sequence[Any]],
+    seen: Mapping[str, Sequence[Row]],
     members: Sequence[dict[str, Any]],
     version: str,
     python: str,
@@ -47,8 +59,8 @@ def families(
         incomplete: The nodes on which a process did not respond.
         truncated: The nodes that have more series than they can report.
     """
-    found = _Families()
-    names = {one["node"]: one["name"] or one["node"] for one in members}
+    registry = _Families()
+    names = {member["node"]: member["name"] or member["node"] for member in members}
     for node in truncated:
         _warn_once(f"node {names[node]} has too many metric series and leaves some out; use fewer tag values")
     counters = counters or Counters()
@@ -56,14 +68,14 @@ def families(
     user_series: list[_Series] = []
     for node, rows in seen.items():
         counters.identify(names[node], node)
-        _task_counters(found, names[node], rows, partial(counters.of_functions, names[node]))
-        _tasks(found, names[node], rows)
-        _processes(found, names[node], rows)
+        _add_task_counters(registry, names[node], rows, partial(counters.of_functions, names[node]))
+        _add_task_metrics(registry, names[node], rows)
+        _add_process_metrics(registry, names[node], rows)
         user_series += _user_series(
             names[node], rows, partial(counters.of_series, names[node], is_complete=node not in incomplete)
         )
     for member in members:
-        found.add(
+        registry.add(
             "zmesh_nodes",
             "gauge",
             "Members of the mesh by state.",
@@ -71,115 +83,115 @@ def families(
             state=member["state"],
             node=names[member["node"]],
         )
-        _resources(found, names[member["node"]], member)
-    found.add(
+        _add_resource_metrics(registry, names[member["node"]], member)
+    registry.add(
         "zmesh_build_info", "gauge", "The zmesh and Python versions of the exporter.", 1, version=version, python=python
     )
-    _add_user_metrics(found, user_series)
-    return list(found.all.values())
+    _add_user_metrics(registry, user_series)
+    return list(registry.all.values())
 
 
-def _by_seconds(seen: Mapping[str, Sequence[Any]]) -> list[str]:
+def _by_seconds(rows_by_node: Mapping[str, Sequence[Row]]) -> list[str]:
     """Return the functions of all nodes, sorted by total run time, longest first."""
     seconds: dict[str, float] = {}
-    for rows in seen.values():
-        for row in rows:
-            if row[0] == "function":
-                seconds[row[1]] = seconds.get(row[1], 0.0) + row[6]
+    for rows in rows_by_node.values():
+        for row in of_type(FunctionStats, rows):
+            seconds[row.function] = seconds.get(row.function, 0.0) + row.total_s
     return sorted(seconds, key=lambda name: -seconds[name])
 
 
-def _task_counters(found: _Families, node: str, rows: Sequence[Any], labelled: Callable[..., dict[str, float]]) -> None:
-    functions: list[Any] = function_rows([row for row in rows if row[0] == "function"], 1.0)
+def _add_task_counters(
+    registry: _Families, node: str, rows: Sequence[Row], labelled: Callable[..., dict[str, float]]
+) -> None:
+    functions: list[Any] = function_rows(of_type(FunctionStats, rows), 1.0)
     for outcome, key in OUTCOMES.items():
-        for name, value in labelled(key, {one["function"]: one[key] for one in functions}).items():
+        for name, value in labelled(key, {row["function"]: row[key] for row in functions}).items():
             if value or outcome in ("succeeded", "failed"):  # export zeros, so that an alert sees the first increase
                 text = "Finished task runs by outcome."
-                found.add("zmesh_tasks_total", "counter", text, value, function=name, outcome=outcome, node=node)
-    for name, value in labelled("seconds", {one["function"]: one["total_s"] for one in functions}).items():
+                registry.add("zmesh_tasks_total", "counter", text, value, function=name, outcome=outcome, node=node)
+    for name, value in labelled("seconds", {row["function"]: row["total_s"] for row in functions}).items():
         text = "Total run time of each function."
-        found.add("zmesh_task_run_seconds_total", "counter", text, value, function=name, node=node)
+        registry.add("zmesh_task_run_seconds_total", "counter", text, value, function=name, node=node)
 
 
-def _tasks(found: _Families, node: str, rows: Sequence[Any]) -> None:
+def _add_task_metrics(registry: _Families, node: str, rows: Sequence[Row]) -> None:
     functions = function_rows(rows, 1.0)
     for state in ("waiting", "queued", "running"):
-        value = sum(one[state] for one in functions)
-        found.add("zmesh_tasks", "gauge", "Unfinished tasks by state.", value, state=state, node=node)
-    work = sum(one["mean_s"] * (one["queued"] + one["waiting"]) for one in functions)
-    found.add(
+        value = sum(function[state] for function in functions)
+        registry.add("zmesh_tasks", "gauge", "Unfinished tasks by state.", value, state=state, node=node)
+    work = sum(function["mean_s"] * (function["queued"] + function["waiting"]) for function in functions)
+    registry.add(
         "zmesh_queued_work_seconds", "gauge", "Estimated run time of the queued tasks on one CPU.", work, node=node
     )
-    for row in rows:
-        if row[0] == "duration":
-            total = 0
-            for bound, count in zip(DURATIONS_S, row[1], strict=True):
-                total += count
-                found.add(
-                    "zmesh_task_duration_seconds",
-                    "histogram",
-                    "Run time of tasks.",
-                    total,
-                    "_bucket",
-                    le=bound,
-                    node=node,
-                )
-            seconds = sum(one["total_s"] for one in functions)
-            found.add("zmesh_task_duration_seconds", "histogram", "", seconds, "_sum", node=node)
-            found.add("zmesh_task_duration_seconds", "histogram", "", total, "_count", node=node)
-
-
-def _processes(found: _Families, node: str, rows: Sequence[Any]) -> None:
-    for kind, name, at, text in (
-        ("worker", "zmesh_workers", 2, "Worker processes by state."),
-        ("actor", "zmesh_actors", 4, "Actors by state."),
-        ("job", "zmesh_jobs", None, "Connected programs."),
-    ):
-        states: dict[str, int] = {}
-        for row in rows:
-            if row[0] == kind:
-                state = "running" if at is None else str(row[at]).lower()
-                states[state] = states.get(state, 0) + 1
-        for state, count in states.items():
-            found.add(name, "gauge", text, count, state=state, node=node)
-    for row in rows:
-        if row[0] == "host":
-            host = row[2]
-            found.add(
-                "zmesh_memory_used_ratio", "gauge", "Fraction of the memory in use.", host["now"]["memory"], node=node
+    for row in of_type(DurationHistogram, rows):
+        total = 0
+        for bound, count in zip(DURATIONS_S, row.counts, strict=True):
+            total += count
+            registry.add(
+                "zmesh_task_duration_seconds",
+                "histogram",
+                "Run time of tasks.",
+                total,
+                "_bucket",
+                le=bound,
+                node=node,
             )
-            spilled = host.get("spilled", 0)
-            found.add("zmesh_store_spilled_bytes", "gauge", "Size of the objects spilled to disk.", spilled, node=node)
-            for reason in DEATHS:
-                text, count = "Workers that died while running a task.", host["deaths"].get(reason, 0)
-                found.add("zmesh_worker_deaths_total", "counter", text, count, reason=reason, node=node)
-            for direction in ("sent", "received"):
-                text = "Bytes of objects transferred between hosts."
-                found.add(
-                    "zmesh_transfer_bytes_total",
-                    "counter",
-                    text,
-                    host.get(direction, 0),
-                    direction=direction,
-                    node=node,
-                )
-            text = "Messages retransmitted to other hosts."
-            found.add("zmesh_link_resends_total", "counter", text, host.get("resends", 0), direction="sent", node=node)
+        seconds = sum(function["total_s"] for function in functions)
+        registry.add("zmesh_task_duration_seconds", "histogram", "", seconds, "_sum", node=node)
+        registry.add("zmesh_task_duration_seconds", "histogram", "", total, "_count", node=node)
 
 
-def _resources(found: _Families, node: str, member: dict[str, Any]) -> None:
+def _add_process_metrics(registry: _Families, node: str, rows: Sequence[Row]) -> None:
+    for name, text, states in (
+        ("zmesh_workers", "Worker processes by state.", [row.state for row in of_type(WorkerInfo, rows)]),
+        ("zmesh_actors", "Actors by state.", [row.state for row in of_type(ActorInfo, rows)]),
+        ("zmesh_jobs", "Connected programs.", ["running" for _ in of_type(DriverInfo, rows)]),
+    ):
+        for state, count in Counter(map(str.lower, states)).items():
+            registry.add(name, "gauge", text, count, state=state, node=node)
+    for row in of_type(HostInfo, rows):
+        host = row.stats
+        registry.add(
+            "zmesh_memory_used_ratio", "gauge", "Fraction of the memory in use.", host["now"]["memory"], node=node
+        )
+        spilled = host.get("spilled", 0)
+        registry.add("zmesh_store_spilled_bytes", "gauge", "Size of the objects spilled to disk.", spilled, node=node)
+        for reason in DEATHS:
+            text, count = "Workers that died while running a task.", host["deaths"].get(reason, 0)
+            registry.add("zmesh_worker_deaths_total", "counter", text, count, reason=reason, node=node)
+        for direction in ("sent", "received"):
+            text = "Bytes of objects transferred between hosts."
+            registry.add(
+                "zmesh_transfer_bytes_total",
+                "counter",
+                text,
+                host.get(direction, 0),
+                direction=direction,
+                node=node,
+            )
+        text = "Messages retransmitted to other hosts."
+        registry.add("zmesh_link_resends_total", "counter", text, host.get("resends", 0), direction="sent", node=node)
+
+
+def _add_resource_metrics(registry: _Families, node: str, member: dict[str, Any]) -> None:
     for resource, amount in member["total"].items():
         booked = amount - member["available"].get(resource, amount)
-        found.add(
+        registry.add(
             "zmesh_resource_capacity", "gauge", "Total amount of each resource.", amount, resource=resource, node=node
         )
-        found.add(
+        registry.add(
             "zmesh_resource_booked", "gauge", "Reserved amount of each resource.", booked, resource=resource, node=node
         )
     if member["store"]:
         used, capacity = member["store"][:2]
-        found.add("zmesh_store_capacity_bytes", "gauge", "Capacity of the object store.", capacity, node=node)
-        found.add("zmesh_store_used_bytes", "gauge", "Used capacity of the object store.", used, node=node)
+        registry.add("zmesh_store_capacity_bytes", "gauge", "Capacity of the object store.", capacity, node=node)
+        registry.add("zmesh_store_used_bytes", "gauge", "Used capacity of the object store.", used, node=node)
+
+
+class _SeriesKey(NamedTuple):
+    kind: str
+    name: str
+    tags: tuple[tuple[str, str], ...]
 
 
 class _Series(NamedTuple):
@@ -193,72 +205,74 @@ class _Series(NamedTuple):
     parts: dict[str, float]
 
 
-def _user_series(node: str, rows: Sequence[Any], steady: Callable[..., dict[Any, dict[str, float]]]) -> list[_Series]:
+def _user_series(
+    node: str, rows: Sequence[Row], keep_monotonic: Callable[..., dict[Any, dict[str, float]]]
+) -> list[_Series]:
     """Return the user-defined series of a node."""
-    series: dict[Any, dict[str, float]] = {}
+    series: dict[_SeriesKey, dict[str, float]] = {}
     texts: dict[str, str] = {}
-    for row in rows:
-        if row[0] == "metric":
-            _, kind, name, text, part, tags, value, _ = row
-            full = f"{name}_total" if kind == "counter" and not name.endswith("_total") else name
-            texts[full] = texts.get(full) or text
-            parts = series.setdefault((kind, full, tuple(sorted(tags.items()))), {})
-            parts[part] = parts.get(part, 0.0) + value
-    series |= steady({key: parts for key, parts in series.items() if key[0] != "gauge"})
+    for row in of_type(MetricSample, rows):
+        name = f"{row.name}_total" if row.metric_type == "counter" and not row.name.endswith("_total") else row.name
+        texts[name] = texts.get(name) or row.help
+        parts = series.setdefault(_SeriesKey(row.metric_type, name, tuple(sorted(row.tags.items()))), {})
+        parts[row.part] = parts.get(row.part, 0.0) + row.value
+    series |= keep_monotonic({key: parts for key, parts in series.items() if key.kind != "gauge"})
     return [
         _Series(kind, name, texts.get(name) or f"The {kind} {name} of a program.", dict(tags), node, parts)
         for (kind, name, tags), parts in series.items()
     ]
 
 
-def _add_user_metrics(found: _Families, user_series: Sequence[_Series]) -> None:
+def _add_user_metrics(registry: _Families, user_series: Sequence[_Series]) -> None:
     """Add the user-defined metrics. If names collide, histograms take precedence, then counters, then gauges."""
     grouped: dict[tuple[str, str], list[_Series]] = {}
-    for one in sorted(user_series, key=lambda one: (one.kind != "histogram", one.kind, one.name)):
-        grouped.setdefault((one.kind, one.name), []).append(one)
-    taken = {used for name, family in found.all.items() for used in _names_used(family["kind"], name)}
-    for (kind, given), series in grouped.items():
-        name = given
-        if name not in found.all or found.all[name]["kind"] != kind or not name.startswith("zmesh_"):
+    for series in sorted(user_series, key=lambda series: (series.kind != "histogram", series.kind, series.name)):
+        grouped.setdefault((series.kind, series.name), []).append(series)
+    taken = {used for name, family in registry.all.items() for used in _names_used(family["kind"], name)}
+    for (kind, requested), group in grouped.items():
+        name = requested
+        if name not in registry.all or registry.all[name]["kind"] != kind or not name.startswith("zmesh_"):
             while taken & _names_used(kind, name):
                 name = f"{kind}_{name}"
-        if name != given:
-            _warn_once(f"the {kind} {given} is exported as {name}, because another metric uses its name")
+        if name != requested:
+            _warn_once(f"the {kind} {requested} is exported as {name}, because another metric uses its name")
         taken |= _names_used(kind, name)
         if kind == "histogram":
-            _add_histogram(found, name, series)
+            _add_histogram(registry, name, group)
             continue
-        for one in series:
-            found.add(name, kind, one.text, one.parts[""], **_labels(kind, given, one.tags, one.node))
+        for series in group:
+            registry.add(
+                name, kind, series.text, series.parts[""], **_labels(kind, requested, series.tags, series.node)
+            )
 
 
 def _names_used(kind: str, name: str) -> set[str]:
     return {name, f"{name}_bucket", f"{name}_sum", f"{name}_count"} if kind == "histogram" else {name}
 
 
-def _add_histogram(found: _Families, name: str, series: Sequence[_Series]) -> None:
+def _add_histogram(registry: _Families, name: str, group: Sequence[_Series]) -> None:
     """Add the series of a histogram. Series with different boundaries cannot be summed, so a label separates them."""
     bounds: dict[str | None, set[str]] = {}
-    for one in series:
-        bounds.setdefault(one.tags.get(BOUNDS_TAG), set()).update(one.parts.keys() - {"sum", "+Inf"})
-    listed = {checksum: ",".join(sorted(some, key=float)) for checksum, some in bounds.items()}
+    for series in group:
+        bounds.setdefault(series.tags.get(BOUNDS_TAG), set()).update(series.parts.keys() - {"sum", "+Inf"})
+    listed = {checksum: ",".join(sorted(values, key=float)) for checksum, values in bounds.items()}
     differ = len(set(listed.values())) > 1
     if differ:
         _warn_once(f"histograms named {name} have different boundaries; the label zmesh_boundaries tells them apart")
     merged: dict[tuple[tuple[str, str], ...], dict[str, float]] = {}
-    for one in series:
-        tags = dict(one.tags)
+    for series in group:
+        tags = dict(series.tags)
         checksum = tags.pop(BOUNDS_TAG, None)
         tags |= {"zmesh_boundaries": listed[checksum]} if differ else {}
-        parts = merged.setdefault(tuple(_labels(one.kind, one.name, tags, one.node).items()), {})
-        parts |= {part: parts.get(part, 0.0) + value for part, value in one.parts.items()}
+        parts = merged.setdefault(tuple(_labels(series.kind, series.name, tags, series.node).items()), {})
+        parts |= {part: parts.get(part, 0.0) + value for part, value in series.parts.items()}
     for pairs, parts in merged.items():
-        labels, text, total = dict(pairs), series[0].text, 0.0
+        labels, text, total = dict(pairs), group[0].text, 0.0
         for bound in sorted(parts.keys() - {"sum"}, key=float):
             total += parts[bound]
-            found.add(name, "histogram", text, total, "_bucket", **labels, le=bound)
-        found.add(name, "histogram", text, parts.get("sum", 0.0), "_sum", **labels)
-        found.add(name, "histogram", text, total, "_count", **labels)
+            registry.add(name, "histogram", text, total, "_bucket", **labels, le=bound)
+        registry.add(name, "histogram", text, parts.get("sum", 0.0), "_sum", **labels)
+        registry.add(name, "histogram", text, total, "_count", **labels)
 
 
 @cache
@@ -268,7 +282,7 @@ def _warn_once(text: str) -> None:
 
 def _labels(kind: str, name: str, tags: dict[str, str], node: str) -> dict[str, str]:
     """Return the tags of a user's series together with its node, without losing any."""
-    if name.startswith("zmesh_"):  # the libraries tag theirs with the ID of the node
+    if name.startswith("zmesh_"):  # the libraries' series have the node's ID in this tag, which the name replaces
         return tags | {"node": node}
 
     def unused(label: str, prefix: str) -> str:

@@ -243,7 +243,7 @@ class Now(TypedDict):
     queued_work_s: float
     spent: dict[str, Any]  # {"span_s": 60.0, "core_s": 480.0, "parts": [Part]}: they add up to core_s
     # {"from_s", "to_s", "functions": [name], "more": workers left out, "rows": [{"node", "node_name", "pid",
-    #   "runs": [[started_s, ended_s or None, index in functions, outcome, count, task_id]]}]}; a row a worker
+    #   "runs": [[started_s, ended_s or None, index in functions, outcome, count, task_id]]}]}; one row per worker
     lanes: dict[str, Any]
     waits: list[Wait]
     failures: list[FailureRow]  # up to 20, newest first

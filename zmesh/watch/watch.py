@@ -16,7 +16,32 @@ from zmesh._api.observer import Observer
 from zmesh._base.urls import redact
 from zmesh._base.validation import INT32_MAX, as_integer
 from zmesh._version import __version__
-from zmesh._wire.runs import RUN, is_of
+from zmesh._wire.rows import (
+    ActorInfo,
+    ActorReport,
+    CallSite,
+    DebugSession,
+    Dependents,
+    DriverInfo,
+    DurationHistogram,
+    FailureGroup,
+    FunctionStats,
+    HostInfo,
+    MetricSample,
+    PendingGroup,
+    PendingTask,
+    ProcessRow,
+    Row,
+    StackDump,
+    StackSamples,
+    SubmissionTime,
+    WaitReason,
+    WorkerInfo,
+    WorkerRuns,
+    iter_runs,
+    of_type,
+)
+from zmesh._wire.runs import is_of
 from zmesh.exceptions import ConfigError, GetTimeoutError
 from zmesh.pools import shown
 from zmesh.watch import _overview
@@ -32,13 +57,13 @@ from zmesh.watch._trace import chrome_trace
 from zmesh.watch.metrics import families
 from zmesh.watch.schema import Family, NextRow, Now, TaskRow
 
-MEMBERS_S = 1.0  # how long the member list is cached
-ASKED_MAX = 1000  # tasks whose submission time is requested from their owners
+MEMBERS_TTL_S = 1.0  # how long the member list is cached
+SUBMISSIONS_MAX = 1000  # tasks whose submission time is requested from their owners
 OVERLAP_S = 0.5  # a run may be recorded while a query is in progress
 LATE_S = 0.2  # on a busy host, output is read this late; including the next task's lines is better than losing some
 ROWS_MAX = 100_000  # rows searched for a filter that nodes cannot apply themselves
 TRACE_MAX = 200_000  # runs in a trace
-ACTOR_END = bytes((0, 0, 0, 1))  # an actor's ID is its creation task's ID followed by this
+ACTOR_ID_SUFFIX = bytes((0, 0, 0, 1))  # an actor's ID is its creation task's ID followed by this
 SHORT_MAX = 10_000  # runs searched to expand a short ID
 
 
@@ -67,7 +92,7 @@ class Watch:
         self._counters = Counters()
         self._scraping: dict[str, threading.Lock] = {}  # {node: held while its metrics are read}
         self._members: list[dict[str, Any]] = []
-        self._members_s = -MEMBERS_S
+        self._members_s = -MEMBERS_TTL_S
 
     def close(self) -> None:
         """Disconnect from the mesh."""
@@ -87,10 +112,10 @@ class Watch:
         Members that share a name are named by their address instead.
         """
         with self._lock:
-            if monotonic() - self._members_s >= MEMBERS_S:
+            if monotonic() - self._members_s >= MEMBERS_TTL_S:
                 reply = self._observer.status()
                 store = reply.get("store")
-                alone = {
+                private_node = {
                     "node": reply["node"],
                     "name": "",
                     "state": "alive",
@@ -101,34 +126,38 @@ class Watch:
                     "version": __version__,
                     "workers": len(reply.get("workers", ())),
                 }
-                self._members = _with_unique_names(reply.get("members") or [alone | reply["resources"]])
+                self._members = _with_unique_names(reply.get("members") or [private_node | reply["resources"]])
                 self._members_s = monotonic()
             return self._members
 
     def names(self) -> dict[str, str]:
         """Return {NodeID: name} of the members."""
-        return {one["node"]: one["name"] for one in self.members()}
+        return {member["node"]: member["name"] for member in self.members()}
 
     def _live_nodes(self) -> list[str]:
-        return [one["node"] for one in self.members() if one["state"] in ("alive", "suspect", "leaving")]
+        return [member["node"] for member in self.members() if member["state"] in ("alive", "suspect", "leaving")]
 
     def _select_nodes(self, node: str) -> list[str]:
         """Return the IDs of the members to query: the one with this name or ID, or all live ones."""
         if not node:
             return self._live_nodes()
-        found = [one["node"] for one in self.members() if node in (one["node"], one["name"])]
-        if not found:
-            known = ", ".join(one["name"] or one["node"] for one in self.members())
+        matching = [member["node"] for member in self.members() if node in (member["node"], member["name"])]
+        if not matching:
+            known = ", ".join(member["name"] or member["node"] for member in self.members())
             raise ConfigError(f"no node {node!r} is in this mesh; its nodes are: {known}")
-        return found
+        return matching
 
     def _expand_id(self, text: str) -> str:
         """Expand a short ID to a full one."""
 
         def programs() -> list[str]:
-            seen = self._observer.look(self._live_nodes(), ["job", "runs", "worker"], limit=SHORT_MAX)
-            runs = [run[0].hex() for row in seen.rows if row[0] == "runs" for run in RUN.iter_unpack(row[5])]
-            return [*runs, *(peer.hex() for row in seen.rows for peer in row[1][2:])]  # workers submit tasks, too
+            result = self._observer.query(
+                self._live_nodes(), _kinds(DriverInfo, WorkerRuns, WorkerInfo), limit=SHORT_MAX
+            )
+            peers = [run.owner for row in of_type(WorkerRuns, result.rows) for run in iter_runs(row.data)]
+            for row in of_type(ProcessRow, result.rows):
+                peers += [row.process.peer, row.process.job]  # workers submit tasks, too
+            return [peer.hex() for peer in peers]
 
         return expand_id(text, programs)
 
@@ -143,22 +172,22 @@ class Watch:
 
     def now(self, cursor: str = "") -> Now:
         """Return the overview. Given the previous result's cursor, the lanes contain only newer runs."""
-        asked = _parse_cursor(cursor)
-        what = ["function", "failure", "runs", "open", "host", "debug"]
+        cursor_s = _parse_cursor(cursor)
+        what = _kinds(FunctionStats, FailureGroup, WorkerRuns, PendingGroup, HostInfo, DebugSession)
         with self._overview_lock:  # serialized, because each run is fetched only once
             now = time()
             oldest = now - _overview.SPENT_S
             since = max(oldest, self._recent.since - OVERLAP_S)
-            seen = self._observer.look(self._live_nodes(), what, since=since, limit=_overview.RUNS_MAX)
-            runs = self._recent.add([row for row in seen.rows if row[0] == "runs"], oldest, now)
-        rows = [*(row for row in seen.rows if row[0] != "runs"), *runs]
+            result = self._observer.query(self._live_nodes(), what, since=since, limit=_overview.RUNS_MAX)
+            runs = self._recent.add(of_type(WorkerRuns, result.rows), oldest, now)
+        rows = [*(row for row in result.rows if not isinstance(row, WorkerRuns)), *runs]
         return _overview.overview(
             rows,
-            self._with_names(seen.silent),
+            self._with_names(result.silent),
             self.members(),
             version=__version__,
             now=now,
-            since=max(asked, now - _overview.LANES_S),
+            since=max(cursor_s, now - _overview.LANES_S),
         )
 
     def tasks(
@@ -188,9 +217,9 @@ class Watch:
         now = time()
         rows, more, silent = self._rows(self._select_nodes(node), filters, _parse_cursor(cursor), limit)
         rows = [
-            one
-            for one in rows
-            if state in ("", one["state"]) and is_of(one["function"], function) and job in ("", one["job"])
+            row
+            for row in rows
+            if state in ("", row["state"]) and is_of(row["function"], function) and job in ("", row["job"])
         ]
         more += max(0, len(rows) - limit)
         return {"rows": rows[:limit], "more": more, "cursor": f"{now:.6f}", "silent": silent}
@@ -198,15 +227,17 @@ class Watch:
     def _rows(
         self, nodes: list[str], filters: dict[str, Any], since: float, limit: int
     ) -> tuple[list[TaskRow], int, list[str]]:
-        what = ["runs", "task", "worker"]
-        seen = self._observer.look(nodes, what, filters=filters, since=since, limit=limit)
-        rows = task_rows(seen.rows, self.names())
-        unknown = [one["task_id"] for one in rows[:ASKED_MAX] if one["submitted_s"] is None or not one["made_at"]]
+        what = _kinds(WorkerRuns, PendingTask, WorkerInfo)
+        result = self._observer.query(nodes, what, filters=filters, since=since, limit=limit)
+        rows = task_rows(result.rows, self.names())
+        unknown = [row["task_id"] for row in rows[:SUBMISSIONS_MAX] if row["submitted_s"] is None or not row["made_at"]]
         if unknown:
-            asked = {"tasks": b"".join(map(bytes.fromhex, dict.fromkeys(unknown)))}
-            origins = self._observer.look(self._live_nodes(), ["origin", "call"], filters=asked, limit=ASKED_MAX * 2)
-            rows = task_rows([*seen.rows, *origins.rows], self.names())
-        return rows, seen.more, self._with_names(seen.silent)
+            by_id = {"tasks": b"".join(map(bytes.fromhex, dict.fromkeys(unknown)))}
+            submissions = self._observer.query(
+                self._live_nodes(), _kinds(SubmissionTime, CallSite), filters=by_id, limit=SUBMISSIONS_MAX * 2
+            )
+            rows = task_rows([*result.rows, *submissions.rows], self.names())
+        return rows, result.more, self._with_names(result.silent)
 
     def task(self, task_id: str) -> dict[str, Any]:
         """Return the details of one task.
@@ -226,12 +257,12 @@ class Watch:
             if silent:
                 raise GetTimeoutError(f"task {task_id} was not found, but {silent[0]}")
             return {}
-        rows.sort(key=lambda one: (one["attempt"], one["ended_s"] is None))
-        over = rows[-1]["state"] in ("FINISHED", "FAILED", "CANCELLED")
-        why, then = ([], []) if over else self._reasons(wanted + bytes(4))
+        rows.sort(key=lambda row: (row["attempt"], row["ended_s"] is None))
+        has_ended = rows[-1]["state"] in ("FINISHED", "FAILED", "CANCELLED")
+        why, dependents = ([], []) if has_ended else self._reasons(wanted + bytes(4))
         for text in [text for text in why if _overview.BEHIND in text]:
             why += self._holders(text.partition(" is queued behind ")[0])
-        return {**rows[-1], "attempts": rows, "why": why, "next": then, "silent": silent}
+        return {**rows[-1], "attempts": rows, "why": why, "next": dependents, "silent": silent}
 
     def why(self, what: str) -> dict[str, Any]:
         """Explain what a task, actor, placement group or object reference is waiting for.
@@ -246,13 +277,13 @@ class Watch:
         what = self._expand_id(what).lower()
         if len(what) not in (32, 48, 56) or what.strip("0123456789abcdef"):
             raise ConfigError(f"{what!r} is not a valid ID: `zmesh tasks` and `zmesh actors` list IDs")
-        for reply in self.groups():
-            if reply["placement_group_id"] == what:
-                why = reply["why"] or f"it is {reply['state']}"
+        for group in self.groups():
+            if group["placement_group_id"] == what:
+                why = group["why"] or f"it is {group['state']}"
                 return {
-                    "id": reply["placement_group_id"],
+                    "id": group["placement_group_id"],
                     "kind": "placement group",
-                    "state": reply["state"],
+                    "state": group["state"],
                     "why": [why],
                 }
         for actor in self.actors(limit=10_000)["rows"]:
@@ -263,18 +294,19 @@ class Watch:
                     "state": actor["state"],
                     "why": self._why_actor(actor),
                 }
-        found = self.task(what) if len(what) > 32 else {}
-        if not found:
+        task = self.task(what) if len(what) > 32 else {}
+        if not task:
             return {}
-        state = found["state"]
-        why = found["why"] or [f"{found['name']} is {state}"]
+        state = task["state"]
+        why = task["why"] or [f"{task['name']} is {state}"]
         if state == "FAILED":
-            why.append(found["error"].rstrip())
-        return {"id": found["task_id"], "kind": "task", "state": state, "why": why}
+            why.append(task["error"].rstrip())
+        return {"id": task["task_id"], "kind": "task", "state": state, "why": why}
 
     def _why_actor(self, actor: dict[str, Any]) -> list[str]:
         if actor["state"] in ("PENDING_CREATION", "RESTARTING"):
-            return self._reasons(bytes.fromhex(actor["actor_id"]))[0]
+            reasons, _ = self._reasons(bytes.fromhex(actor["actor_id"]))
+            return reasons
         if actor["state"] == "DEAD":
             return [actor["why"] or f"{actor['class_name']} is dead"]
         runs = f"it is running {actor['runs']}" if actor["runs"] else "it is waiting for calls"
@@ -283,42 +315,46 @@ class Watch:
     def _reasons(self, oid: bytes) -> tuple[list[str], list[NextRow]]:
         """Return the chain of reasons why an object is pending, and the tasks that are waiting for it."""
         home = [node for node in self._live_nodes() if node == oid[:8].hex()] or self._live_nodes()
-        seen = self._observer.look(home, ["why"], filters={"object": oid})
-        reply = next((redact(row[1]) for row in seen.rows if row[0] == "why"), "")
+        result = self._observer.query(home, _kinds(WaitReason), filters={"object": oid})
+        reason = next((redact(row.reason) for row in of_type(WaitReason, result.rows)), "")
         silent = "its owner did not respond: it has exited, is suspended or is very busy"
-        then = [
-            NextRow(function=row[1], count=row[2], task_id=task_id(*row[3])) for row in seen.rows if row[0] == "next"
+        dependents = [
+            NextRow(function=row.function, count=row.count, task_id=task_id(*row.task))
+            for row in of_type(Dependents, result.rows)
         ]
-        return [*self._with_names(seen.silent), *self._with_pids(reply).split(": ")] if reply else [silent], then
+        if not reason:
+            return [silent], dependents
+        return [*self._with_names(result.silent), *self._with_pids(reason).split(": ")], dependents
 
     def _with_pids(self, text: str) -> str:
         """Replace worker IDs with PIDs and node names, as `zmesh workers` shows them."""
         if " worker " in text:
             names = self.names()
-            for _, (node, pid, worker, _), *_ in self._observer.look(
-                self._live_nodes(), ["worker"], limit=TRACE_MAX
-            ).rows:
-                place = f"pid {pid} of {names.get(node.hex()) or node.hex()}"
-                text = text.replace(f"worker {worker.hex()[-8:]}", place)
+            result = self._observer.query(self._live_nodes(), _kinds(WorkerInfo), limit=TRACE_MAX)
+            for row in of_type(WorkerInfo, result.rows):
+                node, pid, worker, _ = row.process
+                location = f"pid {pid} of {names.get(node.hex()) or node.hex()}"
+                text = text.replace(f"worker {worker.hex()[-8:]}", location)
         return text
 
     def _holders(self, function: str) -> list[str]:
         """Describe the longest-running call of a function, if there is one."""
-        rows = self._rows(self._live_nodes(), {"function": function, "state": "RUNNING"}, 0.0, 100)[0]
-        runs = [(one["started_s"], one) for one in rows if one["started_s"] and one["state"] == "RUNNING"]
-        if not runs:
+        rows, _, _ = self._rows(self._live_nodes(), {"function": function, "state": "RUNNING"}, 0.0, 100)
+        running = [row for row in rows if row["started_s"] and row["state"] == "RUNNING"]
+        if not running:
             return []
-        since, one = min(runs, key=lambda run: run[0])
-        at = f"pid {one['pid']} of {one['node_name'] or one['node']}"
-        return [f"{function} {one['task_id']} has run for {max(0.0, time() - since):.0f} s, {at}"]
+        oldest = min(running, key=lambda row: row["started_s"] or 0.0)
+        since = oldest["started_s"] or 0.0
+        location = f"pid {oldest['pid']} of {oldest['node_name'] or oldest['node']}"
+        return [f"{function} {oldest['task_id']} has run for {max(0.0, time() - since):.0f} s, {location}"]
 
     def groups(self) -> list[dict[str, Any]]:
         """Return one dict per placement group, in the format of `placement_group_table`."""
-        found: dict[str, dict[str, Any]] = {}
+        groups: dict[str, dict[str, Any]] = {}
         for node in self._live_nodes():
             with contextlib.suppress(GetTimeoutError):
-                found |= self._observer.status(node, 2.0)["placement_groups"]
-        return list(found.values())
+                groups |= self._observer.status(node, 2.0)["placement_groups"]
+        return list(groups.values())
 
     def actors(self, *, state: str = "", function: str = "", job: str = "", limit: int = 100) -> dict[str, Any]:
         """List actors, those that are not alive first.
@@ -334,34 +370,36 @@ class Watch:
         """
         limit = as_integer("limit", limit, maximum=INT32_MAX)
         job = self._expand_id(job)
-        seen = self._observer.look(self._live_nodes(), ["actor", "worker", "task"], limit=TRACE_MAX)
+        result = self._observer.query(self._live_nodes(), _kinds(ActorInfo, WorkerInfo, PendingTask), limit=TRACE_MAX)
         rows = [
-            one
-            for one in actor_rows(seen.rows, self.names())
-            if one["state"].startswith(state.upper())
-            and function in ("", one["class_name"])
-            and job in ("", one["job"])
+            actor
+            for actor in actor_rows(result.rows, self.names())
+            if actor["state"].startswith(state.upper())
+            and function in ("", actor["class_name"])
+            and job in ("", actor["job"])
         ]
-        return {"rows": rows[:limit], "more": max(0, len(rows) - limit), "silent": self._with_names(seen.silent)}
+        return {"rows": rows[:limit], "more": max(0, len(rows) - limit), "silent": self._with_names(result.silent)}
 
     def workers(self, *, state: str = "", function: str = "", job: str = "", limit: int = 100) -> dict[str, Any]:
         """Return {"rows": [WorkerRow], "more", "silent"}, busy workers first."""
         limit = as_integer("limit", limit, maximum=INT32_MAX)
         job = self._expand_id(job)
-        seen = self._observer.look(self._live_nodes(), ["worker"], limit=TRACE_MAX)
+        result = self._observer.query(self._live_nodes(), _kinds(WorkerInfo), limit=TRACE_MAX)
         rows = [
-            one
-            for one in worker_rows(seen.rows, self.names())
-            if state.lower() in ("", one["state"]) and function in ("", one["function"]) and job in ("", one["job"])
+            worker
+            for worker in worker_rows(result.rows, self.names())
+            if state.lower() in ("", worker["state"])
+            and function in ("", worker["function"])
+            and job in ("", worker["job"])
         ]
-        return {"rows": rows[:limit], "more": max(0, len(rows) - limit), "silent": self._with_names(seen.silent)}
+        return {"rows": rows[:limit], "more": max(0, len(rows) - limit), "silent": self._with_names(result.silent)}
 
     def failures(self, *, limit: int = 100) -> dict[str, Any]:
         """Return {"rows": [FailureRow], "more", "silent"}, newest first."""
         limit = as_integer("limit", limit, maximum=INT32_MAX)
-        seen = self._observer.look(self._live_nodes(), ["failure"], limit=limit)
-        rows = _overview.failure_rows(seen.rows, self.names())
-        return {"rows": rows, "more": seen.more, "silent": self._with_names(seen.silent)}
+        result = self._observer.query(self._live_nodes(), _kinds(FailureGroup), limit=limit)
+        rows = _overview.failure_rows(result.rows, self.names())
+        return {"rows": rows, "more": result.more, "silent": self._with_names(result.silent)}
 
     def logs(
         self,
@@ -403,7 +441,7 @@ class Watch:
         since, until = max(_parse_cursor(cursor), since_s or 0.0), inf
         nodes = self._select_nodes(node)
         if task or actor:
-            row = self._runner(task, actor)
+            row = self._locate(task, actor)
             if not row["pid"]:
                 return {"rows": [], "cursor": cursor, "silent": []}  # it has not run yet
             nodes, filters["pid"] = [row["node"]], row["pid"]
@@ -414,20 +452,20 @@ class Watch:
         last = rows[-1]["time_s"] if rows else _parse_cursor(cursor)
         return {"rows": rows, "cursor": repr(last), "silent": self._with_names(silent)}
 
-    def _runner(self, task: str, actor: str) -> dict[str, Any]:
+    def _locate(self, task: str, actor: str) -> dict[str, Any]:
         """Return where and when a task or an actor runs; "pid" is 0 if it has not run."""
         if task:
-            found = self.task(task)
-            if found:
-                return found
+            details = self.task(task)
+            if details:
+                return details
             raise ConfigError(
                 f"task {task!r} is unknown, or its record has expired: `zmesh tasks` lists the known tasks"
             )
-        asked = {"actor": _parse_id(self._expand_id(actor)[:48], "an actor", 24) + ACTOR_END}
-        seen = self._observer.look(self._live_nodes(), ["runs"], filters=asked, limit=1)
-        for row in seen.rows:
-            node, pid, *_ = row[1]
-            name = next(iter(row[4].values())).rpartition(".")[0]  # its output is tagged with its class name
+        filters = {"actor": _parse_id(self._expand_id(actor)[:48], "an actor", 24) + ACTOR_ID_SUFFIX}
+        result = self._observer.query(self._live_nodes(), _kinds(WorkerRuns), filters=filters, limit=1)
+        for row in of_type(WorkerRuns, result.rows):
+            node, pid = row.process.node, row.process.pid
+            name = next(iter(row.functions.values())).rpartition(".")[0]  # its output is tagged with its class name
             return {"node": node.hex(), "pid": pid, "function": name, "started_s": None, "ended_s": None}
         raise ConfigError(f"no actor {actor!r} has run in this mesh: `zmesh actors` lists the actors")
 
@@ -439,23 +477,25 @@ class Watch:
 
     def hosts(self) -> dict[str, Any]:
         """Return {"rows": [HostRow], "more", "silent"}."""
-        seen = self._observer.look(self._live_nodes(), ["host", "worker"], limit=TRACE_MAX)
-        rows = host_rows(seen.rows, self.members(), time())
-        return {"rows": rows, "more": 0, "silent": self._with_names(seen.silent)}
+        result = self._observer.query(self._live_nodes(), _kinds(HostInfo, WorkerInfo), limit=TRACE_MAX)
+        rows = host_rows(result.rows, self.members(), time())
+        return {"rows": rows, "more": 0, "silent": self._with_names(result.silent)}
 
     def jobs(self) -> dict[str, Any]:
         """Return {"rows", "pools", "searches", "served", "operators", "silent"}.
 
         The first five are lists of JobRow, PoolRow, SearchRow, ServedRow and OperatorRow.
         """
-        seen = self._observer.look(self._live_nodes(), ["job", "told", "metric"], limit=TRACE_MAX)
+        result = self._observer.query(
+            self._live_nodes(), _kinds(DriverInfo, ActorReport, MetricSample), limit=TRACE_MAX
+        )
         return {
-            "rows": job_rows(seen.rows, self.names()),
+            "rows": job_rows(result.rows, self.names()),
             "pools": [pool_row(shown(pool)) for pool in self._observer.pools()],
-            "searches": search_rows(seen.rows),
-            "served": served_rows(seen.rows),
-            "operators": operator_rows(seen.rows),
-            "silent": self._with_names(seen.silent),
+            "searches": search_rows(result.rows),
+            "served": served_rows(result.rows),
+            "operators": operator_rows(result.rows),
+            "silent": self._with_names(result.silent),
         }
 
     def metrics(self, *, node: str = "") -> list[Family]:
@@ -464,21 +504,23 @@ class Watch:
         Counters never decrease between calls on the same Watch, except that some built-in ones start from zero when
         their node is restarted.
         """
-        what = ["function", "duration", "open", "host", "worker", "actor", "job", "metric"]
-        asked = self._select_nodes(node)
+        what = _kinds(
+            FunctionStats, DurationHistogram, PendingGroup, HostInfo, WorkerInfo, ActorInfo, DriverInfo, MetricSample
+        )
+        selected = self._select_nodes(node)
         with contextlib.ExitStack() as locks:
-            for one in sorted(asked):  # an older reply must not be counted after a newer one
-                locks.enter_context(self._scraping.setdefault(one, threading.Lock()))
-            seen = self._observer.look_at_each(asked, what, limit=TRACE_MAX)
-            rows = {one: reply.rows for one, reply in seen.items()}
-            incomplete = [one for one, reply in seen.items() if reply.silent]
-            everyone = self.members()
-            members = [one for one in everyone if not node or one["node"] in asked]
+            for node_id in sorted(selected):  # an older reply must not be counted after a newer one
+                locks.enter_context(self._scraping.setdefault(node_id, threading.Lock()))
+            results = self._observer.query_each(selected, what, limit=TRACE_MAX)
+            rows = {node_id: result.rows for node_id, result in results.items()}
+            incomplete = [node_id for node_id, result in results.items() if result.silent]
+            all_members = self.members()
+            members = [member for member in all_members if not node or member["node"] in selected]
             with self._lock:
-                known = {one["node"] for one in everyone}
-                self._scraping = {one: lock for one, lock in self._scraping.copy().items() if one in known}
-                self._counters.keep_only({one["name"] or one["node"] for one in everyone})
-                truncated = [one for one, reply in seen.items() if reply.more]
+                known = {member["node"] for member in all_members}
+                self._scraping = {node_id: lock for node_id, lock in self._scraping.copy().items() if node_id in known}
+                self._counters.keep_only({member["name"] or member["node"] for member in all_members})
+                truncated = [node_id for node_id, result in results.items() if result.more]
                 python = platform.python_version()
                 return families(rows, members, __version__, python, self._counters, incomplete, truncated)
 
@@ -494,21 +536,29 @@ class Watch:
             {"rows": [{"node", "node_name", "pid", "what", "stacks"}], "silent"}.
         """
         if task:
-            row = self._runner(task, "")
+            row = self._locate(task, "")
             if not row["pid"]:
                 raise ConfigError(f"task {task!r} has not run yet: `zmesh why {task}` shows what it is waiting for")
             node, pid = row["node"], row["pid"]
         names = self.names()
-        seen = self._observer.look(self._select_nodes(node), ["text"], filters={"pid": pid}, limit=TRACE_MAX)
+        result = self._observer.query(
+            self._select_nodes(node), _kinds(StackDump), filters={"pid": pid}, limit=TRACE_MAX
+        )
         rows = [
-            {"node": host.hex(), "node_name": names.get(host.hex(), ""), "pid": of, "what": what, "stacks": text}
-            for _, host, of, what, text in seen.rows
+            {
+                "node": dump.node.hex(),
+                "node_name": names.get(dump.node.hex(), ""),
+                "pid": dump.pid,
+                "what": dump.description,
+                "stacks": dump.stacks,
+            }
+            for dump in of_type(StackDump, result.rows)
         ]
-        return {"rows": rows, "silent": self._with_names(seen.silent)}
+        return {"rows": rows, "silent": self._with_names(result.silent)}
 
     def stack(self, *, node: str, pid: int) -> dict[str, Any]:
         """Return {"text": the Python stacks of that process}."""
-        return {"text": "\n".join(one["stacks"] for one in self.stacks(node=node, pid=pid)["rows"])}
+        return {"text": "\n".join(row["stacks"] for row in self.stacks(node=node, pid=pid)["rows"])}
 
     def profile(self, *, function: str = "", seconds: float = 5.0) -> dict[str, Any]:
         """Sample the stacks of busy workers, and return a speedscope profile.
@@ -520,15 +570,16 @@ class Watch:
         filters: dict[str, Any] = {"seconds": min(60.0, max(0.1, float(seconds)))}
         if function:
             filters["function"] = function
-        seen = self._observer.look(self._live_nodes(), ["profile"], filters=filters, limit=TRACE_MAX)
-        return speedscope((row[2] for row in seen.rows), function or "all functions")
+        result = self._observer.query(self._live_nodes(), _kinds(StackSamples), filters=filters, limit=TRACE_MAX)
+        return speedscope((row.counts for row in of_type(StackSamples, result.rows)), function or "all functions")
 
     # Debuggers. The dashboard is read-only and does not expose these.
 
     def debuggers(self) -> list[dict[str, Any]]:
         """Return one dict per task that is paused in `breakpoint()`, longest-paused first."""
-        seen = self._observer.look(self._live_nodes(), ["debug"], limit=TRACE_MAX)
-        return sorted((debug_row(row, self.names()) | {"seen": 0} for row in seen.rows), key=lambda one: one["since_s"])
+        result = self._observer.query(self._live_nodes(), _kinds(DebugSession), limit=TRACE_MAX)
+        sessions = sorted(of_type(DebugSession, result.rows), key=lambda session: session.since)
+        return [debug_row(session, self.names()) | {"seen": 0} for session in sessions]
 
     def debug(self, one: dict[str, Any], line: str | None = None) -> dict[str, Any]:
         """Send a line to a debugger, and read its output.
@@ -543,15 +594,17 @@ class Watch:
         filters = {"worker": bytes.fromhex(one["worker"]), "number": one["number"], "seen": one["seen"]}
         if line is not None:
             filters["input"] = line
-        seen = self._observer.look([one["node"]], ["debug"], filters=filters, limit=TRACE_MAX)
-        rows = [debug_row(row, self.names()) for row in seen.rows]
+        result = self._observer.query([one["node"]], _kinds(DebugSession), filters=filters, limit=TRACE_MAX)
+        rows = [debug_row(row, self.names()) for row in of_type(DebugSession, result.rows)]
         return next((row for row in rows if (row["worker"], row["number"]) == (one["worker"], one["number"])), {})
 
     def timeline(self, *, last_s: float = 60.0) -> dict[str, Any]:
         """Return a Chrome trace of the last `last_s` seconds."""
         now = time()
-        seen = self._observer.look(self._live_nodes(), ["runs"], since=max(0.0, now - last_s), limit=TRACE_MAX)
-        return chrome_trace(task_rows(seen.rows, self.names()), self.names(), now=now)
+        result = self._observer.query(
+            self._live_nodes(), _kinds(WorkerRuns), since=max(0.0, now - last_s), limit=TRACE_MAX
+        )
+        return chrome_trace(task_rows(result.rows, self.names()), self.names(), now=now)
 
 
 def check_state(state: str) -> str:
@@ -560,10 +613,10 @@ def check_state(state: str) -> str:
     Raises:
         ConfigError: The state is unknown.
     """
-    found = _RAY_STATES.get(state.upper(), state.upper())
-    if found and found not in STATES:
+    normalized = _RAY_STATES.get(state.upper(), state.upper())
+    if normalized and normalized not in STATES:
         raise ConfigError(f"{state!r} is not a valid task state: use one of {', '.join(STATES)}")
-    return found
+    return normalized
 
 
 _RAY_STATES = {
@@ -580,6 +633,10 @@ _RAY_STATES = {
 }
 
 
+def _kinds(*classes: type[Row]) -> list[str]:
+    return [cls.KIND for cls in classes]
+
+
 def _parse_cursor(cursor: str) -> float:
     try:
         return max(0.0, float(cursor or 0.0))
@@ -589,20 +646,22 @@ def _parse_cursor(cursor: str) -> float:
 
 def _parse_id(text: str, what: str, nbytes: int) -> bytes:
     try:
-        found = bytes.fromhex(text)
+        parsed = bytes.fromhex(text)
     except ValueError:
-        found = b""
-    if len(found) != nbytes:
+        parsed = b""
+    if len(parsed) != nbytes:
         raise ConfigError(
             f"{text!r} is not a valid ID of {what}: use all {2 * nbytes} digits, or the short form shown by `zmesh "
             "tasks`"
         )
-    return found
+    return parsed
 
 
 def _with_unique_names(members: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """Return the members, renaming those that share a name. Members that have left are not considered."""
-    there = [one for one in members if one["state"] != "left"]
-    names = unique_names([(one["name"], cluster.host_of(one["address"]), one["address"]) for one in there])
-    called = dict(zip([one["node"] for one in there], names, strict=True))
-    return [one | {"name": called.get(one["node"], one["name"])} for one in members]
+    present = [member for member in members if member["state"] != "left"]
+    names = unique_names(
+        [(member["name"], cluster.host_of(member["address"]), member["address"]) for member in present]
+    )
+    name_by_node = dict(zip([member["node"] for member in present], names, strict=True))
+    return [member | {"name": name_by_node.get(member["node"], member["name"])} for member in members]

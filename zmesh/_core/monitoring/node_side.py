@@ -10,39 +10,34 @@ from typing import Any
 from zmesh._base.dataclass import dataclass
 from zmesh._core.effects import Effect, Send
 from zmesh._core.host_calls import HostCalls
-from zmesh._core.monitoring.rows import Row, merge
+from zmesh._core.monitoring.rows import merge
 from zmesh._core.timers import Timers
 from zmesh._wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, NodeID, PeerID, node_peer
-from zmesh._wire.messages.monitoring import Look, Seen
+from zmesh._wire.messages.monitoring import Query, QueryReply, invalid_filter
+from zmesh._wire.rows import (
+    CLIENT_ROWS,
+    ActorInfo,
+    PendingGroup,
+    Row,
+    StackDump,
+    WaitReason,
+    of_type,
+    pack_rows,
+    unpack_rows,
+)
+from zmesh._wire.schema import AMOUNT_MAX
 
 FAN_OUT = 32
-ANSWER_S = 1.0  # the timeout for a client's reply; the client may be busy
-AGAIN_S = 10.0  # a client that timed out is skipped for this long, or until it replies
+REPLY_TIMEOUT_S = 1.0  # the timeout for a client's reply; the client may be busy
+SKIP_LATE_CLIENT_S = 10.0  # a client that timed out is skipped for this long, or until it replies
 PROFILE_S_MAX = 60.0
 EXPLAIN_TIMEOUT_S = 2.0  # the timeout if the client has to query other processes itself
-STEP_S = 0.5  # added to the timeout for each level of the tree below a node
+LEVEL_TIMEOUT_S = 0.5  # added to the timeout for each level of the tree below a node
 SKEW_S = 2.0  # smaller clock differences between hosts are not corrected
 FORWARDED_LIMIT_MIN = 50  # each node may return this many rows per kind, however many nodes are queried
-LOOKS_MAX = 256  # concurrent queries; further ones get an empty reply
-# {row kind that clients report: indexes of its timestamp fields}
-OF_CLIENTS: dict[str, tuple[int, ...]] = {
-    "open": (7,),
-    "task": (5,),
-    "actor": (),
-    "failure": (5, 6),
-    "failed": (7, 8),
-    "origin": (2,),
-    "call": (),
-    "why": (),
-    "next": (),
-    "metric": (7,),
-    "told": (),
-    "debug": (5,),
-    "profile": (),
-}
-
-
-ORIGIN_BYTES = PEER_ID_BYTES + 8  # the length of a task ID: owner and sequence number
+QUERIES_MAX = 256  # concurrent queries; further ones get an empty reply
+_CLIENT_KINDS = [cls.KIND for cls in CLIENT_ROWS]
+TASK_ID_BYTES = PEER_ID_BYTES + 8  # the length of a task ID: owner and sequence number
 _STACKS = bytes(1)  # a placeholder peer in `waiting`, while the node itself collects stack traces
 
 
@@ -50,8 +45,8 @@ _STACKS = bytes(1)  # a placeholder peer in `waiting`, while the node itself col
 class _PendingQuery:
     """A query that is waiting for replies."""
 
-    asker: PeerID
-    look: Look
+    requester: PeerID
+    query: Query
     clock: float  # the offset from this host's monotonic time to the requester's clock
     waiting: dict[PeerID, str]  # {process that has not replied: its description for the user}
     rows: list[Row]
@@ -60,18 +55,18 @@ class _PendingQuery:
     timer: int = 0
 
 
-def shares(members: list[NodeID]) -> list[list[NodeID]]:
+def split_into_subtrees(members: list[NodeID]) -> list[list[NodeID]]:
     """Split members into at most FAN_OUT lists. The first node of each gets the query and forwards it to the rest."""
     return [members[at::FAN_OUT] for at in range(min(FAN_OUT, len(members)))]
 
 
-def patience_s(members: int, what: list[str], filters: dict[str, Any]) -> float:
+def query_timeout_s(members: int, what: list[str], filters: dict[str, Any]) -> float:
     """Return the timeout for a query that is forwarded to `members` nodes, including any profiling time."""
-    seconds = EXPLAIN_TIMEOUT_S if "why" in what else ANSWER_S
+    seconds = EXPLAIN_TIMEOUT_S if WaitReason.KIND in what else REPLY_TIMEOUT_S
     duration = filters.get("seconds", 0.0)
     seconds += min(max(0.0, duration), PROFILE_S_MAX) if isinstance(duration, float | int) else 0.0
     while members:
-        seconds += STEP_S
+        seconds += LEVEL_TIMEOUT_S
         members = (members - 1) // FAN_OUT
     return seconds
 
@@ -101,12 +96,11 @@ class NodeMonitoring:
         self._pending: dict[int, _PendingQuery] = {}
         self._late: dict[PeerID, float] = {}  # {client that timed out: time until which it is skipped}
 
-    def request(self, peer: PeerID, message: Look, now: float) -> None:
+    def handle_query(self, peer: PeerID, message: Query, now: float) -> None:
         """Start a query: read the local records, and forward it to clients and other nodes."""
-        if len(self._pending) >= LOOKS_MAX:
-            self._effects.append(
-                Send(peer, Seen(message.request, [], 0, [f"node {self._node.hex()} has too many monitoring requests"]))
-            )
+        refusal = self._refusal(message)
+        if refusal is not None:
+            self._effects.append(Send(peer, QueryReply(message.request, [], 0, [refusal])))
             return
         self._last_request += 1
         number = self._last_request
@@ -116,13 +110,13 @@ class NodeMonitoring:
             clock += round(skew)  # rounded, so that repeated queries return the same timestamps
         rows, more = self._host.recorded(message, clock, now)
         pending = self._pending[number] = _PendingQuery(peer, message, clock, {}, rows, more, [])
-        client_kinds = [kind for kind in message.what if kind in OF_CLIENTS]
+        client_kinds = [kind for kind in message.what if kind in _CLIENT_KINDS]
         if client_kinds:
             # Idle workers are woken only for the actors that they own: detached ones, and those of finished tasks.
-            living = self._clients("actor" in client_kinds)
+            living = self._clients(ActorInfo.KIND in client_kinds)
             self._late = {client: until for client, until in self._late.items() if client in living and until > now}
             tasks = message.filters.get("tasks", b"")  # only their owners know when they were submitted
-            owners = {tasks[at : at + PEER_ID_BYTES]: True for at in range(0, len(tasks), ORIGIN_BYTES)}
+            owners = {tasks[at : at + PEER_ID_BYTES]: True for at in range(0, len(tasks), TASK_ID_BYTES)}
             for client, pid in living.items():
                 if owners and client not in owners:
                     continue
@@ -134,44 +128,52 @@ class NodeMonitoring:
                     pending.silent.append(_late(what))
                     continue
                 pending.waiting[client] = what
-                query = Look(number, client_kinds, message.filters, message.since, message.limit, message.clock, [])
+                query = Query(number, client_kinds, message.filters, message.since, message.limit, message.clock, [])
                 self._effects.append(Send(client, query))
-        for first, *others in [*shares(list(message.members)), *([guest] for guest in self._host.guests())]:
+        for first, *others in [
+            *split_into_subtrees(list(message.members)),
+            *([guest] for guest in self._host.guests()),
+        ]:
             pending.waiting[node_peer(first)] = f"node {first.hex()}"
             limit = max(FORWARDED_LIMIT_MIN, message.limit // FAN_OUT)  # avoids sorting 32 full-size replies here
-            query = Look(number, list(message.what), message.filters, message.since, limit, clock + now, others)
+            query = Query(number, list(message.what), message.filters, message.since, limit, clock + now, others)
             self._effects.append(Send(node_peer(first), query))
-        if "text" in message.what:
+        if StackDump.KIND in message.what:
             pending.waiting[_STACKS] = f"some process of node {self._node.hex()}"
-            pid = message.filters.get("pid", 0)
-            self._host.stacks(pid if type(pid) is int else 0, lambda rows: self._stacks_read(number, rows))
+            self._host.stacks(message.filters.get("pid", 0), lambda rows: self._stacks_read(number, rows))
         if pending.waiting:
             pending.timer = self._timers.set(
-                now + patience_s(len(message.members), message.what, message.filters),
+                now + query_timeout_s(len(message.members), message.what, message.filters),
                 lambda then: self._reply(number, then),
             )
         else:
             self._reply(number, now)
 
-    def _stacks_read(self, number: int, rows: list[Row]) -> None:
-        """Add the stack traces of this host's processes to a query."""
-        self.answered(_STACKS, Seen(number, rows), 0.0)
+    def _refusal(self, query: Query) -> str | None:
+        """Return why a query cannot be served, if it cannot. Everything after this check trusts the filters' types."""
+        if len(self._pending) >= QUERIES_MAX:
+            return f"node {self._node.hex()} has too many monitoring requests"
+        name = invalid_filter(query.filters)
+        return None if name is None else f"node {self._node.hex()} received an invalid value for the filter {name!r}"
 
-    def answered(self, peer: PeerID, message: Seen, now: float) -> None:
+    def _stacks_read(self, number: int, rows: list[Any]) -> None:
+        """Add the stack traces of this host's processes to a query. The rows are in wire form."""
+        self.handle_reply(_STACKS, QueryReply(number, rows), 0.0)
+
+    def handle_reply(self, peer: PeerID, message: QueryReply, now: float) -> None:
         """Handle a reply from a client or another node."""
         del now
         self._late.pop(peer, None)
         pending = self._pending.get(message.request)
         if pending is None or pending.waiting.pop(peer, None) is None:
             return
-        rows = [list(row) for row in message.rows]
+        rows = unpack_rows(message.rows)
         if peer[NODE_ID_BYTES:].strip(b"\0"):  # a client of this host, which has the same monotonic clock
             location = f"{self._node.hex()} {self._clients(True).get(peer, 0)}"
-            for row in rows:
-                if row[0] == "open" and row[2] == "RUNNING":
-                    row[4] = location
-                for index in OF_CLIENTS[row[0]]:
-                    row[index] += pending.clock
+            rows = [row.shifted(pending.clock) for row in rows if row.KIND in _CLIENT_KINDS]
+            for group in of_type(PendingGroup, rows):
+                if group.state == "RUNNING":
+                    group.needs = location
         pending.rows += rows
         pending.more += message.more
         pending.silent += message.silent
@@ -181,10 +183,11 @@ class NodeMonitoring:
     def _reply(self, number: int, now: float) -> None:
         pending = self._pending.pop(number)
         self._timers.cancel(pending.timer)
-        self._late |= dict.fromkeys(pending.waiting, now + AGAIN_S)  # `request` discards peers that are not clients
-        rows, more = merge(pending.rows, pending.look.limit)
+        self._late |= dict.fromkeys(pending.waiting, now + SKIP_LATE_CLIENT_S)  # only clients stay in it
+        rows, more = merge(pending.rows, pending.query.limit)
         silent = [*pending.silent, *map(_late, pending.waiting.values())]
-        self._effects.append(Send(pending.asker, Seen(pending.look.request, rows, pending.more + more, silent)))
+        reply = QueryReply(pending.query.request, pack_rows(rows), min(pending.more + more, AMOUNT_MAX), silent)
+        self._effects.append(Send(pending.requester, reply))
 
 
 def _late(what: str) -> str:

@@ -1,12 +1,11 @@
 """Records tasks that failed without running, which only their owner knows: they were unschedulable or lost a node."""
 
 from collections import deque
-from typing import Any
+from collections.abc import Iterator
 
-from zmesh._core.monitoring.submission_times import SubmissionTimes
+from zmesh._base.dataclass import dataclass
 from zmesh._core.records import Task
 from zmesh._core.timers import Timers
-from zmesh._wire.ids import NODE_ID_BYTES, PeerID
 
 KEPT_MAX = 200
 TEXT_MAX = 1000  # characters
@@ -22,42 +21,43 @@ NOT_RUN = (
 )
 
 
+@dataclass(slots=True)
+class OwnFailure:
+    """A task that failed without running."""
+
+    seq: int
+    attempt: int
+    function: str
+    error_type: str
+    error: str
+    call_site: str
+    failed_at: float = 0.0
+
+
 class OwnFailures:
     """One client's most recent tasks that failed without running."""
 
-    def __init__(self, timers: Timers, times: SubmissionTimes) -> None:
+    def __init__(self, timers: Timers) -> None:
         self._timers = timers
-        self._times = times
-        self._kept: deque[list[object]] = deque(maxlen=KEPT_MAX)  # [seq, attempt, function, class, text, line, when]
-        self._unstamped: list[list[object]] = []  # rows that have no timestamp yet
+        self._kept: deque[OwnFailure] = deque(maxlen=KEPT_MAX)
+        self._unstamped: list[OwnFailure] = []  # those that have no timestamp yet
+
+    def __iter__(self) -> Iterator[OwnFailure]:
+        return iter(self._kept)
 
     def note(self, task: Task) -> None:
         """Record a task's error that was not raised by its own code."""
-        kind, text = task.value[0], str(task.value[1])[:TEXT_MAX]
-        if kind in NOT_RUN and len(self._unstamped) < KEPT_MAX:
-            row: list[object] = [task.seq, task.attempt, task.spec.name, kind, text, task.spec.made_at, 0.0]
+        error_type, message = task.value[:2]
+        if error_type in NOT_RUN and len(self._unstamped) < KEPT_MAX:
+            spec = task.spec
+            failure = OwnFailure(task.seq, task.attempt, spec.name, error_type, str(message)[:TEXT_MAX], spec.made_at)
             if not self._unstamped:
                 self._timers.set(0.0, self._stamp)
-            self._unstamped.append(row)
-            self._kept.append(row)
+            self._unstamped.append(failure)
+            self._kept.append(failure)
 
     def _stamp(self, now: float) -> None:
-        """Timestamp the new rows. This runs from a timer, because `note` is not given the time."""
-        for row in self._unstamped:
-            row[6] = now
+        """Timestamp the new failures. This runs from a timer, because `note` is not given the time."""
+        for failure in self._unstamped:
+            failure.failed_at = now
         self._unstamped.clear()
-
-    def failures(self, me: PeerID) -> list[list[Any]]:
-        """Return rows of the kind "failure"."""
-        node = me[:NODE_ID_BYTES]
-        return [
-            ["failure", name, kind, line, 1, when, when, [node], text, me, seq]
-            for seq, _, name, kind, text, line, when in self._kept
-        ]
-
-    def tasks(self, me: PeerID) -> list[list[Any]]:
-        """Return rows of the kind "failed"."""
-        return [
-            ["failed", (me, seq), attempt, name, kind, text, line, self._times.of(seq), when]  # type: ignore[arg-type]
-            for seq, attempt, name, kind, text, line, when in self._kept
-        ]

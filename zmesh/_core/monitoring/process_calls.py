@@ -1,11 +1,14 @@
 """The interface through which a client's core gets monitoring data from its process."""
 
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from zmesh._base.dataclass import dataclass
 
-Rows = list[list[Any]]
+if TYPE_CHECKING:
+    from zmesh._wire.rows import Row
+
+Rows = list["Row"]
 
 
 @dataclass(slots=True)
@@ -13,13 +16,13 @@ class ProcessCalls:
     """Callbacks that provide monitoring rows. The defaults report nothing.
 
     Args:
-        metrics: returns this process's user-defined metrics. A worker's are read by its node instead.
-        told: returns the status that the actors in this process publish.
+        metrics: returns this process's user-defined metrics, in wire form. A worker's are read by its node instead.
+        actor_reports: returns the status that the actors in this process publish.
         debug: passes input to a task that is paused in the debugger, and returns a row for each paused task.
         profile: samples this process's stacks for a while, then passes the rows to the callback.
     """
 
-    metrics: Callable[[], Rows] = list
-    told: Callable[[], Rows] = list
+    metrics: Callable[[], list[Any]] = list
+    actor_reports: Callable[[], Rows] = list
     debug: Callable[[dict[str, Any]], Rows] = lambda filters: []
     profile: Callable[[dict[str, Any], Callable[[Rows], None]], None] = lambda filters, then: then([])

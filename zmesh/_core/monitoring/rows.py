@@ -1,153 +1,158 @@
-"""The rows of a monitoring reply (Seen), and how the rows of several processes are merged.
+"""Merges the monitoring rows of several processes, and selects the runs for a reply.
 
-    function  name, runs, failed, cancelled, died, seconds, longest run, running now
-    duration  the number of runs in each histogram bucket
-    failure   function, class, file:line, count, first, last, nodes, traceback, owner and seq of the last
-    runs      worker, its actor, clock, names of functions, runs as in zmesh/_wire/runs.py, texts of their errors
-    open      function, state, count, needs, reason, kind of wait, since, owner and seq of one task, seconds of work;
-              for running actor calls, `needs` holds the actor's node and pid instead
-    task      (owner, seq), attempt, function, state, since, why, parent, actor, file:line of the call, worker
-    failed    (owner, seq), attempt, function, class, text, file:line, submitted, ended: of a task that never ran
-    actor     ActorID, class, name, state, worker, restarts, open calls, why
-    origin    (owner, seq), when it was submitted
-    why       what the object with the ID `filters["object"]` waits for, and the kind of wait
-    next      function, count, (owner, seq) of one: tasks that wait for that object; they come with "why"
-    call      owner, function, file:line where it was called first
-    worker    worker, state, function, (owner, seq), since, private bytes
-    metric    kind, name, help, histogram part, tags, value, update time: a user-defined metric
-    debug     worker, number, function, file:line, since, "asks", "runs" or "over", output of pdb, where that ends
-    profile   worker, {stack: number of samples}
-    text      node, pid, description of the process, its Python stacks
-    job       the driver (in the format of a worker), command, start time
-    host      node, {name: value}: its current and past load, when it started and when it became idle
-    line      worker, time, function, stream 1 or 2, text; the newest first
-
-`_wire/messages/monitoring.py` has their types. Rows are aggregated wherever possible, so a reply for a thousand hosts
-is no larger than for one.
+`_wire/rows.py` defines the rows. They are aggregated wherever possible, so a reply for a thousand hosts is no larger
+than for one.
 """
 
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from zmesh._wire.rows import (
+    DurationHistogram,
+    FailureGroup,
+    FunctionStats,
+    MetricSample,
+    PendingGroup,
+    PendingTask,
+    Row,
+    RowT,
+    WorkerRuns,
+)
 from zmesh._wire.runs import DIED, ENDED_AT, ENDED_OFFSET, FAILED, FUNCTION_OFFSET, OUTCOME_OFFSET, RUN_BYTES, RUNS
-
-Row = list[Any]
+from zmesh._wire.schema import AMOUNT_MAX
 
 FUNCTIONS_MAX = 256  # functions with their own counters in a reply; the rest are summed under OTHERS
 NODES_MAX = 8  # nodes listed per failure
 OTHERS = "others"
 
 
-def merge(rows: Iterable[Any], limit: int) -> tuple[list[Row], int]:
-    """Merge equivalent rows. Returns at most `limit` rows of each kind, and the number omitted."""
-    kinds: dict[str, list[Row]] = {}
+def merge(rows: Iterable[Row], limit: int) -> tuple[list[Row], int]:
+    """Merge equivalent rows, without modifying them. Returns at most `limit` of each kind, and the number omitted."""
+    by_class: dict[type[Row], list[Row]] = {}
     for row in rows:
-        kinds.setdefault(row[0], []).append(list(row))
+        by_class.setdefault(type(row), []).append(row)
     merged: list[Row] = []
     more = 0
-    for kind, same_kind in kinds.items():
-        kept, omitted = _MERGES.get(kind, _truncate)(same_kind, limit)
+    for cls, same_kind in by_class.items():
+        kept, omitted = _MERGES[cls](same_kind, limit) if cls in _MERGES else _truncate(same_kind, limit)
         merged += kept
         more += omitted
     return merged, more
 
 
-def _truncate(rows: list[Row], limit: int) -> tuple[list[Row], int]:
+def _truncate(rows: list[RowT], limit: int) -> tuple[list[RowT], int]:
     return rows[:limit], max(0, len(rows) - limit)
 
 
-def _functions(rows: list[Row], limit: int) -> tuple[list[Row], int]:
+def _capped(count: int) -> int:
+    """Limit a sum of counts from other processes, so that the reply can still be encoded."""
+    return min(count, AMOUNT_MAX)
+
+
+def _merge_functions(rows: list[FunctionStats], limit: int) -> tuple[list[FunctionStats], int]:
     del limit
-    by_name: dict[str, Row] = {}
+    by_name: dict[str, list[FunctionStats]] = {}
     for row in rows:
-        _add_function(by_name, row[1], row)
-    if len(by_name) > FUNCTIONS_MAX:
-        ordered = sorted(by_name.values(), key=lambda row: (row[1] == OTHERS, -row[6]))
-        by_name = {row[1]: row for row in ordered[: FUNCTIONS_MAX - 1]}
-        for row in ordered[FUNCTIONS_MAX - 1 :]:
-            _add_function(by_name, OTHERS, row)
-    return list(by_name.values()), 0
+        by_name.setdefault(row.function, []).append(row)
+    totals = [_sum_functions(name, same_name) for name, same_name in by_name.items()]
+    if len(totals) > FUNCTIONS_MAX:
+        totals.sort(key=lambda row: (row.function == OTHERS, -row.total_s))
+        totals[FUNCTIONS_MAX - 1 :] = [_sum_functions(OTHERS, totals[FUNCTIONS_MAX - 1 :])]
+    return totals, 0
 
 
-def _add_function(by_name: dict[str, Row], name: str, row: Row) -> None:
-    total = by_name.get(name)
-    if total is None:
-        by_name[name] = [row[0], name, *row[2:]]
-        return
-    for index in (2, 3, 4, 5, 6, 8):
-        total[index] += row[index]
-    total[7] = max(total[7], row[7])
+def _sum_functions(name: str, rows: list[FunctionStats]) -> FunctionStats:
+    return FunctionStats(
+        name,
+        runs=_capped(sum(row.runs for row in rows)),
+        failed=_capped(sum(row.failed for row in rows)),
+        cancelled=_capped(sum(row.cancelled for row in rows)),
+        died=_capped(sum(row.died for row in rows)),
+        total_s=sum(row.total_s for row in rows),
+        longest_s=max(row.longest_s for row in rows),
+        running=_capped(sum(row.running for row in rows)),
+    )
 
 
-def _durations(rows: list[Row], limit: int) -> tuple[list[Row], int]:
+def _merge_durations(rows: list[DurationHistogram], limit: int) -> tuple[list[DurationHistogram], int]:
     del limit
-    return [["duration", [sum(counts) for counts in zip(*(row[1] for row in rows), strict=False)]]], 0
+    buckets = zip(*(row.counts for row in rows), strict=False)
+    return [DurationHistogram([_capped(sum(counts)) for counts in buckets])], 0
 
 
-def _failures(rows: list[Row], limit: int) -> tuple[list[Row], int]:
-    merged: dict[Any, Row] = {}
-    for row in sorted(rows, key=lambda row: -row[6]):  # newest first, to keep the latest traceback
-        known = merged.setdefault(tuple(row[1:4]), row)
-        if known is not row:
-            known[4] += row[4]
-            known[5] = min(known[5], row[5])
-            known[7] = list(dict.fromkeys([*known[7], *row[7]]))[:NODES_MAX]
+def _merge_failures(rows: list[FailureGroup], limit: int) -> tuple[list[FailureGroup], int]:
+    merged: dict[tuple[str, str, str], FailureGroup] = {}
+    for row in sorted(rows, key=lambda row: -row.last_at):  # newest first, to keep the latest traceback
+        key = row.function, row.error_type, row.location
+        group = merged.get(key)
+        if group is None:
+            merged[key] = row.copy()
+        else:
+            group.count = _capped(group.count + row.count)
+            group.first_at = min(group.first_at, row.first_at)
+            group.nodes = list(dict.fromkeys([*group.nodes, *row.nodes]))[:NODES_MAX]
     return _truncate(list(merged.values()), limit)
 
 
-def _open(rows: list[Row], limit: int) -> tuple[list[Row], int]:
-    merged: dict[Any, Row] = {}
-    for row in sorted(rows, key=lambda row: row[7]):  # the task that has waited longest represents its group
-        known = merged.setdefault((row[1], row[2], row[4], row[5]), row)
-        if known is not row:
-            known[3] += row[3]
-            known[10] += row[10]
-    return _truncate(sorted(merged.values(), key=lambda row: -row[3]), limit)
+def _merge_pending_groups(rows: list[PendingGroup], limit: int) -> tuple[list[PendingGroup], int]:
+    merged: dict[tuple[str, str, str, str], PendingGroup] = {}
+    for row in sorted(rows, key=lambda row: row.since):  # the task that has waited longest represents its group
+        key = row.function, row.state, row.needs, row.reason
+        group = merged.get(key)
+        if group is None:
+            merged[key] = row.copy()
+        else:
+            group.count = _capped(group.count + row.count)
+            group.work_s += row.work_s
+    return _truncate(sorted(merged.values(), key=lambda row: -row.count), limit)
 
 
-def _metrics(rows: list[Row], limit: int) -> tuple[list[Row], int]:
+def _merge_metrics(rows: list[MetricSample], limit: int) -> tuple[list[MetricSample], int]:
     """Sum counters and histograms. For a gauge, keep the latest value."""
-    merged: dict[Any, Row] = {}
-    for row in sorted(rows, key=lambda row: row[7]):
-        known = merged.setdefault((*row[1:3], row[4], *sorted(row[5].items())), row)
-        if known is not row:
-            known[6] = row[6] if row[1] == "gauge" else known[6] + row[6]
-            known[7] = row[7]
+    merged: dict[tuple[object, ...], MetricSample] = {}
+    for row in sorted(rows, key=lambda row: row.updated_at):
+        key = (row.metric_type, row.name, row.part, *sorted(row.tags.items()))
+        total = merged.get(key)
+        if total is None:
+            merged[key] = row.copy()
+        else:  # a float, because a sum of integers could become too large to encode
+            total.value = row.value if row.metric_type == "gauge" else total.value + float(row.value)
+            total.updated_at = row.updated_at
     kept = list(merged.values())
-    if len(kept) > limit:  # leave out the same series each time, and never a part of a histogram
+    if len(kept) > limit:  # omit the same series each time, and never a part of a histogram
         kept.sort(key=_series_order)
-        first_out = _series_order(kept[limit])
-        kept = [row for row in kept[:limit] if _series_order(row) != first_out]
+        first_omitted = _series_order(kept[limit])
+        kept = [row for row in kept[:limit] if _series_order(row) != first_omitted]
     return kept, len(merged) - len(kept)
 
 
-def _series_order(row: Row) -> tuple[bool, str, str, list[tuple[str, str]]]:
-    return not row[2].startswith("zmesh_"), row[2], row[1], sorted(row[5].items())
+def _series_order(row: MetricSample) -> tuple[bool, str, str, list[tuple[str, str]]]:
+    return not row.name.startswith("zmesh_"), row.name, row.metric_type, sorted(row.tags.items())
 
 
-def _tasks(rows: list[Row], limit: int) -> tuple[list[Row], int]:
-    return _truncate(sorted(rows, key=lambda row: row[5]), limit)
+def _merge_tasks(rows: list[PendingTask], limit: int) -> tuple[list[PendingTask], int]:
+    return _truncate(sorted(rows, key=lambda row: row.since), limit)
 
 
-def _runs(rows: list[Row], limit: int) -> tuple[list[Row], int]:
+def _merge_runs(rows: list[WorkerRuns], limit: int) -> tuple[list[WorkerRuns], int]:
     """Keep `limit` runs in their original order, preferring failures, then running tasks, then the newest."""
-    total = sum(len(row[5]) // RUN_BYTES for row in rows)
+    total = sum(len(row.data) // RUN_BYTES for row in rows)
     if total <= limit:
         return rows, 0
-    order = []
-    for number, row in enumerate(rows):
-        clock, data = row[3], row[5]
-        order += [
-            (_rank(data[at + OUTCOME_OFFSET]), -clock - _ended(data, at), number, at)
-            for at in range(0, len(data), RUN_BYTES)
-        ]
-    kept: dict[int, list[int]] = {}
-    for _, _, number, at in sorted(order)[:limit]:
-        kept.setdefault(number, []).append(at)
-    return [
-        [*rows[number][:5], b"".join(rows[number][5][at : at + RUN_BYTES] for at in sorted(offsets)), rows[number][6]]
-        for number, offsets in kept.items()
-    ], total - limit
+    order = [
+        (_rank(row.data[offset + OUTCOME_OFFSET]), -row.clock - _ended(row.data, offset), index, offset)
+        for index, row in enumerate(rows)
+        for offset in range(0, len(row.data), RUN_BYTES)
+    ]
+    offsets_by_row: dict[int, list[int]] = {}
+    for _, _, index, offset in sorted(order)[:limit]:
+        offsets_by_row.setdefault(index, []).append(offset)
+    kept = []
+    for index, offsets in offsets_by_row.items():
+        row = rows[index].copy()
+        row.data = b"".join(row.data[offset : offset + RUN_BYTES] for offset in sorted(offsets))
+        kept.append(row)
+    return kept, total - limit
 
 
 def _ended(data: bytes, at: int) -> float:
@@ -159,24 +164,26 @@ def _rank(outcome: int) -> int:
     return 0 if outcome in (FAILED, DIED) else 1 if outcome == RUNS else 2
 
 
-_MERGES: dict[str, Callable[[list[Row], int], tuple[list[Row], int]]] = {
-    "function": _functions,
-    "duration": _durations,
-    "failure": _failures,
-    "open": _open,
-    "task": _tasks,
-    "metric": _metrics,
-    "runs": _runs,
+_MERGES: dict[type[Row], Callable[[list[Any], int], tuple[list[Any], int]]] = {
+    FunctionStats: _merge_functions,
+    DurationHistogram: _merge_durations,
+    FailureGroup: _merge_failures,
+    PendingGroup: _merge_pending_groups,
+    PendingTask: _merge_tasks,
+    MetricSample: _merge_metrics,
+    WorkerRuns: _merge_runs,
 }
 
 
-def pick(data: bytes, limit: int, *, outcomes: bytes = b"", function: int = -1, task: bytes = b"") -> tuple[bytes, int]:
+def pick(
+    data: bytes, limit: int, *, outcomes: bytes = b"", function: int | None = None, task: bytes = b""
+) -> tuple[bytes, int]:
     """Return up to `limit` runs of one worker, and the number omitted. Prefers failures, then the newest runs.
 
     Args:
         data: its runs, the oldest first.
         outcomes: the outcomes to include; empty for all.
-        function: the index of the function to include; -1 for all.
+        function: the index of the function to include; None for all.
         task: owner and seq of a single task, packed as in a run. A merged run matches only its first task.
     """
     count = len(data) // RUN_BYTES
@@ -184,7 +191,7 @@ def pick(data: bytes, limit: int, *, outcomes: bytes = b"", function: int = -1, 
     chosen: Iterable[int] = range(count)
     if task:
         chosen = [at // RUN_BYTES for at in _find_all(data, task) if at % RUN_BYTES == 0]
-    if function >= 0:
+    if function is not None:
         low, high = data[FUNCTION_OFFSET::RUN_BYTES], data[FUNCTION_OFFSET + 1 :: RUN_BYTES]
         chosen = [at for at in chosen if low[at] == function & 0xFF and high[at] == function >> 8]
     if outcomes:

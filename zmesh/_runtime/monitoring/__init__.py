@@ -1,1 +1,1 @@
-"""What a worker shows of itself: its record, its stacks over time, its debugger. See docs/internals/monitoring.md."""
+"""Run recording, profiling, debugging and monitoring queries. See docs/internals/monitoring.md."""

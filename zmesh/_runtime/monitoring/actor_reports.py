@@ -1,8 +1,10 @@
-"""What actors of this process have to say of themselves to those that watch, such as the jobs that they keep."""
+"""The status that this process's actors publish for monitoring tools, such as a job manager's jobs."""
 
-facts: dict[str, list[str]] = {}  # {kind: each fact as JSON}; a list is replaced, never changed
+from zmesh._wire.rows import ActorReport, Row
+
+facts: dict[str, list[str]] = {}  # {topic: each fact as JSON}; a list is replaced, never modified
 
 
-def rows() -> list[list[str]]:
-    """Return all of it."""
-    return [["told", kind, fact] for kind, some in facts.items() for fact in some]
+def rows() -> list[Row]:
+    """Return a row for each published fact."""
+    return [ActorReport(topic, fact) for topic, published in facts.items() for fact in published]

@@ -1,4 +1,4 @@
-"""Asks all members of the mesh what ran, runs and waits, side by side: for those that watch. Any thread."""
+"""Sends a monitoring query to members of the mesh in parallel, and merges their replies. Thread-safe."""
 
 from collections.abc import Mapping
 from time import time
@@ -6,40 +6,39 @@ from typing import Any
 
 from zmesh._base.dataclass import dataclass
 from zmesh._core.effects import Send
-from zmesh._core.monitoring.node_side import FAN_OUT, patience_s, shares
-from zmesh._core.monitoring.rows import Row, merge
+from zmesh._core.monitoring.node_side import FAN_OUT, query_timeout_s, split_into_subtrees
+from zmesh._core.monitoring.rows import merge
 from zmesh._runtime.session.session import Session
 from zmesh._wire.ids import NodeID, node_peer
 from zmesh._wire.messages import INLINE
-from zmesh._wire.messages.monitoring import Look
-from zmesh._wire.messages.monitoring import Seen as Answer
+from zmesh._wire.messages.monitoring import Query, QueryReply
+from zmesh._wire.rows import Row, unpack_rows
 
-SMALL_MAX = 1000  # rows that each member may give; of more each gives its share
-SLACK_S = 0.5  # for the way, beyond the time that nodes give their clients
+SUBTREE_LIMIT_MIN = 1000  # a larger limit is divided among the subtrees, but each may return this many rows
+SLACK_S = 0.5  # added to the nodes' own timeout, for the time in transit
 
 
 @dataclass(slots=True)
-class Seen:
-    """The answer of all. `more`: how many rows the limit left out; `silent`: sentences about what did not answer."""
+class QueryResult:
+    """The merged replies to a query."""
 
     rows: list[Row]
-    more: int
-    silent: list[str]
+    more: int  # the number of rows omitted because of the limit
+    silent: list[str]  # messages about processes that did not respond
 
 
-def look_at_each(session: Session, members: list[str], what: list[str], *, limit: int = 100) -> dict[str, Seen]:
-    """Return what each member says for itself, {NodeID: rows}. FAN_OUT are asked at once."""
-    found: dict[str, Seen] = {}
-    for at in range(0, len(members), FAN_OUT):
-        some = members[at : at + FAN_OUT]
-        for node, answer in zip(
-            some, _ask(session, [[bytes.fromhex(one)] for one in some], what, {}, 0.0, limit), strict=True
-        ):
-            found[node] = _seen([(bytes.fromhex(node), answer)], limit)
-    return found
+def query_each(session: Session, members: list[str], what: list[str], *, limit: int = 100) -> dict[str, QueryResult]:
+    """Return a separate result for each member, by node ID. Queries FAN_OUT members at a time."""
+    results: dict[str, QueryResult] = {}
+    for start in range(0, len(members), FAN_OUT):
+        batch = members[start : start + FAN_OUT]
+        replies = _send_queries(session, [[bytes.fromhex(node)] for node in batch], what, {}, 0.0, limit)
+        for node, reply in zip(batch, replies, strict=True):
+            results[node] = _merge_replies([(bytes.fromhex(node), reply)], limit)
+    return results
 
 
-def look(
+def query(
     session: Session,
     members: list[str],
     what: list[str],
@@ -47,40 +46,40 @@ def look(
     filters: Mapping[str, Any] | None = None,
     since: float = 0.0,
     limit: int = 100,
-) -> Seen:
-    """Return rows as in _core/monitoring/rows.py. Waits for busy processes: 1.5 s, and 0.5 s more above 32 members.
+) -> QueryResult:
+    """Return the members' merged rows. Waits 1.5 s for busy processes, or 0.5 s longer with more than 32 members.
 
     Args:
-        members: NodeIDs in hexadecimal.
-        since: seconds since 1970.
-        limit: rows of each kind.
+        members: Node IDs in hexadecimal.
+        what: The kinds of rows, as defined in _wire/rows.py.
+        since: Excludes work that finished before this Unix time.
+        limit: The maximum number of rows of each kind.
     """
-    given = shares([bytes.fromhex(one) for one in members])
-    answers = _ask(session, given, what, dict(filters or {}), since, limit)
-    return _seen([(first, answer) for (first, *_), answer in zip(given, answers, strict=True)], limit)
+    subtrees = split_into_subtrees([bytes.fromhex(node) for node in members])
+    replies = _send_queries(session, subtrees, what, dict(filters or {}), since, limit)
+    return _merge_replies([(root, reply) for (root, *_), reply in zip(subtrees, replies, strict=True)], limit)
 
 
-def _ask(
-    session: Session, given: list[list[NodeID]], what: list[str], filters: dict[str, Any], since: float, limit: int
-) -> list[Answer | None]:
-    """Ask the first of each list for all in it; returns the answers, None where there was none in time."""
+def _send_queries(
+    session: Session, subtrees: list[list[NodeID]], what: list[str], filters: dict[str, Any], since: float, limit: int
+) -> list[QueryReply | None]:
+    """Query each subtree through its first node. Returns the replies, with None for each that timed out."""
     tickets = []
     with session.reactor.lock:
-        for first, *others in given:
+        for root, *others in subtrees:
             ticket = session.core.tickets.ask()
-            most = limit if limit <= SMALL_MAX else max(SMALL_MAX, limit // len(given))
-            question = Look(ticket.seq, what, filters, since, most, time(), others)
-            session.core.effects.append(Send(node_peer(first), question))
+            subtree_limit = min(limit, max(SUBTREE_LIMIT_MIN, limit // len(subtrees)))
+            message = Query(ticket.seq, what, filters, since, subtree_limit, time(), others)
+            session.core.effects.append(Send(node_peer(root), message))
             tickets.append(ticket)
-    others_max = max((len(others) for _, *others in given), default=0)
-    session.wait(tickets, len(tickets), patience_s(others_max, what, filters) + SLACK_S)
+    others_max = max((len(others) for _, *others in subtrees), default=0)
+    session.wait(tickets, len(tickets), query_timeout_s(others_max, what, filters) + SLACK_S)
     return [ticket.value if ticket.status == INLINE else None for ticket in tickets]
 
 
-def _seen(answers: list[tuple[NodeID, Answer | None]], limit: int) -> Seen:
-    """Put answers together."""
-    told = [answer for _, answer in answers if answer is not None]
-    silent = [text for answer in told for text in answer.silent]
-    silent += [f"node {node.hex()} did not respond in time" for node, answer in answers if answer is None]
-    rows, more = merge((row for answer in told for row in answer.rows), limit)
-    return Seen(rows, more + sum(answer.more for answer in told), silent)
+def _merge_replies(replies: list[tuple[NodeID, QueryReply | None]], limit: int) -> QueryResult:
+    received = [reply for _, reply in replies if reply is not None]
+    silent = [text for reply in received for text in reply.silent]
+    silent += [f"node {node.hex()} did not respond in time" for node, reply in replies if reply is None]
+    rows, more = merge(unpack_rows(row for reply in received for row in reply.rows), limit)
+    return QueryResult(rows, more + sum(reply.more for reply in received), silent)

@@ -1,6 +1,6 @@
 """Keeps the dashboard of `zmesh up --dashboard PORT` running, as a child process of the node.
 
-The node starts it again when it has died, later each time, and ends it when it ends itself.
+The node restarts it with exponential backoff, and terminates it at shutdown.
 """
 
 import os
@@ -16,28 +16,28 @@ from zmesh._runtime.host import processes
 from zmesh._runtime.host.poller import Poller
 from zmesh.exceptions import ConfigError
 
-AGAIN_S = 1.0  # after the first death; doubled each time
-AGAIN_MAX_S = 60.0
+RESTART_DELAY_S = 1.0  # after the first death; doubled each time
+RESTART_DELAY_MAX_S = 60.0
 
 
 class DashboardProcess:
-    """The process, or the wait for its next start. Loop thread only.
+    """Supervises the dashboard process. Loop thread only.
 
     Attributes:
-        address: of the page, with its token.
+        address: The dashboard's URL, including its token.
     """
 
-    def __init__(self, name: str, port: int, watch: Poller, timers: Timers, say: Callable[[str], None]) -> None:
-        """Take the port. The node keeps it, so that browsers wait while the process starts again.
+    def __init__(self, name: str, port: int, poller: Poller, timers: Timers, log: Callable[[str], None]) -> None:
+        """Bind the port. The node keeps the socket open, so that connections queue while the process restarts.
 
         Args:
-            name: of this node, by which the dashboard finds it.
-            port: on which it listens, on 127.0.0.1.
-            watch, timers: of the node's loop.
-            say: writes a line into the node's log.
+            name: The name of this node, which the dashboard connects to.
+            port: The port to listen on, at 127.0.0.1.
+            poller, timers: Those of the node's event loop.
+            log: Writes a line to the node's log.
 
         Raises:
-            ConfigError: the port is taken.
+            ConfigError: The port is in use.
         """
         try:
             self._listener = socket.create_server(("127.0.0.1", port))
@@ -45,35 +45,35 @@ class DashboardProcess:
             raise ConfigError(f"the dashboard cannot listen on port {port}: {error.strerror}") from None
         token = secrets.token_urlsafe(24)
         self.address = f"http://127.0.0.1:{port}/?token={token}"
-        self._order: dict[str, Any] = {"node": name, "listener": self._listener.fileno(), "token": token}
-        self._watch = watch
+        self._settings: dict[str, Any] = {"node": name, "listener": self._listener.fileno(), "token": token}
+        self._poller = poller
         self._timers = timers
-        self._say = say
-        self._again_s = AGAIN_S
-        self._fds: list[int] = []  # the pidfd, while it runs
+        self._log = log
+        self._delay_s = RESTART_DELAY_S
+        self._is_running = False
 
     def start(self, now: float) -> None:
-        """Start the process. Programs must be able to find the node by now."""
+        """Start the process. The node must already be discoverable by its name."""
         del now
-        process = processes.start_dashboard(self._order, 2, [self._listener.fileno()])
+        process = processes.start_dashboard(self._settings, 2, [self._listener.fileno()])
         assert process.stdout is not None
-        process.stdout.close()  # this loop does not wait for it; what is wrong is in the log
+        process.stdout.close()  # the node does not wait for it to start; errors go to the log
         self._process = process
         pidfd = _system.watch_process(process.pid)
-        self._fds = [pidfd]
-        self._watch.add(pidfd, self._ended)
+        self._is_running = True
+        self._poller.add(pidfd, self._on_exit)
 
-    def _ended(self, pidfd: int) -> None:
+    def _on_exit(self, pidfd: int) -> None:
         code = self._process.wait()
-        self._watch.remove(pidfd)
+        self._poller.remove(pidfd)
         os.close(pidfd)
-        self._fds.clear()
-        self._say(f"zmesh node: the dashboard exited with code {code}: it restarts in {self._again_s:g} s")
-        self._timers.set(monotonic() + self._again_s, self.start)
-        self._again_s = min(AGAIN_MAX_S, 2 * self._again_s)
+        self._is_running = False
+        self._log(f"zmesh node: the dashboard exited with code {code}: it restarts in {self._delay_s:g} s")
+        self._timers.set(monotonic() + self._delay_s, self.start)
+        self._delay_s = min(RESTART_DELAY_MAX_S, 2 * self._delay_s)
 
-    def end(self) -> None:
-        """End the process."""
-        if self._fds:
+    def stop(self) -> None:
+        """Terminate the process, and wait for it to exit."""
+        if self._is_running:
             self._process.terminate()
             self._process.wait()

@@ -1,7 +1,7 @@
-"""`breakpoint()` in a task: the task waits, and `zmesh debug` types into its pdb from any host.
+"""Makes `breakpoint()` in a task wait for `zmesh debug`, which can drive its pdb from any host.
 
-What is typed and printed travels with the looks of the one that debugs: there is no port for it. Only the thread of the
-task waits; its process goes on answering.
+Input and output are carried by monitoring queries, so no port is opened. Only the task's thread is paused, and its
+process keeps handling messages.
 """
 
 import os
@@ -13,150 +13,153 @@ from time import monotonic
 from typing import Any
 
 from zmesh._core.tasks.execution import Running
-from zmesh._wire.ids import PeerID
+from zmesh._wire.ids import NODE_ID_BYTES, PeerID
+from zmesh._wire.rows import DebugSession, ProcessIdentity, Row
 
-OUTPUT_MAX = 256 * 1024  # characters that are kept of one session
+OUTPUT_MAX = 256 * 1024  # characters kept per session
 SESSIONS_MAX = 64
 
 
 class _Session:
-    """One task in its debugger: the streams of its pdb."""
+    """The debugging session of one task. It serves as pdb's stdin and stdout."""
 
-    def __init__(self, function: str, where: str) -> None:
+    def __init__(self, function: str, location: str) -> None:
         self.function = function
-        self.where = where
+        self.location = location
         self.since = monotonic()
-        self.asks = False  # it waits for a line
-        self.over = False
+        self.awaits_input = False
+        self.has_ended = False
         self.output = ""
-        self.cut = 0  # characters that are not kept any longer
-        self._typed: deque[str] = deque()
+        self.dropped = 0  # characters discarded from the start of the output
+        self._input: deque[str] = deque()
         self._changed = threading.Condition()
 
-    def type(self, text: str) -> None:
-        """Hand a line to pdb."""
+    def send_input(self, text: str) -> None:
+        """Queue a line of input for pdb."""
         with self._changed:
-            self._typed.append(text)
-            self.asks = False
+            self._input.append(text)
+            self.awaits_input = False
             self._changed.notify()
 
     def readline(self) -> str:
         """Wait for a line. Called by pdb."""
         with self._changed:
-            while not self._typed:
-                self.asks = True
+            while not self._input:
+                self.awaits_input = True
                 self._changed.wait()
-            return self._typed.popleft()
+            return self._input.popleft()
 
     def write(self, text: str) -> int:
-        """Keep what pdb prints."""
+        """Buffer pdb's output."""
         self.output += text
         if len(self.output) > OUTPUT_MAX:
             half = len(self.output) // 2
-            self.output, self.cut = self.output[half:], self.cut + half
+            self.output, self.dropped = self.output[half:], self.dropped + half
         return len(text)
 
     def flush(self) -> None:
-        """Do nothing: all was kept."""
+        """Do nothing, because `write` has already stored the output."""
 
-    def go_on(self, *, stops_again: bool) -> None:
-        """The task runs on, to a breakpoint if it `stops_again`."""
-        self.over = not stops_again
+    def resume(self, *, stops_again: bool) -> None:
+        """Note that the task resumes. The session ends unless the task may stop at another breakpoint."""
+        self.has_ended = not stops_again
 
 
 def as_bdb_quit(error: BaseException) -> BaseException:
-    """Return a BdbQuit for the SystemExit by which pdb quits since Python 3.14; any other error as it is."""
-    place = error.__traceback__ if isinstance(error, SystemExit) else None
-    while place is not None and place.tb_next is not None:
-        place = place.tb_next
-    if place is None or place.tb_frame.f_globals.get("__name__") != "pdb":
+    """Convert the SystemExit that pdb raises on quit since Python 3.14 to BdbQuit. Other errors are unchanged."""
+    entry = error.__traceback__ if isinstance(error, SystemExit) else None
+    while entry is not None and entry.tb_next is not None:
+        entry = entry.tb_next
+    if entry is None or entry.tb_frame.f_globals.get("__name__") != "pdb":
         return error
     import bdb
 
     return bdb.BdbQuit().with_traceback(error.__traceback__)
 
 
-def end_at_user(error: BaseException) -> None:
-    """Have the traceback of a BdbQuit end at the line where the debugger was quit, not within bdb."""
-    place = error.__traceback__
-    while place is not None:
-        if place.tb_next is not None and place.tb_next.tb_frame.f_globals.get("__name__") == "bdb":
-            place.tb_next = None
-        place = place.tb_next
+def trim_bdb_frames(error: BaseException) -> None:
+    """Truncate the traceback of a BdbQuit, so that it ends in user code instead of inside bdb."""
+    entry = error.__traceback__
+    while entry is not None:
+        if entry.tb_next is not None and entry.tb_next.tb_frame.f_globals.get("__name__") == "bdb":
+            entry.tb_next = None
+        entry = entry.tb_next
 
 
 class Debugger:
-    """The debuggers of one worker."""
+    """The debugging sessions of one worker."""
 
     def __init__(self) -> None:
         self._sessions: dict[int, _Session] = {}
-        self._numbers = 0
+        self._last_number = 0
         self.peer: PeerID = b""
         self.job: PeerID = bytes(16)
         self._running: Callable[[], Running | None] = lambda: None
 
-    def begin(self, peer: PeerID, running: Callable[[], Running | None]) -> None:
-        """Have `breakpoint()` open a debugger of this process.
+    def install(self, peer: PeerID, running: Callable[[], Running | None]) -> None:
+        """Install this debugger as the process's `breakpoint()` hook.
 
         Args:
-            running: returns what the calling thread runs.
+            running: Returns the task that the calling thread is running.
         """
         self.peer, self._running = peer, running
         sys.breakpointhook = self.open
 
-    def join(self, job: PeerID) -> None:
-        """Work for another program from now on."""
+    def set_job(self, job: PeerID) -> None:
+        """Set the job that this worker belongs to."""
         self.job = job
 
     def open(self, *args: Any, **kwargs: Any) -> Any:
-        """Stop the caller of `breakpoint()` at its next line, until something is typed. Any thread."""
+        """Pause the caller of `breakpoint()` at its next line, and wait for input. Any thread."""
         if os.environ.get("PYTHONBREAKPOINT"):  # the user has chosen another debugger, or none
             return sys.__breakpointhook__(*args, **kwargs)
         import pdb
 
         frame = sys._getframe(1)
-        where = f"{frame.f_code.co_filename}:{frame.f_lineno}"
+        location = f"{frame.f_code.co_filename}:{frame.f_lineno}"
         running = self._running()
-        session = _Session("a thread" if running is None else running.spec.name, where)
-        self._numbers += 1
-        self._sessions[self._numbers] = session
-        for number in [number for number, one in self._sessions.items() if one.over][
-            : len(self._sessions) - SESSIONS_MAX
-        ]:
+        session = _Session("a thread" if running is None else running.spec.name, location)
+        self._last_number += 1
+        self._sessions[self._last_number] = session
+        ended = [number for number, other in self._sessions.items() if other.has_ended]
+        for number in ended[: len(self._sessions) - SESSIONS_MAX]:
             del self._sessions[number]
 
         class Debug(pdb.Pdb):
-            """Says when it is over."""
+            """A pdb that notifies the session when the task resumes."""
 
             def set_continue(self) -> None:
                 super().set_continue()
-                session.go_on(stops_again=bool(self.breaks))
+                session.resume(stops_again=bool(self.breaks))
 
             def set_quit(self) -> None:
                 super().set_quit()
-                session.go_on(stops_again=False)
+                session.resume(stops_again=False)
 
-        print(f"{session.function} waits at {where}: `zmesh debug` opens its debugger", file=sys.stderr, flush=True)
+        print(f"{session.function} waits at {location}: `zmesh debug` opens its debugger", file=sys.stderr, flush=True)
         stream: Any = session
         Debug(stdin=stream, stdout=stream, nosigint=True, readrc=False).set_trace(frame)
         return None
 
-    def answer(self, filters: dict[str, Any]) -> list[list[Any]]:
-        """Type what was sent, and return a row for each task in a debugger; see _core/monitoring/rows.py.
+    def handle_query(self, filters: dict[str, Any]) -> list[Row]:
+        """Pass a query's input to pdb, and return a row for each open session and for the selected one.
 
         Args:
-            filters: "worker", "number" and "seen" name a session and what is known of its output; "input" is a line.
+            filters: "worker" and "number" select a session, and only its row contains output. "seen" is the number of
+                characters that the requester already has. "input" is a line for pdb.
         """
-        chosen = int(filters.get("number", 0)) if filters.get("worker") == self.peer else 0
-        if chosen in self._sessions and "input" in filters:
-            self._sessions[chosen].type(str(filters["input"]))
-        identity = self.peer[:8], os.getpid(), self.peer, self.job
-        rows = []
-        for number, one in self._sessions.items():
-            if one.over and number != chosen:
+        selected = int(filters.get("number", 0)) if filters.get("worker") == self.peer else 0
+        if selected in self._sessions and "input" in filters:
+            self._sessions[selected].send_input(str(filters["input"]))
+        identity = ProcessIdentity(self.peer[:NODE_ID_BYTES], os.getpid(), self.peer, self.job)
+        rows: list[Row] = []
+        for number, session in self._sessions.items():
+            if session.has_ended and number != selected:
                 continue
-            seen = max(0, int(filters.get("seen", 0)) - one.cut) if number == chosen else len(one.output)
-            text, end = one.output[seen:], one.cut + len(one.output)
-            state = "over" if one.over else "asks" if one.asks else "runs"
-            rows.append(["debug", identity, number, one.function, one.where, one.since, state, text, end])
+            start = max(0, int(filters.get("seen", 0)) - session.dropped) if number == selected else len(session.output)
+            text, end = session.output[start:], session.dropped + len(session.output)
+            state = "over" if session.has_ended else "asks" if session.awaits_input else "runs"
+            rows.append(
+                DebugSession(identity, number, session.function, session.location, session.since, state, text, end)
+            )
         return rows

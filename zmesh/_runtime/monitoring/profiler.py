@@ -1,4 +1,4 @@
-"""Looks at the stacks of a worker's threads a hundred times a second, in a thread of its own: no tracer, no root."""
+"""A sampling profiler. A thread in the worker reads all stacks at 100 Hz, so it needs no tracer and no root access."""
 
 import os
 import sys
@@ -12,19 +12,20 @@ from zmesh import exceptions
 from zmesh._core.tasks.execution import Running
 from zmesh._runtime.reactor.reactor import Reactor
 from zmesh._wire.ids import NODE_ID_BYTES, PeerID
+from zmesh._wire.rows import ProcessIdentity, Row, StackSamples
 
-EVERY_S = 0.01
+SAMPLE_INTERVAL_S = 0.01
 SECONDS_MAX = 60.0
-STACKS_MAX = 2000  # different ones; more are left out
+STACKS_MAX = 2000  # distinct stacks per profile; further ones are dropped
 DEPTH_MAX = 100
-_HERE = os.path.dirname(os.path.abspath(exceptions.__file__)) + os.sep
+_PACKAGE_DIR = os.path.dirname(os.path.abspath(exceptions.__file__)) + os.sep
 
 
-class Profiles:
-    """The profiles of one worker.
+class Profiler:
+    """The profiler of one worker.
 
     Args:
-        running: returns the task that its main thread runs.
+        running: Returns the task that the worker's main thread is running.
     """
 
     def __init__(self, peer: PeerID, reactor: Reactor, running: Callable[[], Running | None]) -> None:
@@ -32,51 +33,51 @@ class Profiles:
         self._reactor = reactor
         self._running = running
 
-    def look(self, filters: dict[str, Any], then: Callable[[list[Any]], None]) -> None:
-        """Start to look, and call `then` in the end with a row of the kind "profile".
+    def start(self, filters: dict[str, Any], then: Callable[[list[Row]], None]) -> None:
+        """Start sampling, and pass a StackSamples row to `then` when the time is up.
 
-        A stack is a line for each call, the outermost first: name, file and first line of the function, with tabs
-        between.
+        A stack has one line per frame, outermost first, with the function's name, file and first line number separated
+        by tabs.
 
         Args:
-            filters: "seconds", and the "function" that must run, if any.
+            filters: "seconds" is the duration. With "function", samples are taken only while that function runs.
         """
-        thread = threading.Thread(target=self._look, args=(filters, then), name="zmesh-profile", daemon=True)
+        thread = threading.Thread(target=self._sample, args=(filters, then), name="zmesh-profile", daemon=True)
         thread.start()
 
-    def _look(self, filters: dict[str, Any], then: Callable[[list[Any]], None]) -> None:
-        me, stacks = threading.get_ident(), dict[str, int]()
+    def _sample(self, filters: dict[str, Any], then: Callable[[list[Row]], None]) -> None:
+        own_thread, stacks = threading.get_ident(), dict[str, int]()
         function, job = filters.get("function", ""), bytes(16)
-        end = time.monotonic() + min(float(filters.get("seconds", 1.0)), SECONDS_MAX)
-        while time.monotonic() < end:
+        deadline = time.monotonic() + min(float(filters.get("seconds", 1.0)), SECONDS_MAX)
+        while time.monotonic() < deadline:
             running = self._running()
             if running is not None and function in ("", running.spec.name):
                 job = running.spec.job
                 for thread, frame in sys._current_frames().items():
-                    stack = _stack(frame) if thread != me else ""
+                    stack = _stack(frame) if thread != own_thread else ""
                     if stack and (stack in stacks or len(stacks) < STACKS_MAX):
                         stacks[stack] = stacks.get(stack, 0) + 1
-            time.sleep(EVERY_S)
+            time.sleep(SAMPLE_INTERVAL_S)
         with self._reactor.turn():
-            then([["profile", (self._peer[:NODE_ID_BYTES], os.getpid(), self._peer, job), stacks]])
+            then([StackSamples(ProcessIdentity(self._peer[:NODE_ID_BYTES], os.getpid(), self._peer, job), stacks)])
 
 
 def _stack(frame: FrameType | None) -> str:
-    """Return the calls of user code, and of those into zmesh only the first; "" if the thread runs none."""
-    found: list[str] = []
-    inner, user = "", False
-    while frame is not None and len(found) < DEPTH_MAX:
+    """Return the frames of user code, and the entry frame of each call into zmesh; "" if there is no user code."""
+    lines: list[str] = []
+    zmesh_entry, has_user_code = "", False
+    while frame is not None and len(lines) < DEPTH_MAX:
         code: Any = frame.f_code
         line = f"{code.co_qualname}\t{code.co_filename}\t{code.co_firstlineno}"
         if frame.f_back is None and code.co_filename == "<string>":
             break  # the command that started the process
-        if not code.co_filename.startswith(_HERE):
-            if inner:
-                found.append(inner)
-                inner = ""
-            found.append(line)
-            user = user or code.co_filename != threading.__file__
+        if not code.co_filename.startswith(_PACKAGE_DIR):
+            if zmesh_entry:
+                lines.append(zmesh_entry)
+                zmesh_entry = ""
+            lines.append(line)
+            has_user_code = has_user_code or code.co_filename != threading.__file__
         else:
-            inner = line  # counts only if user code has called it
+            zmesh_entry = line  # included only if its caller is user code
         frame = frame.f_back
-    return "\n".join(reversed(found)) if user else ""
+    return "\n".join(reversed(lines)) if has_user_code else ""

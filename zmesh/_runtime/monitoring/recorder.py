@@ -1,17 +1,30 @@
-"""The flight recorder of each worker: what it ran, how long that took, and what failed. Its node can always read it.
+"""The flight recorder of each worker: what it ran, how long that took, and what failed.
 
-A worker writes into its own part of one file in memory, and nothing is sent. So a record costs a fraction of a
-microsecond, can be read while a task holds the GIL, and outlives the worker. Each part has a fixed size:
+A worker writes to its own region of an in-memory file, and sends no messages. Recording is therefore cheap, and the
+node can read the region at any time, even while a task holds the GIL or after the worker has died. Each region has a
+fixed layout:
 
-    head       how much was written, whose actor this is, how many runs took how long
-    counters   of the first COUNTED functions, then of all others together: runs by outcome, seconds
-    names      of functions
-    runs       a ring; see zmesh/_wire/runs.py
-    failures   one of each kind, with its traceback: the same function, class of the exception and line
-    texts      a ring of the tracebacks of single runs
-    series     what the user counts: see zmesh/_wire/series.py
+    header     write positions, the worker's job and actor, and the histogram of run times
+    counters   runs by outcome and run time, for each of the first COUNTED functions and for all others together
+    names      function names
+    runs       a ring buffer; see zmesh/_wire/runs.py
+    failures   a count and the latest traceback for each combination of function, exception class and line
+    texts      a ring buffer of the tracebacks of individual runs
+    series     user-defined metrics; see zmesh/_wire/series.py
 
-Pages that nothing was written to take no memory.
+Pages that were never written use no memory.
+
+The reader takes no lock, so it can never block the worker. It detects concurrent writes in three ways:
+
+- Runs. The worker writes an entry, and then increments the _WRITTEN cell. The reader copies entries, reads the cell
+  again, and discards those that the worker has overwritten since, along with the one that it may be overwriting now.
+- Counters use a sequence lock. The worker increments the _CHANGES cell before and after each update, so the cell is odd
+  during one. The reader accepts a copy if the cell had the same even value before and after it, and otherwise retries.
+- Failures. The worker sets an entry's count to zero while it rewrites the entry, and the reader skips such entries.
+
+Consecutive short runs of one function are merged into the newest entry, which is updated in place and is added to the
+counters only once it stops growing. Until then the _COUNTED cell is behind _WRITTEN, and the reader adds the entry
+itself.
 """
 
 import mmap
@@ -29,159 +42,161 @@ from zmesh._runtime.values.task_errors import told_error
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages import CANCELLED, ERROR, LOST, RETRYABLE
 from zmesh._wire.messages import FAILED as RAISED
+from zmesh._wire.rows import FunctionStats, run_at
 from zmesh._wire.runs import CANCELLED as CANCELLED_RUN
 from zmesh._wire.runs import ENDED_AT, ENDED_OFFSET, FAILED, FINISHED, RUN, RUN_BYTES
 from zmesh._wire.series import SERIES_BYTES, TABLE_BYTES, read_series
 
-SHORT_S, BURST_S = 0.001, 0.1  # runs that are shorter become one, which spans no more than that
-STREAK = 16  # but the first of them stay as they are: after ten calls there should be ten runs
+SHORT_S = 0.001  # consecutive runs of one function that are shorter than this are merged
+BURST_S = 0.1  # the longest time span of a merged entry
+STREAK = 16  # runs that stay separate before merging begins, so that ten calls are listed as ten runs
 DURATIONS_S = (0.001, 0.01, 0.1, 0.5, 1.0, 5.0, 15.0, 60.0, 300.0, 900.0, 1800.0, 3600.0)  # bounds of the histogram
 
 RUNS_MAX = 4096
 NAMES_MAX, NAME_BYTES = 512, 128
-COUNTED = 127
+COUNTED = 127  # functions with their own counters
 FAILURES_MAX, FAILURE_BYTES = 16, 4096
 TEXTS_BYTES, TEXT_BYTES_MAX = 64 * 1024, 4000
 
 _HEAD_BYTES = 256
-_WRITTEN, _COUNTED, _CHANGES, _NAMES, _TEXTS = range(5)  # cells of 8 bytes in the head
-_JOB, _ACTOR, _HISTOGRAM = 48, 64, 96  # offsets: PeerID; owner and seq of the task that is the actor; 13 cells
+_WRITTEN, _COUNTED, _CHANGES, _NAMES, _TEXTS = range(5)  # indexes of 8-byte cells in the header
+_JOB, _ACTOR, _HISTOGRAM = 48, 64, 96  # byte offsets of a PeerID, the creation task's owner and seq, and 13 cells
 _COUNTER = struct.Struct("=QQQQdd")  # runs, failed, cancelled, died, seconds, longest
-_FAILURE = struct.Struct("=QddQ16sHH")  # count, first, last, seq and owner of the last, function, bytes of text
+_FAILURE = struct.Struct("=QddQ16sHH")  # as in Failure, but with the function's index and the length of the text
 _COUNTERS_AT = _HEAD_BYTES
 _NAMES_AT = 8192
 _RUNS_AT = _NAMES_AT + NAMES_MAX * NAME_BYTES
 _FAILURES_AT = _RUNS_AT + RUNS_MAX * RUN_BYTES
 _TEXTS_AT = _FAILURES_AT + FAILURES_MAX * FAILURE_BYTES
 _SERIES_AT = _TEXTS_AT + TEXTS_BYTES
-RECORDER_BYTES = -(-(_SERIES_AT + TABLE_BYTES) // mmap.PAGESIZE) * mmap.PAGESIZE  # a mapping begins at a page
-_SERIES_READ = 16  # at once
+RECORDER_BYTES = -(-(_SERIES_AT + TABLE_BYTES) // mmap.PAGESIZE) * mmap.PAGESIZE  # mappings are page-aligned
+_SERIES_READ = 16  # series per read
 _LENGTH = struct.Struct("=I")
-_LOOK_RUNS = 128  # read at once, from the newest: mostly that is all that is new
+_FIRST_READ_RUNS = 128  # usually enough for all runs since the previous query
 _READ_TRIES = 100
 
 Record = Callable[[Running, int, Any, float], None]
 
 
 class Recorders:
-    """The file of one node, with a part for each slot. Made before the forkserver is forked, which hands it on."""
+    """One node's file, with a region per worker slot. It is created before the fork server, so workers inherit it."""
 
     def __init__(self, fd: int | None = None) -> None:
         self._fd = _system.memory_file("zmesh-recorders") if fd is None else fd
         weakref.finalize(self, os.close, self._fd)
         self._bytes = 0
-        self._parts: dict[int, mmap.mmap] = {}  # {slot: part that this process writes}
+        self._regions: dict[int, mmap.mmap] = {}  # {slot: region that this process has mapped for writing}
 
     def fileno(self) -> int:
         """Return the descriptor of the file."""
         return self._fd
 
     def begin(self, slot: int) -> None:
-        """Make an empty part for the next worker in this slot. Node only, before the worker is forked."""
+        """Provide an empty region for the next worker in this slot. The node calls this before the worker is forked."""
         start, end = slot * RECORDER_BYTES, (slot + 1) * RECORDER_BYTES
         if end > self._bytes:
             os.ftruncate(self._fd, end)
             self._bytes = end
-        else:  # also if it has no run: a worker may have counted in its first task, and died there
-            with mmap.mmap(self._fd, RECORDER_BYTES, offset=start) as part:
-                if not _system.free_pages(part):
-                    part[:] = bytes(RECORDER_BYTES)
+        else:  # clear it even if it has no runs: a worker may have recorded metrics and died in its first task
+            with mmap.mmap(self._fd, RECORDER_BYTES, offset=start) as region:
+                if not _system.free_pages(region):
+                    region[:] = bytes(RECORDER_BYTES)
 
     def writer(self, slot: int) -> "Recorder":
-        """Return what the worker in this slot writes with. In the worker's process."""
-        if slot not in self._parts:  # else an earlier worker in this process had it: see zmesh/_runtime/local/
-            self._parts[slot] = mmap.mmap(self._fd, RECORDER_BYTES, offset=slot * RECORDER_BYTES)
-        return Recorder(self._parts[slot])
+        """Return the recorder of this slot. Called in the worker."""
+        if slot not in self._regions:  # in local mode, an earlier worker in this process may have mapped it
+            self._regions[slot] = mmap.mmap(self._fd, RECORDER_BYTES, offset=slot * RECORDER_BYTES)
+        return Recorder(self._regions[slot])
 
     def reader(self, slot: int) -> "Recording":
-        """Return what the worker in this slot has written and still writes. Node only."""
+        """Return a live view of this slot's recording. Node only."""
         fd, start = self._fd, slot * RECORDER_BYTES
         return Recording(lambda at, size: os.pread(fd, size, start + at))
 
 
 class Recorder:
-    """What one worker writes with. One thread at a time: the callers hold the lock of its core."""
+    """Writes one worker's region. Not thread-safe: callers hold the lock of the worker's core."""
 
     def __init__(self, memory: mmap.mmap) -> None:
         self._memory = memory
         view = memoryview(memory)
         self._numbers, self._times = view.cast("Q"), view.cast("d")
         self._functions: dict[str, int] = {}
-        self._kinds: dict[tuple[int, str, str], int] = {}  # {(function, class, line): its failure}
-        self.record = self._recording()
+        self._failures: dict[tuple[int, str, str], int] = {}  # {(function, class, line): index}, oldest first
+        self.record = self._create_record_function()
 
     @property
     def series(self) -> memoryview:
-        """The memory for what the user counts."""
+        """The memory for user-defined metrics."""
         return memoryview(self._memory)[_SERIES_AT : _SERIES_AT + TABLE_BYTES]
 
-    def belongs(self, job: PeerID) -> None:
-        """Note for which program this worker works."""
+    def set_job(self, job: PeerID) -> None:
+        """Record the job that this worker set_job to."""
         self._memory[_JOB : _JOB + len(job)] = job
 
     def became_actor(self, creation: Running) -> None:
-        """Note that what follows are calls of the actor that this task is."""
+        """Record that this worker hosts the actor that this task creates."""
         self._memory[_ACTOR : _ACTOR + 16] = creation.victim
         self._numbers[(_ACTOR + 16) // 8] = creation.seq
 
-    def _recording(self) -> Record:
-        """Return the function that writes down a run: (the run, status and value of its outcome, now).
+    def _create_record_function(self) -> Record:
+        """Return the function that records a run, given the run, its result's status and value, and the time.
 
-        Most runs that cost anything here are as short as the one before, and of the same function: then three numbers
-        change. A closure is a third faster than a method.
+        The overhead matters only for short runs, which usually follow another short run of the same function. That case
+        updates just three numbers. The state is in a closure because its variables are faster than attributes.
         """
         memory, numbers, times = self._memory, self._numbers, self._times
         functions, pack = self._functions, RUN.pack_into
-        last: Any = None  # the function of the last entry, if it may grow
-        before: Any = None  # that of the last entry; `streak` others of it came just before that
-        until = busy = 0.0
+        merging: Any = None  # the spec of the newest entry, while more runs can be merged into it
+        previous: Any = None  # the spec of the newest entry, and of the `streak` entries before it
+        merge_until = busy = 0.0
         count = written = cell = function = streak = 0
 
         def record(running: Running, status: int, value: Any, now: float) -> None:
-            nonlocal last, until, busy, count, written, cell, function, streak, before
+            nonlocal merging, merge_until, busy, count, written, cell, function, streak, previous
             started = running.started
             took = now - started
             spec = running.spec
-            if spec is last and took < SHORT_S and now < until and status not in _BAD:
+            if spec is merging and took < SHORT_S and now < merge_until and status not in _UNSUCCESSFUL:
                 count += 1
                 busy += took
-                times[cell] = now
-                times[cell + 1] = busy
-                numbers[cell + 2] = count
+                times[cell] = now  # Run.ended_at
+                times[cell + 1] = busy  # Run.busy_s
+                numbers[cell + 2] = count  # Run.calls; the upper half is Run.error_position, which stays 0
                 return
             if status == LOST:  # it did not start
                 return
-            if last is not None:
+            if merging is not None:
                 add(function, FINISHED, count, busy, written)
-            outcome = _BAD.get(status, FINISHED)
+            outcome = _UNSUCCESSFUL.get(status, FINISHED)
             function = functions.get(spec.name, -1)
-            if "actor" in spec.options:  # an actor was made, or not
+            if "actor" in spec.options:  # the run of an actor's constructor
                 function = self._new_function(f"{spec.name}.__init__")
             elif function < 0:
                 function = self._new_function(spec.name)
-            text = self._fail(running, function, status, value, now) if outcome == FAILED else 0
+            text = self._record_error(running, function, status, value, now) if outcome == FAILED else 0
             at = _RUNS_AT + written % RUNS_MAX * RUN_BYTES
             attempt = min(running.attempt, 0xFFFF)
             pack(memory, at, running.victim, running.seq, started, now, took, 1, text, function, attempt, outcome, 0, 0)
             written += 1
             numbers[_WRITTEN] = written
-            streak = streak + 1 if spec is before else 0
-            before = spec
+            streak = streak + 1 if spec is previous else 0
+            previous = spec
             if streak >= STREAK and took < SHORT_S and outcome == FINISHED:
-                last, until = spec, started + BURST_S
+                merging, merge_until = spec, started + BURST_S
                 cell, count, busy = at // 8 + 4, 1, took
             else:
-                last = None
+                merging = None
                 add(function, outcome, 1, took, written)
 
         def add(function: int, outcome: int, count: int, busy: float, written: int) -> None:
-            """Add the last entry, which no longer grows, to the counters. A reader sees all of that or nothing."""
+            """Add the newest entry to the counters, under the sequence lock. The entry must have stopped growing."""
             cell = _COUNTERS_AT // 8 + min(function, COUNTED) * _COUNTER.size // 8
             mean = busy / count
             numbers[_CHANGES] += 1
             numbers[cell] += count
             if outcome:
-                numbers[cell + outcome] += 1
+                numbers[cell + outcome] += 1  # the fields of _COUNTER are in the order of the outcomes
             times[cell + 4] += busy
             if mean > times[cell + 5]:
                 times[cell + 5] = mean
@@ -192,9 +207,9 @@ class Recorder:
         return record
 
     def _new_function(self, name: str) -> int:
-        """Return a number for a function. Those beyond NAMES_MAX share the last."""
+        """Assign an index to a function name. Once the table is full, all further names share its last index."""
         number = min(len(self._functions), NAMES_MAX - 1)
-        if number < NAMES_MAX - 1:  # names that are made up at random must not fill the memory
+        if number < NAMES_MAX - 1:  # dynamically generated names must not grow the dict without bound
             self._functions[name] = number
         else:
             name = "others"
@@ -205,80 +220,68 @@ class Recorder:
 
     # Failures.
 
-    def _fail(self, running: Running, function: int, status: int, value: Any, now: float) -> int:
-        """Write down an error; returns where its text is, counted from 1."""
-        kind, traceback, given = (value[0], value[1], "") if status == ERROR else told_error(value)
-        where = last_line(traceback)
-        text = _clip(f"{kind}\0{where}\0{given}\0", TEXT_BYTES_MAX // 2)
-        text += _tail(traceback, TEXT_BYTES_MAX - len(text))
-        self._note_kind(running, (function, kind, where), text, now)
+    def _record_error(self, running: Running, function: int, status: int, value: Any, now: float) -> int:
+        """Record an error. Returns its position in the ring of texts plus one, since 0 means no error."""
+        error_type, traceback, arguments = (value[0], value[1], "") if status == ERROR else told_error(value)
+        location = last_line(traceback)
+        text = _clip(f"{error_type}\0{location}\0{arguments}\0", TEXT_BYTES_MAX // 2)
+        text += _elide_middle(traceback, TEXT_BYTES_MAX - len(text))
+        self._count_failure(running, (function, error_type, location), text, now)
         written = self._numbers[_TEXTS]
         size = _LENGTH.size + len(text)
         if written % TEXTS_BYTES + size > TEXTS_BYTES:
-            written += TEXTS_BYTES - written % TEXTS_BYTES  # it lies in one piece
+            written += TEXTS_BYTES - written % TEXTS_BYTES  # skip to the start, so that a text never wraps around
         at = _TEXTS_AT + written % TEXTS_BYTES
         self._numbers[_TEXTS] = written + size
         self._memory[at : at + size] = _LENGTH.pack(len(text)) + text
         return (written + 1) & 0xFFFFFFFF
 
-    def _note_kind(self, running: Running, key: tuple[int, str, str], text: bytes, now: float) -> None:
-        number = self._kinds.get(key)
+    def _count_failure(self, running: Running, key: tuple[int, str, str], text: bytes, now: float) -> None:
+        number = self._failures.get(key)
         count, first = 0, now
         if number is not None:
             count, first, *_ = _FAILURE.unpack_from(self._memory, _FAILURES_AT + number * FAILURE_BYTES)
-            del self._kinds[key]  # it becomes the newest
-        elif len(self._kinds) < FAILURES_MAX:
-            number = len(self._kinds)
+            del self._failures[key]  # it becomes the newest
+        elif len(self._failures) < FAILURES_MAX:
+            number = len(self._failures)
         else:
-            number = self._kinds.pop(next(iter(self._kinds)))
-        self._kinds[key] = number
+            number = self._failures.pop(next(iter(self._failures)))
+        self._failures[key] = number
         at = _FAILURES_AT + number * FAILURE_BYTES
-        self._numbers[at // 8] = 0  # a reader passes it by
+        self._numbers[at // 8] = 0  # readers skip the entry until its count is set
         _FAILURE.pack_into(self._memory, at, 0, first, now, running.seq, running.victim, key[0], len(text))
         self._memory[at + _FAILURE.size : at + _FAILURE.size + len(text)] = text
         self._numbers[at // 8] = count + 1
 
 
-_BAD = {RAISED: FAILED, RETRYABLE: FAILED, ERROR: FAILED, CANCELLED: CANCELLED_RUN, LOST: FINISHED}
-
-
-@dataclass(slots=True)
-class Counter:
-    """What became of the runs of one function. Seconds are in user code, `longest` is the mean of merged ones."""
-
-    runs: int = 0
-    failed: int = 0
-    cancelled: int = 0
-    died: int = 0
-    seconds: float = 0.0
-    longest_s: float = 0.0
+_UNSUCCESSFUL = {RAISED: FAILED, RETRYABLE: FAILED, ERROR: FAILED, CANCELLED: CANCELLED_RUN, LOST: FINISHED}
 
 
 @dataclass(slots=True)
 class Failure:
-    """Errors of one kind. `text`: class, file:line, arguments and traceback, with zeros between."""
+    """Errors with the same function, exception class and line. `text` is in the format of `error_parts`."""
 
     count: int
     first_s: float
     last_s: float
-    seq: int  # of the last
+    seq: int  # `seq`, `owner` and `text` describe the latest one
     owner: PeerID
     function: str
     text: str
 
 
 class Recording:
-    """Reads what one worker has written, at any moment, also after its end.
+    """Reads one worker's region, while the worker is running or after it has exited.
 
     Args:
-        read: returns bytes of its part: (offset, size).
+        read: Given an offset and a size, returns those bytes of the region.
     """
 
     def __init__(self, read: Callable[[int, int], bytes]) -> None:
         self._read = read
 
-    def kept(self) -> "Recording":
-        """Return a copy that stays when the memory is used again. It has no more than was written."""
+    def snapshot(self) -> "Recording":
+        """Return a copy that stays valid when the region is reused. Only the used sections are copied."""
         written, names = self._cell(_WRITTEN), self._cell(_NAMES)
         pieces = [(0, self._read(0, _NAMES_AT + names * NAME_BYTES))]
         pieces.append((_RUNS_AT, self._read(_RUNS_AT, min(written, RUNS_MAX) * RUN_BYTES)))
@@ -287,8 +290,8 @@ class Recording:
         pieces.append((_SERIES_AT, self._series()))
 
         def read(at: int, size: int) -> bytes:
-            found = next((data[at - start : at - start + size] for start, data in reversed(pieces) if start <= at), b"")
-            return found.ljust(size, b"\0")
+            chunk = next((data[at - start : at - start + size] for start, data in reversed(pieces) if start <= at), b"")
+            return chunk.ljust(size, b"\0")
 
         return Recording(read)
 
@@ -297,17 +300,17 @@ class Recording:
 
     @property
     def job(self) -> PeerID:
-        """The program for which the worker works; 16 zeros before its first run."""
+        """The worker's job, or 16 zero bytes before its first run."""
         return self._read(_JOB, 16)
 
     @property
     def actor(self) -> tuple[PeerID, int] | None:
-        """Return (owner, seq) of the task that is the actor of this process, if it is one."""
-        found = self._read(_ACTOR, 24)
-        return (found[:16], int.from_bytes(found[16:], "little")) if any(found) else None
+        """The owner and seq of the actor's creation task, or None if the worker hosts no actor."""
+        data = self._read(_ACTOR, 24)
+        return (data[:16], int.from_bytes(data[16:], "little")) if any(data) else None
 
     def names(self) -> list[str]:
-        """Return the names of functions, by number."""
+        """Return the function names, in the order of their indexes."""
         table = self._read(_NAMES_AT, self._cell(_NAMES) * NAME_BYTES)
         return [
             table[at : at + NAME_BYTES].rstrip(b"\0").decode(errors="replace")
@@ -315,9 +318,9 @@ class Recording:
         ]
 
     def runs(self, since: float) -> bytes:
-        """Return the runs that ended after `since`, the oldest first. No more than RUNS_MAX are there."""
+        """Return the runs that ended after `since`, oldest first. At most RUNS_MAX are available."""
         written = self._cell(_WRITTEN)
-        wanted = _LOOK_RUNS
+        wanted = _FIRST_READ_RUNS
         while True:
             count = min(wanted, written, RUNS_MAX)
             data = self._last_runs(written, count)
@@ -325,7 +328,7 @@ class Recording:
                 break
             wanted *= 8
         first, end = 0, len(data) // RUN_BYTES
-        while first < end:  # they are in the order in which they ended
+        while first < end:  # binary search: runs are ordered by their end time
             middle = (first + end) // 2
             if ENDED_AT.unpack_from(data, middle * RUN_BYTES + ENDED_OFFSET)[0] <= since:
                 first = middle + 1
@@ -337,7 +340,7 @@ class Recording:
     def last_s(self) -> float:
         """When the last run ended; 0.0 if there was none."""
         data = b""
-        while not data:  # until the worker does not write thousands of runs in between
+        while not data:  # retry if the worker has overwritten the whole ring between the two reads
             written = self._cell(_WRITTEN)
             if not written:
                 return 0.0
@@ -345,7 +348,7 @@ class Recording:
         return float(ENDED_AT.unpack_from(data, ENDED_OFFSET)[0])
 
     def _last_runs(self, written: int, count: int) -> bytes:
-        """Read the newest runs. The worker may write meanwhile: those that it has reached are left out."""
+        """Read the `count` runs before position `written`, omitting those that may have been overwritten meanwhile."""
         first, last = (written - count) % RUNS_MAX, written % RUNS_MAX
         if first < last or not count:
             data = self._read(_RUNS_AT + first * RUN_BYTES, count * RUN_BYTES)
@@ -355,48 +358,49 @@ class Recording:
         overwritten = max(0, self._cell(_WRITTEN) + 1 - RUNS_MAX - (written - count))
         return data[overwritten * RUN_BYTES :]
 
-    def counters(self) -> tuple[dict[str, Counter], list[int]]:
-        """Return {function: what became of its runs}, and how many runs were in each part of the histogram.
+    def counters(self) -> tuple[dict[str, FunctionStats], list[int]]:
+        """Return each function's counters, and the number of runs in each histogram bucket.
 
-        If the worker writes without a pause, the last run may be counted by half.
+        For merged runs, `longest_s` considers only their mean. If all _READ_TRIES copies overlap with an update, the
+        last one is used, and may include only part of that update.
         """
         for _ in range(_READ_TRIES):
             changes = self._cell(_CHANGES)
-            head = self._read(0, _COUNTERS_AT + (COUNTED + 1) * _COUNTER.size)
-            written = int.from_bytes(head[:8], "little")
-            growing = self._last_runs(written, 1) if written > int.from_bytes(head[8:16], "little") else b""
+            header = self._read(0, _COUNTERS_AT + (COUNTED + 1) * _COUNTER.size)
+            written = int.from_bytes(header[:8], "little")
+            growing = self._last_runs(written, 1) if written > int.from_bytes(header[8:16], "little") else b""
             if not changes & 1 and self._cell(_CHANGES) == changes:
                 break
         names = self.names()
-        found = {}
+        by_name = {}
         for number in range(min(len(names), COUNTED + 1)):
-            counter = Counter(*_COUNTER.unpack_from(head, _COUNTERS_AT + number * _COUNTER.size))
-            found[names[number] if number < COUNTED else "others"] = counter
-        histogram = list(struct.unpack_from(f"={len(DURATIONS_S) + 1}Q", head, _HISTOGRAM))
+            name = names[number] if number < COUNTED else "others"
+            by_name[name] = FunctionStats(name, *_COUNTER.unpack_from(header, _COUNTERS_AT + number * _COUNTER.size))
+        histogram = list(struct.unpack_from(f"={len(DURATIONS_S) + 1}Q", header, _HISTOGRAM))
         if growing:
-            *_, busy, count, _, function, _, _, _, _ = RUN.unpack(growing)
-            name = names[function] if function < COUNTED else "others"
-            counter = found[name]
-            counter.runs, counter.seconds = counter.runs + count, counter.seconds + busy
-            counter.longest_s = max(counter.longest_s, busy / count)
-            histogram[0] += count
-        return found, histogram
+            run = run_at(growing, 0)
+            stats = by_name[names[run.function] if run.function < COUNTED else "others"]
+            stats.runs += run.calls
+            stats.total_s += run.busy_s
+            stats.longest_s = max(stats.longest_s, run.busy_s / run.calls)
+            histogram[0] += run.calls
+        return by_name, histogram
 
     def failures(self) -> list[Failure]:
         """Return one entry for each kind of failure."""
         if not self._cell(_TEXTS):
             return []
-        names, found = self.names(), []
+        names, failures = self.names(), []
         for number in range(FAILURES_MAX):
             data = self._read(_FAILURES_AT + number * FAILURE_BYTES, FAILURE_BYTES)
             count, first, last, seq, owner, function, size = _FAILURE.unpack_from(data)
             if count and function < len(names):
                 text = data[_FAILURE.size : _FAILURE.size + size].decode(errors="replace")
-                found.append(Failure(count, first, last, seq, owner, names[function], text))
-        return found
+                failures.append(Failure(count, first, last, seq, owner, names[function], text))
+        return failures
 
     def series(self, clock: float) -> list[list[Any]]:
-        """Return what the user counts; see `read_series`."""
+        """Return the user-defined metrics; see `read_series`."""
         return read_series(self._series(), clock)
 
     def _series(self) -> bytes:
@@ -408,10 +412,10 @@ class Recording:
                 break
         return data
 
-    def text(self, where: int) -> str:
-        """Return the text of a run's error as in Failure, or "" if newer ones have taken its place."""
-        written, at = self._cell(_TEXTS), where - 1
-        if where and 0 <= written - at <= TEXTS_BYTES:
+    def error_at(self, position: int) -> str:
+        """Return the error at a run's `error_position`, or "" if newer errors have overwritten it."""
+        written, at = self._cell(_TEXTS), position - 1
+        if position and 0 <= written - at <= TEXTS_BYTES:
             data = self._read(_TEXTS_AT + at % TEXTS_BYTES, _LENGTH.size + TEXT_BYTES_MAX)
             size = _LENGTH.unpack_from(data)[0]
             return data[_LENGTH.size : _LENGTH.size + size].decode(errors="replace")
@@ -419,7 +423,7 @@ class Recording:
 
 
 def last_line(traceback: str) -> str:
-    """Return file:line of the last frame in a traceback, which has none of zmesh; "" if it has no frame."""
+    """Return file:line of a traceback's last frame, or "" if it has none. zmesh's frames are already removed."""
     at = traceback.rfind('File "')
     if at < 0:
         return ""
@@ -428,16 +432,16 @@ def last_line(traceback: str) -> str:
     return f"{file}:{line}" if line.isdecimal() else ""
 
 
-def _clip(text: str, most: int) -> bytes:
-    """Return the first bytes of a text, no character cut in two."""
-    data = text[:most].encode(errors="replace")
-    return data if len(data) <= most else data[:most].decode(errors="ignore").encode()
+def _clip(text: str, max_bytes: int) -> bytes:
+    """Encode a string, and truncate it to `max_bytes` at a character boundary."""
+    data = text[:max_bytes].encode(errors="replace")
+    return data if len(data) <= max_bytes else data[:max_bytes].decode(errors="ignore").encode()
 
 
-def _tail(text: str, most: int) -> bytes:
-    """Return a text of so many bytes; of a longer one the beginning and, as it says most, the end."""
+def _elide_middle(text: str, max_bytes: int) -> bytes:
+    """Encode a string. If it exceeds `max_bytes`, keep a little of its start, and its more informative end."""
     data = text.encode(errors="replace")
-    if len(data) <= most:
+    if len(data) <= max_bytes:
         return data
-    head, cut = data[: most // 8], b"\n  [...]\n"
-    return head + cut + data[len(head) + len(cut) - most :]
+    head, marker = data[: max_bytes // 8], b"\n  [...]\n"
+    return head + marker + data[len(head) + len(marker) - max_bytes :]

@@ -1,8 +1,9 @@
-"""The table of numbers that the user of this process counts. A worker's lies in its recorder."""
+"""This process's table of user-defined metrics. In a worker, the table is part of the recorder."""
 
 import os
 from typing import Any
 
+from zmesh._wire.rows import MetricSample, of_type, unpack_rows
 from zmesh._wire.series import TABLE_BYTES, SeriesTable, read_series
 
 _table: SeriesTable | None = None
@@ -11,13 +12,13 @@ _pid = 0
 
 
 def use(memory: Any) -> None:
-    """Write into this memory from now on; the node reads it. In a worker, before it runs anything."""
+    """Store the table in this memory. A worker calls this before its first task, so that its node can read it."""
     global _table, _memory, _pid
     _table, _memory, _pid = SeriesTable(memory), memory, os.getpid()
 
 
 def of_process() -> SeriesTable:
-    """Return the table of this process. Any thread that holds the lock of zmesh/util/metrics/."""
+    """Return this process's table. The caller must hold the lock in zmesh/util/metrics.py."""
     if _table is None or _pid != os.getpid():
         use(bytearray(TABLE_BYTES))
     assert _table is not None
@@ -25,13 +26,13 @@ def of_process() -> SeriesTable:
 
 
 def rows() -> list[list[Any]]:
-    """Return the rows of this process, in monotonic time: see zmesh/_wire/series.py."""
+    """Return this process's metrics as rows in wire form, with monotonic timestamps."""
     return read_series(bytes(_memory), 0.0) if _pid == os.getpid() else []
 
 
 def take_counts() -> list[list[Any]]:
-    """Return the rows of counters and histograms for a node to keep, and start these from zero."""
-    counts = [row for row in rows() if row[1] != "gauge"]
+    """Reset the counters and histograms, and return their last values in wire form, for the node to keep."""
+    counts = [list(row.pack()) for row in of_type(MetricSample, unpack_rows(rows())) if row.metric_type != "gauge"]
     if counts:
         of_process().reset_counts()
     return counts

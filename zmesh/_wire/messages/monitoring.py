@@ -3,35 +3,14 @@
 from dataclasses import field
 from typing import Annotated, Any
 
-from zmesh._wire.ids import NodeID, ObjectID, PeerID
-from zmesh._wire.runs import RUN_BYTES
-from zmesh._wire.schema import Check, Count, Empty, Size, check_of, message
+from zmesh._wire.ids import NodeID, ObjectID
+from zmesh._wire.schema import Count, Size, check_of, message
 
 _TIME_MAX = 1e12  # seconds since 1970, and sums of seconds
 
 
 def _is_time(value: Any) -> bool:
     return type(value) in (float, int) and 0 <= value <= _TIME_MAX
-
-
-def _are_runs(value: Any) -> bool:
-    return type(value) is bytes and len(value) % RUN_BYTES == 0
-
-
-def _are_texts(value: Any) -> bool:
-    return type(value) is dict and all(type(key) is int and type(text) is str for key, text in value.items())
-
-
-def _are_counts(value: Any) -> bool:
-    return type(value) is dict and all(type(key) is str and type(count) is int for key, count in value.items())
-
-
-def _are_tags(value: Any) -> bool:
-    return type(value) is dict and all(type(key) is str and type(text) is str for key, text in value.items())
-
-
-def _is_number(value: Any) -> bool:
-    return type(value) in (float, int)  # NaN too: a gauge may hold a loss that has diverged
 
 
 def _are_filters(value: Any) -> bool:
@@ -41,54 +20,45 @@ def _are_filters(value: Any) -> bool:
 
 
 Time = Annotated[float, _is_time]
-Texts = Annotated[dict[int, str], _are_texts]
-Worker = tuple[NodeID, Count, PeerID, PeerID]  # (node, pid, itself, job)
-Origin = tuple[PeerID, Size]  # (owner, seq) of a task
 
-# {kind: types of the remaining fields of a row}; zmesh/_core/monitoring/rows.py documents them.
-ROWS: dict[str, Any] = {
-    "function": tuple[str, Size, Size, Size, Size, Time, Time, Size],
-    "duration": tuple[Annotated[list[int], list[Size]]],
-    "failure": tuple[str, str, str, Size, Time, Time, list[NodeID], str, PeerID, Size],
-    "runs": tuple[Worker, ObjectID | Empty, Time, Texts, Annotated[bytes, _are_runs], Texts],
-    "open": tuple[str, str, Size, str, str, Count, Time, PeerID, Size, Time],
-    "task": tuple[Origin, Count, str, str, Time, str, Origin | tuple[()], ObjectID | Empty, str, PeerID | Empty],
-    "failed": tuple[Origin, Count, str, str, str, str, Time, Time],
-    "actor": tuple[ObjectID, str, str, str, PeerID | Empty, Count, Count, str],
-    "origin": tuple[Origin, Time],
-    "call": tuple[PeerID, str, str],
-    "why": tuple[str, Count],
-    "next": tuple[str, Size, Origin],
-    "worker": tuple[Worker, str, str, Origin | tuple[()], Time, Size],
-    "metric": tuple[str, str, str, str, Annotated[dict[str, str], _are_tags], Annotated[float, _is_number], Time],
-    "job": tuple[Worker, str, Time],
-    "host": tuple[NodeID, dict[str, Any]],
-    "line": tuple[Worker, Time, str, Count, str],
-    "debug": tuple[Worker, Count, str, str, Time, str, str, Size],
-    "profile": tuple[Worker, Annotated[dict[str, int], _are_counts]],
-    "text": tuple[NodeID, Count, str, str],
-    "told": tuple[str, str],
+# {filter: the type of its value}. Other filters are ignored, since a newer release may send them.
+_FILTER_TYPES: dict[str, Any] = {
+    "actor": bytes,
+    "before": Annotated[float, lambda value: type(value) in (float, int)],  # only output printed before this time
+    "function": str,
+    "input": str,  # a line for a debugger
+    "job": bytes,
+    "number": int,  # identifies a debugger session within "worker"
+    "object": ObjectID,
+    "pid": int,
+    "seconds": float,  # the duration of a profile
+    "seen": int,  # the characters of a debugger's output that the requester already has
+    "state": str,
+    "task": bytes,
+    "tasks": bytes,  # concatenated task IDs
+    "worker": bytes,
 }
-_checks: dict[str, Check] = {}
 
 
-def _is_row(value: Any) -> bool:
-    if type(value) is not tuple or not value or type(value[0]) is not str or value[0] not in ROWS:
-        return False
-    kind = value[0]
-    if kind not in _checks:
-        _checks[kind] = check_of(ROWS[kind])
-    return _checks[kind](value[1:])
+def invalid_filter(filters: dict[str, Any]) -> str | None:
+    """Return the name of the first filter whose value has the wrong type, if any."""
+    return next((name for name, value in filters.items() if not check_of(_FILTER_TYPES.get(name, Any))(value)), None)
+
+
+def _are_rows(value: Any) -> bool:
+    from zmesh._wire.rows import is_packed_row  # most clients never need the row classes
+
+    return type(value) in (tuple, list) and all(map(is_packed_row, value))
 
 
 def is_metric_row(value: Any) -> bool:
-    """Whether that is a well-formed row of the kind "metric"."""
-    return _is_row(value) and value[0] == "metric"
+    """Return whether a decoded value is a well-formed row of the kind "metric"."""
+    return _are_rows([value]) and value[0] == "metric"
 
 
 @message(115)
-class Look:
-    """To a node, or from a node to its clients: query monitoring rows of the kinds `what`. The reply is Seen.
+class Query:
+    """To a node, or from a node to its clients: query monitoring rows of the kinds `what`. The reply is QueryReply.
 
     `filters` has `{name: value}` that a row must match. `since` excludes work that finished earlier. `limit` is the
     maximum number of rows of each kind. Times in the reply are relative to the sender's `clock`. The node also queries
@@ -105,10 +75,10 @@ class Look:
 
 
 @message(116)
-class Seen:
-    """The reply to Look. `rows` has `[kind, ...]`. `more` counts rows beyond the limit; `silent` did not reply."""
+class QueryReply:
+    """The reply to Query. `rows` has `[kind, ...]`. `more` counts rows beyond the limit; `silent` did not reply."""
 
     request: int
-    rows: Annotated[list[Any], list[Annotated[Any, _is_row]]]
+    rows: Annotated[list[Any], _are_rows]
     more: Size = 0
     silent: list[str] = field(default_factory=list)

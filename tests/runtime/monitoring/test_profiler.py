@@ -1,15 +1,15 @@
-"""Which calls of a thread a profile shows."""
+"""Which frames of a thread appear in a profile."""
 
 from types import SimpleNamespace
 from typing import Any
 
 from zmesh._runtime.monitoring import profiler
 
-OURS = profiler.__file__
+ZMESH_FILE = profiler.__file__
 
 
 def thread(*calls: tuple[str, str]) -> Any:
-    """Return the innermost frame of a thread in these calls, the outermost first: (name, file)."""
+    """Return the innermost frame of a fake stack, given (name, file) for each frame, outermost first."""
     frame = None
     for name, file in calls:
         frame = SimpleNamespace(
@@ -19,7 +19,7 @@ def thread(*calls: tuple[str, str]) -> Any:
 
 
 def test_a_stack_begins_where_user_code_does_and_ends_where_it_calls_zmesh() -> None:
-    started = ("<module>", "<string>"), ("main", OURS), ("work", OURS)
-    busy = thread(*started, ("crunch", "user.py"), ("inner", "user.py"), ("get", OURS), ("wait", OURS))
+    started = ("<module>", "<string>"), ("main", ZMESH_FILE), ("work", ZMESH_FILE)
+    busy = thread(*started, ("crunch", "user.py"), ("inner", "user.py"), ("get", ZMESH_FILE), ("wait", ZMESH_FILE))
     assert [line.split("\t")[0] for line in profiler._stack(busy).split("\n")] == ["crunch", "inner", "get"]
-    assert profiler._stack(thread(*started, ("wait", OURS))) == "", "a worker that idles"
+    assert profiler._stack(thread(*started, ("wait", ZMESH_FILE))) == "", "an idle worker has no stack"

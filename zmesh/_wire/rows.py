@@ -1,0 +1,436 @@
+"""The rows of a monitoring reply, with one class per kind.
+
+A QueryReply carries each row as the array `[kind, *fields]`, so the order of the fields is part of the protocol. Their
+annotations define what a node accepts, as in schema.py. A client reports timestamps in its host's monotonic time, and
+its node converts them to the clock of the process that sent the query.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cache
+from operator import attrgetter
+from types import GenericAlias
+from typing import Annotated, Any, ClassVar, Literal, NamedTuple, Self, TypeVar
+
+from zmesh._base.dataclass import dataclass, fields_of
+from zmesh._wire.ids import NodeID, ObjectID, PeerID
+from zmesh._wire.messages.monitoring import Time
+from zmesh._wire.runs import RUN, RUN_BYTES
+from zmesh._wire.schema import Check, Count, Empty, Size, check_of
+
+
+class ProcessIdentity(NamedTuple):
+    """Identifies a worker or a driver."""
+
+    node: NodeID
+    pid: int
+    peer: PeerID
+    job: PeerID  # all zeros for a worker that has no job yet
+
+
+class Run(NamedTuple):
+    """The fields of the binary record in runs.py. Times are the monotonic seconds of the worker's host."""
+
+    owner: PeerID
+    seq: int
+    started_at: float
+    ended_at: float
+    busy_s: float  # time in user code
+    calls: int = 1  # more than 1 if short runs were merged
+    error_position: int = 0
+    function: int = 0  # the index of its name
+    attempt: int = 0
+    outcome: int = 0
+    spare_byte: int = 0
+    spare_short: int = 0
+
+
+def iter_runs(data: bytes) -> Iterator[Run]:
+    """Decode concatenated run records."""
+    return map(Run._make, RUN.iter_unpack(data))
+
+
+def run_at(data: bytes, index: int) -> Run:
+    """Decode one of the concatenated run records. A negative index counts from the end."""
+    return Run._make(RUN.unpack_from(data, index * RUN_BYTES))
+
+
+def _are_runs(value: Any) -> bool:
+    return type(value) is bytes and len(value) % RUN_BYTES == 0
+
+
+def _is_number(value: Any) -> bool:
+    return type(value) in (float, int)  # NaN too: a gauge may hold a loss that has diverged
+
+
+def _dict_of(key_type: type, item_type: type) -> Check:
+    def check(value: Any) -> bool:
+        return type(value) is dict and all(type(key) is key_type and type(value[key]) is item_type for key in value)
+
+    return check
+
+
+Identity = Annotated[ProcessIdentity, tuple[NodeID, Count, PeerID, PeerID]]
+TaskKey = tuple[PeerID, Size]  # (owner, seq)
+# A WAITING task lacks arguments. A SENT task is at a worker, and may be running. Only an actor reports RUNNING, for the
+# calls that it is executing. A node accepts any string.
+PendingState = Annotated[Literal["WAITING", "QUEUED", "SENT", "RUNNING"], str]
+
+
+class Row:
+    """The base class of all rows."""
+
+    __slots__ = ()
+    KIND: ClassVar[str]  # its name on the wire and in `Query.what`
+    TIMESTAMPS: ClassVar[tuple[str, ...]] = ()  # the fields that `shifted` converts
+
+    def pack(self) -> tuple[Any, ...]:
+        """Return the wire form."""
+        return _packer(self.KIND)(self)
+
+    def copy(self) -> Self:
+        """Return a shallow copy."""
+        _, *values = self.pack()
+        return type(self)(*values)
+
+    def shifted(self, offset_s: float) -> Self:
+        """Return a copy with `offset_s` added to its timestamps."""
+        row = self.copy()
+        for name in self.TIMESTAMPS:
+            setattr(row, name, getattr(row, name) + offset_s)
+        return row
+
+
+@dataclass(slots=True)
+class ProcessRow(Row):
+    """The base class of rows that describe one process."""
+
+    process: Identity
+
+
+# Rows that nodes report. Clients also report FailureGroup and MetricSample.
+
+
+@dataclass(slots=True)
+class FunctionStats(Row):
+    """The counters of one function. `runs` counts the runs that have ended, with any outcome."""
+
+    KIND = "function"
+    function: str
+    runs: Size = 0
+    failed: Size = 0
+    cancelled: Size = 0
+    died: Size = 0
+    total_s: Time = 0.0
+    longest_s: Time = 0.0
+    running: Size = 0
+
+
+@dataclass(slots=True)
+class DurationHistogram(Row):
+    """The number of runs in each bucket of the run time histogram."""
+
+    KIND = "duration"
+    counts: Annotated[Sequence[int], list[Size]]
+
+
+@dataclass(slots=True)
+class FailureGroup(Row):
+    """Failures with the same function, exception class and line. The last three fields describe the latest one."""
+
+    KIND = "failure"
+    TIMESTAMPS = ("first_at", "last_at")
+    function: str
+    error_type: str
+    location: str  # file:line
+    count: Size
+    first_at: Time
+    last_at: Time
+    nodes: Annotated[Sequence[NodeID], list[NodeID]]
+    traceback: str
+    owner: PeerID
+    seq: Size
+
+
+@dataclass(slots=True)
+class WorkerRuns(ProcessRow):
+    """The runs of one worker, in the binary form in which it recorded them."""
+
+    KIND = "runs"
+    actor: ObjectID | Empty
+    clock: Time  # the offset from the times in `data` to the requester's clock
+    functions: Annotated[dict[int, str], _dict_of(int, str)]  # {Run.function: name}
+    data: Annotated[bytes, _are_runs]
+    errors: Annotated[dict[int, str], _dict_of(int, str)]  # {Run.error_position, or 0 for the worker's death: error}
+
+
+@dataclass(slots=True)
+class WorkerInfo(ProcessRow):
+    """The current state of a worker."""
+
+    KIND = "worker"
+    state: str
+    function: str
+    task: TaskKey | tuple[()]
+    since: Time
+    private_bytes: Size
+
+
+@dataclass(slots=True)
+class MetricSample(Row):
+    """The value of a user-defined metric series, or of one part of a histogram."""
+
+    KIND = "metric"
+    TIMESTAMPS = ("updated_at",)
+    metric_type: str  # "counter", "gauge" or "histogram"
+    name: str
+    help: str
+    part: str  # for a histogram, the upper bound of a bucket or "sum"
+    tags: Annotated[dict[str, str], _dict_of(str, str)]
+    value: Annotated[float, _is_number]
+    updated_at: Time
+
+
+@dataclass(slots=True)
+class DriverInfo(ProcessRow):
+    """A connected program."""
+
+    KIND = "job"
+    command: str
+    started_at: Time
+
+
+@dataclass(slots=True)
+class HostInfo(Row):
+    """A host's current and past load, when its node started, and when it became idle."""
+
+    KIND = "host"
+    node: NodeID
+    stats: dict[str, Any]
+
+
+@dataclass(slots=True)
+class LogChunk(ProcessRow):
+    """Lines that a worker has printed. A reply lists a job's newest chunk first."""
+
+    KIND = "line"
+    printed_at: Time
+    function: str
+    stream: Count  # 1 for stdout, 2 for stderr
+    text: str
+
+
+@dataclass(slots=True)
+class StackDump(Row):
+    """The Python stacks of one process."""
+
+    KIND = "text"
+    node: NodeID
+    pid: Count
+    description: str
+    stacks: str
+
+
+# Rows that only clients report.
+
+
+@dataclass(slots=True)
+class PendingGroup(Row):
+    """The tasks of one function that wait for the same thing. `since`, `owner` and `seq` describe one of them."""
+
+    KIND = "open"
+    TIMESTAMPS = ("since",)
+    function: str
+    state: PendingState
+    count: Size
+    needs: str  # for RUNNING calls, the node stores the actor's node ID and pid here, separated by a space
+    reason: str
+    wait_kind: Count  # see messages/waiting.py
+    since: Time
+    owner: PeerID
+    seq: Size
+    work_s: Time  # the estimated run time of all the tasks
+
+
+@dataclass(slots=True)
+class PendingTask(Row):
+    """A task or actor call that has no result yet."""
+
+    KIND = "task"
+    TIMESTAMPS = ("since",)
+    task: TaskKey
+    attempt: Count
+    function: str
+    state: PendingState
+    since: Time  # the start time if it is RUNNING, and otherwise the submission time
+    reason: str = ""
+    parent: TaskKey | tuple[()] = ()
+    actor: ObjectID | Empty = b""
+    call_site: str = ""  # file:line
+    worker: PeerID | Empty = b""
+
+
+@dataclass(slots=True)
+class FailedTask(Row):
+    """A task that failed without running."""
+
+    KIND = "failed"
+    TIMESTAMPS = ("submitted_at", "ended_at")
+    task: TaskKey
+    attempt: Count
+    function: str
+    error_type: str
+    error: str
+    call_site: str
+    submitted_at: Time
+    ended_at: Time
+
+
+@dataclass(slots=True)
+class ActorInfo(Row):
+    """An actor, as reported by its owner."""
+
+    KIND = "actor"
+    actor: ObjectID
+    class_name: str
+    name: str
+    state: str
+    worker: PeerID | Empty
+    restarts: Count
+    pending_calls: Count
+    death_cause: str
+
+
+@dataclass(slots=True)
+class SubmissionTime(Row):
+    """When a task was submitted."""
+
+    KIND = "origin"
+    TIMESTAMPS = ("submitted_at",)
+    task: TaskKey
+    submitted_at: Time
+
+
+@dataclass(slots=True)
+class CallSite(Row):
+    """Where a client first called a function."""
+
+    KIND = "call"
+    owner: PeerID
+    function: str
+    location: str  # file:line
+
+
+@dataclass(slots=True)
+class WaitReason(Row):
+    """What the object in the query's "object" filter is waiting for."""
+
+    KIND = "why"
+    reason: str
+    wait_kind: Count
+
+
+@dataclass(slots=True)
+class Dependents(Row):
+    """The tasks of one function that wait for the object of a WaitReason. `task` is one of them."""
+
+    KIND = "next"
+    function: str
+    count: Size
+    task: TaskKey
+
+
+@dataclass(slots=True)
+class DebugSession(ProcessRow):
+    """A task that has called `breakpoint()`."""
+
+    KIND = "debug"
+    TIMESTAMPS = ("since",)
+    number: Count
+    function: str
+    location: str  # file:line
+    since: Time
+    state: str  # "asks" while pdb waits for input, "over" once the session has ended, and otherwise "runs"
+    output: str
+    output_end: Size  # the number of characters that pdb has printed in total
+
+
+@dataclass(slots=True)
+class StackSamples(ProcessRow):
+    """The profile of one worker."""
+
+    KIND = "profile"
+    counts: Annotated[dict[str, int], _dict_of(str, int)]  # {stack: number of samples}
+
+
+@dataclass(slots=True)
+class ActorReport(Row):
+    """A status record that an actor has published, such as one of a job manager's jobs."""
+
+    KIND = "told"
+    topic: str
+    json: str
+
+
+CLIENT_ROWS: tuple[type[Row], ...] = (
+    ActorInfo,
+    ActorReport,
+    CallSite,
+    DebugSession,
+    Dependents,
+    FailedTask,
+    FailureGroup,
+    MetricSample,
+    PendingGroup,
+    PendingTask,
+    StackSamples,
+    SubmissionTime,
+    WaitReason,
+)
+_NODE_ROWS: tuple[type[Row], ...] = (
+    DriverInfo,
+    DurationHistogram,
+    FunctionStats,
+    HostInfo,
+    LogChunk,
+    StackDump,
+    WorkerInfo,
+    WorkerRuns,
+)
+ROW_CLASSES = {cls.KIND: cls for cls in (*CLIENT_ROWS, *_NODE_ROWS)}
+RowT = TypeVar("RowT", bound=Row)
+
+
+def of_type(cls: type[RowT], rows: Iterable[Row]) -> list[RowT]:
+    """Return the rows of one class."""
+    return [row for row in rows if isinstance(row, cls)]
+
+
+def pack_rows(rows: Iterable[Row]) -> list[tuple[Any, ...]]:
+    """Convert rows to their wire form."""
+    return [row.pack() for row in rows]
+
+
+def unpack_rows(packed: Iterable[Sequence[Any]]) -> list[Row]:
+    """Convert well-formed rows from their wire form."""
+    rows = [ROW_CLASSES[kind](*values) for kind, *values in packed]
+    for row in of_type(ProcessRow, rows):
+        row.process = ProcessIdentity(*row.process)
+    return rows
+
+
+def is_packed_row(value: Any) -> bool:
+    """Return whether a decoded value is a well-formed row."""
+    if type(value) is not tuple or not value:
+        return False
+    kind, values = value[0], value[1:]
+    return type(kind) is str and kind in ROW_CLASSES and _validator(kind)(values)
+
+
+@cache
+def _packer(kind: str) -> Callable[[Row], tuple[Any, ...]]:
+    return attrgetter("KIND", *(name for name, _, _ in fields_of(ROW_CLASSES[kind])))
+
+
+@cache
+def _validator(kind: str) -> Check:
+    return check_of(GenericAlias(tuple, tuple(annotation for _, annotation, _ in fields_of(ROW_CLASSES[kind]))))
