@@ -3,7 +3,7 @@
 import json
 import sys
 import time
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -11,6 +11,9 @@ from zmesh.exceptions import ConfigError
 
 from ..formatting import ago, plain, table
 from ..options import JSON, NODE
+
+if TYPE_CHECKING:
+    from zmesh.watch.watch import Watch
 
 POLL_INTERVAL_S = 0.05
 
@@ -30,39 +33,50 @@ def debug(name: str, number: int | None, as_json: bool) -> None:
     with Watch(name) as watch:
         waiting = watch.debuggers()
         if as_json:
-            click.echo(json.dumps([one | {"number": at} for at, one in enumerate(waiting, 1)], indent=2))
+            click.echo(
+                json.dumps([session | {"number": position} for position, session in enumerate(waiting, 1)], indent=2)
+            )
         elif not waiting:
             click.echo("no task is paused in breakpoint()")
         elif len(waiting) > 1 and number is None:
             rows = [
-                (at, one["function"], one["where"], ago(one["since_s"]), one["node_name"] or one["node"], one["pid"])
-                for at, one in enumerate(waiting, 1)
+                (
+                    position,
+                    session["function"],
+                    session["where"],
+                    ago(session["since_s"]),
+                    session["node_name"] or session["node"],
+                    session["pid"],
+                )
+                for position, session in enumerate(waiting, 1)
             ]
             click.echo(table(("NUMBER", "FUNCTION", "AT", "SINCE", "NODE", "PID"), rows))
             click.echo("attach to one with: zmesh debug NUMBER")
         elif (number or 1) > len(waiting):
-            raise ConfigError(f"there is no task number {number}: {len(waiting)} task(s) are paused in breakpoint()")
+            paused = "1 task is" if len(waiting) == 1 else f"{len(waiting)} tasks are"
+            raise ConfigError(f"there is no task number {number}: {paused} paused in breakpoint()")
         else:
             _attach(watch, waiting[(number or 1) - 1])
 
 
-def _attach(watch: Any, one: dict[str, Any]) -> None:
+def _attach(watch: "Watch", session: dict[str, Any]) -> None:
     """Relay input and output between the terminal and the debugger until the session ends."""
-    click.echo(f"{plain(one['function'])} at {one['where']}, process {one['pid']} of {one['node_name'] or one['node']}")
+    host = session["node_name"] or session["node"]
+    click.echo(f"{plain(session['function'])} at {session['where']}, process {session['pid']} of {host}")
     line = None
     while True:
-        reply = watch.debug(one, line)
+        reply = watch.debug(session, line)
         line = None
         if not reply:
             click.echo("\nthe task has finished")
             return
         sys.stdout.write(reply["output"])
         sys.stdout.flush()
-        one["seen"] = reply["seen"]
+        session["seen"] = reply["seen"]
         if reply["state"] == "over":
             click.echo("the task has resumed")
             return
-        if reply["state"] == "asks" and not reply["output"]:  # all that it has printed is shown
+        if reply["state"] == "asks" and not reply["output"]:  # pdb waits for input, and all its output is shown
             line = sys.stdin.readline()
             if not line:
                 click.echo("\nthe task is still paused; run `zmesh debug` to attach again")

@@ -4,7 +4,7 @@ import json
 import re
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -13,6 +13,10 @@ from zmesh.watch._ids import short
 
 from ..formatting import ago, error_line, plain_lines, size, span, table
 from ..options import JSON, NODE
+
+if TYPE_CHECKING:
+    from zmesh.watch.schema import ActorRow, FailureRow, TaskRow, WorkerRow
+    from zmesh.watch.watch import Watch
 
 _STATE = click.option("--state", default="", metavar="STATE", help="Show only entries in this state.")
 _FUNCTION = click.option(
@@ -25,7 +29,7 @@ _LIMIT = click.option(
 _ID = re.compile(r"\b[0-9a-f]{48}\b")  # of a task
 
 
-def _watch(name: str) -> Any:
+def _watch(name: str) -> "Watch":
     from zmesh.watch.watch import Watch
 
     return Watch(name)
@@ -62,30 +66,30 @@ def tasks(name: str, state: str, function: str, job: str, limit: int, as_json: b
     _print_result(result, as_json, task_table, "no tasks: none has run here, or none matches the filters")
 
 
-def task_table(rows: list[Any]) -> str:
+def task_table(rows: list["TaskRow"]) -> str:
     """Return the table of tasks."""
 
-    def about(one: Any) -> str:
-        return error_line(one["error"], one["error_type"]) or one["waits_for"]
+    def about(task: "TaskRow") -> str:
+        return error_line(task["error"], task["error_type"]) or task["waits_for"]
 
-    def took(one: Any) -> str:
+    def took(task: "TaskRow") -> str:
         """Format how long a task ran, or how long it has been running or waiting."""
-        if one["started_s"] is None and one["ended_s"]:
+        if task["started_s"] is None and task["ended_s"]:
             return "never ran"
-        since = one["started_s"] or one["submitted_s"]
-        return "-" if since is None else span(max(0.0, (one["ended_s"] or time.time()) - since))
+        since = task["started_s"] or task["submitted_s"]
+        return "-" if since is None else span(max(0.0, (task["ended_s"] or time.time()) - since))
 
     lines = [
         (
-            one["state"],
-            one["name"] + (f" x {one['count']}" if one["count"] > 1 else ""),
-            took(one),
-            one["node_name"] or one["node"],
-            one["pid"] or "",
-            short(one["task_id"]),
-            about(one),
+            task["state"],
+            task["name"] + (f" x {task['count']}" if task["count"] > 1 else ""),
+            took(task),
+            task["node_name"] or task["node"],
+            task["pid"] or "",
+            short(task["task_id"]),
+            about(task),
         )
-        for one in rows
+        for task in rows
     ]
     return table(("STATE", "FUNCTION", "TIME", "NODE", "PID", "TASK", ""), lines)
 
@@ -104,22 +108,22 @@ def actors(name: str, state: str, function: str, job: str, limit: int, as_json: 
     _print_result(result, as_json, _actors, "no actors: none has been created, or none matches the filters")
 
 
-def _actors(rows: list[Any]) -> str:
+def _actors(rows: list["ActorRow"]) -> str:
     lines = [
         (
-            one["state"],
-            one["class_name"],
-            one["name"],
-            one["calls"],
-            one["runs"],
-            ago(one["since_s"]) if one["runs"] else "",
-            one["restarts"],
-            one["node_name"] or one["node"],
-            one["pid"] or "",
-            short(one["actor_id"]),
-            one["why"],
+            actor["state"],
+            actor["class_name"],
+            actor["name"],
+            actor["calls"],
+            actor["runs"],
+            ago(actor["since_s"]) if actor["runs"] else "",
+            actor["restarts"],
+            actor["node_name"] or actor["node"],
+            actor["pid"] or "",
+            short(actor["actor_id"]),
+            actor["why"],
         )
-        for one in rows
+        for actor in rows
     ]
     return table(("STATE", "CLASS", "NAME", "CALLS", "RUNS", "SINCE", "RESTARTS", "NODE", "PID", "ACTOR", ""), lines)
 
@@ -138,18 +142,18 @@ def workers(name: str, state: str, function: str, job: str, limit: int, as_json:
     _print_result(result, as_json, _workers, "no workers: none has started yet, or none matches the filters")
 
 
-def _workers(rows: list[Any]) -> str:
+def _workers(rows: list["WorkerRow"]) -> str:
     lines = [
         (
-            one["state"],
-            one["pid"],
-            one["function"] if one["task_id"] else "",
-            ago(one["since_s"]),
-            size(one["memory"]),
-            one["node_name"] or one["node"],
-            short(one["job"]),
+            worker["state"],
+            worker["pid"],
+            worker["function"] if worker["task_id"] else "",
+            ago(worker["since_s"]),
+            size(worker["memory"]),
+            worker["node_name"] or worker["node"],
+            short(worker["job"]),
         )
-        for one in rows
+        for worker in rows
     ]
     return table(("STATE", "PID", "RUNS", "SINCE", "MEMORY", "NODE", "JOB"), lines)
 
@@ -165,14 +169,15 @@ def failures(name: str, limit: int, as_json: bool) -> None:
     _print_result(result, as_json, _failures, "nothing has failed")
 
 
-def _failures(rows: list[Any]) -> str:
+def _failures(rows: list["FailureRow"]) -> str:
     shown = []
-    for one in reversed(rows):  # newest last, next to the prompt
-        hosts = ", ".join(name or node for name, node in zip(one["node_names"], one["nodes"], strict=True))
-        at = f" at {one['at']}" if one["at"] else ""
-        head = f"{one['count']:,} x {one['function']}: {one['error_type']}{at}"
-        times = f"first {ago(one['first_s'])}, last {ago(one['last_s'])}, on {hosts}; task {short(one['task_id'])}"
-        shown.append(f"{head}\n  {times}\n" + "".join(f"    {line}\n" for line in one["error"].splitlines()))
+    for failure in reversed(rows):  # newest last, next to the prompt
+        hosts = ", ".join(name or node for name, node in zip(failure["node_names"], failure["nodes"], strict=True))
+        at = f" at {failure['at']}" if failure["at"] else ""
+        head = f"{failure['count']:,} x {failure['function']}: {failure['error_type']}{at}"
+        first, last = ago(failure["first_s"]), ago(failure["last_s"])
+        times = f"first {first}, last {last}, on {hosts}; task {short(failure['task_id'])}"
+        shown.append(f"{head}\n  {times}\n" + "".join(f"    {line}\n" for line in failure["error"].splitlines()))
     return plain_lines("\n".join(shown).rstrip())
 
 
@@ -192,4 +197,4 @@ def why(name: str, what: str, as_json: bool) -> None:
     if as_json:
         click.echo(json.dumps(result, indent=2))
     else:
-        click.echo(_ID.sub(lambda found: short(found[0]), plain_lines("\n".join(result["why"]))))
+        click.echo(_ID.sub(lambda match: short(match[0]), plain_lines("\n".join(result["why"]))))

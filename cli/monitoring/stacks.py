@@ -28,18 +28,18 @@ def stack(name: str | None, what: str | None, everywhere: bool, as_json: bool) -
     With a task ID, print the stacks of the process that runs the task, on any host. With a PID, print only the stacks
     of that process on this host.
     """
-    found = (
+    dumps = (
         _mesh_stacks(name or "default", what)
         if everywhere or (what and not _is_pid(what))
         else _local_stacks(name, what)
     )
     if as_json:
-        click.echo(json.dumps(found, indent=2))
+        click.echo(json.dumps(dumps, indent=2))
         return
-    for one in found:
-        click.echo(plain(f"== {one['what']} {one['pid']} of node {one['node_name'] or one['node']}"))
-        click.echo(f"{plain_lines(one['stacks'])}\n")
-    if not found:
+    for dump in dumps:
+        click.echo(plain(f"== {dump['what']} {dump['pid']} of node {dump['node_name'] or dump['node']}"))
+        click.echo(f"{plain_lines(dump['stacks'])}\n")
+    if not dumps:
         click.echo(
             f"no zmesh process {what} is running on this host" if what else "you have no running nodes on this host"
         )
@@ -53,11 +53,11 @@ def _local_stacks(name: str | None, pid: str | None) -> list[dict[str, Any]]:
     """Query the processes on this host directly, because the node itself may hang."""
     from zmesh import lifecycle
 
-    found = []
+    dumps = []
     for title, stacks in lifecycle.stacks(name):
-        what, of, _, _, node = title.split(" ", 4)
-        found.append({"node": node, "node_name": node, "pid": int(of), "what": what, "stacks": stacks})
-    return [one for one in found if pid is None or one["pid"] == int(pid)]
+        what, process_id, _, _, node = title.split(" ", 4)
+        dumps.append({"node": node, "node_name": node, "pid": int(process_id), "what": what, "stacks": stacks})
+    return [dump for dump in dumps if pid is None or dump["pid"] == int(pid)]
 
 
 def _mesh_stacks(name: str, task: str | None) -> list[dict[str, Any]]:

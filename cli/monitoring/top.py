@@ -5,14 +5,18 @@ import os
 import select
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from ..formatting import ago, cut, error_line, plain, size, span, table
 from ..options import JSON, NODE
+
+if TYPE_CHECKING:
+    from zmesh.watch.schema import FailureRow, Wait
+    from zmesh.watch.watch import Watch
 
 REFRESH_INTERVAL_S = 1.0
 SORTS = ("total_s", "running", "queued", "failed", "longest_s")  # the s key cycles through these
@@ -52,36 +56,36 @@ def overview_lines(now: Any, sort: str, lines_max: int, chosen: int = -1) -> lis
     """
     tasks, memory = now["tasks"], now["memory"]
     rest = f", {span(now['rest_s'])} to go" if now["rest_s"] else ""
-    found = [
+    summary = [
         f"{now['nodes']['alive']} of {now['nodes']['total']} hosts   {tasks['failed']:,} failed   "
         f"{now['cpus']['busy']:g} of {now['cpus']['total']:g} CPUs busy   {tasks['per_s']:g} tasks/s{rest}   "
         f"memory {size(memory['used'])} of {size(memory['total'])}",
         "last minute: " + _spent(now["spent"]),
         *(f"! {plain(text)}" for text in now["silent"]),
     ]
-    room = max(4, (lines_max - len(found) - 8) // 4)
+    rows_max = max(4, (lines_max - len(summary) - 8) // 4)
     if now["waits"]:
-        found += ["", *waits(now["waits"][:room]).split("\n")]
+        summary += ["", *waits(now["waits"][:rows_max]).split("\n")]
     if now["failures"]:
-        found += ["", *failures(now["failures"][:room]).split("\n")]
-    rows = sorted(now["functions"], key=lambda one: -one[sort])
+        summary += ["", *failures(now["failures"][:rows_max]).split("\n")]
+    rows = sorted(now["functions"], key=lambda row: -row[sort])
     functions = [
         (
-            one["function"],
-            f"{one['done']:,}",
-            one["running"],
-            f"{one['queued'] + one['waiting']:,}",
-            one["failed"] + one["died"],
-            *(span(one[key] or None) for key in ("mean_s", "longest_s", "total_s")),
-            span(one["rest_s"]),
+            row["function"],
+            f"{row['done']:,}",
+            row["running"],
+            f"{row['queued'] + row['waiting']:,}",
+            row["failed"] + row["died"],
+            *(span(row[key] or None) for key in ("mean_s", "longest_s", "total_s")),
+            span(row["rest_s"]),
         )
-        for one in rows
+        for row in rows
     ]
     heads = ("FUNCTION", "DONE", "RUNNING", "QUEUED", "FAILED", "MEAN", "LONGEST", "TOTAL", "REST")
     lines = table(heads, functions).split("\n")
     if 0 <= chosen < len(rows):
         lines[chosen + 1] = f"{_REVERSE}{lines[chosen + 1]}{_PLAIN}"
-    return [*found, "", *lines][:lines_max]
+    return [*summary, "", *lines][:lines_max]
 
 
 def _spent(spent: Any) -> str:
@@ -97,38 +101,38 @@ def _spent(spent: Any) -> str:
     return ", ".join(f"{share:.0%} {name}" for share, name in sorted(parts, reverse=True)[:6] if share >= 0.005)
 
 
-def waits(rows: list[Any]) -> str:
+def waits(rows: list["Wait"]) -> str:
     """Return the table of waiting tasks."""
     lines = [
         (
-            f"{one['count']:,}",
-            one["function"],
-            one["what"],
-            ago(one["since_s"]),
-            one["why"].removeprefix(f"{one['function']} "),
+            f"{wait['count']:,}",
+            wait["function"],
+            wait["what"],
+            ago(wait["since_s"]),
+            wait["why"].removeprefix(f"{wait['function']} "),
         )
-        for one in rows
+        for wait in rows
     ]
     return table(("WAITS", "FUNCTION", "FOR", "SINCE", "WHY"), lines)
 
 
-def failures(rows: list[Any]) -> str:
+def failures(rows: list["FailureRow"]) -> str:
     """Return the table of failures."""
     lines = [
         (
-            f"{one['count']:,}",
-            one["function"],
-            ago(one["last_s"]),
-            one["at"],
-            error_line(one["error"], one["error_type"]),
+            f"{failure['count']:,}",
+            failure["function"],
+            ago(failure["last_s"]),
+            failure["at"],
+            error_line(failure["error"], failure["error_type"]),
         )
-        for one in rows
+        for failure in rows
     ]
     return table(("FAILED", "FUNCTION", "LAST", "AT", "ERROR"), lines)
 
 
 @contextmanager
-def _keys() -> Iterator[Any]:
+def _keys() -> Iterator[Callable[[float], str]]:
     """Yield a function that reads single keys. Uses the alternate screen, so the terminal is restored afterwards."""
     import termios
     import tty
@@ -152,13 +156,13 @@ def _keys() -> Iterator[Any]:
 class _Screen:
     """The interactive view: its current page, sort order and selected row."""
 
-    def __init__(self, watch: Any) -> None:
+    def __init__(self, watch: "Watch") -> None:
         self._watch = watch
         self._view = ""  # "", "failures", "waits", or a space followed by a function name
         self._sort = 0
         self._chosen = 0
 
-    def run(self, key: Any) -> None:
+    def run(self, key: Callable[[float], str]) -> None:
         """Refresh the screen until the user quits."""
         while True:
             now = self._watch.now()
@@ -173,7 +177,7 @@ class _Screen:
                     self._draw(now)
 
     def _typed(self, typed: str, now: Any) -> None:
-        rows = sorted(now["functions"], key=lambda one: -one[SORTS[self._sort]])
+        rows = sorted(now["functions"], key=lambda row: -row[SORTS[self._sort]])
         if typed in ("q", "\x1b"):
             self._view = ""
         elif typed == "s":
@@ -190,7 +194,7 @@ class _Screen:
         columns, height = os.get_terminal_size()
         if self._view == "failures":
             lines = [
-                line for one in now["failures"] for line in (*failures([one]).split("\n"), *one["error"].split("\n"))
+                line for row in now["failures"] for line in (*failures([row]).split("\n"), *row["error"].split("\n"))
             ]
             lines = lines or ["nothing has failed"]
         elif self._view == "waits":

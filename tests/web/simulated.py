@@ -1,6 +1,6 @@
-"""A mesh that does not exist, for looking at the page: `python -m tests.web.simulated million` serves it.
+"""A simulated mesh for previewing the dashboard: `python -m tests.web.simulated million` serves it.
 
-`Simulated` answers as `zmesh.watch.schema.Source` says. What it answers follows from the scene, a seed and the clock.
+`Simulated` implements `zmesh.watch.schema.Source`. Its results depend only on the scene, a seed and the clock.
 With a clock that stands still, pictures are the same from run to run.
 """
 
@@ -32,7 +32,7 @@ class Kind:
 
 @dataclass
 class Scene:
-    """What is going on."""
+    """The hosts and workload of a simulated mesh."""
 
     hosts: int = 3
     cpus: int = 8
@@ -128,7 +128,7 @@ SCENES: dict[str, Callable[[], Scene]] = {
 
 
 class Simulated:
-    """Answers for a scene; see zmesh.watch.schema.Source."""
+    """Implements zmesh.watch.schema.Source for a scene."""
 
     def __init__(self, scene: str = "failures", clock: Callable[[], float] = time.time, seed: int = 1) -> None:
         self.scene = SCENES[scene]()
@@ -155,7 +155,7 @@ class Simulated:
         at = runs[-1][1] if runs else now - 45 - rng.random() * 3
         idles = self.scene.starved > 0 and worker % 5 < 5 * self.scene.starved
         while kinds and at < now:
-            kind = rng.choices(range(len(kinds)), [one.weight / min(one.seconds, 1.0) for one in kinds])[0]
+            kind = rng.choices(range(len(kinds)), [kind.weight / min(kind.seconds, 1.0) for kind in kinds])[0]
             count = max(1, int(0.1 / kinds[kind].seconds))
             length = kinds[kind].seconds * count * rng.lognormvariate(0, 0.35)
             failed = rng.random() < 0.0015 * kinds[kind].failed
@@ -182,14 +182,14 @@ class Simulated:
     def _functions(self, now: float) -> list[dict[str, Any]]:
         cores = self.scene.hosts * self.scene.cpus
         weights = sum(kind.weight for kind in self.scene.kinds) or 1
-        found = []
+        rows = []
         for kind in self.scene.kinds:
             share = cores * (1 - self.scene.starved) * kind.weight / weights
             done = min(kind.calls - kind.failed, kind.done + int(share / kind.seconds * (now - self.began - 754)))
             left = kind.calls - done - kind.failed
             running = min(left, max(1, round(share)))
             rest = (left - running) * kind.seconds / share + kind.seconds
-            found.append(
+            rows.append(
                 {
                     "function": kind.name,
                     "done": done,
@@ -205,7 +205,7 @@ class Simulated:
                     "rest_s": rest if left else 0.0,
                 }
             )
-        return sorted(found, key=lambda row: -row["total_s"])[:50]
+        return sorted(rows, key=lambda row: -row["total_s"])[:50]
 
     def _spent(self, now: float) -> dict[str, Any]:
         core_s = 60.0 * self.scene.hosts * self.scene.cpus
@@ -353,10 +353,15 @@ class Simulated:
         now = self.clock()
         counts = {row["function"]: row for row in self._functions(now)}
         rows = []
-        for found, key in (("FAILED", "failed"), ("RUNNING", "running"), ("QUEUED", "queued"), ("FINISHED", "done")):
+        for task_state, key in (
+            ("FAILED", "failed"),
+            ("RUNNING", "running"),
+            ("QUEUED", "queued"),
+            ("FINISHED", "done"),
+        ):
             for kind in self.scene.kinds:
                 many = counts.get(kind.name, {}).get(key, 0)
-                rows += [self._task(len(rows) + one, kind, found, now) for one in range(min(many, 40))]
+                rows += [self._task(len(rows) + index, kind, task_state, now) for index in range(min(many, 40))]
         rows = [row for row in rows if state in ("", row["state"]) and function in ("", row["function"])]
         rows = [row for row in rows if node in ("", row["node"], row["node_name"])]
         more = max(0, len(rows) - limit)
@@ -369,33 +374,33 @@ class Simulated:
         if not rows or len(task_id) != 48:
             return {}
         row = rows[0]
-        attempts = [row | {"attempt": one, **self._place(one)} for one in range(row["attempt"] + 1)]
+        attempts = [row | {"attempt": index, **self._place(index)} for index in range(row["attempt"] + 1)]
         why = [row["waits_for"]] if row["waits_for"] else []
         return row | {"time_s": self.clock(), "attempts": attempts, "why": why}
 
     def _history(self, host: int, now: float, level: float) -> dict[str, Any]:
         def wave(what: str, base: float, swing: float) -> list[float]:
             rng = random.Random(f"{self.seed} {host} {what} {int(now / 10)}")
-            found, value = [], base
+            values, value = [], base
             for _ in range(60):
                 value = min(1.0, max(0.0, value + (base - value) * 0.2 + swing * (rng.random() - 0.5)))
-                found.append(round(value, 3))
-            return found
+                values.append(round(value, 3))
+            return values
 
         busy = wave("cpu", level, 0.3)
-        net = [round(8e7 * one) for one in wave("net", 0.2 * level, 0.3)]
+        net = [round(8e7 * load) for load in wave("net", 0.2 * level, 0.3)]
         memory, store = wave("memory", 0.2 + level / 3, 0.03), wave("store", level / 4, 0.05)
         return {"step_s": 5.0, "cpu": busy, "memory": memory, "store": store, "net": net}
 
     def _workers(self, host: int, now: float) -> list[dict[str, Any]]:
         if not self.scene.kinds:
             return []
-        found = []
+        rows = []
         for number in range(self.scene.cpus):
             run = (
                 self._lane(host * self.scene.cpus + number, now)[-1] if host < 8 else [now - 2, now, 0, 0, 1, "0" * 48]
             )
-            found.append(
+            rows.append(
                 {
                     **self._place(host),
                     "pid": 4100 + host * self.scene.cpus + number,
@@ -407,7 +412,7 @@ class Simulated:
                     "job": "5b1e90aa17c2",
                 }
             )
-        return found
+        return rows
 
     def hosts(self) -> dict[str, Any]:
         now = self.clock()
@@ -628,7 +633,7 @@ class Simulated:
         ]
 
     def close(self) -> None:
-        """End; there is nothing to end."""
+        """Do nothing, since there is no connection to close."""
 
 
 if __name__ == "__main__":

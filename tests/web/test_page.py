@@ -1,4 +1,4 @@
-"""The page in a real browser: each screen of each mesh, by mouse and keys, with what a hostile task may say."""
+"""The dashboard in a real browser: every screen of each simulated mesh, mouse and keyboard use, and hostile strings."""
 
 import os
 import pathlib
@@ -24,7 +24,7 @@ SCREENS = ("", "tasks", "hosts", "memory", "logs", "jobs", "profile")
 
 
 class Clock:
-    """A clock that stands still until it is told to go on."""
+    """A clock that the test advances manually."""
 
     def __init__(self) -> None:
         self.now = 1_800_000_000.0
@@ -35,8 +35,8 @@ class Clock:
 
 @pytest.fixture(scope="module")
 def tab() -> Iterator[Browser]:
-    with chromium.browser() as found:
-        yield found
+    with chromium.browser() as browser:
+        yield browser
 
 
 class Served:
@@ -65,7 +65,7 @@ class Served:
 
 
 @pytest.mark.parametrize("scene", ["empty", "million", "hosts", "hostile"])
-def test_every_screen_of_every_mesh_shows_without_a_complaint(scene: str, tab: Browser) -> None:
+def test_every_screen_renders_without_overflow_or_console_errors(scene: str, tab: Browser) -> None:
     tab.open("about:blank")
     tab.complaints.clear()
     with Served(Simulated(scene, Clock())) as served:
@@ -80,7 +80,7 @@ def test_every_screen_of_every_mesh_shows_without_a_complaint(scene: str, tab: B
     assert not tab.complaints
 
 
-def test_what_tasks_say_is_text_and_never_markup(tab: Browser) -> None:
+def test_strings_from_tasks_are_never_rendered_as_markup(tab: Browser) -> None:
     tab.open("about:blank")
     tab.complaints.clear()
     with Served(Simulated("hostile", Clock())) as served:
@@ -121,7 +121,7 @@ def test_the_keyboard_reaches_screens_and_the_runs_of_workers(tab: Browser) -> N
         tab.until("1 host")
 
 
-def test_the_page_asks_on_and_says_when_nothing_answers(tab: Browser) -> None:
+def test_page_keeps_polling_and_reports_an_unresponsive_server(tab: Browser) -> None:
     clock = Clock()
     served = Served(Simulated("ten", clock))
     with served:
@@ -132,11 +132,11 @@ def test_the_page_asks_on_and_says_when_nothing_answers(tab: Browser) -> None:
         tab.until("10 done")
     tab.until("no response")
     assert "zmesh dashboard" in tab.text()
-    assert "10 done" in tab.text(), "what was known stays"
+    assert "10 done" in tab.text(), "the last data remains visible"
 
 
-def test_an_answer_that_is_cut_off_is_none(tab: Browser) -> None:
-    """A dashboard that is killed may have sent half of one."""
+def test_truncated_response_counts_as_no_response(tab: Browser) -> None:
+    """A dashboard that is killed may have sent a partial response."""
     tab.open("about:blank")
     tab.complaints.clear()
     with Served(Simulated("hosts", Clock())) as served:
@@ -150,7 +150,7 @@ def test_an_answer_that_is_cut_off_is_none(tab: Browser) -> None:
     assert not tab.complaints
 
 
-def test_the_first_screen_is_small(tab: Browser) -> None:
+def test_overview_loads_less_than_200_kb(tab: Browser) -> None:
     with Served(Simulated("failures", Clock())) as served:
         tab.ask("Network.clearBrowserCache")
         tab.loaded.clear()
@@ -179,7 +179,7 @@ def test_a_report_opens_without_a_server(tab: Browser, tmp_path: pathlib.Path) -
 
 
 def save_pictures(folder: str, scenes: list[str]) -> None:
-    """Write each screen, in both themes, wide and narrow, for a person to look at."""
+    """Save a screenshot of each screen, in both themes and at two widths, for visual review."""
     os.makedirs(folder, exist_ok=True)
     with chromium.browser() as tab:
         for scene in scenes:

@@ -1,4 +1,4 @@
-"""Dashboards as processes: of a program, of a node, and of the command; each ends with what started it."""
+"""Dashboard processes started by a program, a node or the command line. Each exits with its parent."""
 
 import contextlib
 import http.client
@@ -40,11 +40,11 @@ def runtime(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         zmesh("down", "--all", "--now")
 
 
-def zmesh(*words: str) -> "subprocess.CompletedProcess[str]":
-    return subprocess.run([*ZMESH, *words], capture_output=True, text=True, timeout=60, check=False)
+def zmesh(*arguments: str) -> "subprocess.CompletedProcess[str]":
+    return subprocess.run([*ZMESH, *arguments], capture_output=True, text=True, timeout=60, check=False)
 
 
-def answers(address: str) -> bool:
+def responds(address: str) -> bool:
     try:
         with urllib.request.urlopen(address, timeout=30) as page:
             return b"<title>zmesh</title>" in page.read()
@@ -53,12 +53,12 @@ def answers(address: str) -> bool:
 
 
 def address_in(text: str) -> str:
-    found = ADDRESS.search(text)
-    assert found, text
-    return found[0]
+    match = ADDRESS.search(text)
+    assert match, text
+    return match[0]
 
 
-def test_the_dashboard_of_a_program_ends_with_it_also_by_sigkill(tmp_path: pathlib.Path) -> None:
+def test_dashboard_exits_when_its_program_is_killed(tmp_path: pathlib.Path) -> None:
     script = tmp_path / "program.py"
     script.write_text(
         "import zmesh\nfirst = zmesh.dashboard(0)\nassert zmesh.dashboard() is first\n"
@@ -69,36 +69,36 @@ def test_the_dashboard_of_a_program_ends_with_it_also_by_sigkill(tmp_path: pathl
     ) as program:
         assert program.stdout is not None
         address = address_in(program.stdout.readline())
-        assert answers(address)
+        assert responds(address)
         program.kill()
-    until(lambda: not answers(address))
+    until(lambda: not responds(address))
 
 
 def test_a_node_keeps_its_dashboard_running() -> None:
     port = free_ports() + 5
     address = address_in(zmesh("up", "--num-cpus", "1", "--dashboard", str(port)).stdout)
-    assert answers(address)
+    assert responds(address)
     taken = zmesh("up", "--name", "other", "--dashboard", str(port))
     assert (taken.returncode, "cannot listen" in taken.stderr) == (2, True), taken.stderr
     (child,) = [pid for pid in os.listdir("/proc") if pid.isdecimal() and is_dashboard(pid)]
     os.kill(int(child), signal.SIGKILL)
-    assert answers(address), "the node has the port, so the request waits for the next process"
+    assert responds(address), "the node has the port, so the request waits for the next process"
     assert zmesh("down").returncode == 0
-    assert not answers(address)
+    assert not responds(address)
 
 
-def test_a_watcher_stays_when_its_node_starts_again() -> None:
+def test_watch_reconnects_after_its_node_restarts() -> None:
     zmesh("up", "--num-cpus", "1")
     with Watch("default") as watch:
         first = watch.names()
         zmesh("down")
-        until(lambda: "zmesh up" in why_not(watch))
+        until(lambda: "zmesh up" in connection_error(watch))
         zmesh("up", "--num-cpus", "1")
         assert len(watch.names()) == 1
         assert watch.names() != first
 
 
-def why_not(watch: Watch) -> str:
+def connection_error(watch: Watch) -> str:
     try:
         watch.members()
     except NotRunningError as error:
@@ -121,13 +121,13 @@ def is_dashboard(pid: str) -> bool:
 def test_the_command_prints_an_address_keeps_a_token_and_writes_a_report(tmp_path: pathlib.Path) -> None:
     zmesh("up", "--num-cpus", "1")
     token = tmp_path / "token"
-    order = [*ZMESH, "dashboard", "--no-browser", "--port", "0", "--token-file", str(token)]
-    with subprocess.Popen(order, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as command:
+    argv = [*ZMESH, "dashboard", "--no-browser", "--port", "0", "--token-file", str(token)]
+    with subprocess.Popen(argv, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as command:
         assert command.stdout is not None
         address = address_in(command.stdout.readline())
         assert address.endswith(f"?token={token.read_text().strip()}")
         assert token.stat().st_mode & 0o077 == 0
-        assert answers(address)
+        assert responds(address)
         command.send_signal(signal.SIGINT)
     assert command.returncode == 0
     done = zmesh("report", "-o", str(tmp_path / "mesh.html"))
@@ -139,7 +139,7 @@ def test_the_command_prints_an_address_keeps_a_token_and_writes_a_report(tmp_pat
 
 
 @pytest.mark.parametrize(
-    ("words", "says"),
+    ("arguments", "expected"),
     [
         (("--host", "192.0.2.1"), "ssh -L 27703:127.0.0.1:27703"),
         (("--tls-cert", __file__), "must be given together"),
@@ -148,10 +148,10 @@ def test_the_command_prints_an_address_keeps_a_token_and_writes_a_report(tmp_pat
         (("--port", "70000"), "70000"),
     ],
 )
-def test_what_makes_no_sense_says_what_does(words: tuple[str, ...], says: str) -> None:
-    done = zmesh("dashboard", "--no-browser", *words)
+def test_invalid_options_give_a_helpful_error(arguments: tuple[str, ...], expected: str) -> None:
+    done = zmesh("dashboard", "--no-browser", *arguments)
     assert done.returncode in (1, 2)
-    assert says in done.stderr
+    assert expected in done.stderr
     assert "Traceback" not in done.stderr
 
 
@@ -173,4 +173,4 @@ def test_clients_without_a_token_cannot_hold_memory_or_connections():
         with urllib.request.urlopen(address.replace("/?", "/api/v1/profile?seconds=11&"), timeout=60) as slow:
             assert slow.status == 200, "a response may take longer than the headers"
         assert [connection.recv(4096) for connection in (idle, partial, second)] == [b""] * 3
-        assert answers(urllib.request.Request(address, headers={"Cookie": "x" * 60_000}))
+        assert responds(urllib.request.Request(address, headers={"Cookie": "x" * 60_000}))

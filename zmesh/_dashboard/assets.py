@@ -39,14 +39,14 @@ class Asset:
 
 def load() -> dict[str, Asset]:
     """Return {path relative to static/: file}. The server serves only these files."""
-    found = {}
+    by_path = {}
     for path in sorted(_FOLDER.glob("**/*")):
         if path.suffix in _TYPES:
             content = path.read_bytes()
             tag = hashlib.sha256(content).hexdigest()[:16]
             packed = gzip.compress(content) if path.suffix != ".woff2" else b""
-            found[path.relative_to(_FOLDER).as_posix()] = Asset(content, _TYPES[path.suffix], tag, packed)
-    return found
+            by_path[path.relative_to(_FOLDER).as_posix()] = Asset(content, _TYPES[path.suffix], tag, packed)
+    return by_path
 
 
 def _modules(files: dict[str, Asset]) -> dict[str, str]:

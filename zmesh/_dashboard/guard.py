@@ -65,7 +65,7 @@ class Guard:
         if scope["type"] != "http":
             return
         headers = {name: value for name, value in scope["headers"] if name in (b"host", b"authorization", b"cookie")}
-        given = urllib.parse.parse_qs(scope["query_string"].decode("latin-1")).get("token", [""])[0].encode()
+        presented = urllib.parse.parse_qs(scope["query_string"].decode("latin-1")).get("token", [""])[0].encode()
         extra = list(self._headers)
         if not self._is_allowed_host(headers.get(b"host", b"").decode("latin-1")):
             await _reject(send, 421, "Wrong host name", "This dashboard is not served under that host name.", extra)
@@ -75,7 +75,7 @@ class Guard:
                 send, 405, "Read-only", "The dashboard is read-only. It accepts only GET and HEAD requests.", extra
             )
         elif not (
-            (is_login := hmac.compare_digest(given, self._token) or self._consume_single_use_token(given))
+            (is_login := hmac.compare_digest(presented, self._token) or self._consume_single_use_token(presented))
             or self._has_token(headers)
             or scope["path"].startswith("/static/")
         ):
@@ -117,17 +117,17 @@ class Guard:
         """Return whether the headers of a request contain the token."""
         kind, _, bearer = headers.get(b"authorization", b"").partition(b" ")
         tried = [bearer.strip() if kind.lower() == b"bearer" else b""]
-        for one in headers.get(b"cookie", b"").split(b";"):
-            name, _, value = one.strip().partition(b"=")
+        for pair in headers.get(b"cookie", b"").split(b";"):
+            name, _, value = pair.strip().partition(b"=")
             if name == self._cookie.encode():
                 tried.append(value)
-        return any([hmac.compare_digest(one, self._token) for one in tried])  # noqa: C419  # constant time
+        return any([hmac.compare_digest(candidate, self._token) for candidate in tried])  # noqa: C419  # constant time
 
-    def _consume_single_use_token(self, given: bytes) -> bool:
+    def _consume_single_use_token(self, presented: bytes) -> bool:
         """Return whether a request presents a single-use token, and invalidate that token."""
-        for one in self._once:
-            if hmac.compare_digest(given, one.encode()):
-                self._once.remove(one)
+        for candidate in self._once:
+            if hmac.compare_digest(presented, candidate.encode()):
+                self._once.remove(candidate)
                 return True
         return False
 

@@ -31,10 +31,10 @@ def targets(hosts: list[dict[str, Any]], address: str, scheme: str) -> list[dict
         address: The host and port at which the request reached this dashboard.
         scheme: The URL scheme of the request.
     """
-    found = []
+    entries = []
     for host in hosts:
         if host["state"] == "alive":
             name = host["name"] or host["node"]
             labels = {"instance": name, "__param_node": name, "__scheme__": scheme}
-            found.append({"targets": [address], "labels": labels})
-    return found
+            entries.append({"targets": [address], "labels": labels})
+    return entries

@@ -76,13 +76,13 @@ def dashboard(port: int | None = None) -> Dashboard:
         port = as_integer("port", port, 0, 65535)
     run_dir = _run_dir()
     with _lock:
-        found = _running.get(run_dir)
-        if found is None or not found.alive:
-            found = _running[run_dir] = _start(run_dir, port)
-            atexit.register(found.close)
+        instance = _running.get(run_dir)
+        if instance is None or not instance.alive:
+            instance = _running[run_dir] = _start(run_dir, port)
+            atexit.register(instance.close)
     if not hasattr(sys, "ps1"):  # an interactive interpreter shows the value by itself
-        print(found, file=sys.stderr)
-    return found
+        print(instance, file=sys.stderr)
+    return instance
 
 
 def _run_dir() -> str:

@@ -129,7 +129,7 @@ def _json(request: "Request", run: Callable[[], Any]) -> "Response":
 def _query_source(source: "Source", what: str, query: Any) -> Any:
     if what not in _PARAMETERS:
         raise LookupError(f"unknown endpoint {what[:40]!r}: use one of {', '.join(_PARAMETERS)}")
-    given: dict[str, Any] = {}
+    arguments: dict[str, Any] = {}
     for name, text in query.items():
         if name == "token":
             continue
@@ -137,15 +137,15 @@ def _query_source(source: "Source", what: str, query: Any) -> Any:
             known = ", ".join(_PARAMETERS[what]) or "no parameters"
             raise ConfigError(f"{what} has no parameter {name[:40]!r}: it takes {known}")
         try:
-            given[name] = ({**_STRINGS, **_NUMBERS, "since_s": float})[name](text)
-            if name not in _STRINGS and not abs(given[name]) < 2**63:  # also NaN
+            arguments[name] = ({**_STRINGS, **_NUMBERS, "since_s": float})[name](text)
+            if name not in _STRINGS and not abs(arguments[name]) < 2**63:  # also NaN
                 raise ValueError
         except ValueError:
             raise ConfigError(f"{name} must be a number; got {text[:40]!r}") from None
-    missing = [name for name in _REQUIRED.get(what, ()) if name not in given]
+    missing = [name for name in _REQUIRED.get(what, ()) if name not in arguments]
     if missing:
         raise ConfigError(f"{what} is missing required parameters: {', '.join(missing)}")
-    result = getattr(source, what)(**given)
+    result = getattr(source, what)(**arguments)
     return {"time_s": time.time()} | result  # the browser's clock may differ
 
 
@@ -161,17 +161,19 @@ def listen(host: str, port: int | None) -> socket.socket:
     """
     ports = range(PORT, PORT + _PORTS_TRIED) if port is None else (port,)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    for one in ports:
+    for candidate in ports:
         # With an explicit protocol, asyncio disables Nagle's algorithm, which would delay responses by 40 ms.
         listener = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
-            listener.bind((host, one))
+            listener.bind((host, candidate))
             listener.listen(128)
         except OSError as error:
             listener.close()
-            if one == ports[-1]:
-                raise ConfigError(f"the dashboard cannot listen on {host}, port {one}: {error.strerror}") from None
+            if candidate == ports[-1]:
+                raise ConfigError(
+                    f"the dashboard cannot listen on {host}, port {candidate}: {error.strerror}"
+                ) from None
         else:
             return listener
     raise AssertionError("unreachable: the last port either binds or raises")

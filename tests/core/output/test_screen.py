@@ -1,17 +1,17 @@
-"""What workers' output looks like: names and pids are right, whoever writes, and lines grow."""
+"""The formatting of worker output: prefixes, partial lines and progress bars."""
 
 from zmesh._core.output.screen import ERASED, Screen, Terminal
 
 A, B = (b"a", 1, "(f pid=1) "), (b"b", 2, "(g pid=2) ")
 
 
-def test_each_line_is_labelled() -> None:
+def test_each_line_is_prefixed() -> None:
     screen = Screen()
     assert screen.show(A, "one\n\ntwo\n") == "(f pid=1) one\n(f pid=1) \n(f pid=1) two\n"
     assert screen.show(A, "a\u2028b\x0cc\r\n") == "(f pid=1) a\u2028b\x0cc\n"
 
 
-def test_a_line_grows_until_others_write() -> None:
+def test_partial_line_is_continued_until_another_worker_prints() -> None:
     for screen in (Screen(), Terminal(80)):
         assert screen.show(A, ".") == "(f pid=1) ."
         assert screen.show(A, ".") == "."
@@ -29,7 +29,7 @@ def test_a_progress_bar_keeps_its_carriage_returns_in_a_file() -> None:
     )
 
 
-def test_a_progress_bar_moves_in_its_place_on_a_terminal() -> None:
+def test_a_progress_bar_is_redrawn_in_place_on_a_terminal() -> None:
     screen = Terminal(80)
     assert screen.show(A, "\r10 %") == "(f pid=1) 10 %"
     assert screen.show(A, "\r20 %\r30 %") == f"{ERASED}(f pid=1) 30 %"
@@ -38,7 +38,7 @@ def test_a_progress_bar_moves_in_its_place_on_a_terminal() -> None:
     assert screen.show(A, "50 %\r") == f"{ERASED}(f pid=1) 50 %"
 
 
-def test_several_progress_bars_share_the_last_line_of_a_terminal_and_their_ends_stay() -> None:
+def test_progress_bars_share_the_last_terminal_line_and_finished_ones_remain() -> None:
     screen = Terminal(80)
     screen.show(A, "\r90 %")
     assert screen.show(B, "\r10 %") == f"{ERASED}(g pid=2) 10 %"
@@ -49,7 +49,7 @@ def test_several_progress_bars_share_the_last_line_of_a_terminal_and_their_ends_
 
 
 def test_a_progress_bar_that_is_wider_than_the_terminal_is_cut() -> None:
-    """What is wrapped could not be erased."""
+    """A line that wraps could not be erased."""
     screen = Terminal(20)
     assert screen.show(A, "\r" + "#" * 30) == "(f pid=1) #########"
     assert screen.show(A, "\n") == f"{ERASED}(f pid=1) {'#' * 30}\n"

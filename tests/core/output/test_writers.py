@@ -61,4 +61,4 @@ def test_tables_are_bounded() -> None:
         writers.news_for(number.to_bytes(2, "big"))
     assert len(writers.take()) == KNOWN_MAX
     assert len(writers._versions) == KNOWN_MAX
-    assert len(writers._told) <= KNOWN_MAX
+    assert len(writers._last_sent) <= KNOWN_MAX

@@ -1,45 +1,45 @@
 """Formats worker output for display: each line, even a partial one, is prefixed with its writer's name and pid.
 
-Such a line stands last, and what its writer adds follows it; if others write before, it ends there.
+A partial line stays open, so that its writer can continue it. If another writer prints first, the line is terminated.
 """
 
 from zmesh._wire.ids import PeerID
 
-Writer = tuple[PeerID, int, str]  # (worker, stream, label of its lines)
+Writer = tuple[PeerID, int, str]  # (worker, stream, prefix of its lines)
 
-ERASED = "\r\x1b[K"  # the last line is empty again. Source: ECMA-48, "erase in line"
-BARS_MAX = 1024  # progress bars that have not ended: one that is forgotten may end in an empty line
+ERASED = "\r\x1b[K"  # clears the current line. Source: ECMA-48, "erase in line"
+BARS_MAX = 1024  # unfinished progress bars that are tracked; an evicted one may finish as an empty line
 
 
 class Screen:
-    """A file or pipe, where carriage returns separate the states of a progress bar until others write."""
+    """A file or pipe. The updates of a progress bar are separated by carriage returns until another writer prints."""
 
     def __init__(self) -> None:
-        self.last: Writer | None = None  # whose line stands last, and has not ended
+        self.last: Writer | None = None  # the writer of the open line
 
     def show(self, writer: Writer, text: str) -> str:
-        """Return what to print to have `text` follow what this writer has written."""
+        """Return the string to print in order to append `text` to this writer's output."""
+        _, _, prefix = writer
         begin = ""
         if writer != self.last:
-            begin, text = self.end() + writer[2], text.lstrip("\r") or "\n"
+            begin, text = self.end() + prefix, text.lstrip("\r") or "\n"
         text = text.replace("\r\n", "\n")
-        if text.endswith("\r"):  # otherwise the next state would overwrite the prefix
+        if text.endswith("\r"):  # otherwise a progress bar's next update would overwrite the prefix
             text = f"{text[:-1]}\n"
         self.last = None if text.endswith("\n") else writer
-        return begin + text[:-1].replace("\n", f"\n{writer[2]}").replace("\r", f"\r{writer[2]}") + text[-1:]
+        return begin + text[:-1].replace("\n", f"\n{prefix}").replace("\r", f"\r{prefix}") + text[-1:]
 
     def end(self) -> str:
-        """Return what to print before others write."""
+        """Return the string that closes the open line, if any, so that something else can be printed."""
         last, self.last = self.last, None
         return "" if last is None else "\n"
 
 
 class Terminal(Screen):
-    """A terminal, where a new state of a progress bar takes the place of the old one. So does what others write, until
-    the bar moves again.
+    """A terminal, where a progress bar is redrawn in place. Other output erases the bar until its next update.
 
     Args:
-        columns: of the terminal, as a longer line could not be erased; 0 if it does not say.
+        columns: The terminal's width, or 0 if unknown. Bars are truncated to it, since a wrapped line cannot be erased.
     """
 
     def __init__(self, columns: int) -> None:
@@ -49,19 +49,20 @@ class Terminal(Screen):
 
     def show(self, writer: Writer, text: str) -> str:
         """As Screen.show."""
+        _, _, prefix = writer
         line = self._bars.get(writer, "") + text.replace("\r\n", "\n")
         if "\r" not in line:
             return super().show(writer, line)
         shown = self.end()
         self._bars.pop(writer, None)
         *ended, rest = line.split("\n")
-        shown += "".join([f"{writer[2]}{_state(line)}\n" for line in ended])
+        shown += "".join([f"{prefix}{_state(line)}\n" for line in ended])
         if rest:
             if len(self._bars) >= BARS_MAX:
                 del self._bars[next(iter(self._bars))]
             self._bars[writer] = f"\r{_state(rest)}" + "\r" * rest.endswith("\r")
             self.last = writer
-            shown += (writer[2] + _state(rest))[: self._columns - 1 if self._columns else None]
+            shown += (prefix + _state(rest))[: self._columns - 1 if self._columns else None]
         return shown
 
     def end(self) -> str:

@@ -25,7 +25,7 @@ class Writers:
         self.wrote = False  # this process has written since the last call of `news_for`
         self.unseen = False  # some worker has written since the last call of `take`
         self._latest: dict[PeerID, int] = {}  # {worker: number of the latest update about it}, oldest first
-        self._told: dict[PeerID, int] = {}  # {victim: number of the latest update sent to it}
+        self._last_sent: dict[PeerID, int] = {}  # {victim: number of the latest update sent to it}
         self._versions: dict[PeerID, int] = {}  # {worker: its latest known write}, also after `take`; oldest first
         self._own_version = 0
         self.number = 0  # the number of the latest update
@@ -55,12 +55,12 @@ class Writers:
             self.wrote = False
             self._own_version += 1
             self.add([self.me], [self._own_version])
-        last_sent = self._told.get(victim, 0)
+        last_sent = self._last_sent.get(victim, 0)
         if last_sent == self.number:
             return {}
-        if len(self._told) >= KNOWN_MAX:
-            self._told.clear()
-        self._told[victim] = self.number
+        if len(self._last_sent) >= KNOWN_MAX:
+            self._last_sent.clear()
+        self._last_sent[victim] = self.number
         return {worker: self._versions[worker] for worker, number in self._latest.items() if number > last_sent}
 
     def take(self) -> list[PeerID]:

@@ -27,7 +27,7 @@ from zmesh._wire.messages import PENDING, Shape
 from zmesh._wire.messages.groups import GAVE_UP, HELD_BY_GROUPS, NOT_FREE
 from zmesh._wire.messages.waiting import CIRCLE, RUNS, STUCK, TOLD, AskBooked, AskWhy, Because, Booked
 
-ANSWER_S = 1.0  # the reply timeout; it also expires if user code in the peer never lets other threads run
+REPLY_TIMEOUT_S = 1.0  # the reply timeout; it also expires if user code in the peer never lets other threads run
 INPUTS_MAX = 1000  # dependencies searched for one whose task is running
 NODES_MAX = 8  # nodes queried at once
 CHAIN_MAX = 16  # the longest chain of forwarded queries
@@ -103,7 +103,8 @@ class Reasons:
             workers = len(queue.thieves)
             text += f"; {workers} worker{'s are' if workers != 1 else ' is'} attached for that"
             if impossible:
-                text += f"; {impossible[1]}"
+                _, problem = impossible
+                text += f"; {problem}"
             elif group_of(queue.shape):
                 text += f"; {self._groups.describe(group_of(queue.shape))}"
         return text
@@ -167,7 +168,8 @@ class Reasons:
         impossible, group = self._unschedulable.shapes.get(queue.key), group_of(queue.shape)
         running = [leased.spec.name for thief in queue.thieves.values() for leased in thief.leased.values()]
         if impossible:
-            then(Reason(f"{spec.name} cannot run: {impossible[1]}", STUCK, queue.key), now)
+            _, problem = impossible
+            then(Reason(f"{spec.name} cannot run: {problem}", STUCK, queue.key), now)
         elif group and not self._groups.is_there(group):
             self._explain_group(group, f"{spec.name} waits for its placement group: ", spec.job, then, now)
         elif queue.avoid and not running:
@@ -254,9 +256,12 @@ class Reasons:
         if remote is None:
             then(Reason("the data has just arrived"), now)
             return
-        node = remote.value[2][:NODE_ID_BYTES]
-        text = f"{remote.value[1]:,} bytes of an object are stored on node {node.hex()}"
-        silent = f"{text}, which has not responded for {ANSWER_S:g} s: its host is stopped, unreachable or very busy"
+        _, nbytes, producer = remote.value
+        node = producer[:NODE_ID_BYTES]
+        text = f"{nbytes:,} bytes of an object are stored on node {node.hex()}"
+        silent = (
+            f"{text}, which has not responded for {REPLY_TIMEOUT_S:g} s: its host is stopped, unreachable or very busy"
+        )
 
         def replied(reply: Booked | None, at: float) -> None:
             then(Reason(silent, STUCK, node) if reply is None else Reason(f"{text}, and are being transferred"), at)
@@ -334,7 +339,7 @@ class Reasons:
 def _timeout_s(question: AskWhy | AskBooked) -> float:
     """A forwarded query must time out first, or the process that has forwarded it would be blamed."""
     hops = len(question.path) - 1 if isinstance(question, AskWhy) else 0
-    return ANSWER_S * 0.8 ** max(0, hops)
+    return REPLY_TIMEOUT_S * 0.8 ** max(0, hops)
 
 
 class _Survey:

@@ -1,7 +1,7 @@
 """Reports why a program has been waiting for a long time: one line per cause, and none while there is progress.
 
-Each waiting thread or future registers itself in a table. A timer timestamps those that are still there after LOOK_S.
-The awaited tasks are inspected only once a wait has become long.
+Each waiting thread or future registers itself in a table. A timer timestamps those that are still there after
+CHECK_INTERVAL_S. The awaited tasks are inspected only once a wait has become long.
 """
 
 from collections.abc import Callable, Iterable
@@ -14,8 +14,8 @@ from zmesh._core.timers import Timers
 from zmesh._core.waiting.reasons import Reason, Reasons
 from zmesh._wire.messages.waiting import CIRCLE, STUCK, Notice
 
-LOOK_S = 2.0
-LOOKS = 3  # a wait is first inspected after LOOKS * LOOK_S, and again each time its duration has doubled
+CHECK_INTERVAL_S = 2.0
+CHECKS_BEFORE_INSPECTION = 3  # after the first inspection, another follows each time a wait's duration has doubled
 ENTRIES_MAX = 1000  # entries searched per wait for one that is running
 
 
@@ -45,25 +45,27 @@ class Stalls:
         self.waits: dict[Any, list[float]] = {}
         self.watching = False  # whether a timer is set that will pick up new waits
         self._timer = 0
-        self._told: dict[Any, bool] = {}  # {cause: True}
+        self._reported: dict[Any, bool] = {}  # {cause: True}
 
     def watch(self, now: float) -> None:
         """A thread or future has begun to wait."""
         if not self.watching:
             self.watching = True
             self._timers.cancel(self._timer)
-            self._timer = self._timers.set(now + LOOK_S, self._check_waits)
+            self._timer = self._timers.set(now + CHECK_INTERVAL_S, self._check_waits)
 
     def _check_waits(self, now: float) -> None:
         self.watching = False
         next_s = inf
         for waiter, times in list(self.waits.items()):
             if not times:
-                times += [now - LOOK_S, now + (LOOKS - 1) * LOOK_S]
-            elif now >= times[1]:
-                times[1] = now + (now - times[0])
+                times += [now - CHECK_INTERVAL_S, now + (CHECKS_BEFORE_INSPECTION - 1) * CHECK_INTERVAL_S]
+            started_at, due_at = times
+            if now >= due_at:
+                due_at = now + (now - started_at)
+                times[:] = started_at, due_at
                 self._inspect(waiter, now)
-            next_s = min(next_s, times[1])
+            next_s = min(next_s, due_at)
         if next_s < inf:  # the interval doubles, so a wait of several hours causes few wake-ups
             self._timer = self._timers.set(next_s, self._check_waits)
 
@@ -87,8 +89,8 @@ class Stalls:
 
     def _warn_once(self, reason: Reason, now: float) -> None:
         del now
-        if reason.how in (STUCK, CIRCLE) and reason.cause not in self._told:
-            self._told[reason.cause] = True
+        if reason.how in (STUCK, CIRCLE) and reason.cause not in self._reported:
+            self._reported[reason.cause] = True
             self._effects.append(Warn(f"still waiting: {reason.text}"))
 
     handles: ClassVar[Handles] = {Notice: lambda self, _, m, now: self._warn_once(Reason(m.text, STUCK, m.text), now)}

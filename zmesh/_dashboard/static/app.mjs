@@ -1,4 +1,4 @@
-// The frame of the page: tabs, whether it is live, the theme, keys, and which screen the address names.
+// The page's frame: tabs, the live indicator, the theme, keyboard shortcuts, and routing by URL.
 
 import { render } from "preact";
 import { useEffect, useState } from "preact/hooks";
@@ -21,7 +21,7 @@ const address = () => {
   return { screen: screen in SCREENS ? screen : "", query: new URLSearchParams(query) };
 };
 
-// Write a search field into the address, without a step back for each letter.
+// Store a search field in the URL, without adding a history entry for each keystroke.
 const search = (event, key = "q") => {
   const { screen, query } = address();
   query.set(key, event.target.value);
@@ -35,7 +35,7 @@ const kept = (value) => {
     if (value === undefined) return localStorage.getItem("theme") ?? "";
     return localStorage.setItem("theme", value);
   } catch {
-    return ""; // a browser that keeps nothing
+    return ""; // storage is disabled
   }
 };
 

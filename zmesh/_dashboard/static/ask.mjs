@@ -1,4 +1,4 @@
-// Answers of the mesh: from the server once a second while the tab is visible, or from the data inside a report.
+// Fetches data: from the server once a second while the tab is visible, or from the snapshot embedded in a report.
 
 import { useEffect, useState } from "preact/hooks";
 
@@ -21,7 +21,7 @@ export async function ask(path, given = {}) {
   const query = new URLSearchParams(Object.entries(given).filter(([, value]) => value !== "" && value !== undefined));
   const reply = await fetch(`api/v1/${path}?${query}`, { signal: AbortSignal.timeout(15000) });
   const answer = await reply.json().catch(() => null);
-  if (!answer && reply.ok) throw new TypeError("the response was truncated"); // the dashboard ended in the midst of its answer
+  if (!answer && reply.ok) throw new TypeError("the response was truncated"); // the dashboard exited in the middle of a response
   if (!reply.ok) throw new Error(answer?.error ?? `the dashboard returned status ${reply.status}`);
   return answer;
 }
@@ -31,14 +31,14 @@ const why = (error) =>
     ? "The dashboard is not responding. It may have been stopped: restart it with zmesh dashboard."
     : error.message;
 
-// Whoever shows whether the page is live.
+// Listeners for the connection status.
 export const pulse = { at: null, error: "", tell: () => {} };
 
-// Seconds since 1970 by the clock of the mesh: that of this machine may be wrong.
+// Unix time by the mesh's clock, because the browser's may be wrong.
 let ahead_s = 0;
 export const clockNow = () => (report ? report.made_s : Date.now() / 1000 + ahead_s);
 
-// Ask again every `seconds`. `merge(last, fresh)` makes one answer of two, then the cursor of the last is sent along.
+// Poll every `seconds`. With `merge(last, fresh)`, requests carry the last cursor and responses are combined.
 export function useAnswer(path, given = {}, { seconds = 1, merge = null } = {}) {
   const key = path + JSON.stringify(given);
   const [state, set] = useState({ key, data: null, error: "" });

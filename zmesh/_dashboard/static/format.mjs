@@ -1,4 +1,4 @@
-// How numbers, sizes and times look. Each function returns text.
+// Formats numbers, sizes and times as strings.
 
 const whole = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 const short = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
@@ -42,7 +42,7 @@ export const duration = (seconds) => {
   return two(Math.floor(t / 86400), "d", Math.floor((t % 86400) / 3600), "h");
 };
 
-// One unit says enough of how long ago something was.
+// How long ago something happened, in a single unit.
 export const ago = (then, now) => {
   if (then === null || then === undefined) return "–";
   return now - then < 2 ? "just now" : `${duration(now - then).split(" ")[0]} ago`;
@@ -53,7 +53,7 @@ export const clock = (seconds, withSeconds = true) =>
 
 export const plural = (number, one, many = `${one}s`) => `${count(number)} ${number === 1 ? one : many}`;
 
-// The line of an error that names it. Its message may go on below that, and other errors may stand before.
+// The traceback line that names the error. Its message may continue below, and chained errors may precede it.
 export const errorLine = (text, errorType) => {
   const named = new RegExp(`^[ |]*((?:[\\w.]+\\.)?${errorType}(?:: .*)?)$`, "m");
   const found = text.split(/\n\n(?=Traceback \(|  \+ Exception Group Traceback \()/).reverse().map((part) => part.match(named)).find(Boolean);

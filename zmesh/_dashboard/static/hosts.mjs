@@ -1,4 +1,4 @@
-// A row each host, with its last minutes as lines; it opens to its workers. Of many hosts the worst come first.
+// One row per host, with charts of its recent load; it expands to list the workers. With many hosts, the worst come first.
 
 import { useState } from "preact/hooks";
 import { ask, clockNow, report, useAnswer } from "zmesh/ask";
@@ -60,7 +60,7 @@ function Host({ row, now }) {
   `;
 }
 
-// For each label and value: how many hosts, and how busy. Only labels that divide the hosts say something.
+// The number of hosts and their load for each label value. Only labels that differ between hosts are shown.
 function sums(rows) {
   const found = new Map();
   for (const row of rows)

@@ -1,4 +1,4 @@
-// The programs that use the mesh, running and ended, and the pools that give it hosts.
+// Running and finished programs, and the autoscaling pools.
 
 import { useState } from "preact/hooks";
 import { clockNow, useAnswer } from "zmesh/ask";
@@ -6,21 +6,21 @@ import { ago, count, duration } from "zmesh/format";
 import { Empty, Head, Notice, Spark, State, html } from "zmesh/parts";
 import { FIRST } from "zmesh/now";
 
-const LOOKS = 300; // of which the line of a search is drawn
+const POLLS = 300; // polls shown in the chart of a search
 
-// Keep the best values of the last looks, so that they make a line.
+// Keep each search's best value from recent polls, for its chart.
 const remember = (last, fresh) => {
   const past = new Map((last?.searches ?? []).map((one) => [one.name, one.past ?? [one.best]]));
-  const searches = (fresh.searches ?? []).map((one) => ({ ...one, past: [...(past.get(one.name) ?? []), one.best].slice(-LOOKS) }));
+  const searches = (fresh.searches ?? []).map((one) => ({ ...one, past: [...(past.get(one.name) ?? []), one.best].slice(-POLLS) }));
   return { ...fresh, searches, served: sinceLast(last?.served, fresh.served), looked: clockNow(), span: last ? clockNow() - last.looked : 0 };
 };
 
-// What each deployment has answered since the last look.
+// The requests that each deployment has handled since the previous poll.
 const sinceLast = (last, fresh) => {
   const before = new Map((last ?? []).map((one) => [`${one.application}/${one.deployment}`, one]));
   return (fresh ?? []).map((one) => {
     const old = before.get(`${one.application}/${one.deployment}`);
-    const grown = old && old.answered < one.answered; // else what it has answered in all says how long requests take
+    const grown = old && old.answered < one.answered; // otherwise latencies come from the cumulative counts
     return {
       ...one,
       fresh: old ? Math.max(0, one.answered - old.answered) : null,
@@ -29,7 +29,7 @@ const sinceLast = (last, fresh) => {
   });
 };
 
-// Below which of the bounds a share of the requests lies.
+// The upper bound of the histogram bucket that contains a quantile.
 const within = (times, share) => {
   let left = share * times.reduce((sum, [, number]) => sum + number, 0);
   if (!left) return "–";
@@ -49,7 +49,7 @@ const Served = ({ of: one, span }) => html`<tr>
   <td class="n ${one.failed ? "bad" : ""}" data-name="failed">${count(one.failed)}</td>
 </tr>`;
 
-// From 0, the worst of these values, to 1.
+// Normalize values to the range from 0 (worst) to 1 (best).
 const climb = ({ best, past = [best], mode }) => {
   const known = past.filter((value) => value !== null).map((value) => (mode === "min" ? -value : value));
   const [low, high] = [Math.min(...known), Math.max(...known)];

@@ -1,4 +1,4 @@
-// The last seconds of each worker as a row of runs, on a canvas: there may be thousands.
+// Each worker's recent runs as a timeline. It uses a canvas, because there may be thousands.
 
 import { useEffect, useRef, useState } from "preact/hooks";
 import { clock, count, duration } from "zmesh/format";
@@ -10,7 +10,7 @@ const ENDS = ["", "failed", "was cancelled", "its worker died"];
 const SPAN_S = 30;
 const JITTER_S = 0.05; // between two readings of another host's clock
 
-// Add what a fresh answer has to the runs that are there, and forget those that have left the picture.
+// Merge the runs of a new response, and drop those that have scrolled out of view.
 export const mergeLanes = (last, fresh) => {
   const from_s = fresh.to_s - SPAN_S;
   const functions = [...last.functions];

@@ -1,4 +1,4 @@
-// What tasks print, live: the newest below. To scroll up is to pause.
+// Live task output, newest last. Scrolling up pauses it.
 
 import { useLayoutEffect, useRef, useState } from "preact/hooks";
 import { report, useAnswer } from "zmesh/ask";

@@ -1,4 +1,4 @@
-// Who eats the memory: objects by the line that made them, workers by their private bytes, and who was killed for it.
+// Memory use: objects by the line that created them, workers by private bytes, and out-of-memory kills.
 
 import { clockNow, useAnswer } from "zmesh/ask";
 import { count, plural, size } from "zmesh/format";

@@ -1,4 +1,4 @@
-// The first screen: what failed, what waits and why, where the time goes, how far it is, which host is sick.
+// The overview: failures, waiting tasks and their reasons, CPU time, progress, and unhealthy hosts.
 
 import { useEffect } from "preact/hooks";
 import { report, useAnswer } from "zmesh/ask";
@@ -58,12 +58,12 @@ const phrase = ({ function: name, what, why, holder }) => {
   return `waits for ${scarce}${holder ? `, which ${holder === name ? "another call of it" : holder} holds` : ""}`;
 };
 
-// Where to look: a sentence, or a sentence and its reason.
+// The main finding, as one sentence with an optional reason.
 function verdict({ spent, tasks, waits }) {
   const share = (kind) => spent.parts.filter((part) => part.kind === kind).reduce((sum, part) => sum + part.seconds, 0) / (spent.core_s || 1);
   const first = spent.parts.find((part) => part.kind === "function");
   const causes = waits.filter((wait) => !isPlain(wait));
-  const cause = causes.find((wait) => !/argument/.test(wait.what)) ?? causes[0]; // what waits for others is no cause
+  const cause = causes.find((wait) => !/argument/.test(wait.what)) ?? causes[0]; // waiting for arguments is not a root cause
   if (share("starved") >= (cause ? 0.05 : 0.25))
     return [`${percent(share("starved"))} of the cores are idle with work queued.`, cause && `${cause.function} ${phrase(cause)}.`];
   if (share("copy") >= 0.2) return `${percent(share("copy"))} of the time is spent on transfers between hosts.`;

@@ -1,4 +1,4 @@
-// What several screens use: colours of functions, states, code to copy, small charts, empty places.
+// Shared components: function colours, states, copyable code, small charts and empty states.
 
 import { h } from "preact";
 import { useEffect, useState } from "preact/hooks";
@@ -30,10 +30,10 @@ const WORDS = { WAITING: "waiting for arguments" };
 export const State = ({ of }) =>
   html`<span class="state ${of.toLowerCase()}">${WORDS[of] ?? of.toLowerCase()}</span>`;
 
-// Why something waits, without the name that stands above it.
+// The reason for a wait, without the name that is already shown above it.
 export const reasonOf = (name, why) => (why.startsWith(`${name} `) ? why.slice(name.length + 1) : why);
 
-// A place in code: its file and folder say enough, the whole path is in the title.
+// A source location, shortened to its folder and file. The tooltip has the full path.
 export const Place = ({ at }) => html`<span title=${at}>${at.split("/").slice(-2).join("/")}</span>`;
 
 export const Head = ({ title, children }) => html`<div class="head"><h2>${title}</h2>${children}</div>`;
@@ -60,7 +60,7 @@ export const Empty = ({ title, text, code }) => html`<div class="empty">
 
 export const Notice = ({ text }) => text && html`<p class="notice" role="alert">${text}</p>`;
 
-// A traceback: frames of libraries are quiet, the last line is what happened.
+// A traceback, with library frames dimmed and the last line highlighted.
 export const Traceback = ({ text }) => {
   const lines = text.trimEnd().replace(/\x1b\[[\d;]*m/g, "").replace(/[^\P{Cc}\n\t]/gu, " ").split("\n");
   const last = lines.findLastIndex((line, at) => at > 0 && lines[at - 1].startsWith(" ") && !line.startsWith(" "));
@@ -85,7 +85,7 @@ export const Spark = ({ values, most = 1, label }) => {
   </svg>`;
 };
 
-// A column head that sorts.
+// A sortable column header.
 export const Sorter = ({ by, name, order, set, ...rest }) => {
   const [key, down] = order;
   const sorted = key === by ? (down ? "descending" : "ascending") : undefined;

@@ -1,4 +1,4 @@
-// Which lines the workers were in: a look at their stacks, 100 times a second, as wide bars under each other.
+// A flame graph of the workers' stacks, sampled at 100 Hz.
 
 import { useState } from "preact/hooks";
 import { ask, useAnswer } from "zmesh/ask";

@@ -1,4 +1,4 @@
-// Tasks by state and function, and one task with all that is known of it.
+// The task list by state and function, and the details of one task.
 
 import { clockNow, report, useAnswer } from "zmesh/ask";
 import { ago, clock, count, duration, errorLine, plural } from "zmesh/format";
@@ -10,7 +10,7 @@ const STATES = ["", "FAILED", "RUNNING", "QUEUED", "WAITING", "FINISHED", "CANCE
 
 const runtime = (row, now) => (row.started_s === null ? "–" : duration((row.ended_s ?? now) - row.started_s));
 
-// What waits is often the same thing a hundred times: one row says how often.
+// Collapse identical waiting tasks into one row with a count.
 const folded = (rows) => {
   const found = [];
   for (const row of rows) {
@@ -65,7 +65,7 @@ export function Tasks({ query, go }) {
   `;
 }
 
-// Waiting, queue and run, each as long as it took, at least as wide as its text.
+// A task's waiting, queued and running phases. Each is as wide as its duration, but at least fits its label.
 const Steps = ({ task, now }) => {
   const end = task.ended_s ?? now;
   const steps = [];
