@@ -330,7 +330,7 @@ def node_tables(core: Any) -> dict[str, Any]:
         "objects": len(core.directory), "remembered": core.directory._remembered, "copies": core.copies._copies,
         "burials": core.dead_holders._dead, "early": core.dead_holders._early,
         "announced": core.clients.dead_elsewhere, "kept": len(core.kept_segments),
-        "places": core.actors.directory._places, "names": names._entries, "asked": names._asked, "ours": names._ours,
+        "places": core.actors.directory._records, "names": names._entries, "asked": names._asked, "ours": names._ours,
         "waiting": names._waiting,
         "workers": core.matchmaking.workers, "demands": core.matchmaking.demands,
         "groups": [group for group in placement.describe().values() if group["state"] != "REMOVED"],

@@ -28,7 +28,7 @@ KEPT = {
     "specs.data": "functions live as long as the program",
     "victim.queues": "one for each shape",
     "victim.totals": "grows with the mesh",
-    "groups.coordinator._heard": "what each member has free",
+    "groups.coordinator._loads": "what each member has free",
     "node_leases._offers": "the same",
     "offers._backlogs": "the same",
     "offers._parked": "the same",

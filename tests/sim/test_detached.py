@@ -74,7 +74,7 @@ def rest(sim: Simulation, process: Process, entries: list[Any]) -> None:
     for host in sim.hosts.values():
         if host.process.alive:
             assert len(host.core.directory) == 0, sim.tail()
-            assert not host.core.actors.directory._places, sim.tail()
+            assert not host.core.actors.directory._records, sim.tail()
             assert not host.core.actors.names._entries, sim.tail()
             assert host.core.status.detached() == [], sim.tail()
             assert host.core.resources.available == host.core.resources.total, sim.tail()
@@ -313,7 +313,7 @@ def test_actor_restarts_after_the_host_that_stored_its_argument_dies(seed: int, 
     assert value_of(again) == [2, before + 1]
     end(sim, user, handle)
     rest(sim, user, [handle, first, again])
-    assert not sim.node.copies.here(), "the copy went with the actor"
+    assert not sim.node.copies.stored_objects(), "the copy went with the actor"
 
 
 @pytest.mark.parametrize("seed", range(1, 20, 2))

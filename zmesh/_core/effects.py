@@ -67,7 +67,7 @@ class Recycle:
 
 @dataclass(slots=True)
 class UnmapSegments:
-    """The node wants to write these to disk: unmap those that this process does not use, and say which."""
+    """The node wants to write these to disk: unmap those that this process does not use, and report which."""
 
     segments: list[int]
 
@@ -172,7 +172,7 @@ class Warn:
 
 @dataclass(slots=True)
 class UnhandledError:
-    """A task of this process failed, and the program never looked at the error: tell the user."""
+    """A task of this process failed, and the program never retrieved the error: report it to the user."""
 
     function: str
     status: int
@@ -225,7 +225,7 @@ class MemberUp:
 
 @dataclass(slots=True)
 class MemberDown:
-    """A member is dead or has left, for good: `why` in words. Its NodeID never comes back."""
+    """A member is dead or has left. `why` is the reason, for the user."""
 
     node: NodeID
     why: str

@@ -20,7 +20,7 @@ class HostCalls:
         black_box: reads the black box in a slot; None if no user code ever ran there.
         label: the name of the function that the worker in a slot runs or ran last.
         reserve, release: Reserve and free bytes of the store for inline values.
-        segment_state: where the bytes of a segment are; see _core/store/spilling.py.
+        segment_state: Returns a segment's Residency, or None if it is unknown; see _core/store/spilling.py.
         has_segments: Whether any segment that a process produced is stored here.
         address: The address at which remote drivers can connect to this node, or None.
         announce: Gossips this node's load to all members: (load, now, urgent).
@@ -41,7 +41,7 @@ class HostCalls:
     label: Callable[[int], str] = lambda slot: ""
     reserve: Callable[[int], bool] = lambda nbytes: True
     release: Callable[[int], None] = lambda nbytes: None
-    segment_state: Callable[[int], str] = lambda segment: "resident"
+    segment_state: Callable[[int], str | None] = lambda segment: "resident"
     has_segments: Callable[[PeerID], bool] = lambda peer: True
     address: Callable[[], Address | None] = lambda: None
     announce: Callable[[dict[str, Any], float, bool], None] = lambda load, now, urgent: None

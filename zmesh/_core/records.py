@@ -7,6 +7,7 @@ A million queued tasks must fit in 700 MB, so a task with one result *is* that r
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import field
+from enum import IntEnum, StrEnum
 from math import inf
 from typing import Any
 from weakref import WeakValueDictionary, ref
@@ -18,13 +19,26 @@ from zmesh._core.shapes import (
 )
 from zmesh._wire.constraints import SPREAD
 from zmesh._wire.ids import ACTOR_INDEX, NodeID, ObjectID, PeerID
-from zmesh._wire.messages import INLINE, PENDING, HostFailure, Shape
+from zmesh._wire.messages import INLINE, PENDING, HostFailure, Location, Shape
 
 # A component's message handlers: {message type: function of (component, sender, message, now)}
 Handles = dict[type[Any], Callable[[Any, PeerID, Any, float], None]]
 
-# States of a task at its owner.
-WAITING, QUEUED, LEASED, RESOLVED = 0, 1, 2, 3
+TaskID = tuple[PeerID, int]  # (owner, seq)
+ExitStatus = tuple[int | None, str | None, str]  # of a process: (exit code, signal name, description)
+
+
+class TaskState(IntEnum):
+    """The state of a task at its owner; see _core/tasks/lifecycle.py."""
+
+    WAITING = 0  # for its dependencies
+    QUEUED = 1
+    LEASED = 2  # sent to a worker or an actor
+    RESOLVED = 3
+
+
+# The per-task path uses these aliases, because looking up a member on its class is slow.
+WAITING, QUEUED, LEASED, RESOLVED = TaskState
 
 
 BUNDLE_TASKS_MAX = 1000  # concurrent tasks in one placement group bundle
@@ -155,7 +169,7 @@ class Turns:
         self.base = base
         self.last = ""  # the constraint of the host that had the last call
         self.hosts: list[str] = []  # the sorted node constraints of the hosts that can run it
-        self.totals: Any = None  # the member resources from which `hosts` was computed
+        self.totals: list[Shape] | None = None  # the member resources from which `hosts` was computed
         self.specs: dict[str, Spec] = {}  # {node constraint: the spec bound to that host}
 
     def begin_anew(self) -> None:
@@ -178,13 +192,13 @@ class Specs(WeakValueDictionary[int, Spec]):
 
 
 class Copy:
-    """A local copy of a remote object. `place` is the source; `value` is the local location or the error."""
+    """A local copy of a remote object. `source` is remote; `value` is the local location or the error."""
 
-    __slots__ = ("oid", "place", "status", "users", "value", "waiters")
+    __slots__ = ("oid", "source", "status", "users", "value", "waiters")
 
-    def __init__(self, oid: ObjectID, place: Any) -> None:
+    def __init__(self, oid: ObjectID, source: Location) -> None:
         self.oid = oid
-        self.place = place
+        self.source = source
         self.status = PENDING
         self.value: Any = None
         self.users = 0  # tasks, entries and views
@@ -279,7 +293,7 @@ class Task(Entry):
         self.waiter = None
         self.share = None
         self.spec = spec
-        self.args = args  # INLINE bytes, or (segment, nbytes, producer, seq of its entry)
+        self.args = args  # PackedArguments; None once the task is resolved
         self.depth = depth
         self.attempt = 0
         self.state = QUEUED
@@ -287,7 +301,7 @@ class Task(Entry):
         self.thief: Thief | Actor | None = None  # the worker or actor that has it while it is LEASED
         self.inputs: Inputs | None = None
         self.outputs: list[Entry] | None = None  # set unless num_returns is 1; grows while a stream runs
-        self.parent: Any = None  # (owner, seq) of the task that submitted it, in a worker
+        self.parent: TaskID | None = None  # the task that submitted it, in a worker
         self.timer = 0  # the timer for timeout=, or 0
 
 
@@ -470,7 +484,7 @@ class TaskQueue:
         self.far: dict[PeerID, Thief] = {}  # idle remote workers, served after the local ones
         self.blocked: dict[PeerID, bool] = {}  # {thief whose task waits for others: True}; nodes do not count these
         self.most = 1 << 30  # the most workers of this shape that can run at once; effectively unlimited until known
-        self.most_of: Any = None  # the member resources from which `most` was computed
+        self.most_of: list[Shape] | None = None  # the member resources from which `most` was computed
         self.streak = 0  # results since it was last empty with all thieves idle, or since tasks were given back
         self.gathering = False  # a timer is about to send what is queued
         self.last_batch: PeerID = b""  # the thief that was last sent several tasks at once
@@ -511,11 +525,20 @@ class Executing:
     call: int = 0
 
 
+class ClientKind(StrEnum):
+    """The role of a node's client. Hello and the status of a node carry the plain string."""
+
+    DRIVER = "driver"
+    WORKER = "worker"
+    OBSERVER = "observer"  # only reads the status
+    OWNER = "owner"  # a worker that owns detached actors, and counts as a program of its own
+
+
 @dataclass(slots=True)
 class Client:
-    """A process that said Hello and is alive."""
+    """A live process that has registered with its node."""
 
-    kind: str
+    kind: ClientKind
     pid: int
     config: dict[str, Any] = field(default_factory=dict)
 

@@ -6,18 +6,18 @@ from zmesh._wire.constraints import ENVIRONMENT, NODE, is_constraint, is_label
 from zmesh._wire.ids import NodeID
 from zmesh._wire.messages import Shape
 
-# Bundles: "CPU@<group>:<index>" is what one bundle holds, "CPU@<group>" what all bundles of the group on a node do.
-BUNDLE = "bundle"  # what each task of a group books besides, so that one without resources runs there too
-GROUP_ID_BYTES = 16  # NodeID of the coordinator, then 8 by chance
+# "CPU@<group>:<index>" names the CPUs of one bundle, and "CPU@<group>" those of all the group's bundles on a node.
+BUNDLE = "bundle"  # a pseudo-resource that every task of a group requests, so that even one without resources is placed
+GROUP_ID_BYTES = 16  # the NodeID of the coordinator, followed by 8 random bytes
 
 
 def environment_of(shape: Shape) -> str:
-    """Return the constraint of the runtime environment that a shape is for, "" if none."""
+    """Return a shape's runtime environment constraint, or "" if it has none."""
     return next((name for name in shape if name.startswith(ENVIRONMENT)), "")
 
 
 def host_of(shape: Shape) -> NodeID:
-    """Return the one node that a shape is for, b"" if none."""
+    """Return the node to which a shape is pinned, or b"" if there is none."""
     for name in shape:
         if name.startswith(NODE):
             try:
@@ -34,21 +34,23 @@ def add_to(target: Shape, shape: Shape, times: int = 1) -> None:
 
 
 def without_environment(shape: Shape) -> Shape:
-    """Return what of a shape nodes have to have: all but its runtime environment, without zeros."""
+    """Return what a node must provide for a shape: its nonzero amounts, except the runtime environment."""
     return {name: amount for name, amount in shape.items() if amount and not name.startswith(ENVIRONMENT)}
 
 
 def in_group(name: str) -> bool:
-    """Whether the name in a shape is of a placement group."""
-    return "@" in name and not is_constraint(name)  # a label may hold one
+    """Whether a resource name belongs to a placement group."""
+    return "@" in name and not is_constraint(name)  # a label may contain "@" too
 
 
 def group_of(shape: Shape) -> bytes:
-    """Return the ID of the group that a shape is for, b"" if none."""
+    """Return the ID of the placement group that a shape targets, or b"" if there is none."""
     for name in shape:
         if in_group(name):
             try:
-                group = bytes.fromhex(name.partition("@")[2].partition(":")[0])
+                _, _, bundle = name.partition("@")
+                group_hex, _, _ = bundle.partition(":")
+                group = bytes.fromhex(group_hex)
             except ValueError:
                 return b""
             return group if len(group) == GROUP_ID_BYTES else b""
@@ -61,7 +63,7 @@ def without_labels(shape: Shape) -> Shape:
 
 
 def is_bundle(shape: Any) -> bool:
-    """Whether what came over the wire may be what a bundle holds: resources, and perhaps the name of its node."""
+    """Whether a received value is a valid bundle: positive resource amounts, and optionally a node constraint."""
     return (
         isinstance(shape, dict)
         and bool(shape)
@@ -77,13 +79,13 @@ def is_bundle(shape: Any) -> bool:
 
 
 def outside_group(shape: Shape) -> Shape:
-    """Return a shape under the names that it would have without its group."""
+    """Return a shape with plain resource names instead of those of its placement group."""
     bases = {name.partition("@")[0] if in_group(name) else name: amount for name, amount in shape.items()}
     return {base: amount for base, amount in bases.items() if base != BUNDLE}
 
 
 def bundle_names(group: bytes, index: int, base: str) -> tuple[str, str]:
-    """Return the names of a resource in one bundle, and in any of the group."""
+    """Return a resource's name in one bundle, and its wildcard name for any bundle of the group."""
     return f"{base}@{group.hex()}:{index}", f"{base}@{group.hex()}"
 
 

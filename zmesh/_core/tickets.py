@@ -10,7 +10,7 @@ from typing import Any, ClassVar
 from zmesh._core.effects import Effect, Resolved
 from zmesh._core.records import Entry, Handles
 from zmesh._wire.ids import NodeID, PeerID
-from zmesh._wire.messages import ERROR, INLINE, StatusReply
+from zmesh._wire.messages import ERROR, INLINE, Failure, StatusReply
 from zmesh._wire.messages.actors import ActorShared, NameReply
 from zmesh._wire.messages.monitoring import Seen
 from zmesh._wire.messages.objects import Objects, ReplicaCount
@@ -24,7 +24,7 @@ class Tickets:
     def __init__(self, effects: list[Effect]) -> None:
         self._effects = effects
         self._requests = 0
-        self._failure: Any = None  # the error for all requests once the local node is gone
+        self._failure: Failure | None = None  # the error for all requests once the local node is gone
         self._tickets: dict[int, Entry] = {}  # {request: entry that resolves with the answer}
         # {request: (nodes that have not answered, what to do when they have)}
         self._rounds: dict[int, tuple[dict[PeerID, bool], Callable[[], None]]] = {}
@@ -87,7 +87,7 @@ class Tickets:
             for peer in [peer for peer in nodes if peer.startswith(node)]:
                 self.node_answered(request, peer)
 
-    def lose(self, failure: Any) -> list[Entry]:
+    def lose(self, failure: Failure) -> list[Entry]:
         """Fail all pending and future requests, because the local node is gone. Return the failed tickets."""
         self._failure = failure
         tickets, self._tickets = list(self._tickets.values()), {}

@@ -25,21 +25,27 @@ class Timers:
         token = next(self._tokens)
         self._live[token] = fire
         heapq.heappush(self._heap, (deadline_s, token))
-        self.soonest_s = self._heap[0][0]
+        self.soonest_s, _ = self._heap[0]
         return token
 
     def cancel(self, token: int) -> None:
         """Forget the timer; a token that fired or was cancelled is ignored."""
-        if self._live.pop(token, None) is not None and self._heap[0][1] == token:
-            self.next_deadline()
+        if self._live.pop(token, None) is not None:
+            _, first_token = self._heap[0]
+            if first_token == token:
+                self.next_deadline()
 
     def next_deadline(self) -> float | None:
         """Return the earliest live deadline in seconds, or None. The runtime sleeps until then."""
         heap = self._heap
-        while heap and heap[0][1] not in self._live:
+        while heap:
+            deadline_s, token = heap[0]
+            if token in self._live:
+                self.soonest_s = deadline_s
+                return deadline_s
             heapq.heappop(heap)
-        self.soonest_s = heap[0][0] if heap else inf
-        return heap[0][0] if heap else None
+        self.soonest_s = inf
+        return None
 
     def tick(self, now: float) -> None:
         """Fire every timer due at `now`, including those that firing sets."""

@@ -1,7 +1,7 @@
 """Encodes and decodes messages without interpreting them. A frame is one msgpack array, [code, field, ...].
 
-Each message is one frame, even a batch of 256 tasks: a small argument costs 0.2 us to pack in a list, but more than 1
-us as a separate frame. Messages never contain large values, only their locations in shared memory.
+Each message is one frame, even a batch of 256 tasks: packing a small argument in a list is much cheaper than sending
+it as a separate frame. Messages never contain large values, only their locations in shared memory.
 """
 
 from collections.abc import Callable

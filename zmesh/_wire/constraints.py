@@ -1,21 +1,21 @@
-"""Constraints: names in the shape of a task, beside those of resources, that stand for a place or an environment.
+"""Constraints: pseudo-resources in a task's shape, which restrict its node or select its runtime environment.
 
-    node:<id>         that node; <id> in hexadecimal
-    label:zone        a node with that label; label:zone=a with that value of it
-    labels:<which>    several labels, or none: _core/scheduling/labels.py
-    env:<id>          a worker that serves that runtime environment; env:<id>=<JSON> if it must be started
-                      with these environment variables
-    spread            one node after the other
+    node:<id>           the node with this hexadecimal ID
+    label:zone          a node that has this label; label:zone=a also requires its value
+    labels:<selector>   one of several values, or the absence of a label: _core/scheduling/labels.py
+    env:<id>            a worker with this runtime environment; env:<id>=<JSON> if the worker must be started with
+                        these environment variables
+    spread              all nodes in round-robin order
 
-Each node has plenty of the constraints that it fulfils.
+A node has an effectively unlimited amount, CONSTRAINT_PLENTY, of each constraint that it satisfies.
 """
 
 UNIT = 10_000  # the amounts in a shape are in units of 1/10,000
 NODE = "node:"
 LABEL = "label:"
 LABEL_SELECTOR = "labels:"
-ENVIRONMENT = "env:"  # any node can make any, and a worker serves one for life
-START_VARIABLES = "="  # in the constraint of an environment, between its digest and these variables
+ENVIRONMENT = "env:"  # any node can set up any environment; a worker keeps the same one for its lifetime
+START_VARIABLES = "="  # separates an environment's digest from the variables with which its workers start
 SPREAD = "spread"
 CONSTRAINT_PLENTY = 1 << 40
 

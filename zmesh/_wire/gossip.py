@@ -12,7 +12,7 @@ from typing import Annotated, Any
 
 from zmesh._wire.codec import Codec
 from zmesh._wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, NodeID
-from zmesh._wire.schema import AMOUNT_MAX, COUNT_MAX, is_shape, message
+from zmesh._wire.schema import AMOUNT_MAX, COUNT_MAX, Check, is_shape, message
 from zmesh._wire.versions import PROTOCOL_MAJOR
 
 GOSSIP_MAJOR = PROTOCOL_MAJOR  # nodes with another major version are rejected
@@ -288,22 +288,39 @@ def parse_load(raw: dict[str, Any], bytes_max: int) -> dict[str, Any] | None:
     return load
 
 
-def _has_valid_values(values: dict[Any, Any], checks: dict[str, Callable[[Any], bool]]) -> bool:
+def _has_valid_values(values: dict[Any, Any], checks: dict[str, Check]) -> bool:
     """Whether each value passes the check for its key. Missing keys and keys without a check are ignored."""
     return all(check(values[name]) for name, check in checks.items() if name in values)
 
 
-def _backlog(value: Any) -> bool:
-    """Whether that is a list of [shape, workers, job]. The job is empty for tasks in a placement group."""
-    return _counted_shapes(value) and all(
-        len(entry) >= 3 and type(entry[2]) is bytes and len(entry[2]) in (0, PEER_ID_BYTES) for entry in value
-    )
+def _records(*checks: Check, extensible: bool = False) -> Check:
+    """Return a validator for a list of records with one check per field. If `extensible`, more fields may follow."""
+
+    def validate(records: Any) -> bool:
+        if not _sequence(records):
+            return False
+        for fields in records:
+            if not _sequence(fields) or len(fields) < len(checks) or (len(fields) > len(checks) and not extensible):
+                return False
+            for check, field in zip(checks, fields, strict=False):
+                if not check(field):
+                    return False
+        return True
+
+    return validate
 
 
-def _counted_shapes(value: Any) -> bool:
-    return _sequence(value) and all(
-        _sequence(pair) and len(pair) >= 2 and is_shape(pair[0]) and _count(pair[1], COUNT_MAX) for pair in value
-    )
+def _is_job(value: Any) -> bool:
+    """Whether that is the job of a backlog entry. It is empty for tasks in a placement group."""
+    return type(value) is bytes and len(value) in (0, PEER_ID_BYTES)
+
+
+def _small_count(value: Any) -> bool:
+    return _count(value, COUNT_MAX)
+
+
+def _seconds(value: Any) -> bool:
+    return type(value) in (float, int) and 0 <= value < 1e9
 
 
 def _amounts(value: Any) -> bool:
@@ -318,47 +335,26 @@ def _is_string(value: Any) -> bool:
 
 
 # Validators for the keys of a member's metadata and load report that this version reads.
-_META: dict[str, Callable[[Any], bool]] = {
+_META: dict[str, Check] = {
     "total": is_shape,
     "version": _is_string,
     "python": _is_string,
     "numpy": _is_string,
     "pid": _count,
     "key": _is_string,
-    "relay": lambda value: _id(value),
+    "relay": _id,
     "keys": lambda value: _sequence(value) and all(map(_is_string, value)),
 }
-_LOAD: dict[str, Callable[[Any], bool]] = {
-    "work": lambda value: (
-        _sequence(value)
-        and all(
-            _sequence(fields) and len(fields) == 3 and is_shape(fields[0]) and _count(fields[1]) and _seconds(fields[2])
-            for fields in value
-        )
-    ),
-    "stalled": lambda value: (
-        _sequence(value)
-        and all(
-            _sequence(fields) and len(fields) == 3 and is_shape(fields[0]) and _seconds(fields[1]) and _count(fields[2])
-            for fields in value
-        )
-    ),
+_LOAD: dict[str, Check] = {
+    "work": _records(is_shape, _count, _seconds),  # [shape, tasks, seconds]
+    "stalled": _records(is_shape, _seconds, _count),  # [shape, seconds, actors]
     "kept": _amounts,
     "unreachable": lambda value: _sequence(value) and all(map(_id, value)),
-    "problem": lambda value: _is_string(value),
-    "groups": lambda value: (
-        _sequence(value)
-        and all(
-            _sequence(fields)
-            and len(fields) == 3
-            and _is_string(fields[0])
-            and _is_string(fields[1])
-            and _counted_shapes(fields[2])
-            for fields in value
-        )
-    ),
-    "busy": lambda value: _count(value),
-    "backlog": _backlog,
+    "problem": _is_string,
+    # [group, strategy, [[bundle, count], ...]]
+    "groups": _records(_is_string, _is_string, _records(is_shape, _small_count, extensible=True)),
+    "busy": _count,
+    "backlog": _records(is_shape, _small_count, _is_job, extensible=True),  # [shape, workers, job]
     "available": _amounts,
     "held": _amounts,
     "workers": _count,
@@ -371,18 +367,15 @@ def row_major(row: Row) -> Any:
     return row.meta.get("major", GOSSIP_MAJOR)
 
 
-def _seconds(value: Any) -> bool:
-    return type(value) in (float, int) and 0 <= value < 1e9
-
-
 def sane_rumour(rumour: Any) -> bool:
     """Whether a rumour has a known kind and fields of the right types; its row or load is checked by its reader."""
     if not _sequence(rumour) or len(rumour) < 4:
         return False
-    if rumour[0] == ROW and len(rumour) >= 5:
+    kind, node, seq, load = rumour[:4]  # as in LOAD, the shortest kind
+    if kind == ROW and len(rumour) >= 5:
         _, _, accuser, seq, refused = rumour[:5]
         return (accuser == b"" or _id(accuser)) and _count(seq) and type(refused) is bool
-    if rumour[0] == VOUCH and len(rumour) >= 5:
+    if kind == VOUCH and len(rumour) >= 5:
         _, node, inc, seq, age = rumour[:5]
         return _id(node) and _count(inc, INC_MAX) and _count(seq) and _seconds(age)
-    return rumour[0] == LOAD and _id(rumour[1]) and _count(rumour[2]) and type(rumour[3]) is dict
+    return kind == LOAD and _id(node) and _count(seq) and type(load) is dict

@@ -74,8 +74,8 @@ def check_of(kind: Any) -> Check:
     return lambda value: type(value) is plain
 
 
-def malformed(message: Any) -> str:
-    """Return the name of the first field that does not match its annotation, or "" if all do."""
+def malformed(message: Any) -> str | None:
+    """Return the name of the first field that does not match its annotation, or None if all do."""
     cls = type(message)
     try:
         checks = _checks[cls]
@@ -84,7 +84,7 @@ def malformed(message: Any) -> str:
     for name, check in checks:
         if not check(getattr(message, name)):
             return name
-    return ""
+    return None
 
 
 def _annotated(kind: Any, limit: Any) -> Check:
@@ -104,7 +104,7 @@ def _row(checks: list[Check]) -> Check:
     def check(value: Any) -> bool:
         if type(value) is not tuple or len(value) != count:
             return False
-        # A message may have thousands of rows, and a generator expression takes three times as long.
+        # A message may have thousands of rows, and a generator expression is much slower.
         for index in range(count):  # noqa: SIM110  # see above
             if not checks[index](value[index]):
                 return False
@@ -120,7 +120,7 @@ Nothing = tuple[()]
 Count = Annotated[int, range(COUNT_MAX + 1)]
 Size = Annotated[int, range(AMOUNT_MAX + 1)]  # in bytes
 Segment = Annotated[int, range(1 << 64)]  # the ID of a shared memory segment, chosen by its producer
-Place = tuple[Segment, Size, PeerID]  # the location of an object's data: (segment, nbytes, producer)
+Location = tuple[Segment, Size, PeerID]  # the location of an object's data: (segment, nbytes, producer)
 
 
 def is_shape(value: Any) -> bool:
@@ -132,9 +132,17 @@ def is_shape(value: Any) -> bool:
 
 Shape = Annotated[dict[str, int], is_shape]  # amounts of resources by name, in units of 1/10,000: {"CPU": 10000}
 
-# The status determines the form of a value. PENDING: None. INLINE: bytes from _runtime/values/serialization.py. STORED:
-# its location. FAILED: the user's exception, serialized. ERROR: (class in zmesh.exceptions, message, attributes).
-PENDING, INLINE, STORED, FAILED, ERROR = 0, 1, 2, 3, 4
+Failure = tuple[str, str, dict[str, Any]]  # a system error: (class in zmesh.exceptions, message, attributes)
+Outcome = tuple[int, Any]  # (status, value)
+
+# The status of an object determines the form of its value. Like all codes in messages, statuses are plain constants
+# rather than an enum: they are copied between frames and entries for every task, without conversion.
+PENDING = 0  # None
+INLINE = 1  # bytes from _runtime/values/serialization.py
+STORED = 2  # a Location
+FAILED = 3  # the user's exception, serialized
+ERROR = 4  # a Failure
+FAILURE_STATUSES = frozenset((FAILED, ERROR))
 
 
 def by_status(kinds: dict[int, Any]) -> Check:
@@ -142,16 +150,17 @@ def by_status(kinds: dict[int, Any]) -> Check:
     checks = {status: check_of(kind) for status, kind in kinds.items()}
 
     def check(value: Any) -> bool:
-        if type(value) is not tuple or len(value) != 2 or type(value[0]) is not int:
+        if type(value) is not tuple or len(value) != 2:
             return False
-        is_valid = checks.get(value[0])
-        return is_valid is not None and is_valid(value[1])
+        status, content = value
+        is_valid = checks.get(status) if type(status) is int else None
+        return is_valid is not None and is_valid(content)
 
     return check
 
 
-RESOLVED = {INLINE: bytes, STORED: Place, FAILED: bytes, ERROR: tuple[str, str, dict[str, Any]]}
+RESOLVED = {INLINE: bytes, STORED: Location, FAILED: bytes, ERROR: Failure}
 is_resolved = by_status(RESOLVED)
-Resolved = Annotated[tuple[int, Any], is_resolved]
+Resolved = Annotated[Outcome, is_resolved]
 ObjectIDs = list[ObjectID]
 are_ids = check_of(ObjectIDs)

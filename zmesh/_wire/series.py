@@ -54,7 +54,8 @@ class SeriesTable:
     def reset_counts(self) -> None:
         """Set counters and histograms to zero."""
         for described, entry in list(self._entries.items()):
-            if json.loads(described)[0] != "gauge":
+            kind, *_ = json.loads(described)
+            if kind != "gauge":
                 self._numbers[entry] = 0.0
 
 

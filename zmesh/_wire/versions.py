@@ -7,10 +7,10 @@ PROTOCOL_MAJOR = 2
 FIRST_VERSION = "0.1.0.dev0"  # assumed for releases that use protocol 1, whose handshakes carry no version
 
 
-def incompatible(one: str, its_version: str, other: str, other_version: str = __version__) -> str:
+def incompatible(party: str, its_version: str, other: str, other_version: str = __version__) -> str:
     """Return the sentence for two parties, such as "the node" and "this program", that have different protocols."""
     return (
-        f"{one} runs zmesh {its_version or FIRST_VERSION} and {other} runs zmesh {other_version or FIRST_VERSION}, "
+        f"{party} runs zmesh {its_version or FIRST_VERSION} and {other} runs zmesh {other_version or FIRST_VERSION}, "
         "which cannot work together"
     )
 

@@ -901,7 +901,7 @@ class Home:
         self.held = True
         self.core = ActorDirectory(self.effects, gone=self.gone.append, held=lambda oid: self.held)
         self.oid = actor_id(OTHER, 7)
-        self.core.tell(OTHER, a.ActorState(self.oid, 0, first=True))
+        self.core.update(OTHER, a.ActorState(self.oid, 0, first=True))
 
     def told(self) -> list[Any]:
         self.core.check()
@@ -912,25 +912,25 @@ class Home:
 
 def test_query_is_answered_as_soon_as_a_newer_state_exists() -> None:
     home = Home()
-    home.core.ask(D, home.oid, -1)
+    home.core.query(D, home.oid, -1)
     assert [(to, s.version) for to, s in home.told()] == [(D, 0)]
-    home.core.ask(D, home.oid, 0)
-    home.core.ask(W, home.oid, 0)
-    home.core.ask(FAR_WORKER, home.oid, 0)
+    home.core.query(D, home.oid, 0)
+    home.core.query(W, home.oid, 0)
+    home.core.query(FAR_WORKER, home.oid, 0)
     assert home.told() == []
     home.core.client_gone(W)
     home.core.node_gone(FAR)
-    home.core.tell(OTHER, a.ActorState(home.oid, 1, W2))
-    home.core.tell(OTHER, a.ActorState(home.oid, 0))
+    home.core.update(OTHER, a.ActorState(home.oid, 1, W2))
+    home.core.update(OTHER, a.ActorState(home.oid, 0))
     assert [(to, s.version, s.peer) for to, s in home.told()] == [(D, 1, W2)]
 
 
 def test_state_is_accepted_only_from_the_owner_of_a_known_actor() -> None:
     home = Home()
-    home.core.tell(D, a.ActorState(home.oid, 5))
-    home.core.tell(OTHER, a.ActorState(actor_id(OTHER, 8), 5))
-    home.core.ask(D, home.oid, -1)
-    home.core.ask(D, actor_id(OTHER, 8), -1)
+    home.core.update(D, a.ActorState(home.oid, 5))
+    home.core.update(OTHER, a.ActorState(actor_id(OTHER, 8), 5))
+    home.core.query(D, home.oid, -1)
+    home.core.query(D, actor_id(OTHER, 8), -1)
     states = [state for _, state in home.told()]
     assert [state.version for state in states] == [0, a.ACTOR_DEAD]
     assert states[1].failure[1][0] == "ActorDiedError"
@@ -938,7 +938,7 @@ def test_state_is_accepted_only_from_the_owner_of_a_known_actor() -> None:
 
 def test_actor_dies_with_its_owner_and_is_forgotten_with_its_last_handle() -> None:
     home = Home()
-    home.core.ask(D, home.oid, 0)
+    home.core.query(D, home.oid, 0)
     home.core.client_gone(OTHER)
     assert [(to, s.version) for to, s in home.told()] == [(D, a.ACTOR_DEAD)]
     home.core.client_gone(OTHER)
@@ -953,7 +953,7 @@ def test_an_actor_whose_owner_died_before_its_handle_was_counted_is_forgotten() 
     home.held = False
     home.core.client_gone(OTHER)
     assert home.gone == [home.oid]
-    home.core.ask(D, home.oid, -1)
+    home.core.query(D, home.oid, -1)
     assert "no handle to it remains" in home.told()[0][1].failure[1][1]
 
 

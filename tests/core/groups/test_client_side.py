@@ -1,4 +1,4 @@
-"""A client and the groups it has to do with: what it asks, what it is told, who gets a value or an error."""
+"""A client's view of placement groups: its requests, state updates, and the outcomes of waits and tasks."""
 
 from typing import Any
 
@@ -6,7 +6,7 @@ import pytest
 
 from zmesh._core.effects import Resolved, Send
 from zmesh._core.groups.client_side import GRACE_S
-from zmesh._core.records import Entry, Task
+from zmesh._core.records import Entry, Inputs, Task
 from zmesh._core.roles.client import ClientCore
 from zmesh._core.shapes import group_of
 from zmesh._core.timers import Timers
@@ -33,7 +33,7 @@ class Client:
         self.core.receive(peer, decode(encode(message)), self.now)
         self.core.check()
 
-    def state(self, state: str, text: str = "so it is", bundles: list[Any] = BUNDLES) -> None:
+    def state(self, state: str, text: str = "some reason", bundles: list[Any] = BUNDLES) -> None:
         self.hear(COORDINATOR, g.GroupState(GROUP, state, text, bundles))
 
     def ready(self) -> Entry:
@@ -45,9 +45,9 @@ class Client:
         return self.core.submission.submit(self.core.new_spec(D, "f", SHAPE), b"x", None, 0, self.now)
 
     def said(self, to: bytes) -> list[Any]:
-        found = [e.message for e in self.core.effects if isinstance(e, Send) and e.to == to]
+        messages = [e.message for e in self.core.effects if isinstance(e, Send) and e.to == to]
         self.core.effects.clear()
-        return found
+        return messages
 
     def pass_time(self, seconds: float) -> None:
         self.now += seconds
@@ -67,7 +67,7 @@ def test_a_client_that_needs_a_group_watches_it_once(client: Client) -> None:
     assert client.said(COORDINATOR) == [g.WatchGroup(GROUP)]
 
 
-def test_workers_are_asked_for_as_many_as_the_bundle_has_room_for(client: Client) -> None:
+def test_demand_for_workers_is_limited_by_the_bundle_capacity(client: Client) -> None:
     client.state("PENDING")
     for _ in range(10):
         client.task()
@@ -76,10 +76,10 @@ def test_workers_are_asked_for_as_many_as_the_bundle_has_room_for(client: Client
     assert client.said(NODE)[-1].workers == 4
 
 
-def test_an_entry_that_waits_for_a_group_gets_its_value_when_that_is_there(client: Client) -> None:
+def test_ready_ref_resolves_when_the_group_is_created(client: Client) -> None:
     entry = client.ready()
     dependent = client.core.submission.submit(
-        client.core.new_spec(D, "g", {"CPU": m.UNIT}), b"x", m_inputs(entry), 0, client.now
+        client.core.new_spec(D, "g", {"CPU": m.UNIT}), b"x", Inputs([entry]), 0, client.now
     )
     entry.waiter = object()
     client.state("PENDING", "")
@@ -92,13 +92,7 @@ def test_an_entry_that_waits_for_a_group_gets_its_value_when_that_is_there(clien
     assert client.ready().status == m.INLINE, "and at once from then on"
 
 
-def m_inputs(entry: Entry) -> Any:
-    from zmesh._core.records import Inputs
-
-    return Inputs([entry])
-
-
-def test_an_entry_without_a_reference_is_not_kept_for_a_group(client: Client) -> None:
+def test_dropped_ready_ref_is_not_kept(client: Client) -> None:
     entry = client.ready()
     client.core.references.drop(entry)
     client.ready()
@@ -106,11 +100,11 @@ def test_an_entry_without_a_reference_is_not_kept_for_a_group(client: Client) ->
     assert entry.status == m.PENDING
 
 
-def test_what_waits_for_a_removed_group_fails_and_so_does_what_comes_later(client: Client) -> None:
+def test_removal_fails_pending_and_later_tasks_of_the_group(client: Client) -> None:
     entry, task = client.ready(), client.task()
     assert "is PENDING" in client.core.reasons.of(task)
     client.state("REMOVED")
-    assert [one.value[0] for one in (entry, task)] == ["TaskPlacementGroupRemovedError"] * 2
+    assert [failed.value[0] for failed in (entry, task)] == ["TaskPlacementGroupRemovedError"] * 2
     client.state("CREATED")
     late = client.task()
     assert "is no more" in client.core.reasons.of(late)
@@ -142,10 +136,10 @@ def test_an_infeasible_group_may_become_feasible(client: Client) -> None:
     client.state("INFEASIBLE")
     hopeless = client.ready()
     client.pass_time(GRACE_S)
-    assert "so it is" in hopeless.value[1]
+    assert "some reason" in hopeless.value[1]
 
 
-def test_a_coordinator_that_is_gone_answers_by_its_death(client: Client) -> None:
+def test_coordinator_death_fails_waits_and_completes_removal(client: Client) -> None:
     entry = client.ready()
     ticket = client.core.groups.remove(GROUP)
     assert client.said(COORDINATOR)[-1] == g.RemoveGroup(ticket.seq, GROUP)
@@ -155,21 +149,21 @@ def test_a_coordinator_that_is_gone_answers_by_its_death(client: Client) -> None
     assert ticket.status == m.INLINE
 
 
-def test_without_a_node_nothing_waits_for_a_group(client: Client) -> None:
+def test_loss_of_the_local_node_fails_all_group_operations(client: Client) -> None:
     entry = client.ready()
     client.core.node_lost("killed", client.now)
     create = client.core.groups.create(GROUP, D, "", "PACK", BUNDLES)
-    for one in (entry, client.ready(), create, client.core.groups.remove(GROUP)):
-        assert one.value[0] == "NodeDiedError"
+    for failed in (entry, client.ready(), create, client.core.groups.remove(GROUP)):
+        assert failed.value[0] == "NodeDiedError"
 
 
-def test_a_refusal_is_the_callers_error(client: Client) -> None:
+def test_refused_creation_fails_with_config_error(client: Client) -> None:
     ticket = client.core.groups.create(GROUP, D, "x", "PACK", BUNDLES)
     client.hear(COORDINATOR, g.GroupReply(ticket.seq, "no"))
     assert ticket.value == ("ConfigError", "no", {})
 
 
-def test_a_task_that_was_ended_with_its_group_is_not_retried(client: Client) -> None:
+def test_task_killed_by_group_removal_is_not_retried(client: Client) -> None:
     worker = N + b"worker.."
     task = client.task()
     client.hear(worker, m.Steal(1, SHAPE, 0.005))
@@ -178,12 +172,12 @@ def test_a_task_that_was_ended_with_its_group_is_not_retried(client: Client) -> 
     assert task.value[0] == "TaskPlacementGroupRemovedError"
 
 
-def test_a_state_that_makes_no_sense_or_is_not_asked_for_does_no_harm(client: Client) -> None:
+def test_invalid_or_unrequested_state_is_harmless(client: Client) -> None:
     client.state("CREATED")
     client.task()
     client.state("CREATED", bundles=[5, {"CPU": "x"}])
 
 
 @pytest.mark.parametrize("name", ["CPU@zz", "CPU@00", "CPU@", "CPU@00:1"])
-def test_a_name_that_is_no_groups_names_none(name: str) -> None:
+def test_resource_name_with_a_malformed_group_id_has_no_group(name: str) -> None:
     assert group_of({name: 1}) == b""

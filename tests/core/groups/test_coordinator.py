@@ -29,17 +29,17 @@ CPU = {"CPU": m.UNIT}
 
 
 class Net:
-    """Nodes whose words to each other arrive at once, unless `drop` says that they do not."""
+    """Node cores whose messages to each other arrive immediately, unless `drop` returns True for them."""
 
     def __init__(self, count: int = 3, cpus: int = 2) -> None:
         self.now = 0.0
         self.drop: Callable[[Any], bool] = lambda message: False
-        self.said: list[tuple[bytes, Any]] = []  # to clients
+        self.to_clients: list[tuple[bytes, Any]] = []
         self.effects: dict[bytes, list[Effect]] = {node: [] for node in NODES[:count]}
         self.timers = {node: Timers() for node in self.effects}
         self.boxes: dict[bytes, dict[int, Executing]] = {node: {} for node in self.effects}
         self.others: list[Effect] = []
-        self.told: list[Any] = []  # between nodes
+        self.between_nodes: list[Any] = []
         total = {"CPU": cpus * m.UNIT, "GPU": 0}
         self.cores = {
             node: NodeCore(
@@ -58,7 +58,7 @@ class Net:
                 core.member_up(node, other.resources.total, -SURE_S)
         for peer in (DRIVER, OTHER)[:count]:
             self.say(peer, m.Hello("driver", 5, {}))
-        self.said.clear()
+        self.to_clients.clear()
 
     def say(self, peer: bytes, message: Any, to: bytes = b"") -> None:
         self.cores[to or peer[:8]].receive(peer, message, self.now)
@@ -81,11 +81,11 @@ class Net:
         if not isinstance(effect, Send):
             self.others.append(effect)
         elif effect.to == node_peer(effect.to[:8]):
-            self.told.append(effect.message)
+            self.between_nodes.append(effect.message)
             if effect.to[:8] in self.cores and not self.drop(effect.message):
                 self.cores[effect.to[:8]].receive(node_peer(node), effect.message, self.now)
         else:
-            self.said.append((effect.to, effect.message))
+            self.to_clients.append((effect.to, effect.message))
 
     def run(self, seconds: float) -> None:
         end = self.now + seconds
@@ -104,7 +104,9 @@ class Net:
     def create(self, *bundles: dict[str, int], strategy: str = "PACK", group: bytes = GROUP, **fields: Any) -> str:
         message = g.CreateGroup(7, group, fields.pop("job", DRIVER), fields.pop("name", ""), strategy, list(bundles))
         self.say(DRIVER, message)
-        return next(word.error for to, word in reversed(self.said) if isinstance(word, g.GroupReply) and to == DRIVER)
+        return next(
+            sent.error for to, sent in reversed(self.to_clients) if isinstance(sent, g.GroupReply) and to == DRIVER
+        )
 
     def state(self, group: bytes = GROUP) -> str:
         return self.cores[group[:8]].groups.coordinator.describe()[group.hex()]["state"]
@@ -117,8 +119,8 @@ class Net:
     def held(self) -> list[int]:
         return [core.resources.held.get("CPU", 0) // m.UNIT for core in self.cores.values()]
 
-    def states_told(self, peer: bytes) -> list[str]:
-        return [word.state for to, word in self.said if to == peer and isinstance(word, g.GroupState)]
+    def states_sent(self, peer: bytes) -> list[str]:
+        return [sent.state for to, sent in self.to_clients if to == peer and isinstance(sent, g.GroupState)]
 
 
 def first(kind: type[Any]) -> Callable[[Any], bool]:
@@ -133,10 +135,10 @@ def first(kind: type[Any]) -> Callable[[Any], bool]:
     return drop
 
 
-def test_bundles_are_reserved_and_committed_and_given_back() -> None:
+def test_bundles_are_reserved_committed_and_released() -> None:
     net = Net()
     net.say(DRIVER, g.WatchGroup(GROUP))
-    assert net.states_told(DRIVER) == ["REMOVED"], "it is not known yet"
+    assert net.states_sent(DRIVER) == ["REMOVED"], "it is not known yet"
     assert net.create(CPU, CPU, CPU, strategy="STRICT_SPREAD") == ""
     net.say(OTHER, g.WatchGroup(GROUP), to=NODES[0])
     assert (net.state(), net.held) == ("CREATED", [1, 1, 1])
@@ -144,12 +146,12 @@ def test_bundles_are_reserved_and_committed_and_given_back() -> None:
     net.say(OTHER, g.RemoveGroup(8, GROUP), to=NODES[0])
     assert (net.state(), net.held) == ("REMOVED", [0, 0, 0])
     net.say(OTHER, g.RemoveGroup(9, GROUP), to=NODES[0])
-    assert net.states_told(OTHER) == ["CREATED", "REMOVED"]
+    assert net.states_sent(OTHER) == ["CREATED", "REMOVED"]
 
 
 @pytest.mark.parametrize("lost", [g.Reserve, g.Reserved, g.Commit, g.ReleaseBundles, g.Refused])
 def test_one_lost_message_only_delays_a_group(lost: type[Any]) -> None:
-    """Links lose nothing while both ends live; should it happen all the same, questions and patience mend it."""
+    """Links are reliable while both ends are alive. If a message is lost anyway, queries and timeouts recover."""
     net = Net(4)
     net.create({"CPU": 2 * m.UNIT}, strategy="STRICT_PACK", group=NODES[0] + b"before..")
     net.cores[NODES[1]].foreign_work.drain(0.0)  # it refuses: so there is something to release
@@ -159,15 +161,15 @@ def test_one_lost_message_only_delays_a_group(lost: type[Any]) -> None:
     assert net.state() == "CREATED"
     assert sorted(net.nodes()) == ["c", "d"]
     assert net.held == [2, 0, 2, 2]
-    assert net.drop(lost(*[b""] * len(fields(lost)))) is False, "it was said, and lost"
+    assert net.drop(lost(*[b""] * len(fields(lost)))) is False, "such a message was sent, and dropped"
     net.say(DRIVER, g.RemoveGroup(8, GROUP))
     assert net.held == [2, 0, 0, 0]
 
 
-def test_messages_of_an_attempt_that_is_over_change_nothing() -> None:
+def test_messages_of_a_finished_attempt_are_ignored() -> None:
     net = Net()
     net.create(CPU, CPU, strategy="STRICT_SPREAD")
-    epoch = next(word.epoch for word in net.told if isinstance(word, g.Reserve))
+    epoch = next(sent.epoch for sent in net.between_nodes if isinstance(sent, g.Reserve))
     for old in (
         g.Reserved(GROUP, epoch),
         g.Refused(GROUP, epoch, {}),
@@ -188,7 +190,7 @@ def test_messages_of_an_attempt_that_is_over_change_nothing() -> None:
     ):
         net.cores[NODES[1]].receive(node_peer(NODES[2]), stranger, net.now)
         net.settle()
-    assert net.held == held, "only a group's coordinator has a say"
+    assert net.held == held, "only a group's coordinator may change its reservations"
 
 
 def test_a_second_commit_or_reserve_of_one_epoch_is_ignored() -> None:
@@ -205,7 +207,7 @@ def test_a_second_commit_or_reserve_of_one_epoch_is_ignored() -> None:
     assert net.held == [0, 0]
 
 
-def test_a_reservation_unknown_to_the_coordinator_is_given_back_when_its_node_asks() -> None:
+def test_reservation_unknown_to_the_coordinator_is_released_after_a_query() -> None:
     net = Net(2)
     net.drop = lambda message: isinstance(message, g.Reserved)
     net.cores[NODES[1]].receive(node_peer(NODES[0]), g.Reserve(GROUP, 3, [(0, CPU)], 1.0), net.now)
@@ -229,11 +231,11 @@ def test_a_reservation_unknown_to_the_coordinator_is_given_back_when_its_node_as
         [(0, {"spread": 1})],
     ],
 )
-def test_a_reservation_that_makes_no_sense_is_refused(bundles: list[Any]) -> None:
+def test_invalid_reservation_is_refused(bundles: list[Any]) -> None:
     net = Net(2)
     net.cores[NODES[1]].receive(node_peer(NODES[0]), g.Reserve(GROUP, 3, bundles, 1.0), net.now)
     net.settle()
-    assert isinstance(net.told[-1], g.Refused)
+    assert isinstance(net.between_nodes[-1], g.Refused)
 
 
 @pytest.mark.parametrize(
@@ -245,13 +247,13 @@ def test_a_reservation_that_makes_no_sense_is_refused(bundles: list[Any]) -> Non
         ({"job": NODES[0] + b"nobody.."}, "has exited"),
     ],
 )
-def test_a_group_that_makes_no_sense_is_refused(fields: dict[str, Any], text: str) -> None:
+def test_invalid_group_is_refused(fields: dict[str, Any], text: str) -> None:
     net = Net()
     assert text in net.create(CPU, **fields)
     assert not net.cores[NODES[0]].groups.coordinator.describe()
 
 
-def test_bundles_that_make_no_sense_are_refused() -> None:
+def test_invalid_bundles_and_duplicate_ids_are_refused() -> None:
     net = Net()
     assert "amounts above 0" in net.create()
     assert "amounts above 0" in net.create({"CPU": 0})
@@ -259,7 +261,7 @@ def test_bundles_that_make_no_sense_are_refused() -> None:
     assert "already in use" in net.create(CPU)
 
 
-def test_what_another_group_holds_is_refused_at_once_and_had_when_it_goes() -> None:
+def test_pending_group_is_created_as_soon_as_another_group_is_removed() -> None:
     net = Net(1)
     second = NODES[0] + b"second.."
     net.create({"CPU": 2 * m.UNIT})
@@ -270,14 +272,16 @@ def test_what_another_group_holds_is_refused_at_once_and_had_when_it_goes() -> N
     assert net.state(second) == "CREATED", "without a pause"
 
 
-def test_a_plan_that_rests_on_old_news_is_refused_with_the_new_ones() -> None:
+def test_plan_based_on_stale_gossip_is_refused_and_retried() -> None:
     net = Net(2)
     stale = {"available": {"CPU": 2.0}, "held": {}}
     net.create({"CPU": 2 * m.UNIT}, {"CPU": 2 * m.UNIT}, strategy="STRICT_SPREAD")
     second = NODES[0] + b"second.."
     net.cores[NODES[0]].foreign_work.load_changed(NODES[1], stale, net.now)
     net.create(CPU, group=second)
-    assert any(isinstance(word, g.Refused) for word in net.told), "at once: nobody waits for what a group holds"
+    assert any(isinstance(sent, g.Refused) for sent in net.between_nodes), (
+        "at once: no node waits for a group's resources"
+    )
     net.cores[NODES[0]].foreign_work.load_changed(NODES[1], {}, net.now)  # too large a load
     net.run(3.0)
     assert net.state(second) == "PENDING"
@@ -286,7 +290,7 @@ def test_a_plan_that_rests_on_old_news_is_refused_with_the_new_ones() -> None:
     assert net.state(second) == "CREATED"
 
 
-def test_a_node_that_dies_while_it_is_asked_is_replaced_and_the_others_keep_nothing() -> None:
+def test_node_that_dies_during_reservation_is_replaced_without_leaking_bundles() -> None:
     net = Net(3)
     net.drop = lambda message: isinstance(message, g.Reserved)
     net.create({"CPU": 2 * m.UNIT}, {"CPU": 2 * m.UNIT}, strategy="STRICT_SPREAD", group=GROUP)
@@ -301,7 +305,7 @@ def test_a_node_that_dies_while_it_is_asked_is_replaced_and_the_others_keep_noth
     assert net.held == [0, 0]
 
 
-def test_a_second_node_that_dies_while_the_first_is_replaced_is_replaced_too() -> None:
+def test_second_node_failure_during_rescheduling_is_handled() -> None:
     net = Net(3)
     net.create(CPU, CPU, strategy="STRICT_SPREAD")
     kept, spare = (NODES[1], NODES[2]) if "b" in net.nodes() else (NODES[2], NODES[1])
@@ -315,7 +319,7 @@ def test_a_second_node_that_dies_while_the_first_is_replaced_is_replaced_too() -
     assert net.state() in ("RESCHEDULING", "CREATED")
 
 
-def test_a_node_that_dies_while_another_is_replaced_is_replaced_next() -> None:
+def test_group_becomes_infeasible_if_too_many_nodes_die_during_rescheduling() -> None:
     net = Net(4)
     net.create(CPU, CPU, CPU, strategy="STRICT_SPREAD")
     assert sorted(net.nodes()) == ["a", "b", "c"]
@@ -328,14 +332,14 @@ def test_a_node_that_dies_while_another_is_replaced_is_replaced_next() -> None:
     assert net.state() == "INFEASIBLE"
 
 
-def test_a_coordinator_that_dies_takes_its_groups_along() -> None:
+def test_bundles_are_released_when_the_coordinator_dies() -> None:
     net = Net()
     net.create(CPU, CPU, CPU, strategy="STRICT_SPREAD")
     net.lose(NODES[0])
     assert net.held == [0, 0]
 
 
-def test_a_program_that_ends_takes_its_groups_along() -> None:
+def test_groups_are_removed_when_their_program_exits() -> None:
     net = Net()
     net.create(CPU, CPU, CPU, strategy="STRICT_SPREAD")
     net.cores[NODES[0]].client_ended(DRIVER, net.now)
@@ -343,7 +347,7 @@ def test_a_program_that_ends_takes_its_groups_along() -> None:
     assert (net.state(), net.held) == ("REMOVED", [0, 0, 0])
 
 
-def test_a_client_that_is_gone_is_told_nothing_and_an_unknown_group_is_removed_already() -> None:
+def test_dead_watcher_gets_no_state_and_removing_an_unknown_group_succeeds() -> None:
     net = Net()
     net.create(CPU)
     net.say(NODES[1] + b"nobody..", g.WatchGroup(GROUP), to=NODES[0])
@@ -352,10 +356,10 @@ def test_a_client_that_is_gone_is_told_nothing_and_an_unknown_group_is_removed_a
     net.settle()
     net.cores[NODES[0]].groups.coordinator.watch(OTHER, g.WatchGroup(GROUP))
     net.settle()
-    assert not net.states_told(OTHER)
+    assert not net.states_sent(OTHER)
 
 
-def test_a_program_elsewhere_that_ends_takes_along_what_its_tasks_made() -> None:
+def test_group_created_by_a_task_is_removed_when_its_remote_program_exits() -> None:
     net = Net()
     net.create(CPU, job=OTHER)
     assert net.state() == "CREATED"
@@ -365,7 +369,7 @@ def test_a_program_elsewhere_that_ends_takes_along_what_its_tasks_made() -> None
     assert net.state() == "REMOVED"
 
 
-def test_only_the_last_groups_that_ended_are_remembered() -> None:
+def test_only_the_most_recently_removed_groups_are_remembered() -> None:
     net = Net(1)
     for index in range(ENDED_MAX + 20):
         group = NODES[0] + index.to_bytes(8, "big")
@@ -374,8 +378,8 @@ def test_only_the_last_groups_that_ended_are_remembered() -> None:
     assert len(net.cores[NODES[0]].groups.coordinator.describe()) == ENDED_MAX
 
 
-def answers(net: Net) -> list[g.GroupReply]:
-    return [word for to, word in net.said if to == DRIVER and isinstance(word, g.GroupReply)]
+def replies(net: Net) -> list[g.GroupReply]:
+    return [sent for to, sent in net.to_clients if to == DRIVER and isinstance(sent, g.GroupReply)]
 
 
 def test_a_name_is_unique_in_the_mesh_until_its_group_is_gone() -> None:
@@ -383,7 +387,7 @@ def test_a_name_is_unique_in_the_mesh_until_its_group_is_gone() -> None:
     assert net.create(CPU, name="x") == ""
     other = NODES[1] + b"group..."
     net.say(OTHER, g.CreateGroup(7, other, OTHER, "x", "PACK", [CPU]))
-    (reply,) = [word for to, word in net.said if to == OTHER and isinstance(word, g.GroupReply)]
+    (reply,) = [sent for to, sent in net.to_clients if to == OTHER and isinstance(sent, g.GroupReply)]
     assert "named 'x' already" in reply.error
     assert reply.holder == GROUP
     net.say(DRIVER, g.RemoveGroup(8, GROUP))
@@ -391,7 +395,7 @@ def test_a_name_is_unique_in_the_mesh_until_its_group_is_gone() -> None:
     assert net.state(other) == "CREATED"
 
 
-def test_what_is_wanted_of_a_group_that_waits_for_its_name_is_done_afterwards() -> None:
+def test_requests_are_deferred_until_the_group_name_is_registered() -> None:
     net = Net()
     held: list[Any] = []
     name = next(n for n in "abcdefgh" if net.cores[NODES[0]].actors.names.home(("", n)) != NODES[0])
@@ -406,16 +410,16 @@ def test_what_is_wanted_of_a_group_that_waits_for_its_name_is_done_afterwards() 
     net.say(DRIVER, message)
     net.say(DRIVER, g.WatchGroup(GROUP))
     net.say(DRIVER, g.RemoveGroup(8, GROUP))
-    assert answers(net) == []
+    assert replies(net) == []
     net.say(DRIVER, message)  # the ID is not new
-    assert "already in use" in answers(net)[0].error
+    assert "already in use" in replies(net)[0].error
     net.say(node_peer(NODES[1]), held[0], to=NODES[0])
-    assert [reply.error for reply in answers(net)[1:]] == ["", ""]
-    assert net.states_told(DRIVER) == ["PENDING", "REMOVED"]
+    assert [reply.error for reply in replies(net)[1:]] == ["", ""]
+    assert net.states_sent(DRIVER) == ["PENDING", "REMOVED"]
     assert net.held == [0, 0, 0]
 
 
-def test_a_program_that_ends_while_its_group_is_named_leaves_no_name() -> None:
+def test_name_is_released_if_the_program_exits_during_registration() -> None:
     net = Net()
     name = next(n for n in "abcdefgh" if net.cores[NODES[0]].actors.names.home(("", n)) != NODES[0])
     held: list[Any] = []
@@ -424,7 +428,7 @@ def test_a_program_that_ends_while_its_group_is_named_leaves_no_name() -> None:
     net.cores[NODES[0]].client_ended(DRIVER, net.now)
     net.drop = lambda message: False
     net.say(node_peer(NODES[1]), held[0], to=NODES[0])
-    assert "has exited" in answers(net)[0].error
+    assert "has exited" in replies(net)[0].error
     assert all(not core.actors.names._entries for core in net.cores.values())
 
 
@@ -442,19 +446,19 @@ def test_a_detached_group_outlives_its_program_but_not_its_coordinator() -> None
 
 
 def worker_in(net: Net, *, running: bool) -> bytes:
-    """Have a worker attached to a bundle of the group; returns it."""
+    """Attach a worker to a bundle of the group, and return its ID."""
     shape = {f"CPU@{GROUP.hex()}:0": m.UNIT, f"bundle@{GROUP.hex()}:0": 1}
     net.say(DRIVER, m.Demand(DRIVER, shape, 1))
     (spawn,) = [effect for effect in net.others if isinstance(effect, Spawn)]
     net.say(spawn.peer, m.Hello("worker", 100))
-    assert any(to == spawn.peer and isinstance(word, m.Attach) for to, word in net.said)
+    assert any(to == spawn.peer and isinstance(sent, m.Attach) for to, sent in net.to_clients)
     if running:
         net.boxes[NODES[0]][spawn.slot] = Executing(DRIVER, 1, 0, DRIVER)
     net.others.clear()
     return spawn.peer
 
 
-def test_removal_kills_what_runs_and_frees_its_share_when_that_is_gone() -> None:
+def test_removal_kills_running_tasks_and_frees_resources_after_their_exit() -> None:
     net = Net(1)
     net.create({"CPU": 2 * m.UNIT})
     worker = worker_in(net, running=True)
@@ -464,18 +468,18 @@ def test_removal_kills_what_runs_and_frees_its_share_when_that_is_gone() -> None
     assert net.held == [2]
     net.cores[NODES[0]].worker_ended(worker, 9, net.now, "", "")
     net.settle()
-    died = next(word for to, word in net.said if isinstance(word, m.WorkerDied))
+    died = next(sent for to, sent in net.to_clients if isinstance(sent, m.WorkerDied))
     assert died.reason == "group"
     assert net.held == [0]
     net.run(0.2)
 
 
-def test_removal_recalls_a_worker_that_runs_nothing_and_kills_it_if_it_does_after_all() -> None:
+def test_removal_recalls_an_idle_worker_and_kills_it_if_it_starts_a_task() -> None:
     net = Net(1)
     net.create(CPU)
     worker = worker_in(net, running=False)
     net.say(DRIVER, g.RemoveGroup(8, GROUP))
-    assert any(to == worker and isinstance(word, m.Detach) for to, word in net.said)
+    assert any(to == worker and isinstance(sent, m.Detach) for to, sent in net.to_clients)
     assert not net.others
     net.boxes[NODES[0]][0] = Executing(DRIVER, 1, 0, DRIVER)
     net.run(0.1)
@@ -493,7 +497,7 @@ def test_a_worker_that_does_not_leave_its_bundle_is_killed_after_a_while() -> No
     assert net.others == [KillProcess(worker)]
 
 
-def test_a_node_that_leaves_takes_no_bundles() -> None:
+def test_draining_node_accepts_no_bundles() -> None:
     net = Net(2)
     net.cores[NODES[1]].foreign_work.drain(0.0)
     net.create(CPU, CPU, strategy="STRICT_SPREAD")
@@ -501,7 +505,7 @@ def test_a_node_that_leaves_takes_no_bundles() -> None:
     assert (net.state(), net.held) == ("PENDING", [0, 0])
 
 
-def test_a_group_may_be_infeasible_for_a_while() -> None:
+def test_infeasible_group_becomes_pending_when_a_suitable_node_joins() -> None:
     net = Net(1)
     net.say(DRIVER, g.WatchGroup(GROUP))
     net.create(CPU, {"GPU": m.UNIT})
@@ -513,10 +517,10 @@ def test_a_group_may_be_infeasible_for_a_while() -> None:
     net.cores[NODES[0]].member_up(NODES[1], CPU | {"GPU": m.UNIT}, net.now)
     net.settle()
     assert net.state() == "PENDING", "it waits for an answer"
-    assert net.states_told(DRIVER) == ["REMOVED", "PENDING", "INFEASIBLE", "PENDING"]
+    assert net.states_sent(DRIVER) == ["REMOVED", "PENDING", "INFEASIBLE", "PENDING"]
 
 
-def test_a_group_that_lost_a_node_for_good_is_infeasible_until_another_comes() -> None:
+def test_group_that_lost_a_node_is_infeasible_until_another_joins() -> None:
     net = Net(2)
     net.create(CPU, CPU, strategy="STRICT_SPREAD")
     net.lose(NODES[1])
@@ -528,7 +532,7 @@ def test_a_group_that_lost_a_node_for_good_is_infeasible_until_another_comes() -
     assert net.state() == "RESCHEDULING"
 
 
-def test_a_group_waits_for_a_task_to_end_and_gives_up_for_a_while_if_it_does_not() -> None:
+def test_group_keeps_retrying_until_a_running_task_releases_its_resources() -> None:
     net = Net(1, cpus=1)
     net.say(DRIVER, m.Demand(DRIVER, CPU, 1))
     (spawn,) = [effect for effect in net.others if isinstance(effect, Spawn)]
@@ -538,21 +542,21 @@ def test_a_group_waits_for_a_task_to_end_and_gives_up_for_a_while_if_it_does_not
     second = NODES[0] + b"second.."
     net.create(CPU)
     net.create(CPU, group=second)
-    assert any(to == spawn.peer and isinstance(word, m.Detach) for to, word in net.said), "it is asked to make way"
+    assert any(to == spawn.peer and isinstance(sent, m.Detach) for to, sent in net.to_clients), "the worker is detached"
     net.run(3.0)
     assert (net.state(), net.state(second)) == ("PENDING", "PENDING")
-    attach = next(word for to, word in net.said if isinstance(word, m.Attach))
+    attach = next(sent for to, sent in net.to_clients if isinstance(sent, m.Attach))
     net.say(DRIVER, m.Demand(DRIVER, CPU, 0))
     net.say(spawn.peer, m.WorkerFree(attach.epoch))
     net.run(2.0)
-    assert sorted([net.state(), net.state(second)]) == ["CREATED", "PENDING"], "one has it, the other waits no more"
-    made = GROUP if net.state() == "CREATED" else second
-    net.say(DRIVER, g.RemoveGroup(8, made))
+    assert sorted([net.state(), net.state(second)]) == ["CREATED", "PENDING"], "exactly one group gets the CPU"
+    created = GROUP if net.state() == "CREATED" else second
+    net.say(DRIVER, g.RemoveGroup(8, created))
     net.run(1.5)
-    assert net.state(second if made == GROUP else GROUP) == "CREATED"
+    assert net.state(second if created == GROUP else GROUP) == "CREATED"
 
 
-def test_a_group_that_is_removed_while_it_waits_leaves_no_claim() -> None:
+def test_removing_a_pending_group_cancels_its_resource_request() -> None:
     net = Net(1, cpus=1)
     net.say(DRIVER, m.Demand(DRIVER, CPU, 1))
     (spawn,) = [effect for effect in net.others if isinstance(effect, Spawn)]
@@ -564,45 +568,50 @@ def test_a_group_that_is_removed_while_it_waits_leaves_no_claim() -> None:
     assert not any(demand.grant for demand in net.cores[NODES[0]].matchmaking.demands.values())
 
 
-def test_what_others_leave_room_for_goes_on_waiting() -> None:
-    grants, told = [], []
-    bundles = GroupParticipant(
-        Timers(),
-        Resources({"CPU": 2 * m.UNIT}),
-        tell=lambda node, message, now: told.append(type(message)),
-        want=lambda group, shape, grant, now: grants.append(grant),
-        unwant=lambda group: None,
-        evict=lambda bundles, now: None,
-        refuse=lambda: False,
-    )
+class FakeContext:
+    """A ParticipantContext that records messages, and lets the test decide when resources are granted."""
+
+    def __init__(self):
+        self.sent = []
+        self.grants = []
+
+    def send(self, node, message, now):
+        self.sent.append(type(message))
+
+    def request_resources(self, group, shape, grant, now):
+        self.grants.append(grant)
+
+    def cancel_request(self, group):
+        pass
+
+    def is_draining(self):
+        return False
+
+
+def test_reservation_waits_until_other_groups_leave_no_capacity_for_it() -> None:
+    context = FakeContext()
+    bundles = GroupParticipant(Timers(), Resources({"CPU": 2 * m.UNIT}), context)
     for index in range(3):
         bundles.reserve(NODES[0], g.Reserve(NODES[0] + bytes([index]) * 8, 1, [(0, CPU)], 1.0), 0.0)
-    grants[0](0.0)
-    assert told == [g.Reserved]
-    grants[2](0.0)
-    assert told == [g.Reserved, g.Reserved, g.Refused]
+    context.grants[0](0.0)
+    assert context.sent == [g.Reserved]
+    context.grants[2](0.0)
+    assert context.sent == [g.Reserved, g.Reserved, g.Refused]
     bundles.check()
 
 
-def test_bundles_whose_parts_of_gpus_lie_on_no_one_gpu_are_refused() -> None:
-    """Two halves on two GPUs are a whole in the sum, and no GPU."""
-    timers, told = Timers(), []
+def test_fractional_gpu_bundles_are_refused_if_they_do_not_fit_on_single_gpus() -> None:
+    """Enough GPU capacity is free in total, but it cannot be divided among the bundles."""
+    timers, context = Timers(), FakeContext()
     resources = Resources({"GPU": 2 * m.UNIT})
     for _ in range(2):
         resources.book({"GPU": m.UNIT // 2})
         resources.release(resources.book({"GPU": m.UNIT}))
-    bundles = GroupParticipant(
-        timers,
-        resources,
-        tell=lambda node, message, now: told.append(message),
-        want=lambda group, shape, grant, now: grant(now),
-        unwant=lambda group: None,
-        evict=lambda bundles, now: None,
-        refuse=lambda: False,
-    )
+    bundles = GroupParticipant(timers, resources, context)
     three_quarters = {"GPU": 3 * m.UNIT // 4}
     bundles.reserve(NODES[0], g.Reserve(GROUP, 1, [(0, three_quarters), (1, three_quarters)], 1.0), 0.0)
-    assert isinstance(told.pop(), g.Refused)
+    context.grants[0](0.0)
+    assert context.sent == [g.Refused]
     assert timers.next_deadline() is None
     bundles.check()
 
@@ -642,14 +651,16 @@ def test_of_two_groups_that_each_lose_a_bundle_one_is_completed(creator):
     net, second = Net(4, cpus=1), creator[:8] + b"second.."
     for group, peer, nodes in (GROUP, DRIVER, NODES[::2]), (second, creator, NODES[1::2]):
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(bin_packing, "plan", lambda *args, nodes=nodes: (dict(enumerate(nodes)), True))
+            patch.setattr(
+                bin_packing, "plan", lambda *args, nodes=nodes: bin_packing.Plan(dict(enumerate(nodes)), True)
+            )
             net.say(peer, g.CreateGroup(1, group, peer, "", "PACK", [CPU, CPU]))
             run_with_gossip(net, 2)
     assert net.held == [1] * 4
     net.lose(NODES[2])
     net.lose(NODES[3])
     run_with_gossip(net, 25)
-    rows = [net.cores[one[:8]].groups.coordinator.describe()[one.hex()] for one in (GROUP, second)]
+    rows = [net.cores[group[:8]].groups.coordinator.describe()[group.hex()] for group in (GROUP, second)]
     assert sorted((row["state"], row["why"]) for row in rows) == [("CREATED", ""), ("RESCHEDULING", HELD_BY_GROUPS)]
 
 
@@ -659,7 +670,7 @@ def test_watchers_learn_that_the_search_gave_up(monkeypatch):
     net.create(*({"CPU": cpus * m.UNIT} for cpus in (6, 7, 8, 9)))
     net.say(DRIVER, g.WatchGroup(GROUP))
     net.run(10.0)
-    assert [one.text for _, one in net.said if isinstance(one, g.GroupState)] == ["", GAVE_UP]
+    assert [sent.text for _, sent in net.to_clients if isinstance(sent, g.GroupState)] == ["", GAVE_UP]
 
 
 @pytest.mark.parametrize("is_taken_over", [True, False])

@@ -31,7 +31,7 @@ def test_label_constraint_matches_only_nodes_with_suitable_labels(mark: str, in_
         resources = Resources(total)
         shape = {"CPU": UNIT, mark: 1}
         assert resources.fits(shape) == fits
-        assert (resources.missing(shape) == "") == fits
+        assert (resources.missing(shape) is None) == fits
         assert resources.count(shape, total) == fits
 
 
@@ -39,7 +39,7 @@ def test_label_with_an_at_sign_is_not_mistaken_for_a_bundle_resource() -> None:
     mark = "label:mail=me@host"
     assert not in_group(mark)
     assert outside_group({"CPU": UNIT, mark: 1}) == {"CPU": UNIT, mark: 1}
-    assert Resources(NONE).missing({mark: 1}) != ""
+    assert Resources(NONE).missing({mark: 1}) is not None
     assert Victim.describe({"CPU": UNIT, mark: 1, "spread": 1}) == "CPU 1, label mail=me@host, spread"
 
 

@@ -16,8 +16,8 @@ from zmesh._wire.messages import PENDING, UNIT, FreeResources, WorkerDied
 MB = 1_000_000
 
 
-def usage(pid: int, start_s: float, nbytes: int, *, asked: int = 0, retryable: bool = True, job: bytes = b"j") -> Usage:
-    return Usage(bytes([pid]), pid, job, f"f{pid}", nbytes * MB, asked * MB, start_s, retryable)
+def usage(pid: int, start_s: float, nbytes: int, *, requested: int = 0, retryable: bool = True, job: bytes = b"j") -> Usage:
+    return Usage(bytes([pid]), pid, job, f"f{pid}", nbytes * MB, requested * MB, start_s, retryable)
 
 
 @pytest.mark.parametrize(
@@ -29,11 +29,11 @@ def usage(pid: int, start_s: float, nbytes: int, *, asked: int = 0, retryable: b
         ([usage(1, 1.0, 90), usage(2, 2.0, 10, job=b"k")], 1),
         ([usage(1, 1.0, 30), usage(2, 2.0, 50, job=b"k"), usage(3, 3.0, 30)], 3),
         ([usage(1, 1.0, 90, retryable=False), usage(2, 2.0, 10, job=b"k")], 2),
-        ([usage(1, 1.0, 20, asked=10), usage(2, 2.0, 90)], 1),
-        ([usage(1, 1.0, 20, asked=10), usage(2, 2.0, 20, asked=10), usage(3, 3.0, 90)], 2),
-        ([usage(1, 1.0, 20, asked=10, retryable=False), usage(2, 2.0, 9, asked=10)], 2),
+        ([usage(1, 1.0, 20, requested=10), usage(2, 2.0, 90)], 1),
+        ([usage(1, 1.0, 20, requested=10), usage(2, 2.0, 20, requested=10), usage(3, 3.0, 90)], 2),
+        ([usage(1, 1.0, 20, requested=10, retryable=False), usage(2, 2.0, 9, requested=10)], 2),
         ([usage(1, 1.0, 20, retryable=False), usage(2, 2.0, 9, retryable=False)], 2),
-        ([usage(1, 1.0, 20, asked=10, retryable=False), usage(2, 2.0, 90, asked=99, retryable=False)], 1),
+        ([usage(1, 1.0, 20, requested=10, retryable=False), usage(2, 2.0, 90, requested=99, retryable=False)], 1),
     ],
     ids=[
         "the newest",
@@ -54,7 +54,7 @@ def test_which_task_is_killed(usages: list[Usage], victim: int) -> None:
 
 
 def test_the_table_says_what_each_task_used_and_which_was_killed() -> None:
-    usages = [usage(pid, float(pid), pid, asked=pid % 2) for pid in range(1, 15)]
+    usages = [usage(pid, float(pid), pid, requested=pid % 2) for pid in range(1, 15)]
     memory_monitor = MemoryMonitor()
     memory_monitor.sample(0.95)
     lines = memory_monitor.describe(usages[0], usages).splitlines()

@@ -61,10 +61,10 @@ def test_offer_is_resent_after_an_unused_lease():
 
 def test_shutdown_warning_names_a_limited_number_of_detached_actors_and_groups() -> None:
     assert ending([], []) == []
-    assert ending([{"name": "a"}, {"name": "b"}], []) == ["2 detached actor(s) will stop with this node: a, b"]
+    assert ending([{"name": "a"}, {"name": "b"}], []) == ["2 detached actors will stop with this node: a, b"]
     (warning,) = ending([], ["g"] * (NAMES_MAX + 1))
     assert (
-        warning == f"{NAMES_MAX + 1} detached placement group(s) will stop with this node: " + "g, " * NAMES_MAX + "..."
+        warning == f"{NAMES_MAX + 1} detached placement groups will stop with this node: " + "g, " * NAMES_MAX + "..."
     )
 
 

@@ -14,7 +14,7 @@ def test_infeasible_resource_is_named() -> None:
     resources = Resources({"CPU": 2 * UNIT})
     assert "CPU 3" in resources.missing({"CPU": 3 * UNIT})
     assert "disk 1" in resources.missing({"disk": UNIT})
-    assert resources.missing({"CPU": 2 * UNIT}) == ""
+    assert resources.missing({"CPU": 2 * UNIT}) is None
 
 
 def test_infeasible_message_explains_how_to_add_the_resource() -> None:
@@ -161,9 +161,9 @@ def test_bundle_reserves_node_resources_under_its_own_names() -> None:
     assert not resources.fits(inside(0, CPU=2 * UNIT))
     assert not resources.fits(inside(2, CPU=1))
     assert not resources.fits(inside(0, OTHER_GROUP, CPU=1))
-    assert resources.missing(inside(7, CPU=9 * UNIT)) == "", "what a group has is known to its coordinator"
-    assert resources.room({"CPU": UNIT})
-    assert not resources.room({"CPU": 2 * UNIT})
+    assert resources.missing(inside(7, CPU=9 * UNIT)) is None, "what a group has is known to its coordinator"
+    assert resources.fits_unreserved({"CPU": UNIT})
+    assert not resources.fits_unreserved({"CPU": 2 * UNIT})
     for index in range(2):
         resources.drop(GROUP, index)
     resources.check()

@@ -212,7 +212,7 @@ def test_departing_node_reports_its_remotely_held_objects_as_lost(host: Host) ->
     assert sorted(lost) == sorted([inner, outer])
     told = host.core.evacuation.report(len(lost))
     assert told.lost == 2
-    assert "are lost when it stops" in told.notes[0]
+    assert "will be lost with the programs on this node" in told.notes[0]
 
 
 def test_only_a_node_may_say_that_it_leaves(host: Host) -> None:

@@ -15,9 +15,9 @@ def test_spare_segment_is_reused_only_for_the_same_size() -> None:
     rig = Rig()
     assert rig.spare_segments.keep(1, 40, 0.0)
     assert rig.spare_segments.keep(2, 60, 0.0)
-    assert rig.spare_segments.take(50) == 0
+    assert rig.spare_segments.take(50) is None
     assert rig.spare_segments.take(60) == 2
-    assert rig.spare_segments.take(60) == 0
+    assert rig.spare_segments.take(60) is None
     assert 1 in rig.spare_segments
     assert 2 not in rig.spare_segments
 

@@ -470,7 +470,7 @@ def test_dropped_segment_leaks_nothing(when: str) -> None:
     elif when == "writing":
         harness.store.wrote(1, 40, "", 0.0)
         assert harness.replies == [("new", "", "")]
-    assert harness.store.state(1) == ""
+    assert harness.store.state(1) is None
     assert harness.store.disk_bytes == (40 if when == "waiting" else 0)  # reserved for the segment chosen to make space
     assert harness.store.used_bytes == {"waiting": 80, "reading": 40, "writing": 40, "spilled": 80}[when]
     harness.open(1)

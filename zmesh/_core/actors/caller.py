@@ -47,7 +47,21 @@ from zmesh._wire.ids import (
     home_of,
     is_durable,
 )
-from zmesh._wire.messages import ERROR, FAILED, INLINE, ITEM, LOST, STORED, Kill, Shape
+from zmesh._wire.messages import (
+    ERROR,
+    FAILED,
+    INLINE,
+    ITEM,
+    LOST,
+    RESULT_FIELDS,
+    STORED,
+    Kill,
+    LostArgument,
+    Outcome,
+    Result,
+    Shape,
+    seq_of,
+)
 from zmesh._wire.messages.actors import (
     ACTOR_DEAD,
     SUPERSEDED,
@@ -62,7 +76,7 @@ from zmesh._wire.messages.actors import (
     Retire,
     ShareActor,
 )
-from zmesh._wire.messages.nodes import IT_LEFT, Followed, HostLeaves, StateSaved
+from zmesh._wire.messages.nodes import IT_LEFT, KILL_CANCELLED, Followed, HostLeaves, StateSaved
 
 KILLED = "it was killed by zmesh.kill()"
 MOVED_MAX = 1000  # detached actors whose current ID is remembered
@@ -163,7 +177,7 @@ class ActorCalls:
             self._die(actor, _died(actor, SUPERSEDED, {}), now)
             if not self._unstarted(creation):
                 self._tasks.cancel(creation, now, force=True, recursive=False)
-        elif creation.state == LEASED and (actor.peer or not no_restart):
+        elif creation.state is LEASED and (actor.peer or not no_restart):
             creation.cancelled = creation.cancelled or no_restart
             self._kill_worker(creation)
             if no_restart:
@@ -176,7 +190,7 @@ class ActorCalls:
     def _kill_worker(self, creation: Creation) -> None:
         assert creation.thief is not None
         worker = creation.thief.peer
-        self._effects.append(Send(home_of(worker), Kill(worker, creation.seq, creation.attempt, "cancel")))
+        self._effects.append(Send(home_of(worker), Kill(worker, creation.seq, creation.attempt, KILL_CANCELLED)))
 
     def kill_requested(self, message: KillActor, now: float) -> None:
         """Handle another process's request to kill an actor that this process owns."""
@@ -259,7 +273,7 @@ class ActorCalls:
 
     def _unstarted(self, creation: Creation) -> bool:
         """Return whether the creation task is not submitted yet. Others may already know the actor's ID or name."""
-        return creation.state != RESOLVED and creation.seq not in self._tasks.many
+        return creation.state is not RESOLVED and creation.seq not in self._tasks.many
 
     def dismiss(self, now: float) -> None:
         """Retire the owned actors whose handles were never shared, because this process has finished its own work."""
@@ -403,7 +417,7 @@ class ActorCalls:
 
     # Detached actors that change their home.
 
-    def _lose_home(self, actor: Actor, failure: tuple[int, Any], now: float) -> None:
+    def _lose_home(self, actor: Actor, failure: Outcome, now: float) -> None:
         self._reset(actor)
         actor.homeless = failure
         if self.relocate is None:
@@ -413,7 +427,9 @@ class ActorCalls:
 
     def _reset(self, actor: Actor) -> None:
         self._leave(actor)
-        self._following = {peer: followed for peer, followed in self._following.items() if followed[0] is not actor}
+        self._following = {
+            peer: (other, version) for peer, (other, version) in self._following.items() if other is not actor
+        }
         actor.version, actor.missed, actor.homeless = -1, False, None
 
     def relocated(self, actor: Actor, oid: ObjectID) -> None:
@@ -473,7 +489,7 @@ class ActorCalls:
         for call in reversed(sent):
             self._tasks.interrupted(call, failure, now, final=False)
 
-    def _die(self, actor: Actor, failure: tuple[int, Any], now: float) -> None:
+    def _die(self, actor: Actor, failure: Outcome, now: float) -> None:
         """Mark an actor as permanently dead, and fail all its pending calls."""
         if actor.failure is not None:
             return  # it was killed, and is now reported dead
@@ -490,7 +506,7 @@ class ActorCalls:
         actor.sent = {}
         actor.queue.clear()
         for position, call in enumerate(calls):
-            if call.state != RESOLVED:
+            if call.state is not RESOLVED:
                 error = _may_have_run(failure) if position < begun else failure
                 self._tasks.interrupted(call, error, now, final=True)
         if actor.retiring and self.known.get(actor.oid) is actor:
@@ -501,25 +517,26 @@ class ActorCalls:
 
     # Inputs from actors.
 
-    def done(self, peer: PeerID, results: list[Any], now: float) -> bool:
+    def done(self, peer: PeerID, results: list[Result], now: float) -> bool:
         """Process call results; this is the hot path. Return False if they belong to a task or an actor's creation."""
         actor = self.serving.get(peer)
-        if actor is None or (actor.creation is not None and results[0][0] == actor.creation.seq):
+        if actor is None or (actor.creation is not None and seq_of(results[0]) == actor.creation.seq):
             return False
         tasks, sent = self._tasks, actor.sent
         for result in results:
-            call = sent.get(result[0])
+            seq, _, status, value = result[:RESULT_FIELDS]
+            call = sent.get(seq)
             if call is None:
                 tasks.late(peer, result, now)
-            elif result[2] == ITEM:
-                tasks.streams.item(call, result[3])
+            elif status == ITEM:
+                tasks.streams.item(call, value)
                 self._nested.take(peer, result)
-            elif result[2] == LOST:
-                self._given_back(actor, call, result[3], now)
+            elif status == LOST:
+                self._given_back(actor, call, value, now)
             else:
-                del sent[call.seq]
-                if result[2] == INLINE and len(result) == 4 and not call.attempt and call.inputs is None:
-                    tasks.resolve(call, INLINE, result[3])
+                del sent[seq]
+                if status == INLINE and len(result) == RESULT_FIELDS and not call.attempt and call.inputs is None:
+                    tasks.resolve(call, INLINE, value)
                     if tasks.dependents:
                         tasks.entry_resolved(call, now)
                 else:
@@ -529,7 +546,7 @@ class ActorCalls:
             self.outgoing.send(actor, SENT_MAX)
         return True
 
-    def _given_back(self, actor: Actor, call: MethodCall, lost: list[Any], now: float) -> None:
+    def _given_back(self, actor: Actor, call: MethodCall, lost: list[LostArgument], now: float) -> None:
         """Requeue a call whose arguments the actor could not fetch, and the later calls that it dropped with it."""
         for behind in self.outgoing.given_back(actor, call):
             if behind.cancelled:
@@ -547,7 +564,7 @@ class ActorCalls:
         calls: list[Task] = []
         for actor in self.known.values():
             calls += actor.sent.values()
-            calls += [call for call in actor.queue if call.state == QUEUED]
+            calls += [call for call in actor.queue if call.state is QUEUED]
         return calls
 
     def check(self) -> None:
@@ -555,7 +572,7 @@ class ActorCalls:
         for oid, actor in self.known.items():
             assert oid in (actor.oid, detached_key(actor.oid))
             assert not actor.peer or self.serving[actor.peer] is actor
-            assert all(call.state == LEASED for call in actor.sent.values())
+            assert all(call.state is LEASED for call in actor.sent.values())
             assert actor.open >= len(actor.sent)
             assert (actor.handle is not None) == (actor.open > 0)
             assert actor.failure is None or not (actor.sent or actor.queue or actor.peer)
@@ -582,7 +599,7 @@ def _count_started(actor: Actor) -> int:
     return sum(seq < actor.last for seq in sent)  # the last call that started has already returned
 
 
-def _may_have_run(failure: tuple[int, Any]) -> tuple[int, Any]:
+def _may_have_run(failure: Outcome) -> Outcome:
     """Return the failure of a call that may have begun in an actor that died."""
     status, value = failure
     if status != ERROR:
@@ -599,12 +616,12 @@ def _unavailable(actor: Actor) -> str:
     )
 
 
-def _died(actor: Actor, text: str, attributes: dict[str, Any]) -> tuple[int, Any]:
+def _died(actor: Actor, text: str, attributes: dict[str, Any]) -> Outcome:
     details = {"actor_id": actor.oid.hex(), "class_name": actor.name, **attributes}
     return ERROR, ("ActorDiedError", f"actor {actor.name} ({actor.oid.hex()}) is dead: {text}", details)
 
 
-def _failure_of(creation: Creation, actor: Actor) -> tuple[int, Any]:
+def _failure_of(creation: Creation, actor: Actor) -> Outcome:
     """Return the error for all calls of an actor whose creation task has resolved."""
     if creation.status in (INLINE, STORED):
         causes = "exit_actor(), __zmesh_terminate__(), no handle remained, or the program that created it exited"

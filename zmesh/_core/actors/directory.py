@@ -6,12 +6,12 @@ by _core/objects/directory.py, which reports when there is none left.
 
 from collections.abc import Callable
 from dataclasses import field
-from typing import Any
 
 from zmesh._base.dataclass import dataclass
 from zmesh._core.effects import Effect, Send
+from zmesh._core.object_values import error_text
 from zmesh._wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, NodeID, ObjectID, PeerID
-from zmesh._wire.messages import ERROR
+from zmesh._wire.messages import ERROR, Outcome
 from zmesh._wire.messages.actors import ACTOR_DEAD, SUPERSEDED, ActorState, KillActor, NoHandles
 
 UNKNOWN, OWNER_EXITED = "no handle to it remains", "the program that created it has exited"
@@ -39,16 +39,16 @@ class ActorDirectory:
         self._effects = effects
         self._gone = gone
         self._held = held
-        self._places: dict[ObjectID, ActorRecord] = {}
+        self._records: dict[ObjectID, ActorRecord] = {}
 
-    def tell(self, peer: PeerID, state: ActorState) -> None:
+    def update(self, peer: PeerID, state: ActorState) -> None:
         """Record an actor's new state, unless the sender is not its owner."""
         if peer != state.actor[:PEER_ID_BYTES]:
             return
-        actor_record = self._places.get(state.actor)
+        actor_record = self._records.get(state.actor)
         if actor_record is None:
             if state.first:  # otherwise the last handle was released before the owner learned of it
-                self._places[state.actor] = ActorRecord(state)
+                self._records[state.actor] = ActorRecord(state)
         elif state.version > actor_record.state.version:
             self._change(actor_record, state)
 
@@ -60,9 +60,9 @@ class ActorDirectory:
         for peer in waiters:
             self._effects.append(Send(peer, actor_record.state))
 
-    def ask(self, peer: PeerID, oid: ObjectID, version: int) -> None:
+    def query(self, peer: PeerID, oid: ObjectID, version: int) -> None:
         """Send a caller the first state that is newer than `version`, now or when there is one."""
-        actor_record = self._places.get(oid)
+        actor_record = self._records.get(oid)
         if actor_record is None:
             self._effects.append(Send(peer, ActorState(oid, ACTOR_DEAD, b"", _failure(oid, UNKNOWN))))
         elif actor_record.state.version > version:
@@ -76,30 +76,30 @@ class ActorDirectory:
 
     def freed(self, oid: ObjectID) -> None:
         """An object has no holder left; if it is an actor, its owner is told."""
-        actor_record = self._places.pop(oid, None)
+        actor_record = self._records.pop(oid, None)
         if actor_record is not None:
             self._gone(oid)
             self._effects.append(Send(oid[:PEER_ID_BYTES], NoHandles(oid)))
 
     def client_gone(self, peer: PeerID) -> None:
         """Remove a dead client from the waiters, and mark the actors that it owned as dead."""
-        for oid, actor_record in list(self._places.items()):
+        for oid, actor_record in list(self._records.items()):
             actor_record.waiters.pop(peer, None)
             if oid[:PEER_ID_BYTES] == peer and actor_record.state.version < ACTOR_DEAD:
                 why = _failure(oid, OWNER_EXITED)
                 self._change(actor_record, ActorState(oid, ACTOR_DEAD, b"", why))
             if oid[:PEER_ID_BYTES] == peer and not self._held(oid):
-                del self._places[oid]  # it died before its handle was counted, so no Release will follow
+                del self._records[oid]  # it died before its handle was counted, so no Release will follow
 
     def node_gone(self, node: NodeID) -> None:
         """Remove the waiters on a node that is gone."""
-        for actor_record in self._places.values():
+        for actor_record in self._records.values():
             for peer in [peer for peer in actor_record.waiters if peer[:NODE_ID_BYTES] == node]:
                 del actor_record.waiters[peer]
 
     def describe(self, oid: ObjectID) -> tuple[str, NodeID]:
         """Return ("pending", "alive", "restarting" or "dead", the node it lives on or b"") of an actor."""
-        actor_record = self._places.get(oid)
+        actor_record = self._records.get(oid)
         if actor_record is None or actor_record.state.version == ACTOR_DEAD:
             return "dead", b""
         if actor_record.state.peer:
@@ -108,14 +108,18 @@ class ActorDirectory:
 
     def check(self) -> None:
         """Verify the tables; for tests and the simulator."""
-        assert all(actor_record.state.actor == oid for oid, actor_record in self._places.items())
-        assert all(version == p.state.version for p in self._places.values() for version in p.waiters.values())
+        assert all(actor_record.state.actor == oid for oid, actor_record in self._records.items())
+        assert all(version == p.state.version for p in self._records.values() for version in p.waiters.values())
 
 
-def may_continue(failure: tuple[int, Any]) -> bool:
+def may_continue(failure: Outcome) -> bool:
     """Return whether a durable actor with this failure may continue under another owner."""
-    return failure[0] == ERROR and failure[1][1].partition(" is dead: ")[2] in (UNKNOWN, OWNER_EXITED, SUPERSEDED)
+    status, value = failure
+    if status != ERROR:
+        return False
+    _, _, reason = error_text(value).partition(" is dead: ")
+    return reason in (UNKNOWN, OWNER_EXITED, SUPERSEDED)
 
 
-def _failure(oid: ObjectID, why: str) -> tuple[int, Any]:
+def _failure(oid: ObjectID, why: str) -> Outcome:
     return ERROR, ("ActorDiedError", f"actor {oid.hex()} is dead: {why}", {"actor_id": oid.hex()})

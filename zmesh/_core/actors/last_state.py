@@ -6,6 +6,7 @@ Calls from the leaving host itself are still served, because the tasks and calls
 from typing import TYPE_CHECKING
 
 from zmesh._core.effects import Effect, Send
+from zmesh._core.records import TaskID
 from zmesh._wire.ids import NODE_ID_BYTES, PeerID
 from zmesh._wire.messages.nodes import StateSaved
 
@@ -20,7 +21,7 @@ class LastState:
 
     Attributes:
         due: the host leaves, and the actor must save its state.
-        leaver: who announced that its host leaves, or b"": the node, or the supervisor of a detached actor.
+        leaver: who announced that its host leaves, if any: the node, or the supervisor of a detached actor.
     """
 
     def __init__(self, server: "ActorServer", effects: list[Effect]) -> None:
@@ -29,9 +30,9 @@ class LastState:
         self._can_save = False
         self._drain = ""
         self._is_saving = False
-        self._calls: list[tuple[PeerID, int]] = []  # (caller, seq) of the calls that must finish first
+        self._calls: list[TaskID] = []  # (caller, seq) of the calls that must finish first
         self._waiting: list[PeerID] = []  # for StateSaved
-        self.leaver: PeerID = b""
+        self.leaver: PeerID | None = None
         self.due = False
 
     def can_save(self) -> None:
@@ -51,7 +52,7 @@ class LastState:
         if self._drain == MOVE:
             self._server.pause(host)
         if self._drain:
-            self._calls = [call for call in self._server.running if not call[0].startswith(host)]
+            self._calls = [(caller, seq) for caller, seq in self._server.running if not caller.startswith(host)]
         self.due = self._can_save
         self._report()
 

@@ -7,6 +7,7 @@ registers their names.
 """
 
 from collections.abc import Callable
+from typing import NamedTuple
 
 from zmesh._base.dataclass import dataclass
 from zmesh._core.effects import Effect, Send
@@ -27,14 +28,27 @@ from zmesh._wire.messages.actors import (
 SURE_S = 1.0  # the time allowed for all nodes to notice a membership change and report names to their new homes
 
 Key = tuple[str, str]  # (namespace, name)
-Entry = tuple[str, str, ObjectID, bytes]  # see messages.NameRequest
+
+
+class Registration(NamedTuple):
+    """A name and its holder. Messages carry these fields as a plain tuple."""
+
+    namespace: str
+    name: str
+    holder: bytes  # the ID of an actor or placement group
+    description: bytes
+
+    @property
+    def key(self) -> Key:
+        """The name, qualified by its namespace."""
+        return self.namespace, self.name
 
 
 @dataclass(slots=True)
 class PendingRequest:
     """A request that was forwarded to the home of its name."""
 
-    asker: PeerID
+    requester: PeerID
     message: NameRequest
     home: NodeID
 
@@ -69,38 +83,43 @@ class Names:
         self._homes = homes or (lambda: [node, *members()])
         self._alive = alive
         self._lost = lost
-        self._entries: dict[Key, Entry] = {}  # of the names that this node is the home of
-        self._ours: dict[ObjectID, tuple[Entry, NodeID]] = {}  # {actor of this node: (its entry, the home that knows)}
+        self._entries: dict[Key, Registration] = {}  # of the names that this node is the home of
+        self._ours: dict[
+            ObjectID, tuple[Registration, NodeID]
+        ] = {}  # {actor of this node: (its entry, the home that knows)}
         self._asked: dict[int, PendingRequest] = {}
         self._waiting: list[tuple[PeerID, NameRequest]] = []  # requests for names that may not be reported yet
         self._left: dict[NodeID, int] = {}  # {recently departed member: timer}; this node may inherit its names
-        self._new = 0  # a timer, set while this node may be the home of names not yet reported to it
+        self._settle_timer = 0  # a timer, set while this node may be the home of names not yet reported to it
         self._requests = 0
         self._known_homes: dict[NodeID, None] = {node: None}  # as of the last change of members
-        self._callbacks: dict[int, Callable[[Entry], None]] = {}  # {this node's own request: callback}
+        self._callbacks: dict[int, Callable[[Registration], None]] = {}  # {this node's own request: callback}
 
     def home(self, key: Key) -> NodeID:
         """Return the node that decides which actor has a name."""
         return self._first(key, self._homes())
 
     def _first(self, key: Key, nodes: list[NodeID]) -> NodeID:
-        mark = hash64(f"{key[0]}\0{key[1]}".encode())
+        namespace, name = key
+        mark = hash64(f"{namespace}\0{name}".encode())
         return min(nodes or [self._node], key=lambda node: hash64(node, mark))
 
     # Requests.
 
-    def take(self, namespace: str, name: str, owner: bytes, description: bytes, then: Callable[[Entry], None]) -> None:
+    def take(
+        self, namespace: str, name: str, owner: bytes, description: bytes, then: Callable[[Registration], None]
+    ) -> None:
         """Register a name on this node's own behalf. `then` receives the entry of the name's holder."""
-        entry = (namespace, name, owner, description)
+        entry = Registration(namespace, name, owner, description)
 
-        def on_reply(holder: Entry) -> None:
-            if holder[2] == owner:
-                self._ours[owner] = entry, self.home(entry[:2])
-            then(holder)
+        def on_reply(current: Registration) -> None:
+            if current.holder == owner:
+                self._ours[owner] = entry, self.home(entry.key)
+            then(current)
 
         self._ask_home(NAME_TAKE, entry, on_reply)
 
-    def _ask_home(self, kind: int, entry: Entry, then: Callable[[Entry], None]) -> None:
+    def _ask_home(self, kind: int, entry: Registration, then: Callable[[Registration], None]) -> None:
         self._requests += 1
         self._callbacks[self._requests] = then
         self.ask(node_peer(self._node), NameRequest(self._requests, kind, *entry))
@@ -113,7 +132,7 @@ class Names:
             self._forward(peer, message, home)
         elif message.kind != NAME_DROP:
             self._decide(peer, message, key)
-        elif key in self._entries and self._entries[key][2] == message.actor:
+        elif key in self._entries and self._entries[key].holder == message.actor:
             del self._entries[key]
 
     def _forward(self, peer: PeerID, message: NameRequest, home: NodeID) -> None:
@@ -126,15 +145,15 @@ class Names:
 
     def _decide(self, peer: PeerID, message: NameRequest, key: Key) -> None:
         """Look up or assign a name whose home is this node. Defer the request if the name may be unreported."""
-        held, gives = self._entries.get(key), message.kind != NAME_FIND
-        if gives and message.actor[:NODE_ID_BYTES] not in (self._node, *self._members()):
+        held, registers = self._entries.get(key), message.kind != NAME_FIND
+        if registers and message.actor[:NODE_ID_BYTES] not in (self._node, *self._members()):
             return  # its node is gone, or asks again once both know each other
-        sure = not self._new and self._first(key, [self._node, *self._left]) == self._node
-        if held is None and gives and (sure or message.kind == NAME_KEEP):
-            held = self._entries[key] = (*key, message.actor, message.description)
+        is_settled = not self._settle_timer and self._first(key, [self._node, *self._left]) == self._node
+        if held is None and registers and (is_settled or message.kind == NAME_KEEP):
+            held = self._entries[key] = Registration(*key, message.actor, message.description)
             self._reply(peer, message, held, self._node)
             self._retry_waiting()
-        elif held is None and not sure:
+        elif held is None and not is_settled:
             self._waiting.append((peer, message))
         else:
             self._reply(peer, message, held, self._node)
@@ -145,32 +164,33 @@ class Names:
         for peer, message in waiting:
             self.ask(peer, message)
 
-    def _reply(self, peer: PeerID, message: NameRequest, entry: Entry | None, home: NodeID) -> None:
+    def _reply(self, peer: PeerID, message: NameRequest, entry: Registration | None, home: NodeID) -> None:
         """Deliver the home's decision to the requester."""
         if peer == node_peer(self._node):
             callback = self._callbacks.pop(message.request)
             if entry is not None:
                 callback(entry)
             return
-        if message.kind == NAME_TAKE and entry and entry[2] == message.actor and peer[:NODE_ID_BYTES] == self._node:
+        if message.kind == NAME_TAKE and entry and entry.holder == message.actor and peer[:NODE_ID_BYTES] == self._node:
             self._ours[message.actor] = entry, home
             if not self._alive(peer):
                 self.actor_gone(message.actor)
                 return
-        self._effects.append(Send(peer, NameReply(message.request, entry or ())))
+        self._effects.append(Send(peer, NameReply(message.request, (*entry,) if entry is not None else ())))
 
     def answered(self, message: NameReply) -> None:
         """Handle the home's reply to a forwarded request."""
-        asked, found = self._asked.pop(message.request, None), message.found
+        asked = self._asked.pop(message.request, None)
+        current = Registration._make(message.found) if message.found else None
         if asked is not None:
-            self._reply(asked.asker, asked.message, found or None, asked.home)
-        elif found and found[2][:NODE_ID_BYTES] == self._node and not self._lives(found[2]):
-            self._drop(found)  # the request was resent to another home, and its actor has since exited
+            self._reply(asked.requester, asked.message, current, asked.home)
+        elif current and current.holder[:NODE_ID_BYTES] == self._node and not self._has_name(current.holder):
+            self._drop(current)  # the request was resent to another home, and its actor has since exited
 
-    def _lives(self, actor: ObjectID) -> bool:
+    def _has_name(self, actor: ObjectID) -> bool:
         """Whether an actor of this node has a name, or is about to."""
-        questions = [*(asked.message for asked in self._asked.values()), *(message for _, message in self._waiting)]
-        return actor in self._ours or any(message.actor == actor for message in questions)
+        requests = [*(asked.message for asked in self._asked.values()), *(message for _, message in self._waiting)]
+        return actor in self._ours or any(message.actor == actor for message in requests)
 
     # What happens to actors and members.
 
@@ -180,10 +200,10 @@ class Names:
         if entry is not None:
             self._drop(entry)
 
-    def _drop(self, entry: Entry) -> None:
-        self.ask(node_peer(self._node), NameRequest(0, NAME_DROP, *entry[:3]))
+    def _drop(self, entry: Registration) -> None:
+        self.ask(node_peer(self._node), NameRequest(0, NAME_DROP, entry.namespace, entry.name, entry.holder))
 
-    def members_changed(self, now: float, gone: NodeID = b"") -> None:
+    def members_changed(self, now: float, gone: NodeID | None = None) -> None:
         """Handle a new member, or the death of `gone`, and report local names whose home has changed."""
         members = self._members()
         if gone:
@@ -202,27 +222,27 @@ class Names:
             return bool(added) and self._first(key, [home, *added]) != home
 
         for key, entry in list(self._entries.items()):
-            if moved(key, self._node) or entry[2][:NODE_ID_BYTES] not in living:
+            if moved(key, self._node) or entry.holder[:NODE_ID_BYTES] not in living:
                 del self._entries[key]
         for entry, home in list(self._ours.values()):
-            if moved(entry[:2], home):
+            if moved(entry.key, home):
                 self._register(NAME_KEEP, entry)
         for request, asked in list(self._asked.items()):
             if moved((asked.message.namespace, asked.message.name), asked.home):
                 del self._asked[request]
-                self.ask(asked.asker, asked.message)
+                self.ask(asked.requester, asked.message)
         self._retry_waiting()
 
-    def _register(self, kind: int, entry: Entry) -> None:
-        self._ours[entry[2]] = entry, self.home(entry[:2])
-        self._ask_home(kind, entry, lambda found: self._confirm_ownership(entry, found))
+    def _register(self, kind: int, entry: Registration) -> None:
+        self._ours[entry.holder] = entry, self.home(entry.key)
+        self._ask_home(kind, entry, lambda current: self._confirm_ownership(entry, current))
 
-    def _confirm_ownership(self, entry: Entry, found: Entry) -> None:
+    def _confirm_ownership(self, entry: Registration, current: Registration) -> None:
         """The home says whether an actor of this node still has its name."""
-        if found[2] == entry[2] and entry[2] not in self._ours:
+        if current.holder == entry.holder and entry.holder not in self._ours:
             self._drop(entry)  # it has ended meanwhile
-        elif found[2] != entry[2] and self._ours.pop(entry[2], None) is not None:
-            self._lost(*entry[:3])
+        elif current.holder != entry.holder and self._ours.pop(entry.holder, None) is not None:
+            self._lost(entry.namespace, entry.name, entry.holder)
 
     def _forget_left(self, gone: NodeID) -> None:
         del self._left[gone]
@@ -231,33 +251,33 @@ class Names:
     def met(self, now: float) -> None:
         """Treat unknown names as uncertain for SURE_S after joining or rejoining other nodes, which may hold them."""
 
-        def heard_all(then: float) -> None:
+        def settled(then: float) -> None:
             del then
-            self._new = 0
+            self._settle_timer = 0
             self._retry_waiting()
 
-        self._timers.cancel(self._new)
-        self._new = self._timers.set(now + SURE_S, heard_all)
+        self._timers.cancel(self._settle_timer)
+        self._settle_timer = self._timers.set(now + SURE_S, settled)
 
     def taken_for_dead(self, now: float) -> None:
         """Register local names again after this node was declared dead. An actor that took one meanwhile keeps it."""
         self.met(now)
         for entry, _ in list(self._ours.values()):
-            if self._entries.get(entry[:2]) == entry:
-                del self._entries[entry[:2]]
+            if self._entries.get(entry.key) == entry:
+                del self._entries[entry.key]
         for entry, _ in list(self._ours.values()):
             self._register(NAME_TAKE, entry)
 
     def listed(self) -> list[Key]:
         """Return the names of actors this node is the home of."""
-        return sorted(key for key in self._entries if key[0] not in (GROUPS, SUPERVISORS))
+        return sorted(key for key, entry in self._entries.items() if entry.namespace not in (GROUPS, SUPERVISORS))
 
-    def of_actors(self) -> list[Entry]:
+    def of_actors(self) -> list[Registration]:
         """Return the names of actors of this node."""
-        return [entry for entry, _ in self._ours.values() if entry[0] != GROUPS]
+        return [entry for entry, _ in self._ours.values() if entry.namespace != GROUPS]
 
     def check(self) -> None:
         """Verify the tables; for tests and the simulator."""
-        assert all(key == entry[:2] for key, entry in self._entries.items())
-        assert all(actor == entry[2] for actor, (entry, _) in self._ours.items())
+        assert all(key == entry.key for key, entry in self._entries.items())
+        assert all(actor == entry.holder for actor, (entry, _) in self._ours.items())
         assert all(self.home(key) == self._node for key in self._entries)

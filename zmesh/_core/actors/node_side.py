@@ -58,8 +58,8 @@ class NodeActors:
         self.of_clients: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
             BecomeActor: self._become_actor,
             Follow: self._follow,
-            ActorState: lambda peer, m, now: self.directory.tell(peer, m),
-            ActorQuery: lambda peer, m, now: self.directory.ask(peer, m.actor, m.version),
+            ActorState: lambda peer, m, now: self.directory.update(peer, m),
+            ActorQuery: lambda peer, m, now: self.directory.query(peer, m.actor, m.version),
             KillActor: lambda peer, m, now: self.directory.kill(m),
             NameRequest: lambda peer, m, now: self.names.ask(peer, m),
             NameReply: lambda peer, m, now: self.names.answered(m),
@@ -88,7 +88,7 @@ class NodeActors:
         """Mark a dead client's actors as dead. Notify the actors that it called, and return their workers."""
         called = []
         for worker in self._matchmaking.workers.values():
-            if worker.state == SERVING and worker.victim != peer and worker.victims.pop(peer, False):
+            if worker.state is SERVING and worker.victim != peer and worker.victims.pop(peer, False):
                 self._effects.append(Send(worker.peer, CallerGone(peer)))
                 called.append(worker.peer)
         self.directory.client_gone(peer)

@@ -86,10 +86,10 @@ class OutgoingCalls:
             batch = Batch()
             while queue and len(batch.tasks) < room and batch.size < BATCH_BYTES_MAX:
                 call = queue[0]
-                if call.state == WAITING:
+                if call.state is WAITING:
                     break
                 queue.popleft()
-                if call.state != QUEUED:
+                if call.state is not QUEUED:
                     continue  # resolved meanwhile
                 call.state = LEASED
                 call.thief = actor

@@ -10,16 +10,32 @@ from collections.abc import Callable
 from typing import Any, ClassVar
 
 from zmesh._core.effects import Effect, Interrupt, Send
-from zmesh._core.records import Handles
+from zmesh._core.records import Handles, TaskID
 from zmesh._core.store.pulls import Pulls
 from zmesh._core.tasks.execution import NOT_STARTED, Arguments, Running, WorkSpec
 from zmesh._core.tasks.outbox import FLUSH_AGE_S, STALL_S, Outbox
 from zmesh._core.timers import Timers
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
-from zmesh._wire.messages import CANCELLED, ERROR, ITEM, LOST, Cancel
+from zmesh._wire.messages import (
+    CANCELLED,
+    ERROR,
+    ITEM,
+    LOST,
+    Cancel,
+    Key,
+    Outcome,
+    Result,
+    TaskRecord,
+    attempt_of,
+    seq_of,
+    spec_index_of,
+)
 from zmesh._wire.messages.actors import Call, CallsPaused, Retire
 
 GONE_MAX = 1024  # dead callers that are remembered, because their calls may still be in flight
+
+
+QueuedCall = tuple[PeerID, TaskRecord]  # (caller, call)
 
 
 class Caller:
@@ -33,14 +49,14 @@ class Caller:
 
 
 class ConcurrencyGroup:
-    """Calls that share a concurrency limit, `places`."""
+    """Calls that share a concurrency limit."""
 
-    __slots__ = ("busy", "places", "queue")
+    __slots__ = ("busy", "limit", "queue")
 
-    def __init__(self, places: int) -> None:
-        self.places = places
+    def __init__(self, limit: int) -> None:
+        self.limit = limit
         self.busy = 0
-        self.queue: deque[tuple[PeerID, Any]] = deque()  # (caller, call in wire format), in arrival order
+        self.queue: deque[QueuedCall] = deque()  # in arrival order
 
 
 class ActorServer:
@@ -53,25 +69,25 @@ class ActorServer:
     """
 
     def __init__(
-        self, node: PeerID, effects: list[Effect], *, keeps: Callable[[PeerID], list[Any]], pulls: Pulls
+        self, node: PeerID, effects: list[Effect], *, keeps: Callable[[PeerID], list[Key]], pulls: Pulls
     ) -> None:
-        self._here = node[:NODE_ID_BYTES]
+        self._node_id = node[:NODE_ID_BYTES]
         self._effects = effects
         self._outbox = Outbox(effects, keeps)
         self._arguments = Arguments(pulls)
         self.groups: dict[str, ConcurrencyGroup] = {}  # empty until the actor has been created
-        self.running: dict[tuple[PeerID, int], Running] = {}  # {(caller, seq): call}
+        self.running: dict[TaskID, Running] = {}  # {(caller, seq): call}
         self.may_have_calls = False  # False: no call is queued
         self.retired = False  # no handle remains, so the actor exits once it is idle
-        self.failure: Any = None  # (status, value) of every call, once the actor has ended
+        self.failure: Outcome | None = None  # the result of every call, once the actor has ended
         self._callers: dict[PeerID, Caller] = {}
         self._gone: dict[PeerID, bool] = {}  # {dead caller of this host: True}, the oldest first
         self._flush_timer = 0
-        self._only_from: NodeID = b""  # see `pause`
+        self._only_from: NodeID | None = None  # see `pause`
 
-    def open(self, places: dict[str, int]) -> None:
-        """Serve from now on. `places` is {group: calls at once}, with the default group ""."""
-        self.groups = {name: ConcurrencyGroup(count) for name, count in places.items()}
+    def open(self, limits: dict[str, int]) -> None:
+        """Serve from now on. `limits` is {group: calls at once}, with the default group ""."""
+        self.groups = {name: ConcurrencyGroup(count) for name, count in limits.items()}
 
     # From the network.
 
@@ -82,16 +98,17 @@ class ActorServer:
         caller = self._callers.get(peer)
         if caller is None:
             caller = self._callers[peer] = Caller()
-        for record in message.specs:
-            if len(record) == 1:
-                self._forget(peer, caller, record[0])
+        for spec_record in message.specs:
+            index, *definition = spec_record
+            if definition:
+                caller.specs[index] = WorkSpec(spec_record)
             else:
-                caller.specs[record[0]] = WorkSpec(record)
+                self._forget(peer, caller, index)
         if message.lost < caller.lost:
             return  # sent before the caller received LOST for an earlier call; it will resend these in order
         if self.failure is not None:
             for record in message.calls:
-                self._add(peer, (record[0], record[1], *self.failure), 0, now)
+                self._add(peer, (*attempt_of(record), *self.failure), 0, now)
             self.flush()
             return
         if self._only_from and not peer.startswith(self._only_from):
@@ -100,12 +117,12 @@ class ActorServer:
         self._arguments.fetch(peer, message.calls)
         self.may_have_calls = True
         for record in message.calls:
-            group = self.groups.get(caller.specs[record[2]].options.get("group", ""))
+            name = caller.specs[spec_index_of(record)].options.get("group", "")
+            group = self.groups.get(name)
             if group is None:
                 self._arguments.forget(peer, [record])
-                name = caller.specs[record[2]].options["group"]
                 text = f"the actor has no concurrency group {name!r}; it has: {', '.join(filter(None, self.groups))}"
-                self._add(peer, (record[0], record[1], ERROR, ("ConfigError", text, {})), 0, now)
+                self._add(peer, (*attempt_of(record), ERROR, ("ConfigError", text, {})), 0, now)
             else:
                 group.queue.append((peer, record))
 
@@ -124,7 +141,7 @@ class ActorServer:
     def _forget(self, peer: PeerID, caller: Caller, index: int) -> None:
         """Forget a method with its options, unless a call is queued here that its caller has given up."""
         queued = [record for group in self.groups.values() for sender, record in group.queue if sender == peer]
-        if all(record[2] != index for record in queued):
+        if all(spec_index_of(record) != index for record in queued):
             caller.specs.pop(index, None)
 
     def pulled(self, now: float) -> None:
@@ -138,15 +155,16 @@ class ActorServer:
                 (entry, lost_arguments) for entry in group.queue if (lost_arguments := self._arguments.lost(*entry))
             ]
             for entry, lost_arguments in lost:
-                peer, (seq, attempt, *_) = entry
+                peer, call = entry
                 if entry not in group.queue:
                     continue  # already dropped with an earlier call
                 has_replies = True
-                self._add(peer, (seq, attempt, LOST, lost_arguments), 64 * len(lost_arguments), now)
+                self._add(peer, (*attempt_of(call), LOST, lost_arguments), 64 * len(lost_arguments), now)
                 returned = [entry]
                 if self._ordered:
                     self._callers[peer].lost += 1
-                    returned = [queued for queued in list(group.queue)[group.queue.index(entry) :] if queued[0] == peer]
+                    later = list(group.queue)[group.queue.index(entry) :]
+                    returned = [(caller, record) for caller, record in later if caller == peer]
                 self._arguments.forget(peer, [record for _, record in returned])
                 group.queue = deque(queued for queued in group.queue if queued not in returned)
         if has_replies:
@@ -154,7 +172,7 @@ class ActorServer:
 
     @property
     def _ordered(self) -> bool:
-        return [group.places for group in self.groups.values()] == [1]
+        return [group.limit for group in self.groups.values()] == [1]
 
     def cancel(self, peer: PeerID, message: Cancel, now: float) -> bool:
         """Drop a queued call, or request the interruption of a running one. Return whether the call was found."""
@@ -167,9 +185,10 @@ class ActorServer:
             return True
         for group in self.groups.values():
             for entry in group.queue:
-                if entry[0] == peer and entry[1][0] == message.seq:
+                caller, record = entry
+                if caller == peer and seq_of(record) == message.seq:
                     group.queue.remove(entry)
-                    self._arguments.forget(peer, [entry[1]])
+                    self._arguments.forget(peer, [record])
                     self._add(peer, (message.seq, message.attempt, ERROR, NOT_STARTED), 0, now)
                     self.flush()
                     return True
@@ -181,7 +200,7 @@ class ActorServer:
         A remote caller may call again if it was only partitioned. Its messages pass through the local node, as this
         notification does.
         """
-        if peer[:NODE_ID_BYTES] == self._here:
+        if peer[:NODE_ID_BYTES] == self._node_id:
             self._gone[peer] = True
         if len(self._gone) > GONE_MAX:
             del self._gone[next(iter(self._gone))]
@@ -195,7 +214,7 @@ class ActorServer:
     def _drop_queued(self, peer: PeerID) -> None:
         for group in self.groups.values():
             self._arguments.forget(peer, [record for caller, record in group.queue if caller == peer])
-            group.queue = deque(entry for entry in group.queue if entry[0] != peer)
+            group.queue = deque((caller, record) for caller, record in group.queue if caller != peer)
 
     def unpacks(self, peer: PeerID) -> bool:
         """Return whether a running call of this caller is still deserializing its arguments."""
@@ -216,8 +235,8 @@ class ActorServer:
         for group in self.groups.values():
             if group.queue:
                 queued = True
-                if group.busy < group.places:
-                    entry = self._arguments_here(group) if self._arguments.awaited else group.queue.popleft()
+                if group.busy < group.limit:
+                    entry = self._next_ready(group) if self._arguments.awaited else group.queue.popleft()
                     if entry is not None:
                         return self._start(group, entry, now)
         self.may_have_calls = queued
@@ -225,7 +244,7 @@ class ActorServer:
             self._outbox.flush([])
         return None
 
-    def _arguments_here(self, group: ConcurrencyGroup) -> Any:
+    def _next_ready(self, group: ConcurrencyGroup) -> QueuedCall | None:
         """Dequeue the first call whose arguments are local, preserving each caller's order in a serial group."""
         held: dict[PeerID, bool] = {}
         for entry in group.queue:
@@ -235,20 +254,19 @@ class ActorServer:
                     return group.queue.popleft()
                 group.queue.remove(entry)
                 return entry
-            if group.places == 1:
+            if group.limit == 1:
                 held[peer] = True
         return None
 
-    def _start(self, group: ConcurrencyGroup, entry: tuple[PeerID, Any], now: float) -> Running:
+    def _start(self, group: ConcurrencyGroup, entry: QueuedCall, now: float) -> Running:
         peer, record = entry
-        spec = self._callers[peer].specs[record[2]]
-        if self._outbox.due and self._outbox.cannot_wait(spec.peak_s, now):
+        running = Running(peer, self._callers[peer].specs, record, now)
+        if self._outbox.due and self._outbox.cannot_wait(running.spec.peak_s, now):
             self.flush()
-        running = Running(peer, spec, record, now)
         self.running[peer, running.seq] = running
         group.busy += 1
         if self._arguments.awaited:
-            self._arguments.place(running)
+            self._arguments.localize(running)
         return running
 
     def item(self, running: Running, status: int, value: Any, inside: list[bytes], now: float) -> None:
@@ -269,10 +287,10 @@ class ActorServer:
         if self.failure is not None:
             return  # `end` answered it
         running.spec.ran(now - running.started)
-        result: Any = (running.seq, running.attempt, status, value)
+        result = (running.seq, running.attempt, status, value)
         self._add(running.victim, (*result, inside) if inside else result, size, now)
 
-    def _add(self, peer: PeerID, result: Any, size: int, now: float) -> None:
+    def _add(self, peer: PeerID, result: Result, size: int, now: float) -> None:
         if peer in self._callers:  # else it died meanwhile
             self._outbox.add(peer, result, size, now)
 
@@ -318,8 +336,8 @@ class ActorServer:
 
     def waits(self, peer: PeerID, seq: int) -> bool:
         """Return whether a call is queued in a concurrency group that is at its limit."""
-        full = [group for group in self.groups.values() if group.busy >= group.places]
-        return any((sender, record[0]) == (peer, seq) for group in full for sender, record in group.queue)
+        full = [group for group in self.groups.values() if group.busy >= group.limit]
+        return any((sender, seq_of(record)) == (peer, seq) for group in full for sender, record in group.queue)
 
     @property
     def idle(self) -> bool:
@@ -331,7 +349,7 @@ class ActorServer:
         """Whether the actor is retired and idle, and so can exit."""
         return self.retired and self.idle
 
-    def end(self, failure: tuple[int, Any], now: float) -> None:
+    def end(self, failure: Outcome, now: float) -> None:
         """Fail all running, queued and future calls, because the actor is exiting."""
         self.failure = failure
         for running in self.running.values():
@@ -340,14 +358,14 @@ class ActorServer:
         for group in self.groups.values():
             for peer, record in group.queue:
                 self._arguments.forget(peer, [record])
-                self._add(peer, (record[0], record[1], *failure), 0, now)
+                self._add(peer, (*attempt_of(record), *failure), 0, now)
             group.queue.clear()
         self.flush()
 
     def check(self) -> None:
         """Verify the tables; for tests and the simulator."""
         assert sum(group.busy for group in self.groups.values()) == len(self.running)
-        assert all(group.busy <= group.places for group in self.groups.values())
+        assert all(group.busy <= group.limit for group in self.groups.values())
         assert all(peer in self._callers for peer in self._outbox.due)
         assert self.may_have_calls or not any(group.queue for group in self.groups.values())
 

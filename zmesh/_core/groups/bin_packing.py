@@ -1,15 +1,16 @@
 """Assigns the bundles of a placement group to nodes, by a bounded search that places the largest first.
 
-    PACK            few nodes, as far as they have room         STRICT_PACK     one node, or nowhere
-    SPREAD          many nodes, as far as they have room        STRICT_SPREAD   a node for each, or nowhere
+    PACK            as few nodes as capacity allows         STRICT_PACK     exactly one node
+    SPREAD          as many nodes as capacity allows        STRICT_SPREAD   a different node for each bundle
 
 Counting rules out most groups that do not fit. Bin packing is hard, so the search for the others gives up after a
-number of steps, and reports that: then it is not known whether a placement exists. Knows amounts only;
-_core/groups/coordinator.py reserves them.
+number of steps, and reports that: then it is not known whether a placement exists. This module only plans;
+_core/groups/coordinator.py reserves the resources.
 """
 
 from collections import Counter
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from zmesh._core.scheduling.labels import amount_of, label_text
 from zmesh._core.scheduling.resources import SHARES_MAX, assign_gpus
@@ -19,10 +20,15 @@ from zmesh._wire.ids import NodeID
 from zmesh._wire.messages import UNIT, Shape
 
 STRATEGIES = ("PACK", "SPREAD", "STRICT_PACK", "STRICT_SPREAD")
-STEPS_MAX = 5000  # bundles put somewhere and taken back again, before it gives up
-STEP_NODES = 10  # a step looks at every node: with more nodes than this, there are proportionally fewer steps
+STEPS_MAX = 5000  # backtracking steps before the search gives up
+STEP_NODES = 10  # a step examines every node: with more nodes than this, there are proportionally fewer steps
 
-Outcome = tuple[dict[int, NodeID] | None, bool]
+
+class Plan(NamedTuple):
+    """The outcome of a search."""
+
+    nodes: dict[int, NodeID] | None  # {bundle index: node}, or None if no placement was found
+    is_certain: bool  # False if the search gave up, so that a placement may still exist
 
 
 def plan(
@@ -31,33 +37,30 @@ def plan(
     free: dict[NodeID, Shape],
     placed: list[NodeID],
     totals: dict[NodeID, Shape] | None = None,
-) -> Outcome:
+) -> Plan:
     """Find a node for each bundle.
 
     Args:
-        bundles: {index: shape} of those without a node.
-        free: {node: what is free there}; of nodes that are as good, the first is taken.
-        placed: the nodes of the group's other bundles.
-        totals: {node: what it has in all}, if not all of that is free.
-
-    Returns:
-        ({index: node}, True); or (None, whether it is certain that there is no way).
+        bundles: The bundles to place, by index.
+        free: The free resources of each node. Ties go to the earlier node.
+        placed: The nodes of the group's other bundles.
+        totals: The total resources of each node. Defaults to `free`.
     """
-    # Without the resources that no bundle needs, such as the name of each node, more nodes are alike.
+    # Without the resources that no bundle needs, such as the name of each node, more nodes are equivalent.
     names = dict.fromkeys(name for shape in bundles.values() for name in shape)
     usable = {node: {name: amount for name, amount in shape.items() if name in names} for node, shape in free.items()}
     for name in filter(is_label, names):
         for node, shape in usable.items():
             shape[name] = amount_of(name, (totals or free)[node])
     if not _may_fit(strategy, list(bundles.values()), usable, placed):
-        return None, True
+        return Plan(None, is_certain=True)
     search = _Search(strategy, bundles, usable, placed, totals or free)
-    found = search.run()
-    return found, found is not None or search.steps_left > 0
+    nodes = search.run()
+    return Plan(nodes, is_certain=nodes is not None or search.steps_left > 0)
 
 
 def _may_fit(strategy: str, bundles: list[Shape], free: dict[NodeID, Shape], placed: list[NodeID]) -> bool:
-    """Return False if the bundles need more in all than is free, or if those of one shape outnumber their places."""
+    """Return False if the bundles need more than is free in total, or if too few of some shape fit on the nodes."""
     needed: Shape = {}
     for shape in bundles:
         add_to(needed, shape)
@@ -70,14 +73,14 @@ def _may_fit(strategy: str, bundles: list[Shape], free: dict[NodeID, Shape], pla
     if any(amount > sum(max(0, shape.get(name, 0)) for shape in nodes) for name, amount in needed.items()):
         return False
     for key, count in Counter(map(shape_key, bundles)).items():
-        places = (min(max(0, shape.get(name, 0)) // amount for name, amount in key) for shape in nodes)
-        if count > sum(min(one, 1) if apart else one for one in places):
+        capacities = (min(max(0, shape.get(name, 0)) // amount for name, amount in key) for shape in nodes)
+        if count > sum(min(capacity, 1) if apart else capacity for capacity in capacities):
             return False
     return True
 
 
 class _Search:
-    """Depth first, one level a bundle."""
+    """A depth-first search with one level per bundle."""
 
     def __init__(
         self,
@@ -95,17 +98,17 @@ class _Search:
         self._gpus = {node: totals[node].get("GPU", 0) // UNIT for node in free}
         self._on_gpus: dict[NodeID, Counter[int]] = {node: Counter() for node in free}  # {amount of GPU: bundles}
         self._checked: dict[tuple[object, ...], bool] = {}  # results of `_fits_gpus`
-        self._strayed = any(node not in free for node in placed)
-        most: Shape = {}
+        self._has_unusable_node = any(node not in free for node in placed)
+        largest: Shape = {}
         for shape in free.values():
             for name, amount in shape.items():
-                most[name] = max(most.get(name, 0), amount)
-        size = {i: max(a / max(1, most.get(name, 0)) for name, a in shape.items()) for i, shape in bundles.items()}
+                largest[name] = max(largest.get(name, 0), amount)
+        size = {i: max(a / max(1, largest.get(name, 0)) for name, a in shape.items()) for i, shape in bundles.items()}
         self._order = sorted(bundles, key=lambda index: (-size[index], index))
-        self._room = {node: self._fit(dict(shape)) for node, shape in free.items()}
+        self._capacity = {node: self._count_fitting(dict(shape)) for node, shape in free.items()}
         self.steps_left = STEPS_MAX * STEP_NODES // max(STEP_NODES, len(free))
 
-    def _fit(self, free: Shape) -> int:
+    def _count_fitting(self, free: Shape) -> int:
         """Return how many of the bundles a node could take."""
         count = 0
         for index in self._order:
@@ -115,43 +118,43 @@ class _Search:
         return count
 
     def run(self) -> dict[int, NodeID] | None:
-        """Return the first way found."""
+        """Return the first placement found, or None."""
         chosen: list[NodeID] = []
         levels = [self._candidates(self._order[0])]
         while levels:
             if len(chosen) == len(levels):
-                self._put(self._order[len(chosen) - 1], chosen.pop(), back=True)
+                self._assign(self._order[len(chosen) - 1], chosen.pop(), undo=True)
                 self.steps_left -= 1
             node = next(levels[-1], None) if self.steps_left > 0 else None
             if node is None:
                 levels.pop()
                 continue
-            self._put(self._order[len(chosen)], node)
+            self._assign(self._order[len(chosen)], node)
             chosen.append(node)
             if len(chosen) == len(self._order):
                 return dict(sorted(zip(self._order, chosen, strict=True)))
             levels.append(self._candidates(self._order[len(chosen)]))
         return None
 
-    def _put(self, index: int, node: NodeID, *, back: bool = False) -> None:
-        sign = -1 if back else 1
+    def _assign(self, index: int, node: NodeID, *, undo: bool = False) -> None:
+        sign = -1 if undo else 1
         add_to(self._free[node], self._bundles[index], -sign)
         self._counts[node] += sign
         self._on_gpus[node][self._bundles[index].get("GPU", 0)] += sign
 
     def _candidates(self, index: int) -> Iterator[NodeID]:
-        """Return the nodes a bundle may go to, the best first; of those that are alike only one."""
+        """Return the candidate nodes for a bundle, best first. Of equivalent nodes, only one is included."""
         shape, counts = self._bundles[index], self._counts
-        nodes = [node for node, free in self._free.items() if _fits(shape, free) and self._may(node)]
+        nodes = [node for node, free in self._free.items() if _fits(shape, free) and self._strategy_allows(node)]
         if self._shares_gpus and shape.get("GPU"):
             nodes = [node for node in nodes if self._has_gpus_for(node, shape["GPU"])]
         sign = -1 if self._strategy.endswith("PACK") else 1
-        nodes.sort(key=lambda node: (sign * counts[node], -self._room[node]))
-        alike: dict[tuple[object, ...], NodeID] = {}
+        nodes.sort(key=lambda node: (sign * counts[node], -self._capacity[node]))
+        distinct: dict[tuple[object, ...], NodeID] = {}
         for node in nodes:
             gpus = (self._gpus[node], *sorted((+self._on_gpus[node]).items())) if self._shares_gpus else ()
-            alike.setdefault((counts[node], gpus, *sorted(self._free[node].items())), node)
-        return iter(list(alike.values()))
+            distinct.setdefault((counts[node], gpus, *sorted(self._free[node].items())), node)
+        return iter(list(distinct.values()))
 
     def _has_gpus_for(self, node: NodeID, amount: int) -> bool:
         amounts = self._on_gpus[node] + Counter([amount])
@@ -160,29 +163,29 @@ class _Search:
             self._checked[key] = _fits_gpus(amounts, self._gpus[node])
         return self._checked[key]
 
-    def _may(self, node: NodeID) -> bool:
+    def _strategy_allows(self, node: NodeID) -> bool:
         if self._strategy == "STRICT_SPREAD":
             return not self._counts[node]
         if self._strategy == "STRICT_PACK":
-            return self._counts[node] > 0 or not (self._strayed or any(self._counts.values()))
+            return self._counts[node] > 0 or not (self._has_unusable_node or any(self._counts.values()))
         return True
 
 
-def why_not(strategy: str, bundles: list[Shape], totals: dict[NodeID, Shape]) -> str:
-    """Say why no members like these could ever hold these bundles."""
-    most: Shape = {}
+def explain_infeasible(strategy: str, bundles: list[Shape], totals: dict[NodeID, Shape]) -> str:
+    """Explain why nodes with these total resources can never hold the bundles."""
+    largest: Shape = {}
     for total in totals.values():
         for name, amount in total.items():
-            most[name] = max(most.get(name, 0), amount)
+            largest[name] = max(largest.get(name, 0), amount)
     for index, shape in enumerate(bundles):
         for name, amount in shape.items():
             if is_label(name):
                 if not any(amount_of(name, total) for total in totals.values()):
                     return f"bundle {index} needs a node with {label_text(name)}, and no node of the mesh matches"
-            elif amount > most.get(name, 0):
+            elif amount > largest.get(name, 0):
                 return (
                     f"bundle {index} needs {name} {amount / UNIT:g}, and no node of the mesh has more than "
-                    f"{most.get(name, 0) / UNIT:g} in all"
+                    f"{largest.get(name, 0) / UNIT:g} in all"
                 )
     how = {
         "STRICT_PACK": "STRICT_PACK needs one node that can hold all of its bundles",

@@ -15,19 +15,22 @@ from zmesh._core.shapes import BUNDLE, ShapeKey, bundle_names, group_of, is_bund
 from zmesh._core.tickets import Tickets
 from zmesh._core.timers import Timers
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, is_durable, node_peer
-from zmesh._wire.messages import ERROR, INLINE, PENDING, Shape
+from zmesh._wire.messages import ERROR, INLINE, PENDING, Failure, Shape
 from zmesh._wire.messages.actors import SUPERSEDED
-from zmesh._wire.messages.groups import CreateGroup, GroupReply, GroupState, RemoveGroup, WatchGroup
+from zmesh._wire.messages.groups import CreateGroup, GroupReply, GroupState, GroupStatus, RemoveGroup, WatchGroup
 
 GRACE_S = 1.0  # a wait for a group that is already infeasible fails after this delay
-FAILURES = {"REMOVED": "TaskPlacementGroupRemovedError", "INFEASIBLE": "TaskUnschedulableError"}
+FAILURES: dict[str, str] = {
+    GroupStatus.REMOVED: "TaskPlacementGroupRemovedError",
+    GroupStatus.INFEASIBLE: "TaskUnschedulableError",
+}
 
 
 @dataclass(slots=True)
 class Watched:
     """This client's view of one group. `keys` identifies the queues of the group's tasks."""
 
-    state: str = "PENDING"
+    state: str = GroupStatus.PENDING  # as received, so it is compared with ==
     text: str = ""
     waiters: list[tuple[Entry, bytes]] = field(default_factory=list)  # (entry, its value once the group is ready)
     keys: dict[ShapeKey, bool] = field(default_factory=dict)
@@ -64,7 +67,7 @@ class ClientGroups:
         self._requests: dict[int, bytes] = {}  # {request: group being created or removed}
         self._moved: dict[bytes, NodeID] = {}  # {detached group: its coordinator, if not the node in its ID}
         self.relocate: Callable[[bytes], None] | None = None  # starts a search that ends in `relocated` or REMOVED
-        self._lost: Any = None  # the error for all waits, once the client's own node is gone
+        self._lost: Failure | None = None  # the error for all waits, once the client's own node is gone
         self.stays_pending: Callable[[], bool] = lambda: False  # whether an infeasible group waits for more nodes
 
     def coordinator(self, group: bytes) -> NodeID:
@@ -75,16 +78,16 @@ class ClientGroups:
         """Record that `node` is the new coordinator of a detached group."""
         self._moved[group] = node
         if group in self._groups:
-            if self._groups[group].state == "REMOVED":  # it was only unreachable
-                self._groups[group].state = "RESCHEDULING"
+            if self._groups[group].state == GroupStatus.REMOVED:  # it was only unreachable
+                self._groups[group].state = GroupStatus.RESCHEDULING
             self._effects.append(Send(node_peer(node), WatchGroup(group)))
 
     def _find_new_coordinator(self, group: bytes) -> bool:
         """Start searching for a watched group's next coordinator. Returns False if it cannot have one."""
         watched = self._groups[group]
-        if self.relocate is None or not is_durable(group) or watched.state == "REMOVED":
+        if self.relocate is None or not is_durable(group) or watched.state == GroupStatus.REMOVED:
             return False
-        watched.state, watched.text = "RESCHEDULING", "its node is gone, and another has yet to take it over"
+        watched.state, watched.text = GroupStatus.RESCHEDULING, "its node is gone, and another has yet to take it over"
         self.relocate(group)
         return True
 
@@ -118,7 +121,9 @@ class ClientGroups:
     def replied(self, m: GroupReply) -> None:
         """Resolve a request with the coordinator's reply, which may be an error."""
         self._requests.pop(m.request, None)
-        failure: Any = ("ConfigError", m.error, {"holder": m.holder} if m.holder else {}) if m.error else None
+        failure: Failure | None = (
+            ("ConfigError", m.error, {"holder": m.holder} if m.holder else {}) if m.error else None
+        )
         self._tickets.answered(m.request, INLINE if failure is None else ERROR, failure)
 
     def _watch(self, group: bytes) -> Watched:
@@ -147,27 +152,31 @@ class ClientGroups:
             self._resolve(entry, ERROR, self._lost, now)
             return
         watched = self._watch(group)
-        watched.waiters = [waiter for waiter in watched.waiters if waiter[0].refs]  # drop unreferenced entries
+        watched.waiters = [(waiter, result) for waiter, result in watched.waiters if waiter.refs]
         watched.waiters.append((entry, value))
-        if watched.state in ("CREATED", "REMOVED"):
+        if watched.state in (GroupStatus.CREATED, GroupStatus.REMOVED):
             self._resolve_waiters(group, watched, now)
-        elif watched.state == "INFEASIBLE":
+        elif watched.state == GroupStatus.INFEASIBLE:
             self._timers.set(now + GRACE_S, lambda then: self._resolve_waiters(group, watched, then))
 
     def _resolve_waiters(self, group: bytes, watched: Watched, now: float) -> None:
-        if watched.state not in ("CREATED", *FAILURES):
+        if watched.state not in (GroupStatus.CREATED, *FAILURES):
             return
         waiters, watched.waiters = watched.waiters, []
-        name = "PlacementGroupUnschedulableError" if watched.state == "INFEASIBLE" else FAILURES["REMOVED"]
+        name = (
+            "PlacementGroupUnschedulableError"
+            if watched.state == GroupStatus.INFEASIBLE
+            else FAILURES[GroupStatus.REMOVED]
+        )
         for entry, value in waiters:
-            if watched.state == "CREATED":
+            if watched.state == GroupStatus.CREATED:
                 self._resolve(entry, INLINE, value, now)
             else:
                 self._resolve(entry, ERROR, (name, self._why(group, watched), {}), now)
 
     @staticmethod
     def _why(group: bytes, watched: Watched) -> str:
-        what = "can never be placed" if watched.state == "INFEASIBLE" else "is no more"
+        what = "can never be placed" if watched.state == GroupStatus.INFEASIBLE else "is no more"
         return f"placement group {group.hex()} {what}: {watched.text}"
 
     def state_changed(self, m: GroupState, now: float) -> None:
@@ -175,20 +184,20 @@ class ClientGroups:
         watched = self._groups.get(m.group)
         if (
             watched is None
-            or watched.state == "REMOVED"
+            or watched.state == GroupStatus.REMOVED
             or (m.text == SUPERSEDED and self._find_new_coordinator(m.group))
         ):
             return
-        is_pending = m.state == "INFEASIBLE" and self.stays_pending()
+        is_pending = m.state == GroupStatus.INFEASIBLE and self.stays_pending()
         if is_pending and m.text != watched.text:
             self._effects.append(Warn(f"placement group {m.group.hex()} is pending until more nodes join: {m.text}"))
-        watched.state, watched.text = "PENDING" if is_pending else m.state, m.text
+        watched.state, watched.text = GroupStatus.PENDING if is_pending else m.state, m.text
         watched.bundles = [dict(shape) for shape in m.bundles if is_bundle(shape)]
         self._totals[m.group] = _totals(m.group, m.bundles)
         for key in watched.keys:
             self._fail(key, self._failure(m.group, watched), now)
         self._resolve_waiters(m.group, watched, now)
-        if m.state == "REMOVED":
+        if m.state == GroupStatus.REMOVED:
             self._totals.pop(m.group)
             if not watched.keys:
                 del self._groups[m.group]  # a later request subscribes again
@@ -198,11 +207,11 @@ class ClientGroups:
         for group in [group for group in self._groups if self.coordinator(group) == node]:
             text = f"node {node.hex()}, which coordinated it, is gone: {why}"
             if not self._find_new_coordinator(group):
-                self.state_changed(GroupState(group, "REMOVED", text, []), now)
+                self.state_changed(GroupState(group, GroupStatus.REMOVED.value, text, []), now)
         for request in [request for request, group in self._requests.items() if self.coordinator(group) == node]:
             self.replied(GroupReply(request))
 
-    def lose(self, error: Any, now: float) -> None:
+    def lose(self, error: Failure, now: float) -> None:
         """Fail all current and future waits, because the client's own node is gone and no updates will arrive."""
         self._lost = error
         for watched in self._groups.values():
@@ -217,7 +226,7 @@ class ClientGroups:
 
     def is_there(self, group: bytes) -> bool:
         """Whether a watched group has its bundles."""
-        return self._groups[group].state == "CREATED"
+        return self._groups[group].state == GroupStatus.CREATED
 
     def awaited(self) -> list[Entry]:
         """Return the entries that wait for a group."""

@@ -1,14 +1,16 @@
-"""The coordinator's half of placement groups: plans where bundles go, and reserves them in two phases.
+"""The coordinator's side of placement groups: plans where bundles go, and reserves them with a two-phase commit.
 
     PENDING --all Reserved--> CREATED --a node with bundles died--> RESCHEDULING --all Reserved--> CREATED
-       '-- no members like these could ever hold it --> INFEASIBLE (until they can)
-    from each of them  --removed, its program ended--> REMOVED
+       '-- the current members can never hold it --> INFEASIBLE (until they can)
+    any state --removed, or its program exited--> REMOVED
 
-The coordinator is the node of the client that made the group. The group's ID begins with its NodeID, so it is never
-looked up. The coordinator asks each node for its share. If one refuses, all give back what they reserved, and the
-coordinator plans again after a random pause, so that two groups that collided do not collide again. Each time the nodes
-are asked to wait longer for running tasks. The other half is _core/groups/participant.py. A group ends with its
-coordinator and with its program, unless it is detached: then zmesh/_detached/ has another node take it over.
+The coordinator is the node of the client that created the group. The group's ID begins with its NodeID, so finding it
+needs no lookup. It asks each node of its plan to reserve that node's bundles. If one refuses, all others release their
+reservations, and the coordinator plans again after a random delay, so that two groups that collided do not collide
+again. Each attempt lets the nodes wait longer for running tasks. _core/groups/participant.py is the other side.
+
+A group is removed when its coordinator or its program exits, unless it is detached: then zmesh/_detached/ has another
+node take it over.
 """
 
 import random
@@ -16,11 +18,12 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import field
 from itertools import islice
-from typing import Any
+from typing import Any, Protocol
 
 from zmesh._base.dataclass import dataclass
 from zmesh._core.effects import Effect, Send
 from zmesh._core.groups import bin_packing as packing
+from zmesh._core.scheduling.remote_nodes import RemoteNodes
 from zmesh._core.scheduling.resources import Resources
 from zmesh._core.shapes import GROUP_ID_BYTES, ShapeKey, is_bundle, shape_key, without_labels
 from zmesh._core.timers import Timers
@@ -37,6 +40,7 @@ from zmesh._wire.messages.groups import (
     CreateGroup,
     GroupReply,
     GroupState,
+    GroupStatus,
     Refused,
     ReleaseBundles,
     ReleaseUnused,
@@ -46,19 +50,45 @@ from zmesh._wire.messages.groups import (
     WatchGroup,
 )
 
-PATIENCE_S = 0.5  # tasks are waited for so long at first; twice as long after each refusal
-PATIENCE_MAX_S = 30.0
-RETRY_S = 0.05  # after a refusal, half of it by chance; doubles too
+RESERVE_WAIT_S = 0.5  # how long a reservation waits for running tasks; doubles after each refusal
+RESERVE_WAIT_MAX_S = 30.0
+RETRY_S = 0.05  # the base of the exponential backoff after a refusal; jitter shortens each delay by up to half
 RETRY_MAX_S = 1.0
-ANSWER_S = 10.0  # beyond its patience, a node that has not answered is asked anew
-GRACE_S = 1.0  # what no members could hold is called infeasible after this time, so that one may still join
-STUCK_S = 5.0  # a group that lacks bundles for this long says why, and lets waiting groups have its unused ones
-WAITING_MAX = 4  # groups that gossip tells of, for which hosts may be started
-SEARCHES_KEPT = 5  # for each group: as many as one attempt makes
-ENDED_MAX = 100  # groups that were removed, kept for the table
+ANSWER_S = 10.0  # an attempt fails if a node has not replied this long after its wait should have ended
+GRACE_S = 1.0  # a group that no members can hold becomes infeasible after this time, so that a node may still join
+STUCK_S = 5.0  # a group that is incomplete for this long reports why, and yields its unused bundles to waiting groups
+WAITING_MAX = 4  # incomplete groups that are gossiped, so that the autoscaler can start hosts for them
+SEARCHES_KEPT = 5  # cached searches per group: as many as one attempt runs
+ENDED_MAX = 100  # removed groups that remain in the placement group table
 
-PENDING, CREATED, RESCHEDULING = "PENDING", "CREATED", "RESCHEDULING"
-INFEASIBLE, REMOVED = "INFEASIBLE", "REMOVED"
+PENDING, CREATED, RESCHEDULING, INFEASIBLE, REMOVED = GroupStatus
+
+
+class GroupContext(Protocol):
+    """What placement groups need from the higher layers of their node."""
+
+    def is_client_alive(self, peer: PeerID) -> bool:
+        """Return whether a client is alive. If it is, `client_gone` will be called when it exits."""
+
+    def is_draining(self) -> bool:
+        """Return whether this node has stopped accepting work."""
+
+    def register_group_name(self, name: str, group: bytes, description: bytes, then: Callable[[bytes], None]) -> None:
+        """Register a group's name, and call `then` with the ID of the group that holds it."""
+
+    def release_group_name(self, group: bytes) -> None:
+        """Release a group's name, if it has one."""
+
+    def pool_for_bundles(self, strategy: str, bundles: list[Shape]) -> str | None:
+        """Return the name of a pool whose hosts could hold these bundles."""
+
+
+@dataclass(slots=True)
+class MemberLoad:
+    """The resources of another member, as last reported and then adjusted for this coordinator's own requests."""
+
+    available: Shape = field(default_factory=dict)
+    held: Shape = field(default_factory=dict)  # by bundles
 
 
 @dataclass(slots=True)
@@ -66,38 +96,33 @@ class Group:
     """One placement group."""
 
     id: bytes
-    job: PeerID  # with which it ends; b"" of a detached one
+    job: PeerID  # the program whose exit removes it; b"" if it is detached
     name: str
     strategy: str
     bundles: list[Shape]
-    nodes: list[NodeID]  # by bundle; b"" of one that has none
-    epochs: list[int]  # by bundle: under which it is held
-    state: str = PENDING
+    nodes: list[NodeID]  # the node of each bundle; b"" if it is not placed
+    epochs: list[int]  # the epoch of each bundle's reservation; 0 if it is not placed
+    state: GroupStatus = PENDING
     text: str = ""
     epoch: int = 0  # of the last attempt
-    plan: dict[int, NodeID] = field(default_factory=dict)  # of the attempt under way
-    asked: dict[NodeID, bool] = field(default_factory=dict)  # {node: whether it has reserved}; {}: no attempt
-    refused: dict[NodeID, bool] = field(default_factory=dict)  # {node that had no room when asked last: True}
+    plan: dict[int, NodeID] = field(default_factory=dict)  # of the attempt in progress
+    asked: dict[NodeID, bool] = field(default_factory=dict)  # {node: whether it has reserved}; empty between attempts
+    refused: dict[NodeID, bool] = field(default_factory=dict)  # nodes that failed an attempt since the last success
     failures: int = 0
     stuck_s: float | None = None  # since when its attempts have failed
-    created: bool = False  # it had all its bundles once
-    timer: int = 0  # until the next attempt, or until this one takes too long
+    created: bool = False  # it has been complete at some point
+    timer: int = 0  # for the next attempt, or for the timeout of the current one
     grace_timer: int = 0
-    watchers: dict[PeerID, bool] = field(default_factory=dict)  # {client: True}
-    searches: list[tuple[Any, packing.Outcome]] = field(default_factory=list)  # (input, outcome), the latest last
+    watchers: dict[PeerID, bool] = field(default_factory=dict)  # the clients that subscribe to its state
+    searches: list[tuple[Any, packing.Plan]] = field(default_factory=list)  # cached (input, outcome), oldest first
 
 
 class GroupCoordinator:
     """Groups that one node coordinates.
 
     Args:
-        totals: returns {member: its resources in all}, this node first.
-        resources: this node's own.
-        tell: says something to a node, this one too: (node, message, now).
-        alive: whether a client lives; from now on its end is told by `client_gone`.
-        take: takes a name for a group: (group's message, what to do then with the ID of the group that has it).
-        free: the name of a group is free again: (group).
-        pool_for: returns the pool whose hosts could hold bundles that no members can, "" if none: (strategy, bundles).
+        resources: This node's own resources.
+        send: Called with (node, message, now) to send a message to a node, which may be this one.
     """
 
     def __init__(
@@ -107,33 +132,32 @@ class GroupCoordinator:
         effects: list[Effect],
         timers: Timers,
         resources: Resources,
-        *,
-        totals: Callable[[], dict[NodeID, Shape]],
-        tell: Callable[[NodeID, Any, float], None],
-        alive: Callable[[PeerID], bool],
-        take: Callable[[CreateGroup, Callable[[bytes], None]], None],
-        free: Callable[[bytes], None],
-        pool_for: Callable[[str, list[Shape]], str],
+        remote_nodes: RemoteNodes,
+        context: GroupContext,
+        send: Callable[[NodeID, Any, float], None],
     ) -> None:
         self._node = node
         self._rng = rng
         self._effects = effects
         self._timers = timers
         self._resources = resources
-        self._totals = totals
-        self._tell = tell
-        self._alive = alive
-        self._take = take
-        self._free = free
-        self._pool_for = pool_for
+        self._remote_nodes = remote_nodes
+        self._context = context
+        self._send = send
         self._groups: dict[bytes, Group] = {}
         self._incomplete: dict[bytes, Group] = {}  # those that lack bundles, the oldest first
-        self._ended: deque[bytes] = deque()  # those that were removed, likewise
-        # {group that waits for its name: what clients want of it meanwhile, to be called with the time}
+        self._ended: deque[bytes] = deque()  # the removed groups, oldest first
+        # {group that waits for its name: the deferred requests of clients, each called with the time}
         self._naming: dict[bytes, list[Callable[[float], None]]] = {}
-        self._heard: dict[NodeID, tuple[Shape, Shape]] = {}  # {other member: (available, held by bundles) as it said}
+        self._loads: dict[NodeID, MemberLoad] = {}
         self._epochs = 0
         self.waiting_elsewhere: dict[NodeID, Any] = {}  # {other member: its `waiting()`, as gossip reports it}
+
+    def _totals(self) -> dict[NodeID, Shape]:
+        """Return the total resources of each member that can run our tasks, this node first."""
+        remote = self._remote_nodes
+        others = {node: total for node, total in remote.totals.items() if node not in remote.foreign}
+        return {self._node: self._resources.total, **others}
 
     def name_holder(self, group: bytes) -> bytes:
         """Return the ID under which a group's name is registered, which must begin with that of a live node."""
@@ -142,7 +166,7 @@ class GroupCoordinator:
     # From clients.
 
     def create(self, peer: PeerID, m: CreateGroup, now: float) -> None:
-        """Make a group, once it has its name; answered before it has its bundles."""
+        """Create a group once its name is registered. The reply does not wait for its bundles."""
         if m.nodes and m.group in self._ended:  # it returns to this node
             self._ended.remove(m.group)
             del self._groups[m.group]
@@ -150,12 +174,12 @@ class GroupCoordinator:
         if m.name and not error:
             self._naming[m.group] = []
 
-            def answered(holder: bytes) -> None:
+            def on_reply(holder: bytes) -> None:
                 self._timers.set(0.0, lambda then: self._named(peer, m, holder, then))
 
-            self._take(m, answered)
+            self._context.register_group_name(m.name, self.name_holder(m.group), m.description, on_reply)
         else:
-            self._make(peer, m, error, now)
+            self._add_group(peer, m, error, now)
 
     def _refusal(self, m: CreateGroup) -> str:
         if m.strategy not in packing.STRATEGIES:
@@ -163,15 +187,17 @@ class GroupCoordinator:
         is_ours = m.group[:NODE_ID_BYTES] == self._node or (is_durable(m.group) and m.nodes)
         if len(m.group) != GROUP_ID_BYTES or not is_ours or self._knows(m.group):
             return "the group's ID belongs to another node, or is already in use"
-        if not m.bundles or not all(isinstance(one, dict) and is_bundle(without_labels(one)) for one in m.bundles):
+        if not m.bundles or not all(
+            isinstance(shape, dict) and is_bundle(without_labels(shape)) for shape in m.bundles
+        ):
             return "each bundle must map names of resources to amounts above 0"
-        return "the program that would own it has exited" if m.job and not self._alive(m.job) else ""
+        return "the program that would own it has exited" if m.job and not self._context.is_client_alive(m.job) else ""
 
     def _knows(self, group: bytes) -> bool:
         return group in self._groups or group in self._naming
 
     def _named(self, peer: PeerID, m: CreateGroup, holder: bytes, now: float) -> None:
-        """The group `holder` has the name: only if that is the new one, it is made."""
+        """Create the group if it is the `holder` of its name, and then handle the deferred requests."""
         waiting = self._naming.pop(m.group)
         if holder != self.name_holder(m.group):
             error = f"there is a placement group named {m.name!r} already: remove it, or use another name"
@@ -179,12 +205,12 @@ class GroupCoordinator:
         else:
             error = self._refusal(m)
             if error:
-                self._free(m.group)
-            self._make(peer, m, error, now)
+                self._context.release_group_name(self.name_holder(m.group))
+            self._add_group(peer, m, error, now)
         for action in waiting:
             action(now)
 
-    def _make(self, peer: PeerID, m: CreateGroup, error: str, now: float) -> None:
+    def _add_group(self, peer: PeerID, m: CreateGroup, error: str, now: float) -> None:
         self._effects.append(Send(peer, GroupReply(m.request, error)))
         if not error:
             count = len(m.bundles)
@@ -197,80 +223,80 @@ class GroupCoordinator:
             if surviving := {index: node for index, node in enumerate(m.nodes[:count]) if node in members}:
                 self._reserve(group, surviving, now)
             else:
-                self._try(group, now)
+                self._attempt(group, now)
 
     def remove(self, peer: PeerID, m: RemoveGroup, now: float) -> None:
-        """End a group; one that is not known is none already."""
+        """Remove a group. An unknown group counts as already removed."""
         if m.group in self._naming:
             self._naming[m.group].append(lambda then: self.remove(peer, m, then))
             return
         self._effects.append(Send(peer, GroupReply(m.request)))
         group = self._groups.get(m.group)
         if group is not None:
-            self._end(group, SUPERSEDED if m.superseded else "it was removed", now)
+            self._remove(group, SUPERSEDED if m.superseded else "it was removed", now)
 
     def nameless(self, group: bytes, now: float) -> None:
-        """A group has lost its name to another. A detached one could never be found again, so it ends."""
-        found = next((one for one in self._groups.values() if self.name_holder(one.id) == group), None)
-        if found is not None and not found.job:
+        """A group has lost its name to another. A detached one could never be found again, so it is removed."""
+        loser = next((known for known in self._groups.values() if self.name_holder(known.id) == group), None)
+        if loser is not None and not loser.job:
             text = "another group took its name while this node was considered dead"
-            self._end(found, SUPERSEDED if is_durable(group) else text, now)
+            self._remove(loser, SUPERSEDED if is_durable(group) else text, now)
 
     def watch(self, peer: PeerID, m: WatchGroup) -> None:
-        """Tell a client the state of a group, and of each change from now on."""
+        """Send a client the state of a group, now and after each change."""
         if m.group in self._naming:
             self._naming[m.group].append(lambda then: self.watch(peer, m))
             return
         group = self._groups.get(m.group)
         if group is None:
             text = f"node {self._node.hex()} has no such placement group"
-            self._effects.append(Send(peer, GroupState(m.group, REMOVED, text, [])))
-        elif self._alive(peer):
+            self._effects.append(Send(peer, GroupState(m.group, REMOVED.value, text, [])))
+        elif self._context.is_client_alive(peer):
             group.watchers[peer] = True
             self._effects.append(Send(peer, self._state_of(group)))
 
     def client_gone(self, peer: PeerID, now: float) -> None:
-        """A client has ended: so do the groups of its job. It is not told of others any longer."""
+        """Remove the subscriptions of a client that has exited, and the groups that belong to it."""
         for group in list(self._groups.values()):
             group.watchers.pop(peer, None)
             if group.job == peer:
-                self._end(group, "the program that owned it has exited", now)
+                self._remove(group, "the program that owned it has exited", now)
 
     # From participants.
 
     def reserved(self, node: NodeID, m: Reserved, now: float) -> None:
-        """A node has set aside its share; when all have, tasks may run."""
+        """Record a node's reservation, and commit the attempt once all its nodes have reserved."""
         group = self._groups.get(m.group)
         if group is None or m.epoch != group.epoch or node not in group.asked:
-            self._tell(node, ReleaseBundles(m.group, m.epoch), now)
+            self._send(node, ReleaseBundles(m.group, m.epoch), now)
             return
         group.asked[node] = True
         if not all(group.asked.values()):
             return
         self._timers.cancel(group.timer)
-        for one in group.asked:
-            self._tell(one, Commit(group.id, group.epoch), now)
-        for index, one in group.plan.items():
-            group.nodes[index], group.epochs[index] = one, group.epoch
+        for participant in group.asked:
+            self._send(participant, Commit(group.id, group.epoch), now)
+        for index, participant in group.plan.items():
+            group.nodes[index], group.epochs[index] = participant, group.epoch
         group.asked, group.plan = {}, {}
         group.failures, group.refused, group.stuck_s = 0, {}, None
         group.created = group.created or all(group.nodes)
         if all(group.nodes):
-            self._set(group, CREATED, "")
+            self._set_state(group, CREATED, "")
         else:
-            self._try(group, now)  # another node died meanwhile
+            self._attempt(group, now)  # another node died meanwhile
 
     def refused(self, node: NodeID, m: Refused, now: float) -> None:
-        """A node has no room: the others give back, and another plan is made after a while."""
+        """Abort the attempt that a node has refused, and record that node's free resources."""
         group = self._groups.get(m.group)
         if node != self._node:
-            self._heard[node] = (dict(m.free), self._heard.get(node, ({}, {}))[1])
+            self._loads.setdefault(node, MemberLoad()).available = dict(m.free)
         if group is not None and m.epoch == group.epoch and node in group.asked:
             del group.asked[node]
             group.refused[node] = True
             if self._is_stuck(group, now) and not group.text.startswith(NOT_FREE):
-                self._set(group, group.state, NOT_FREE)
-            self._give_up(group, now)
+                self._set_state(group, group.state, NOT_FREE)
+            self._abort_attempt(group, now)
 
     def released(self, node: NodeID, m: BundlesReleased, now: float) -> None:
         """A node has released unused bundles, which must be placed again."""
@@ -281,84 +307,88 @@ class GroupCoordinator:
             if held == (node, m.epoch):
                 group.nodes[index], group.epochs[index] = b"", 0
         if group.state == CREATED and not all(group.nodes):
-            self._set(group, RESCHEDULING, "")
-        self._try(group, now)
+            self._set_state(group, RESCHEDULING, "")
+        self._attempt(group, now)
 
     def asked(self, node: NodeID, m: AskGroup, now: float) -> None:
-        """A node holds a reservation for long: say what becomes of it, if that is known."""
+        """Reply to a node that asks for the outcome of its reservation, unless that is still undecided."""
         group = self._groups.get(m.group)
         if group is not None and group.state != REMOVED:
             if m.epoch in group.epochs:
-                self._tell(node, Commit(m.group, m.epoch), now)
+                self._send(node, Commit(m.group, m.epoch), now)
                 return
             if m.epoch == group.epoch and node in group.asked:
-                self.reserved(node, Reserved(m.group, m.epoch), now)  # it says so again
+                self.reserved(node, Reserved(m.group, m.epoch), now)  # the query implies that it has reserved
                 return
-        self._tell(node, ReleaseBundles(m.group, m.epoch), now)
+        self._send(node, ReleaseBundles(m.group, m.epoch), now)
 
     # Members.
 
     def load_changed(self, node: NodeID, available: Shape, held: Shape, now: float) -> None:
-        """Gossip says what is free at a member."""
-        if self._heard.get(node) != (available, held):
-            self._heard[node] = (available, held)
+        """Record the resources that a member has gossiped, and retry the waiting groups if they have changed."""
+        if self._loads.get(node) != MemberLoad(available, held):
+            self._loads[node] = MemberLoad(available, held)
             self.retry_waiting(now)
 
     def retry_waiting(self, now: float) -> None:
-        """A member came, or something has become free: groups that wait for that may have their bundles now."""
-        failed: Group | None = None  # there is no use in planning again for a group like this
+        """Try to place the waiting groups, because a member has joined or resources have become free."""
+        failed: Group | None = None  # planning for an equivalent group would fail too
         for group in list(self._incomplete.values()):
-            if not (group.failures or group.asked or (failed is not None and _alike(group, failed))):
-                self._try(group, now)
+            if not (group.failures or group.asked or (failed is not None and _equivalent(group, failed))):
+                self._attempt(group, now)
                 failed = failed if group.asked else group
 
     def node_gone(self, node: NodeID, now: float) -> None:
-        """A member is gone: its bundles go elsewhere. Its clients are told of by `client_gone`."""
-        self._heard.pop(node, None)
+        """Reschedule the bundles of a member that is gone. `client_gone` is called separately for its clients."""
+        self._loads.pop(node, None)
         self.waiting_elsewhere.pop(node, None)
         for group in list(self._groups.values()):
-            lost = [index for index, one in enumerate(group.nodes) if one == node]
+            lost = [index for index, holder in enumerate(group.nodes) if holder == node]
             for index in lost:
                 group.nodes[index], group.epochs[index] = b"", 0
             if lost and group.state != REMOVED:
-                self._set(group, RESCHEDULING, f"node {node.hex()}, which held {len(lost)} of its bundles, is gone")
+                self._set_state(
+                    group, RESCHEDULING, f"node {node.hex()}, which held {len(lost)} of its bundles, is gone"
+                )
             if group.asked.pop(node, None) is not None:
-                self._give_up(group, now)
+                self._abort_attempt(group, now)
             elif lost:
-                self._try(group, now)
+                self._attempt(group, now)
 
     # Attempts.
 
-    def _views(self) -> list[dict[NodeID, Shape]]:
-        """Return what is free at each member, and what would be if all tasks made way."""
+    def _capacities(self) -> tuple[dict[NodeID, Shape], dict[NodeID, Shape]]:
+        """Return the free resources of each member, and those that no bundle has reserved."""
         free: dict[NodeID, Shape] = {}
-        after: dict[NodeID, Shape] = {}
+        unreserved: dict[NodeID, Shape] = {}
         for node, total in self._totals().items():
-            available, held = self._heard.get(node, (total, {}))
             if node == self._node:
-                available, held = self._resources.available, self._resources.held
-            free[node] = {name: available[name] for name in total if name in available}
-            after[node] = {name: amount - held.get(name, 0) for name, amount in total.items()}
-        return [free, after]
+                load = MemberLoad(self._resources.available, self._resources.held)
+            else:
+                load = self._loads.get(node) or MemberLoad(total)
+            free[node] = {name: load.available[name] for name in total if name in load.available}
+            unreserved[node] = {name: amount - load.held.get(name, 0) for name, amount in total.items()}
+        return free, unreserved
 
-    def _try(self, group: Group, now: float) -> None:
-        """Ask nodes for the bundles that have none, if there is a plan."""
+    def _attempt(self, group: Group, now: float) -> None:
+        """Plan and reserve the bundles that are not placed. If there is no plan, try again later."""
         lost = {index: group.bundles[index] for index, node in enumerate(group.nodes) if not node}
         if not lost or group.asked or group.state == REMOVED:
             return
-        views = self._views()
-        found = None
-        # A node that refused just now is asked again only if there is no way without it.
-        for view in [{n: free for n, free in one.items() if n not in group.refused} for one in views] + views:
-            found = found or self._search(group, lost, view)[0]
-        if found is None:
-            self._judge(group, lost, now)
+        views = self._capacities()
+        placement: dict[int, NodeID] | None = None
+        # A node that has recently refused is asked again only if there is no plan without it.
+        preferred = [{node: free for node, free in view.items() if node not in group.refused} for view in views]
+        for view in (*preferred, *views):
+            placement = placement or self._search(group, lost, view).nodes
+        if placement is None:
+            self._check_feasibility(group, lost, now)
             if self._is_stuck(group, now) and any(group.nodes) and self._others_wait(group):
                 for node in dict.fromkeys(filter(None, group.nodes)):
-                    self._tell(node, ReleaseUnused(group.id), now)
-            self._again(group, RETRY_MAX_S / 2, now)
+                    self._send(node, ReleaseUnused(group.id), now)
+            self._schedule_attempt(group, RETRY_MAX_S / 2, now)
             return
-        self._reserve(group, found, now)
+        self._reserve(group, placement, now)
 
     @staticmethod
     def _is_stuck(group: Group, now: float) -> bool:
@@ -370,96 +400,100 @@ class GroupCoordinator:
         """Return whether another group lacks resources of a kind that this one holds."""
         held = {name: True for shape, node in zip(group.bundles, group.nodes, strict=True) if node for name in shape}
         rows = [row for rows in (self.waiting(), *self.waiting_elsewhere.values()) for row in rows]
-        return any(name in held for row in rows if row[0] != group.id.hex() for shape, _ in row[2] for name in shape)
+        wanted = [shape for other, _, bundles in rows if other != group.id.hex() for shape, _ in bundles]
+        return any(name in held for shape in wanted for name in shape)
 
     def _timed_out(self, group: Group, now: float) -> None:
         """Prefer other nodes to those that did not reply. Earlier releases ignore a group that was taken over."""
         group.refused |= {node: True for node, has_reserved in group.asked.items() if not has_reserved}
-        self._give_up(group, now)
+        self._abort_attempt(group, now)
 
-    def _reserve(self, group: Group, found: dict[int, NodeID], now: float) -> None:
-        self._possible(group)
+    def _reserve(self, group: Group, placement: dict[int, NodeID], now: float) -> None:
+        self._mark_feasible(group)
         self._timers.cancel(group.timer)
         self._epochs += 1
-        group.epoch, group.plan, group.asked = self._epochs, found, dict.fromkeys(found.values(), False)
-        patience_s = min(PATIENCE_S * 2**group.failures, PATIENCE_MAX_S)
-        group.timer = self._timers.set(now + patience_s + ANSWER_S, lambda then: self._timed_out(group, then))
+        group.epoch, group.plan, group.asked = self._epochs, placement, dict.fromkeys(placement.values(), False)
+        wait_s = min(RESERVE_WAIT_S * 2**group.failures, RESERVE_WAIT_MAX_S)
+        group.timer = self._timers.set(now + wait_s + ANSWER_S, lambda then: self._timed_out(group, then))
         for node in group.asked:
-            bundles = [(index, without_labels(group.bundles[index])) for index, one in found.items() if one == node]
-            self._tell(node, Reserve(group.id, group.epoch, bundles, patience_s), now)
-            available = self._heard.get(node, ({}, {}))[0]
-            for _, shape in bundles:  # so that the next group's plan does not count on the same
+            bundles = [
+                (index, without_labels(group.bundles[index])) for index, target in placement.items() if target == node
+            ]
+            self._send(node, Reserve(group.id, group.epoch, bundles, wait_s), now)
+            available = self._loads.get(node, MemberLoad()).available
+            for _, shape in bundles:  # so that the next group's plan does not count on the same resources
                 available |= {name: available.get(name, 0) - amount for name, amount in shape.items()}
 
-    def _search(self, group: Group, lost: dict[int, Shape], free: dict[NodeID, Shape]) -> packing.Outcome:
-        """Look for a plan. A group that waits tries often, so a recent search is not repeated."""
-        asked = (list(group.nodes), free)
-        outcome = next((known for earlier, known in group.searches if earlier == asked), None)
+    def _search(self, group: Group, lost: dict[int, Shape], free: dict[NodeID, Shape]) -> packing.Plan:
+        """Search for a plan. A waiting group retries often, so its recent searches are cached."""
+        problem = (list(group.nodes), free)
+        outcome = next((known for earlier, known in group.searches if earlier == problem), None)
         if outcome is None:
             outcome = packing.plan(group.strategy, lost, free, [node for node in group.nodes if node], self._totals())
-        others = [one for one in group.searches if one[0] != asked]
-        group.searches = [*others, (asked, outcome)][-SEARCHES_KEPT:]
+        others = [(earlier, known) for earlier, known in group.searches if earlier != problem]
+        group.searches = [*others, (problem, outcome)][-SEARCHES_KEPT:]
         return outcome
 
-    def _give_up(self, group: Group, now: float) -> None:
-        """An attempt failed: the nodes that did not refuse give back."""
+    def _abort_attempt(self, group: Group, now: float) -> None:
+        """Release the reservations of a failed attempt, and schedule the next one."""
         for node in group.asked:
-            self._tell(node, ReleaseBundles(group.id, group.epoch), now)
+            self._send(node, ReleaseBundles(group.id, group.epoch), now)
         group.asked, group.plan = {}, {}
         group.failures = min(group.failures + 1, 30)
-        self._again(group, min(RETRY_S * 2**group.failures, RETRY_MAX_S), now)
+        self._schedule_attempt(group, min(RETRY_S * 2**group.failures, RETRY_MAX_S), now)
 
-    def _again(self, group: Group, pause_s: float, now: float) -> None:
+    def _schedule_attempt(self, group: Group, pause_s: float, now: float) -> None:
         self._timers.cancel(group.timer)
         at = now + pause_s * (0.5 + self._rng.random() / 2)
-        group.timer = self._timers.set(at, lambda then: self._try(group, then))
+        group.timer = self._timers.set(at, lambda then: self._attempt(group, then))
 
-    def _judge(self, group: Group, lost: dict[int, Shape], now: float) -> None:
-        """There is no plan: find out whether there will ever be one."""
-        found, certain = self._search(group, lost, {node: dict(total) for node, total in self._totals().items()})
-        if found is not None or not certain:
-            self._possible(group)
-            text = HELD_BY_GROUPS if self._search(group, lost, self._views()[1])[1] and certain else GAVE_UP
+    def _check_feasibility(self, group: Group, lost: dict[int, Shape], now: float) -> None:
+        """Determine whether a group without a plan would fit on the members' total resources."""
+        placement, certain = self._search(group, lost, {node: dict(total) for node, total in self._totals().items()})
+        if placement is not None or not certain:
+            self._mark_feasible(group)
+            _, unreserved = self._capacities()
+            text = HELD_BY_GROUPS if self._search(group, lost, unreserved).is_certain and certain else GAVE_UP
             if self._is_stuck(group, now) and text != group.text:
-                self._set(group, group.state, text)
+                self._set_state(group, group.state, text)
         elif not group.grace_timer and group.state != INFEASIBLE:
-            group.grace_timer = self._timers.set(now + GRACE_S, lambda then: self._condemn(group))
+            group.grace_timer = self._timers.set(now + GRACE_S, lambda then: self._mark_infeasible(group))
 
-    def _possible(self, group: Group) -> None:
-        """Members could hold it: it only waits."""
+    def _mark_feasible(self, group: Group) -> None:
+        """Record that the members may be able to hold a group, which is therefore only waiting."""
         self._timers.cancel(group.grace_timer)
         group.grace_timer = 0
         if group.state == INFEASIBLE:
-            self._set(group, RESCHEDULING if group.created else PENDING, "")
+            self._set_state(group, RESCHEDULING if group.created else PENDING, "")
 
-    def _condemn(self, group: Group) -> None:
+    def _mark_infeasible(self, group: Group) -> None:
         group.grace_timer = 0
-        pool = self._pool_for(
-            group.strategy, [one for one, node in zip(group.bundles, group.nodes, strict=True) if not node]
+        pool = self._context.pool_for_bundles(
+            group.strategy, [shape for shape, node in zip(group.bundles, group.nodes, strict=True) if not node]
         )
         if pool:
             text = f"it waits for hosts of pool {pool}"
             if text != group.text:
-                self._set(group, RESCHEDULING if group.created else PENDING, text)
+                self._set_state(group, RESCHEDULING if group.created else PENDING, text)
             return
-        self._set(group, INFEASIBLE, packing.why_not(group.strategy, group.bundles, self._totals()))
+        self._set_state(group, INFEASIBLE, packing.explain_infeasible(group.strategy, group.bundles, self._totals()))
 
-    def _end(self, group: Group, text: str, now: float) -> None:
+    def _remove(self, group: Group, text: str, now: float) -> None:
         if group.state == REMOVED:
             return
         self._timers.cancel(group.timer)
         self._timers.cancel(group.grace_timer)
         for node in dict.fromkeys([*(node for node in group.nodes if node), *group.asked]):
-            self._tell(node, ReleaseBundles(group.id, 0), now)
+            self._send(node, ReleaseBundles(group.id, 0), now)
         totals = self._totals()
         for node, shape in zip(group.nodes, group.bundles, strict=True):
             # Gossip takes seconds to report that the bundle is free.
-            available, total = self._heard.get(node, ({}, {}))[0], totals.get(node, {})
+            available, total = self._loads.get(node, MemberLoad()).available, totals.get(node, {})
             available |= {name: min(available.get(name, 0) + shape[name], total.get(name, 0)) for name in shape}
         group.asked, group.plan = {}, {}
         group.nodes, group.epochs = [b""] * len(group.bundles), [0] * len(group.bundles)
-        self._free(group.id)
-        self._set(group, REMOVED, text)
+        self._context.release_group_name(self.name_holder(group.id))
+        self._set_state(group, REMOVED, text)
         group.watchers.clear()
         self._ended.append(group.id)
         if len(self._ended) > ENDED_MAX:
@@ -467,7 +501,7 @@ class GroupCoordinator:
 
     # Outputs.
 
-    def _set(self, group: Group, state: str, text: str) -> None:
+    def _set_state(self, group: Group, state: GroupStatus, text: str) -> None:
         group.state, group.text = state, text
         if state in (CREATED, REMOVED):
             self._incomplete.pop(group.id, None)
@@ -478,18 +512,18 @@ class GroupCoordinator:
 
     @staticmethod
     def _state_of(group: Group) -> GroupState:
-        return GroupState(group.id, group.state, group.text, [without_labels(shape) for shape in group.bundles])
+        return GroupState(group.id, group.state.value, group.text, [dict(shape) for shape in group.bundles])
 
     def waiting(self) -> list[list[Any]]:
-        """Return [group, strategy, [[bundle, how many], ...]] for those that lack bundles, the oldest first."""
-        told = []
+        """Return [group, strategy, [[bundle, count], ...]] for the incomplete groups, oldest first."""
+        rows = []
         for group in islice(self._incomplete.values(), WAITING_MAX):
             counts: dict[ShapeKey, int] = {}
             for shape, node in zip(group.bundles, group.nodes, strict=True):
                 if not node:
                     counts[shape_key(shape)] = counts.get(shape_key(shape), 0) + 1
-            told.append([group.id.hex(), group.strategy, [[dict(shape), count] for shape, count in counts.items()]])
-        return told
+            rows.append([group.id.hex(), group.strategy, [[dict(shape), count] for shape, count in counts.items()]])
+        return rows
 
     def detached(self, *, durable: bool = True) -> list[str]:
         """Return the names, else the IDs, of the detached groups, optionally without durable ones."""
@@ -497,13 +531,13 @@ class GroupCoordinator:
         return [group.name or group.id.hex() for group in groups if durable or not is_durable(group.id)]
 
     def describe(self) -> dict[str, Any]:
-        """Return {ID: what the table tells}, in natural units."""
+        """Return the rows of the placement group table by ID, with amounts in the user's units."""
         return {
             group.id.hex(): {
                 "placement_group_id": group.id.hex(),
                 "name": group.name,
                 "strategy": group.strategy,
-                "state": group.state,
+                "state": group.state.value,
                 "why": group.text,
                 "bundles": {
                     index: {name: amount / UNIT for name, amount in without_labels(shape).items()}
@@ -518,7 +552,7 @@ class GroupCoordinator:
         """Verify the tables; for tests and the simulator."""
         members = self._totals()
         for group in self._groups.values():
-            assert all(node in members for node in group.nodes if node), "a bundle lies on a member"
+            assert all(node in members for node in group.nodes if node), "a bundle is placed on a node that is gone"
             assert all(node in members for node in group.asked)
             assert (group.state == CREATED) == (group.state != REMOVED and all(group.nodes))
             assert all(bool(node) == bool(epoch) for node, epoch in zip(group.nodes, group.epochs, strict=True))
@@ -526,10 +560,5 @@ class GroupCoordinator:
             assert (group.id in self._incomplete) == (group.state not in (CREATED, REMOVED))
 
 
-def _alike(one: Group, other: Group) -> bool:
-    return (one.strategy, one.bundles, one.nodes, one.state) == (
-        other.strategy,
-        other.bundles,
-        other.nodes,
-        other.state,
-    )
+def _equivalent(a: Group, b: Group) -> bool:
+    return (a.strategy, a.bundles, a.nodes, a.state) == (b.strategy, b.bundles, b.nodes, b.state)

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 from zmesh._core.effects import Effect, KillProcess, Send
-from zmesh._core.groups.coordinator import GroupCoordinator
+from zmesh._core.groups.coordinator import GroupContext, GroupCoordinator
 from zmesh._core.groups.participant import GroupParticipant
 from zmesh._core.scheduling.matchmaking import Matchmaking
 from zmesh._core.scheduling.remote_nodes import RemoteNodes
@@ -17,8 +17,7 @@ from zmesh._core.scheduling.resources import Resources
 from zmesh._core.shapes import group_of
 from zmesh._core.timers import Timers
 from zmesh._wire.ids import NodeID, PeerID, node_peer
-from zmesh._wire.messages import UNIT, Shape
-from zmesh._wire.messages.actors import GROUPS
+from zmesh._wire.messages import KILL_GROUP_REMOVED, UNIT, Shape
 from zmesh._wire.messages.groups import (
     AskGroup,
     BundlesReleased,
@@ -41,13 +40,6 @@ EVICT_S = 0.05  # the polling interval during eviction: an idle worker may have 
 class NodeGroups:
     """The groups of one node, as coordinator and as participant.
 
-    Args:
-        resources, matchmaking, remote_nodes: the node's other components.
-        alive: see GroupCoordinator.
-        draining: returns whether the node has stopped accepting work.
-        take, free: register and release a name; see Names.take and Names.actor_gone.
-        pool_for: see GroupCoordinator.
-
     Attributes:
         of_clients, of_nodes: {message class: handler} for messages from clients and from nodes.
     """
@@ -61,52 +53,18 @@ class NodeGroups:
         resources: Resources,
         matchmaking: Matchmaking,
         remote_nodes: RemoteNodes,
-        alive: Callable[[PeerID], bool],
-        draining: Callable[[], bool],
-        take: Callable[..., None],
-        free: Callable[[bytes], None],
-        pool_for: Callable[[str, list[Shape]], str],
+        context: GroupContext,
     ) -> None:
         self._node = node
         self._effects = effects
         self._timers = timers
         self._matchmaking = matchmaking
         self._timer = 0
-        self._leaving: dict[PeerID, float] = {}  # {worker in a removed bundle: start of eviction, or -1 once killed}
-
-        def totals() -> dict[NodeID, Shape]:
-            """Return the total resources of each member that can run our tasks, this node first."""
-            others = {
-                member: total for member, total in remote_nodes.totals.items() if member not in remote_nodes.foreign
-            }
-            return {node: resources.total, **others}
-
-        def take_name(m: CreateGroup, then: Callable[[bytes], None]) -> None:
-            take(GROUPS, m.name, self.coordinator.name_holder(m.group), m.description, lambda entry: then(entry[2]))
-
-        self.coordinator = GroupCoordinator(
-            node,
-            rng,
-            effects,
-            timers,
-            resources,
-            totals=totals,
-            tell=self._send,
-            alive=alive,
-            take=take_name,
-            free=lambda group: free(self.coordinator.name_holder(group)),
-            pool_for=pool_for,
-        )
-        self.participant = GroupParticipant(
-            timers,
-            resources,
-            tell=self._send,
-            want=matchmaking.reserve,
-            unwant=matchmaking.client_gone,
-            evict=lambda bundles, now: self._evict(now),
-            refuse=draining,
-            expired=matchmaking.match,
-        )
+        self._context = context
+        # {worker in a removed bundle: when its eviction began, or None once it has been killed}
+        self._leaving: dict[PeerID, float | None] = {}
+        self.coordinator = GroupCoordinator(node, rng, effects, timers, resources, remote_nodes, context, self.send)
+        self.participant = GroupParticipant(timers, resources, self)
         coordinator, bundles = self.coordinator, self.participant
         self.of_clients: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
             CreateGroup: coordinator.create,
@@ -124,11 +82,28 @@ class NodeGroups:
             BundlesReleased: coordinator.released,
         }
 
-    def _send(self, node: NodeID, message: Any, now: float) -> None:
+    def send(self, node: NodeID, message: Any, now: float) -> None:
+        """Send a message to a node, which may be this one."""
         if node == self._node:
             self._timers.set(now, lambda then: self.of_nodes[type(message)](node, message, then))
         else:
             self._effects.append(Send(node_peer(node), message))
+
+    def request_resources(self, group: bytes, shape: Shape, grant: Callable[[float], None], now: float) -> None:
+        """Call `grant` once the resources of a shape are free."""
+        self._matchmaking.reserve(group, shape, grant, now)
+
+    def cancel_request(self, group: bytes) -> None:
+        """Undo `request_resources`."""
+        self._matchmaking.client_gone(group)
+
+    def orphan_expired(self, now: float) -> None:
+        """Let tasks use the resources of bundles that no coordinator has taken over."""
+        self._matchmaking.match(now)
+
+    def is_draining(self) -> bool:
+        """Return whether this node has stopped accepting work."""
+        return self._context.is_draining()
 
     def _commit(self, node: NodeID, m: Commit, now: float) -> None:
         self.participant.commit(node, m.group, m.epoch)
@@ -172,7 +147,7 @@ class NodeGroups:
             if bundle is not None and bundle.group == group and parked:
                 self._matchmaking.recall(worker)
 
-    def _evict(self, now: float) -> None:
+    def evict(self, now: float) -> None:
         """Recall or kill the workers in removed bundles, and repeat until none is left."""
         self._timers.cancel(self._timer)
         self._timer = 0
@@ -182,14 +157,14 @@ class NodeGroups:
             if bundle is None or bundle.open:
                 continue
             since = self._leaving[worker.peer] = before.get(worker.peer, now)
-            if since >= 0 and (self._matchmaking.executes(worker) or now - since >= LEAVE_S):
-                worker.reason = "group"
-                self._leaving[worker.peer] = -1.0
+            if since is not None and (self._matchmaking.executes(worker) or now - since >= LEAVE_S):
+                worker.reason = KILL_GROUP_REMOVED
+                self._leaving[worker.peer] = None
                 self._effects.append(KillProcess(worker.peer))
-            elif since >= 0:
+            elif since is not None:
                 self._matchmaking.recall(worker)
         if self._leaving:
-            self._timer = self._timers.set(now + EVICT_S, self._evict)
+            self._timer = self._timers.set(now + EVICT_S, self.evict)
 
     def check(self) -> None:
         """Verify the tables; for tests and the simulator."""

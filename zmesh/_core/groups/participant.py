@@ -12,7 +12,8 @@ The committed bundles of a detached group outlive its coordinator by ORPHAN_S, s
 """
 
 from collections.abc import Callable
-from typing import Any
+from enum import Enum, auto
+from typing import Any, Protocol
 
 from zmesh._base.dataclass import dataclass
 from zmesh._core.scheduling.resources import Resources
@@ -24,9 +25,18 @@ from zmesh._wire.messages import Shape
 from zmesh._wire.messages.groups import AskGroup, BundlesReleased, Refused, ReleaseBundles, Reserve, Reserved
 
 ORPHAN_S = 60.0
-ASK_S = 5.0  # the interval at which the coordinator is asked about an uncommitted reservation
+QUERY_INTERVAL_S = 5.0  # the interval at which the coordinator is asked about an uncommitted reservation
 
-WAITING, HELD, COMMITTED = "waiting", "held", "committed"
+
+class ReservationState(Enum):
+    """The progress of a reservation."""
+
+    WAITING = auto()  # for tasks to release the resources
+    HELD = auto()  # reserved, but tasks may not run in it yet
+    COMMITTED = auto()
+
+
+WAITING, HELD, COMMITTED = ReservationState
 
 
 @dataclass(slots=True)
@@ -37,43 +47,39 @@ class Reservation:
     epoch: int
     shapes: dict[int, Shape]
     coordinator: NodeID  # b"" after the coordinator has died
-    state: str = WAITING
+    state: ReservationState = WAITING
     timer: int = 0  # the timeout while WAITING, the next AskGroup while HELD, or the expiry of an orphan
 
 
+class ParticipantContext(Protocol):
+    """What GroupParticipant needs from its node."""
+
+    def send(self, node: NodeID, message: Any, now: float) -> None:
+        """Send a message to a node, which may be this one."""
+
+    def request_resources(self, group: bytes, shape: Shape, grant: Callable[[float], None], now: float) -> None:
+        """Call `grant` once the resources of a shape are free."""
+
+    def cancel_request(self, group: bytes) -> None:
+        """Undo `request_resources`."""
+
+    def evict(self, now: float) -> None:
+        """Stop the work in bundles that were dropped."""
+
+    def orphan_expired(self, now: float) -> None:
+        """Handle the release of bundles that no coordinator has taken over."""
+
+    def is_draining(self) -> bool:
+        """Return whether this node has stopped accepting work."""
+
+
 class GroupParticipant:
-    """The placement group reservations of one node.
+    """The placement group reservations of one node."""
 
-    Args:
-        resources: the node's; see _core/scheduling/resources.py.
-        tell: sends a message to a node, which may be this one: (node, message, now).
-        want: registers a callback for when a shape's resources are free: (group, shape, grant, now).
-        unwant: cancels that callback: (group).
-        evict: stops the work in bundles that were dropped: (bundles, now).
-        refuse: returns whether this node has stopped accepting work.
-        expired: called when bundles without a coordinator were released.
-    """
-
-    def __init__(
-        self,
-        timers: Timers,
-        resources: Resources,
-        *,
-        tell: Callable[[NodeID, Any, float], None],
-        want: Callable[[bytes, Shape, Callable[[float], None], float], None],
-        unwant: Callable[[bytes], object],
-        evict: Callable[[list[Any], float], None],
-        refuse: Callable[[], bool],
-        expired: Callable[[float], None] = lambda now: None,
-    ) -> None:
+    def __init__(self, timers: Timers, resources: Resources, context: ParticipantContext) -> None:
         self._timers = timers
         self._resources = resources
-        self._send = tell
-        self._want = want
-        self._unwant = unwant
-        self._evict = evict
-        self._refuse = refuse
-        self._expired = expired
+        self._context = context
         self._reservations: dict[bytes, dict[int, Reservation]] = {}  # {group: {epoch: reservation}}
         self._waiting: dict[tuple[bytes, int], Reservation] = {}  # the WAITING reservations, by (group, epoch)
 
@@ -88,25 +94,27 @@ class GroupParticipant:
         if self._take_over(node, m, shapes, now) or m.epoch in self._reservations.get(m.group, ()):
             return
         taken = any((m.group, index) in self._resources.bundles for index in shapes)
-        if not shapes or taken or self._refuse() or not self._resources.room(total):
-            self._send(node, Refused(m.group, m.epoch, {} if self._refuse() else self._free()), now)
+        if not shapes or taken or self._context.is_draining() or not self._resources.fits_unreserved(total):
+            self._context.send(
+                node, Refused(m.group, m.epoch, {} if self._context.is_draining() else self._free()), now
+            )
             return
         part = self._waiting[m.group, m.epoch] = Reservation(m.group, m.epoch, shapes, node)
         self._reservations.setdefault(m.group, {})[m.epoch] = part
         part.timer = self._timers.set(now + m.patience_s, lambda then: self._give_up(part, then))
-        self._want(m.group, total, lambda then: self._granted(part, then), now)
+        self._context.request_resources(m.group, total, lambda then: self._granted(part, then), now)
 
     def _take_over(self, node: NodeID, m: Reserve, shapes: dict[int, Shape], now: float) -> bool:
         """Transfer a group's committed bundles to a new coordinator that requests exactly those, or release them."""
         former = [part for part in self._reservations.get(m.group, {}).values() if part.coordinator != node]
         held = {index: shape for part in former for index, shape in part.shapes.items()}
-        if not former or held != shapes or any(part.state != COMMITTED for part in former):
+        if not former or held != shapes or any(part.state is not COMMITTED for part in former):
             self._drop(former, now)
             return False
         for part in former:
             self._forget(part)
         self._reservations.setdefault(m.group, {})[m.epoch] = Reservation(m.group, m.epoch, shapes, node, COMMITTED)
-        self._send(node, Reserved(m.group, m.epoch), now)
+        self._context.send(node, Reserved(m.group, m.epoch), now)
         return True
 
     def _granted(self, part: Reservation, now: float) -> None:
@@ -116,17 +124,17 @@ class GroupParticipant:
         self._timers.cancel(part.timer)
         part.state = HELD
         del self._waiting[part.group, part.epoch]
-        part.timer = self._timers.set(now + ASK_S, lambda then: self._ask(part, then))
-        self._send(part.coordinator, Reserved(part.group, part.epoch), now)
+        part.timer = self._timers.set(now + QUERY_INTERVAL_S, lambda then: self._ask(part, then))
+        self._context.send(part.coordinator, Reserved(part.group, part.epoch), now)
         for other in list(self._waiting.values()):
-            if not self._resources.room(_sum(other.shapes)):
+            if not self._resources.fits_unreserved(_sum(other.shapes)):
                 self._give_up(other, now)
 
     def _give_up(self, part: Reservation, now: float) -> None:
         """Stop waiting for resources, and refuse the reservation."""
-        self._unwant(part.group)
+        self._context.cancel_request(part.group)
         self._forget(part)
-        self._send(part.coordinator, Refused(part.group, part.epoch, self._free()), now)
+        self._context.send(part.coordinator, Refused(part.group, part.epoch, self._free()), now)
 
     def _forget(self, part: Reservation) -> None:
         self._timers.cancel(part.timer)
@@ -139,13 +147,13 @@ class GroupParticipant:
         return [part for parts in self._reservations.values() for part in parts.values()]
 
     def _ask(self, part: Reservation, now: float) -> None:
-        part.timer = self._timers.set(now + ASK_S, lambda then: self._ask(part, then))
-        self._send(part.coordinator, AskGroup(part.group, part.epoch), now)
+        part.timer = self._timers.set(now + QUERY_INTERVAL_S, lambda then: self._ask(part, then))
+        self._context.send(part.coordinator, AskGroup(part.group, part.epoch), now)
 
     def commit(self, node: NodeID, group: bytes, epoch: int) -> None:
         """Allow tasks to run in the bundles reserved under this epoch. Idempotent."""
         part = self._reservations.get(group, {}).get(epoch)
-        if part is not None and part.state == HELD and part.coordinator == node:
+        if part is not None and part.state is HELD and part.coordinator == node:
             self._timers.cancel(part.timer)
             part.state = COMMITTED
             for index in part.shapes:
@@ -161,12 +169,12 @@ class GroupParticipant:
         for part in list(self._reservations.get(group, {}).values()):
             if (part.coordinator, part.state) == (node, COMMITTED) and not any(index in part.shapes for index in used):
                 self._drop([part], now)
-                self._send(node, BundlesReleased(group, part.epoch), now)
+                self._context.send(node, BundlesReleased(group, part.epoch), now)
 
     def node_gone(self, node: NodeID, now: float) -> None:
         """Release a dead coordinator's reservations, except those that a new coordinator may take over."""
         for part in self._all():
-            if part.coordinator == node and part.state == COMMITTED and is_durable(part.group):
+            if part.coordinator == node and part.state is COMMITTED and is_durable(part.group):
                 self._orphan(part, now)
         self._drop([part for part in self._all() if part.coordinator == node], now)
 
@@ -176,18 +184,18 @@ class GroupParticipant:
 
     def _expire(self, part: Reservation, now: float) -> None:
         self._drop([part], now)
-        self._expired(now)
+        self._context.orphan_expired(now)
 
     def _drop(self, parts: list[Reservation], now: float) -> None:
         dropped = []
         for part in parts:
             self._forget(part)
-            if part.state == WAITING:
-                self._unwant(part.group)
+            if part.state is WAITING:
+                self._context.cancel_request(part.group)
             else:
                 dropped += [self._resources.drop(part.group, index) for index in part.shapes]
         if dropped:
-            self._evict(dropped, now)
+            self._context.evict(now)
 
     def _free(self) -> Shape:
         free = self._resources.available
@@ -197,11 +205,11 @@ class GroupParticipant:
         """Verify the tables; for tests and the simulator."""
         held: dict[tuple[bytes, int], bool] = {}
         for part in self._all():
-            assert (part.state == WAITING) == ((part.group, part.epoch) in self._waiting)
-            for index in part.shapes if part.state != WAITING else ():
+            assert (part.state is WAITING) == ((part.group, part.epoch) in self._waiting)
+            for index in part.shapes if part.state is not WAITING else ():
                 assert (part.group, index) not in held, "a bundle is held once"
                 held[part.group, index] = True
-                assert self._resources.bundles[part.group, index].open == (part.state == COMMITTED)
+                assert self._resources.bundles[part.group, index].open == (part.state is COMMITTED)
         assert len(held) == len(self._resources.bundles)
 
 
@@ -209,11 +217,12 @@ def _parse_bundles(bundles: list[Any]) -> dict[int, Shape]:
     """Return {index: shape} for the bundles of a Reserve message, or {} if any is invalid."""
     shapes: dict[int, Shape] = {}
     for bundle in bundles:
-        if not (
-            isinstance(bundle, list | tuple) and len(bundle) == 2 and type(bundle[0]) is int and is_bundle(bundle[1])
-        ):
+        if not isinstance(bundle, list | tuple) or len(bundle) != 2:
             return {}
-        shapes[bundle[0]] = dict(bundle[1])
+        index, shape = bundle
+        if type(index) is not int or not is_bundle(shape):
+            return {}
+        shapes[index] = dict(shape)
     return shapes
 
 

@@ -20,7 +20,7 @@ an epoch other than 0, are ignored.
 import random
 from collections.abc import Callable
 from dataclasses import field
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from zmesh._base.dataclass import dataclass
 from zmesh._core.effects import Address, DialNode, Effect, HangUp, Post, PostAck, Send, SendByNode
@@ -34,9 +34,8 @@ Parcel = tuple[int, int, int, bool, PeerID, PeerID, bytes]  # epoch, seq, ack, m
 LinkName = bytes  # identifies a direct link at the remote node: LINK_NAME followed by the token
 LINK_NAME = b"\x03"
 LINK_NAME_BYTES = len(LINK_NAME) + TOKEN_BYTES
-DIRECT_LINKS_MAX = (
-    64  # per driver, as each uses 4 of a program's 1024 descriptors; further nodes are reached on the old route
-)
+# Per driver, as each uses 4 of a program's 1024 descriptors. Further nodes are reached on the old route.
+DIRECT_LINKS_MAX = 64
 HELD_MAX = 1024  # parcels buffered before the Switch; further ones are dropped, and the sender retransmits them
 HELD_BYTES_MAX = 9 * 1024 * 1024  # size of that buffer: a link's window plus one fragment
 
@@ -49,7 +48,7 @@ def carry(token: bytes, effect: Post | PostAck) -> Carry:
     return Carry(token, e.epoch, e.seq, e.ack, e.more, e.source, e.to, e.frame)
 
 
-def take(links: Any, name: bytes, message: Carry, now: float) -> None:
+def take(links: Links, name: bytes, message: Carry, now: float) -> None:
     """Unwrap a Carry message, and pass its parcel or acknowledgement to the link."""
     if message.seq:
         links.receive(
@@ -67,13 +66,16 @@ class DirectLink:
     switched: bool = False  # the peer's Switch has arrived
     held: list[Parcel] = field(default_factory=list)  # parcels that arrived before the Switch, in sequence order
     held_bytes: int = 0
+    last_held_seq: int = 0
 
     def hold(self, parcel: Parcel) -> None:
         """Buffer a parcel until the Switch arrives, ignoring duplicates."""
-        fits = len(self.held) < HELD_MAX and self.held_bytes + len(parcel[6]) <= HELD_BYTES_MAX
-        if fits and (not self.held or parcel[1] > self.held[-1][1]):
+        _, seq, _, _, _, _, frame = parcel
+        fits = len(self.held) < HELD_MAX and self.held_bytes + len(frame) <= HELD_BYTES_MAX
+        if fits and (not self.held or seq > self.last_held_seq):
+            self.last_held_seq = seq
             self.held.append(parcel)
-            self.held_bytes += len(parcel[6])
+            self.held_bytes += len(frame)
 
     def take_held(self) -> list[Parcel]:
         """Record the arrival of the Switch, and return the buffered parcels."""
@@ -143,7 +145,8 @@ class DirectLinks:
     def parcel(self, node: NodeID, token: bytes, parcel: Parcel, now: float) -> None:
         """Receive a parcel from a direct link. It is ignored unless its source is on that node."""
         link = self._link(node, token)
-        if link is None or parcel[0] or parcel[4][:NODE_ID_BYTES] != node:
+        epoch, _, _, _, source, _, _ = parcel
+        if link is None or epoch or source[:NODE_ID_BYTES] != node:
             return
         if link.switched:
             self.links.receive(node, *parcel, now)
@@ -233,7 +236,8 @@ class OfferedLinks:
     def parcel(self, name: LinkName, parcel: Parcel, now: float) -> None:
         """Receive a parcel from a direct link. It is ignored if the link has ended or its source is not the client."""
         client = self._clients.get(name)
-        if client is None or parcel[0] or parcel[4] != client:
+        epoch, _, _, _, source, _, _ = parcel
+        if client is None or epoch or source != client:
             return
         link = self._links_by_peer[client]
         if link.switched:

@@ -4,13 +4,23 @@ The queue sees only each rumour's size and urgency. Source: memberlist #159, ALI
 first.
 """
 
+from enum import IntEnum
 from typing import Any
 
 from zmesh._core.members.limits import GossipLimits
-
-LIFE, GONE, DEATH, DOUBT, DETAIL = range(5)  # urgencies: alive or refuted, left, dead, suspected, anything else
+from zmesh._wire.schema import Outcome
 
 _FRAME_OVERHEAD = 64  # upper bound for the message code, cluster, node, seq and array header
+
+
+class Urgency(IntEnum):
+    """What a rumour reports. Those with lower values are published first."""
+
+    ALIVE = 0  # includes refutations
+    LEFT = 1
+    DEAD = 2
+    SUSPECT = 3
+    OTHER = 4
 
 
 class BroadcastQueue:
@@ -18,7 +28,7 @@ class BroadcastQueue:
 
     def __init__(self, limits: GossipLimits) -> None:
         self._limits = limits
-        self._queues: list[dict[Any, tuple[int, Any]]] = [{} for _ in range(5)]  # [urgency] {key: (bytes, rumour)}
+        self._queues: list[dict[Any, Outcome]] = [{} for _ in Urgency]  # [urgency] {key: (bytes, rumour)}
         self._count = 0
         self._tokens = limits.rumours_per_s
         self._refilled_s = 0.0
@@ -27,7 +37,7 @@ class BroadcastQueue:
     def __len__(self) -> int:
         return self._count
 
-    def add(self, urgency: int, key: Any, rumour: Any, size: int) -> None:
+    def add(self, urgency: Urgency, key: Any, rumour: Any, size: int) -> None:
         """Queue a rumour of `size` bytes. Above the limit the least urgent, oldest one is dropped."""
         queue = self._queues[urgency]
         self._count -= queue.pop(key, None) is not None

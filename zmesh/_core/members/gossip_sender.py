@@ -3,7 +3,7 @@
 from typing import Any
 
 from zmesh._core.effects import Address, Effect, Publish, Redial, SendGossip
-from zmesh._core.members.broadcast_queue import BroadcastQueue
+from zmesh._core.members.broadcast_queue import BroadcastQueue, Urgency
 from zmesh._core.members.limits import GossipLimits
 from zmesh._core.members.member_table import Members
 from zmesh._core.timers import Timers
@@ -45,13 +45,13 @@ class GossipSender:
         """Reconnect to a node."""
         self._effects.append(Redial(node))
 
-    def spread(self, urgency: int, key: Any, rumour: Any, now: float) -> None:
+    def spread(self, urgency: Urgency, key: Any, rumour: Any, now: float) -> None:
         """Queue a rumour. Rumours queued within `coalesce_s` are published together."""
         self._rumours.add(urgency, key, rumour, packed_bytes(rumour, DEPTH_MAX + 1))  # it wraps a row or a load
         if not self._timer:
             self._timer = self._timers.set(now + self._limits.coalesce_s, self.flush)
 
-    def spread_row(self, urgency: int, row: Row, now: float) -> None:
+    def spread_row(self, urgency: Urgency, row: Row, now: float) -> None:
         """Queue a member's row as a rumour."""
         self.spread(urgency, row.node, rumour_of(row), now)
 

@@ -27,7 +27,8 @@ AUTOSCALING_FIELDS = ("pools", "work", "stalled", "kept", "groups")  # unused un
 
 def _major_part(load: dict[str, Any]) -> list[Any]:
     """Return the part of a load that other nodes base decisions on, and the used MiB of the store."""
-    part = [load.get("store", [0])[0] >> 20, *map(load.get, SCHEDULING_FIELDS)]
+    used_bytes, *_ = load.get("store", [0])
+    part = [used_bytes >> 20, *map(load.get, SCHEDULING_FIELDS)]
     if load.get("pools"):
         part += [not load.get("busy"), *map(load.get, AUTOSCALING_FIELDS)]
     return part
@@ -191,7 +192,7 @@ class Loads:
         """Count the forwarded backlogs for each (program, shape) in `kinds`, and return the lowest count."""
         oldest_s = now - 2 * self._limits.backlog_repeat_s
         self._backlogs = {
-            node: backlog_entry for node, backlog_entry in self._backlogs.items() if backlog_entry[0] >= oldest_s
+            node: (sent_s, passed) for node, (sent_s, passed) in self._backlogs.items() if sent_s >= oldest_s
         }
         return min(sum(kind in passed for _, passed in self._backlogs.values()) for kind in kinds)
 

@@ -31,16 +31,16 @@ def _canonical(value: Any) -> str:
     return repr(value)
 
 
-def merge(one: Row, other: Row) -> Row:
+def merge(row: Row, other: Row) -> Row:
     """Return the winner of two rows of a member: LEFT, else the higher incarnation, else the worse state.
 
     Only a faulty node produces different rows with the same incarnation and state. The tie is still broken
     deterministically, so that all tables agree.
     """
-    left, right = (one.state == LEFT, one.inc, _RANK[one.state]), (other.state == LEFT, other.inc, _RANK[other.state])
-    if left == right and one != other:
-        return one if _canonical(one.packed()) > _canonical(other.packed()) else other
-    return one if left >= right else other
+    left, right = (row.state == LEFT, row.inc, _RANK[row.state]), (other.state == LEFT, other.inc, _RANK[other.state])
+    if left == right and row != other:
+        return row if _canonical(row.packed()) > _canonical(other.packed()) else other
+    return row if left >= right else other
 
 
 def bucket_of(node: NodeID) -> int:
@@ -167,9 +167,9 @@ class Members(Mapping[NodeID, Member]):
     def before(self, count: int) -> list[NodeID]:
         """Return the `count` living members that precede this node on the ring of IDs, nearest first; no guests."""
         predecessors: list[NodeID] = []
-        here = int.from_bytes(self.me.node, "big")
+        position = int.from_bytes(self.me.node, "big")
         walks = [self._backwards(order) for order in (self._base.order, self._added) if order]
-        for node in heapq.merge(*walks, key=lambda node: (here - int.from_bytes(node, "big")) & _WORD):
+        for node in heapq.merge(*walks, key=lambda node: (position - int.from_bytes(node, "big")) & _WORD):
             if len(predecessors) == count:
                 break
             member = self.get(node)
@@ -179,7 +179,7 @@ class Members(Mapping[NodeID, Member]):
 
     def _backwards(self, order: list[NodeID]) -> Iterator[NodeID]:
         start = bisect_left(order, self.me.node)
-        return (order[place - len(order)] for place in range(start + len(order) - 1, start - 1, -1))
+        return (order[index - len(order)] for index in range(start + len(order) - 1, start - 1, -1))
 
     # Writing.
 

@@ -15,7 +15,7 @@ from typing import Any
 
 from zmesh._core.effects import Address, Effect, MemberDown, MemberUp, Warn
 from zmesh._core.members.anti_entropy import AntiEntropy
-from zmesh._core.members.broadcast_queue import DEATH, DETAIL, DOUBT, GONE, LIFE
+from zmesh._core.members.broadcast_queue import Urgency
 from zmesh._core.members.failure_detector import FailureDetector
 from zmesh._core.members.gossip_sender import GossipSender, rumour_of
 from zmesh._core.members.join import Joiner
@@ -62,7 +62,13 @@ from zmesh._wire.versions import different_release
 SYNC_MEMBERS = 3
 
 _VERSION = {"major": GOSSIP_MAJOR, "minor": GOSSIP_MINOR}
-_URGENCY = {ALIVE: LIFE, SUSPECT: DOUBT, DEAD: DEATH, LEAVING: LIFE, LEFT: GONE}
+_URGENCY = {
+    ALIVE: Urgency.ALIVE,
+    SUSPECT: Urgency.SUSPECT,
+    DEAD: Urgency.DEAD,
+    LEAVING: Urgency.ALIVE,
+    LEFT: Urgency.LEFT,
+}
 
 
 class Membership:
@@ -99,13 +105,13 @@ class Membership:
         self.detector = FailureDetector(self._limits)
         self.view = PartialView(rng, effects, self._limits, self.members, self.detector.watch, self.detector.unwatch)
         self._sender = GossipSender(cluster, self.members, self._limits, effects, timers)
-        self._accusations = Suspicions(
+        self._suspicions = Suspicions(
             self.members,
             self.detector,
             self._limits,
             timers,
             self._sender,
-            died=lambda row, now, why: self._take(row.at(row.inc, DEAD), now, why),
+            died=lambda row, now, why: self._apply_row(row.at(row.inc, DEAD), now, why),
         )
         self.loads = Loads(
             self.members,
@@ -221,7 +227,7 @@ class Membership:
                 self._forward_load(self.me.node, self._sender.seq, self.loads.own, True, now)
 
     def _forward_load(self, node: NodeID, seq: int, load: dict[str, Any], urgent: bool, now: float) -> None:
-        self._sender.spread(DETAIL, (LOAD, node), [LOAD, node, seq, load, urgent], now)
+        self._sender.spread(Urgency.OTHER, (LOAD, node), [LOAD, node, seq, load, urgent], now)
 
     def leave(self, now: float) -> None:
         """Announce LEAVING now and LEFT several times within `leave_s`, and then stop gossiping."""
@@ -253,14 +259,14 @@ class Membership:
                 self.loads.flood(self._sender.seq, now)
                 self._sender.flush(now)  # with the heartbeat, so that subscribers wake up once
             for node in self.detector.silent(now):
-                self._accusations.probe(node, now)
+                self._suspicions.probe(node, now)
 
     # Suspicion.
 
     def link_down(self, node: NodeID, refused: bool, now: float) -> None:
         """Our connection to a member was lost; if `refused`, its port is closed: nothing listens there any more."""
         if refused:
-            self._accusations.accuse(node, now, refused=True)
+            self._suspicions.accuse(node, now, refused=True)
 
     def lagged(self, seconds: float, now: float) -> None:
         """Record an event loop delay, which can make other members look silent."""
@@ -271,7 +277,7 @@ class Membership:
         """Update this node's row with a new incarnation, and flood it."""
         me = self.me
         self.members.set_me(Row(me.node, min(inc, INC_MAX), state, me.name, me.host, me.port, meta))
-        self._sender.spread_row(LIFE, self.me, now)
+        self._sender.spread_row(Urgency.ALIVE, self.me, now)
 
     def _refute(self, accused: int, now: float) -> None:
         if accused >= self.me.inc and self.me.state in (ALIVE, LEAVING):
@@ -316,24 +322,28 @@ class Membership:
             self._anti_entropy.ask(sender, now)
         suspicion = self.detector.suspicions.get(sender)
         if suspicion is not None and seq > suspicion.seq and sender in self.detector.pulses:
-            self._accusations.vouch(sender, now)
-            self._accusations.acquit(sender, seq, now)
+            self._suspicions.vouch(sender, now)
+            self._suspicions.acquit(sender, seq, now)
 
     def _news(self, sender: NodeID, message: News, now: float) -> None:
         self._published(sender, message.seq, now)
         for rumour in message.rumours:
             if not sane_rumour(rumour):
                 self._warn("rumour")
-            elif rumour[0] == ROW:
-                row = parse_row(rumour[1], self._limits.row_bytes_max, self._row_of)
+                continue
+            kind, *fields = rumour[:5]  # a newer release may append fields
+            if kind == ROW:
+                packed_row, accuser, seq, refused = fields
+                row = parse_row(packed_row, self._limits.row_bytes_max, self._row_of)
                 if row is None:
                     self._warn("row")
                 else:
-                    self._on_row_rumour(row, rumour[2], rumour[3], rumour[4], now)
-            elif rumour[0] == VOUCH:
-                self._accusations.vouched_for(list(rumour[:5]), now)
+                    self._on_row_rumour(row, accuser, seq, refused, now)
+            elif kind == VOUCH:
+                self._suspicions.vouched_for([kind, *fields], now)
             else:
-                self.loads.news(rumour[1], rumour[2], rumour[3], len(rumour) > 4 and rumour[4] is True, now)
+                node, seq, load, urgent = [*fields, False][:4]  # `urgent` is optional
+                self.loads.news(node, seq, load, urgent is True, now)
 
     def _row_of(self, node: NodeID) -> Row | None:
         member = self.members.get(node)
@@ -348,16 +358,16 @@ class Membership:
         known = self.members.get(row.node)
         if row.state == SUSPECT:
             if known is not None and known.alive and known.row.inc <= row.inc and known.row.state != LEAVING:
-                self._accusations.accused(row, accuser or self.me.node, seq, refused, now)
+                self._suspicions.accused(row, accuser or self.me.node, seq, refused, now)
             elif known is not None and known.alive and known.row.inc > row.inc:
-                self._sender.spread_row(LIFE, known.row, now)
+                self._sender.spread_row(Urgency.ALIVE, known.row, now)
             return
         if row.state == DEAD and known is not None and known.alive and self.detector.fresh(row.node, seq, now):
-            self._accusations.vouch(row.node, now)
+            self._suspicions.vouch(row.node, now)
             return
-        self._take(row, now, "another member declared it dead")
+        self._apply_row(row, now, "another member declared it dead")
 
-    def _take(self, row: Row, now: float, why: str = "") -> None:
+    def _apply_row(self, row: Row, now: float, why: str = "") -> None:
         """Store and forward a row if it wins over the current one."""
         known = self.members.get(row.node)
         if known is None:
@@ -371,7 +381,7 @@ class Membership:
         self.members.put(row, now)
         if row.state == ALIVE and self.is_suspect(row.node):
             self.detector.false_alarm(row.node, now)
-        self._accusations.clear(row.node)
+        self._suspicions.clear(row.node)
         self._sender.spread_row(_URGENCY[row.state], row, now)
         if row.alive:
             if row.relay:
@@ -379,7 +389,7 @@ class Membership:
             elif not was_alive:
                 self._newcomers.append(row.node)
             if old is None or old.meta.get("key") != row.meta.get("key"):
-                self._accusations.connecting(row.node, now)
+                self._suspicions.connecting(row.node, now)
             if not was_alive:
                 self._anti_entropy.sync_soon(now)
                 self.loads.member_joined()
@@ -393,7 +403,7 @@ class Membership:
             if row.address in (*self._seeds, self._joined_at) and not (row.relay or self.me.relay):
                 self._await_restart(row.address, now + self._limits.restart_s, now)
             for guest in self.members.guests_of(row.node):  # suspect them until they announce a new relay
-                self._accusations.accused(guest, self.me.node, 0, False, now)
+                self._suspicions.accused(guest, self.me.node, 0, False, now)
 
     def _replace_at(self, row: Row, now: float) -> None:
         """If a new member has the address of a known one, the node was restarted: declare the old one dead."""
@@ -401,7 +411,7 @@ class Membership:
             before = self.members.at(row.address)
             if before is not None and before != row.node and row.node not in self.members:
                 gone = self.members[before].row
-                self._take(gone.at(gone.inc, DEAD), now, "another node runs at its address")
+                self._apply_row(gone.at(gone.inc, DEAD), now, "another node runs at its address")
 
     # Joining.
 
@@ -419,7 +429,7 @@ class Membership:
         else:
             self._push_pulls[sender] = True
             self._timers.set(now + self._limits.push_pull_window_s, lambda then: self._served(sender))
-            self._take(row, now)
+            self._apply_row(row, now)
             self._anti_entropy.tell_rows(sender, row.address, list(range(BUCKETS)), answer=False)
 
     def _served(self, node: NodeID) -> None:
@@ -467,7 +477,7 @@ class Membership:
         if known is not None and not known.alive and row.inc <= known.row.inc and known.row.state == DEAD:
             # The sender does not know that we declared it dead. This ping makes it refute with a higher incarnation.
             self._sender.say(sender, row.address, Ping(self._cluster, self.me.node, sender, 0, known.row.inc))
-        self._take(row, now)
+        self._apply_row(row, now)
         differing = self.members.differing(message.buckets)
         if differing:
             self._anti_entropy.tell_rows(sender, row.address, differing, answer=True)
@@ -480,7 +490,7 @@ class Membership:
             self.members.forget(node)
             self._anti_entropy.forget(node)
             self.loads.forget(node)
-            self._accusations.forget(node)
+            self._suspicions.forget(node)
 
     def _contact_seed(self, now: float) -> None:
         """Try a seed, in case this node lost all members."""
@@ -521,8 +531,8 @@ class Membership:
             self._anti_entropy.ask(sender, now)
         if sender in self.detector.suspicions:
             pulse.seq = max(pulse.seq, message.seq)
-            self._accusations.vouch(sender, now)
-            self._accusations.acquit(sender, pulse.seq, now)
+            self._suspicions.vouch(sender, now)
+            self._suspicions.acquit(sender, pulse.seq, now)
 
     def check(self) -> None:
         """Verify the tables; for tests and the simulator."""

@@ -10,7 +10,7 @@ _core/members/membership.py decides what a death means for the table.
 from collections.abc import Callable
 from typing import Any
 
-from zmesh._core.members.broadcast_queue import DOUBT, LIFE
+from zmesh._core.members.broadcast_queue import Urgency
 from zmesh._core.members.failure_detector import FailureDetector, Suspicion
 from zmesh._core.members.gossip_sender import GossipSender
 from zmesh._core.members.limits import GossipLimits
@@ -106,7 +106,7 @@ class Suspicions:
         suspicion.accusers[accuser] = True
         self._await_death(row.node, suspicion, now)
         rumour = [ROW, row.at(row.inc, SUSPECT).packed(), accuser, seq, refused]
-        self._sender.spread(DOUBT, (row.node, accuser), rumour, now)
+        self._sender.spread(Urgency.SUSPECT, (row.node, accuser), rumour, now)
 
     def _is_stale(self, node: NodeID, seq: int, now: float) -> bool:
         """Whether an accusation predates recent evidence of life. Late copies would otherwise be flooded again."""
@@ -164,7 +164,7 @@ class Suspicions:
         self._vouched[node] = now
         row = self._members[node].row
         rumour = [VOUCH, node, row.inc, pulse.seq, now - pulse.heard_s]
-        self._sender.spread(LIFE, (VOUCH, node), rumour, now)
+        self._sender.spread(Urgency.ALIVE, (VOUCH, node), rumour, now)
         self._ping(node, 0, row.inc)
 
     def vouched_for(self, rumour: list[Any], now: float) -> None:
@@ -174,7 +174,7 @@ class Suspicions:
         if suspicion is None or suspicion.inc > inc or seq <= suspicion.seq or age > self._limits.silence_s:
             return
         self.acquit(node, seq, now)
-        self._sender.spread(LIFE, (VOUCH, node), rumour, now)
+        self._sender.spread(Urgency.ALIVE, (VOUCH, node), rumour, now)
 
     def forget(self, node: NodeID) -> None:
         """Drop the state of a member that was removed from the table."""

@@ -50,7 +50,8 @@ class BorrowedArguments:
         if new:
             self._uncounted[oid] = (entry, {sender: True})
         elif oid in self._uncounted:
-            self._uncounted[oid][1][sender] = True
+            _, senders = self._uncounted[oid]
+            senders[sender] = True
 
     def counted(self, oid: ObjectID) -> None:
         """Record that the object's home node counts this process as a holder."""
@@ -68,29 +69,30 @@ class BorrowedArguments:
         if isinstance(key, Copy):
             self._pulls.use(key)
             return key
-        full: Key = key if isinstance(key, bytes) else (sender, *key)
-        view = self._views.get(full)
+        view_key: Key = key if isinstance(key, bytes) else (sender, *key)
+        view = self._views.get(view_key)
         if view is None:
-            view = self._views[full] = ViewedArgument(sender)
+            view = self._views[view_key] = ViewedArgument(sender)
         view.count += 1
-        return full
+        return view_key
 
-    def view_closed(self, full: Key) -> None:
+    def view_closed(self, view_key: Key) -> None:
         """Close a view. If it was the last and was listed in Done.kept, notify the owner or the home node."""
-        if isinstance(full, Copy):
-            self._pulls.drop(full)
+        if isinstance(view_key, Copy):
+            self._pulls.drop(view_key)
             return
-        view = self._views[full]
+        view = self._views[view_key]
         view.count -= 1
         if view.count:
             return
-        del self._views[full]
+        del self._views[view_key]
         if not view.kept:
             return
-        if isinstance(full, bytes):
-            self._effects.append(Send(home_of(full), Release([(full, view.kept, True)])))
+        if isinstance(view_key, bytes):
+            self._effects.append(Send(home_of(view_key), Release([(view_key, view.kept, True)])))
         else:
-            self._effects.append(Send(view.victim, Unpin([full[1:]])))
+            _, seq, index = view_key
+            self._effects.append(Send(view.victim, Unpin([(seq, index)])))
 
     @property
     def watched(self) -> list[PeerID]:
@@ -107,17 +109,18 @@ class BorrowedArguments:
     def keys_for(self, sender: PeerID) -> list[Any]:
         """Return what Done.kept must list, as a task or call of `sender` ends."""
         keys: list[Any] = []
-        for full, view in self._views.items():
+        for view_key, view in self._views.items():
             if view.victim != sender:
                 continue  # it is reported to its own sender
-            if isinstance(full, bytes):
+            if isinstance(view_key, bytes):
                 if not view.kept:
                     self._hold_reporter.wake()
                     view.kept = 1
-                    keys.append(full)
+                    keys.append(view_key)
             else:
                 view.kept = 1
-                keys.append(full[1:])
+                _, seq, index = view_key
+                keys.append((seq, index))
         for oid, (entry, senders) in list(self._uncounted.items()):
             if sender in senders or OF_TASK in senders:
                 del self._uncounted[oid]
@@ -143,8 +146,8 @@ class BorrowedArguments:
 
     def sender_died(self, sender: PeerID) -> None:
         """Stop sending Unpin to a dead sender. Existing views remain valid."""
-        for full, view in self._views.items():
-            if view.victim == sender and not isinstance(full, bytes):
+        for view_key, view in self._views.items():
+            if view.victim == sender and not isinstance(view_key, bytes):
                 view.kept = 0
 
     def count_from_dead(self, dead: PeerID, *, of_task: bool = False) -> None:

@@ -6,9 +6,9 @@ Only these objects record the source line that created them, so small results co
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from zmesh._core.object_values import size_and_segment
 from zmesh._core.records import Entry, Handle, Spec
 from zmesh._wire.ids import ObjectID
-from zmesh._wire.messages import INLINE, STORED
 
 ROWS_MAX = 1000  # per process, largest first; the reply must fit in one message
 
@@ -25,9 +25,10 @@ class Catalog:
         if spec is not None:
             spec.stores = True
 
-    def maker(self, entry: Entry) -> Spec | None:
+    def spec_of(self, entry: Entry) -> Spec | None:
         """Return the spec of the task that made the value, if one did."""
-        return self._stored.get((entry.seq, entry.index), (entry, None))[1]
+        _, spec = self._stored.get((entry.seq, entry.index), (entry, None))
+        return spec
 
     def remove(self, entry: Entry) -> None:
         """Remove an entry whose value is gone."""
@@ -48,14 +49,19 @@ class Catalog:
             # A handle of an actor is counted as an object is, but there are no bytes behind it.
             if entry.share is not None and entry.share.promoted and not isinstance(entry, Handle):
                 listed.setdefault((entry.seq, entry.index), (entry, getattr(entry, "spec", None)))
-        rows = [_row(entry, spec, oid(entry)) for entry, spec in listed.values()]
-        return sorted(rows, key=lambda row: -row[2])[:ROWS_MAX]
+        largest = sorted(listed.values(), key=_nbytes, reverse=True)[:ROWS_MAX]
+        return [_row(entry, spec, oid(entry)) for entry, spec in largest]
+
+
+def _nbytes(listed: tuple[Entry, Spec | None]) -> int:
+    entry, _ = listed
+    nbytes, _ = size_and_segment(entry.status, entry.value)
+    return nbytes
 
 
 def _row(entry: Entry, spec: Spec | None, oid: ObjectID) -> Any:
-    share, value = entry.share, entry.value
-    nbytes = value[1] if entry.status == STORED else len(value) if entry.status == INLINE else 0
-    segment = value[0] if entry.status == STORED else 0
+    share = entry.share
+    nbytes, segment = size_and_segment(entry.status, entry.value)
     pins, readers, made_at = (share.pins, len(share.readers), share.made_at) if share is not None else (0, 0, "")
     function = "put" if spec is None else spec.name
     made_at = made_at or ("" if spec is None else spec.made_at)

@@ -12,10 +12,11 @@ from typing import Any
 
 from zmesh._base.dataclass import dataclass
 from zmesh._core.effects import DropSegments, Effect, Send
+from zmesh._core.object_values import node_of, segment_key
 from zmesh._core.objects.reconciliation import Reconciliation
 from zmesh._core.objects.remote_references import RemoteReferences
 from zmesh._core.store.evacuation import Evacuation
-from zmesh._wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, NodeID, ObjectID, PeerID, node_peer
+from zmesh._wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, NodeID, ObjectID, PeerID, home_of, node_peer
 from zmesh._wire.messages import (
     ERROR,
     INLINE,
@@ -25,6 +26,8 @@ from zmesh._wire.messages import (
     Fetched,
     FreeSegments,
     KeepSegments,
+    Location,
+    Outcome,
     RecycleSegments,
 )
 from zmesh._wire.messages.objects import Forget, Missing, Remember
@@ -122,9 +125,9 @@ class Directory:
 
     def _keep(self, oid: ObjectID, record: Record) -> None:
         """If another node stores the object's data, ask it to keep the segment."""
-        if record.status == STORED and record.value[2][:NODE_ID_BYTES] != self._node:
-            home = node_peer(record.value[2][:NODE_ID_BYTES])
-            self._effects.append(Send(home, KeepSegments([record.value[0]])))
+        if record.status == STORED and node_of(record.value) != self._node:
+            segment, _, producer = record.value
+            self._effects.append(Send(home_of(producer), KeepSegments([segment])))
             self._evacuation.stored(oid, record.value)
 
     def _hold_inside(self, oid: ObjectID, record: Record) -> None:
@@ -141,13 +144,11 @@ class Directory:
             if record is None or not self._is_update(record, status, value):
                 self._remote_references.refused(inside)
                 if record is None and status == STORED:
-                    self.free_segments([(value[2], value[0], True)])
+                    self._free_segment(value, clean=True)
                 continue
-            if record.value is not None and not (
-                status == STORED and _segment_key(value) == _segment_key(record.value)
-            ):
+            if record.value is not None and not (status == STORED and segment_key(value) == segment_key(record.value)):
                 # The bytes may not be lost after all, and a process may still read them there.
-                self.free_segments([(record.value[2], record.value[0], False)])
+                self._free_segment(record.value, clean=False)
             before, record.inside = record.inside, list(inside)
             record.status, record.value = status, value
             if status == INLINE:
@@ -166,7 +167,7 @@ class Directory:
     def _is_update(record: Record, status: int, value: Any) -> bool:
         """Return whether an owner's Resolve brings the first value, or a replacement for lost data."""
         if record.status == STORED:
-            return status == INLINE or (status == STORED and _segment_key(value) != _segment_key(record.value))
+            return status == INLINE or (status == STORED and segment_key(value) != segment_key(record.value))
         return record.status == PENDING
 
     def missing(self, peer: PeerID, objects: list[Any]) -> None:
@@ -174,7 +175,7 @@ class Directory:
         for oid, segment, producer in objects:
             record = self._records.get(oid)
             is_stored_there = (
-                record is not None and record.status == STORED and _segment_key(record.value) == (segment, producer)
+                record is not None and record.status == STORED and segment_key(record.value) == (segment, producer)
             )
             if is_stored_there and record is not None:
                 if self._alive(oid[:PEER_ID_BYTES]):
@@ -186,7 +187,7 @@ class Directory:
 
     def _lose(self, oid: ObjectID, record: Record) -> None:
         text = f"the data of object {oid.hex()} is lost, and so is its owner, which could have recomputed it"
-        self.free_segments([(record.value[2], record.value[0], False)])
+        self._free_segment(record.value, clean=False)
         record.status, record.value = ERROR, ("ObjectLostError", text, {})
 
     def remember(self, peer: PeerID, oids: list[ObjectID]) -> None:
@@ -201,7 +202,7 @@ class Directory:
         for peer in waiters:
             self._effects.append(Send(peer, Fetched([(oid, record.status, record.value)])))
 
-    def hold(self, peer: PeerID, request: int, holders: list[Any]) -> None:
+    def hold(self, peer: PeerID, request: int, holders: list[tuple[ObjectID, PeerID]]) -> None:
         """Increment the count of each (object, holder) pair."""
         error = ""
         for oid, holder in holders:
@@ -255,7 +256,7 @@ class Directory:
                 self._effects.append(Send(oid[:PEER_ID_BYTES], Forget([oid])))
             if record.status == STORED or (record.status == PENDING and record.value is not None):
                 clean = record.clean and record.status == STORED
-                self.free_segments([(record.value[2], record.value[0], clean)])
+                self._free_segment(record.value, clean=clean)
             elif record.booked:
                 self._release(len(record.value))
             for peer in record.waiters:
@@ -290,21 +291,25 @@ class Directory:
                     if holder != node_peer(holder[:NODE_ID_BYTES]):
                         self.fetch(holder, [oid])
 
-    def free_segments(self, segments: list[Any]) -> None:
+    def _free_segment(self, location: Location, *, clean: bool) -> None:
+        segment, _, producer = location
+        self.free_segments([(producer, segment, clean)])
+
+    def free_segments(self, segments: list[tuple[PeerID, int, bool]]) -> None:
         """Return segments to their producers for reuse. Drop those that are unclean or whose producer is dead."""
         by_producer: dict[PeerID, list[int]] = {}
-        far: dict[NodeID, list[Any]] = {}
+        remote: dict[NodeID, list[tuple[PeerID, int, bool]]] = {}
         dropped = []
         for producer, segment, clean in segments:
             if producer[:NODE_ID_BYTES] != self._node:
-                far.setdefault(producer[:NODE_ID_BYTES], []).append((producer, segment, clean))
+                remote.setdefault(producer[:NODE_ID_BYTES], []).append((producer, segment, clean))
             elif clean and self._alive(producer):
                 by_producer.setdefault(producer, []).append(segment)
             else:
                 dropped.append(segment)
-        for producer, again in by_producer.items():
-            self._effects.append(Send(producer, RecycleSegments(again)))
-        for node, theirs in far.items():
+        for producer, reusable in by_producer.items():
+            self._effects.append(Send(producer, RecycleSegments(reusable)))
+        for node, theirs in remote.items():
             self._effects.append(Send(node_peer(node), FreeSegments(theirs)))
         if dropped:
             self._effects.append(DropSegments(dropped))
@@ -326,7 +331,7 @@ class Directory:
         for oid, record in list(self._records.items()):
             for waiter in [waiter for waiter in record.waiters if waiter[:NODE_ID_BYTES] == node]:
                 del record.waiters[waiter]
-            was_stored_there = record.status == STORED and record.value[2][:NODE_ID_BYTES] == node
+            was_stored_there = record.status == STORED and node_of(record.value) == node
             if was_stored_there and not self._evacuation.has(oid) and not self._alive(oid[:PEER_ID_BYTES]):
                 text = f"object {oid.hex()} was stored only on node {node.hex()}, which is gone"
                 record.status, record.value = ERROR, ("ObjectLostError", text, {})
@@ -372,12 +377,12 @@ class Directory:
             self._count(oid, record, holder, holds - record.holders.get(holder, 0))
         return record is not None or not holds
 
-    def place_of(self, oid: ObjectID) -> Any:
+    def place_of(self, oid: ObjectID) -> Location | None:
         """Return the location of an object, or None if it is not a stored object."""
         record = self._records.get(oid)
         return record.value if record is not None and record.status == STORED else None
 
-    def small_value(self, oid: ObjectID) -> tuple[int, Any] | None:
+    def small_value(self, oid: ObjectID) -> Outcome | None:
         """Return (status, value) of an object that has an inline value or an error, and otherwise None."""
         record = self._records[oid]
         return None if record.status in (PENDING, STORED) else (record.status, record.value)
@@ -386,10 +391,10 @@ class Directory:
         """Return whether an object is still being computed."""
         return oid in self._records and self._records[oid].status == PENDING
 
-    def lying_on(self, node: NodeID) -> list[tuple[ObjectID, Any]]:
+    def lying_on(self, node: NodeID) -> list[tuple[ObjectID, Location]]:
         """Return (object, location) of all objects stored on the given node."""
         stored = [(oid, record.value) for oid, record in self._records.items() if record.status == STORED]
-        return [(oid, value) for oid, value in stored if value[2][:NODE_ID_BYTES] == node]
+        return [(oid, value) for oid, value in stored if node_of(value) == node]
 
     def held_elsewhere(self) -> list[ObjectID]:
         """Return the objects that clients on other hosts hold, and those inside of them."""
@@ -412,12 +417,12 @@ class Directory:
     def segments_in_use(self) -> list[int]:
         """Return the segments that the directory refers to."""
         # Include objects reported as lost: the report may be wrong, and a process may still be reading them.
-        known = [
-            record
+        locations = [
+            record.value
             for record in self._records.values()
             if record.status in (STORED, PENDING) and record.value is not None
         ]
-        return [record.value[0] for record in known]
+        return [segment for segment, _, _ in locations]
 
     def check(self) -> None:
         """Verify the tables; for tests and the simulator."""
@@ -428,11 +433,7 @@ class Directory:
         assert all(oid in self._records for oid in self._remembered)
 
 
-def _segment_key(place: Any) -> tuple[int, PeerID]:
-    return place[0], place[2]
-
-
-def _lost(oid: ObjectID) -> tuple[int, Any]:
+def _lost(oid: ObjectID) -> Outcome:
     return ERROR, (
         "ObjectLostError",
         f"object {oid.hex()} is not known to the node: it was freed, or never existed",

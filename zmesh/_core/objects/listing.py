@@ -3,12 +3,17 @@
 A client that does not answer in time is left out; the directory still knows the objects that it shares.
 """
 
-from collections.abc import Callable
+from collections.abc import Mapping
 from dataclasses import field
 from typing import Any
 
 from zmesh._base.dataclass import dataclass
 from zmesh._core.effects import Effect, Send
+from zmesh._core.host_calls import HostCalls
+from zmesh._core.object_values import size_and_segment
+from zmesh._core.objects.directory import Directory
+from zmesh._core.records import Client, ClientKind
+from zmesh._core.store.copies import Copies
 from zmesh._core.timers import Timers
 from zmesh._wire.ids import PEER_ID_BYTES, NodeID, ObjectID, PeerID
 from zmesh._wire.messages import ERROR, FAILED, INLINE, PENDING, STORED
@@ -16,11 +21,12 @@ from zmesh._wire.messages.objects import ListObjects, Objects
 
 ANSWER_S = 1.0  # the timeout for a busy client's reply
 STATES = {PENDING: "pending", INLINE: "inline", STORED: "memory", FAILED: "failed", ERROR: "lost"}
+STORED_STATES: dict[str | None, str] = {None: "elsewhere", "resident": "memory", "lost": "lost"}  # by Residency
 
 
 @dataclass(slots=True)
 class _ListRequest:
-    asker: PeerID
+    requester: PeerID
     request: int
     waiting: dict[PeerID, bool]
     rows: list[tuple[PeerID, Any]] = field(default_factory=list)
@@ -31,10 +37,7 @@ class Listing:
     """The listing requests in progress on one node.
 
     Args:
-        clients: the living clients that own objects, with their pids.
-        shared: (object, status, value, holders) of all objects the directory counts.
-        copies: objects of other hosts that have a copy here.
-        state: where the bytes of a segment of this host are: "resident", "spilled", ...; "" if it is none.
+        clients: A live view of the node's registered clients.
     """
 
     def __init__(
@@ -43,45 +46,49 @@ class Listing:
         effects: list[Effect],
         timers: Timers,
         *,
-        clients: Callable[[], dict[PeerID, int]],
-        shared: Callable[[], list[tuple[ObjectID, int, Any, int]]],
-        copies: Callable[[], list[ObjectID]],
-        state: Callable[[int], str],
+        host: HostCalls,
+        clients: Mapping[PeerID, Client],
+        directory: Directory,
+        copies: Copies,
     ) -> None:
         self._node = node
         self._effects = effects
         self._timers = timers
         self._clients = clients
-        self._shared = shared
+        self._directory = directory
         self._copies = copies
-        self._state = state
+        self._host = host
         self._numbers = 0
         self._requests: dict[int, _ListRequest] = {}
 
+    def _owner_pids(self) -> dict[PeerID, int]:
+        """Return the pid of each client that may own objects."""
+        return {peer: client.pid for peer, client in self._clients.items() if client.kind is not ClientKind.OBSERVER}
+
     def request(self, peer: PeerID, message: ListObjects, now: float) -> None:
-        """A client wants the list."""
+        """Handle a request for the list by querying all clients."""
         self._numbers += 1
         number = self._numbers
-        pending = self._requests[number] = _ListRequest(peer, message.request, dict.fromkeys(self._clients(), True))
+        pending = self._requests[number] = _ListRequest(peer, message.request, dict.fromkeys(self._owner_pids(), True))
         self._effects += [Send(client, ListObjects(number)) for client in pending.waiting]
-        pending.timer = self._timers.set(now + ANSWER_S, lambda then: self._answer(number))
+        pending.timer = self._timers.set(now + ANSWER_S, lambda then: self._reply(number))
         if not pending.waiting:
-            self._answer(number)
+            self._reply(number)
 
     def answered(self, peer: PeerID, message: Objects, now: float) -> None:
-        """A client says what it owns."""
+        """Record the objects that a client reports as its own."""
         del now
         pending = self._requests.get(message.request)
         if pending is not None and pending.waiting.pop(peer, False):
             pending.rows += [(peer, row) for row in message.objects]
             if not pending.waiting:
-                self._answer(message.request)
+                self._reply(message.request)
 
-    def _answer(self, number: int) -> None:
+    def _reply(self, number: int) -> None:
         pending = self._requests.pop(number)
         self._timers.cancel(pending.timer)
-        pids = self._clients()
-        holders = {oid: count for oid, _, _, count in self._shared()}
+        pids = self._owner_pids()
+        holders = {oid: count for oid, _, _, count in self._directory.counted()}
         rows: dict[ObjectID, Any] = {}
         for peer, (oid, status, nbytes, segment, refs, pins, readers, function, made_at) in pending.rows:
             rows[oid] = self._row(oid, status, nbytes, segment) | {
@@ -92,11 +99,10 @@ class Listing:
                 "readers": (pins > 0) + readers,
                 "holders": holders.get(oid, 0),
             }
-        for oid, status, value, count in self._shared():
+        for oid, status, value, count in self._directory.counted():
             handle = status == INLINE and not value  # actor handles are counted like objects, but have no data
             if oid not in rows and not handle:  # its owner is dead, or busy
-                nbytes = value[1] if status == STORED else len(value) if status == INLINE else 0
-                rows[oid] = self._row(oid, status, nbytes, value[0] if status == STORED else 0) | {
+                rows[oid] = self._row(oid, status, *size_and_segment(status, value)) | {
                     "owner_pid": pids.get(oid[:PEER_ID_BYTES]),
                     "function": "",
                     "made_at": "",
@@ -104,13 +110,12 @@ class Listing:
                     "readers": 0,
                     "holders": count,
                 }
-        copies = [oid.hex() for oid in self._copies()]
-        self._effects.append(Send(pending.asker, Objects(pending.request, [*rows.values(), {"copies": copies}])))
+        copies = [oid.hex() for oid in self._copies.stored_objects()]
+        self._effects.append(Send(pending.requester, Objects(pending.request, [*rows.values(), {"copies": copies}])))
 
     def _row(self, oid: ObjectID, status: int, nbytes: int, segment: int) -> dict[str, Any]:
         state = STATES[status]
         if status == STORED:
-            here = self._state(segment)
-            state = {"": "elsewhere", "resident": "memory", "lost": "lost"}.get(here, "disk")
+            state = STORED_STATES.get(self._host.segment_state(segment), "disk")
         owner = oid[:PEER_ID_BYTES].hex()
         return {"object_id": oid.hex(), "owner": owner, "node": self._node.hex(), "size": nbytes, "state": state}

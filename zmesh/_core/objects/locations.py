@@ -9,16 +9,17 @@ from typing import Any, ClassVar
 
 from zmesh._core.effects import Effect, Send, Warn
 from zmesh._core.links.direct_links import DirectLinks
+from zmesh._core.object_values import error_text, is_lost
 from zmesh._core.objects.holds import hold
 from zmesh._core.objects.references import References
 from zmesh._core.records import Copy, Entry, Handles
 from zmesh._core.store.pulls import Pulls
 from zmesh._core.tickets import Tickets
 from zmesh._wire.ids import NodeID, ObjectID, PeerID, node_peer
-from zmesh._wire.messages import ERROR, INLINE, PENDING, STORED, Evacuated, Leaving
+from zmesh._wire.messages import ERROR, INLINE, PENDING, STORED, Evacuated, Failure, Leaving, Location, Outcome
 from zmesh._wire.messages.objects import Replicate
 
-Remake = Callable[[Entry, Any, str, Callable[[Any, float], None]], None]
+Reconstruct = Callable[[Entry, Location, str, Callable[[Failure | None, float], None]], None]
 
 
 class Locations:
@@ -29,7 +30,7 @@ class Locations:
     """
 
     def __init__(
-        self, effects: list[Effect], tickets: Tickets, references: References, pulls: Pulls, *, remake: Remake
+        self, effects: list[Effect], tickets: Tickets, references: References, pulls: Pulls, *, remake: Reconstruct
     ) -> None:
         self._effects = effects
         self._tickets = tickets
@@ -46,7 +47,7 @@ class Locations:
             return False
         return entry.share is None or entry.share.copy is None or entry.share.copy.status != STORED
 
-    def location(self, entry: Entry) -> tuple[int, Any]:
+    def location(self, entry: Entry) -> Outcome:
         """Return (STORED, local location) or (ERROR, failure) for an entry after `localize`."""
         copy = entry.share.copy if entry.share is not None else None
         return (entry.status, entry.value) if copy is None else (copy.status, copy.value)
@@ -56,12 +57,12 @@ class Locations:
 
         Otherwise return a ticket that resolves when every copy has arrived or failed; `location` says which.
         """
-        away = [entry for entry in entries if self.is_away(entry)]
-        if not away:
+        remote = [entry for entry in entries if self.is_away(entry)]
+        if not remote:
             return None
         ticket = Entry(0)
-        self.coming[ticket] = away
-        left = len(away)
+        self.coming[ticket] = remote
+        left = len(remote)
 
         def on_done() -> None:
             nonlocal left
@@ -70,32 +71,37 @@ class Locations:
                 del self.coming[ticket]
                 self._tickets.resolve(ticket, INLINE, None)
 
-        for entry in away:
-            self._bring(entry, on_done)
+        for entry in remote:
+            self._fetch(entry, on_done)
         return ticket if left else None
 
-    def _bring(self, entry: Entry, then: Callable[[], None]) -> None:
+    def _fetch(self, entry: Entry, then: Callable[[], None]) -> None:
         """Copy an entry's data here, reconstructing it if it is lost. Call `then` on success or final failure."""
         if not self.is_away(entry):
             then()
             return
         copy = self._references.copy_of(entry)
         if copy.status == PENDING:
-            copy.waiters.append(lambda copy: self._brought(entry, copy, then))
+            copy.waiters.append(lambda copy: self._fetch_finished(entry, copy, then))
         else:
-            self._brought(entry, copy, then)
+            self._fetch_finished(entry, copy, then)
 
-    def _brought(self, entry: Entry, copy: Copy, then: Callable[[], None]) -> None:
+    def _fetch_finished(self, entry: Entry, copy: Copy, then: Callable[[], None]) -> None:
         if entry.share is None or entry.share.copy is not copy:
-            self._bring(entry, then)  # its location has changed in the meantime
-        elif copy.status == ERROR and copy.value[0] == "ObjectLostError":
-            self._remake(entry, entry.value, copy.value[1], lambda failure, now: self._remade(entry, failure, then))
+            self._fetch(entry, then)  # its location has changed in the meantime
+        elif is_lost(copy.status, copy.value):
+            self._remake(
+                entry,
+                entry.value,
+                error_text(copy.value),
+                lambda failure, now: self._reconstructed(entry, failure, then),
+            )
         else:
             then()
 
-    def _remade(self, entry: Entry, failure: Any, then: Callable[[], None]) -> None:
+    def _reconstructed(self, entry: Entry, failure: Failure | None, then: Callable[[], None]) -> None:
         if failure is None:
-            self._bring(entry, then)
+            self._fetch(entry, then)
             return
         if entry.share is not None and entry.share.copy is not None:
             entry.share.copy.value = failure  # for `location` to return
@@ -105,7 +111,7 @@ class Locations:
         """Recover an entry whose local segment is gone. Return a ticket that resolves with the outcome."""
         ticket = self._tickets.ask()
 
-        def on_done(failure: Any, now: float) -> None:
+        def on_done(failure: Failure | None, now: float) -> None:
             del now
             self._tickets.answered(ticket.seq, INLINE if failure is None else ERROR, failure)
 
@@ -153,7 +159,7 @@ class Locations:
     def replace(self, entry: Entry, recomputed: Entry) -> None:
         """Move the value of a recomputed entry into the owned entry that lost its data."""
         references, share = self._references, entry.share
-        maker = references.catalog.maker(recomputed)
+        spec = references.catalog.spec_of(recomputed)
         inside = self._take_from(recomputed)
         references.catalog.remove(entry)
         if entry.status == STORED and (share is None or not share.promoted):
@@ -163,7 +169,7 @@ class Locations:
         if share is not None or inside:
             entry.need_share().inside = inside
         self.moved_to(entry, *_taken(recomputed))
-        references.resolved(entry, maker)
+        references.resolved(entry, spec)
         for inner in before:
             references.drop(inner)
 
@@ -237,13 +243,12 @@ class ClientEvacuation:
         self._first_notice.pop(node, None)
 
     def _answer(self, node: NodeID, entries: list[Entry]) -> None:
-        places = [self._places.location(entry) for entry in entries]
-        failures = [failure for status, failure in places if status == ERROR]
-        why = failures[0][1] if failures else ""
+        outcomes = [self._places.location(entry) for entry in entries]
+        failures = [failure for status, failure in outcomes if status == ERROR]
+        why = error_text(failures[0]) if failures else ""
         if failures:
-            self._effects.append(
-                Warn(f"{len(failures)} object(s) were stored only on node {node.hex()}, which is leaving: {why}")
-            )
+            subject = "1 object was" if len(failures) == 1 else f"{len(failures)} objects were"
+            self._effects.append(Warn(f"{subject} stored only on node {node.hex()}, which is leaving: {why}"))
         report = Evacuated(node, len(entries) - len(failures), len(failures), why)
         self._effects.append(Send(self._references.node, report))
         for entry in entries:
@@ -252,7 +257,7 @@ class ClientEvacuation:
     handles: ClassVar[Handles] = {Leaving: lambda self, peer, message, now: self.leaving(peer, message.node)}
 
 
-def _taken(recomputed: Entry) -> tuple[int, Any]:
+def _taken(recomputed: Entry) -> Outcome:
     """Take the value out of an entry, so that it frees nothing when it goes."""
     status, value = recomputed.status, recomputed.value
     recomputed.status, recomputed.value = INLINE, None

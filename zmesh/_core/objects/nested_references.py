@@ -16,10 +16,23 @@ from typing import Any, ClassVar
 from zmesh._core.effects import Effect, Send
 from zmesh._core.objects.holds import hold
 from zmesh._core.objects.references import References
-from zmesh._core.records import Entry, Handle, Handles
+from zmesh._core.records import Entry, Handle, Handles, TaskID
 from zmesh._core.tickets import Tickets
 from zmesh._wire.ids import NodeID, ObjectID, PeerID, home_of
-from zmesh._wire.messages import ERROR, INLINE, ITEM, MANY, Ack, DeathHandled, Hold, Promote, Taken
+from zmesh._wire.messages import (
+    ERROR,
+    INLINE,
+    ITEM,
+    MANY,
+    Ack,
+    DeathHandled,
+    Hold,
+    Promote,
+    Result,
+    Taken,
+    unpack_result,
+)
+from zmesh._wire.messages.actors import ActorShared
 
 
 class NestedReferences:
@@ -42,7 +55,7 @@ class NestedReferences:
         self._owed: dict[PeerID, int] = {}  # {peer: the number of replies to it that await a home's Ack}
         self._dying: dict[PeerID, bool] = {}  # the workers in `_owed` that have died
         # {(victim, seq): the references in each result or item not yet taken, in the order sent}
-        self._given: dict[tuple[PeerID, int], deque[list[Entry]]] = {}
+        self._given: dict[TaskID, deque[list[Entry]]] = {}
 
     # References that leave this process inside a value.
 
@@ -72,7 +85,7 @@ class NestedReferences:
         ticket = self._tickets.ask()
         self._promoting[ticket.seq] = newly_promoted
         self._effects.append(Send(references.node, Promote(ticket.seq, objects)))
-        references.hold_for_home([oid for promoted in objects for oid in promoted[3]])
+        references.hold_for_home([oid for _, _, _, nested in objects for oid in nested])
         references.hold_reporter.wake()
         return ticket
 
@@ -107,8 +120,8 @@ class NestedReferences:
 
     def victim_died(self, victim: PeerID) -> None:
         """Release the references held for a dead task owner, and stop sending it Unpin."""
-        for key in [key for key, groups in self._given.items() if key[0] == victim for _ in groups]:
-            self.taken(*key)
+        for seq in [seq for (owner, seq), groups in self._given.items() if owner == victim for _ in groups]:
+            self.taken(victim, seq)
         self._references.borrowed.sender_died(victim)
 
     # References that arrive inside a result.
@@ -124,38 +137,42 @@ class NestedReferences:
         A discarded late result has none to register, but takes the same path so that the replies stay in order.
         """
         arrived, self._arrived = self._arrived, []
-        self._count_and_answer([(oid, self._references.me) for oid in arrived], thief, Taken(seq))
+        self._count_and_reply([(oid, self._references.me) for oid in arrived], thief, Taken(seq))
 
-    def take(self, peer: PeerID, result: Any) -> None:
+    def take(self, peer: PeerID, result: Result) -> None:
         """Register this process as a holder of the references inside a result, if any."""
-        status, value = result[2], result[3]
-        if (
-            len(result) > 4
-            or (status == ITEM and value[3])
-            or (status == MANY and any(inside for _, _, inside in value))
-        ):
-            self.claim(peer, result[0])
+        seq, _, status, value, inside = unpack_result(result)
+        has_references = inside is not None
+        if status == ITEM:
+            _, _, _, item_inside = value
+            has_references |= bool(item_inside)
+        elif status == MANY:
+            has_references |= any(nested for _, _, nested in value)
+        if has_references:
+            self.claim(peer, seq)
 
-    def count_for(self, peer: PeerID, entry: Entry, answer: Any) -> None:
-        """Register `peer` as a holder of an owned entry, and then send it `answer`."""
+    def count_for(self, peer: PeerID, entry: Entry, reply: Taken | ActorShared) -> None:
+        """Register `peer` as a holder of an owned entry, and then send it `reply`."""
         self.promote([entry])
-        self._count_and_answer([(self._references.oid(entry), peer)], peer, answer)
+        self._count_and_reply([(self._references.oid(entry), peer)], peer, reply)
 
-    def _count_and_answer(self, holders: list[tuple[ObjectID, PeerID]], peer: PeerID, answer: Any) -> None:
+    def _count_and_reply(
+        self, holders: list[tuple[ObjectID, PeerID]], peer: PeerID, reply: Taken | ActorShared
+    ) -> None:
         request = self._tickets.number()
         homes = hold(self._effects, holders, request)
         if not homes:  # still make a round trip: the peer's earlier references must be counted before this reply
             homes = [self._references.node]
             self._effects.append(Send(self._references.node, Hold(request, [])))
         self._owed[peer] = self._owed.get(peer, 0) + 1
-        self._tickets.await_all(request, homes, lambda: self._answer(peer, answer))
+        self._tickets.await_all(request, homes, lambda: self._reply(peer, reply))
 
-    def _answer(self, peer: PeerID, answer: Any) -> None:
+    def _reply(self, peer: PeerID, reply: Taken | ActorShared) -> None:
         """Reply to the peer, now that every home has acknowledged the Hold or is gone."""
         left = self._owed.pop(peer, 0) - 1
         if left < 0:
             return  # the node is gone
-        self._effects.append(Send(peer, answer))
+        self._effects.append(Send(peer, reply))
         if left:
             self._owed[peer] = left
         elif peer in self._dying:
@@ -197,9 +214,9 @@ class NestedReferences:
         new = self._references.find(oid) is None
         return self._references.borrow(oid, counted=new), new
 
-    def claim_inside(self, value: Entry, found: list[Entry]) -> None:
+    def claim_inside(self, value: Entry, extracted: list[Entry]) -> None:
         """Register for references extracted from a borrowed value, and hold the value until that is acknowledged."""
-        self._hold_until_counted([value], [(self._references.oid(entry), self._references.me) for entry in found])
+        self._hold_until_counted([value], [(self._references.oid(entry), self._references.me) for entry in extracted])
 
     def kept(self, peer: PeerID, keys: list[Any], needed: list[Entry]) -> None:
         """Register a worker for the objects in its Done.kept. Call this before its tasks release their inputs.
@@ -209,17 +226,17 @@ class NestedReferences:
                 have other homes.
         """
         holders: list[tuple[ObjectID, PeerID]] = []
-        found: list[tuple[ObjectID, PeerID]] = []
+        extracted: list[tuple[ObjectID, PeerID]] = []
         for key in keys:
             if isinstance(key, bytes):
-                (found if needed and not self._counts_us(key) else holders).append((key, peer))
+                (extracted if needed and not self._counts_us(key) else holders).append((key, peer))
             else:
                 entry = self._references.own(*key)
                 if entry is not None:
                     entry.need_share().readers[peer] = True
         hold(self._effects, holders)
-        if found:
-            self._hold_until_counted(needed, found)
+        if extracted:
+            self._hold_until_counted(needed, extracted)
 
     def _counts_us(self, oid: ObjectID) -> bool:
         """Whether a home counts this process, or will before it gets any message that is sent now."""

@@ -21,6 +21,7 @@ nothing, and the next two reports lower it again.
 from collections.abc import Callable
 from typing import Any
 
+from zmesh._base.dataclass import dataclass
 from zmesh._core.effects import Effect, Send
 from zmesh._core.objects.holds import added
 from zmesh._core.timers import Timers
@@ -29,6 +30,15 @@ from zmesh._wire.messages.objects import AllHolds, HoldsChecksum, Recount, Uncou
 
 LOOK_S = 10.0
 APART_S = 5.0  # reports closer than this count as one, since homes and holders have independent timers
+
+
+@dataclass(slots=True)
+class Mismatch:
+    """A reference count on which a holder and the home node disagree."""
+
+    reported: int  # by the holder
+    counted: int  # by the home node
+    since_s: float  # when this pair of counts was first seen
 
 
 class Reconciliation:
@@ -56,8 +66,7 @@ class Reconciliation:
         self._recount = recount
         self._totals: dict[PeerID, int] = {}  # {holder: its checksum as counted here}; never 0
         self._has_reported: dict[PeerID, bool] = {}  # the holders that have sent a checksum since the last poll
-        # {holder: {object: (the holder's count, the home's count, when first seen)}}
-        self._mismatches: dict[PeerID, dict[ObjectID, tuple[int, int, float]]] = {}
+        self._mismatches: dict[PeerID, dict[ObjectID, Mismatch]] = {}
         self._timer = 0
         self.repaired = 0  # the total number of counts repaired
         self.of_clients: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
@@ -114,24 +123,26 @@ class Reconciliation:
         if self._totals or self._mismatches:
             self._schedule_poll(now)
 
-    def compare(self, holder: PeerID, objects: list[Any], now: float) -> None:
+    def compare(self, holder: PeerID, objects: list[tuple[ObjectID, int]], now: float) -> None:
         """Compare a holder's full list with the counts here. Repair repeated mismatches, and record new ones."""
         if not self._alive(holder):
             return
         reported: dict[ObjectID, int] = dict(objects)
         counted = self._counts(holder)
         before = self._mismatches.pop(holder, {})
-        mismatches: dict[ObjectID, tuple[int, int, float]] = {}
+        mismatches: dict[ObjectID, Mismatch] = {}
         confirmed = []
         for oid in dict.fromkeys([*reported, *counted]):
-            pair = (reported.get(oid, 0), counted.get(oid, 0))
-            since = before[oid][2] if before.get(oid, ())[:2] == pair else now
-            if pair[0] == pair[1]:
+            theirs, ours = reported.get(oid, 0), counted.get(oid, 0)
+            if theirs == ours:
                 continue
-            if since + APART_S <= now:
+            mismatch = before.get(oid)
+            if mismatch is None or (mismatch.reported, mismatch.counted) != (theirs, ours):
+                mismatch = Mismatch(theirs, ours, now)
+            if mismatch.since_s + APART_S <= now:
                 confirmed.append(oid)
             else:
-                mismatches[oid] = (*pair, since)
+                mismatches[oid] = mismatch
         gone = [oid for oid in confirmed if not self._recount(oid, holder, reported.get(oid, 0))]
         self.repaired += len(confirmed)
         if gone:

@@ -8,11 +8,12 @@ See _core/tasks/lifecycle.py for tasks, _core/objects/locations.py for fetching 
 _core/objects/nested_references.py for references inside values.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from itertools import chain, count
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Protocol
 
 from zmesh._core.effects import Effect, Recycle, Resolved, Send
+from zmesh._core.object_values import node_of
 from zmesh._core.objects.borrowed_arguments import BorrowedArguments
 from zmesh._core.objects.catalog import Catalog
 from zmesh._core.objects.holds import HoldReporter, hold
@@ -20,9 +21,36 @@ from zmesh._core.records import Copy, Entry, Handle, Handles, Share, Spec, Task
 from zmesh._core.store.pulls import Pulls
 from zmesh._core.tickets import Tickets
 from zmesh._core.timers import Timers
-from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID, PeerID, home_of, object_id, split_object_id
-from zmesh._wire.messages import ERROR, PENDING, STORED, Fetch, FreeSegments, Release, Resolve, Unpin
+from zmesh._wire.ids import NodeID, ObjectID, PeerID, home_of, object_id, split_object_id
+from zmesh._wire.messages import (
+    ERROR,
+    FAILURE_STATUSES,
+    PENDING,
+    STORED,
+    Dependency,
+    Failure,
+    Fetch,
+    FreeSegments,
+    Location,
+    PackedArguments,
+    Release,
+    Resolve,
+    Unpin,
+)
 from zmesh._wire.messages.objects import ListObjects, Objects, Seek
+
+
+class ReleaseListener(Protocol):
+    """Is notified when this process releases its last reference to an object."""
+
+    def entry_freed(self, entry: Entry, value: Any) -> None:
+        """Handle the release of an owned entry that was stored or promoted, and had this value."""
+
+    def handle_released(self, oid: ObjectID, *, own: bool) -> None:
+        """Handle the release of any borrowed object or, with `own`, of an owned actor that the node does not count."""
+
+    def failure_dropped(self, entry: Entry) -> None:
+        """Handle the release of an owned entry that has an error."""
 
 
 class References:
@@ -32,10 +60,6 @@ class References:
         me: PeerID of this process, which is part of the ID of each object that it owns.
         node: PeerID of this host's node.
         pulls: Manages local copies of remote objects.
-        freed: Called with each released owned entry, and its location if it is stored.
-        unheld: called when this process is done with an object that it borrowed, and, with True, when an own actor that
-            the node does not count has no handle left.
-        failure_dropped: called when an error of an own task has no reference left.
 
     Attributes:
         seqs: Sequence numbers for this process's tasks and `put` values.
@@ -52,19 +76,14 @@ class References:
         timers: Timers,
         tickets: Tickets,
         pulls: Pulls,
-        *,
-        freed: Callable[[Entry, Any], None],
-        unheld: Callable[[ObjectID, bool], None],
-        failure_dropped: Callable[[Entry], None],
+        listener: ReleaseListener,
     ) -> None:
         self.me = me
         self.node = node
         self._effects = effects
         self._tickets = tickets
         self._pulls = pulls
-        self._freed = freed
-        self._unheld = unheld
-        self._failure_dropped = failure_dropped
+        self._listener = listener
         self.seqs = count(1)
         self.catalog = Catalog()
         self.hold_reporter = HoldReporter(effects, timers, self.held)
@@ -112,8 +131,8 @@ class References:
 
     def _free(self, entry: Entry, share: Share | None) -> None:
         status, value = entry.status, entry.value
-        if status > STORED and (share is None or share.oid is None):
-            self._failure_dropped(entry)
+        if status in FAILURE_STATUSES and (share is None or share.oid is None):
+            self._listener.failure_dropped(entry)
         entry.value = None
         if share is not None and share.copy is not None:
             self._pulls.drop(share.copy)
@@ -122,30 +141,30 @@ class References:
             self._borrowed.pop(share.oid, None)
             self.borrowed.freed(share.oid)
             self._release(share.oid, share)
-            self._unheld(share.oid, False)
+            self._listener.handle_released(share.oid, own=False)
             return
         self._lent.pop((entry.seq, entry.index), None)
         if status == STORED:
             self.catalog.remove(entry)
         if share is not None and share.promoted:
-            self._freed(entry, value)
+            self._listener.entry_freed(entry, value)
             self._release(self.oid(entry), share)
         elif status == STORED:
             self.free_segment(value, clean=share is None or share.clean)
-            self._freed(entry, value)
+            self._listener.entry_freed(entry, value)
         elif type(entry) is Handle:
-            self._unheld(self.oid(entry), True)
+            self._listener.handle_released(self.oid(entry), own=True)
 
     def _release(self, oid: ObjectID, share: Share) -> None:
         if share.holds:
             self._effects.append(Send(home_of(oid), Release([(oid, share.holds, share.clean)])))
             share.holds = 0
 
-    def free_segment(self, location: Any, *, clean: bool = True) -> None:
+    def free_segment(self, location: Location, *, clean: bool = True) -> None:
         """Return an unused (segment, nbytes, producer) to its producer, which may reuse it if it is `clean`."""
         segment, _, producer = location
         if producer == self.me and clean:
-            self._effects.append(Recycle([location[0]]))
+            self._effects.append(Recycle([segment]))
         else:
             Send.merge(self._effects, home_of(producer), FreeSegments([(producer, segment, clean)]), "segments")
 
@@ -181,22 +200,23 @@ class References:
         """Return the entry of a borrowed object or of a lent owned one, or None."""
         entry = self._borrowed.get(oid)
         if entry is None and oid.startswith(self.me):
-            entry = self.own(*split_object_id(oid)[1:])
+            _, seq, index = split_object_id(oid)
+            entry = self.own(seq, index)
         return entry
 
-    def give_value(self, entry: Entry, status: int, value: Any, maker: Spec | None = None) -> None:
-        """Resolve an owned entry. `maker` is the spec of the task that produced it, if any."""
+    def give_value(self, entry: Entry, status: int, value: Any, spec: Spec | None = None) -> None:
+        """Resolve an owned entry. `spec` belongs to the task that produced it, if any."""
         entry.status = status
         entry.value = value
         if entry.waiter is not None:
             Resolved.add(self._effects, entry)
-        self.resolved(entry, maker)
+        self.resolved(entry, spec)
 
-    def resolved(self, entry: Entry, maker: Spec | None = None) -> None:
+    def resolved(self, entry: Entry, spec: Spec | None = None) -> None:
         """Handle a newly resolved owned entry: notify the node if it is shared, and free it if it is unreferenced."""
         share = entry.share
         if entry.status == STORED and entry.refs:
-            self.catalog.add(entry, maker)
+            self.catalog.add(entry, spec)
         if share is not None and share.promoted:
             self.tell(entry)
         if entry.status == STORED and self._leavers and self._is_stored_on(entry, self._leavers):
@@ -230,9 +250,9 @@ class References:
         self._lent[entry.seq, entry.index] = entry
         return (entry.seq, entry.index)
 
-    def arguments(self, task: Task) -> tuple[Any, list[Any]]:
+    def arguments(self, task: Task) -> tuple[PackedArguments, list[Dependency]]:
         """Return the arguments and dependencies of a task as Work and Call carry them."""
-        deps = []
+        deps: list[Dependency] = []
         if task.inputs is not None:
             for entry in task.inputs.deps:
                 key = self.lend(entry) if entry.status == STORED else None
@@ -357,7 +377,7 @@ class References:
 
     def _is_stored_on(self, entry: Entry, nodes: dict[NodeID, bool]) -> bool:
         """Return whether an entry is stored remotely, on one of these nodes."""
-        return entry.value[2][:NODE_ID_BYTES] in nodes and self._pulls.is_far(entry.value)
+        return node_of(entry.value) in nodes and self._pulls.is_far(entry.value)
 
     def copy_of(self, entry: Entry) -> Copy:
         """Return the local copy of a remote entry. Request it if there is none or the last transfer failed."""
@@ -386,7 +406,7 @@ class References:
             self._effects.append(Send(self.node, Seek(sought)))
         self.hold_reporter.home_gone(node)
 
-    def lose(self, failure: Any) -> list[Entry]:
+    def lose(self, failure: Failure) -> list[Entry]:
         """Our own node is gone: nothing borrowed will ever have a value. Returns the entries that failed."""
         pending = self.awaited()
         for entry in pending:

@@ -18,10 +18,11 @@ from typing import Any
 
 from zmesh._base.dataclass import dataclass
 from zmesh._core.effects import Effect, Send
+from zmesh._core.object_values import node_of
 from zmesh._core.objects.directory import Directory
 from zmesh._core.store.copies import Copies
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID, PeerID, node_peer
-from zmesh._wire.messages import ERROR, STORED, Fetched
+from zmesh._wire.messages import ERROR, STORED, Fetched, Location, Nothing, Outcome
 from zmesh._wire.messages.objects import (
     AskReplica,
     DropReplica,
@@ -43,11 +44,11 @@ ASK_MAX = 8  # members queried for a replica; some may have joined since it was 
 class ReplicatedObject:
     """The home node's record of an object's replicas."""
 
-    place: Any
+    location: Location | None  # None if the object is not stored
     wanted: int
     nodes: dict[NodeID, bool] = field(default_factory=dict)  # {node: whether it has said that the replica is there}
     failed: dict[NodeID, str] = field(default_factory=dict)  # {node that failed to copy it: reason}
-    asker: tuple[PeerID, int] | None = None  # (client, request) that waits
+    requester: tuple[PeerID, int] | None = None  # (client, request) that waits
 
 
 @dataclass(slots=True)
@@ -81,7 +82,7 @@ class Replicas:
         self._directory = directory
         self._replicated: dict[ObjectID, ReplicatedObject] = {}
         self._kept: dict[ObjectID, NodeID] = {}  # {replica here: the node that asked for it, or b"" if that is gone}
-        self._small: dict[ObjectID, tuple[int, Any]] = {}  # {object without a home: (status, value)}, oldest first
+        self._small: dict[ObjectID, Outcome] = {}  # {object without a home: (status, value)}, oldest first
         self._small_bytes = 0
         self._fetching: dict[ObjectID, bool] = {}  # {own object that is copied here in order to be passed on: True}
         self._crowded_s: dict[ObjectID, float] = {}  # {orphaned replica: when its space was first needed}
@@ -104,13 +105,13 @@ class Replicas:
     def replicate(self, peer: PeerID, request: int, oid: ObjectID, copies: int) -> None:
         """Replicate an object on `copies` hosts, including this one. The reply is ReplicaCount."""
         replicated = self._replicated[oid] = ReplicatedObject(
-            self._directory.place_of(oid), copies - 1, asker=(peer, request)
+            self._directory.place_of(oid), copies - 1, requester=(peer, request)
         )
         self._fill(oid, replicated)
 
     def leave(self, objects: list[ObjectID]) -> None:
         """Before this node exits, hand these objects and all orphaned replicas over to other hosts."""
-        places = {oid: self._copies.place_of(oid) for oid, asker in self._kept.items() if not asker}
+        places = {oid: self._copies.place_of(oid) for oid, requester in self._kept.items() if not requester}
         small = dict(self._small)
         for oid in objects:
             if (value := self._directory.small_value(oid)) is not None:
@@ -119,14 +120,14 @@ class Replicas:
                 places[oid] = self._copies.place_of(oid) or self._directory.place_of(oid)
         for oid, value in small.items():
             self._effects += [Send(node_peer(node), SmallReplica(oid, value)) for node in _best(oid, self._members, 2)]
-        for oid, place in places.items():
-            replicated = self._replicated.setdefault(oid, ReplicatedObject(place, 1))
+        for oid, location in places.items():
+            replicated = self._replicated.setdefault(oid, ReplicatedObject(location, 1))
             replicated.wanted = max(1, replicated.wanted)
-            if place is None or oid in self._kept or place[2][:NODE_ID_BYTES] not in self._members:
+            if location is None or oid in self._kept or node_of(location) not in self._members:
                 self._fill(oid, replicated)
             else:  # the host that stores it cannot copy it from itself, and drops the original with its home
                 self._fetching[oid] = True
-                self._copies.keep(oid, *place)
+                self._copies.keep(oid, *location)
 
     @property
     def complete(self) -> bool:
@@ -141,12 +142,12 @@ class Replicas:
     def _fill(self, oid: ObjectID, replicated: ReplicatedObject) -> None:
         """Ask for as many replicas as are missing; report the count when no answer is due."""
         free = [node for node in self._members if node not in replicated.nodes and node not in replicated.failed]
-        lacking = replicated.wanted - len(replicated.nodes) if replicated.place is not None else 0
-        for node in _best(oid, free, max(0, lacking)):
-            replicated.nodes[node] = False
-            self._effects.append(Send(node_peer(node), KeepReplica(oid, replicated.place)))
-        if replicated.asker is not None and all(replicated.nodes.values()):
-            (peer, request), replicated.asker = replicated.asker, None
+        if replicated.location is not None:
+            for node in _best(oid, free, max(0, replicated.wanted - len(replicated.nodes))):
+                replicated.nodes[node] = False
+                self._effects.append(Send(node_peer(node), KeepReplica(oid, replicated.location)))
+        if replicated.requester is not None and all(replicated.nodes.values()):
+            (peer, request), replicated.requester = replicated.requester, None
             why = next(iter(replicated.failed.values()), "the mesh has no more nodes")
             self._effects.append(Send(peer, ReplicaCount(request, 1 + len(replicated.nodes), why)))
 
@@ -170,15 +171,15 @@ class Replicas:
 
     # Storing replicas.
 
-    def keep(self, oid: ObjectID, place: Any, asker: NodeID = b"") -> None:
-        """Keep a replica until DropReplica arrives. `asker` defaults to the object's home."""
-        known, self._kept[oid] = oid in self._kept, asker or oid[:NODE_ID_BYTES]
+    def keep(self, oid: ObjectID, location: Location, requester: NodeID | None = None) -> None:
+        """Keep a replica until DropReplica arrives. `requester` defaults to the object's home."""
+        known, self._kept[oid] = oid in self._kept, requester or oid[:NODE_ID_BYTES]
         if not known:
-            self._copies.keep(oid, *place)
+            self._copies.keep(oid, *location)
         elif self._copies.place_of(oid) is not None:
             self.copied(oid, "")
 
-    def _keep_small(self, oid: ObjectID, value: tuple[int, Any]) -> None:
+    def _keep_small(self, oid: ObjectID, value: Outcome) -> None:
         if (search := self._searches.pop(oid, None)) is not None:
             self._effects += [Send(peer, Fetched([(oid, *value)])) for peer in search.peers]
         if oid not in self._small:
@@ -191,7 +192,7 @@ class Replicas:
         """Handle a finished or failed transfer. Return False if it was not for replication."""
         if self._fetching.pop(oid, False):
             if (replicated := self._replicated.get(oid)) is not None:
-                replicated.place = self._copies.place_of(oid) or replicated.place
+                replicated.location = self._copies.place_of(oid) or replicated.location
                 self._fill(oid, replicated)
             return True
         if oid not in self._kept:
@@ -221,9 +222,9 @@ class Replicas:
             if oid in self._small:
                 self._effects.append(Send(peer, Fetched([(oid, *self._small[oid])])))
                 continue
-            place = self._copies.place_of(oid)
-            if place is not None:
-                self._effects.append(Send(peer, Fetched([(oid, STORED, place)])))
+            location = self._copies.place_of(oid)
+            if location is not None:
+                self._effects.append(Send(peer, Fetched([(oid, STORED, location)])))
                 continue
             search = self._searches.get(oid)
             if search is None:
@@ -238,17 +239,17 @@ class Replicas:
             self._effects.append(Send(node_peer(node), SmallReplica(oid, self._small[oid])))
         self._effects.append(Send(node_peer(node), ReplicaAt(oid, self._copies.place_of(oid) or ())))
 
-    def found(self, node: NodeID, oid: ObjectID, place: Any) -> None:
-        """Handle a reply to AskReplica. An empty `place` means that the member has no copy."""
+    def found(self, node: NodeID, oid: ObjectID, location: Location | Nothing) -> None:
+        """Handle a reply to AskReplica. An empty `location` means that the member has no copy."""
         search = self._searches.get(oid)
         if search is None:
             return  # another member replied first
         search.asked.pop(node, None)
-        if not place:
+        if not location:
             self._give_up(oid, search)
             return
         del self._searches[oid]
-        self._effects += [Send(peer, Fetched([(oid, STORED, tuple(place))])) for peer in search.peers]
+        self._effects += [Send(peer, Fetched([(oid, STORED, tuple(location))])) for peer in search.peers]
 
     def _give_up(self, oid: ObjectID, search: Search) -> None:
         if not search.asked:
@@ -267,7 +268,7 @@ class Replicas:
             replicated.failed.pop(node, None)
             if replicated.nodes.pop(node, None) is not None:
                 self._fill(oid, replicated)
-        self._kept |= {oid: b"" for oid, asker in self._kept.items() if asker == node}
+        self._kept |= {oid: b"" for oid, requester in self._kept.items() if requester == node}
         for oid, search in list(self._searches.items()):
             if search.asked.pop(node, False):
                 self._give_up(oid, search)
@@ -276,13 +277,14 @@ class Replicas:
         """Verify the tables; for tests and the simulator."""
         for replicated in self._replicated.values():
             assert len(replicated.nodes) <= max(0, replicated.wanted)
-            assert replicated.asker is None or not all(replicated.nodes.values())
+            assert replicated.requester is None or not all(replicated.nodes.values())
         assert all(search.asked and search.peers for search in self._searches.values())
 
 
-def _size(value: tuple[int, Any]) -> int:
+def _size(outcome: Outcome) -> int:
     """Return roughly how many bytes it takes to keep a (status, value)."""
-    return 256 + len(value[1])
+    _, value = outcome
+    return 256 + len(value)
 
 
 def _best(oid: ObjectID, nodes: Collection[NodeID], count: int) -> list[NodeID]:

@@ -20,7 +20,21 @@ from zmesh._core.objects.nested_references import NestedReferences
 from zmesh._core.objects.references import References
 from zmesh._core.output.reader import OutputReader
 from zmesh._core.output.writers import Writers
-from zmesh._core.records import LEASED, QUEUED, RESOLVED, Creation, Entry, Handles, MethodCall, Spec, Specs, Task, Thief
+from zmesh._core.records import (
+    LEASED,
+    QUEUED,
+    RESOLVED,
+    Creation,
+    Entry,
+    ExitStatus,
+    Handles,
+    MethodCall,
+    Spec,
+    Specs,
+    Task,
+    TaskID,
+    Thief,
+)
 from zmesh._core.roles.submission import Submission
 from zmesh._core.roles.task_leases import TaskLeases
 from zmesh._core.roles.unresolved import Unresolved
@@ -35,8 +49,18 @@ from zmesh._core.tickets import Tickets
 from zmesh._core.timers import Timers
 from zmesh._core.waiting.reasons import Reasons
 from zmesh._core.waiting.stalls import Stalls
-from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
-from zmesh._wire.messages import ERROR, Fetched, MembersChanged, NodeGone, RecycleSegments, StatusRequest, Trim, Welcome
+from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID, PeerID, node_peer
+from zmesh._wire.messages import (
+    ERROR,
+    Failure,
+    Fetched,
+    MembersChanged,
+    NodeGone,
+    RecycleSegments,
+    StatusRequest,
+    Trim,
+    Welcome,
+)
 from zmesh._wire.messages.nodes import Expelled, HostLeaves
 from zmesh._wire.messages.objects import Uncounted
 from zmesh._wire.messages.store import Unmap
@@ -66,9 +90,9 @@ class ClientCore:
         me: PeerID,
         effects: list[Effect],
         timers: Timers,
-        describe_status: Callable[[int], tuple[int | None, str | None, str]],
+        describe_status: Callable[[int], ExitStatus],
         *,
-        parent: Callable[[], tuple[PeerID, int] | None] | None = None,
+        parent: Callable[[], TaskID | None] | None = None,
     ) -> None:
         self.me = me
         self.node = node = node_peer(me[:NODE_ID_BYTES])
@@ -84,17 +108,7 @@ class ClientCore:
         self.direct_links = DirectLinks(me, effects, Links(effects, timers))
         self.tickets = Tickets(effects)
         self.output = OutputReader(effects, self.tickets, self.writers)
-        self.references = References(
-            me,
-            node,
-            effects,
-            timers,
-            self.tickets,
-            self.pulls,
-            freed=lambda entry, location: self.lineage.freed(entry, location),
-            unheld=lambda oid, own: self.actors.no_handles(oid, own=own),
-            failure_dropped=lambda entry: self.tasks.unseen.dropped(entry),
-        )
+        self.references = References(me, node, effects, timers, self.tickets, self.pulls, self)
         self.hold_reporter, self.borrowed = self.references.hold_reporter, self.references.borrowed
         self.nested = NestedReferences(
             effects, self.tickets, self.references, shared=lambda handle: self.actors.shared(handle)
@@ -108,18 +122,8 @@ class ClientCore:
         )
         self.rescue = ClientEvacuation(effects, self.references, self.places, self.direct_links)
         self.victim = Victim(node, effects, timers, self.references, lambda task, now: self.tasks.limit_time(task, now))
-        push = self._push  # share one bound method among the components
-        self.tasks = OwnedTasks(
-            effects,
-            timers,
-            self.references,
-            self.nested,
-            self.places,
-            push=push,
-            forget=self._forget,
-            ended=lambda task: self.actors.ended(task),
-            note=lambda task, results: self.lineage.note(task, results),
-        )
+        push = self.queue_task  # share one bound method among the components
+        self.tasks = OwnedTasks(effects, timers, self.references, self.nested, self.places, self)
         self.lineage = Lineage(
             effects,
             timers,
@@ -152,8 +156,8 @@ class ClientCore:
 
     def _create_interfaces(
         self,
-        describe_status: Callable[[int], tuple[int | None, str | None, str]],
-        parent: Callable[[], tuple[PeerID, int] | None] | None,
+        describe_status: Callable[[int], ExitStatus],
+        parent: Callable[[], TaskID | None] | None,
     ) -> None:
         """Create the components for submission, workers' replies, monitoring and stall reports."""
         effects, timers, tasks, victim, actors = self.effects, self.timers, self.tasks, self.victim, self.actors
@@ -180,7 +184,7 @@ class ClientCore:
             nested=self.nested,
             lineage=self.lineage,
             host_failures=self.host_failures,
-            push=self._push,
+            push=self.queue_task,
             describe_status=describe_status,
         )
         self.reasons = Reasons(
@@ -260,12 +264,12 @@ class ClientCore:
         self.lost = ("NodeDiedError", text, {})
         self.submission.refuse(self.lost)
         for task in self.unresolved.all():
-            if task.state == QUEUED or type(task) is MethodCall:
-                self._forget(task)
-            elif task.state == LEASED:
+            if task.state is QUEUED or type(task) is MethodCall:
+                self.dequeue_task(task)
+            elif task.state is LEASED:
                 assert isinstance(task.thief, Thief)
                 self.victim.returned(task.thief, task)
-            if task.state != RESOLVED:
+            if task.state is not RESOLVED:
                 self.tasks.resolve(task, ERROR, self.lost)
             self.tasks.entry_resolved(task, now)
         for entry in self._fail_pending_requests(self.lost):
@@ -274,7 +278,7 @@ class ClientCore:
         self.pulls.lose_node(self.lost)
         self.groups.lose(self.lost, now)
 
-    def _fail_pending_requests(self, failure: Any) -> list[Entry]:
+    def _fail_pending_requests(self, failure: Failure) -> list[Entry]:
         """Fail all pending requests and unresolved borrowed objects, and return their entries."""
         self.nested.lose()
         return [*self.tickets.lose(failure), *self.references.lose(failure)]
@@ -341,9 +345,9 @@ class ClientCore:
         self.lineage.make_room()
         self.effects.append(Recycle([]))
 
-    # Callbacks between components.
+    # The interfaces TaskOwner and ReleaseListener.
 
-    def _push(self, task: Task, now: float, front: bool) -> None:
+    def queue_task(self, task: Task, now: float, front: bool) -> None:
         """Queue a task or call whose dependencies are ready."""
         if type(task) is MethodCall:
             self.actors.outgoing.push(task, now, front=front)
@@ -359,12 +363,32 @@ class ClientCore:
         if self.unschedulable.shapes:
             self.unschedulable.queued(task, now)
 
-    def _forget(self, task: Task) -> None:
+    def dequeue_task(self, task: Task) -> None:
         """Remove a cancelled task or call from its queue."""
         if type(task) is MethodCall:
             self.actors.outgoing.forget(task)
         else:
             self.victim.forget(task)
+
+    def actor_task_resolved(self, task: Task) -> None:
+        """Handle the resolution of an actor's creation task or method call."""
+        self.actors.ended(task)
+
+    def record_lineage(self, task: Task, results: list[Entry]) -> None:
+        """Record how to recompute a task's stored results."""
+        self.lineage.record(task, results)
+
+    def entry_freed(self, entry: Entry, value: Any) -> None:
+        """Drop the lineage that only a released entry needed."""
+        self.lineage.freed(entry, value)
+
+    def handle_released(self, oid: ObjectID, *, own: bool) -> None:
+        """Retire or forget an actor, if that is what the ID refers to."""
+        self.actors.no_handles(oid, own=own)
+
+    def failure_dropped(self, entry: Entry) -> None:
+        """Report a task's error if the program has not retrieved it."""
+        self.tasks.unseen.dropped(entry)
 
     def check(self) -> None:
         """Verify the tables; for tests and the simulator."""

@@ -4,7 +4,7 @@ from typing import Any
 
 from zmesh._core.effects import Effect, Prepare, ReadOutput, Send
 from zmesh._core.host_calls import HostCalls
-from zmesh._core.records import Client
+from zmesh._core.records import Client, ClientKind
 from zmesh._core.scheduling.remote_nodes import RemoteNodes
 from zmesh._core.scheduling.resources import Resources
 from zmesh._core.scheduling.workers import STARTING, Worker, template_of
@@ -57,7 +57,7 @@ class Clients:
 
     def is_owner(self, peer: PeerID) -> bool:
         """Whether a client owns detached actors."""
-        return peer in self.here and self.here[peer].kind == "owner"
+        return peer in self.here and self.here[peer].kind is ClientKind.OWNER
 
     def pid_of(self, peer: PeerID) -> int:
         """Return the pid of a local client, or 0 if it is unknown."""
@@ -89,8 +89,8 @@ class Clients:
         self._effects.append(Send(peer, welcome))
         if refused:
             return False
-        self.here[peer] = Client(message.kind, message.pid, dict(message.config))
-        if message.kind == "driver" and (template := template_of(peer, message.config, ())) is not None:
+        self.here[peer] = Client(ClientKind(message.kind), message.pid, dict(message.config))
+        if message.kind == ClientKind.DRIVER and (template := template_of(peer, message.config, ())) is not None:
             self._effects.append(Prepare(template))
         return True
 
@@ -99,20 +99,22 @@ class Clients:
         if message.major != PROTOCOL_MAJOR:
             both = incompatible("this program", message.version, "the node")
             return f"{both}: install the node's version, or restart the node with `zmesh down` and `zmesh up`"
-        if message.kind not in ("driver", "worker", "observer"):
+        if message.kind not in (ClientKind.DRIVER, ClientKind.WORKER, ClientKind.OBSERVER):
             return f"{message.kind!r} is not a valid kind of client"
-        if message.kind == "driver" and self._host.is_foreign(str(message.config.get("python", ""))):
+        if message.kind == ClientKind.DRIVER and self._host.is_foreign(str(message.config.get("python", ""))):
             return (
                 f"its workers run Python {self._host.python}, this program {message.config['python']}, and functions "
                 "pickled by one may not load on the other: start a node with this Python, or the program with that one"
             )
-        if (message.kind == "worker") != (worker is not None) or (worker is not None and worker.state != STARTING):
+        if (message.kind == ClientKind.WORKER) != (worker is not None) or (
+            worker is not None and worker.state is not STARTING
+        ):
             return "this node did not start a worker with that ID"
         return ""
 
     def become_owner(self, worker: Worker, config: dict[str, Any]) -> None:
         """Make a worker a job of its own, so that the detached actors that it owns outlive the original program."""
-        self.here[worker.peer] = Client("owner", worker.pid, dict(config or self.config_of(worker.job)))
+        self.here[worker.peer] = Client(ClientKind.OWNER, worker.pid, dict(config or self.config_of(worker.job)))
         worker.job = worker.victim = worker.peer
         # Stop waiting for the original program to print its output, because that program may exit.
         self._effects.append(ReadOutput(worker.peer, 0))

@@ -15,9 +15,10 @@ from zmesh._core.scheduling.node_leases import NodeLeases, lease_key
 from zmesh._core.scheduling.offers import Offers
 from zmesh._core.scheduling.remote_nodes import RemoteNodes
 from zmesh._core.scheduling.workers import SERVING
+from zmesh._core.shapes import ShapeKey
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
 from zmesh._wire.messages import FreeResources, LeasePending, NodeLease, ReduceNodeLease
-from zmesh._wire.messages.nodes import StateSaved
+from zmesh._wire.messages.nodes import Demand, StateSaved
 
 
 class ForeignWork:
@@ -53,7 +54,9 @@ class ForeignWork:
         self._offered_links = offered_links
         self._groups = groups
         self._status = status
-        self._announced: dict[Any, bool] = {}  # {(job, shape): True} of the backlog that was announced last
+        self._announced: dict[
+            tuple[PeerID, ShapeKey], bool
+        ] = {}  # each (job, shape) of the backlog that was announced last
         self.draining = False
         self._saving: dict[PeerID, bool] = {}  # the set of local actors that have not yet sent StateSaved
         self.of_nodes: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
@@ -93,12 +96,12 @@ class ForeignWork:
         if m.workers and self.draining:
             self._effects.append(Send(node_peer(node), ReduceNodeLease(m.client, dict(m.shape), 0, m.number)))
             return
-        self._matchmaking.demand(m.client, m.job, dict(m.shape), m.workers, m.depth, m.priority, now, lease=m.number)
+        self._matchmaking.demand(m.client, Demand(m.job, m.shape, m.workers, m.depth, m.priority), now, lease=m.number)
 
     def _reduce_lease(self, node: NodeID, m: ReduceNodeLease, now: float) -> None:
         demand = self._matchmaking.demands.get(lease_key(m.client, m.shape))
         if demand is not None:
-            self._node_leases.came_back(node, demand, m.workers, m.number)
+            self._node_leases.reduced(node, demand, m.workers, m.number)
         self._matchmaking.match(now)
 
     def _lease_pending(self, node: NodeID, m: LeasePending, now: float) -> None:
@@ -114,7 +117,7 @@ class ForeignWork:
         self._node_leases.lend()
         for demand in self._matchmaking.demands.values():
             if demand.far:
-                self._offers.answer(demand)
+                self._offers.reply_to_lease(demand)
         self._offer(now)
         backlog = {(demand.job, demand.key): True for demand in self._matchmaking.own() if demand.overflow > 0}
         # The end of a backlog is as urgent as its start: until others hear of it, it takes up one of their offers.
@@ -135,7 +138,7 @@ class ForeignWork:
     def drain(self, now: float) -> None:
         """Stop accepting remote work, and return the tasks that have not started."""
         self.draining = True
-        self._saving = {worker.peer: True for worker in self._matchmaking.workers.values() if worker.state == SERVING}
+        self._saving = {worker.peer: True for worker in self._matchmaking.workers.values() if worker.state is SERVING}
         self._offers.withdraw()
         self._matchmaking.drain()
         self.matched(now)

@@ -8,11 +8,11 @@ from zmesh._core.host_calls import HostCalls
 from zmesh._core.records import END_S, TASKS_END_S
 from zmesh._core.roles.clients import Clients
 from zmesh._core.scheduling.matchmaking import Matchmaking
-from zmesh._core.scheduling.memory_monitor import IDLE_BYTES_MIN, MemoryMonitor
+from zmesh._core.scheduling.memory_monitor import IDLE_BYTES_MIN, Inspect, MemoryMonitor
 from zmesh._core.scheduling.workers import IDLE, SERVING, Worker
 from zmesh._core.timers import Timers
 from zmesh._wire.ids import PeerID
-from zmesh._wire.messages import Ack, Blocked, EndJob, Kill, Stop, Unblocked, WorkerFree
+from zmesh._wire.messages import KILL_JOB_ENDED, Ack, Blocked, EndJob, Kill, Stop, Unblocked, WorkerFree
 
 
 class JobWorkers:
@@ -51,8 +51,8 @@ class JobWorkers:
         worker = self._matchmaking.workers.get(peer)
         if worker is not None:
             self._matchmaking.free(worker, message.epoch, now)
-            over = worker.job in self._ending or (worker.job and not self._clients.alive(worker.job))
-            if worker.state == IDLE and over:  # it may have been detaching when its program ended
+            job_ended = worker.job in self._ending or (worker.job and not self._clients.alive(worker.job))
+            if worker.state is IDLE and job_ended:  # it may have been detaching when its program ended
                 self._matchmaking.stop(worker, over=True)  # the node keeps the objects that it shared
 
     def _blocked(self, peer: PeerID, message: Blocked, now: float) -> None:
@@ -94,8 +94,8 @@ class JobWorkers:
         elif before and not why:
             self._matchmaking.match(now)
 
-    def memory(self, used: float, inspect: Callable[[int, int], tuple[int, str, bool]], now: float) -> None:
-        """Handle a sample of the fraction of memory in use. For `inspect`, see MemoryMonitor.victim."""
+    def memory(self, used: float, inspect: Inspect, now: float) -> None:
+        """Handle a sample of the fraction of memory in use."""
         if self._memory_monitor.sample(used):
             self._matchmaking.match(now)
         if used < min(self._memory_monitor.steady_at, self._memory_monitor.kill_at):
@@ -115,8 +115,8 @@ class JobWorkers:
             self._effects.append(KillProcess(victim))
         others_wait = any(demand.lacks > 0 for demand in matchmaking.demands.values())
         for worker in workers:
-            is_idle = worker.state == IDLE and worker.job and not worker.reason
-            if is_idle and (others_wait or inspect(worker.pid, worker.slot)[0] > IDLE_BYTES_MIN):
+            is_idle = worker.state is IDLE and worker.job and not worker.reason
+            if is_idle and (others_wait or _holds_memory(worker, inspect)):
                 matchmaking.stop(worker)
 
     # Program shutdown.
@@ -125,7 +125,7 @@ class JobWorkers:
         """Stop the workers of a program that is shutting down. It waits for an Ack, sent once they have exited."""
         self._ending[peer] = message.request
         workers = self._workers_of(peer)
-        for client in (peer, *(worker.peer for worker in workers if worker.state != SERVING)):
+        for client in (peer, *(worker.peer for worker in workers if worker.state is not SERVING)):
             self._matchmaking.client_gone(client)  # it gets no further workers
         self._effects += [Send(worker.peer, Stop(over=True)) for worker in workers]
         self._timers.set(now + TASKS_END_S, lambda then: self._kill_late(peer, actors=False))
@@ -140,11 +140,11 @@ class JobWorkers:
                 self._kill_for_end(worker)
 
     def _kill_for_end(self, worker: Worker) -> None:
-        worker.reason = "over"
+        worker.reason = KILL_JOB_ENDED
         self._effects.append(KillProcess(worker.peer))
 
     def _runs_task(self, worker: Worker) -> bool:
-        return worker.state != SERVING and self._host.executing(worker.slot) is not None
+        return worker.state is not SERVING and self._host.executing(worker.slot) is not None
 
     def _workers_of(self, job: PeerID) -> list[Worker]:
         """Return the workers that have run something for a program."""
@@ -180,7 +180,13 @@ class JobWorkers:
                 continue
             self._effects.append(ReadOutput(worker.peer, 0))
             box = self._host.executing(worker.slot)
-            if worker.state == IDLE:
+            if worker.state is IDLE:
                 self._matchmaking.stop(worker, over=True)
             elif box is not None and box.job == job:
                 self._kill_for_end(worker)
+
+
+def _holds_memory(worker: Worker, inspect: Inspect) -> bool:
+    """Return whether an idle worker uses enough memory to be worth stopping."""
+    nbytes, _, _ = inspect(worker.pid, worker.slot)
+    return nbytes > IDLE_BYTES_MIN

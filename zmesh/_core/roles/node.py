@@ -26,7 +26,7 @@ from zmesh._core.objects.reconciliation import Reconciliation
 from zmesh._core.objects.remote_references import RemoteReferences
 from zmesh._core.objects.replicas import Replicas
 from zmesh._core.output.flow import OutputFlow
-from zmesh._core.records import Limits
+from zmesh._core.records import ClientKind, Limits
 from zmesh._core.roles.clients import Clients
 from zmesh._core.roles.foreign_work import ForeignWork
 from zmesh._core.roles.job_workers import JobWorkers
@@ -114,9 +114,9 @@ class NodeCore:
         self.links = Links(effects, timers, known=self.remote_nodes.hears, detours=self.detours)
         self.offered_links = OfferedLinks(node, rng, effects, self.links, address=host.address)
         self.unknown_nodes = UnknownNodes(effects, timers, send=self.forward, dead=self.links.ended)
-        self._make_scheduling(rng, limits)
-        self._make_objects()
-        self._make_actors()
+        self._create_scheduling(rng, limits)
+        self._create_objects()
+        self._create_actors()
         self.status = NodeStatus(
             node,
             host,
@@ -159,7 +159,7 @@ class NodeCore:
         self._of_clients = self._handlers_of_clients()
         self._of_nodes = self._handlers_of_nodes()
 
-    def _make_scheduling(self, rng: random.Random, limits: Limits) -> None:
+    def _create_scheduling(self, rng: random.Random, limits: Limits) -> None:
         effects, clients, remote_nodes = self._effects, self.clients, self.remote_nodes
         self.matchmaking = Matchmaking(
             self.node,
@@ -168,13 +168,10 @@ class NodeCore:
             self._timers,
             limits,
             resources=self.resources,
-            executing=self.host.executing,
-            config_of=clients.config_of,
-            elsewhere=remote_nodes.elsewhere,
-            explain=remote_nodes.explain,
-            pool_for=lambda shape: "" if remote_nodes.elsewhere(shape) else self.pools.could_serve(shape),
-            matched=self._matched,
-            short=lambda: self.memory_monitor.short,
+            host=self.host,
+            remote_nodes=remote_nodes,
+            memory_monitor=self.memory_monitor,
+            context=self,
         )
         self.stalled_programs = StalledPrograms(self.host, effects, self._timers, self.matchmaking)
         self.job_workers = JobWorkers(
@@ -196,28 +193,12 @@ class NodeCore:
         )
         self.offers = Offers(rng, effects, self.matchmaking)
         self.groups = NodeGroups(
-            self.node,
-            rng,
-            effects,
-            self._timers,
-            self.resources,
-            self.matchmaking,
-            remote_nodes,
-            clients.alive,
-            draining=lambda: self.foreign_work.draining,
-            take=lambda *name: self.actors.names.take(*name),
-            free=lambda group: self.actors.names.actor_gone(group),
-            pool_for=lambda strategy, bundles: self.pools.could_hold(strategy, bundles),
+            self.node, rng, effects, self._timers, self.resources, self.matchmaking, remote_nodes, self
         )
 
-    def _make_objects(self) -> None:
-        node, effects, timers, clients, members = (
-            self.node,
-            self._effects,
-            self._timers,
-            self.clients,
-            self.remote_nodes.totals,
-        )
+    def _create_objects(self) -> None:
+        node, effects, timers = self.node, self._effects, self._timers
+        clients, members = self.clients, self.remote_nodes.totals
         self.copies = Copies(node_peer(node), effects, timers, reachable=members.__contains__, copied=self._copied)
         self.kept_segments = KeptSegments(effects)
         self.evacuation = Evacuation(
@@ -247,16 +228,10 @@ class NodeCore:
         hosts = self.remote_nodes.hosts
         self.replicas = Replicas(effects, copies=self.copies, members=hosts, directory=self.directory)
         self.listing = Listing(
-            node,
-            effects,
-            timers,
-            shared=self.directory.counted,
-            copies=self.copies.here,
-            clients=lambda: {peer: client.pid for peer, client in clients.here.items() if client.kind != "observer"},
-            state=self.host.segment_state,
+            node, effects, timers, host=self.host, clients=clients.here, directory=self.directory, copies=self.copies
         )
 
-    def _make_actors(self) -> None:
+    def _create_actors(self) -> None:
         others, hosts, own = self.remote_nodes.totals, self.remote_nodes.hosts, [self.node] * bool(self.resources.total)
         self.actors = NodeActors(
             self.node,
@@ -365,24 +340,12 @@ class NodeCore:
         self.stalled_programs.heard_from(peer, now)
         if m.avoid and (demand := self.matchmaking.demands.get(lease_key(peer, m.shape))) is not None:
             self.node_leases.revoke(demand, m.avoid)
-        self.matchmaking.demand(
-            peer,
-            m.job,
-            dict(m.shape),
-            m.workers,
-            m.depth,
-            m.priority,
-            now,
-            modules=m.modules,
-            work=(m.tasks, m.seconds),
-            stall=(m.stalled_s, m.actors),
-            avoid=m.avoid,
-        )
+        self.matchmaking.demand(peer, m, now)
 
     def _outlive(self, peer: PeerID, message: Outlive, now: float) -> None:
         del now
         worker = self.matchmaking.workers.get(peer)
-        if worker is not None and worker.state == SERVING:
+        if worker is not None and worker.state is SERVING:
             self.clients.become_owner(worker, message.config)
 
     def _cancel_object(self, peer: PeerID, message: CancelObject, now: float) -> None:
@@ -413,7 +376,8 @@ class NodeCore:
             return
         box = self.host.black_box(worker.slot)
         owner, seq, attempt = (box.owner, box.seq, box.attempt) if box is not None else (b"", 0, 0)
-        self.matchmaking.worker_gone(worker, now, tail.strip().rpartition("\n")[2])
+        _, _, last_line = tail.strip().rpartition("\n")
+        self.matchmaking.worker_gone(worker, now, last_line)
         self.clients.here.pop(peer, None)
         self.copies.client_gone(peer, now)
         borrowers = {victim: 1 for victim in worker.victims if self.clients.alive(victim)}
@@ -461,15 +425,15 @@ class NodeCore:
         lent: list[PeerID] = []
         for worker in self.matchmaking.client_gone(peer):
             box = self.host.executing(worker.slot)
-            if worker.state == SERVING and (box is None or self.job_workers.is_ending(worker.job)):
+            if worker.state is SERVING and (box is None or self.job_workers.is_ending(worker.job)):
                 self._effects.append(Send(worker.peer, Stop(over=True)))  # let the actor exit gracefully
-            elif (box is not None and box.owner == peer) or worker.state == SERVING:
+            elif (box is not None and box.owner == peer) or worker.state is SERVING:
                 self._effects.append(KillProcess(worker.peer))
             if worker.state in (ATTACHED, DETACHING):
                 self.matchmaking.leave(worker)
             lent.append(worker.peer)
         for worker in self.matchmaking.workers.values():
-            if worker.state != SERVING and worker.victim != peer and worker.victims.pop(peer, False):
+            if worker.state is not SERVING and worker.victim != peer and worker.victims.pop(peer, False):
                 # It served that client earlier, and may be holding the references in a result until it gets Taken.
                 self._effects.append(Send(worker.peer, Detach(peer, 0, dead=True)))
                 lent.append(worker.peer)
@@ -557,7 +521,7 @@ class NodeCore:
 
     def _notify_programs(self, text: str) -> None:
         self._effects += [
-            Send(peer, Notice(text)) for peer, client in self.clients.here.items() if client.kind == "driver"
+            Send(peer, Notice(text)) for peer, client in self.clients.here.items() if client.kind is ClientKind.DRIVER
         ]
 
     def _address_of(self, node: NodeID) -> str:
@@ -599,7 +563,6 @@ class NodeCore:
         self.hold_reporter.home_gone(node)
         self.node_leases.node_gone(node, self.matchmaking.demands.get)
         self.offers.node_gone(node)
-        self.copies.node_gone(node, now)
         self.kept_segments.node_gone(node)
         self._effects += [Send(peer, NodeGone(node, why)) for peer in self.clients.here]
         self.clients.members_changed(now)
@@ -626,11 +589,44 @@ class NodeCore:
             self.directory.holder_died(peer)
         self.matchmaking.match(now)
 
-    # Callbacks between components.
+    # The interface SchedulingContext.
 
-    def _matched(self, now: float) -> None:
+    def job_config(self, job: PeerID) -> dict[str, Any]:
+        """Return the configuration that a program's workers inherit."""
+        return self.clients.config_of(job)
+
+    def pool_for_shape(self, shape: Shape) -> str | None:
+        """Return the name of a pool that could start a host for a shape that no other member can run."""
+        return None if self.remote_nodes.can_run(shape) else self.pools.could_serve(shape) or None
+
+    def round_finished(self, now: float) -> None:
+        """Watch the clients that have demands, and exchange work with other nodes."""
         self.stalled_programs.watch(now)
         self.foreign_work.matched(now)
+
+    # The interface GroupContext.
+
+    def is_client_alive(self, peer: PeerID) -> bool:
+        """Return whether a client is alive. A remote one is watched from now on."""
+        return self.clients.alive(peer)
+
+    def is_draining(self) -> bool:
+        """Return whether this node has stopped accepting work."""
+        return self.foreign_work.draining
+
+    def register_group_name(self, name: str, group: bytes, description: bytes, then: Callable[[bytes], None]) -> None:
+        """Register a placement group's name, and call `then` with the ID of the group that holds it."""
+        self.actors.names.take(GROUPS, name, group, description, lambda registration: then(registration.holder))
+
+    def release_group_name(self, group: bytes) -> None:
+        """Release a placement group's name, if it has one."""
+        self.actors.names.actor_gone(group)
+
+    def pool_for_bundles(self, strategy: str, bundles: list[Shape]) -> str | None:
+        """Return the name of a pool whose hosts could hold these bundles."""
+        return self.pools.could_hold(strategy, bundles) or None
+
+    # Callbacks between components.
 
     def _is_counted_holder(self, peer: PeerID) -> bool:
         """Whether a peer is a live local client, a dead one whose references are still counted, or this node."""
@@ -662,7 +658,7 @@ class NodeCore:
         return {
             peer: client.pid
             for peer, client in self.clients.here.items()
-            if client.kind != "observer" and (with_idle or peer not in workers or executes(workers[peer]))
+            if client.kind is not ClientKind.OBSERVER and (with_idle or peer not in workers or executes(workers[peer]))
         }
 
     def segments_in_use(self) -> list[int]:

@@ -3,11 +3,13 @@
 from collections.abc import Callable
 from typing import Any
 
+from zmesh._base.dataclass import dataclass
 from zmesh._core.actors.node_side import NodeActors
 from zmesh._core.effects import Effect, Send
 from zmesh._core.groups.node_side import NodeGroups
 from zmesh._core.host_calls import HostCalls
 from zmesh._core.objects.directory import Directory
+from zmesh._core.records import ClientKind
 from zmesh._core.roles.clients import Clients
 from zmesh._core.scheduling.matchmaking import IN_USE, Matchmaking
 from zmesh._core.scheduling.memory_monitor import MemoryMonitor
@@ -45,6 +47,24 @@ STALL_SHOWN_S = 10.0  # a stall is reported again within this time if it lasts
 # How long an unreachable member is gossiped; below GIVE_UP_S of detours.py, so that it sees only one report.
 UNREACHABLE_S = 15.0
 NAMES_MAX = 8  # detached actors or groups that a shutdown warning names
+
+
+@dataclass(slots=True)
+class QueuedWork:
+    """The queued tasks of one shape."""
+
+    needs: Shape
+    tasks: int = 0
+    seconds: float = 0.0  # their estimated total run time
+
+
+@dataclass(slots=True)
+class StalledQueue:
+    """A queue whose next task is overdue."""
+
+    needs: Shape
+    seconds: float  # how long it has been overdue
+    actors: int  # how many of its tasks create actors
 
 
 class NodeStatus:
@@ -86,7 +106,7 @@ class NodeStatus:
         self._avoided_timer = 0
         self._unreachable: dict[NodeID, str] = {}
         self._stall, self._stall_timer = "", 0
-        self._store = (0, 0, 0)  # bytes used, capacity, bytes on disk
+        self._store = {"used": 0, "capacity": 0, "spilled": 0}  # in bytes
         self.of_clients: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
             StatusRequest: self._ask_status,
             AskBooked: self._ask_booked,
@@ -95,7 +115,7 @@ class NodeStatus:
 
     def store_changed(self, used: int, capacity: int, spilled: int) -> None:
         """Record the object store's used, total and spilled bytes."""
-        self._store = (used, capacity, spilled)
+        self._store = {"used": used, "capacity": capacity, "spilled": spilled}
 
     def _set_avoided(self, reason: str, seconds: float, now: float) -> None:
         self._avoided = reason
@@ -145,8 +165,8 @@ class NodeStatus:
                 key = (shape_key(demand.needs), demand.job)
                 others[key] = others.get(key, 0) + demand.overflow
         backlog = [({f"{BUNDLE}@{group.hex()}": 1}, overflow, b"") for group, overflow in groups.items()]
-        largest_first = sorted(others.items(), key=lambda item: -item[1])
-        backlog += [(dict(needs), min(overflow, COUNT_MAX), job) for (needs, job), overflow in largest_first]
+        largest_first = sorted(others, key=lambda key: -others[key])
+        backlog += [(dict(needs), min(others[needs, job], COUNT_MAX), job) for needs, job in largest_first]
         guests = list(self._host.guests().values())  # the autoscaler also starts hosts for guests' work
         stalled = self._stalled([entry for load in guests for entry in load.get("stalled", ())])
         optional = {
@@ -161,7 +181,7 @@ class NodeStatus:
             "available": natural(self._resources.available),
             "held": natural(self._resources.held),
             "workers": len(self._matchmaking.workers),
-            "store": list(self._store[:2]),
+            "store": [self._store["used"], self._store["capacity"]],
             "work": self._work([entry for load in guests for entry in load.get("work", ())]),
             "groups": [
                 *self._groups.coordinator.waiting(),
@@ -173,12 +193,13 @@ class NodeStatus:
     def _work(self, others: list[list[Any]]) -> list[list[Any]]:
         """Return [needs, tasks, seconds] for the shapes with the most queued work, here and in `others`."""
         own = [queued for queued in self._matchmaking.own() if queued.tasks and not group_of(queued.shape)]
-        sums: dict[Any, list[Any]] = {}
+        sums: dict[ShapeKey, QueuedWork] = {}
         for needs, tasks, seconds in (*((queued.needs, queued.tasks, queued.seconds) for queued in own), *others):
-            queued = sums.setdefault(shape_key(needs), [dict(needs), 0, 0.0])
-            queued[1] += tasks
-            queued[2] = min(queued[2] + seconds, WORK_MAX_S)
-        return sorted(sums.values(), key=lambda queued: -queued[2])[:WORK_SHAPES_MAX]
+            queued = sums.setdefault(shape_key(needs), QueuedWork(dict(needs)))
+            queued.tasks += tasks
+            queued.seconds = min(queued.seconds + seconds, WORK_MAX_S)
+        largest = sorted(sums.values(), key=lambda work: -work.seconds)[:WORK_SHAPES_MAX]
+        return [[work.needs, work.tasks, work.seconds] for work in largest]
 
     def _stalled(self, others: list[list[Any]]) -> list[list[Any]]:
         """Return [needs, seconds, actors] for the queues that have been stalled longest, here or in `others`."""
@@ -187,31 +208,34 @@ class NodeStatus:
             for queue in self._matchmaking.own()
             if queue.stalled_s and queue.workers and not group_of(queue.shape)
         ]
-        local = [[dict(queue.needs), int(min(queue.stalled_s, WORK_MAX_S)), queue.actors] for queue in own]
-        return sorted([*local, *others], key=lambda queue: -queue[1])[:WORK_SHAPES_MAX]
+        queues = [StalledQueue(dict(queue.needs), int(min(queue.stalled_s, WORK_MAX_S)), queue.actors) for queue in own]
+        queues += [StalledQueue(*fields) for fields in others]
+        queues.sort(key=lambda queue: -queue.seconds)
+        return [[queue.needs, queue.seconds, queue.actors] for queue in queues[:WORK_SHAPES_MAX]]
 
     def _kept(self) -> Shape:
         """Return the resources that actors and bundles hold: queued tasks cannot count on these."""
         kept = dict(self._resources.held)
         for worker in self._matchmaking.workers.values():
-            if worker.state == SERVING and not worker.booking.blocked:
-                add_to(kept, worker.booking.shape)
+            if worker.state is SERVING and not worker.booked.blocked:
+                add_to(kept, worker.booked.shape)
         return {name: amount for name, amount in kept.items() if amount}
 
     def _in_use(self) -> int:
         """Count the programs, booked workers and bundles here. The autoscaler may stop a host that has none."""
         spared = self._spared()
         programs = sum(
-            one.kind in ("driver", "owner") and peer not in spared for peer, one in self._clients.here.items()
+            client.kind in (ClientKind.DRIVER, ClientKind.OWNER) and peer not in spared
+            for peer, client in self._clients.here.items()
         )
         workers = sum(
-            one.booking is not None and one.victim not in spared for one in self._matchmaking.workers.values()
+            worker.booking is not None and worker.victim not in spared for worker in self._matchmaking.workers.values()
         )
         return programs + workers + len(self._resources.bundles)
 
     def _spared(self) -> dict[PeerID, bool]:
         """Return the local owners of detached actors that have no actors, or only replaceable ones."""
-        spared = {peer: True for peer, client in self._clients.here.items() if client.kind == "owner"}
+        spared = {peer: True for peer, client in self._clients.here.items() if client.kind is ClientKind.OWNER}
         for namespace, _, actor, _ in self._actors.names.of_actors():
             if not namespace.startswith(REPLACED):
                 spared.pop(actor[:PEER_ID_BYTES], None)
@@ -227,7 +251,7 @@ class NodeStatus:
         return {
             "node": self._node.hex(),
             "pid": self._host.pid,
-            "store": dict(zip(("used", "capacity", "spilled"), self._store, strict=True)),
+            "store": dict(self._store),
             "resources": {"total": natural(resources.total), "available": natural(resources.available)},
             "labels": labels(resources.total),
             "members": self._host.members(),
@@ -238,7 +262,7 @@ class NodeStatus:
         matchmaking = self._matchmaking
         return self.brief() | {
             "clients": [
-                {"peer": peer.hex(), "kind": client.kind, "pid": client.pid}
+                {"peer": peer.hex(), "kind": client.kind.value, "pid": client.pid}
                 for peer, client in self._clients.here.items()
             ],
             "workers": [_worker(worker, matchmaking.executes(worker)) for worker in matchmaking.workers.values()],
@@ -292,7 +316,7 @@ def _worker(worker: Worker, executing: bool) -> dict[str, Any]:
     return {
         "peer": worker.peer.hex(),
         "pid": worker.pid or None,  # not 0: to `os.kill` that is the process group of the caller
-        "state": "blocked" if blocked else worker.state,
+        "state": "blocked" if blocked else worker.state.value,
         "job": worker.job.hex(),
         "victim": worker.victim.hex(),
         "executing": executing,
@@ -316,10 +340,11 @@ def _demand(demand: ClientDemand) -> dict[str, Any]:
 def ending(actors: list[dict[str, Any]], groups: list[str]) -> list[str]:
     """Return warnings that name the detached actors and placement groups that will stop with this node."""
     warnings = []
-    for kind, names in (("actor(s)", [actor["name"] for actor in actors]), ("placement group(s)", groups)):
+    for kind, names in (("actor", [actor["name"] for actor in actors]), ("placement group", groups)):
         if names:
             listed = ", ".join(names[:NAMES_MAX]) + (", ..." if len(names) > NAMES_MAX else "")
-            warnings.append(f"{len(names)} detached {kind} will stop with this node: {listed}")
+            noun = kind if len(names) == 1 else f"{kind}s"
+            warnings.append(f"{len(names)} detached {noun} will stop with this node: {listed}")
     return warnings
 
 

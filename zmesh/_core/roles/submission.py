@@ -6,12 +6,12 @@ from typing import Any
 from zmesh._core.actors.caller import ActorCalls
 from zmesh._core.monitoring.submission_times import SubmissionTimes
 from zmesh._core.objects.references import References
-from zmesh._core.records import Actor, Creation, Entry, Handle, Inputs, MethodCall, Spec, Task
+from zmesh._core.records import Actor, Creation, Entry, Handle, Inputs, MethodCall, Spec, Task, TaskID
 from zmesh._core.tasks.lifecycle import OwnedTasks
 from zmesh._core.tasks.unschedulable import Unschedulable
 from zmesh._core.tasks.victim import Victim
-from zmesh._wire.ids import PeerID, detached_key
-from zmesh._wire.messages import ERROR
+from zmesh._wire.ids import detached_key
+from zmesh._wire.messages import ERROR, Failure, Outcome
 
 
 class Submission:
@@ -30,7 +30,7 @@ class Submission:
         unschedulable: Unschedulable,
         actors: ActorCalls,
         references: References,
-        parent: Callable[[], tuple[PeerID, int] | None] | None,
+        parent: Callable[[], TaskID | None] | None,
         times: SubmissionTimes,
     ) -> None:
         self._tasks = tasks
@@ -41,7 +41,7 @@ class Submission:
         self._seqs = references.seqs
         self._parent = parent
         self._times = times
-        self._refusal: Any = None  # if set, every new task and call fails with this error
+        self._refusal: Failure | None = None  # if set, every new task and call fails with this error
         self._plain = parent is None  # whether tasks without dependencies may take the fast path
 
     def submit(self, spec: Spec, args: Any, inputs: Inputs | None, depth: int, now: float) -> Task:
@@ -61,12 +61,12 @@ class Submission:
             self._tasks.submit(task, now)
         return task
 
-    def refuse(self, failure: Any) -> None:
+    def refuse(self, failure: Failure) -> None:
         """Fail all further submissions, because the node is gone or this process's actor has exited."""
         self._refusal = failure
         self._plain = False
 
-    def _refuse(self, task: Task, failure: tuple[int, Any]) -> None:
+    def _refuse(self, task: Task, failure: Outcome) -> None:
         """Fail a task before it is submitted."""
         task.inputs = None
         task.parent = None

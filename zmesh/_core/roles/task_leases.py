@@ -1,13 +1,13 @@
 """Handles the replies for tasks that were sent to workers, and the death of such a worker or its node."""
 
 from collections.abc import Callable
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from zmesh._core.actors.caller import ActorCalls
 from zmesh._core.effects import Disconnect, Effect, Send
 from zmesh._core.objects.nested_references import NestedReferences
 from zmesh._core.objects.references import References
-from zmesh._core.records import QUEUED, Creation, Entry, Handles, Specs, Task, TaskQueue, Thief
+from zmesh._core.records import QUEUED, Creation, Entry, ExitStatus, Handles, Specs, Task, TaskQueue, Thief
 from zmesh._core.shapes import shape_key
 from zmesh._core.tasks.host_failures import HostFailures
 from zmesh._core.tasks.lifecycle import OwnedTasks
@@ -21,24 +21,29 @@ from zmesh._wire.messages import (
     FAILED,
     INLINE,
     ITEM,
+    KILL_OOM,
+    KILL_TIMEOUT,
     LOST,
     MANY,
+    RESULT_FIELDS,
     RETRYABLE,
     STORED,
     Blocked,
     Done,
     GiveBack,
     HostFailure,
+    Result,
     Steal,
     Unblocked,
     Unsteal,
     Unstolen,
     WorkerDied,
+    unpack_result,
 )
 
 DRAIN_S = 0.05  # how long a dead worker's last messages are awaited
 # {WorkerDied.reason that may be the host's fault: its description}
-_HOST_CAUSES = {"": "", "oom": "it ran out of memory", "timeout": "it exceeded its timeout"}
+_HOST_CAUSES = {"": "", KILL_OOM: "it ran out of memory", KILL_TIMEOUT: "it exceeded its timeout"}
 
 
 class TaskLeases:
@@ -63,7 +68,7 @@ class TaskLeases:
         lineage: Lineage,
         host_failures: HostFailures,
         push: Callable[[Task, float, bool], None],
-        describe_status: Callable[[int], tuple[int | None, str | None, str]],
+        describe_status: Callable[[int], ExitStatus],
     ) -> None:
         self._effects = effects
         self._timers = timers
@@ -114,24 +119,25 @@ class TaskLeases:
         if victim.host_filter is not None:
             self._record_successes(thief, message, now)
         for result in message.results:
-            task = leased.get(result[0])
+            seq, _, status, value = result[:RESULT_FIELDS]
+            task = leased.get(seq)
             if task is None:
                 tasks.late(peer, result, now)
-            elif result[2] == INLINE and len(result) == 4 and not task.attempt and task.inputs is None:
+            elif status == INLINE and len(result) == RESULT_FIELDS and not task.attempt and task.inputs is None:
                 victim.returned(thief, task)
-                tasks.resolve(task, INLINE, result[3])
+                tasks.resolve(task, INLINE, value)
                 if tasks.dependents:
                     tasks.entry_resolved(task, now)
-            elif result[2] == ITEM:
-                tasks.streams.item(task, result[3])
+            elif status == ITEM:
+                tasks.streams.item(task, value)
                 self._nested.take(peer, result)
                 if type(task) is Creation:
                     victim.became_actor(thief, now)
                     self._actors.ready(task, peer, now)
-            elif result[2] == LOST:
+            elif status == LOST:
                 victim.returned(thief, task)
-                self._lineage.starved(task, result[3], now)
-            elif result[2] in (FAILED, RETRYABLE):
+                self._lineage.starved(task, value, now)
+            elif status in (FAILED, RETRYABLE):
                 self._raised(thief, task, result, now)
             else:
                 victim.returned(thief, task)
@@ -142,7 +148,7 @@ class TaskLeases:
             victim.thief_gone(thief, now)
 
     def _record_successes(self, thief: Thief, message: Done, now: float) -> None:
-        for seq, _, status, *_ in message.results:
+        for seq, _, status, _, _ in map(unpack_result, message.results):
             task = thief.leased.get(seq)
             if task is not None and (status in (INLINE, STORED, MANY, END) or (status, type(task)) == (ITEM, Creation)):
                 self._host_failures.succeeded(task, thief.peer[:NODE_ID_BYTES], now)
@@ -152,10 +158,11 @@ class TaskLeases:
         if thief is not None and message.seq in thief.leased:
             thief.failures[message.seq] = message
 
-    def _raised(self, thief: Thief, task: Task, result: Any, now: float) -> None:
+    def _raised(self, thief: Thief, task: Task, result: Result, now: float) -> None:
         """A task has raised an exception. If it had not started, another host may be able to load it."""
         report, host = thief.failures.pop(task.seq, None), thief.peer[:NODE_ID_BYTES]
-        is_retryable = result[2] == RETRYABLE
+        _, _, status, _, _ = unpack_result(result)
+        is_retryable = status == RETRYABLE
         self._victim.returned(thief, task)
         if report is not None and not report.started:
             if self._host_failures.not_started(task, host, report.reason, now):
@@ -224,7 +231,8 @@ class TaskLeases:
             self._victim.close(thief)
             if type(thief.leased.get(message.seq)) is Task and not message.over and len(self._victim.totals) > 1:
                 self._crashed.setdefault(message.worker, [])
-        how = message.detail or self._describe_status(message.status)[2]
+        _, _, description = self._describe_status(message.status)
+        how = message.detail or description
         self._actors.dying(message.worker, how, message.call if message.caller == self._references.me else 0)
         self._timers.set(now + DRAIN_S, lambda then: self._drained(message, then))
 
@@ -253,13 +261,16 @@ class TaskLeases:
         self._requeue(thief, [task for task in thief.leased.values() if task is not charged], now)
         if charged is not None:
             self._victim.returned(thief, charged)
-            how = self._describe_status(message.status)
+            exit_status = self._describe_status(message.status)
+            _, _, how = exit_status
             has_served = type(charged) is Creation and charged.actor.peer
             if message.reason in _HOST_CAUSES and not charged.cancelled and (charged.attempt or not has_served):
-                host, reason = message.worker[:NODE_ID_BYTES], _HOST_CAUSES[message.reason] or f"its worker {how[2]}"
+                host, reason = message.worker[:NODE_ID_BYTES], _HOST_CAUSES[message.reason] or f"its worker {how}"
                 retries = self._tasks.retries_left(charged)
                 self._host_failures.failed(charged, host, reason, retries, now, blames_host=not has_served)
-            self._tasks.worker_died(charged, message.pid, how, message.reason, message.tail, now, detail=message.detail)
+            self._tasks.worker_died(
+                charged, message.pid, exit_status, message.reason, message.tail, now, detail=message.detail
+            )
         self._victim.thief_gone(thief, now)
         self._victim.serve(now)
 

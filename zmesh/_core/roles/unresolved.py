@@ -19,7 +19,7 @@ class Unresolved:
         """Return all tasks without an outcome: leased, queued, waiting."""
         leased = [task for thief in self._victim.thieves.values() for task in thief.leased.values()]
         levels = [level for queue in self._victim.queues.values() for level in queue.levels.values()]
-        queued = [task for level in levels for task in level if task.state == QUEUED]
+        queued = [task for level in levels for task in level if task.state is QUEUED]
         return leased + queued + self._actors.unresolved() + self._tasks.waiting()
 
     def calls(self) -> list[Task]:
@@ -75,6 +75,6 @@ class Unresolved:
 
     def _cancel(self, tasks: list[Task], now: float) -> None:
         for task in tasks:
-            if task.state != RESOLVED:  # cancelling one of its dependencies may have resolved it
+            if task.state is not RESOLVED:  # cancelling one of its dependencies may have resolved it
                 self._tasks.cancel(task, now, force=False, recursive=True)
         self._victim.serve(now)

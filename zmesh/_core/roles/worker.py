@@ -7,7 +7,7 @@ from zmesh._core.actors.dead_callers import DeadCallers
 from zmesh._core.actors.last_state import LastState
 from zmesh._core.actors.server import ActorServer
 from zmesh._core.effects import Effect, Send
-from zmesh._core.records import Entry
+from zmesh._core.records import Entry, ExitStatus, TaskID
 from zmesh._core.roles.blocking import Blocking
 from zmesh._core.roles.client import ClientCore, Input, routes
 from zmesh._core.roles.worker_exit import WorkerExit
@@ -16,11 +16,11 @@ from zmesh._core.tasks.thief import ThiefHalf
 from zmesh._core.timers import Timers
 from zmesh._core.waiting.running import RunningReasons
 from zmesh._wire.ids import PeerID
-from zmesh._wire.messages import INLINE, MANY, Attach, Cancel, Consumed, Detach, Pulled, Shape
+from zmesh._wire.messages import INLINE, MANY, Attach, Cancel, Consumed, Detach, Outcome, Pulled, Shape
 from zmesh._wire.messages.actors import CallerGone
 from zmesh._wire.messages.links import OfferDirectLink
 from zmesh._wire.messages.nodes import HostLeaves
-from zmesh._wire.messages.tasks import Wrote
+from zmesh._wire.messages.tasks import Key, Wrote
 
 
 def _host_leaves(core: "WorkerCore", peer: PeerID, message: HostLeaves, now: float) -> None:
@@ -40,14 +40,14 @@ class WorkerCore(ClientCore):
         me: PeerID,
         effects: list[Effect],
         timers: Timers,
-        describe_status: Callable[[int], tuple[int | None, str | None, str]],
+        describe_status: Callable[[int], ExitStatus],
         attached: Callable[[Attach], None],
     ) -> None:
         super().__init__(me, effects, timers, describe_status, parent=self._parent)
         self._attached = attached
         self._record: Callable[[Running, int, Any, float], None] = lambda running, status, value, now: None
-        self._current: tuple[PeerID, int] | None = None  # (owner, seq) of the task or call that runs
-        self._current_here: Callable[[], tuple[PeerID, int] | None] | None = None  # see `serve`
+        self._current: TaskID | None = None  # (owner, seq) of the task or call that runs
+        self._current_here: Callable[[], TaskID | None] | None = None  # see `serve`
         self.thief = ThiefHalf(
             self.node, effects, keeps=self._keeps, watched=lambda: self.borrowed.watched, pulls=self.pulls
         )
@@ -72,11 +72,11 @@ class WorkerCore(ClientCore):
         """Set the callback for finished tasks and calls. It receives (running, status, value, now)."""
         self._record = record
 
-    def _parent(self) -> tuple[PeerID, int] | None:
+    def _parent(self) -> TaskID | None:
         """Return (owner, seq) of the task or call that the calling thread runs: the parent of what it submits."""
         return self._current if self._current_here is None else self._current_here()
 
-    def _keeps(self, victim: PeerID) -> list[Any]:
+    def _keeps(self, victim: PeerID) -> list[Key]:
         """Before results are sent, report which workers have written output, and return the list for Done.kept."""
         if self.writers.wrote or self.writers.number:
             wrote = self.writers.news_for(victim)
@@ -133,11 +133,11 @@ class WorkerCore(ClientCore):
 
     def serve(
         self,
-        places: dict[str, int],
+        limits: dict[str, int],
         lent: Shape,
         ready: bytes,
         now: float,
-        current_here: Callable[[], tuple[PeerID, int] | None] | None = None,
+        current_here: Callable[[], TaskID | None] | None = None,
     ) -> None:
         """Start serving calls, now that the running task has constructed an actor.
 
@@ -150,7 +150,7 @@ class WorkerCore(ClientCore):
         assert running is not None
         self._record(running, INLINE, None, now)
         self.blocking.end()
-        self.server.open(places)
+        self.server.open(limits)
         self.thief.item(INLINE, ready, [], now)
         self.thief.keep_less(lent)
 
@@ -173,7 +173,7 @@ class WorkerCore(ClientCore):
         if self.dead_callers.waiting:
             self.dead_callers.count()
         if self.server.failure is not None:
-            self._unsend(running, [result[2] for result in value] if status == MANY else [inside])
+            self._unsend(running, [nested for _, _, nested in value] if status == MANY else [inside])
         if not self.borrowed.nothing:
             self.server.flush()  # report retained references before the caller releases the call's arguments
 
@@ -182,12 +182,13 @@ class WorkerCore(ClientCore):
         for _ in filter(None, nested_refs):
             self.nested.take_back(running.victim, running.seq)
 
-    def actor_ended(self, failure: tuple[int, Any], now: float) -> None:
+    def actor_ended(self, failure: Outcome, now: float) -> None:
         """Shut down the actor, and cancel the children of its running calls; see ActorServer.end.
 
         Further submissions from their threads fail immediately. Otherwise this process might never exit.
         """
-        self.submission.refuse(failure[1])
+        _, error = failure
+        self.submission.refuse(error)
         for call in self.server.running:
             self.tasks.cancel_children(call, now)
         self.server.end(failure, now)

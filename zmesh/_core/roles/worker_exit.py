@@ -70,7 +70,7 @@ class WorkerExit:
             self._job_ends(now)
         elif self._thief.state in (FREE, CLOSING) and not self._tasks.open and self._nested.idle:
             self.begin(now)  # a worker that is still CLOSING has an unresponsive program, and others need its GPUs
-        elif self._thief.state != CLOSING:
+        elif self._thief.state is not CLOSING:
             self._effects.append(Send(self._node, WorkerFree(self._thief.epoch)))
 
     def _job_ends(self, now: float) -> None:

@@ -59,7 +59,7 @@ class FairShares:
         usage: dict[PeerID, Shape] = {}
         for worker in self._workers:
             if _uses_resources(worker) and not _is_leaving(worker):
-                add_to(usage.setdefault(worker.job, {}), worker.booking.shape)
+                add_to(usage.setdefault(worker.job, {}), worker.booked.shape)
         for demand in self._demands:
             if demand.promised:
                 add_to(usage.setdefault(demand.job, {}), demand.needs, demand.promised)
@@ -78,7 +78,7 @@ class FairShares:
                 staying = [
                     worker
                     for worker in demand.attached.values()
-                    if worker.state == ATTACHED and _uses_resources(worker)
+                    if worker.state is ATTACHED and _uses_resources(worker)
                 ]
                 excess = max(0, len(staying) - demand.workers)
                 parked = [worker for worker in staying if not self._executes(worker)][:excess]
@@ -98,19 +98,19 @@ class FairShares:
         """
         free, usage, (surplus, _) = dict(free), self.usage(), self.surplus()
         for worker in self.leaving():
-            add_to(free, worker.booking.shape)
+            add_to(free, worker.booked.shape)
         mine = usage.setdefault(job, {})
         candidates = self._candidates(job, priority, surplus, now)
         chosen: list[Worker] = []
         for count in range(wanted):
             donors = []
-            while lacking := next((name for name, amount in needs.items() if amount > amount_of(name, free)), ""):
+            while lacking := next((name for name, amount in needs.items() if amount > amount_of(name, free)), None):
                 donor = _take(surplus, lacking) or self._donor(job, lacking, usage, candidates)
                 if donor is None:
                     return chosen, count
                 donors.append(donor)
-                add_to(free, donor.booking.shape)
-                add_to(usage[donor.job], donor.booking.shape, -1)
+                add_to(free, donor.booked.shape)
+                add_to(usage[donor.job], donor.booked.shape, -1)
             chosen += donors
             add_to(free, needs, -1)
             add_to(mine, needs)
@@ -123,7 +123,7 @@ class FairShares:
         candidates: dict[PeerID, list[Worker]] = {}
         taken = {worker.peer: True for worker in surplus}
         for worker in self._workers:
-            if worker.state != ATTACHED or worker.job == job or worker.booking.blocked or worker.peer in taken:
+            if worker.state is not ATTACHED or worker.job == job or worker.booked.blocked or worker.peer in taken:
                 continue
             assert worker.demand is not None
             due = worker.attached_s + self._limits.slice_s
@@ -144,7 +144,7 @@ class FairShares:
             candidates, key=lambda program: (usage[program].get(name, 0), self.rank(program)), reverse=True
         ):
             for worker in candidates[other]:
-                amount = worker.booking.shape.get(name, 0)
+                amount = worker.booked.shape.get(name, 0)
                 if amount and (usage[other][name] - amount, self.rank(other)) > own_share:
                     candidates[other].remove(worker)
                     return worker
@@ -162,6 +162,6 @@ def _is_leaving(worker: Worker) -> bool:
 def _take(workers: list[Worker], name: str) -> Worker | None:
     """Remove and return the first worker that has booked a resource."""
     for index, worker in enumerate(workers):
-        if worker.booking.shape.get(name):
+        if worker.booked.shape.get(name):
             return workers.pop(index)
     return None

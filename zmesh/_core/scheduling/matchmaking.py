@@ -11,13 +11,16 @@ This module books resources and reads the workers' black boxes. _core/roles/node
 import random
 from collections.abc import Callable, Sequence
 from itertools import chain
-from typing import Any
+from typing import Any, Protocol
 
 from zmesh._core.effects import Effect, Send, Spawn, Warn
+from zmesh._core.host_calls import HostCalls
 from zmesh._core.records import Limits
 from zmesh._core.scheduling.fair_shares import FairShares
+from zmesh._core.scheduling.memory_monitor import MemoryMonitor
 from zmesh._core.scheduling.oversubscription import Oversubscription
 from zmesh._core.scheduling.preemption import Preemption
+from zmesh._core.scheduling.remote_nodes import RemoteNodes
 from zmesh._core.scheduling.resources import Resources
 from zmesh._core.scheduling.workers import (
     AHEAD_S,
@@ -31,6 +34,7 @@ from zmesh._core.scheduling.workers import (
     Kind,
     Worker,
     WorkerIndex,
+    WorkerState,
     kinds_for,
     needs_own_start,
     template_of,
@@ -39,7 +43,7 @@ from zmesh._core.shapes import ShapeKey, add_to, shape_key
 from zmesh._core.timers import Timers
 from zmesh._wire.constraints import is_constraint
 from zmesh._wire.ids import TOKEN_BYTES, NodeID, PeerID, local_peer
-from zmesh._wire.messages import UNIT, Attach, Detach, Shape, Stop
+from zmesh._wire.messages import UNIT, Attach, Demand, Detach, Shape, Stop
 from zmesh._wire.messages.waiting import Infeasible
 
 IN_USE = "resources are in use"
@@ -48,19 +52,21 @@ NEXT_ACTOR_S = 0.002  # matching waits this long after a worker becomes an actor
 AHEAD_MAX = 8  # workers forked in advance during a burst of actor creations, before resources are free
 
 
-class Matchmaking:
-    """Workers and demands of one node.
+class SchedulingContext(Protocol):
+    """What Matchmaking needs from the higher layers of its node."""
 
-    Args:
-        resources: The node's resource accounting.
-        executing: Returns the task that the worker in a slot is running, or None.
-        config_of: Returns a job's configuration, which is sent to each worker that joins the job.
-        elsewhere: Returns whether a shape is feasible on another member.
-        explain: Returns why a shape is infeasible everywhere, given what this node lacks.
-        pool_for: Returns the name of a pool that could start a host for a shape, or "".
-        matched: Called after each round of matching.
-        short: Describes a shortage of memory or file descriptors that limits new workers, or returns "".
-    """
+    def job_config(self, job: PeerID) -> dict[str, Any]:
+        """Return a job's configuration, which is sent to each worker that joins the job."""
+
+    def pool_for_shape(self, shape: Shape) -> str | None:
+        """Return the name of a pool that could start a host for a shape that no other member can run."""
+
+    def round_finished(self, now: float) -> None:
+        """Handle the end of a round of matching."""
+
+
+class Matchmaking:
+    """The workers and demands of worker node."""
 
     def __init__(
         self,
@@ -70,20 +76,16 @@ class Matchmaking:
         timers: Timers,
         limits: Limits,
         *,
+        host: HostCalls,
         resources: Resources,
-        executing: Callable[[int], Any],
-        config_of: Callable[[PeerID], dict[str, Any]],
-        elsewhere: Callable[[Shape], bool] = lambda shape: False,
-        explain: Callable[[Shape, str], str] = lambda shape, missing: missing,
-        pool_for: Callable[[Shape], str] = lambda shape: "",
-        matched: Callable[[float], None] = lambda now: None,
-        short: Callable[[], str] = lambda: "",
+        remote_nodes: RemoteNodes,
+        memory_monitor: MemoryMonitor,
+        context: SchedulingContext,
     ) -> None:
-        self._is_feasible_elsewhere = elsewhere
-        self._explain = explain
-        self._pool_for = pool_for
-        self._matched = matched
-        self._shortage = short
+        self._host = host
+        self._remote_nodes = remote_nodes
+        self._memory_monitor = memory_monitor
+        self._context = context
         self._reserved: Shape = {}  # set aside for workers that are starting or detaching for a demand
         self._node = node
         self._rng = rng
@@ -91,17 +93,15 @@ class Matchmaking:
         self._timers = timers
         self._limits = limits
         self._resources = resources
-        self._executing = executing
-        self._config_of = config_of
+        self.workers: dict[PeerID, Worker] = {}
+        self._takers: dict[PeerID, Worker] = {}  # all workers except actors, which may be numerous
         self._oversubscription = Oversubscription(
             timers,
             available=resources.available,
-            takers=lambda: self._takers.values(),
+            takers=self._takers.values(),
             detach=self.recall,
-            works=lambda worker: worker.state == ATTACHED and self.executes(worker),
+            is_working=lambda worker: worker.state is ATTACHED and self.executes(worker),
         )
-        self.workers: dict[PeerID, Worker] = {}
-        self._takers: dict[PeerID, Worker] = {}  # all workers except actors, which may be numerous
         self._starting, self._idle = WorkerIndex(), WorkerIndex()
         self.demands: dict[tuple[PeerID, ShapeKey], ClientDemand] = {}
         self._preemption = Preemption(
@@ -122,52 +122,34 @@ class Matchmaking:
 
     # Demands.
 
-    def demand(
-        self,
-        client: PeerID,
-        job: PeerID,
-        shape: Shape,
-        workers: int,
-        depth: int,
-        priority: int,
-        now: float,
-        *,
-        lease: int = 0,
-        modules: Sequence[str] = (),
-        work: tuple[int, float] = (0, 0.0),
-        stall: tuple[float, int] = (0.0, 0),
-        avoid: Sequence[NodeID] = (),
-    ) -> None:
+    def demand(self, client: PeerID, request: Demand, now: float, *, lease: int = 0) -> None:
         """Record how many workers of a shape a client could use, replacing its previous demand.
 
         Args:
-            lease: The number of the node lease if the client is remote, else 0.
-            work: The number of tasks queued at the client, and their estimated total seconds.
-            stall: (`stalled_s`, `actors`) of the Demand message.
-            avoid: nodes that must not serve it.
+            lease: The number of the node lease if the client is remote. These numbers start at 1.
         """
+        shape, workers = request.shape, request.workers
         key = shape_key(shape)
         demand = self.demands.get((client, key))
         if demand is None:
             self._orders += 1
-            demand = self.demands[client, key] = ClientDemand(client, job, dict(shape), key, self._orders, born_s=now)
+            demand = self.demands[client, key] = ClientDemand(client, request.job, dict(shape), key, self._orders)
         if not demand.workers:  # a demand that starts from zero forgets earlier refusals
             demand.refused = demand.no_room_told = False
         demand.far, demand.number = bool(lease), lease
-        demand.workers, demand.depth, demand.priority, demand.modules = workers, depth, priority, modules
-        demand.tasks, demand.seconds = work
-        demand.stalled_s, demand.actors = stall
-        demand.avoid = avoid
-        for worker in list(demand.attached.values()) if self._node in avoid else ():
+        demand.workers, demand.depth, demand.priority = workers, request.depth, request.priority
+        demand.tasks, demand.seconds, demand.modules = request.tasks, request.seconds, request.modules
+        demand.stalled_s, demand.actors, demand.avoid = request.stalled_s, request.actors, request.avoid
+        for worker in list(demand.attached.values()) if self._node in demand.avoid else ():
             self.recall(worker)
         missing = self._resources.missing(demand.needs)
         if (
             missing
             and workers
             and not lease
-            and not (self._is_feasible_elsewhere(demand.needs) or self._pool_for(demand.needs))
+            and not (self._remote_nodes.can_run(demand.needs) or self._context.pool_for_shape(demand.needs))
         ):
-            demand.waits_for = self._explain(demand.needs, missing)
+            demand.waits_for = self._remote_nodes.explain(demand.needs, missing)
             demand.workers = 0
             self._effects.append(Send(client, Infeasible(dict(shape), demand.waits_for)))
         self._forget_empty(demand)
@@ -194,9 +176,7 @@ class Matchmaking:
         """Call `grant` once, when a shape is free. Workers are preempted for it as for a demand of one worker."""
         key = shape_key(shape)
         self._orders += 1
-        self.demands[group, key] = ClientDemand(
-            group, group, dict(shape), key, self._orders, workers=1, born_s=now, grant=grant
-        )
+        self.demands[group, key] = ClientDemand(group, group, dict(shape), key, self._orders, workers=1, grant=grant)
         self.match(now)
 
     def _forget_empty(self, demand: ClientDemand) -> None:
@@ -208,7 +188,7 @@ class Matchmaking:
 
     def _watch_surplus(self, demand: ClientDemand, now: float) -> None:
         # Includes blocked workers, because they will resume.
-        staying = sum(worker.state == ATTACHED for worker in demand.attached.values())
+        staying = sum(worker.state is ATTACHED for worker in demand.attached.values())
         if staying > max(0, demand.workers - demand.lent) and not demand.surplus_timer:
             until = now + self._limits.surplus_s
             demand.surplus_timer = self._timers.set(until, lambda then: self._detach_surplus(demand, then))
@@ -219,7 +199,7 @@ class Matchmaking:
         for worker in list(demand.attached.values()):
             if demand.lacks >= 0:
                 break
-            if worker.state == ATTACHED and not self.executes(worker):
+            if worker.state is ATTACHED and not self.executes(worker):
                 self._detach(worker, None)
         self._watch_surplus(demand, now)
 
@@ -233,8 +213,8 @@ class Matchmaking:
 
     def free(self, worker: Worker, epoch: int, now: float) -> None:
         """Handle WorkerFree: the worker has detached from its client, or refuses to stop."""
-        detached = worker.state == DETACHING and epoch == worker.epoch
-        if not detached and worker.state != STOPPING:
+        detached = worker.state is DETACHING and epoch == worker.epoch
+        if not detached and worker.state is not STOPPING:
             return
         # A process holds GPU memory until it exits, so its GPUs stay booked until then.
         must_exit, successor = detached and bool(worker.gpus), worker.detached_for
@@ -245,10 +225,10 @@ class Matchmaking:
             self._unbook(worker)
             self._make_idle(worker, now)
         self.match(now)
-        if must_exit and worker.state == IDLE:  # the successor was given other GPUs
+        if must_exit and worker.state is IDLE:  # the successor was given other GPUs
             self.stop(worker)
 
-    def _set_state(self, worker: Worker, state: str) -> None:
+    def _set_state(self, worker: Worker, state: WorkerState) -> None:
         self._starting.discard(worker)
         self._idle.discard(worker)
         worker.state = state
@@ -303,7 +283,7 @@ class Matchmaking:
         Args:
             error: the last line of its stderr, or why it could not be forked.
         """
-        if worker.state == STARTING and not self._shortage():
+        if worker.state is STARTING and not self._memory_monitor.short:
             self._start_failures += 1
             if self._start_failures >= self._limits.start_failures_max:
                 self._paused_until = now + self._limits.start_pause_s
@@ -312,7 +292,7 @@ class Matchmaking:
                     text = f"{self._start_failures} workers exited before they were ready: {error or 'see the log'}"
                     self._effects.append(Warn(text))
                 self.start_problem = f"workers fail to start: {error or SEE_LOG}"
-        if worker.state == STOPPING and self._shortage():
+        if worker.state is STOPPING and self._memory_monitor.short:
             self.replacements += 1
         self._unbook(worker)
         _set_successor(worker, None)
@@ -332,7 +312,7 @@ class Matchmaking:
 
     def recall(self, worker: Worker) -> None:
         """Detach a worker from its client, without reserving it for a particular demand."""
-        if worker.state == ATTACHED:
+        if worker.state is ATTACHED:
             self._detach(worker, None)
 
     def leave(self, worker: Worker) -> None:
@@ -362,7 +342,7 @@ class Matchmaking:
         if is_stalled != worker.is_stalled:
             worker.is_stalled = is_stalled
             if is_stalled:
-                self._resources.block(worker.booking)
+                self._resources.block(worker.booked)
                 self.match(now)
             else:
                 self._rebook(worker, now)
@@ -408,7 +388,7 @@ class Matchmaking:
         while self._match_one(now):
             self._preemption.end_round()
         self._preemption.end_round()
-        self._matched(now)
+        self._context.round_finished(now)
         for demand in list(self.demands.values()):
             self._forget_empty(demand)
 
@@ -438,13 +418,14 @@ class Matchmaking:
         """Return how many further workers of a shape a program of another host would get if it asked."""
         if not needs or self._resources.missing(needs):
             return 0
-        return self.fair_shares.claim(job, needs, self._limits.workers_max, self._unpromised(), now)[1]
+        _, count = self.fair_shares.claim(job, needs, self._limits.workers_max, self._unpromised(), now)
+        return count
 
     def spare(self, surplus: Sequence[Worker] = ()) -> Shape:
         """Return the unreserved free resources plus those of `surplus`; {} if only memory and constraints remain."""
         free = self._unpromised()
         for worker in surplus:
-            add_to(free, worker.booking.shape)
+            add_to(free, worker.booked.shape)
         free = {name: amount for name, amount in free.items() if amount > 0}
         return free if any(name != "memory" and not is_constraint(name) for name in free) else {}
 
@@ -458,7 +439,7 @@ class Matchmaking:
 
     def executes(self, worker: Worker) -> bool:
         """Whether user code runs in a worker now."""
-        return self._executing(worker.slot) is not None
+        return self._host.executing(worker.slot) is not None
 
     def _match_one(self, now: float) -> bool:
         """Serve one demand and return True. If none can be served yet, start or detach workers and return False."""
@@ -499,7 +480,7 @@ class Matchmaking:
                 lacks -= incoming + (incoming < capacity and bool(demand.host))
             demand.overflow = lacks + elsewhere
             demand.promised = demand.lacks - demand.overflow
-            if is_infeasible and not demand.far and (pool := self._pool_for(demand.needs)):
+            if is_infeasible and not demand.far and (pool := self._context.pool_for_shape(demand.needs)):
                 demand.waits_for = f"no node has these resources: pool {pool} can start a host for it"
             if lacks > 0 and not demand.waits_for:
                 demand.waits_for = IN_USE
@@ -557,19 +538,19 @@ class Matchmaking:
 
     def _zero_cpu(self) -> int:
         attached = (demand.attached.values() for demand in self.demands.values() if not demand.needs)
-        return sum(not worker.booking.blocked for worker in chain.from_iterable(attached))
+        return sum(not worker.booked.blocked for worker in chain.from_iterable(attached))
 
     def _idle_for(self, demand: ClientDemand) -> Worker | None:
         """Return an idle worker for a demand, preferring those of its job, and then the most recently used."""
         own, *others = (reversed(self._idle.of_kind(kind).values()) for kind in kinds_for(demand))
-        if demand.hardware[1]:  # CUDA reads the list of devices only once in a process
+        if demand.hardware.has_gpus:  # CUDA reads the list of devices only once in a process
             gpus = self._resources.gpus_for(demand.needs)
             own = iter(sorted((w for w in own if w.gpus in ((), gpus)), key=lambda w: not w.gpus))
         return next(chain(own, *others), None)
 
     def _attach(self, worker: Worker, demand: ClientDemand, now: float) -> None:
         self._epochs += 1
-        config = {} if worker.epoch else self._config_of(demand.job)
+        config = {} if worker.epoch else self._context.job_config(demand.job)
         self._set_state(worker, ATTACHED)
         _dedicate(worker, demand)
         worker.victim = demand.client
@@ -601,7 +582,7 @@ class Matchmaking:
         if self.is_paused(now):
             demand.waits_for = self.start_problem
             return False
-        if self.workers and (why := self._shortage()):
+        if self.workers and (why := self._memory_monitor.short):
             if not self.replacements:
                 demand.waits_for = why
                 return False
@@ -613,7 +594,7 @@ class Matchmaking:
             return False
         peer = local_peer(self._node, self._rng.randbytes(TOKEN_BYTES))
         worker = self.workers[peer] = self._takers[peer] = Worker(peer, self._slots.pop())
-        config = self._config_of(demand.job)
+        config = self._context.job_config(demand.job)
         template = None if demand.environment else template_of(demand.job, config, self._limits.preload, demand)
         if template is not None or needs_own_start(demand):
             _dedicate(worker, demand)
@@ -627,7 +608,7 @@ class Matchmaking:
             for worker in other.attached.values() if other is not demand and other.job == demand.job else ():
                 needless = other.lacks < 0 or now - worker.attached_s >= self._limits.fresh_s
                 if (
-                    worker.state == ATTACHED
+                    worker.state is ATTACHED
                     and _is_compatible(worker, demand)
                     and needless
                     and not self.executes(worker)
@@ -659,14 +640,14 @@ class Matchmaking:
         """Verify the tables; for tests and the simulator."""
         for worker in self.workers.values():
             booked = worker.state in (ATTACHED, DETACHING, SERVING)
-            assert booked == (worker.booking is not None) or (worker.state == STOPPING and worker.gpus), worker
-            assert (worker.peer in self._takers) == (worker.state != SERVING)
+            assert booked == (worker.booking is not None) or (worker.state is STOPPING and worker.gpus), worker
+            assert (worker.peer in self._takers) == (worker.state is not SERVING)
             if worker.demand is not None:
                 assert worker.demand.attached[worker.peer] is worker
                 assert _is_compatible(worker, worker.demand), worker
         for demand in self.demands.values():
             assert all(worker.demand is demand for worker in demand.attached.values())
-            assert demand.blocked == {peer: True for peer, one in demand.attached.items() if one.is_waiting}
+            assert demand.blocked == {peer: True for peer, worker in demand.attached.items() if worker.is_waiting}
             assert all(worker.detached_for is demand for worker in demand.incoming.values())
             assert demand.lent >= demand.pending >= 0
         for index, state in ((self._starting, STARTING), (self._idle, IDLE)):

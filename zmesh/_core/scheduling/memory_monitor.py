@@ -13,11 +13,12 @@ Source: Ray's memory monitor, which kills the newest retriable task of the large
 """
 
 from collections.abc import Callable
-from typing import Any
 
 from zmesh._base.dataclass import dataclass
+from zmesh._core.records import Executing
+from zmesh._core.scheduling.workers import Worker
 from zmesh._wire.ids import PeerID
-from zmesh._wire.messages import UNIT
+from zmesh._wire.messages import KILL_OOM, UNIT
 
 STEADY_AT = 0.8  # fraction of the total memory
 KILL_AT = 0.92
@@ -28,16 +29,20 @@ ROWS_MAX = 10  # tasks listed in an OutOfMemoryError
 
 @dataclass(slots=True)
 class Usage:
-    """The memory use of a running task, in bytes. `asked` is its memory= option, or 0."""
+    """The memory use of a running task, in bytes. `requested` is its memory= option, or 0."""
 
     worker: PeerID
     pid: int
     job: PeerID
     function: str
     nbytes: int
-    asked: int
+    requested: int
     start_s: float
     retryable: bool
+
+
+# Given a worker's pid and slot, returns (private bytes, function name, whether the task is retryable).
+Inspect = Callable[[int, int], tuple[int, str, bool]]
 
 
 class MemoryMonitor:
@@ -76,9 +81,9 @@ class MemoryMonitor:
 
     def victim(
         self,
-        workers: list[Any],
-        executing: Callable[[int], Any],
-        inspect: Callable[[int, int], tuple[int, str, bool]],
+        workers: list[Worker],
+        executing: Callable[[int], Executing | None],
+        inspect: Inspect,
         now: float,
     ) -> PeerID | None:
         """Return the worker to kill now, if any, and store the reason in its record.
@@ -86,35 +91,38 @@ class MemoryMonitor:
         Args:
             workers: The node's workers.
             executing: Returns the task that is running in a slot, or None.
-            inspect: Given a pid and a slot, returns (private bytes, function name, whether the task is retryable).
         """
         if self.used < self.kill_at or now - self._killed_s < KILL_PAUSE_S:
             return None
-        running: dict[PeerID, Any] = {}
+        running: dict[PeerID, Worker] = {}
         usages = []
-        idle: list[tuple[int, Any]] = []  # (bytes, worker)
+        largest_idle: Worker | None = None
+        idle_bytes = IDLE_BYTES_MIN
         for worker in workers:
             box = executing(worker.slot)
             is_own_job = worker.job == worker.peer  # killing it would kill the other workers of its job too
             if box is not None and not worker.reason and worker.booking is not None and not is_own_job:
                 nbytes, function, retryable = inspect(worker.pid, worker.slot)
-                asked = worker.booking.shape.get("memory", 0) // UNIT
-                usages.append(Usage(worker.peer, worker.pid, box.job, function, nbytes, asked, box.start_s, retryable))
+                requested = worker.booking.shape.get("memory", 0) // UNIT
+                usages.append(
+                    Usage(worker.peer, worker.pid, box.job, function, nbytes, requested, box.start_s, retryable)
+                )
                 running[worker.peer] = worker
             elif box is None and worker.pid and worker.epoch and not worker.reason and not is_own_job:
-                idle.append((inspect(worker.pid, worker.slot)[0], worker))
+                nbytes, _, _ = inspect(worker.pid, worker.slot)
+                if nbytes > idle_bytes:
+                    largest_idle, idle_bytes = worker, nbytes
         chosen = self.choose(usages) if usages else None
-        idle_bytes, worker = max(idle, key=lambda pair: pair[0], default=(0, None))
-        if worker is not None and idle_bytes > max(IDLE_BYTES_MIN, chosen.nbytes if chosen else 0):
-            self._killed_s, worker.reason = now, "oom"
+        if largest_idle is not None and (chosen is None or idle_bytes > chosen.nbytes):
+            worker = largest_idle
+            self._killed_s, worker.reason = now, KILL_OOM
             worker.detail = f"was killed by its node because it held {idle_bytes / 1e6:,.0f} MB without running a task"
-            peer: PeerID = worker.peer
-            return peer
+            return worker.peer
         if chosen is None:
             return None
         self._killed_s = now
         worker = running[chosen.worker]
-        worker.reason, worker.detail = "oom", self.describe(chosen, usages)
+        worker.reason, worker.detail = KILL_OOM, self.describe(chosen, usages)
         return chosen.worker
 
     @staticmethod
@@ -124,7 +132,7 @@ class MemoryMonitor:
         for usage in usages:
             by_job[usage.job] = by_job.get(usage.job, 0) + usage.nbytes
         candidates = [usage for usage in usages if usage.retryable] or usages
-        over_request = [usage for usage in candidates if 0 < usage.asked < usage.nbytes]
+        over_request = [usage for usage in candidates if 0 < usage.requested < usage.nbytes]
         largest = max((usage.job for usage in candidates), key=lambda job: by_job[job])
         return max(
             over_request or [usage for usage in candidates if usage.job == largest], key=lambda usage: usage.start_s
@@ -138,9 +146,9 @@ class MemoryMonitor:
         ]
         rows = sorted(usages, key=lambda usage: -usage.nbytes)
         for usage in [victim, *(row for row in rows if row is not victim)][:ROWS_MAX]:
-            asked = f"{usage.asked / 1e6:,.0f}" if usage.asked else "-"
+            requested = f"{usage.requested / 1e6:,.0f}" if usage.requested else "-"
             mark = "  <- this one" if usage is victim else ""
-            lines.append(f"{usage.pid:>10} {usage.nbytes / 1e6:>12,.0f} {asked:>12}  {usage.function}{mark}")
+            lines.append(f"{usage.pid:>10} {usage.nbytes / 1e6:>12,.0f} {requested:>12}  {usage.function}{mark}")
         if len(usages) > ROWS_MAX:
             lines.append(f"and {len(usages) - ROWS_MAX} others")
         return "\n".join([*lines, "Set memory= so that fewer tasks run at once, or use less memory"])

@@ -193,7 +193,7 @@ class NodeLeases:
             self._resize(demand, thief, lease, lease.workers - less, max(0, lease.pending - less))
             self._send_lease(demand, thief, lease)
 
-    def came_back(self, thief: NodeID, demand: ClientDemand, keeps: int, number: int) -> None:
+    def reduced(self, thief: NodeID, demand: ClientDemand, keeps: int, number: int) -> None:
         """Handle ReduceNodeLease: the thief provides only `keeps` workers. A reply to an older lease is ignored."""
         lease = self._leases.get((demand.client, demand.key), {}).get(thief)
         if lease is not None and number == lease.number and keeps < lease.workers:
@@ -209,7 +209,7 @@ class NodeLeases:
 
     def client_gone(self, client: PeerID) -> None:
         """Drop the leases of a dead local client. The thieves watch the client, so they need no message from here."""
-        for key in [key for key in self._leases if key[0] == client]:
+        for key in [(owner, shape) for owner, shape in self._leases if owner == client]:
             del self._leases[key]
 
     def node_gone(self, node: NodeID, demand_of: Callable[[Key], ClientDemand | None]) -> None:

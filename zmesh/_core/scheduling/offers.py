@@ -17,7 +17,7 @@ from zmesh._core.effects import Effect, Send
 from zmesh._core.scheduling.matchmaking import Matchmaking
 from zmesh._core.scheduling.resources import Resources
 from zmesh._core.scheduling.workers import ClientDemand
-from zmesh._core.shapes import in_group, shape_key
+from zmesh._core.shapes import ShapeKey, in_group, shape_key
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
 from zmesh._wire.messages import FreeResources, LeasePending, ReduceNodeLease, Shape
 
@@ -51,7 +51,7 @@ class Offers:
         self._used: dict[NodeID, bool] = {}  # {victim that has sent a lease since its last offer: True}
         self._updated_s = 0.0
 
-    def backlog(self, victim: NodeID, entries: Sequence[Any], now: float) -> bool:
+    def backlog(self, victim: NodeID, entries: Sequence[tuple[Shape, int, PeerID]], now: float) -> bool:
         """Record a node's gossiped backlog, [(shape, workers, program), ...]. Return whether offers may change.
 
         Expired backlogs are dropped here. No timer is needed: an expired backlog matters only if it keeps an offer from
@@ -61,11 +61,11 @@ class Offers:
         expired = list(takewhile(lambda node: self._backlogs[node].expiry_s <= now, self._backlogs))
         for node in expired:
             del self._backlogs[node]
-        lacks = [(job, shape) for shape, _, job in entries]
-        changed = bool(expired) or lacks != (before.entries if before is not None else [])
+        unmet = [(job, shape) for shape, _, job in entries]
+        changed = bool(expired) or unmet != (before.entries if before is not None else [])
         if entries:
             self._backlogs[victim] = Backlog(
-                lacks,
+                unmet,
                 any(in_group(name) for shape, _, _ in entries for name in shape),
                 now + BACKLOG_EXPIRY_S,
                 before.order if before is not None else self._rng.random(),
@@ -107,7 +107,7 @@ class Offers:
         """Return the offers for nodes with a backlog. One that needs a bundle here gets an offer in any case."""
         shares = self._matchmaking.fair_shares
         usage = shares.usage()
-        claims: dict[Any, int] = {}  # {(program, shape): workers that it could claim}
+        claims: dict[tuple[PeerID, ShapeKey], int] = {}  # {(program, shape): workers that it could claim}
 
         def claimable(job: PeerID, shape: Shape) -> int:
             if not job or all(other == job for other in usage):
@@ -151,7 +151,7 @@ class Offers:
         self._parked.pop(victim, None)
         self._used.pop(victim, None)
 
-    def answer(self, demand: ClientDemand) -> None:
+    def reply_to_lease(self, demand: ClientDemand) -> None:
         """Return the part of a lease that this node cannot serve, and report the part that waits for running tasks."""
         victim = node_peer(demand.client[:NODE_ID_BYTES])
         workers = min(demand.overflow, demand.workers)

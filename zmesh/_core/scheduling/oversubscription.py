@@ -6,9 +6,9 @@ OVERBOOKED_S, the most recently attached workers are therefore detached when the
 without a task stay: they cause no load, and may be needed when a task next blocks.
 """
 
-from collections.abc import Callable, Iterable
-from typing import Any
+from collections.abc import Callable, Collection
 
+from zmesh._core.scheduling.workers import Worker
 from zmesh._core.timers import Timers
 from zmesh._wire.messages import Shape
 
@@ -20,8 +20,8 @@ class Oversubscription:
 
     Args:
         available: The free amount of each resource; negative if it is oversubscribed.
-        takers: Returns all workers except actors.
-        works: Returns whether a worker is attached and running user code.
+        takers: A live view of all workers except actors.
+        is_working: Returns whether a worker is attached and running user code.
         detach: Detaches a worker.
     """
 
@@ -30,14 +30,14 @@ class Oversubscription:
         timers: Timers,
         *,
         available: Shape,
-        takers: Callable[[], Iterable[Any]],
-        works: Callable[[Any], bool],
-        detach: Callable[[Any], None],
+        takers: Collection[Worker],
+        is_working: Callable[[Worker], bool],
+        detach: Callable[[Worker], None],
     ) -> None:
         self._timers = timers
         self._available = available
         self._takers = takers
-        self._works = works
+        self._is_working = is_working
         self._detach = detach
         self._timer = 0
 
@@ -49,15 +49,15 @@ class Oversubscription:
     def _shed(self, now: float) -> None:
         self._timer = 0
         excess = {name: -amount for name, amount in self._available.items() if amount < 0}
-        booked = [worker for worker in self._takers() if worker.booking is not None and not worker.booking.blocked]
-        working = [worker for worker in booked if self._works(worker)]
+        booked = [worker for worker in self._takers if worker.booking is not None and not worker.booking.blocked]
+        working = [worker for worker in booked if self._is_working(worker)]
         for worker in booked:
             if worker not in working:  # it is idle, or already detaching
-                _subtract(excess, worker.booking.shape)
+                _subtract(excess, worker.booked.shape)
         for worker in sorted(working, key=lambda worker: worker.epoch, reverse=True):
-            if any(excess.get(name, 0) > 0 for name in worker.booking.shape):
+            if any(excess.get(name, 0) > 0 for name in worker.booked.shape):
                 self._detach(worker)
-                _subtract(excess, worker.booking.shape)
+                _subtract(excess, worker.booked.shape)
         self.look(now)
 
 

@@ -59,11 +59,11 @@ class Preemption:
         if self._survey is None:
             self._survey = survey = Survey({}, [], {}, {})
             for worker in self._takers:
-                if worker.demand is None or worker.booking.blocked:
+                if worker.demand is None or worker.booked.blocked:
                     continue  # detaching it would free nothing
                 survey.groups.setdefault((worker.job, worker.demand.key), []).append(worker)
-                add_to(survey.usage.setdefault(worker.job, {}), worker.booking.shape)
-                if worker.state == ATTACHED:
+                add_to(survey.usage.setdefault(worker.job, {}), worker.booked.shape)
+                if worker.state is ATTACHED:
                     due = worker.attached_s + self._limits.fresh_s
                     if now < due:
                         survey.fresh[worker.job] = due
@@ -88,7 +88,7 @@ class Preemption:
                 break
             if worker not in chosen and self._frees_needed(worker, demand.needs, coming):
                 chosen.append(worker)
-                add_to(coming, worker.booking.shape)
+                add_to(coming, worker.booked.shape)
         return chosen if self._fits_with(demand.needs, coming) else []
 
     def _fits_with(self, shape: Shape, coming: Shape) -> bool:
@@ -97,22 +97,24 @@ class Preemption:
 
     def _frees_needed(self, worker: Worker, shape: Shape, coming: Shape) -> bool:
         """Whether a worker has booked a resource that a shape still lacks."""
-        free, booked = self._resources.free, worker.booking.shape
+        free, booked = self._resources.free, worker.booked.shape
         return any(booked.get(name) and amount > free(name) + coming.get(name, 0) for name, amount in shape.items())
 
     def _parked_candidates(self, demand: ClientDemand, now: float) -> list[Worker]:
         """Attached workers that wait for work: surplus ones of any client, and parked ones of the same job."""
-        candidates, survey = [], self._surveyed(now)
+        survey = self._surveyed(now)
+        surplus, of_same_job = [], []
         # No other event may trigger matching, because the new worker's next task may depend on this demand.
         if demand.job in survey.fresh:
             self._match_at(survey.fresh[demand.job])
         for worker in survey.parked:
-            if worker.state != ATTACHED or worker.demand is None or worker.demand is demand:
+            if worker.state is not ATTACHED or worker.demand is None or worker.demand is demand:
                 continue
-            surplus = worker.demand.lacks < 0
-            if surplus or (worker.job == demand.job and now >= worker.attached_s + self._limits.fresh_s):
-                candidates.append((not surplus, worker))
-        return [worker for _, worker in sorted(candidates, key=lambda pair: pair[0])]
+            if worker.demand.lacks < 0:
+                surplus.append(worker)
+            elif worker.job == demand.job and now >= worker.attached_s + self._limits.fresh_s:
+                of_same_job.append(worker)
+        return surplus + of_same_job
 
     def _over_share_candidates(self, demand: ClientDemand, now: float) -> list[Worker]:
         """Return the workers that may be preempted because their (job, shape) has more than this demand's."""
@@ -129,15 +131,19 @@ class Preemption:
         candidates = []
         for worker in largest:
             assert worker.demand is not None
-            if worker.state != ATTACHED or worker.demand.priority > demand.priority:
+            if worker.state is not ATTACHED or worker.demand.priority > demand.priority:
                 continue
             due = worker.attached_s + self._limits.slice_s
             if now < due:
                 self._match_at(due)
                 continue
-            busy = self._executes(worker)
-            candidates.append(((busy, worker.demand.priority, worker.demand.depth, worker.attached_s), worker))
-        return [worker for _, worker in sorted(candidates, key=lambda pair: pair[0])]
+            candidates.append(worker)
+        return sorted(candidates, key=self._preemption_order)
+
+    def _preemption_order(self, worker: Worker) -> tuple[bool, int, int, float]:
+        """Sort workers without a task first, then by lowest priority, shallowest task and oldest attachment."""
+        assert worker.demand is not None
+        return self._executes(worker), worker.demand.priority, worker.demand.depth, worker.attached_s
 
 
 def _can_spare(worker: Worker, demand: ClientDemand, survey: Survey) -> bool:

@@ -5,7 +5,7 @@ state is left behind for dead clients, and a death is reported only to the nodes
 tracked in _core/members/membership.py.
 """
 
-from typing import Any
+from collections.abc import Callable
 
 from zmesh._core.effects import Effect, Send
 from zmesh._core.scheduling.labels import provides
@@ -29,13 +29,13 @@ class RemoteNodes:
 
     def up(self, node: NodeID, total: Shape, *, foreign: str = "") -> bool:
         """Record a live member and its total resources. Return whether anything has changed."""
-        news = self.totals.get(node) != total
+        has_changed = self.totals.get(node) != total
         self.totals[node] = dict(total)
         if total:
             self.hosts[node] = self.totals[node]
         if foreign:
             self.foreign[node] = foreign
-        return news
+        return has_changed
 
     def hears(self, link: bytes) -> bool:
         """Whether to accept messages from a link: it leads to a known member, or is a driver's direct link."""
@@ -74,9 +74,9 @@ class RemoteNodes:
         """Stop watching clients that their node has reported dead. Return those that were being watched."""
         return [peer for peer in peers if self._watched.get(peer[:NODE_ID_BYTES], {}).pop(peer, False)]
 
-    def watch(self, node: NodeID, peers: list[PeerID], living: Any) -> None:
+    def watch(self, node: NodeID, peers: list[PeerID], is_alive: Callable[[PeerID], bool]) -> None:
         """Register a member as a watcher of local clients. Those that are already dead are reported at once."""
-        gone = [peer for peer in peers if not living(peer)]
+        gone = [peer for peer in peers if not is_alive(peer)]
         for peer in peers:
             if peer not in gone:
                 self._watchers.setdefault(peer, {})[node] = True
@@ -92,7 +92,7 @@ class RemoteNodes:
         for node in self._watchers.pop(peer, {}):
             self._effects.append(Send(node_peer(node), PeersGone([peer])))
 
-    def elsewhere(self, shape: Shape) -> bool:
+    def can_run(self, shape: Shape) -> bool:
         """Whether a shape is feasible on some other member."""
         return any(provides(total, shape) and node not in self.foreign for node, total in self.totals.items())
 

@@ -1,16 +1,13 @@
-"""Finds the tasks that hold the resources another task is waiting for, and summarizes the replies of all nodes.
+"""Finds the tasks that hold the resources another task is waiting for, and summarizes the replies of all nodes."""
 
-    row    [kind, name, job, pid, count, amounts, seconds]
-
-`kind` is one of those below. `name` is that of the function or class, or the ID of a placement group. `pid` is 0 for a
-program of another host. `seconds` is how long the youngest task has run.
-"""
-
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
+from zmesh._base.dataclass import dataclass
+from zmesh._core.records import Client, Executing
 from zmesh._core.scheduling.labels import amount_of
-from zmesh._core.scheduling.workers import SERVING
+from zmesh._core.scheduling.resources import Bundle
+from zmesh._core.scheduling.workers import SERVING, Worker
 from zmesh._core.shapes import add_to, in_group
 from zmesh._wire.constraints import is_constraint
 from zmesh._wire.ids import PeerID
@@ -21,28 +18,44 @@ LONG_S = 5.0  # a task that has run for longer is not expected to finish soon
 ROWS_MAX = 32  # rows in one node's reply
 NAMES_MAX = 4  # resource users named in the message
 
-Row = list[Any]
+Row = list[Any]  # the fields of a ResourceUser, as in the message Booked
+
+
+@dataclass(slots=True)
+class ResourceUser:
+    """The tasks of one function and program that hold resources, the actors of one class, or a placement group."""
+
+    kind: str  # ACTOR, TASK, PARENT or GROUP
+    name: str  # of the function or class, or the ID of the placement group
+    job: PeerID
+    pid: int  # of the program; 0 if it runs on another host
+    count: int
+    amounts: Shape
+    seconds: float  # how long the youngest task has run
+
+    def row(self) -> Row:
+        """Return its form on the wire."""
+        return [self.kind, self.name, self.job, self.pid, self.count, self.amounts, self.seconds]
 
 
 def rows(
     needs: Shape,
-    workers: Iterable[Any],
-    bundles: Iterable[Any],
-    executing: Callable[[int], Any],
+    workers: Iterable[Worker],
+    bundles: Iterable[Bundle],
+    executing: Callable[[int], Executing | None],
     label: Callable[[int], str],
-    clients: Any,
+    clients: Mapping[PeerID, Client],
     now: float,
 ) -> list[Row]:
     """Return the users of these resources on this node. Idle workers are omitted, because they can be preempted."""
-    merged: dict[Any, Row] = {}
+    users: list[ResourceUser] = []
 
     def add(kind: str, name: str, job: PeerID, shape: Shape, seconds: float) -> None:
         amounts = {
             resource: shape[resource] for resource in needs if shape.get(resource) and not is_constraint(resource)
         }
-        if not amounts:
-            return
-        _add(merged, [kind, name, job, _pid(clients, job), 1, amounts, seconds])
+        if amounts:
+            users.append(ResourceUser(kind, name, job, clients[job].pid if job in clients else 0, 1, amounts, seconds))
 
     for worker in workers:
         if worker.booking is None:
@@ -50,46 +63,44 @@ def rows(
         waits = worker.booking.blocked  # then it lends all but its GPUs
         shape = {key: amount for key, amount in worker.booking.shape.items() if not waits or key.startswith("GPU")}
         box = executing(worker.slot)
-        if worker.state == SERVING:
+        if worker.state is SERVING:
             add(ACTOR, label(worker.slot), worker.job, shape, 0.0)
         elif box is not None:
             add(PARENT if waits else TASK, label(worker.slot), worker.job, shape, now - box.start_s)
     for bundle in bundles:
         add(GROUP, bundle.group.hex(), b"", bundle.held.shape, 0.0)
-    return sorted(merged.values(), key=lambda row: -row[4])[:ROWS_MAX]
+    return [user.row() for user in sorted(_merged(users), key=lambda user: -user.count)[:ROWS_MAX]]
 
 
-def _add(merged: dict[Any, Row], row: Row) -> None:
-    """Add a row to those of the same function and program."""
-    kind, name, job, pid, count, amounts, seconds = row
-    so_far = merged.setdefault((kind, name, job), [kind, name, job, pid, 0, {}, seconds])
-    so_far[4] += count
-    add_to(so_far[5], amounts)
-    so_far[6] = min(so_far[6], seconds)
+def _merged(users: Iterable[ResourceUser]) -> list[ResourceUser]:
+    """Combine the users that have the same kind, name and program."""
+    merged: dict[tuple[str, str, PeerID], ResourceUser] = {}
+    for user in users:
+        key = (user.kind, user.name, user.job)
+        total = merged.setdefault(key, ResourceUser(*key, user.pid, 0, {}, user.seconds))
+        total.count += user.count
+        add_to(total.amounts, user.amounts)
+        total.seconds = min(total.seconds, user.seconds)
+    return list(merged.values())
 
 
-def _pid(clients: Any, job: PeerID) -> int:
-    return int(clients[job].pid) if job in clients else 0
-
-
-def scarce(needs: Shape, totals: Iterable[Shape], replies: list[Row]) -> str:
-    """Return the needed resource with the highest utilization, or "" if none of them is in use."""
-    taken = {name: sum(row[5].get(name, 0) for row in replies) for name in needs if not is_constraint(name)}
+def _scarcest(needs: Shape, totals: list[Shape], users: list[ResourceUser]) -> str | None:
+    """Return the needed resource with the highest utilization, or None if none of them is in use."""
+    taken = {name: sum(user.amounts.get(name, 0) for user in users) for name in needs if not is_constraint(name)}
     total = {name: sum(amount_of(name, node_total) for node_total in totals) for name in taken}
-    return max((name for name in taken if taken[name]), key=lambda name: taken[name] / max(1, total[name]), default="")
+    used = [name for name in taken if taken[name]]
+    return max(used, key=lambda name: taken[name] / max(1, total[name])) if used else None
 
 
 def describe(needs: Shape, totals: list[Shape], replies: list[Row], job: PeerID) -> str:
     """Return a message that names the users of the scarcest resource and suggests a remedy; "" if it has none."""
-    name = scarce(needs, totals, replies)
+    users = [ResourceUser(*row) for row in replies]
+    name = _scarcest(needs, totals, users)
     if not name:
         return ""
-    merged: dict[Any, Row] = {}
-    for row in replies:
-        if row[5].get(name):
-            _add(merged, row)
-    holding = sorted(merged.values(), key=lambda row: -row[5][name])
-    taken = sum(row[5][name] for row in holding)
+    holding = _merged(user for user in users if user.amounts.get(name))
+    holding.sort(key=lambda user: -user.amounts[name])
+    taken = sum(user.amounts[name] for user in holding)
     total = sum(amount_of(name, node_total) for node_total in totals)
     base = name.partition("@")[0] if in_group(name) else name
     scale, what = UNIT, f"{base} is"
@@ -97,7 +108,7 @@ def describe(needs: Shape, totals: list[Shape], replies: list[Row], job: PeerID)
         scale, what = UNIT * 10**9, "GB of memory are"
     elif base in ("CPU", "GPU"):
         what = f"{base}s are"
-    names = ", ".join(_format_user(row, job) for row in holding[:NAMES_MAX])
+    names = ", ".join(_format_user(user, job) for user in holding[:NAMES_MAX])
     if len(holding) > NAMES_MAX:
         names += f" and {len(holding) - NAMES_MAX} others"
     return f"{taken / scale:.4g} of {total / scale:.4g} {what} held by {names}. {_advice(holding[0], job, base)}"
@@ -105,32 +116,35 @@ def describe(needs: Shape, totals: list[Shape], replies: list[Row], job: PeerID)
 
 def moves(needs: Shape, totals: list[Shape], replies: list[Row]) -> bool:
     """Whether recently started tasks hold the scarcest resource, so that it is likely to be released soon."""
-    name = scarce(needs, totals, replies)
-    return any(row[0] == TASK and row[6] < LONG_S and row[5].get(name) for row in replies)
+    users = [ResourceUser(*row) for row in replies]
+    name = _scarcest(needs, totals, users)
+    return name is not None and any(
+        user.kind == TASK and user.seconds < LONG_S and user.amounts.get(name) for user in users
+    )
 
 
-def _format_user(row: Row, job: PeerID) -> str:
-    kind, name, user_job, pid, count, _, seconds = row
-    if kind == GROUP:
-        return f"placement group {name}"
-    whose = "" if user_job == job else f" of another program (pid {pid})" if pid else " of another program"
-    if kind == ACTOR:
-        return f"actors {name} ({count}){whose}"
-    return f"tasks {name} ({count}, for {seconds:.0f} s{', which wait themselves' if kind == PARENT else ''}){whose}"
+def _format_user(user: ResourceUser, job: PeerID) -> str:
+    if user.kind == GROUP:
+        return f"placement group {user.name}"
+    whose = "" if user.job == job else f" of another program (pid {user.pid})" if user.pid else " of another program"
+    if user.kind == ACTOR:
+        return f"actors {user.name} ({user.count}){whose}"
+    blocked = ", which wait themselves" if user.kind == PARENT else ""
+    return f"tasks {user.name} ({user.count}, for {user.seconds:.0f} s{blocked}){whose}"
 
 
-def _advice(row: Row, job: PeerID, base: str) -> str:
+def _advice(user: ResourceUser, job: PeerID, base: str) -> str:
     option = {"CPU": "num_cpus=0", "GPU": "a smaller num_gpus=", "memory": "a smaller memory="}.get(
         base, "less in resources="
     )
-    if row[0] == GROUP:
+    if user.kind == GROUP:
         return "Run it in the group, with PlacementGroupSchedulingStrategy, or remove the group"
-    if row[0] == ACTOR and row[2] == job:
+    if user.kind == ACTOR and user.job == job:
         return (
             f"An actor holds them as long as it lives: create it with {option}, or stop some actors with zmesh.kill()"
         )
-    if row[0] == ACTOR:
+    if user.kind == ACTOR:
         return "They are released when these actors exit. To add a host, use zmesh up --join"
-    if row[0] == PARENT:
+    if user.kind == PARENT:
         return "A blocked task releases its CPUs, not its GPUs: return refs instead of waiting, or give the parent none"
     return "It starts when one of these finishes"

@@ -4,7 +4,7 @@ While a task is blocked, all of its booking except GPUs is lent out. The task ca
 be oversubscribed for a while. No new booking of that resource is made until enough of it is free again.
 
 A *bundle* of a placement group is a booking from which tasks book in turn. Each of its resources has two names
-(_core/records.py): one for this bundle, and a wildcard for any bundle of the group. A task that requests either is
+(_core/shapes.py): one for this bundle, and a wildcard for any bundle of the group. A task that requests either is
 assigned to one bundle and charged under both names. So nothing is allocated twice, and the group's free amount is
 always the sum of the free amounts of its bundles.
 """
@@ -33,8 +33,8 @@ class Gpus:
             return []
         if amount < UNIT:
             # Best fit, which leaves unused GPUs for tasks that need a whole one.
-            room = [index for index, free in self.free.items() if free >= amount]
-            return [min(room, key=lambda index: self.free[index])] if room else None
+            fitting = [index for index, free in self.free.items() if free >= amount]
+            return [min(fitting, key=lambda index: self.free[index])] if fitting else None
         whole = [index for index, free in self.free.items() if free == UNIT][: amount // UNIT]
         return whole if len(whole) == amount // UNIT else None
 
@@ -51,12 +51,12 @@ def assign_gpus(fractions: tuple[int, ...], count: int) -> tuple[int, ...] | Non
     def assign(at: int) -> tuple[int, ...] | None:
         if at == len(fractions):
             return ()
-        for gpu, room in enumerate(free):
+        for gpu, available in enumerate(free):
             # Equally full GPUs are equivalent: try only the first.
-            if room >= fractions[at] and free.index(room) == gpu:
+            if available >= fractions[at] and free.index(available) == gpu:
                 free[gpu] -= fractions[at]
                 rest = assign(at + 1)
-                free[gpu] = room
+                free[gpu] = available
                 if rest is not None:
                     return (gpu, *rest)
         return None
@@ -106,8 +106,8 @@ class Resources:
         self._groups: dict[bytes, dict[int, Bundle]] = {}  # `bundles`, indexed by group
         self._gpus = Gpus(dict.fromkeys(range(total.get("GPU", 0) // UNIT), UNIT))
 
-    def missing(self, shape: Shape) -> str:
-        """Return why a shape is infeasible on this node, or "". A group's coordinator checks bundle resources."""
+    def missing(self, shape: Shape) -> str | None:
+        """Return why a shape is infeasible on this node, or None. A group's coordinator checks bundle resources."""
         for name, amount in shape.items():
             if amount > amount_of(name, self.total) and not in_group(name):
                 if label := label_text(name):
@@ -116,7 +116,7 @@ class Resources:
                     )
                 needs, has = amount_text(name, amount), amount_text(name, self.total.get(name, 0))
                 return f"it needs {needs}, and the node has {has} in total: {_advice_for_more(name, amount)}"
-        return ""
+        return None
 
     @staticmethod
     def count(shape: Shape, free: Shape) -> int:
@@ -135,17 +135,18 @@ class Resources:
                 return False
         return self._choose(shape) is not None
 
-    def room_for(self, shape: Shape, reserved: Shape, most: int) -> int:
-        """Return how many bookings of a shape the free amounts allow, up to `most`, with `reserved` set aside."""
+    def room_for(self, shape: Shape, reserved: Shape, limit: int) -> int:
+        """Return how many bookings of a shape the free amounts allow, up to `limit`, with `reserved` set aside."""
         counts = [(self.free(name) - reserved.get(name, 0)) // amount for name, amount in shape.items() if amount]
-        count = min([most, *counts])
+        count = min([limit, *counts])
         return count if count > 0 and self._choose(shape) is not None else 0
 
     def gpus_for(self, shape: Shape) -> list[int]:
         """Return the GPUs that a shape that fits would be given now."""
         chosen = self._choose(shape)
         assert chosen is not None
-        return chosen[1]
+        _, gpus = chosen
+        return gpus
 
     def _choose(self, shape: Shape) -> tuple[Bundle | None, list[int]] | None:
         """Return the bundle a shape is to be taken from, and the GPUs; None if it does not fit."""
@@ -153,15 +154,16 @@ class Resources:
         if not inside:
             gpus = self._gpus.choose(shape.get("GPU", 0))
             return None if gpus is None else (None, gpus)
-        best = None
+        best: tuple[Bundle, list[int]] | None = None
+        least_left = 0
         for bundle in self._groups.get(group_of(inside), {}).values():
             bundle_gpus = self._gpus_in(bundle, inside) if bundle.open else None
             if bundle_gpus is not None:
                 # Best fit, which leaves emptier bundles for larger tasks.
-                left = sum(self.available[bundle.names(base)[0]] for base in bundle.amounts)
-                if best is None or left < best[0]:
-                    best = (left, bundle, bundle_gpus)
-        return None if best is None else best[1:]
+                left = sum(self.available[name] for name, _ in map(bundle.names, bundle.amounts))
+                if best is None or left < least_left:
+                    best, least_left = (bundle, bundle_gpus), left
+        return best
 
     def _gpus_in(self, bundle: Bundle, inside: Shape) -> list[int] | None:
         """Return the GPUs for a shape in that bundle, or None if it is not for that bundle or does not fit."""
@@ -251,7 +253,7 @@ class Resources:
 
     # Bundles.
 
-    def room(self, shape: Shape) -> bool:
+    def fits_unreserved(self, shape: Shape) -> bool:
         """Whether a shape fits in the resources that bundles have not reserved, ignoring running tasks."""
         return all(amount <= self.total.get(name, 0) - self.held.get(name, 0) for name, amount in shape.items())
 

@@ -82,7 +82,7 @@ class StalledPrograms:
         if self._matchmaking.executes(worker):
             is_stuck = self._host.is_output_blocked(worker.peer)
         else:
-            is_stuck = worker.state == DETACHING
+            is_stuck = worker.state is DETACHING
             if is_stuck and watched.was_stuck and worker.gpus and not worker.is_stalled:
                 self._effects.append(Send(worker.peer, Stop()))  # only its exit frees the memory of its GPUs
         self._matchmaking.set_stalled(worker, watched.is_suspended or (is_stuck and watched.was_stuck), now)

@@ -2,22 +2,42 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import field
-from typing import Any
+from enum import StrEnum
+from typing import Any, NamedTuple
 
 from zmesh._base.dataclass import dataclass
 from zmesh._core.effects import Template
+from zmesh._core.scheduling.resources import Booking
 from zmesh._core.shapes import ShapeKey, environment_of, host_of, outside_group, without_environment
 from zmesh._wire.constraints import START_VARIABLES
 from zmesh._wire.ids import NodeID, PeerID
 from zmesh._wire.messages import UNIT, Shape
 
-STARTING, IDLE, ATTACHED, DETACHING, STOPPING = "starting", "idle", "attached", "detaching", "stopping"
-SERVING = "serving"  # the worker runs an actor, until it exits
 AHEAD_S = 0.5  # actors of one demand that are created within this interval count as a burst
 
-# (whole CPUs, at least 1; whether it has GPUs). Libraries read OMP_NUM_THREADS and CUDA_VISIBLE_DEVICES only once, so a
-# worker cannot change between these.
-Hardware = tuple[int, bool]
+
+class WorkerState(StrEnum):
+    """The state of a worker at its node. Status reports carry the plain string."""
+
+    STARTING = "starting"  # forked, but not yet registered
+    IDLE = "idle"
+    ATTACHED = "attached"  # it takes the tasks of one client
+    DETACHING = "detaching"  # it was sent Detach, and has not yet replied with WorkerFree
+    STOPPING = "stopping"  # it was sent Stop
+    SERVING = "serving"  # it runs an actor, until it exits
+
+
+STARTING, IDLE, ATTACHED, DETACHING, STOPPING, SERVING = WorkerState
+
+
+class Hardware(NamedTuple):
+    """What a worker cannot change, because libraries read OMP_NUM_THREADS and CUDA_VISIBLE_DEVICES only once."""
+
+    cpus: int  # whole CPUs, at least 1
+    has_gpus: bool
+
+
+DEFAULT_HARDWARE = Hardware(cpus=1, has_gpus=False)
 
 
 @dataclass(slots=True)
@@ -27,14 +47,14 @@ class Worker:
     peer: PeerID
     slot: int
     pid: int = 0
-    state: str = STARTING
+    state: WorkerState = STARTING
     job: PeerID = b""  # fixed by its first Attach: its modules are those of one program
     environment: str = ""  # fixed together with `job`, because the setup of a runtime environment is never undone
-    hardware: Hardware = (1, False)  # fixed together with `job`
+    hardware: Hardware = DEFAULT_HARDWARE  # fixed together with `job`
     gpus: Sequence[int] = ()  # fixed by its first Attach
     victim: PeerID = b""
     epoch: int = 0
-    booking: Any = None
+    booking: Booking | None = None
     attached_s: float = 0.0
     idle_s: float = 0.0  # when it became idle
     demand: "ClientDemand | None" = None
@@ -44,6 +64,12 @@ class Worker:
     is_stalled: bool = False  # see stalled_programs.py
     reason: str = ""  # why it was killed
     detail: str = ""  # a longer explanation of `reason`
+
+    @property
+    def booked(self) -> Booking:
+        """The booking of a worker that must have one, because it is attached, detaching or serving."""
+        assert self.booking is not None
+        return self.booking
 
 
 @dataclass(slots=True)
@@ -66,7 +92,6 @@ class ClientDemand:
     waits_for: str = ""
     claiming: bool = False  # workers were detached for it, so it is first in line for the resources that they free
     surplus_timer: int = 0
-    born_s: float = 0.0
     far: bool = False  # the client is remote, and the demand comes from a node lease
     number: int = 0  # the number of that lease
     lent: int = 0  # remote workers for which this node has granted leases
@@ -93,7 +118,7 @@ class ClientDemand:
     def __post_init__(self) -> None:
         self.environment = environment_of(self.shape)
         plain = outside_group(self.shape)
-        self.hardware = (max(1, plain.get("CPU", 0) // UNIT), bool(plain.get("GPU")))
+        self.hardware = Hardware(max(1, plain.get("CPU", 0) // UNIT), bool(plain.get("GPU")))
         self.needs = without_environment(self.shape)
         self.host = host_of(self.needs)
 
@@ -160,9 +185,9 @@ def template_of(
         preload: The modules that all workers of the node preload.
         demand: None if the program requests workers in advance.
     """
-    if demand is not None and demand.hardware[1]:  # an import could read the GPU list before it is set
+    if demand is not None and demand.hardware.has_gpus:  # an import could read the GPU list before it is set
         return None
     named = config.get("preload")
     wanted = [*preload, *(named if isinstance(named, list | tuple) else ()), *(demand.modules if demand else ())]
     modules = list(dict.fromkeys(name for name in wanted if type(name) is str))
-    return Template(job, demand.hardware[0] if demand else 1, modules, config) if modules else None
+    return Template(job, demand.hardware.cpus if demand else 1, modules, config) if modules else None

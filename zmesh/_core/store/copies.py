@@ -2,7 +2,7 @@
 
 A copy's *users* are the clients that requested it and still need it. An unused copy stays until it expires or its space
 is needed. Objects are immutable, so a copy is never stale. _core/store/object_transfer.py and _runtime/network/bulk.py
-transfer the data.
+transfer the data. The runtime aborts transfers from a lost node, and reports each through `Copies.fetched`.
 """
 
 from collections.abc import Callable
@@ -11,14 +11,15 @@ from typing import Any
 
 from zmesh._base.dataclass import dataclass
 from zmesh._core.effects import DropCopies, Effect, FetchCopy, Send
+from zmesh._core.object_values import error_text
 from zmesh._core.timers import Timers
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID, PeerID
-from zmesh._wire.messages import ERROR, PENDING, STORED, Pulled
+from zmesh._wire.messages import ERROR, PENDING, STORED, Location, Pulled
 
 FULL_TRIES = 5  # attempts to find space for a copy; each waits about a second
 FULL_PAUSE_S = 0.2
 UNUSED_S = 30.0  # how long an unused copy is cached: the next task of the same map will probably need it
-LOOK_INTERVAL_S = 0.1  # the minimum time between two scans of all copies
+SCAN_INTERVAL_S = 0.1  # the minimum time between two scans of all copies
 
 
 @dataclass(slots=True)
@@ -91,11 +92,11 @@ class Copies:
         if copy.status == PENDING:
             copy.waiting[peer] = True
         else:
-            self._answer(peer, oid, copy)
+            self._reply(peer, oid, copy)
 
-    def _answer(self, peer: PeerID, oid: ObjectID, copy: HostCopy) -> None:
+    def _reply(self, peer: PeerID, oid: ObjectID, copy: HostCopy) -> None:
         if peer == self._node:
-            self._copied(oid, copy.value[1] if copy.status == ERROR else "")
+            self._copied(oid, error_text(copy.value) if copy.status == ERROR else "")
         else:
             Send.merge(self._effects, peer, Pulled([(oid, copy.status, copy.value)]))
 
@@ -125,7 +126,7 @@ class Copies:
             copy.status, copy.value = STORED, tuple(location)
         waiting, copy.waiting = copy.waiting, {}
         for peer in waiting:
-            self._answer(peer, oid, copy)
+            self._reply(peer, oid, copy)
         if not copy.users:
             copy.unused_s = now
             self._schedule_expiry(now)
@@ -151,7 +152,7 @@ class Copies:
             copy.unused_s = now
             self._schedule_expiry(now)
 
-    def place_of(self, oid: ObjectID) -> Any:
+    def place_of(self, oid: ObjectID) -> Location | None:
         """Return the (segment, nbytes, producer) of the local copy, or None."""
         copy = self._copies.get(oid)
         return copy.value if copy is not None and copy.status == STORED else None
@@ -171,11 +172,7 @@ class Copies:
                 copy.clean = False
                 self._remove_user(copy, peer, now)
 
-    def node_gone(self, node: NodeID, now: float) -> None:
-        """Do nothing: the runtime aborts transfers from a lost node, and reports each through `fetched`."""
-        del node, now
-
-    def here(self) -> list[ObjectID]:
+    def stored_objects(self) -> list[ObjectID]:
         """Return the objects of which there is a copy."""
         return [oid for oid, copy in self._copies.items() if copy.status == STORED]
 
@@ -194,7 +191,7 @@ class Copies:
         self._drop([oid for oid in old if self._copies[oid].status != PENDING])
         since = [copy.unused_s for copy in self._copies.values() if not copy.users and copy.status != PENDING]
         if since:
-            self._schedule_expiry(max(min(since), now - UNUSED_S + LOOK_INTERVAL_S))
+            self._schedule_expiry(max(min(since), now - UNUSED_S + SCAN_INTERVAL_S))
 
     def _drop(self, oids: list[ObjectID]) -> None:
         for clean in (True, False):

@@ -12,13 +12,13 @@ wait.
 
 from collections.abc import Collection
 from dataclasses import field
-from typing import Any
 
 from zmesh._base.dataclass import dataclass
 from zmesh._core.effects import Effect, Send
+from zmesh._core.object_values import node_of
 from zmesh._core.store.copies import Copies
-from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID, PeerID, node_peer
-from zmesh._wire.messages import Evacuated, Leaving
+from zmesh._wire.ids import NodeID, ObjectID, PeerID, node_peer
+from zmesh._wire.messages import Evacuated, Leaving, Location
 
 
 @dataclass(slots=True)
@@ -94,9 +94,7 @@ class Evacuation:
         totals = self._report
         notes = list(totals.notes)
         if ours:
-            notes.append(
-                f"{ours} object(s) that other hosts hold belong to programs on this node, and are lost when it stops"
-            )
+            notes.append(f"{_objects(ours)} that other hosts hold will be lost with the programs on this node")
         notes += [
             f"node {node.hex()} did not confirm that it has copied what it needs from this node. If a program there "
             "is suspended, its results that were stored here are lost, and only those of tasks can be recomputed"
@@ -106,7 +104,7 @@ class Evacuation:
 
     # The nodes that stay.
 
-    def leaving(self, node: NodeID, objects: list[tuple[ObjectID, Any]]) -> None:
+    def leaving(self, node: NodeID, objects: list[tuple[ObjectID, Location]]) -> None:
         """A member is about to leave.
 
         Args:
@@ -122,14 +120,14 @@ class Evacuation:
             self._rescue(oid, location)
         self._finish(node, progress)
 
-    def _rescue(self, oid: ObjectID, location: Any) -> None:
+    def _rescue(self, oid: ObjectID, location: Location) -> None:
         if oid not in self._rescued:
             self._rescued[oid] = False
             self._copies.keep(oid, *location)
 
-    def stored(self, oid: ObjectID, location: Any) -> None:
+    def stored(self, oid: ObjectID, location: Location) -> None:
         """Handle a shared object stored on another node: copy it at once if that node is leaving or has left."""
-        node = location[2][:NODE_ID_BYTES]
+        node = node_of(location)
         if node in self._rounds and oid not in self._rescued:
             self._rounds[node].objects[oid] = True  # a result that arrived shortly before the message
         if node in self._leavers or node not in self._members:
@@ -192,7 +190,7 @@ class Evacuation:
             totals.moved += message.moved
             totals.lost += message.lost
             if message.lost:
-                totals.notes.append(f"{message.lost} object(s) could not be moved to node {node.hex()}: {message.why}")
+                totals.notes.append(f"{_objects(message.lost)} could not be moved to node {node.hex()}: {message.why}")
 
     def node_gone(self, node: NodeID) -> None:
         """Stop evacuating from a node that is gone, and stop waiting for its reply."""
@@ -205,5 +203,9 @@ class Evacuation:
         """Verify the tables; for tests and the simulator."""
         assert all(node in self._leavers for node in self._rounds)
         for progress in self._rounds.values():
-            assert progress.clients or progress.objects, "a round that is over was not told"
+            assert progress.clients or progress.objects, "a finished round was not reported"
             assert all(self._rescued.get(oid) is False for oid in progress.objects)
+
+
+def _objects(count: int) -> str:
+    return "1 object" if count == 1 else f"{count} objects"

@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 from zmesh._core.effects import Effect, Send
 from zmesh._core.records import Copy, Handles
 from zmesh._wire.ids import NODE_ID_BYTES, ObjectID, PeerID
-from zmesh._wire.messages import ERROR, PENDING, STORED, Pull, Pulled, ReleaseCopies
+from zmesh._wire.messages import ERROR, PENDING, STORED, Failure, Location, Pull, Pulled, ReleaseCopies
 
 
 class Pulls:
@@ -23,18 +23,18 @@ class Pulls:
         self._node = node
         self._effects = effects
         self._copies: dict[ObjectID, Copy] = {}
-        self.lost: Any = None  # the failure of every pull, once the node is gone
+        self.lost: Failure | None = None  # the failure of every pull, once the node is gone
 
-    def is_far(self, location: Any) -> bool:
-        """Return whether the data at (segment, nbytes, producer, ...) must be pulled before it is read.
+    def is_far(self, location: Location) -> bool:
+        """Return whether the data at a location must be pulled before it is read.
 
         That applies to remote data, and to the local node's own segments: those are copies, which are pinned only while
         a client has pulled them.
         """
-        producer: PeerID = location[2]
+        _, _, producer = location
         return producer[:NODE_ID_BYTES] != self._node[:NODE_ID_BYTES] or producer == self._node
 
-    def want(self, oid: ObjectID, location: Any) -> Copy:
+    def want(self, oid: ObjectID, location: Location) -> Copy:
         """Return the copy and increment its use count. Request it from the node if necessary."""
         copy = self._copies.get(oid)
         if copy is None or copy.status == ERROR:  # retry a failed copy, since the object may have moved
@@ -42,7 +42,7 @@ class Pulls:
             if self.lost is not None:
                 copy.status, copy.value = ERROR, self.lost
             else:
-                Send.merge(self._effects, self._node, Pull([(oid, location[0], location[1], location[2])]))
+                Send.merge(self._effects, self._node, Pull([(oid, *location)]))
         copy.users += 1
         return copy
 
@@ -74,7 +74,7 @@ class Pulls:
         for waiter in waiters:
             waiter(copy)
 
-    def lose_node(self, error: Any) -> None:
+    def lose_node(self, error: Failure) -> None:
         """The node is gone: no pull will be answered."""
         self.lost = error
         for copy in list(self._copies.values()):

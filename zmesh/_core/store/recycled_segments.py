@@ -35,10 +35,10 @@ class RecycledSegments:
         self._schedule_expiry()
         return True
 
-    def take(self, size: int) -> int:
-        """Remove and return a segment of exactly this size, or 0 if there is none."""
-        segment = next((segment for segment, (spare_size, _) in self._spare.items() if spare_size == size), 0)
-        if segment:
+    def take(self, size: int) -> int | None:
+        """Remove and return a segment of exactly this size, or None if there is none."""
+        segment = next((segment for segment, (spare_size, _) in self._spare.items() if spare_size == size), None)
+        if segment is not None:
             self._remove(segment)
         return segment
 

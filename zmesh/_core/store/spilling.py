@@ -15,6 +15,7 @@ Source: spilling above a share of the store is Ray's object_spilling_threshold.
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import field
+from enum import StrEnum
 from math import inf
 
 from zmesh._base.dataclass import dataclass
@@ -36,7 +37,17 @@ WANTED_MAX = 256  # segments on their way to disk at once
 # The pause between two passes over the busy segments, per segment beyond WANTED_MAX. A pass takes less than this.
 ROUND_S = 1e-4
 
-RESIDENT, SPILLED, READING, LOST = "resident", "spilled", "reading", "lost"
+
+class Residency(StrEnum):
+    """Where the data of a segment is."""
+
+    RESIDENT = "resident"  # in memory, and possibly also on disk
+    SPILLED = "spilled"  # only on disk
+    READING = "reading"  # being restored, or waiting for the space for that
+    LOST = "lost"  # its file is unreadable
+
+
+RESIDENT, SPILLED, READING, LOST = Residency
 
 Then = Callable[[str, str], None]  # called with ("", "") on success, otherwise with an error code and a message
 
@@ -89,7 +100,7 @@ class SegmentState:
     size: int
     nbytes: int  # the bytes that hold the object; equal to `size` until that is known
     mappers: dict[PeerID, bool] = field(default_factory=dict)
-    state: str = RESIDENT
+    state: Residency = RESIDENT
     held: int = 0  # pin count: it is being filled, or the node needs it in memory
     wanted: bool = False  # selected for spilling
     asked_s: float = 0.0
@@ -260,15 +271,15 @@ class Spilling:
         self.used_bytes += size
         self._spill_as_needed(now)
 
-    def state(self, segment: int) -> str:
-        """Return where a segment's bytes are; "" if it is not known."""
+    def state(self, segment: int) -> Residency | None:
+        """Return where a segment's bytes are, or None if it is unknown."""
         cell = self._cells.get(segment)
-        return "" if cell is None else cell.state
+        return None if cell is None else cell.state
 
     def reusable(self, segment: int, peer: PeerID) -> bool:
         """Return whether a process may rewrite a segment: it is resident, mapped by it, and not being spilled."""
         cell = self._cells.get(segment)
-        return cell is not None and cell.state == RESIDENT and peer in cell.mappers and not cell.wanted
+        return cell is not None and cell.state is RESIDENT and peer in cell.mappers and not cell.wanted
 
     def hold(self, segment: int) -> None:
         """Keep a segment in memory until `unhold`."""
@@ -293,11 +304,11 @@ class Spilling:
         cell = self._cells.get(segment)
         if cell is None or cell.dropped:
             then(GONE, "the node released it, or never had it")
-        elif cell.state == LOST:
+        elif cell.state is LOST:
             then(GONE, cell.why_lost)
-        elif cell.state == RESIDENT and copies and self.used_bytes > self.capacity_bytes:
+        elif cell.state is RESIDENT and copies and self.used_bytes > self.capacity_bytes:
             then(FULL, "")
-        elif cell.state == RESIDENT:
+        elif cell.state is RESIDENT:
             self._keep(segment, cell)
             if peer:
                 cell.mappers[peer] = True
@@ -305,7 +316,7 @@ class Spilling:
             then("", "")
         else:
             cell.opens.append((peer, then))
-            if cell.state == SPILLED:
+            if cell.state is SPILLED:
                 cell.state = READING
                 cell.request = self.room(
                     cell.size, b"", now, lambda why, text: self._read(segment, cell, why, text), copies=copies
@@ -423,18 +434,18 @@ class Spilling:
         self._grant(now)
 
     def drop(self, segment: int, now: float) -> bool:
-        """Free a segment. Return False if I/O is in progress; keep its memory and file until `state` returns ""."""
+        """Free a segment. Return False if I/O is in progress; keep its memory and file until `state` is None."""
         cell = self._cells[segment]
         if cell.request:
             self.withdraw(cell.request)
             cell.request, cell.state = 0, SPILLED
         self._answer(cell, GONE, "the node released it")
-        if cell.writing or cell.state == READING:
+        if cell.writing or cell.state is READING:
             cell.dropped, cell.wanted = True, False
             self._leave_memory(segment)
             return False
         self._forget(segment, cell)
-        if cell.state == RESIDENT:
+        if cell.state is RESIDENT:
             self._freed(cell.size, now)
         return True
 
@@ -609,7 +620,7 @@ class Spilling:
         waited_s = 0.0 if first is None else now - max(first.since, self._progress_s)
         if waited_s < DISK_HANGS_S:
             return
-        nbytes = max(cell.nbytes for cell in self._cells.values() if cell.writing or cell.state == READING)
+        nbytes = max(cell.nbytes for cell in self._cells.values() if cell.writing or cell.state is READING)
         for number in list(self._waiters) if waited_s >= DISK_HANGS_S + nbytes / SLOW_DISK_BYTES_PER_S else ():
             if (waiter := self._waiters.pop(number, None)) is not None:
                 waiter.then(SPILL, f"the spill directory has not completed a write for {waited_s:.0f} s")
@@ -629,10 +640,10 @@ class Spilling:
         """Verify the tables; for tests and the simulator."""
         assert self.disk_bytes == sum(cell.on_disk for cell in self._cells.values()) >= 0
         for segment, cell in self._cells.items():
-            here = cell.state == RESIDENT and not cell.dropped
+            here = cell.state is RESIDENT and not cell.dropped
             assert here == (segment in self._resident)
             assert not here or cell.wanted or cell.held or (segment in self._candidates) != (segment in self._busy)
             assert (segment in self._wanted) == (cell.wanted or cell.writing)
-            assert cell.state == RESIDENT or not (cell.mappers or cell.wanted)
-            assert not cell.opens or cell.state == READING
+            assert cell.state is RESIDENT or not (cell.mappers or cell.wanted)
+            assert not cell.opens or cell.state is READING
             assert cell.filed or cell.state in (RESIDENT, LOST)

@@ -5,6 +5,7 @@ from weakref import ref
 
 from zmesh._core.objects.references import References
 from zmesh._core.records import Spec, Task
+from zmesh._wire.messages.tasks import TaskRecord
 
 BATCH_TASKS_MAX = 256
 BATCH_BYTES_MAX = 256 * 1024
@@ -20,7 +21,7 @@ class Batch:
 
     def __init__(self) -> None:
         self.specs: list[Any] = []
-        self.tasks: list[Any] = []
+        self.tasks: list[TaskRecord] = []
         self.size = 0
 
     def add(self, task: Task, known: Known, references: References) -> None:
@@ -34,7 +35,7 @@ class Batch:
         else:
             args, deps = references.arguments(task)
             self.tasks.append((task.seq, task.attempt, spec.index, task.depth, args, deps))
-            self.size += sum(len(dep[1]) for dep in deps if type(dep[1]) is bytes) + len(args) + 64
+            self.size += sum(len(value) for _, value, _ in deps if type(value) is bytes) + len(args) + 64
 
     def _add_spec(self, spec: Spec, known: Known) -> None:
         """Add a function, and make the worker drop those that this process no longer references."""

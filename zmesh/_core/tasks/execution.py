@@ -5,17 +5,32 @@ arguments to this host before the call that needs them starts.
 """
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
 
-from zmesh._core.records import Copy
+from zmesh._core.object_values import is_lost, segment_key, split_arguments
+from zmesh._core.records import Copy, TaskID
 from zmesh._core.store.pulls import Pulls
 from zmesh._wire.ids import PeerID, object_id
-from zmesh._wire.messages import ABANDONED, END, ERROR, PENDING, STORED
+from zmesh._wire.messages import (
+    ABANDONED,
+    END,
+    ERROR,
+    PENDING,
+    STORED,
+    TASK_FIELDS,
+    Dependency,
+    Failure,
+    Key,
+    LostArgument,
+    PackedArguments,
+    TaskRecord,
+    seq_of,
+)
 
 RUN_DECAY = 0.9  # the factor by which a function's peak run time decays with each run
 # The ERROR of a task that was cancelled in a worker's queue. The status CANCELLED is for tasks that had started.
-NOT_STARTED: tuple[str, str, dict[str, Any]] = ("TaskCancelledError", "it was cancelled before it started", {})
+NOT_STARTED: Failure = ("TaskCancelledError", "it was cancelled before it started", {})
 
 
 class WorkSpec:
@@ -26,7 +41,7 @@ class WorkSpec:
     def __init__(self, record: Any) -> None:
         self.index, self.job, self.name, self.num_returns, self.options, self.digest, self.blob = record
         self.peak_s: float | None = None  # decayed maximum of its run time here
-        self.longest_s = -1.0  # the longest run since the last Done; negative if there was none
+        self.longest_s = 0.0  # the longest run since the last Done
         self.calls = 0
 
     def ran(self, seconds: float) -> None:
@@ -58,15 +73,22 @@ class Running:
         "victim",
     )
 
-    def __init__(self, victim: PeerID, spec: WorkSpec, record: Any, started: float) -> None:
+    seq: int
+    attempt: int
+    depth: int
+    # PackedArguments. `Arguments.localize` replaces remote ones with (segment, nbytes, producer, Copy) on this host, or
+    # with (ERROR, failure) if the transfer has failed.
+    args: Any
+    deps: Sequence[Dependency]  # a remote one is replaced likewise, with its Copy as the key
+
+    def __init__(self, victim: PeerID, specs: dict[int, WorkSpec], record: TaskRecord, started: float) -> None:
+        if len(record) == TASK_FIELDS:
+            self.seq, self.attempt, spec_index, self.depth, self.args = record
+            self.deps = ()
+        else:  # a newer release may append fields
+            self.seq, self.attempt, spec_index, self.depth, self.args, self.deps = record[:6]
         self.victim = victim
-        self.spec = spec
-        self.seq: int = record[0]
-        self.attempt: int = record[1]
-        self.depth: int = record[3]
-        # Inline bytes, or a location (segment, nbytes, producer, key) on this host. Those in `deps` are local too.
-        self.args = record[4]
-        self.deps = record[5] if len(record) > 5 else ()
+        self.spec = specs[spec_index]
         self.copies: list[Copy] = []  # local copies of remote arguments, held while the task runs
         self.started = started
         self.cancelled = False  # its owner has requested cancellation
@@ -98,52 +120,57 @@ class Arguments:
     def __init__(self, pulls: Pulls) -> None:
         self._pulls = pulls
         # {(sender, seq) of a queued call: {key of a remote argument: its local copy}}
-        self.awaited: dict[tuple[PeerID, int], dict[Any, Copy]] = {}
+        self.awaited: dict[TaskID, dict[Key, Copy]] = {}
 
-    def fetch(self, sender: PeerID, records: Iterable[Any]) -> None:
+    def fetch(self, sender: PeerID, records: Iterable[TaskRecord]) -> None:
         """Start copying the remote arguments of these calls to this host, while other calls run."""
         for record in records:
-            if len(record) > 5 or type(record[4]) is not bytes:
-                self._fetch(sender, record)
+            if len(record) == TASK_FIELDS:
+                seq, _, _, _, args = record
+                if type(args) is not bytes:
+                    self._fetch(sender, seq, args, ())
+            else:
+                seq, _, _, _, args, deps = record[:6]
+                self._fetch(sender, seq, args, deps)
 
-    def _fetch(self, sender: PeerID, record: Any) -> None:
-        seq, args = record[0], record[4]
-        places = [(value, key) for status, value, key in record[5] if status == STORED] if len(record) > 5 else []
-        if type(args) is not bytes:
-            places.append((args, (args[3], 0)))
-        for place, key in places:
-            if self._pulls.is_far(place):
+    def _fetch(self, sender: PeerID, seq: int, args: PackedArguments, deps: Sequence[Dependency]) -> None:
+        stored = [(value, key) for status, value, key in deps if status == STORED]
+        if not isinstance(args, bytes):
+            location, args_seq = split_arguments(args)
+            stored.append((location, (args_seq, 0)))
+        for location, key in stored:
+            if self._pulls.is_far(location):
                 copies = self.awaited.setdefault((sender, seq), {})
                 if key not in copies:
                     oid = key if isinstance(key, bytes) else object_id(sender, *key)
-                    copies[key] = self._pulls.want(oid, place)
+                    copies[key] = self._pulls.want(oid, location)
 
-    def forget(self, sender: PeerID, records: Iterable[Any]) -> None:
+    def forget(self, sender: PeerID, records: Iterable[TaskRecord]) -> None:
         """Release the prefetched arguments of calls that will not run here."""
         if self.awaited:
             for record in records:
-                for copy in self.awaited.pop((sender, record[0]), {}).values():
+                for copy in self.awaited.pop((sender, seq_of(record)), {}).values():
                     self._pulls.drop(copy)
 
-    def awaits(self, sender: PeerID, record: Any) -> bool:
+    def awaits(self, sender: PeerID, record: TaskRecord) -> bool:
         """Return whether the call had remote arguments when it arrived."""
-        return (sender, record[0]) in self.awaited
+        return (sender, seq_of(record)) in self.awaited
 
-    def ready(self, sender: PeerID, record: Any) -> bool:
+    def ready(self, sender: PeerID, record: TaskRecord) -> bool:
         """Return whether all argument transfers of the call have finished or failed."""
-        return all(copy.status != PENDING for copy in self.awaited.get((sender, record[0]), {}).values())
+        return all(copy.status != PENDING for copy in self.awaited.get((sender, seq_of(record)), {}).values())
 
-    def lost(self, sender: PeerID, record: Any) -> list[Any]:
+    def lost(self, sender: PeerID, record: TaskRecord) -> list[LostArgument]:
         """Return (key, segment, producer) of each lost argument, or nothing while transfers are pending."""
-        copies = self.awaited.get((sender, record[0]), {})
-        lost_keys = [key for key, copy in copies.items() if copy.status == ERROR and copy.value[0] == "ObjectLostError"]
+        copies = self.awaited.get((sender, seq_of(record)), {})
+        lost_keys = [key for key, copy in copies.items() if is_lost(copy.status, copy.value)]
         if not lost_keys or not self.ready(sender, record):
             return []
         # Report the location that was actually tried. An earlier call may have started the transfer from the old
         # location, while this call already carries the location of the reconstructed object.
-        return [(key, copies[key].place[0], copies[key].place[2]) for key in lost_keys]
+        return [(key, *segment_key(copies[key].source)) for key in lost_keys]
 
-    def next_ready(self, sender: PeerID, queue: "deque[Any]") -> Any:
+    def next_ready(self, sender: PeerID, queue: deque[TaskRecord]) -> TaskRecord | None:
         """Remove and return the first call whose arguments are ready, or None if there is none."""
         if not self.awaited:
             return queue.popleft()
@@ -153,7 +180,7 @@ class Arguments:
                 return record
         return None
 
-    def place(self, running: Running) -> None:
+    def localize(self, running: Running) -> None:
         """Replace the locations of remote arguments with those of their local copies, or with the errors."""
         copies = self.awaited.pop((running.victim, running.seq), None)
         if copies is None:
@@ -164,17 +191,17 @@ class Arguments:
             for dep in running.deps
             for status, _, key in (dep,)
         ]
-        args = running.args
-        if type(args) is not bytes and (args[3], 0) in copies:
-            copy = copies[args[3], 0]
-            running.args = (*copy.value, copy) if copy.status == STORED else (ERROR, copy.value)
+        if type(running.args) is not bytes:
+            _, args_seq = split_arguments(running.args)
+            if (copy := copies.get((args_seq, 0))) is not None:
+                running.args = (*copy.value, copy) if copy.status == STORED else (ERROR, copy.value)
 
     def drop(self, running: Running) -> None:
         """Release the argument copies of a finished call."""
         for copy in running.copies:
             self._pulls.drop(copy)
 
-    def check(self, sender: PeerID, queue: Iterable[Any]) -> None:
+    def check(self, sender: PeerID, queue: Iterable[TaskRecord]) -> None:
         """Verify that only calls in `queue` await something; for tests and the simulator."""
-        waiting = [record[0] for record in queue]
+        waiting = [seq_of(record) for record in queue]
         assert all(seq in waiting for owner, seq in self.awaited if owner == sender)

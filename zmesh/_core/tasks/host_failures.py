@@ -216,7 +216,7 @@ class HostFailures:
         def expire(now: float) -> None:
             spec, retry.timer = retry.task.spec, 0
             history = self._histories.get(spec.function_name)
-            if history is None or retry.task.state != QUEUED:
+            if history is None or retry.task.state is not QUEUED:
                 return
             is_doomed = streak.tasks >= FAILURES_TO_AVOID and self._runs_elsewhere(spec, history, now)
             if is_last and now < since + LAST_WAIT_MAX_S and (is_doomed or all(map(self._is_broken, retry.hosts))):
@@ -264,7 +264,7 @@ class HostFailures:
     def _forget_old(self, now: float) -> None:
         self._histories = {name: history for name, history in self._histories.items() if history.expiry_s > now}
         for retry in list(self._retries.values()):
-            if retry.task.state == RESOLVED or retry.task.spec.function_name not in self._histories:
+            if retry.task.state is RESOLVED or retry.task.spec.function_name not in self._histories:
                 self._take_retry(retry.task)
         if self._histories:
             self._timers.set(now + MEMORY_S, self._forget_old)

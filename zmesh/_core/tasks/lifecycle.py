@@ -11,42 +11,70 @@ _core/objects/references.py decides how long results are kept.
 from collections import deque
 from collections.abc import Callable
 from math import inf
-from typing import Any
+from typing import Any, Protocol
 
 from zmesh._core.effects import Effect, Resolved, Send
 from zmesh._core.objects.locations import Locations
 from zmesh._core.objects.nested_references import NestedReferences
 from zmesh._core.objects.references import References
-from zmesh._core.records import LEASED, QUEUED, RESOLVED, WAITING, Entry, Inputs, Spec, Task
+from zmesh._core.records import LEASED, QUEUED, RESOLVED, WAITING, Entry, ExitStatus, Inputs, Spec, Task, TaskID
 from zmesh._core.tasks.streams import OwnedStreams, is_abandoned
 from zmesh._core.tasks.unhandled_errors import UnhandledErrors
 from zmesh._core.timers import Timers
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
-from zmesh._wire.messages import CANCELLED, END, ERROR, FAILED, INLINE, MANY, PENDING, RETRYABLE, STORED, Cancel, Kill
-from zmesh._wire.messages.nodes import IT_LEFT
+from zmesh._wire.messages import (
+    CANCELLED,
+    END,
+    ERROR,
+    FAILED,
+    FAILURE_STATUSES,
+    INLINE,
+    MANY,
+    PENDING,
+    RETRYABLE,
+    STORED,
+    Cancel,
+    Kill,
+    Outcome,
+    Result,
+    ReturnValue,
+    unpack_result,
+)
+from zmesh._wire.messages.nodes import IT_LEFT, KILL_CANCELLED, KILL_GROUP_REMOVED, KILL_OOM, KILL_TIMEOUT
 
 STARVED_MAX = 16  # a task fails after losing its inputs this many times before starting: its hosts are faulty
 
-Failure = tuple[str, str, dict[str, Any]]  # (class in zmesh.exceptions, text, attributes): an ERROR value
+
+class TaskOwner(Protocol):
+    """What OwnedTasks needs from the other components of its client."""
+
+    def queue_task(self, task: Task, now: float, front: bool) -> None:
+        """Queue a task or call whose dependencies are ready."""
+
+    def dequeue_task(self, task: Task) -> None:
+        """Remove a task or call from its queue."""
+
+    def actor_task_resolved(self, task: Task) -> None:
+        """Handle the resolution of an actor's creation task or method call."""
+
+    def record_lineage(self, task: Task, results: list[Entry]) -> None:
+        """Record how to recompute a task's stored results. Called before its arguments are released."""
+
+
+def _times(count: int) -> str:
+    return "once" if count == 1 else f"{count} times"
 
 
 def death_text(name: str, how: str, attempts: int, pid: int, tail: str) -> str:
     """Return the text of a WorkerDiedError."""
-    text = f"the worker (pid {pid}) that ran {name} {how}; the task was started {attempts} time(s)"
+    text = f"the worker (pid {pid}) that ran {name} {how}; the task was started {_times(attempts)}"
     if "SIGKILL" in how:
         text += ". A SIGKILL of unknown origin is often the kernel's out-of-memory killer: see dmesg"
     return f"{text}. The end of its stderr:\n{tail}" if tail else f"{text}. It wrote nothing to stderr."
 
 
 class OwnedTasks:
-    """Tasks of one client.
-
-    Args:
-        push: Called with (task, now, front) to queue a task whose inputs are ready.
-        forget: Removes a cancelled task from its queue.
-        ended: Called when an actor's creation task or method call is resolved.
-        note: Called with a task and its stored results before its arguments are released, to record lineage.
-    """
+    """The tasks of one client."""
 
     def __init__(
         self,
@@ -55,26 +83,19 @@ class OwnedTasks:
         references: References,
         nested: NestedReferences,
         places: Locations,
-        *,
-        push: Callable[[Task, float, bool], None],
-        forget: Callable[[Task], None],
-        ended: Callable[[Task], None],
-        note: Callable[[Task, list[Entry]], None],
+        owner: TaskOwner,
     ) -> None:
         self._effects = effects
         self._timers = timers
         self._references = references
         self._nested = nested
-        self._push = push
-        self._forget = forget
-        self._ended = ended
-        self._note = note
+        self._owner = owner
         self.streams = OwnedStreams(effects, timers, references, nested, places)
         # {id() of a pending entry: the tasks and callbacks that wait for it}
         self.dependents: dict[int, list[Task | Callable[[float], None]]] = {}
         self._propagating: deque[Entry] = deque()  # resolved entries whose dependents are being notified
         self.retried: dict[int, Task] = {}  # unresolved tasks that have been retried, by seq
-        self.parents: dict[Any, list[Task]] = {}  # {parent task: its unresolved children}, in a worker
+        self.parents: dict[TaskID, list[Task]] = {}  # {parent task: its unresolved children}, in a worker
         self._oom_kills: dict[int, int] = {}  # {seq of a retried task: its number of out-of-memory kills}
         self._moves: dict[int, int] = {}  # {seq of a retried task: how often its host left while it ran}
         self.many: dict[int, Task] = {}  # {seq: unresolved task with other than one result}
@@ -112,9 +133,9 @@ class OwnedTasks:
                 entry.refs += 1
             inputs.refs = ()
             self._await_inputs(task, inputs)
-            if task.state == RESOLVED or inputs.missing:
+            if task.state is RESOLVED or inputs.missing:
                 return
-        self._push(task, now, False)
+        self._owner.queue_task(task, now, False)
 
     def _await_inputs(self, task: Task, inputs: Inputs) -> None:
         for entry in inputs.deps:
@@ -124,7 +145,7 @@ class OwnedTasks:
                 self.dependents.setdefault(id(entry), []).append(task)
                 self._references.fetch(entry)
         for entry in inputs.deps:
-            if entry.status in (FAILED, ERROR):
+            if entry.status in FAILURE_STATUSES:
                 self._fail_dependent(task, entry)
                 return
 
@@ -149,15 +170,15 @@ class OwnedTasks:
             if not isinstance(task, Task):
                 task(now)
                 continue
-            if task.state != WAITING:
+            if task.state is not WAITING:
                 continue  # cancelled, or failed by another of its inputs
             assert task.inputs is not None
             task.inputs.missing -= 1
-            if entry.status in (FAILED, ERROR):
+            if entry.status in FAILURE_STATUSES:
                 self._fail_dependent(task, entry)
                 self.announce(task, now)
             elif not task.inputs.missing:
-                self._push(task, now, False)
+                self._owner.queue_task(task, now, False)
 
     def give_value(self, entry: Entry, status: int, value: Any, now: float) -> None:
         """Resolve an owned entry that is not the result of a task."""
@@ -202,7 +223,7 @@ class OwnedTasks:
                 task.state = WAITING
                 self.dependents.setdefault(id(ticket), []).append(task)
             if not pending:
-                self._push(task, now, True)
+                self._owner.queue_task(task, now, True)
             return
         self.announce(task, now)
 
@@ -219,14 +240,14 @@ class OwnedTasks:
 
     # Outcomes.
 
-    def outcome(self, task: Task, result: Any, now: float) -> None:
+    def outcome(self, task: Task, result: Result, now: float) -> None:
         """Handle the result of a leased task, or the late success of an earlier attempt."""
-        attempt, status, value = result[1], result[2], result[3]
+        _, attempt, status, value, inside = unpack_result(result)
         if status in (INLINE, STORED):
-            if len(result) > 4:
-                self._nested.inside(task, result[4])
+            if inside is not None:
+                self._nested.inside(task, inside)
             if status == STORED:
-                self._note(task, [task])
+                self._owner.record_lineage(task, [task])
             self.resolve(task, status, value)
         elif attempt != task.attempt and status not in (MANY, END):
             return  # a failure of an attempt that no longer counts
@@ -243,22 +264,23 @@ class OwnedTasks:
             self.resolve(task, FAILED if status == RETRYABLE else status, value)
         self.announce(task, now)
 
-    def late(self, peer: PeerID, result: Any, now: float) -> None:
+    def late(self, peer: PeerID, result: Result, now: float) -> None:
         """Handle a result without a matching lease. Only the success of an earlier attempt is accepted."""
-        task = self.retried.get(result[0])
-        if task is not None and task.state != LEASED and result[2] in (INLINE, STORED):  # else its retry resolves it
-            if task.state == QUEUED:
-                self._forget(task)
+        seq, _, status, value, _ = unpack_result(result)
+        task = self.retried.get(seq)
+        if task is not None and task.state is not LEASED and status in (INLINE, STORED):  # else its retry resolves it
+            if task.state is QUEUED:
+                self._owner.dequeue_task(task)
             self.outcome(task, result, now)
-        elif result[2] == STORED:
-            self._references.free_segment(result[3])
+        elif status == STORED:
+            self._references.free_segment(value)
         self._nested.take(peer, result)
 
-    def _many(self, task: Task, values: list[Any]) -> None:
+    def _many(self, task: Task, values: list[ReturnValue]) -> None:
         assert task.outputs is not None
-        stored = [output for output, result in zip(task.outputs, values, strict=True) if result[0] == STORED]
+        stored = [output for output, (status, _, _) in zip(task.outputs, values, strict=True) if status == STORED]
         if stored:
-            self._note(task, stored)
+            self._owner.record_lineage(task, stored)
         for output, (status, value, inside) in zip(task.outputs, values, strict=True):
             if inside:
                 self._nested.inside(output, inside)
@@ -274,12 +296,12 @@ class OwnedTasks:
         else:
             stored = [output for output in task.outputs if output.status == STORED and output.refs]
             if stored:
-                self._note(task, stored)
+                self._owner.record_lineage(task, stored)
             self.resolve(task, INLINE, None)
 
     def resolve(self, task: Task, status: int, value: Any) -> None:
         """Give the task its one outcome; an error also goes to each of its outputs that has none."""
-        assert task.state != RESOLVED, "a task is resolved once"
+        assert task.state is not RESOLVED, "a task is resolved once"
         task.state = RESOLVED
         self.open -= 1
         task.status = status
@@ -298,12 +320,12 @@ class OwnedTasks:
                 del self.parents[task.parent]
         if task.outputs is not None:
             self.many.pop(task.seq, None)
-            self.streams.over(task)
-            if status in (FAILED, ERROR):
+            self.streams.task_resolved(task)
+            if status in FAILURE_STATUSES:
                 self._fail_outputs(task, status, value)
         if task.waiter is not None:
             Resolved.add(self._effects, task)
-        if status > STORED:
+        if status in FAILURE_STATUSES:
             self.unseen.failed(task)  # must come first: an unreferenced value is freed below
             if status == ERROR:
                 self._failure_callback(task)
@@ -319,7 +341,7 @@ class OwnedTasks:
             for entry in inputs.held:
                 self._references.drop(entry)
         if type(task) is not Task:
-            self._ended(task)
+            self._owner.actor_task_resolved(task)
 
     def _fail_outputs(self, task: Task, status: int, value: Any) -> None:
         assert task.outputs is not None
@@ -366,13 +388,13 @@ class OwnedTasks:
         task.attempt += 1
         self.streams.retried(task)
         self.retried[task.seq] = task
-        self._push(task, now, True)
+        self._owner.queue_task(task, now, True)
 
     def worker_died(
         self,
         task: Task,
         pid: int,
-        how: tuple[int | None, str | None, str],
+        exit_status: ExitStatus,
         reason: str,
         tail: str,
         now: float,
@@ -382,26 +404,25 @@ class OwnedTasks:
         """Retry or fail a task whose worker died while executing it. This counts as an attempt.
 
         Args:
-            how: (exit code, signal name, text).
             reason: why the node killed it, "" if it did not.
             detail: A longer description of `reason`.
         """
         if task.cancelled:
             self._cancelled(task)
-        elif reason == "group":
+        elif reason == KILL_GROUP_REMOVED:
             text = f"{task.spec.name} was stopped because its placement group was removed"
             self.resolve(task, ERROR, ("TaskPlacementGroupRemovedError", text, {}))
-        elif self._may_retry_for_memory(task) if reason == "oom" else self._may_retry(task):
+        elif self._may_retry_for_memory(task) if reason == KILL_OOM else self._may_retry(task):
             self._retry(task, now)
             return
         else:
-            exit_code, signal_name, text = how
+            exit_code, signal_name, text = exit_status
             attempts = task.attempt + 1
             name = "WorkerDiedError"
-            if reason == "timeout":
+            if reason == KILL_TIMEOUT:
                 name = "TaskTimeoutError"
                 text = f"was killed because the task ran longer than timeout={task.spec.timeout_s:g} s"
-            elif reason == "oom":
+            elif reason == KILL_OOM:
                 name = "OutOfMemoryError"
                 text = detail or "was killed by the kernel's out-of-memory killer"
             attributes = {
@@ -423,11 +444,12 @@ class OwnedTasks:
             self._retry(task, now)
             return
         else:
-            text = f"the node {node.hex()} that ran {task.spec.name} is gone ({why}); it was started {task.attempt + 1}"
-            self.resolve(task, ERROR, ("NodeDiedError", f"{text} time(s)", {"attempts": task.attempt + 1}))
+            attempts = task.attempt + 1
+            text = f"the node {node.hex()} that ran {task.spec.name} is gone ({why}); it was started {_times(attempts)}"
+            self.resolve(task, ERROR, ("NodeDiedError", text, {"attempts": attempts}))
         self.announce(task, now)
 
-    def interrupted(self, task: Task, failure: Any, now: float, *, final: bool) -> None:
+    def interrupted(self, task: Task, failure: Outcome | None, now: float, *, final: bool) -> None:
         """Retry a call that may have been running when its actor died, or fail it with `failure`.
 
         Args:
@@ -439,6 +461,7 @@ class OwnedTasks:
             self._retry(task, now)
             return
         else:
+            assert failure is not None, "only a cancelled call needs no failure"
             self.resolve(task, *failure)
         self.announce(task, now)
 
@@ -454,8 +477,8 @@ class OwnedTasks:
 
         def expire(then: float) -> None:
             task.timer = 0
-            if task.state == LEASED and task.attempt == attempt and task.thief is not None:
-                self._kill(task.thief.peer, task.seq, attempt, "timeout")
+            if task.state is LEASED and task.attempt == attempt and task.thief is not None:
+                self._kill(task.thief.peer, task.seq, attempt, KILL_TIMEOUT)
                 # Repeat the request: the node ignores it if the worker has not entered the task yet.
                 task.timer = self._timers.set(then + max(0.05, timeout_s / 10), expire)
 
@@ -465,18 +488,18 @@ class OwnedTasks:
 
     def cancel(self, task: Task, now: float, *, force: bool, recursive: bool) -> None:
         """Cancel a task. A resolved task keeps its outcome, but its error is no longer reported as unhandled."""
-        if task.state == RESOLVED:
+        if task.state is RESOLVED:
             self.unseen.looked(task)
             return
-        if task.state == LEASED:
+        if task.state is LEASED:
             assert task.thief is not None
             task.cancelled = True
             self._effects.append(Send(task.thief.peer, Cancel(task.seq, task.attempt, recursive)))
             if force:
-                self._kill(task.thief.peer, task.seq, task.attempt, "cancel")
+                self._kill(task.thief.peer, task.seq, task.attempt, KILL_CANCELLED)
             return
-        if task.state == QUEUED:
-            self._forget(task)
+        if task.state is QUEUED:
+            self._owner.dequeue_task(task)
         self._cancelled(task)
         self.announce(task, now)
 
@@ -484,7 +507,7 @@ class OwnedTasks:
         attributes = {"function": task.spec.name} if started else {}
         self.resolve(task, ERROR, ("TaskCancelledError", f"{task.spec.name} was cancelled", attributes))
 
-    def cancel_children(self, parent: Any, now: float) -> None:
+    def cancel_children(self, parent: TaskID, now: float) -> None:
         """Cancel all that the task `parent` submitted from this process."""
         for task in list(self.parents.get(parent, ())):
             self.cancel(task, now, force=False, recursive=True)
@@ -506,18 +529,18 @@ class OwnedTasks:
     def waiting(self) -> list[Task]:
         """Return the tasks that wait for inputs."""
         tasks = [task for waiting in self.dependents.values() for task in waiting if isinstance(task, Task)]
-        return list({task.seq: task for task in tasks if task.state == WAITING}.values())
+        return list({task.seq: task for task in tasks if task.state is WAITING}.values())
 
     @staticmethod
     def waits_for(task: Task) -> str:
         """Say why the task has no result yet, in words for the user."""
         spec: Spec = task.spec
-        if task.state == WAITING:
+        if task.state is WAITING:
             assert task.inputs is not None
             return f"{spec.name} waits for {task.inputs.missing} of its arguments"
-        if task.state == QUEUED:
+        if task.state is QUEUED:
             return f"{spec.name} is queued"
-        if task.state == LEASED:
+        if task.state is LEASED:
             assert task.thief is not None
             return f"{spec.name} was sent to worker {task.thief.peer.hex()[-8:]}, attempt {task.attempt + 1}"
         return f"{spec.name} is done"

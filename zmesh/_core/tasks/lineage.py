@@ -19,6 +19,7 @@ from typing import Any, ClassVar
 
 from zmesh._base.dataclass import dataclass
 from zmesh._core.effects import Effect, Send
+from zmesh._core.object_values import error_text, is_lost, node_of, segment_key
 from zmesh._core.objects.locations import Locations
 from zmesh._core.objects.references import References
 from zmesh._core.records import Entry, Handles, Inputs, Spec, Task
@@ -26,7 +27,17 @@ from zmesh._core.tasks.lifecycle import OwnedTasks
 from zmesh._core.tasks.streams import is_abandoned
 from zmesh._core.timers import Timers
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID, node_peer, split_object_id
-from zmesh._wire.messages import ERROR, FAILED, INLINE, PENDING, STORED, Resolve
+from zmesh._wire.messages import (
+    ERROR,
+    FAILURE_STATUSES,
+    INLINE,
+    PENDING,
+    STORED,
+    Failure,
+    Location,
+    LostArgument,
+    Resolve,
+)
 from zmesh._wire.messages.objects import Forget, Missing, Remember, Seek
 
 LINEAGE_BYTES_MAX = 64 * 1024 * 1024  # per owner
@@ -35,9 +46,18 @@ EVICT_AMONG = 16  # eviction picks the largest among this many of the oldest rec
 _GONE_FROM = "its data is no longer on the node that stored it"
 NOT_MADE_BY_A_TASK = "it was put, came from an actor, or is an item of a stream that cannot be replayed"
 
-Failure = tuple[str, str, dict[str, Any]]  # an ERROR value
 Then = Callable[[Failure | None, float], None]  # called with the error (None on success) and the time
-Source = Entry | tuple[int, int]  # an input: an entry, or (seq, index) of another recipe
+
+
+@dataclass(slots=True)
+class RecipeResult:
+    """An input that is a result of another recipe, and so can be recomputed after it was freed."""
+
+    seq: int
+    index: int
+
+
+Source = Entry | RecipeResult  # an input of a recipe
 
 
 @dataclass(slots=True)
@@ -59,7 +79,7 @@ class LineageRecord:
     items: int = 0  # of a stream: how many it yielded
     kept_items: Sequence[int] = ()  # the indexes that a replay must keep; it frees the others as they arrive
     children: int = 0  # the number of inputs of other recipes that refer to this one
-    again: Task | None = None  # the rerun in progress
+    rerun: Task | None = None  # the rerun in progress
     wanted: dict[int, list[Then]] = field(default_factory=dict)  # {index: callbacks that wait for it}
     gone: dict[NodeID, bool] = field(default_factory=dict)  # the nodes that stored the results in `wanted`
 
@@ -99,7 +119,7 @@ class Lineage:
 
     # Recording and evicting lineage.
 
-    def note(self, task: Task, results: list[Entry]) -> None:
+    def record(self, task: Task, results: list[Entry]) -> None:
         """Record the lineage of a task's stored results, just before the task is resolved.
 
         Results of actor calls are never reconstructed, because they depend on the actor's state at the time.
@@ -125,9 +145,14 @@ class Lineage:
     def _keep(self, recipe: LineageRecord, task: Task) -> None:
         args, inputs = task.args, task.inputs
         recipe.args = args
-        recipe.nbytes = RECIPE_BYTES + (len(args) if type(args) is bytes else args[1])
+        args_seq: int | None = None
+        if type(args) is bytes:
+            nbytes = len(args)
+        else:
+            _, nbytes, _, args_seq = args
+        recipe.nbytes = RECIPE_BYTES + nbytes
         for entry in inputs.held if inputs is not None else ():
-            if type(args) is not bytes and entry.seq == args[3] and not _is_borrowed(entry):
+            if entry.seq == args_seq and not _is_borrowed(entry):
                 entry.refs += 1
                 recipe.large = entry
             else:
@@ -139,7 +164,7 @@ class Lineage:
                 recipe.nbytes += len(entry.value)
                 recipe.nested += entry.share.inside if entry.share is not None else []
             elif parent is not None and parent.entries.get(entry.index) is entry:
-                recipe.deps.append((entry.seq, entry.index))
+                recipe.deps.append(RecipeResult(entry.seq, entry.index))
                 parent.children += 1
             else:
                 recipe.deps.append(entry)
@@ -168,7 +193,7 @@ class Lineage:
         if self._runnable.pop(recipe.seq, None) is None:
             return []
         self._nbytes -= recipe.nbytes
-        parents = [self._recipes[source[0]] for source in recipe.deps if isinstance(source, tuple)]
+        parents = [self._recipes[source.seq] for source in recipe.deps if isinstance(source, RecipeResult)]
         for parent in parents:
             parent.children -= 1
         large, recipe.large = recipe.large, None
@@ -180,19 +205,19 @@ class Lineage:
     def _drop_unused(self, todo: list[LineageRecord]) -> None:
         while todo:
             recipe = todo.pop()
-            used = recipe.entries or recipe.remembered or recipe.children or recipe.again is not None
+            used = recipe.entries or recipe.remembered or recipe.children or recipe.rerun is not None
             if not used and self._recipes.get(recipe.seq) is recipe:
                 todo += self._empty(recipe)
                 del self._recipes[recipe.seq]
 
-    def freed(self, entry: Entry, place: Any) -> None:
+    def freed(self, entry: Entry, location: Location) -> None:
         """Handle the local release of a stored result. If it is shared, keep the recipe until its home sends Forget."""
         recipe = self._recipes.get(entry.seq)
         if recipe is None or recipe.entries.get(entry.index) is not entry:
             return
         del recipe.entries[entry.index]
         if entry.share is not None and entry.share.promoted:
-            recipe.remembered[entry.index] = _node(place) if entry.status == STORED else b""
+            recipe.remembered[entry.index] = node_of(location) if entry.status == STORED else b""
             self._effects.append(Send(self._references.node, Remember([self._references.oid(entry)])))
         self._drop_unused([recipe])
 
@@ -206,8 +231,8 @@ class Lineage:
 
     # Lost objects.
 
-    def remake(self, entry: Entry, place: Any, why: str, then: Then) -> None:
-        """Reconstruct a stored entry whose data is no longer at `place`, and call `then` with the outcome.
+    def remake(self, entry: Entry, location: Location, why: str, then: Then) -> None:
+        """Reconstruct a stored entry whose data is no longer at `location`, and call `then` with the outcome.
 
         By then, the entry has its new location or value. Nothing happens before the next tick.
         """
@@ -218,40 +243,42 @@ class Lineage:
             self._references.drop(entry)
 
         if _is_borrowed(entry):
-            self._seek(entry, place, on_done)
+            self._seek(entry, location, on_done)
         else:
-            self._timers.set(0.0, lambda now: self._remake(entry, place, why, on_done, now))
+            self._timers.set(0.0, lambda now: self._remake(entry, location, why, on_done, now))
 
-    def _remake(self, entry: Entry, place: Any, why: str, then: Then, now: float) -> None:
+    def _remake(self, entry: Entry, location: Location, why: str, then: Then, now: float) -> None:
         recipe = self._recipes.get(entry.seq)
-        if entry.status != STORED or _segment_key(entry.value) != _segment_key(place):
+        if entry.status != STORED or segment_key(entry.value) != segment_key(location):
             then(None, now)  # it has already been reconstructed
         elif recipe is None or recipe.entries.get(entry.index) is not entry:
-            failure = self._lost(self._references.oid(entry), why, self._maker_unknown(entry))
+            failure = self._lost(self._references.oid(entry), why, self._why_no_lineage(entry))
             streams = self._tasks.streams
-            if not streams.await_item(entry, place, now, lambda made, at: then(None if made else failure, at)):
+            if not streams.await_item(
+                entry, location, now, lambda replayed, at: then(None if replayed else failure, at)
+            ):
                 then(failure, now)
         else:
-            self._want(recipe, entry.index, _node(place), why, then, now)
+            self._want(recipe, entry.index, node_of(location), why, then, now)
 
     @staticmethod
-    def _maker_unknown(entry: Entry) -> str:
+    def _why_no_lineage(entry: Entry) -> str:
         if type(entry) is Task:
             return f"{entry.spec.name} created it when the mesh had one host, so no lineage was kept"
         return NOT_MADE_BY_A_TASK
 
     def recover(self, entry: Entry, then: Then) -> None:
         """Recover an entry that another process could not fetch: try to copy it here, and otherwise reconstruct it."""
-        place = entry.value
+        location = entry.value
         if _is_borrowed(entry) or not self._places.is_away(entry):
-            self.remake(entry, place, _GONE_FROM, then)
+            self.remake(entry, location, _GONE_FROM, then)
             return
         entry.refs += 1
 
         def on_copied() -> None:
             status, value = self._places.location(entry)
-            if status == ERROR and value[0] == "ObjectLostError":
-                self.remake(entry, place, value[1], then)
+            if is_lost(status, value):
+                self.remake(entry, location, error_text(value), then)
             else:
                 self._timers.set(0.0, lambda now: then(value if status == ERROR else None, now))
             self._references.drop(entry)
@@ -260,14 +287,14 @@ class Lineage:
 
     def _want(self, recipe: LineageRecord, index: int, stored_on: NodeID, why: str, then: Then, now: float) -> None:
         """Run the task of a recipe for one of its results, and for all results that were lost with it."""
-        if recipe.again is None:
+        if recipe.rerun is None:
             chain = self._find_obstacle(recipe)
             if chain:
                 then(self._lost(self._references.own_id(recipe.seq, index), why, chain), now)
                 return
         recipe.wanted.setdefault(index, []).append(then)
         recipe.gone[stored_on] = True
-        if recipe.again is None:
+        if recipe.rerun is None:
             self._start(recipe, now)
 
     @staticmethod
@@ -280,19 +307,19 @@ class Lineage:
         """Return what must run first: (recipe, index) of inputs that were freed."""
         freed = []
         for source in recipe.deps:
-            if isinstance(source, tuple):
-                parent, index = self._recipes[source[0]], source[1]
+            if isinstance(source, RecipeResult):
+                parent, index = self._recipes[source.seq], source.index
                 if index not in parent.entries and index not in parent.remembered:
                     freed.append((parent, index))
         return freed
 
-    def _find_obstacle(self, recipe: LineageRecord) -> str:
-        """Return why the task cannot be rerun, with the chain of dependencies to the cause, or "" if it can."""
+    def _find_obstacle(self, recipe: LineageRecord) -> str | None:
+        """Return why the task cannot be rerun, with the chain of dependencies to the cause, or None if it can."""
         seen = {recipe.seq: True}
         todo = [(recipe, "")]
         while todo:
             current, chain = todo.pop()
-            if current.again is not None:
+            if current.rerun is not None:
                 continue
             reason = self._reason(current)
             if reason:
@@ -302,9 +329,9 @@ class Lineage:
                     seen[parent.seq] = True
                     oid = self._references.own_id(parent.seq, index).hex()
                     todo.append((parent, f"{chain}{current.spec.name} needs object {oid} to recompute it, and "))
-        return ""
+        return None
 
-    def _reason(self, recipe: LineageRecord) -> str:
+    def _reason(self, recipe: LineageRecord) -> str | None:
         spec, name = recipe.spec, recipe.spec.name
         if recipe.why:
             return recipe.why
@@ -315,7 +342,7 @@ class Lineage:
             if not entry.refs:
                 oid = self._references.oid(entry).hex()
                 return f"{name} needs object {oid} to run again, which was put or borrowed, and has no ref left"
-        return ""
+        return None
 
     def _start(self, recipe: LineageRecord, now: float) -> None:
         """Rerun a task, after the tasks that produce its freed inputs."""
@@ -323,17 +350,17 @@ class Lineage:
         started = []
         while todo:
             current = todo[-1]
-            prerequisites = [parent for parent, _ in self._freed_inputs(current) if parent.again is None]
-            if current.again is not None or not prerequisites:
+            prerequisites = [parent for parent, _ in self._freed_inputs(current) if parent.rerun is None]
+            if current.rerun is not None or not prerequisites:
                 todo.pop()
-                if current.again is None:
+                if current.rerun is None:
                     self._run(current, now)
                     started.append(current)
             else:
                 todo += prerequisites
         for current in started:
-            assert current.again is not None
-            if current.again.status != PENDING:  # an input had failed
+            assert current.rerun is not None
+            if current.rerun.status != PENDING:  # an input had failed
                 self._ended(current, now)
 
     def _run(self, recipe: LineageRecord, now: float) -> None:
@@ -342,7 +369,7 @@ class Lineage:
             if isinstance(source, Entry):
                 deps.append(source)
                 continue
-            parent, index = self._recipes[source[0]], source[1]
+            parent, index = self._recipes[source.seq], source.index
             if index in parent.entries:
                 deps.append(parent.entries[index])
             elif index in parent.remembered:
@@ -350,8 +377,8 @@ class Lineage:
                 deps.append(entry)
                 borrowed.append(entry)
             else:
-                assert parent.again is not None
-                deps.append(_results(parent.again)[index])
+                assert parent.rerun is not None
+                deps.append(_results(parent.rerun)[index])
         held = [*recipe.nested, *([recipe.large] if recipe.large is not None else [])]
         inputs = Inputs(deps, held) if deps or held else None
         recipe.attempt += 1
@@ -362,9 +389,9 @@ class Lineage:
                 recipe.kept_items = [*recipe.entries, *recipe.remembered]
             self._tasks.streams.prepare_replay(task, recipe.items, recipe.kept_items)
         self._tasks.submit(task, now)
-        recipe.again = task
-        if recipe.again.status == PENDING:
-            self._tasks.when_resolved(recipe.again, lambda then: self._ended(recipe, then))
+        recipe.rerun = task
+        if recipe.rerun.status == PENDING:
+            self._tasks.when_resolved(recipe.rerun, lambda then: self._ended(recipe, then))
         for entry in borrowed:
             self._references.drop(entry)
 
@@ -380,13 +407,13 @@ class Lineage:
         self._is_finishing = False
 
     def _finish(self, recipe: LineageRecord, now: float) -> None:
-        task, recipe.again = recipe.again, None
+        task, recipe.rerun = recipe.rerun, None
         assert task is not None
         noted = self._recipes.get(task.seq)
         recipe.attempt = task.attempt if noted is None else noted.attempt
         wanted, recipe.wanted = recipe.wanted, {}
         results = _results(task)
-        if task.status not in (FAILED, ERROR):
+        if task.status not in FAILURE_STATUSES:
             for index in self._also_lost(recipe, wanted):
                 self._adopt(recipe, index, results[index])
         recipe.gone.clear()
@@ -405,13 +432,13 @@ class Lineage:
         """Return the other results that were stored on the same nodes. Restoring them in this run saves retries."""
         entries = {index: entry for index, entry in recipe.entries.items() if entry.status == STORED}
         remote = [index for index, entry in entries.items() if self._places.is_away(entry)]
-        places = {index: _node(entries[index].value) for index in remote} | recipe.remembered
-        return [index for index, node in places.items() if node in recipe.gone and index not in wanted]
+        nodes = {index: node_of(entries[index].value) for index in remote} | recipe.remembered
+        return [index for index, node in nodes.items() if node in recipe.gone and index not in wanted]
 
     def _failure(self, recipe: LineageRecord, index: int, task: Task) -> Failure | None:
-        if task.status not in (FAILED, ERROR):
+        if task.status not in FAILURE_STATUSES:
             return None
-        reason = task.value[1] if task.status == ERROR else "it raised an exception this time"
+        reason = error_text(task.value) if task.status == ERROR else "it raised an exception this time"
         oid = self._references.own_id(recipe.seq, index)
         return self._lost(
             oid, "its data is lost", f"{recipe.spec.name} was run again to recompute it, and failed: {reason}"
@@ -429,12 +456,12 @@ class Lineage:
                 recipe.entries.pop(index, None)
         else:
             if index in recipe.remembered:
-                recipe.remembered[index] = _node(recomputed.value) if recomputed.status == STORED else b""
+                recipe.remembered[index] = node_of(recomputed.value) if recomputed.status == STORED else b""
             self._places.hand_over(self._references.own_id(recipe.seq, index), recomputed)
 
     # Requests.
 
-    def starved(self, task: Task, lost: list[Any], now: float) -> None:
+    def starved(self, task: Task, lost: list[LostArgument], now: float) -> None:
         """Recover the arguments that a worker could not fetch, each (key, segment, producer), and requeue the task."""
         tried = {key if isinstance(key, bytes) else tuple(key): (segment, by) for key, segment, by in lost}
         inputs = task.inputs
@@ -463,7 +490,7 @@ class Lineage:
             recipe = self._recipes.get(seq)
             entry = self._references.own(seq, index)
             answer = self._answer(oid, entry)
-            if entry is not None and entry.status == STORED and _segment_key(entry.value) == (segment, producer):
+            if entry is not None and entry.status == STORED and segment_key(entry.value) == (segment, producer):
                 self.recover(entry, answer)
             elif entry is not None:
                 answer(None, now)
@@ -485,15 +512,16 @@ class Lineage:
 
     # Borrowed objects.
 
-    def _seek(self, entry: Entry, place: Any, then: Then) -> None:
+    def _seek(self, entry: Entry, location: Location, then: Then) -> None:
         oid = entry.share.oid if entry.share is not None else None
         assert oid is not None
         known = self._sought.get(oid)
         if known is not None:
-            known[1].append(then)
+            _, waiters = known
+            waiters.append(then)
             return
         self._sought[oid] = (entry, [then])
-        segment, _, producer = place
+        segment, _, producer = location
         self._effects.append(Send(node_peer(oid[:NODE_ID_BYTES]), Missing([(oid, segment, producer)])))
 
     def fetched(self, objects: list[Any], now: float) -> None:
@@ -511,7 +539,7 @@ class Lineage:
         if gone:
             self._effects.append(Send(self._references.node, Seek(gone)))
 
-    def lose_node(self, failure: Any, now: float) -> None:
+    def lose_node(self, failure: Failure, now: float) -> None:
         """Handle the loss of the local node: fail pending requests, and drop lineage kept only for borrowers."""
         self.fetched([(oid, ERROR, failure) for oid in list(self._sought)], now)
         for recipe in list(self._recipes.values()):
@@ -526,13 +554,13 @@ class Lineage:
         needed: dict[int, int] = {}
         for recipe in self._runnable.values():
             for source in recipe.deps:
-                if isinstance(source, tuple):
-                    needed[source[0]] = needed.get(source[0], 0) + 1
+                if isinstance(source, RecipeResult):
+                    needed[source.seq] = needed.get(source.seq, 0) + 1
         for seq, recipe in self._recipes.items():
             assert recipe.children == needed.get(seq, 0), (recipe.children, needed.get(seq, 0))
-            assert recipe.entries or recipe.remembered or recipe.children or recipe.again is not None
+            assert recipe.entries or recipe.remembered or recipe.children or recipe.rerun is not None
             assert bool(recipe.why) != (seq in self._runnable)
-            assert not recipe.wanted or recipe.again is not None
+            assert not recipe.wanted or recipe.rerun is not None
             assert bool(recipe.wanted) == bool(recipe.gone)
             assert all(entry.refs or (entry.share is not None) for entry in recipe.entries.values())
 
@@ -544,15 +572,6 @@ class Lineage:
 
 def _is_borrowed(entry: Entry) -> bool:
     return entry.share is not None and entry.share.oid is not None
-
-
-def _segment_key(place: Any) -> tuple[int, bytes]:
-    return place[0], place[2]
-
-
-def _node(place: Any) -> NodeID:
-    node: NodeID = place[2][:NODE_ID_BYTES]
-    return node
 
 
 def _results(task: Task) -> list[Entry]:

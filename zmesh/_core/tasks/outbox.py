@@ -1,11 +1,10 @@
 """Buffers the results of tasks and actor calls briefly, so that several are sent in one message."""
 
 from collections.abc import Callable
-from typing import Any
 
 from zmesh._core.effects import Effect, Send
 from zmesh._wire.ids import PeerID
-from zmesh._wire.messages import Done
+from zmesh._wire.messages import Done, Key, Result
 
 FLUSH_AGE_S = 0.002  # the longest that a result is buffered
 FLUSH_RESULTS_MAX = 128  # half a batch: the next one is on its way while the other half runs
@@ -23,15 +22,15 @@ class Outbox:
         due: {receiver: its results}, in the order in which they were made.
     """
 
-    def __init__(self, effects: list[Effect], keeps: Callable[[PeerID], list[Any]]) -> None:
+    def __init__(self, effects: list[Effect], keeps: Callable[[PeerID], list[Key]]) -> None:
         self._effects = effects
         self._keeps = keeps
-        self.due: dict[PeerID, list[Any]] = {}
+        self.due: dict[PeerID, list[Result]] = {}
         self._oldest_s = 0.0  # when the first of them was added
         self._count = 0
         self._bytes = 0
 
-    def add(self, peer: PeerID, result: Any, size: int, now: float) -> None:
+    def add(self, peer: PeerID, result: Result, size: int, now: float) -> None:
         """Buffer a result. `size` is its encoded size in bytes."""
         due = self.due
         if not due:

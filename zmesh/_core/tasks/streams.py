@@ -9,16 +9,16 @@ bytes were lost with a node come again with the next attempt.
 """
 
 from collections.abc import Callable, Iterable
-from typing import Any
 
 from zmesh._core.effects import Effect, Resolved, Send
+from zmesh._core.object_values import node_of
 from zmesh._core.objects.locations import Locations
 from zmesh._core.objects.nested_references import NestedReferences
 from zmesh._core.objects.references import References
 from zmesh._core.records import LEASED, Creation, Entry, Task
 from zmesh._core.timers import Timers
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID
-from zmesh._wire.messages import ABANDONED, COUNT_MAX, PENDING, STORED, Consumed
+from zmesh._wire.messages import ABANDONED, COUNT_MAX, PENDING, STORED, Consumed, Location, StreamItem
 
 REPLAY_WAIT_S = 10.0  # the wait for a node to be declared dead after a failed fetch; exceeds the suspicion timeout
 
@@ -60,7 +60,7 @@ class OwnedStreams:
         """A new attempt of a task, which may be a stream, will begin with item 0."""
         self._seen.pop(task.seq, None)
 
-    def item(self, task: Task, item: Any) -> None:
+    def item(self, task: Task, item: StreamItem) -> None:
         """Accept an item of a running stream: (index, status, value, nested references)."""
         index, status, value, inside = item
         assert task.outputs is not None
@@ -85,58 +85,58 @@ class OwnedStreams:
         if task.waiter is not None:
             Resolved.add(self._effects, task)
 
-    def _replayed(self, task: Task, item: Any) -> None:
+    def _replayed(self, task: Task, item: StreamItem) -> None:
         """Handle an item that a retry has yielded again. It replaces the original only if that was on a lost node."""
         index, status, value, inside = item
         assert task.outputs is not None
         output = task.outputs[index]
-        if _node_of(output) in self._gone.get(task.seq, ()):
+        if _stored_on(output) in self._gone.get(task.seq, ()):
             replacement = Entry(task.seq, index, status, value)
             if inside:
                 self._nested.inside(replacement, inside)
             self._places.replace(output, replacement)
         elif status == STORED:
             self._references.free_segment(value)
-        self._notify_waiters(task.seq, index, made=True)
+        self._notify_waiters(task.seq, index, replayed=True)
 
-    def _notify_waiters(self, seq: int, index: int, *, made: bool) -> None:
-        for over in self._missed.pop((seq, index), ()):
-            self._timers.set(0.0, lambda now, over=over: over(made, now))  # type: ignore[misc]  # `over` is bound
+    def _notify_waiters(self, seq: int, index: int, *, replayed: bool) -> None:
+        for callback in self._missed.pop((seq, index), ()):
+            self._timers.set(0.0, lambda now, callback=callback: callback(replayed, now))  # type: ignore[misc]
 
-    def await_item(self, item: Entry, place: Any, now: float, over: ReplayCallback) -> bool:
+    def await_item(self, item: Entry, location: Location, now: float, callback: ReplayCallback) -> bool:
         """Register a callback for when a lost item is yielded again. Return False instead if that cannot happen."""
         task = self._open.get(item.seq)
         if task is None:
             return False
-        if task.state == LEASED and not (task.attempt and self._seen.get(item.seq, 0) <= item.index):
+        if task.state is LEASED and not (task.attempt and self._seen.get(item.seq, 0) <= item.index):
             assert task.thief is not None
-            node, attempt = place[2][:NODE_ID_BYTES], task.attempt
+            node, attempt = node_of(location), task.attempt
             if task.thief.peer and task.thief.peer[:NODE_ID_BYTES] != node:
                 return False
 
             def expire(then: float) -> None:
                 del then
-                if task.state == LEASED and task.attempt == attempt:
-                    self._notify_waiters(item.seq, item.index, made=False)
+                if task.state is LEASED and task.attempt == attempt:
+                    self._notify_waiters(item.seq, item.index, replayed=False)
 
             self._timers.set(now + REPLAY_WAIT_S, expire)
-        self._missed.setdefault((item.seq, item.index), []).append(over)
+        self._missed.setdefault((item.seq, item.index), []).append(callback)
         return True
 
-    def over(self, task: Task) -> None:
+    def task_resolved(self, task: Task) -> None:
         """Drop the stream state of a resolved task, and fail the waiters for lost items that were not replayed."""
         self._open.pop(task.seq, None)
         self._replays.pop(task.seq, None)
         self._taken.pop(task.seq, None)
         self._seen.pop(task.seq, None)
         self._gone.pop(task.seq, None)
-        for seq, index in [key for key in self._missed if key[0] == task.seq]:
-            self._notify_waiters(seq, index, made=False)
+        for seq, index in [(seq, index) for seq, index in self._missed if seq == task.seq]:
+            self._notify_waiters(seq, index, replayed=False)
 
     def node_gone(self, node: NodeID) -> None:
         """Record which streams had items on a lost node. Call this before the node's tasks are retried."""
         for task in self._open.values():
-            if any(_node_of(output) == node for output in task.outputs or ()):
+            if any(_stored_on(output) == node for output in task.outputs or ()):
                 self._gone.setdefault(task.seq, {})[node] = True
 
     def _begun(self, task: Task) -> None:
@@ -148,7 +148,7 @@ class OwnedStreams:
 
     def _send_consumed(self, task: Task, count: int) -> None:
         # An actor has no peer between its death and the news of it.
-        if task.state == LEASED and task.thief is not None and task.thief.peer:
+        if task.state is LEASED and task.thief is not None and task.thief.peer:
             self._effects.append(Send(task.thief.peer, Consumed(task.seq, count)))
 
     def consumed(self, task: Task, count: int) -> None:
@@ -166,10 +166,9 @@ class OwnedStreams:
         self._send_consumed(task, ABANDONED)
 
 
-def _node_of(output: Entry) -> NodeID | None:
+def _stored_on(output: Entry) -> NodeID | None:
     """Return the node that stores an item, or None if the item is not in the object store."""
-    node: NodeID | None = output.value[2][:NODE_ID_BYTES] if output.status == STORED and output.value else None
-    return node
+    return node_of(output.value) if output.status == STORED and output.value else None
 
 
 def is_abandoned(task: Task) -> bool:

@@ -7,6 +7,7 @@ and never runs or unpickles them.
 
 from collections import deque
 from collections.abc import Callable
+from enum import Enum, auto
 from math import inf
 from typing import Any, ClassVar
 
@@ -27,13 +28,18 @@ from zmesh._wire.messages import (
     Detach,
     GiveBack,
     HostFailure,
+    Key,
     Shape,
     Steal,
+    TaskRecord,
     Unblocked,
     Unsteal,
     Unstolen,
     Work,
     WorkerFree,
+    attempt_of,
+    seq_of,
+    spec_index_of,
 )
 from zmesh._wire.messages.actors import BecomeActor
 
@@ -43,7 +49,16 @@ FAR_STALL_MAX_S = 5.0  # the longest that a remote victim's tasks wait behind a 
 RUN_FIRST_S = 0.5  # after a Detach; any later, the node may have lent the resources of this worker to another
 LINKS_MAX = 64  # open links to victims; a worker meets few in its life
 
-FREE, ATTACHED, CLOSING = "free", "attached", "closing"
+
+class AttachmentState(Enum):
+    """A worker's relation to its victim."""
+
+    FREE = auto()
+    ATTACHED = auto()
+    CLOSING = auto()  # detached, but a task is still running or more work may be in flight
+
+
+FREE, ATTACHED, CLOSING = AttachmentState
 
 
 class ThiefHalf:
@@ -61,7 +76,7 @@ class ThiefHalf:
         node: PeerID,
         effects: list[Effect],
         *,
-        keeps: Callable[[PeerID], list[Any]],
+        keeps: Callable[[PeerID], list[Key]],
         watched: Callable[[], list[PeerID]],
         pulls: Pulls,
     ) -> None:
@@ -84,7 +99,7 @@ class ThiefHalf:
         self._digests: dict[bytes, int] = {}  # {function digest: the number of specs that use it}
         self._ran: dict[int, WorkSpec] = {}  # the specs that have run since the last Done
         self._forgotten: list[WorkSpec] = []  # functions that the victim does not have any more
-        self._queue: deque[Any] = deque()  # task records not started, in the order they came
+        self._queue: deque[TaskRecord] = deque()  # task records not started, in the order they came
         self._outbox = Outbox(effects, keeps)
         self._links: dict[PeerID, bool] = {}  # {victim: True} with an open link
         self._arguments = Arguments(pulls)
@@ -93,7 +108,7 @@ class ThiefHalf:
 
     def attach(self, message: Attach) -> None:
         """Start to steal from a victim."""
-        assert self.state == FREE
+        assert self.state is FREE
         self.state = ATTACHED
         self.victim, self.epoch, self.shape, self.job = message.victim, message.epoch, message.shape, message.job
         self._withdrawn = self.victim_dead = self._has_run = False
@@ -122,7 +137,7 @@ class ThiefHalf:
         """Detach from the victim as soon as none of its tasks is running here."""
         if message.dead:
             self._unlink(message.victim)
-        if self.state == FREE or message.epoch != self.epoch:
+        if self.state is FREE or message.epoch != self.epoch:
             return  # a Detach that crossed our WorkerFree
         if message.dead:
             self._arguments.forget(self.victim, self._queue)
@@ -132,7 +147,7 @@ class ThiefHalf:
             if self.running is not None:
                 self.running.stopped = CANCELLED  # otherwise a stream would wait for its reader forever
             self.state = CLOSING
-        elif self.state == ATTACHED:
+        elif self.state is ATTACHED:
             self.state = CLOSING
             self._keep_first_until = now + RUN_FIRST_S if message.run_first else -inf
             self._give_back_closing(now)
@@ -147,7 +162,7 @@ class ThiefHalf:
         self._return(records[1:] if may_keep and not self._arguments.awaits(self.victim, records[0]) else records)
 
     def _leave(self) -> None:
-        if self.state != CLOSING or self.running is not None or self._queue or not self._withdrawn:
+        if self.state is not CLOSING or self.running is not None or self._queue or not self._withdrawn:
             return
         assert not self._outbox.due
         self.state = FREE
@@ -162,23 +177,24 @@ class ThiefHalf:
         if peer != self.victim:
             return
         for record in message.specs:
-            if len(record) == 1:
-                self._forget(record[0])
+            index, *definition = record
+            if not definition:
+                self._forget(index)
             else:
-                spec = self._specs[record[0]] = WorkSpec(record)
+                spec = self._specs[index] = WorkSpec(record)
                 self._digests[spec.digest] = self._digests.get(spec.digest, 0) + 1
         self._queue.extend(message.tasks)
         self._arguments.fetch(peer, message.tasks)
         if self.blocked or self.victim_dead:
             self.give_back()
-        elif self.state == CLOSING:
+        elif self.state is CLOSING:
             self._give_back_closing(now)
         elif self._stalled:
             self._give_back_stalled()
 
     def _forget(self, index: int) -> None:
         """Forget a function, unless a task is queued here that its victim has given up."""
-        if index in self._specs and all(task[2] != index for task in self._queue):
+        if index in self._specs and all(spec_index_of(task) != index for task in self._queue):
             gone = self._specs.pop(index)
             self._digests[gone.digest] -= 1
             if not self._digests[gone.digest]:
@@ -209,7 +225,7 @@ class ThiefHalf:
             self._effects.append(Interrupt(peer, message.seq, message.attempt))
             return True
         for record in self._queue:
-            if record[0] == message.seq:
+            if seq_of(record) == message.seq:
                 self._queue.remove(record)
                 self._arguments.forget(peer, [record])
                 self._outbox.add(peer, (message.seq, message.attempt, ERROR, NOT_STARTED), 0, now)
@@ -227,16 +243,17 @@ class ThiefHalf:
             if self._outbox.due:
                 self.flush()
             return None
-        spec = self._specs[record[2]]
+        running = Running(self.victim, self._specs, record, now)
+        spec = running.spec
         if spec.peak_s is None and self._ran:  # the same function may just have run with other options
             last = next(reversed(self._ran.values()))
             spec.peak_s = last.peak_s if last.digest == spec.digest else None
         if self._outbox.due and self._outbox.cannot_wait(spec.peak_s, now):
             self.flush()
         self._has_run = True
-        running = self.running = Running(self.victim, spec, record, now)
+        self.running = running
         if self._arguments.awaited:
-            self._arguments.place(running)
+            self._arguments.localize(running)
         return running
 
     def pulled(self, now: float) -> None:
@@ -246,7 +263,7 @@ class ThiefHalf:
             if lost:
                 self._queue.remove(record)
                 self._arguments.forget(self.victim, [record])
-                self._outbox.add(self.victim, (record[0], record[1], LOST, lost), 64 * len(lost), now)
+                self._outbox.add(self.victim, (*attempt_of(record), LOST, lost), 64 * len(lost), now)
                 self.flush()
 
     def finished(self, status: int, value: Any, inside: list[bytes], size: int, now: float) -> None:
@@ -262,9 +279,9 @@ class ThiefHalf:
         if self.victim_dead:
             self._leave()
             return
-        result: Any = (running.seq, running.attempt, status, value)
+        result = (running.seq, running.attempt, status, value)
         self._outbox.add(self.victim, (*result, inside) if inside else result, size, now)
-        if self.state == CLOSING:
+        if self.state is CLOSING:
             self.flush()
             self._leave()
 
@@ -289,7 +306,7 @@ class ThiefHalf:
         timings = []
         for spec in self._ran.values():
             timings.append((spec.index, spec.longest_s))
-            spec.longest_s = -1.0
+            spec.longest_s = 0.0
         self._ran.clear()
         self._outbox.flush(timings)
 
@@ -297,7 +314,7 @@ class ThiefHalf:
         """Return everything not started, newest first."""
         self._return(list(self._queue))
 
-    def _return(self, records: list[Any]) -> None:
+    def _return(self, records: list[TaskRecord]) -> None:
         if not records:
             return
         if len(records) == len(self._queue):
@@ -306,7 +323,7 @@ class ThiefHalf:
             for record in records:
                 self._queue.remove(record)
         self._arguments.forget(self.victim, records)
-        self._effects.append(Send(self.victim, GiveBack([(record[0], record[1]) for record in reversed(records)])))
+        self._effects.append(Send(self.victim, GiveBack([attempt_of(record) for record in reversed(records)])))
 
     def block(self) -> None:
         """Release the resources of a task that waits for other tasks, and give back those queued behind it."""
@@ -357,7 +374,7 @@ class ThiefHalf:
     def check(self) -> None:
         """Verify the tables; for tests and the simulator."""
         self._arguments.check(self.victim, self._queue)
-        if self.state == FREE:
+        if self.state is FREE:
             assert not self._queue
             assert not self._outbox.due
             assert self.running is None

@@ -6,9 +6,9 @@ This is the equivalent of asyncio's "exception was never retrieved". Successful 
 from typing import Any
 
 from zmesh._core.effects import Effect, UnhandledError
+from zmesh._core.object_values import error_class
 from zmesh._core.records import WAITED, Creation, Entry, MethodCall, Task
 from zmesh._core.timers import Timers
-from zmesh._wire.messages import ERROR
 
 ACTOR_S = 1.0  # the time to retrieve a call's error after the actor's last handle is dropped
 # Errors that are not reported, because the user requested them or they end the program anyway.
@@ -28,7 +28,7 @@ class UnhandledErrors:
         self._effects = effects
         self._timers = timers
         self._at_once = False
-        self._tasks: dict[Any, Task] = {}  # {seq, or ID of an actor with a failed `__init__`: failed task}
+        self._tasks: dict[int | str, Task] = {}  # {seq, or ID of an actor with a failed `__init__`: failed task}
 
     def tell_at_once(self) -> None:
         """Report failed actor creations immediately. For processes that create actors on behalf of others."""
@@ -44,7 +44,7 @@ class UnhandledErrors:
             self._tasks[actor] = task
             if self._at_once or not task.actor.own.refs:  # type: ignore[attr-defined]  # a Creation
                 self._report(actor)
-        elif task.waiter is WAITED or (task.status == ERROR and task.value[0] in EXPECTED):
+        elif task.waiter is WAITED or error_class(task.status, task.value) in EXPECTED:
             return
         else:
             self._tasks[task.seq] = task
@@ -83,7 +83,7 @@ class UnhandledErrors:
         task = self._tasks.get(entry.seq)
         return task if any(output is entry for output in (task and task.outputs) or ()) else None
 
-    def _report(self, key: Any) -> None:
+    def _report(self, key: int | str) -> None:
         task = self._tasks.pop(key, None)
         if task is not None:
             self._effects.append(UnhandledError(task.spec.name, task.status, task.value))
@@ -94,14 +94,19 @@ def held(task: Task) -> bool:
     return any(output.refs for output in task.outputs) if task.outputs is not None else task.refs > 0
 
 
-def _dead_actor(task: Task) -> str:
-    """Return the ID of the actor if the error is that it has died, else "".
+def _dead_actor(task: Task) -> str | None:
+    """Return the ID of the actor if the error is that it has died, else None.
 
-    The creation task and all calls have this error, so it is shown once, and not if the program looked at any of them.
+    The creation task and all calls have this error, so it is shown once, and not if the program retrieved any of them.
     """
+    name = error_class(task.status, task.value)
+    attributes: dict[str, Any] = {}
+    if name is not None:
+        _, _, attributes = task.value
     if type(task) is Creation:
-        expected = task.status == ERROR and task.value[0] in EXPECTED and "actor_init_failed" not in task.value[2]
-        return "" if expected else task.actor.oid.hex()
-    if type(task) is MethodCall and task.actor.failure is not None and task.actor.failure[1] is task.value:
-        return task.actor.oid.hex()
-    return str(task.value[2].get("actor_id", "")) if task.status == ERROR and task.value[0] == "ActorDiedError" else ""
+        return None if name in EXPECTED and "actor_init_failed" not in attributes else task.actor.oid.hex()
+    if type(task) is MethodCall and task.actor.failure is not None:
+        _, actor_error = task.actor.failure
+        if actor_error is task.value:
+            return task.actor.oid.hex()
+    return str(attributes["actor_id"]) if name == "ActorDiedError" and "actor_id" in attributes else None

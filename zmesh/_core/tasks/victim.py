@@ -7,17 +7,18 @@ one message for each task. A distant worker gets enough to stay busy for a round
 
 Knows nothing of results, retries or references (_core/tasks/lifecycle.py, _core/objects/references.py).
 
-Sources: lifelines, Saraswat et al., PPoPP 2011 (a steal that finds nothing stays parked); measured in
-perf/throughput.py: batches of 256 carry 2.5 times the tasks of batches of 16.
+Sources: lifelines, Saraswat et al., PPoPP 2011 (a steal that finds nothing stays parked).
+perf/throughput.py measures the gain from large batches.
 """
 
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from itertools import chain, islice
 from math import inf, sqrt
-from typing import Any, Protocol
+from typing import Protocol
 
 from zmesh._core.effects import Effect, Send
+from zmesh._core.object_values import split_arguments
 from zmesh._core.objects.references import References
 from zmesh._core.records import LEASED, QUEUED, Creation, Spec, Task, TaskQueue, Thief
 from zmesh._core.scheduling.labels import amount_of, label_text
@@ -152,7 +153,7 @@ class Victim:
 
     def take_all(self, queue: TaskQueue) -> list[Task]:
         """Take all tasks out of a queue, to be queued elsewhere or to fail; returns them in its order."""
-        tasks = [task for priority in queue.order for task in queue.levels[priority] if task.state == QUEUED]
+        tasks = [task for priority in queue.order for task in queue.levels[priority] if task.state is QUEUED]
         for level in queue.levels.values():
             level.clear()
         queue.count = 0
@@ -197,11 +198,6 @@ class Victim:
         self._send_demand(queue, queue.peak, now)  # at once: the node is about to look for another worker
         self._schedule_review(queue, now)
 
-    @property
-    def has_actors(self) -> bool:
-        """Whether any attached worker has become an actor, even one that has since exited."""
-        return any(self.queues.get(thief.queue.key) is not thief.queue for thief in self.thieves.values())
-
     def returned(self, thief: Thief, task: Task) -> None:
         """A lease ended: by a result, a give-back or death. The caller decides what becomes of the task."""
         del thief.leased[task.seq]
@@ -224,7 +220,7 @@ class Victim:
             thief.queue.blocked.pop(peer, None)
         self._renew(thief.queue, now)
 
-    def timed(self, specs: Mapping[int, Spec], timings: list[Any]) -> None:
+    def timed(self, specs: Mapping[int, Spec], timings: list[tuple[int, float]]) -> None:
         """Update the run time estimates from [(spec index, longest run in seconds), ...]."""
         for index, longest_s in timings:
             spec = specs.get(index)
@@ -336,16 +332,17 @@ class Victim:
         tasks_max = min(share, BATCH_TASKS_MAX, LEASED_TASKS_MAX - len(leased))
         level = queue.levels[queue.order[0]] if queue.count else ()
         while queue.count and len(tasks) < tasks_max:
-            if not level or level[0].state != QUEUED:
+            if not level or level[0].state is not QUEUED:
                 level = self._level(queue)
             position = self._nearest(level, thief) if len(self.totals) > 1 else 0
             is_failing = False
             if host_filter is not None:
                 host = thief.peer[:NODE_ID_BYTES]
                 if host in host_filter.excluded(level[position]):
-                    position = next((at for at, other in _front(level) if host not in host_filter.excluded(other)), -1)
-                if position < 0:
-                    break
+                    allowed = next((at for at, other in _front(level) if host not in host_filter.excluded(other)), None)
+                    if allowed is None:
+                        break
+                    position = allowed
                 is_failing = host_filter.is_failing(level[position].spec, host)
             task = level[position]
             spec = task.spec
@@ -388,7 +385,7 @@ class Victim:
         """Return the highest priority level with a queued task, dropping cancelled ones. `queue.count` must be > 0."""
         for priority in queue.order:
             level = queue.levels[priority]
-            while level and level[0].state != QUEUED:
+            while level and level[0].state is not QUEUED:
                 level.popleft()
             if level:
                 return level
@@ -400,7 +397,7 @@ class Victim:
         best, most_bytes = 0, 0
         for position in range(min(len(level), LOOK_AHEAD_MAX)):
             task = level[position]
-            if task.state != QUEUED or (task.inputs is None and type(task.args) is bytes):
+            if task.state is not QUEUED or (task.inputs is None and type(task.args) is bytes):
                 if not position:
                     return 0  # tasks of one queue are mostly alike
                 continue
@@ -571,7 +568,7 @@ class Victim:
     def check(self) -> None:
         """Verify the tables; for tests and the simulator."""
         for queue in self.queues.values():
-            queued = [task for level in queue.levels.values() for task in level if task.state == QUEUED]
+            queued = [task for level in queue.levels.values() for task in level if task.state is QUEUED]
             assert queue.key not in self._waiting.ranks or (queue.count and not queue.thieves)
             assert len(queued) == queue.count, (len(queued), queue.count)
             for peer, thief in (*queue.idle.items(), *queue.far.items()):
@@ -581,7 +578,7 @@ class Victim:
                 assert queue.thieves[peer] is thief
             assert all(queue.thieves[peer].leased for peer in queue.blocked)
             for thief in queue.thieves.values():
-                assert all(task.thief is thief and task.state == LEASED for task in thief.leased.values())
+                assert all(task.thief is thief and task.state is LEASED for task in thief.leased.values())
                 assert not thief.alone or len(thief.leased) <= 1
 
     @staticmethod
@@ -597,7 +594,7 @@ class Victim:
 
 def _front(level: deque[Task]) -> Iterator[tuple[int, Task]]:
     """Yield (position, task) of the first tasks that are still queued."""
-    return islice(((place, task) for place, task in enumerate(level) if task.state == QUEUED), LOOK_AHEAD_MAX)
+    return islice(((index, task) for index, task in enumerate(level) if task.state is QUEUED), LOOK_AHEAD_MAX)
 
 
 def _stalled_s(queue: TaskQueue, head: Task, now: float) -> float:
@@ -610,7 +607,7 @@ def _stalled_s(queue: TaskQueue, head: Task, now: float) -> float:
 def _actors_in(queue: TaskQueue) -> int:
     """Count the queued actors that will keep their resources, unlike those that need them only to start."""
     tasks = islice(chain.from_iterable(queue.levels.values()), ACTORS_COUNTED_MAX)
-    creations = [task for task in tasks if type(task) is Creation and task.state == QUEUED]
+    creations = [task for task in tasks if type(task) is Creation and task.state is QUEUED]
     return sum(not task.spec.options.get("actor", {}).get("lent") for task in creations)
 
 
@@ -642,7 +639,8 @@ def _credit_for_round_trip(round_trip_s: float, spec: Spec) -> float:
 
 def _bytes_on(task: Task, node: NodeID | None) -> int:
     """Return the size of the task's stored arguments on a node, or on all nodes if `node` is None."""
-    places = [entry.value for entry in task.inputs.deps if entry.status == STORED] if task.inputs is not None else []
+    locations = [entry.value for entry in task.inputs.deps if entry.status == STORED] if task.inputs is not None else []
     if type(task.args) is not bytes:
-        places.append(task.args)
-    return sum(place[1] for place in places if node is None or place[2][:NODE_ID_BYTES] == node)
+        location, _ = split_arguments(task.args)
+        locations.append(location)
+    return sum(nbytes for _, nbytes, producer in locations if node is None or producer[:NODE_ID_BYTES] == node)

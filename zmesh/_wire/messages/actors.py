@@ -4,6 +4,7 @@ from dataclasses import field
 from typing import Annotated, Any
 
 from zmesh._wire.ids import ObjectID, PeerID
+from zmesh._wire.messages.tasks import TaskRecord
 from zmesh._wire.schema import Empty, Nothing, Resolved, Shape, message
 
 ACTOR_DEAD = 1 << 62  # the state version of an actor that is permanently dead
@@ -50,7 +51,7 @@ class Call:
     """
 
     specs: list[Any]
-    calls: list[Any]
+    calls: list[Annotated[TaskRecord, Any]]
     lost: int = 0
 
 

@@ -5,6 +5,7 @@ A group's ID is the NodeID of its *coordinator*, the node of the client that cre
 """
 
 from dataclasses import field
+from enum import StrEnum
 
 from zmesh._wire.ids import NodeID, PeerID
 from zmesh._wire.schema import Count, Empty, Shape, message
@@ -15,6 +16,16 @@ GroupID = PeerID  # both have the same length
 NOT_FREE = "the nodes that could hold its bundles are busy or leaving"
 HELD_BY_GROUPS = "placement groups hold the resources that its bundles need"
 GAVE_UP = "the search for a way to fit its bundles on the nodes gave up; use fewer bundle sizes, or add a node"
+
+
+class GroupStatus(StrEnum):
+    """The state of a placement group. GroupState and the status of a node carry the plain string."""
+
+    PENDING = "PENDING"
+    CREATED = "CREATED"
+    RESCHEDULING = "RESCHEDULING"
+    INFEASIBLE = "INFEASIBLE"
+    REMOVED = "REMOVED"
 
 
 @message(53)

@@ -10,6 +10,10 @@ from zmesh._wire.versions import PROTOCOL_MAJOR as PROTOCOL_MAJOR
 
 IT_LEFT = "it left"  # the reason that is reported for a member that shut down gracefully
 
+# The values of Kill.reason and WorkerDied.reason.
+KILL_TIMEOUT, KILL_CANCELLED, KILL_OOM = "timeout", "cancel", "oom"
+KILL_GROUP_REMOVED, KILL_JOB_ENDED = "group", "over"
+
 
 @message(0)
 class Hello:

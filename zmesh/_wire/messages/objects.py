@@ -13,8 +13,8 @@ from zmesh._wire.schema import (
     PENDING,
     RESOLVED,
     Count,
+    Location,
     Nothing,
-    Place,
     Resolved,
     Segment,
     Size,
@@ -30,12 +30,17 @@ _is_value = by_status({PENDING: None} | RESOLVED)
 
 
 def _is_object(value: Any) -> bool:
-    fits = type(value) is tuple and len(value) == 4
-    return fits and _is_oid(value[0]) and _is_value(value[1:3]) and are_ids(value[3])
+    if type(value) is not tuple or len(value) != 4:
+        return False
+    oid, status, content, inside = value
+    return _is_oid(oid) and _is_value((status, content)) and are_ids(inside)
 
 
 def _is_fetched(value: Any) -> bool:
-    return type(value) is tuple and len(value) == 3 and _is_oid(value[0]) and is_resolved(value[1:])
+    if type(value) is not tuple or len(value) != 3:
+        return False
+    oid, status, content = value
+    return _is_oid(oid) and is_resolved((status, content))
 
 
 @message(16)
@@ -219,7 +224,7 @@ class KeepReplica:
     """Home to node: keep a copy of the data at `place` until DropReplica. The reply is Replicated."""
 
     oid: ObjectID
-    place: Place
+    place: Location
 
 
 @message(86)
@@ -256,7 +261,7 @@ class ReplicaAt:
     """Node to node: the replica is at `place`, which is `[]` if there is none."""
 
     oid: ObjectID
-    place: Place | Nothing
+    place: Location | Nothing
 
 
 @message(141)

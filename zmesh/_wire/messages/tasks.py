@@ -1,13 +1,20 @@
 """Messages between a worker (the thief) and the client whose tasks it runs (the victim)."""
 
+from collections.abc import Callable
 from dataclasses import field
-from typing import Annotated, Any
+from operator import itemgetter
+from typing import Annotated, Any, Final
 
 from zmesh._wire.ids import ObjectID, PeerID
 from zmesh._wire.schema import RESOLVED, Count, Segment, Shape, are_ids, by_status, check_of, is_resolved, message
 
 # Statuses that occur only in Done.results, in addition to those in schema.py.
-CANCELLED, RETRYABLE, MANY, ITEM, END, LOST = 5, 6, 7, 8, 9, 10
+CANCELLED = 5  # the task was interrupted; the value is None
+RETRYABLE = 6  # as FAILED, but the task's options allow a retry
+MANY = 7  # a ReturnValue for each of several results
+ITEM = 8  # a StreamItem; the task continues
+END = 9  # the number of items of a stream that has finished
+LOST = 10  # a LostArgument for each argument that could not be fetched
 ABANDONED = -1  # only in Consumed.count
 
 # Identifies an object that a thief retains: an ObjectID if the node counts its references, otherwise (seq, index).
@@ -15,36 +22,71 @@ Key = ObjectID | tuple[int, Count]
 Attempt = tuple[int, Count]  # (seq, attempt)
 
 
-def _is_part(value: Any) -> bool:
-    return type(value) is tuple and len(value) == 3 and is_resolved(value[:2]) and are_ids(value[2])
+# The records of the per-task path. They are plain tuples, as msgpack decodes them, because building an object for each
+# would slow down every task. A field marked with ? is omitted in the common case.
+
+StoredArguments = tuple[int, int, PeerID, int]  # (segment, nbytes, producer, seq of the owner's entry)
+PackedArguments = bytes | StoredArguments
+Dependency = tuple[int, Any, Any]  # (status, value, its Key if it is stored and otherwise None)
+# (seq, attempt, spec index, depth, arguments, dependencies?)
+TaskRecord = tuple[int, int, int, int, PackedArguments] | tuple[int, int, int, int, PackedArguments, list[Dependency]]
+TASK_FIELDS: Final = 5  # without the dependencies
+
+# (seq, attempt, status, value, nested references?)
+Result = tuple[int, int, int, Any] | tuple[int, int, int, Any, list[ObjectID]]
+RESULT_FIELDS: Final = 4  # without the nested references
+ReturnValue = tuple[int, Any, list[ObjectID]]  # (status, value, nested references)
+StreamItem = tuple[int, int, Any, list[ObjectID]]  # (index, status, value, nested references)
+LostArgument = tuple[Key, Segment, PeerID]  # (key, segment, producer)
+
+# For searching queues without unpacking each record.
+seq_of: Callable[[TaskRecord | Result], int] = itemgetter(0)
+attempt_of: Callable[[TaskRecord], Attempt] = itemgetter(0, 1)
+spec_index_of: Callable[[TaskRecord], int] = itemgetter(2)
 
 
-def _is_item(value: Any) -> bool:
-    return type(value) is tuple and len(value) == 4 and _is_attempt((0, value[0])) and _is_part(value[1:])
+def unpack_result(result: Result) -> tuple[int, int, int, Any, list[ObjectID] | None]:
+    """Return (seq, attempt, status, value, nested references or None)."""
+    if len(result) == RESULT_FIELDS:
+        seq, attempt, status, value = result
+        return seq, attempt, status, value, None
+    return result[:5]  # a newer release may append fields
 
 
+def _is_return_value(record: Any) -> bool:
+    if type(record) is not tuple or len(record) != 3:
+        return False
+    status, value, inside = record
+    return is_resolved((status, value)) and are_ids(inside)
+
+
+def _is_item(record: Any) -> bool:
+    if type(record) is not tuple or len(record) != 4:
+        return False
+    index, status, value, inside = record
+    return _is_count(index) and _is_return_value((status, value, inside))
+
+
+_is_count = check_of(Count)
 _is_attempt = check_of(Attempt)
 _is_outcome = by_status(
     RESOLVED
     | {
         CANCELLED: None,
         RETRYABLE: bytes,
-        MANY: list[Annotated[Any, _is_part]],
+        MANY: list[Annotated[Any, _is_return_value]],
         ITEM: Annotated[Any, _is_item],
         END: Count,
-        LOST: list[tuple[Key, Segment, PeerID]],
+        LOST: list[LostArgument],
     }
 )
 
 
-def _is_result(value: Any) -> bool:
-    return (
-        type(value) is tuple
-        and 4 <= len(value) <= 5
-        and _is_attempt(value[:2])
-        and _is_outcome(value[2:4])
-        and (len(value) == 4 or are_ids(value[4]))
-    )
+def _is_result(record: Any) -> bool:
+    if type(record) is not tuple or len(record) not in (RESULT_FIELDS, RESULT_FIELDS + 1):
+        return False
+    seq, attempt, status, value, *optional = record
+    return _is_attempt((seq, attempt)) and _is_outcome((status, value)) and all(map(are_ids, optional))
 
 
 @message(26)
@@ -68,7 +110,7 @@ class Work:
     """
 
     specs: list[Any]
-    tasks: list[Any]
+    tasks: list[Annotated[TaskRecord, Any]]  # only clients read them, and do not validate
 
 
 @message(28)
@@ -80,7 +122,7 @@ class Done:
     still holds after their task has finished, until Unpin or Release.
     """
 
-    results: list[Annotated[Any, _is_result]]
+    results: list[Annotated[Result, _is_result]]
     timings: list[tuple[Count, float]]
     kept: list[Key]
 

@@ -1,0 +1,53 @@
+"""Accessors for the values of objects. Locations and failures stay the plain tuples that messages carry."""
+
+from typing import Any
+
+from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
+from zmesh._wire.messages.tasks import StoredArguments
+from zmesh._wire.schema import ERROR, INLINE, STORED, Failure, Location
+
+
+def node_of(location: Location) -> NodeID:
+    """Return the node that stores the data."""
+    _, _, producer = location
+    return producer[:NODE_ID_BYTES]
+
+
+def segment_key(location: Location) -> tuple[int, PeerID]:
+    """Return (segment, producer), which is how messages about lost data name a location."""
+    segment, _, producer = location
+    return segment, producer
+
+
+def split_arguments(args: StoredArguments) -> tuple[Location, int]:
+    """Return the location of a task's stored arguments, and the seq of their entry at the task's owner."""
+    segment, nbytes, producer, seq = args
+    return (segment, nbytes, producer), seq
+
+
+def size_and_segment(status: int, value: Any) -> tuple[int, int]:
+    """Return (nbytes, segment) of an object for a listing. Each is 0 if it does not apply."""
+    if status == STORED:
+        segment, nbytes, _ = value
+        return nbytes, segment
+    return len(value) if status == INLINE else 0, 0
+
+
+def error_class(status: int, value: Any) -> str | None:
+    """Return the name of the exception class if the value is a system error."""
+    if status != ERROR:
+        return None
+    name: str
+    name, _, _ = value
+    return name
+
+
+def error_text(failure: Failure) -> str:
+    """Return the message of a system error."""
+    _, text, _ = failure
+    return text
+
+
+def is_lost(status: int, value: Any) -> bool:
+    """Return whether the value is the error for data that no longer exists."""
+    return error_class(status, value) == "ObjectLostError"
