@@ -86,7 +86,7 @@ class ActorCode:
             self.when_here(process, late)
 
         def make() -> None:
-            failure = next(filter(None, map(core.places.stay, there)), None)
+            failure = next(filter(None, map(core.locations.stay, there)), None)
             if failure is not None:
                 end(m.ERROR, (failure[0], f"the actor {code['name']!r} cannot be made: {failure[1]}", {}), [])
                 return
@@ -128,7 +128,7 @@ class ActorCode:
             references.drop(entry)
 
         def local() -> None:
-            ticket = core.places.localize(there)
+            ticket = core.locations.localize(there)
             self.when(process, [ticket] if ticket is not None else [], make, still)
 
         self.carry_out_all(process)
@@ -139,13 +139,13 @@ class ActorCode:
         core = process.core
 
         def stay(entry: Entry) -> None:
-            failure = core.places.stay(entry)
+            failure = core.locations.stay(entry)
             if failure is not None:
                 core.effects.append(fx.Warn(f"an argument is not on this host: {failure[1]}"))
             core.references.drop(entry)
 
         def bring(entry: Entry) -> None:
-            core.places.when_local([entry], lambda: stay(entry))
+            core.locations.when_local([entry], lambda: stay(entry))
 
         for entry in entries:
             core.fetch(entry)

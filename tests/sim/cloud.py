@@ -152,7 +152,7 @@ class Cloud:
 
     def _receive(self, node: Node, peer: PeerID, message: Any) -> None:
         message = checked(encode(message))
-        handlers = node.core.of_clients if peer == CLIENT else node.core.of_nodes
+        handlers = node.core.client_handlers if peer == CLIENT else node.core.node_handlers
         handlers[type(message)](peer[:8], message, self.now)  # type: ignore[index]
         self._carry_out(node)
 

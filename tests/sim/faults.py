@@ -312,11 +312,11 @@ def client_tables(core: Any) -> dict[str, Any]:
         "open": tasks.open, "retried": tasks.retried, "parents": tasks.parents, "many": tasks.many,
         "dependents": tasks.dependents, "oom": tasks._oom_kills, "thieves": core.victim.thieves,
         "queued": [queue.count for queue in core.victim.queues.values() if queue.count],
-        "told": [queue.told for queue in core.victim.queues.values() if queue.told],
+        "told": [queue.reported_workers for queue in core.victim.queues.values() if queue.reported_workers],
         "lent": references._lent, "borrowed": references._borrowed, "stored": references.catalog.entries(),
         "tickets": core.tickets._tickets, "rounds": core.tickets._rounds, "owed": core.nested._owed,
         "given": core.nested._given, "views": core.borrowed._views, "uncounted": core.borrowed._uncounted,
-        "vouched": core.borrowed._told, "following": actors._following, "actors": actors.known,
+        "vouched": core.borrowed._reported, "following": actors._following, "actors": actors.known,
         "serving": actors.serving, "links": actors._links, "recipes": len(core.lineage),
         "sought": core.lineage._sought, "pulls": core.pulls._copies,
     }  # fmt: skip

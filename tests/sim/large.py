@@ -83,7 +83,7 @@ class LargeMesh(Simulation):
         self.gossip.carry_out_all(member)
 
     def _heard(self, host, node, load, now):
-        host.core.foreign_work.load_changed(node, load, now)
+        host.core.remote_work.load_changed(node, load, now)
         self.carry_out_all(host.process)
 
     def _check(self, process):

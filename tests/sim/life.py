@@ -13,7 +13,7 @@ import msgpack
 
 from tests.sim.programs import program
 from tests.sim.simulator import Process, Simulation
-from zmesh._core.objects.holds import LOOK_S
+from zmesh._core.objects.holds import REPORT_INTERVAL_S
 from zmesh._core.records import Entry, Inputs
 from zmesh._core.store import copies
 from zmesh._runtime.node.table_sizes import table_sizes
@@ -21,10 +21,10 @@ from zmesh._wire import messages as m
 
 # The tables that may have grown at the end: {table: reason}.
 KEPT = {
-    "foreign_work._announced": "what was told urgently last",
+    "remote_work._announced": "what was told urgently last",
     "submission._times._seqs": "a time for every few tasks, and a few thousand at most",
     "submission._times._times": "the same",
-    "looks._failures._kept": "the latest failures",
+    "monitoring._failures._kept": "the latest failures",
     "specs.data": "functions live as long as the program",
     "victim.queues": "one for each shape",
     "victim.totals": "grows with the mesh",
@@ -48,9 +48,9 @@ KEPT = {
     "offered_links._links_by_peer": "the same",
     "offered_links.names": "the same",
     "hold_reporter._gone": "forgotten after some looks",
-    "clients._far_configs": "living programs of other hosts",
+    "clients._remote_configs": "living programs of other hosts",
     "job_workers._ended": "workers of a program that lives, which made what may still be needed",
-    "clients.here": "drivers may have died",
+    "clients.local": "drivers may have died",
     "resources.total": "resources of groups come and go",
     "timers._heap": "cancelled ones stay until they come up",
     "timers._live": "links and looks have some",
@@ -368,7 +368,7 @@ class Life:
             if process.alive:
                 self.sim.drop(process, entry)
         # Wait until unused copies and idle workers have expired, and reconciliation has repaired the counts.
-        self.sim.run(self.sim.now + 2 * copies.UNUSED_S + 5 + looks * LOOK_S)
+        self.sim.run(self.sim.now + 2 * copies.UNUSED_S + 5 + looks * REPORT_INTERVAL_S)
         for process in self._alive():
             sizes = table_sizes(process.core)
             before = self._before.get(process.peer)

@@ -15,7 +15,7 @@ DRAIN_S = 30.0
 EVACUATE_S = 30.0
 GOODBYE_S = 1.1
 NEWS_S = 0.5  # gossip reaches all members within this time
-LOOK_S = 0.005
+POLL_INTERVAL_S = 0.005
 
 
 class Members:
@@ -105,7 +105,7 @@ class Members:
             self.carry_out_all(host.process)
             self._once(host, lambda: core.evacuation.done, self.now + EVACUATE_S, gone)
 
-        self._once(host, lambda: core.foreign_work.drained, self.now + DRAIN_S, evacuate)
+        self._once(host, lambda: core.remote_work.drained, self.now + DRAIN_S, evacuate)
 
     def _once(self, host: Host, condition: Callable[[], bool], end: float, then: Callable[[], None]) -> None:
         """Call `then` once the condition holds or the deadline `end` has passed, unless the host has died."""
@@ -113,4 +113,4 @@ class Members:
             if condition() or self.now >= end:
                 then()
             else:
-                self.at(LOOK_S, lambda: self._once(host, condition, end, then))
+                self.at(POLL_INTERVAL_S, lambda: self._once(host, condition, end, then))

@@ -59,7 +59,7 @@ class Reader:
 
     def _read(self, entry: Entry) -> None:
         if self.process.alive:
-            status, value = self.process.core.places.location(entry)
+            status, value = self.process.core.locations.location(entry)
             if status in (m.FAILED, m.ERROR):
                 self.failure = value
             else:
@@ -76,7 +76,7 @@ class Reader:
             entry = outputs[self.taken]
             self.taken += 1
             core.tasks.streams.consumed(self.task, self.taken)
-            ticket = core.places.localize([entry])
+            ticket = core.locations.localize([entry])
             self.sim.carry_out_all(self.process)
             self.sim.when(self.process, [ticket] if ticket else [], lambda: self._read(entry), lambda: not self.ended)
         elif self.task.status != m.PENDING:

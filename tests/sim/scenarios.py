@@ -340,9 +340,9 @@ def leaving(sim: Faulty) -> None:
     borrow(sim, produced[0], reader)
     host = sim.hosts[other(1)]
     if host.process.alive:
-        host.core.foreign_work.drain(sim.now)
+        host.core.remote_work.drain(sim.now)
         sim.carry_out_all(host.process)
-        sim.run_until(lambda: not host.process.alive or host.core.foreign_work.drained, 300.0)
+        sim.run_until(lambda: not host.process.alive or host.core.remote_work.drained, 300.0)
     if host.process.alive:
         host.core.evacuation.leave()
         sim.carry_out_all(host.process)

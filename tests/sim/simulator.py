@@ -18,7 +18,7 @@ import msgpack
 from tests.sim.network import Network
 from tests.sim.programs import SIGKILL, UserCode, describe_status
 from zmesh._core import effects as fx
-from zmesh._core.actors.names import SURE_S
+from zmesh._core.actors.names import SETTLE_S
 from zmesh._core.host_calls import HostCalls
 from zmesh._core.links.direct_links import LINK_NAME
 from zmesh._core.records import Entry, Executing, Handle, Inputs, Limits, Spec, Task
@@ -137,7 +137,7 @@ class Simulation(UserCode, Network):
         """Introduce the nodes to each other. Gossip is all-to-all, as in a small mesh; see large.py for a large one."""
         for host in self.hosts.values():
             for other in self.hosts.values():
-                host.core.member_up(other.id, dict(other.core.resources.total), -SURE_S)
+                host.core.member_up(other.id, dict(other.core.resources.total), -SETTLE_S)
             self.carry_out_all(host.process)
             if len(self.hosts) > 1:
                 self._beat(host)

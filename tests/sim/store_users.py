@@ -37,7 +37,7 @@ class StoreUsers(Stores):
             self._from_source(host, effect, segment, [effect.producer[:8], effect.oid[:8]])
 
         def ask(store: Store) -> None:
-            store.ledger.room(NBYTES, host.process.peer, self.now, lambda why, text: granted(store, why))
+            store.ledger.request_space(NBYTES, host.process.peer, self.now, lambda why, text: granted(store, why))
 
         self._on_store(host, ask)
 
@@ -171,11 +171,11 @@ class StoreUsers(Stores):
     def look_at(self, process: Process, entry: Entry, seconds: float) -> str:
         """Read a resolved entry, and keep a view of it for `seconds`. Returns "" or the name of the error."""
         references = process.core.references
-        ticket = process.core.places.localize([entry])
+        ticket = process.core.locations.localize([entry])
         self.carry_out_all(process)
         if ticket is not None:
             self.run_until(lambda: not process.alive or ticket.status != m.PENDING, 300.0)
-        status, place = process.core.places.location(entry)
+        status, place = process.core.locations.location(entry)
         if not process.alive or status != m.STORED:
             return str(place[0]) if process.alive and status == m.ERROR else ""
         replies: list[str] = []

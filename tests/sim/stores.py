@@ -88,9 +88,9 @@ class Stores(Simulation):
         if store.ledger.wants_trim and self.now - store.trimmed_s >= TRIM_S:
             store.ledger.trimmed()
             store.trimmed_s = self.now
-            host.core.replicas.make_room(0.0, can_spill=False)
-            host.core.copies.make_room()
-            for peer in list(host.core.clients.here):
+            host.core.replicas.free_space(0.0, can_spill=False)
+            host.core.copies.free_space()
+            for peer in list(host.core.clients.local):
                 self._send(host.process, peer, m.Trim())
         due = store.ledger.due(self.now)
         if due is not None and not self.now <= store.wake <= due:
@@ -102,7 +102,7 @@ class Stores(Simulation):
     def _look(self, host: Host, store: Store, due: float) -> None:
         if store.wake == due:
             store.wake = -1.0
-            self._on_store(host, lambda store: store.ledger.look(self.now))
+            self._on_store(host, lambda store: store.ledger.poll(self.now))
 
     def _obey(self, host: Host, store: Store, order: Order) -> None:
         match order:
@@ -213,7 +213,7 @@ class Stores(Simulation):
         def asked(store: Store) -> None:
             if process.peer in store.over:
                 return
-            request = store.ledger.room(NBYTES, process.peer, self.now, lambda why, text: granted(store, why))
+            request = store.ledger.request_space(NBYTES, process.peer, self.now, lambda why, text: granted(store, why))
             if request:
                 self._parked[segment] = (process.peer, request)
 

@@ -94,7 +94,7 @@ def test_actor_that_requests_cpus_keeps_them() -> None:
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("lossy", [False, True])
-def test_restarts_keep_the_order_and_resend_what_may_be_resent(seed: int, lossy: bool) -> None:
+def test_restarts_preserve_call_order_and_resend_retryable_calls(seed: int, lossy: bool) -> None:
     sim = Simulation(seed, lossy=lossy)
     driver = sim.driver("d")
     handle = sim.create(driver, ACTOR, restarts=-1)
@@ -421,7 +421,7 @@ def test_an_actor_that_does_not_retire_in_time_is_killed() -> None:
 
 @pytest.mark.parametrize("noticed", [(True, True), (True, False), (False, True)])
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_caller_that_was_cut_off_from_an_actor_and_not_from_its_maker_reaches_it_again(
+def test_caller_partitioned_from_an_actor_but_not_from_its_owner_reconnects(
     seed: int, noticed: tuple[bool, bool]
 ) -> None:
     """The actor's home node has no new state to report, because the actor never died."""

@@ -406,7 +406,7 @@ def test_actor_on_a_node_wrongly_declared_dead_responds_after_a_lookup_by_name(s
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_an_actor_is_found_or_made_and_answers_whichever_nodes_lose_each_other(seed: int) -> None:
+def test_get_or_create_returns_a_working_actor_under_any_partition(seed: int) -> None:
     rng = random.Random(seed)
     sim = Simulation(seed, hosts=4)
     sim.warnings = []

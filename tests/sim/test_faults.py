@@ -33,7 +33,7 @@ def tried(name: str, seed: int, fault: Fault) -> Faulty:
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_whatever_goes_wrong_once_every_result_comes_and_nothing_is_left(name: str, seed: int) -> None:
+def test_any_single_fault_loses_no_result_and_leaks_nothing(name: str, seed: int) -> None:
     for fault in chosen(name, seed, faults_of):
         tried(name, seed, fault)
 

@@ -86,7 +86,7 @@ def objects_of_another_host(n):
     def run():
         spec = pinned(driver, 1)
         results = sim.finish([sim.submit(driver, spec, program("big")) for _ in range(n)])
-        ticket = driver.core.places.localize(results)
+        ticket = driver.core.locations.localize(results)
         sim.carry_out_all(driver)
         sim.finish([ticket])
         sim.release(driver, results)

@@ -154,12 +154,12 @@ def test_large_arguments_and_results_cross_hosts(seed: int) -> None:
 
 
 def _localize(sim: Simulation, process: Process, entries: list[Entry]) -> None:
-    ticket = process.core.places.localize(entries)
+    ticket = process.core.locations.localize(entries)
     assert ticket is not None
     sim.carry_out_all(process)
     sim.run_until(lambda: ticket.status != m.PENDING, 5.0)
     for entry in entries:
-        status, place = process.core.places.location(entry)
+        status, place = process.core.locations.location(entry)
         assert status == m.STORED
         assert place[2][:8] == process.peer[:8]
 
@@ -283,10 +283,10 @@ def test_draining_node_returns_unstarted_tasks_and_finishes_the_rest(seed: int) 
     tasks = [sim.submit(driver, spec, program("work", seconds=0.05, value=index)) for index in range(40)]
     sim.run(0.5)
     host = sim.hosts[other(1)]
-    assert not host.core.foreign_work.drained
-    host.core.foreign_work.drain(sim.now)
+    assert not host.core.remote_work.drained
+    host.core.remote_work.drain(sim.now)
     sim.carry_out_all(host.process)
-    sim.run_until(lambda: host.core.foreign_work.drained, 2.0)
+    sim.run_until(lambda: host.core.remote_work.drained, 2.0)
     before = started_on(sim)[other(1)]
     sim.run_until(lambda: all(task.status != m.PENDING for task in tasks), 10.0)
     assert [value_of(task) for task in tasks] == list(range(40))
@@ -305,7 +305,7 @@ def test_soft_affinity_to_a_missing_node_falls_back(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_work_that_no_node_could_do_waits_a_moment_for_one_that_can(seed: int) -> None:
+def test_infeasible_task_waits_briefly_for_a_suitable_node(seed: int) -> None:
     sim = Simulation(seed, hosts=2)
     driver = sim.driver("d")
     spec = driver.core.new_spec(driver.peer, "f", {"CPU": m.UNIT, "label:gpu": 1})
@@ -417,9 +417,9 @@ def test_a_direct_link_of_a_dead_driver_is_forgotten(seed: int) -> None:
 def _leave(sim: Simulation, index: int) -> bytes:
     """Shut a host down gracefully, as _runtime/node/main.py does, and return its ID."""
     host = sim.hosts[other(index)]
-    host.core.foreign_work.drain(sim.now)
+    host.core.remote_work.drain(sim.now)
     sim.carry_out_all(host.process)
-    sim.run_until(lambda: host.core.foreign_work.drained, 30.0)
+    sim.run_until(lambda: host.core.remote_work.drained, 30.0)
     host.core.evacuation.leave()
     sim.carry_out_all(host.process)
     sim.run_until(lambda: host.core.evacuation.done, 30.0)
@@ -490,10 +490,10 @@ def test_host_that_leaves_during_work_causes_no_loss_or_rerun(seed: int, cuts: f
     sim.run_until(lambda: all(task.status != m.PENDING for task in tasks), 60.0)
     assert all(task.status == m.STORED for task in kept), [task.value for task in kept if task.status != m.STORED]
     assert max(sim.started.values()) == 1
-    ticket = driver.core.places.localize(kept)
+    ticket = driver.core.locations.localize(kept)
     sim.carry_out_all(driver)
     sim.run_until(lambda: ticket is None or ticket.status != m.PENDING, 30.0)
-    assert all(driver.core.places.location(task)[0] == m.STORED for task in kept)
+    assert all(driver.core.locations.location(task)[0] == m.STORED for task in kept)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -513,10 +513,10 @@ def test_host_that_dies_while_leaving_loses_only_the_objects_stored_on_it(seed: 
     sim.run(sim.now + sim.rng.uniform(0.0, 0.06))
     sim.kill_host(host, seconds=0.5)
     quiet(sim)
-    ticket = driver.core.places.localize(tasks)
+    ticket = driver.core.locations.localize(tasks)
     sim.carry_out_all(driver)
     sim.run_until(lambda: ticket is None or ticket.status != m.PENDING, 5.0)
-    states = [driver.core.places.location(task)[0] for task in tasks]
+    states = [driver.core.locations.location(task)[0] for task in tasks]
     assert all(status in (m.STORED, m.ERROR) for status in states)
     again = sim.submit(driver, sim.spec(driver), program("work"))
     sim.run_until(lambda: again.status == m.INLINE, 5.0)
@@ -555,7 +555,7 @@ def test_a_host_that_joins_while_the_queue_is_empty_gets_the_next_tasks():
     driver = sim.driver("d")
     quiet(sim, 1.0)
     spec, both = sim.spec(driver), driver.core.victim.totals
-    driver.core.victim.know(both[:1])
+    driver.core.victim.set_totals(both[:1])
     tasks = [sim.submit(driver, spec, program("work", seconds=1.0, value=1))]
     quiet(sim, 0.5)
     driver.core.receive(driver.core.node, m.MembersChanged(both), sim.now)

@@ -119,7 +119,7 @@ def kept_by_the_actor(sim: Simulation, oid: bytes) -> None:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_what_a_caller_gave_an_actor_outlives_the_host_of_the_caller(seed: int) -> None:
+def test_reference_passed_to_an_actor_outlives_the_host_of_the_caller(seed: int) -> None:
     """The other nodes detect the failure at different times. The object's home is a third host."""
     sim = Simulation(seed, hosts=3)
     owner, producer, caller = (

@@ -39,11 +39,11 @@ def get(sim: Simulation, process: Process, entries: list[Any]) -> list[Any]:
         process.core.fetch(entry)
     sim.carry_out_all(process)
     resolve(sim, entries)
-    ticket = process.core.places.localize(entries)
+    ticket = process.core.locations.localize(entries)
     sim.carry_out_all(process)
     if ticket is not None:
         sim.run_until(lambda: ticket.status != m.PENDING, 60.0)
-    return [process.core.places.location(entry) for entry in entries]
+    return [process.core.locations.location(entry) for entry in entries]
 
 
 def borrow(sim: Simulation, owner: Process, entry: Entry, borrower: Process) -> Entry:
@@ -303,7 +303,7 @@ def test_every_ref_resolves_to_a_value_or_an_error_under_random_deaths(seed: int
 def replicate(sim: Simulation, owner: Process, copies_wanted: int) -> tuple[Entry, Any]:
     """Store an object as put(replicas=...) does. Returns the entry and the contents of ReplicaCount."""
     entry = owner.core.references.put(m.STORED, sim.write(owner, 0), [])
-    tickets = [owner.core.nested.promote([entry]), owner.core.places.replicate(entry, copies_wanted)]
+    tickets = [owner.core.nested.promote([entry]), owner.core.locations.replicate(entry, copies_wanted)]
     sim.carry_out_all(owner)
     resolve(sim, tickets)
     return entry, tickets[1].value
@@ -342,7 +342,7 @@ def test_a_replica_is_read_when_the_host_of_the_owner_is_gone(seed: int, cuts: f
     sim.run(sim.now + 2 * copies.UNUSED_S)
     for keeper in keepers:
         assert keeper.core.copies, "nobody counts it: it stays"
-        keeper.core.replicas.make_room(0.0, can_spill=False)
+        keeper.core.replicas.free_space(0.0, can_spill=False)
         assert not keeper.core.copies, "until its room is needed"
 
 

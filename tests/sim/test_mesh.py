@@ -158,7 +158,7 @@ def test_blackouts_of_five_seconds_kill_no_member(size: int) -> None:
 
 
 @pytest.mark.parametrize("size", [3, 10])
-def test_a_stop_of_four_seconds_kills_no_member_and_one_of_a_minute_is_a_death_and_a_return(size: int) -> None:
+def test_member_survives_a_four_second_pause_and_rejoins_after_a_one_minute_pause(size: int) -> None:
     mesh = ready(6, size)
     for _ in range(3):
         mesh.pause(mesh.nodes[1], 4.0)
@@ -171,7 +171,7 @@ def test_a_stop_of_four_seconds_kills_no_member_and_one_of_a_minute_is_a_death_a
 
 
 @pytest.mark.parametrize("size", [2, 6, 20])
-def test_both_halves_of_a_partition_go_on_and_merge(size: int) -> None:
+def test_both_sides_of_a_partition_continue_and_merge(size: int) -> None:
     mesh = ready(7, size)
     left, right = mesh.nodes[: size // 2], mesh.nodes[size // 2 :]
     mesh.block(left, right)

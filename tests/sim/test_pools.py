@@ -49,7 +49,7 @@ def test_short_work_starts_no_host() -> None:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_the_deciding_node_may_die_or_leave_at_any_moment(seed: int) -> None:
+def test_pool_leader_may_die_or_leave_at_any_moment(seed: int) -> None:
     cloud = Cloud(seed, 4)
     cloud.ask("seed1", **POOL)
     cloud.tasks = [200.0] * 60
@@ -66,7 +66,7 @@ def test_the_deciding_node_may_die_or_leave_at_any_moment(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_of_two_halves_one_decides(seed: int) -> None:
+def test_only_one_side_of_an_even_partition_scales_the_pool(seed: int) -> None:
     cloud = Cloud(seed, 5)
     cloud.ask("seed1", **POOL)
     cloud.tasks = [400.0] * 60

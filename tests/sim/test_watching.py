@@ -32,7 +32,7 @@ class Watched(Simulation):
     def look(self, process: Process, *what: str, limit: int = 100, **filters: Any) -> Seen:
         """Query a process, and wait for its reply."""
         self.seen.clear()
-        process.core.looks.looked(node_peer(NODE), Look(1, list(what), filters, 0.0, limit, 0.0, []), self.now)
+        process.core.monitoring.looked(node_peer(NODE), Look(1, list(what), filters, 0.0, limit, 0.0, []), self.now)
         self.carry_out_all(process)
         self.run_until(lambda: bool(self.seen), 5.0)
         return self.seen[0]

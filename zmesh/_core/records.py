@@ -82,12 +82,12 @@ class Spec:
         "peak_s",
         "plain",
         "priority",
+        "round_robin",
         "shape",
         "shape_key",
         "siblings",
         "stores",
         "timeout_s",
-        "turns",
     )
 
     def __init__(
@@ -132,8 +132,8 @@ class Spec:
         self.held = held  # entries of the refs that the function captured; each call holds them like arguments
         self.defined: dict[str, Any] = {}
         self.modules: list[str] = []  # the slow-to-import modules that the function refers to
-        self.turns = Turns(self) if SPREAD in shape else None  # round-robin state for SPREAD scheduling
-        self.plain = num_returns == 1 and self.turns is None  # a call without inputs only needs to be queued
+        self.round_robin = RoundRobin(self) if SPREAD in shape else None  # round-robin state for SPREAD scheduling
+        self.plain = num_returns == 1 and self.round_robin is None  # a call without inputs only needs to be queued
         self.host = ""  # the node constraint, if SPREAD has bound this spec to a host
 
     @property
@@ -160,7 +160,7 @@ class Spec:
         return spec
 
 
-class Turns:
+class RoundRobin:
     """The round-robin state of a function with SPREAD scheduling. `base` is its spec without a host."""
 
     __slots__ = ("base", "hosts", "last", "specs", "totals")
@@ -172,7 +172,7 @@ class Turns:
         self.totals: list[Shape] | None = None  # the member resources from which `hosts` was computed
         self.specs: dict[str, Spec] = {}  # {node constraint: the spec bound to that host}
 
-    def begin_anew(self) -> None:
+    def invalidate(self) -> None:
         """Invalidate the cached hosts and specs after the function's shape has changed."""
         self.totals = None
         self.specs.clear()
@@ -183,12 +183,12 @@ class Specs(WeakValueDictionary[int, Spec]):
 
     def __init__(self) -> None:
         super().__init__()
-        self.made = 0  # the next index
+        self.next_index = 0  # the next index
 
     def add(self, spec: Spec) -> None:
         """Register a spec that was created with the next index."""
-        self[self.made] = spec
-        self.made += 1
+        self[self.next_index] = spec
+        self.next_index += 1
 
 
 class Copy:
@@ -344,6 +344,7 @@ class Actor:
         "handle",
         "homeless",
         "how",
+        "is_deferring",
         "kept",
         "last",
         "missed",
@@ -360,7 +361,6 @@ class Actor:
         "shared",
         "specs",
         "timer",
-        "together",
         "version",
     )
 
@@ -385,7 +385,7 @@ class Actor:
         self.burst = 0.0  # level of the leaky bucket of recent calls, as of burst_s
         self.burst_s = 0.0
         self.gathering = False  # a timer is about to send what is queued
-        self.together = False  # calls are being deferred, to be sent in one message
+        self.is_deferring = False  # calls are being deferred, to be sent in one message
         self.open = 0  # calls without a result
         self.handle: Entry | None = None  # held while there are open calls
         self.shared = False  # state changes are reported to the home node
@@ -403,7 +403,7 @@ class Thief:
         "credit_s",
         "epoch",
         "failures",
-        "far",
+        "is_remote",
         "leased",
         "load_s",
         "paused",
@@ -414,9 +414,11 @@ class Thief:
         "specs",
     )
 
-    def __init__(self, peer: PeerID, epoch: int, queue: "TaskQueue", credit_s: float, *, far: bool = False) -> None:
+    def __init__(
+        self, peer: PeerID, epoch: int, queue: "TaskQueue", credit_s: float, *, is_remote: bool = False
+    ) -> None:
         self.peer = peer
-        self.far = far  # on another host
+        self.is_remote = is_remote  # on another host
         self.epoch = epoch
         self.queue = queue
         self.credit_s = credit_s
@@ -431,9 +433,9 @@ class Thief:
         self.specs: dict[int, ref[Spec]] = {}  # the specs sent to this worker, by index
 
     @property
-    def idlers(self) -> "dict[PeerID, Thief]":
+    def idle_thieves(self) -> "dict[PeerID, Thief]":
         """The queue's table of idle workers, local or remote, in which this one belongs when idle."""
-        return self.queue.far if self.far else self.queue.idle
+        return self.queue.idle_remote if self.is_remote else self.queue.idle
 
 
 class TaskQueue:
@@ -443,12 +445,12 @@ class TaskQueue:
         "avoid",
         "blocked",
         "count",
-        "far",
         "first_s",
         "gathering",
         "head",
         "head_s",
         "idle",
+        "idle_remote",
         "is_bursty",
         "is_hidden",
         "is_infeasible",
@@ -456,21 +458,21 @@ class TaskQueue:
         "key",
         "last_batch",
         "levels",
-        "most",
-        "most_of",
         "order",
         "peak",
         "released_s",
+        "reported_depth",
+        "reported_priority",
+        "reported_tasks",
+        "reported_workers",
         "shape",
         "spec",
         "streak",
         "thieves",
         "timer",
-        "told",
-        "told_depth",
-        "told_priority",
-        "told_tasks",
         "work_timer",
+        "workers_max",
+        "workers_max_totals",
     )
 
     def __init__(self, key: ShapeKey, shape: Shape) -> None:
@@ -481,25 +483,27 @@ class TaskQueue:
         self.count = 0  # tasks in state QUEUED in all levels
         self.thieves: dict[PeerID, Thief] = {}
         self.idle: dict[PeerID, Thief] = {}  # idle local workers, served last in, first out
-        self.far: dict[PeerID, Thief] = {}  # idle remote workers, served after the local ones
+        self.idle_remote: dict[PeerID, Thief] = {}  # idle remote workers, served after the local ones
         self.blocked: dict[PeerID, bool] = {}  # {thief whose task waits for others: True}; nodes do not count these
-        self.most = 1 << 30  # the most workers of this shape that can run at once; effectively unlimited until known
-        self.most_of: list[Shape] | None = None  # the member resources from which `most` was computed
+        self.workers_max = (
+            1 << 30
+        )  # the most workers of this shape that can run at once; effectively unlimited until known
+        self.workers_max_totals: list[Shape] | None = None  # the member resources from which `workers_max` was computed
         self.streak = 0  # results since it was last empty with all thieves idle, or since tasks were given back
         self.gathering = False  # a timer is about to send what is queued
         self.last_batch: PeerID = b""  # the thief that was last sent several tasks at once
-        self.told = 0  # the number of workers requested in the last Demand
+        self.reported_workers = 0  # the number of workers requested in the last Demand
         self.is_hidden = False  # the node is not told of it yet; see waiting_shapes.py
         self.is_infeasible = False  # the node has refused its demand
         self.is_nested = False  # its tasks were submitted by tasks, so other tasks may compete for its workers
         self.released_s = -inf  # when its demand was last lowered without the usual delay
         self.is_bursty = False  # it needed its workers again right after that
         self.avoid: list[NodeID] = []  # hosts that may run none of the next tasks, as of the last Demand
-        self.told_depth = 0
-        self.told_priority = 0
+        self.reported_depth = 0
+        self.reported_priority = 0
         self.peak = 0  # the most workers that were useful since `timer` was set
-        self.timer = 0  # set while `told` may be too high
-        self.told_tasks = 0  # the number of queued tasks in the last Demand
+        self.timer = 0  # set while `reported_workers` may be too high
+        self.reported_tasks = 0  # the number of queued tasks in the last Demand
         self.work_timer = 0  # the timer for the next report of the queue's length
         self.head = 0  # seq of the task that was first in line when the work timer last fired; 0 if none
         self.head_s = 0.0  # since when `head` has been first

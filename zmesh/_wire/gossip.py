@@ -367,7 +367,7 @@ def row_major(row: Row) -> Any:
     return row.meta.get("major", GOSSIP_MAJOR)
 
 
-def sane_rumour(rumour: Any) -> bool:
+def is_valid_rumour(rumour: Any) -> bool:
     """Whether a rumour has a known kind and fields of the right types; its row or load is checked by its reader."""
     if not _sequence(rumour) or len(rumour) < 4:
         return False

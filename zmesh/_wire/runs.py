@@ -25,7 +25,7 @@ def error_parts(text: str) -> tuple[str, str, str, str]:
     return kind, location, arguments, traceback
 
 
-def is_of(name: str, function: str) -> bool:
+def matches_function(name: str, function: str) -> bool:
     """Return whether `name` matches the filter `function`, or is a method of that class. "" matches everything."""
     return not function or name == function or name.startswith(f"{function}.")
 

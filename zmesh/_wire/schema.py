@@ -47,18 +47,18 @@ def message(code: int, registry: dict[int, type[Any]] = MESSAGES) -> Callable[[t
     return declare
 
 
-def check_of(kind: Any) -> Check:
+def validator_for(kind: Any) -> Check:
     """Return the validator for a type annotation, following the table in the module docstring."""
     origin, args = get_origin(kind), get_args(kind)
     if origin is Annotated:
         return _annotated(*args)
     if origin is list:
-        is_item = check_of(args[0])
+        is_item = validator_for(args[0])
         return lambda value: type(value) in (tuple, list) and all(map(is_item, value))  # a default is a list
     if origin is tuple:
-        return _row([check_of(arg) for arg in args])
+        return _row([validator_for(arg) for arg in args])
     if origin is Union or origin is UnionType:
-        either = [check_of(arg) for arg in args]
+        either = [validator_for(arg) for arg in args]
         return lambda value: any(check(value) for check in either)
     if origin is Literal:
         return lambda value: any(type(value) is type(choice) and value == choice for choice in args)
@@ -80,7 +80,7 @@ def malformed(message: Any) -> str | None:
     try:
         checks = _checks[cls]
     except KeyError:
-        checks = _checks[cls] = [(name, check_of(kind)) for name, kind, _ in fields_of(cls)]
+        checks = _checks[cls] = [(name, validator_for(kind)) for name, kind, _ in fields_of(cls)]
     for name, check in checks:
         if not check(getattr(message, name)):
             return name
@@ -95,7 +95,7 @@ def _annotated(kind: Any, limit: Any) -> Check:
         return lambda value: type(value) is int and minimum <= value <= maximum
     if isinstance(limit, int):
         return lambda value: type(value) is kind and len(value) == limit
-    return check_of(limit)
+    return validator_for(limit)
 
 
 def _row(checks: list[Check]) -> Check:
@@ -147,7 +147,7 @@ FAILURE_STATUSES = frozenset((FAILED, ERROR))
 
 def by_status(kinds: dict[int, Any]) -> Check:
     """Return a validator for (status, value) pairs, given the value's type for each status."""
-    checks = {status: check_of(kind) for status, kind in kinds.items()}
+    checks = {status: validator_for(kind) for status, kind in kinds.items()}
 
     def check(value: Any) -> bool:
         if type(value) is not tuple or len(value) != 2:
@@ -163,4 +163,4 @@ RESOLVED = {INLINE: bytes, STORED: Location, FAILED: bytes, ERROR: Failure}
 is_resolved = by_status(RESOLVED)
 Resolved = Annotated[Outcome, is_resolved]
 ObjectIDs = list[ObjectID]
-are_ids = check_of(ObjectIDs)
+are_ids = validator_for(ObjectIDs)

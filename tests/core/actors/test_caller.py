@@ -38,13 +38,13 @@ class Driver:
     def __init__(self) -> None:
         self.now = 0.0
         self.core = ClientCore(D, [], Timers(), lambda status: (status >> 8, None, "ended"))
-        self.hear(NODE, m.Welcome(N, 1, {"CPU": 2 * m.UNIT}))
+        self.receive(NODE, m.Welcome(N, 1, {"CPU": 2 * m.UNIT}))
 
-    def hear(self, peer: bytes, message: Any) -> None:
+    def receive(self, peer: bytes, message: Any) -> None:
         self.core.receive(peer, decode(encode(message)), self.now)
         self.core.check()
 
-    def said(self, kind: type[Any], to: bytes | None = None) -> list[Any]:
+    def take_sent(self, kind: type[Any], to: bytes | None = None) -> list[Any]:
         """Return the sent messages of one type, and clear all recorded effects."""
         sent = [e for e in self.core.effects if isinstance(e, Send)]
         self.core.effects.clear()
@@ -70,8 +70,8 @@ class Driver:
         """A worker takes the creation task and says that the actor is ready."""
         creation = handle.actor.creation
         assert creation is not None
-        self.hear(peer, m.Steal(1, CPU, 0.005))
-        self.hear(peer, m.Done([(creation.seq, creation.attempt, m.ITEM, (0, m.INLINE, b"", []))], [], []))
+        self.receive(peer, m.Steal(1, CPU, 0.005))
+        self.receive(peer, m.Done([(creation.seq, creation.attempt, m.ITEM, (0, m.INLINE, b"", []))], [], []))
 
     def actor(self, **options: Any) -> Handle:
         handle = self.create(**options)
@@ -88,7 +88,7 @@ class Driver:
 
     def answer(self, task: Task, status: int = m.INLINE, value: Any = b"r", peer: bytes = W, **more: Any) -> None:
         result = (task.seq, more.get("attempt", task.attempt), status, value, *more.get("inside", ()))
-        self.hear(peer, m.Done([result], [], more.get("kept", [])))
+        self.receive(peer, m.Done([result], [], more.get("kept", [])))
 
     def borrow(self) -> Entry:
         """Get a handle of an actor that another program made."""
@@ -96,7 +96,7 @@ class Driver:
 
     def died(self, worker: bytes = W, task: Task | None = None, **more: Any) -> None:
         seq, attempt = (task.seq, task.attempt) if task is not None else (0, 0)
-        self.hear(NODE, m.WorkerDied(worker, 1, 9, D if task else b"", seq, attempt, "", "", **more))
+        self.receive(NODE, m.WorkerDied(worker, 1, 9, D if task else b"", seq, attempt, "", "", **more))
         self.pass_time(DRAIN_S)
 
 
@@ -108,23 +108,23 @@ def driver() -> Driver:
 def test_actors_own_handle_is_registered_before_the_reply(driver: Driver) -> None:
     handle = driver.actor()
     oid = driver.core.references.oid(handle)
-    driver.hear(W, a.ShareActor(5, oid))
+    driver.receive(W, a.ShareActor(5, oid))
     said = [e.message for e in driver.core.effects if isinstance(e, Send)]
     assert [type(message) for message in said] == [a.ActorState, m.Promote, m.Hold]
     assert said[2].holders == [(oid, W)]
-    driver.hear(NODE, m.Ack(said[1].request))
-    assert driver.said(a.ActorShared, W) == []
-    driver.hear(NODE, m.Ack(said[2].request))
-    assert driver.said(a.ActorShared, W) == [a.ActorShared(5)]
-    driver.hear(W, a.ShareActor(6, oid))
+    driver.receive(NODE, m.Ack(said[1].request))
+    assert driver.take_sent(a.ActorShared, W) == []
+    driver.receive(NODE, m.Ack(said[2].request))
+    assert driver.take_sent(a.ActorShared, W) == [a.ActorShared(5)]
+    driver.receive(W, a.ShareActor(6, oid))
     assert [type(e.message) for e in driver.core.effects if isinstance(e, Send)] == [m.Hold]
 
 
 def test_wait_reason_during_name_registration_is_pending_creation(driver: Driver) -> None:
     spec = driver.core.new_spec(D, "A", CPU, num_returns=-1, options={"max_calls": 1})
     handle = driver.core.submission.new_actor(spec, b"x", None, 0, name="A", ordered=True)
-    driver.hear(W, AskWhy(5, driver.core.references.oid(handle), 0, [W]))
-    assert [answer.text for answer in driver.said(Because, W)] == ["A is about to be created"]
+    driver.receive(W, AskWhy(5, driver.core.references.oid(handle), 0, [W]))
+    assert [answer.text for answer in driver.take_sent(Because, W)] == ["A is about to be created"]
 
 
 def test_request_for_own_handle_fails_if_no_handle_remains(driver: Driver) -> None:
@@ -132,16 +132,16 @@ def test_request_for_own_handle_fails_if_no_handle_remains(driver: Driver) -> No
     oid = driver.core.references.oid(handle)
     driver.core.references.drop(handle)
     for actor in (oid, actor_id(D, 99)):
-        driver.hear(W, a.ShareActor(5, actor))
-        assert driver.said(a.ActorShared, W)[0].error == "no handle to it remains"
+        driver.receive(W, a.ShareActor(5, actor))
+        assert driver.take_sent(a.ActorShared, W)[0].error == "no handle to it remains"
 
 
 def test_first_calls_are_sent_singly_and_later_ones_in_batches(driver: Driver) -> None:
     handle = driver.actor()
     calls = [driver.call(handle) for _ in range(SENT_MAX + 100)]
-    assert [len(c.calls) for c in driver.said(a.Call, W)] == [1] * SENT_SINGLY_MAX
+    assert [len(c.calls) for c in driver.take_sent(a.Call, W)] == [1] * SENT_SINGLY_MAX
     driver.answer(calls[0])
-    batches = [len(c.calls) for c in driver.said(a.Call, W)]
+    batches = [len(c.calls) for c in driver.take_sent(a.Call, W)]
     assert sum(batches) == SENT_MAX - SENT_SINGLY_MAX + 1
     assert max(batches) == 256
 
@@ -153,7 +153,7 @@ def test_concurrent_actor_receives_all_calls_whose_arguments_are_ready(driver: D
     for _ in range(SENT_MAX + 10):
         driver.call(handle)
     driver.pass_time(0.0)
-    assert sum(len(c.calls) for c in driver.said(a.Call, W)) == SENT_MAX + 10
+    assert sum(len(c.calls) for c in driver.take_sent(a.Call, W)) == SENT_MAX + 10
     assert driver.core.reasons.of(first) == "A.m waits for 1 of its arguments"
 
 
@@ -161,12 +161,12 @@ def test_burst_of_calls_to_a_concurrent_actor_is_batched_until_the_timer_fires(d
     handle = driver.actor(ordered=False)
     for _ in range(SENT_SINGLY_MAX + 300):
         driver.call(handle)
-    assert [len(c.calls) for c in driver.said(a.Call, W)] == [1] * SENT_SINGLY_MAX + [256]
+    assert [len(c.calls) for c in driver.take_sent(a.Call, W)] == [1] * SENT_SINGLY_MAX + [256]
     driver.pass_time(0.0)
-    assert [len(c.calls) for c in driver.said(a.Call, W)] == [44], "it waited for no result and for no time"
+    assert [len(c.calls) for c in driver.take_sent(a.Call, W)] == [44], "it waited for no result and for no time"
     driver.pass_time(2 * SENT_SINGLY_MAX / SINGLY_PER_S)
     driver.call(handle)
-    assert [len(c.calls) for c in driver.said(a.Call, W)] == [1]
+    assert [len(c.calls) for c in driver.take_sent(a.Call, W)] == [1]
 
 
 @pytest.mark.parametrize("ordered", [True, False])
@@ -175,14 +175,14 @@ def test_calls_from_one_event_loop_iteration_share_a_message(driver: Driver, ord
     outgoing = driver.core.actors.outgoing
     for end in (outgoing.end_round, lambda: driver.pass_time(0.0)):
         for _ in range(SENT_SINGLY_MAX // 2):
-            outgoing.put_off(handle.actor, driver.now)
+            outgoing.defer(handle.actor, driver.now)
             driver.call(handle)
-        assert driver.said(a.Call) == []
+        assert driver.take_sent(a.Call) == []
         end()
-        assert [len(c.calls) for c in driver.said(a.Call, W)] == [SENT_SINGLY_MAX // 2]
+        assert [len(c.calls) for c in driver.take_sent(a.Call, W)] == [SENT_SINGLY_MAX // 2]
     driver.pass_time(2 * SENT_SINGLY_MAX / SINGLY_PER_S)
     driver.call(handle)
-    assert len(driver.said(a.Call, W)) == 1 - ordered
+    assert len(driver.take_sent(a.Call, W)) == 1 - ordered
 
 
 def test_buffered_calls_to_a_killed_actor_fail_without_being_sent(driver: Driver) -> None:
@@ -192,7 +192,7 @@ def test_buffered_calls_to_a_killed_actor_fail_without_being_sent(driver: Driver
     driver.core.unresolved.kill(handle.actor, driver.now, no_restart=True)
     driver.pass_time(0.0)
     assert {call.status for call in calls} == {m.ERROR}
-    assert driver.said(a.Call) == []
+    assert driver.take_sent(a.Call) == []
 
 
 def test_a_large_batch_travels_in_several_messages(driver: Driver) -> None:
@@ -201,7 +201,7 @@ def test_a_large_batch_travels_in_several_messages(driver: Driver) -> None:
     for _ in range(12):
         driver.core.submission.call(handle.actor, handle, spec, bytes(50_000), None, 0, 0.0)
     driver.made(handle)
-    assert [len(c.calls) for c in driver.said(a.Call, W)] == [6, 6]
+    assert [len(c.calls) for c in driver.take_sent(a.Call, W)] == [6, 6]
 
 
 def test_explain_says_what_a_call_waits_for(driver: Driver) -> None:
@@ -222,18 +222,18 @@ def test_call_with_a_failed_argument_fails_and_unblocks_the_next(driver: Driver)
     argument = driver.core.submission.submit(spec, b"x", None, 0, 0.0)
     call = driver.call(handle, inputs=Inputs(deps=[argument]))
     behind = driver.call(handle)
-    assert driver.said(a.Call) == []
+    assert driver.take_sent(a.Call) == []
     driver.core.unresolved.cancel(argument, 0.0)
     assert call.status == m.ERROR
-    assert [c.calls[0][0] for c in driver.said(a.Call, W)] == [behind.seq]
+    assert [c.calls[0][0] for c in driver.take_sent(a.Call, W)] == [behind.seq]
 
 
 def test_an_actor_whose_argument_failed_fails_its_calls_with_the_same_error(driver: Driver) -> None:
     argument = driver.core.submission.submit(driver.core.new_spec(D, "f", CPU), b"x", None, 0, 0.0)
     handle = driver.create(inputs=Inputs(deps=[argument]))
     call = driver.call(handle)
-    driver.hear(W2, m.Steal(1, CPU, 0.005))
-    driver.hear(W2, m.Done([(argument.seq, 0, m.FAILED, b"error")], [], []))
+    driver.receive(W2, m.Steal(1, CPU, 0.005))
+    driver.receive(W2, m.Done([(argument.seq, 0, m.FAILED, b"error")], [], []))
     assert (call.status, call.value) == (m.FAILED, b"error")
     assert driver.call(handle).value == b"error"
 
@@ -247,7 +247,7 @@ def test_calls_return_nested_references_multiple_values_and_streams(driver: Driv
     driver.answer(stream, m.ITEM, (0, m.INLINE, b"i", []))
     driver.answer(stream, m.END, 1)
     assert [one.status, two.status, stream.status] == [m.INLINE] * 3
-    assert len(driver.said(m.Hold)) == 1
+    assert len(driver.take_sent(m.Hold)) == 1
     driver.answer(one)
     assert one.value == b"r", "a result that nobody waits for is dropped"
 
@@ -257,7 +257,7 @@ def test_retryable_error_resends_the_call(driver: Driver) -> None:
     call = driver.call(handle, retries=1)
     driver.core.effects.clear()
     driver.answer(call, m.RETRYABLE, b"e")
-    assert driver.said(a.Call)[0].calls[0][:2] == (call.seq, 1)
+    assert driver.take_sent(a.Call)[0].calls[0][:2] == (call.seq, 1)
     driver.answer(call, m.RETRYABLE, b"e")
     assert call.status == m.FAILED
 
@@ -271,14 +271,14 @@ def test_late_success_resolves_a_call_that_awaits_its_retry(driver: Driver) -> N
     assert call.value == b"r"
     driver.core.effects.clear()
     driver.made(handle, W2)
-    assert driver.said(a.Call) == []
+    assert driver.take_sent(a.Call) == []
 
 
 def test_a_cancelled_call_is_not_sent_again(driver: Driver) -> None:
     handle = driver.actor(restarts=1)
     call = driver.call(handle, retries=1)
     driver.core.unresolved.cancel(call, 0.0)
-    assert driver.said(m.Cancel, W)[0].seq == call.seq
+    assert driver.take_sent(m.Cancel, W)[0].seq == call.seq
     driver.died(W, handle.actor.creation)
     assert call.value[0] == "TaskCancelledError"
 
@@ -288,7 +288,7 @@ def test_an_actor_ends_with_its_placement_group_and_its_calls_say_so(driver: Dri
     call = driver.call(handle)
     creation = handle.actor.creation
     assert creation is not None
-    driver.hear(NODE, m.WorkerDied(W, 1, 9, D, creation.seq, creation.attempt, "group", ""))
+    driver.receive(NODE, m.WorkerDied(W, 1, 9, D, creation.seq, creation.attempt, "group", ""))
     driver.pass_time(DRAIN_S)
     assert call.value[0] == driver.call(handle).value[0] == "ActorPlacementGroupRemovedError"
 
@@ -298,14 +298,14 @@ def test_consuming_an_item_sends_nothing_while_the_actor_is_down(driver: Driver)
     spec = driver.core.new_spec(D, "A.m", {}, num_returns=-1, options={"method": "m", "backpressure": 1})
     actor = driver.core.actors.find(handle, "A", ordered=True)
     task = driver.core.submission.call(actor, handle, spec, b"x", None, 0, driver.now)
-    driver.hear(NODE, a.ActorState(actor_id(OTHER, 7), 1, W))
-    driver.hear(NODE, Followed(W))
-    driver.hear(W, m.Done([(task.seq, 0, m.ITEM, (0, m.INLINE, b"i", []))], [], []))
+    driver.receive(NODE, a.ActorState(actor_id(OTHER, 7), 1, W))
+    driver.receive(NODE, Followed(W))
+    driver.receive(W, m.Done([(task.seq, 0, m.ITEM, (0, m.INLINE, b"i", []))], [], []))
     driver.core.tasks.streams.consumed(task, 1)
-    assert driver.said(m.Consumed) == [m.Consumed(task.seq, 1)]
+    assert driver.take_sent(m.Consumed) == [m.Consumed(task.seq, 1)]
     driver.died(W)
     driver.core.tasks.streams.consumed(task, 1)
-    assert driver.said(m.Consumed) == []
+    assert driver.take_sent(m.Consumed) == []
 
 
 def test_ctrl_c_cancels_calls_and_leaves_actors(driver: Driver) -> None:
@@ -314,7 +314,7 @@ def test_ctrl_c_cancels_calls_and_leaves_actors(driver: Driver) -> None:
     call, waiting = driver.call(handle), driver.call(queued)
     driver.core.effects.clear()
     driver.core.unresolved.cancel_all(0.0)
-    assert [c.seq for c in driver.said(m.Cancel)] == [call.seq]
+    assert [c.seq for c in driver.take_sent(m.Cancel)] == [call.seq]
     assert waiting.value[0] == "TaskCancelledError"
     assert handle.actor.failure is queued.actor.failure is None
 
@@ -324,7 +324,7 @@ def test_an_actor_is_killed_whatever_state_it_is_in(driver: Driver) -> None:
     driver.core.unresolved.kill(queued.actor, 0.0, no_restart=True)
     assert "killed" in driver.call(queued).value[1]
     leased = driver.create()
-    driver.hear(W, m.Steal(1, CPU, 0.005))
+    driver.receive(W, m.Steal(1, CPU, 0.005))
     driver.core.effects.clear()
     driver.core.unresolved.kill(leased.actor, 0.0, no_restart=True)
     assert [type(e.message) for e in driver.core.effects if isinstance(e, Send)][:2] == [m.Cancel, m.Kill]
@@ -333,7 +333,7 @@ def test_an_actor_is_killed_whatever_state_it_is_in(driver: Driver) -> None:
     driver.core.effects.clear()
     call = driver.call(serving)
     driver.core.unresolved.kill(serving.actor, 0.0, no_restart=True)
-    assert driver.said(m.Kill, NODE)[0].worker == W2
+    assert driver.take_sent(m.Kill, NODE)[0].worker == W2
     assert call.value[0] == "ActorDiedError"
     driver.core.unresolved.kill(serving.actor, 0.0, no_restart=True)
     driver.died(W2, serving.actor.creation)
@@ -344,19 +344,19 @@ def test_actor_creation_does_not_request_a_replacement_worker(driver: Driver) ->
     driver.made(driver.create())
     for _ in range(3):
         driver.pass_time(DEMAND_WINDOW_S)
-    assert [said.workers for said in driver.said(m.Demand)] == [1, 0]
+    assert [said.workers for said in driver.take_sent(m.Demand)] == [1, 0]
 
 
 def test_actor_that_starts_despite_a_kill_is_killed_again(driver: Driver) -> None:
     """The first Kill arrived before the worker started the creation task, and Cancel after the constructor ended."""
     handle = driver.create()
-    driver.hear(W, m.Steal(1, CPU, 0.005))
+    driver.receive(W, m.Steal(1, CPU, 0.005))
     call = driver.call(handle)
     driver.core.unresolved.kill(handle.actor, 0.0, no_restart=True)
     driver.core.effects.clear()
-    driver.hear(W, m.Done([(handle.actor.creation.seq, 0, m.ITEM, (0, m.INLINE, b"", []))], [], []))
-    assert [(order.worker, order.seq) for order in driver.said(m.Kill, NODE)] == [(W, handle.actor.creation.seq)]
-    assert driver.said(a.Call) == []
+    driver.receive(W, m.Done([(handle.actor.creation.seq, 0, m.ITEM, (0, m.INLINE, b"", []))], [], []))
+    assert [(order.worker, order.seq) for order in driver.take_sent(m.Kill, NODE)] == [(W, handle.actor.creation.seq)]
+    assert driver.take_sent(a.Call) == []
     assert call.value[0] == "ActorDiedError"
     driver.died(W, handle.actor.creation)
     assert "killed" in driver.call(handle).value[1]
@@ -367,14 +367,14 @@ def test_shared_actor_killed_before_submission_is_never_created(driver: Driver) 
     spec = driver.core.new_spec(D, "A", CPU, num_returns=-1, options={"max_calls": 1})
     handle = driver.core.submission.new_actor(spec, b"x", None, 0, name="A", ordered=True)
     driver.core.nested.promote([handle])
-    driver.hear(NODE, m.Ack(1))
+    driver.receive(NODE, m.Ack(1))
     oid = driver.core.references.oid(handle)
-    driver.hear(NODE, a.KillActor(oid, no_restart=False))
+    driver.receive(NODE, a.KillActor(oid, no_restart=False))
     assert handle.actor.failure is None
-    driver.hear(NODE, a.KillActor(oid, no_restart=True))
+    driver.receive(NODE, a.KillActor(oid, no_restart=True))
     driver.core.submission.start_actor(handle, driver.now)
     assert "killed by zmesh.kill()" in handle.actor.failure[1][1]
-    assert driver.said(m.Demand) == []
+    assert driver.take_sent(m.Demand) == []
     assert driver.call(handle).value[0] == "ActorDiedError"
     driver.core.check()
 
@@ -383,33 +383,33 @@ def test_actor_that_loses_its_handles_before_submission_retires_once_created(dri
     spec = driver.core.new_spec(D, "A", CPU, num_returns=-1, options={"max_calls": 1})
     handle = driver.core.submission.new_actor(spec, b"x", None, 0, name="A", ordered=True)
     driver.core.nested.promote([handle])
-    driver.hear(NODE, a.NoHandles(driver.core.references.oid(handle)))
+    driver.receive(NODE, a.NoHandles(driver.core.references.oid(handle)))
     driver.pass_time(0.0)
     driver.core.submission.start_actor(handle, driver.now)
     driver.made(handle)
-    assert driver.said(a.Retire, W) == [a.Retire()]
+    assert driver.take_sent(a.Retire, W) == [a.Retire()]
 
 
 def test_borrowers_kill_an_actor_through_its_home_node(driver: Driver) -> None:
     handle = driver.actor()
     oid = driver.core.references.oid(handle)
-    driver.hear(NODE, a.KillActor(oid, False))
-    assert driver.said(m.Kill, NODE)[0].worker == W
+    driver.receive(NODE, a.KillActor(oid, False))
+    assert driver.take_sent(m.Kill, NODE)[0].worker == W
     assert handle.actor.failure is None
-    driver.hear(NODE, a.KillActor(actor_id(D, 99), True))
+    driver.receive(NODE, a.KillActor(actor_id(D, 99), True))
     theirs = driver.borrow()
     actor = driver.core.actors.find(theirs, "A", ordered=True)
     driver.core.unresolved.kill(actor, 0.0, no_restart=True)
-    assert driver.said(a.KillActor, NODE)[0].actor == actor_id(OTHER, 7)
+    assert driver.take_sent(a.KillActor, NODE)[0].actor == actor_id(OTHER, 7)
 
 
 def test_an_actor_without_handles_retires_and_is_killed_if_it_does_not(driver: Driver) -> None:
     handle = driver.actor()
     driver.core.references.drop(handle)
     driver.pass_time(0.0)
-    assert driver.said(a.Retire, W)
+    assert driver.take_sent(a.Retire, W)
     driver.pass_time(RETIRE_S)
-    assert driver.said(m.Kill, NODE)
+    assert driver.take_sent(m.Kill, NODE)
     assert driver.core.actors.known == {}
 
 
@@ -419,14 +419,14 @@ def test_actor_that_loses_its_handles_before_creation_is_dropped_or_retires(driv
     driver.pass_time(0.0)
     assert driver.core.actors.known == {}
     leased = driver.create()
-    driver.hear(W, m.Steal(1, CPU, 0.005))
+    driver.receive(W, m.Steal(1, CPU, 0.005))
     driver.core.references.drop(leased)
     driver.pass_time(0.0)
-    assert driver.said(a.Retire) == []
+    assert driver.take_sent(a.Retire) == []
     creation = leased.actor.creation
     assert creation is not None
     driver.answer(creation, m.ITEM, (0, m.INLINE, b"", []))
-    assert driver.said(a.Retire, W)
+    assert driver.take_sent(a.Retire, W)
 
 
 def test_a_call_holds_the_handle(driver: Driver) -> None:
@@ -434,10 +434,10 @@ def test_a_call_holds_the_handle(driver: Driver) -> None:
     call = driver.call(handle)
     driver.core.references.drop(handle)
     driver.pass_time(0.0)
-    assert driver.said(a.Retire) == []
+    assert driver.take_sent(a.Retire) == []
     driver.answer(call)
     driver.pass_time(0.0)
-    assert driver.said(a.Retire, W)
+    assert driver.take_sent(a.Retire, W)
 
 
 def test_finished_process_retires_its_unshared_actors(driver: Driver) -> None:
@@ -447,11 +447,11 @@ def test_finished_process_retires_its_unshared_actors(driver: Driver) -> None:
     driver.core.actors.find(theirs, "A", ordered=True)
     call = driver.call(own)
     driver.core.actors.dismiss(driver.now)
-    assert driver.said(a.Retire) == []
+    assert driver.take_sent(a.Retire) == []
     driver.answer(call)
     driver.core.actors.dismiss(driver.now)
     driver.core.actors.dismiss(driver.now)
-    assert len(driver.said(a.Retire, W)) == 1
+    assert len(driver.take_sent(a.Retire, W)) == 1
     assert [actor.retiring for actor in driver.core.actors.known.values()] == [True, False, False]
 
 
@@ -477,85 +477,85 @@ def test_home_node_receives_the_state_of_a_shared_actor_and_each_change(driver: 
     assert (sent[0].version, sent[0].peer, sent[0].first) == (1, W, True)
     driver.core.effects.clear()
     driver.died(W, handle.actor.creation)
-    assert [(s.version, s.peer, s.first) for s in driver.said(a.ActorState)] == [(2, b"", False)]
+    assert [(s.version, s.peer, s.first) for s in driver.take_sent(a.ActorState)] == [(2, b"", False)]
     driver.made(handle, W2)
-    assert [(s.version, s.peer) for s in driver.said(a.ActorState)] == [(3, W2)]
+    assert [(s.version, s.peer) for s in driver.take_sent(a.ActorState)] == [(3, W2)]
     driver.core.references.drop(handle)
-    assert driver.said(m.Release, NODE)
+    assert driver.take_sent(m.Release, NODE)
     driver.pass_time(0.0)
-    assert driver.said(a.Retire) == []
-    driver.hear(NODE, a.NoHandles(actor_id(D, 1)))
+    assert driver.take_sent(a.Retire) == []
+    driver.receive(NODE, a.NoHandles(actor_id(D, 1)))
     driver.pass_time(0.0)
-    assert driver.said(a.Retire, W2)
+    assert driver.take_sent(a.Retire, W2)
 
 
 def test_borrower_tracks_an_actor_through_restart_and_death(driver: Driver) -> None:
     handle = driver.borrow()
     oid = actor_id(OTHER, 7)
     call = driver.call(handle, retries=1)
-    assert [q.version for q in driver.said(a.ActorQuery, NODE)] == [-1]
-    driver.hear(NODE, a.ActorState(oid, 0))
-    assert [q.version for q in driver.said(a.ActorQuery, NODE)] == [0]
-    driver.hear(NODE, a.ActorState(oid, 1, W))
+    assert [q.version for q in driver.take_sent(a.ActorQuery, NODE)] == [-1]
+    driver.receive(NODE, a.ActorState(oid, 0))
+    assert [q.version for q in driver.take_sent(a.ActorQuery, NODE)] == [0]
+    driver.receive(NODE, a.ActorState(oid, 1, W))
     assert driver.core.effects[1] == Connect(W)
     assert [type(e.message) for e in driver.core.effects if isinstance(e, Send)] == [a.Follow]
     driver.core.effects.clear()
-    driver.hear(NODE, Followed(W))
-    assert driver.said(a.Call, W), "only now: what it lends outlives the caller"
+    driver.receive(NODE, Followed(W))
+    assert driver.take_sent(a.Call, W), "only now: what it lends outlives the caller"
     driver.died(W)
-    assert [q.version for q in driver.said(a.ActorQuery, NODE)] == [1]
-    driver.hear(NODE, a.ActorState(oid, 3, FAR_WORKER))
+    assert [q.version for q in driver.take_sent(a.ActorQuery, NODE)] == [1]
+    driver.receive(NODE, a.ActorState(oid, 3, FAR_WORKER))
     assert call.attempt == 1
-    assert driver.said(a.Follow, node_peer(FAR))
-    driver.hear(NODE, a.ActorState(oid, 2))
-    assert driver.said(a.ActorQuery) == [], "older than what is known"
-    driver.hear(NODE, a.ActorState(oid, a.ACTOR_DEAD, b"", DEAD))
+    assert driver.take_sent(a.Follow, node_peer(FAR))
+    driver.receive(NODE, a.ActorState(oid, 2))
+    assert driver.take_sent(a.ActorQuery) == [], "older than what is known"
+    driver.receive(NODE, a.ActorState(oid, a.ACTOR_DEAD, b"", DEAD))
     assert call.value[1] == "gone"
     assert driver.call(handle).value[1] == "gone"
-    driver.hear(NODE, a.ActorState(actor_id(OTHER, 8), 1, W))  # an actor that is no longer tracked
+    driver.receive(NODE, a.ActorState(actor_id(OTHER, 8), 1, W))  # an actor that is no longer tracked
 
 
 def test_caller_queries_again_if_the_actor_dies_or_moves_while_connecting(driver: Driver) -> None:
     handle, oid = driver.borrow(), actor_id(OTHER, 7)
     call = driver.call(handle)
-    driver.hear(NODE, a.ActorState(oid, 1, W))
-    driver.said(a.ActorQuery)
+    driver.receive(NODE, a.ActorState(oid, 1, W))
+    driver.take_sent(a.ActorQuery)
     driver.died(W)
-    assert [q.version for q in driver.said(a.ActorQuery, NODE)] == [1]
-    driver.hear(NODE, a.ActorState(oid, 3, W2))
-    driver.hear(NODE, a.ActorState(oid, 4))
-    driver.hear(NODE, Followed(W2))
-    assert driver.said(a.Call) == [], "it is not there any more"
-    driver.hear(NODE, a.ActorState(oid, 5, FAR_WORKER))
-    driver.hear(node_peer(FAR), Followed(FAR_WORKER))
-    assert driver.said(a.Call, FAR_WORKER)
+    assert [q.version for q in driver.take_sent(a.ActorQuery, NODE)] == [1]
+    driver.receive(NODE, a.ActorState(oid, 3, W2))
+    driver.receive(NODE, a.ActorState(oid, 4))
+    driver.receive(NODE, Followed(W2))
+    assert driver.take_sent(a.Call) == [], "it is not there any more"
+    driver.receive(NODE, a.ActorState(oid, 5, FAR_WORKER))
+    driver.receive(node_peer(FAR), Followed(FAR_WORKER))
+    assert driver.take_sent(a.Call, FAR_WORKER)
     assert call.attempt == 0
 
 
 def test_caller_queries_the_location_again_after_a_partial_partition(driver: Driver) -> None:
     handle, oid = driver.borrow(), actor_id(OTHER, 7)
     call = driver.call(handle)
-    driver.hear(NODE, a.ActorState(oid, 3, FAR_WORKER))
-    driver.said(a.ActorQuery)
-    driver.hear(NODE, m.NodeGone(FAR, "silent"))
-    assert [q.version for q in driver.said(a.ActorQuery, NODE)] == [3]
-    driver.hear(NODE, m.MembersChanged([CPU]))
-    assert [q.version for q in driver.said(a.ActorQuery, NODE)] == [2], "it may be there still"
-    driver.hear(NODE, a.ActorState(oid, 3, FAR_WORKER))
-    driver.hear(node_peer(FAR), Followed(FAR_WORKER))
-    assert driver.said(a.Call, FAR_WORKER)
-    driver.hear(NODE, m.MembersChanged([CPU]))
-    assert driver.said(a.ActorQuery) == []
+    driver.receive(NODE, a.ActorState(oid, 3, FAR_WORKER))
+    driver.take_sent(a.ActorQuery)
+    driver.receive(NODE, m.NodeGone(FAR, "silent"))
+    assert [q.version for q in driver.take_sent(a.ActorQuery, NODE)] == [3]
+    driver.receive(NODE, m.MembersChanged([CPU]))
+    assert [q.version for q in driver.take_sent(a.ActorQuery, NODE)] == [2], "it may be there still"
+    driver.receive(NODE, a.ActorState(oid, 3, FAR_WORKER))
+    driver.receive(node_peer(FAR), Followed(FAR_WORKER))
+    assert driver.take_sent(a.Call, FAR_WORKER)
+    driver.receive(NODE, m.MembersChanged([CPU]))
+    assert driver.take_sent(a.ActorQuery) == []
     assert call.attempt == 0
 
 
 def test_borrowers_calls_in_flight_fail_when_the_actor_restarts(driver: Driver) -> None:
     handle = driver.borrow()
     call = driver.call(handle)
-    driver.hear(NODE, a.ActorState(actor_id(OTHER, 7), 1, W))
-    driver.hear(NODE, Followed(W))
+    driver.receive(NODE, a.ActorState(actor_id(OTHER, 7), 1, W))
+    driver.receive(NODE, Followed(W))
     driver.core.effects.clear()
-    driver.hear(NODE, a.ActorState(actor_id(OTHER, 7), 2))
+    driver.receive(NODE, a.ActorState(actor_id(OTHER, 7), 2))
     assert call.value[0] == "ActorUnavailableError"
     assert driver.did(Disconnect) == []
     driver.died(W)
@@ -565,8 +565,8 @@ def test_borrowers_calls_in_flight_fail_when_the_actor_restarts(driver: Driver) 
 def test_a_borrower_forgets_an_actor_with_its_last_handle_unless_one_came_back(driver: Driver) -> None:
     handle = driver.borrow()
     driver.answer(driver.call(handle), peer=W)
-    driver.hear(NODE, a.ActorState(actor_id(OTHER, 7), 1, W))
-    driver.hear(NODE, Followed(W))
+    driver.receive(NODE, a.ActorState(actor_id(OTHER, 7), 1, W))
+    driver.receive(NODE, Followed(W))
     again = driver.borrow()
     assert again is handle
     call = driver.call(handle)
@@ -586,7 +586,7 @@ def test_a_borrower_forgets_an_actor_with_its_last_handle_unless_one_came_back(d
     driver.pass_time(0.0)
     assert driver.core.actors.known == {}
     driver.call(driver.borrow())
-    driver.hear(NODE, a.ActorState(actor_id(OTHER, 7), 1, W))
+    driver.receive(NODE, a.ActorState(actor_id(OTHER, 7), 1, W))
     assert driver.did(Connect) == [], "the link is still there"
     driver.died(W)
     assert driver.did(Disconnect) == [Disconnect(W)]
@@ -598,12 +598,12 @@ def test_node_loss_fails_actors_owned_there_and_relocates_those_hosted_there(dri
     lost = driver.call(theirs)
     moved = driver.borrow()
     kept = driver.call(moved, retries=1)
-    driver.hear(NODE, a.ActorState(actor_id(OTHER, 7), 1, FAR_WORKER))
+    driver.receive(NODE, a.ActorState(actor_id(OTHER, 7), 1, FAR_WORKER))
     driver.core.effects.clear()
-    driver.hear(NODE, m.NodeGone(FAR, "silence"))
+    driver.receive(NODE, m.NodeGone(FAR, "silence"))
     assert lost.value[0] == "ActorDiedError"
     assert kept.status == m.PENDING
-    assert [q.actor for q in driver.said(a.ActorQuery)] == [actor_id(OTHER, 7)]
+    assert [q.actor for q in driver.take_sent(a.ActorQuery)] == [actor_id(OTHER, 7)]
 
 
 def test_everything_fails_when_the_node_is_lost(driver: Driver) -> None:
@@ -628,7 +628,7 @@ def test_the_last_message_of_an_actor_that_ended_may_be_lost(driver: Driver) -> 
 def test_an_unschedulable_actor_says_so(driver: Driver) -> None:
     handle = driver.create()
     call = driver.call(handle)
-    driver.hear(NODE, m.Infeasible(CPU, "no CPU"))
+    driver.receive(NODE, m.Infeasible(CPU, "no CPU"))
     driver.pass_time(1.1)
     assert call.value[0] == "TaskUnschedulableError"
     assert call.value[2]["class_name"] == "A"
@@ -637,24 +637,24 @@ def test_an_unschedulable_actor_says_so(driver: Driver) -> None:
 def test_name_lookup_goes_to_the_node_and_registers_a_handle(driver: Driver) -> None:
     oid = actor_id(OTHER, 7)
     ticket = driver.core.actors.ask_name(a.NAME_FIND, "ns", "a")
-    question = driver.said(a.NameRequest, NODE)[0]
+    question = driver.take_sent(a.NameRequest, NODE)[0]
     assert (question.kind, question.namespace, question.name) == (a.NAME_FIND, "ns", "a")
-    driver.hear(NODE, a.NameReply(question.request, ["ns", "a", oid, b"told"]))
+    driver.receive(NODE, a.NameReply(question.request, ["ns", "a", oid, b"told"]))
     assert ticket.value == ("ns", "a", oid, b"told")
     entry, held = driver.core.nested.claim_found(oid)
-    request = driver.said(m.Hold, NODE)[0].request
-    driver.hear(NODE, m.Ack(request))
+    request = driver.take_sent(m.Hold, NODE)[0].request
+    driver.receive(NODE, m.Ack(request))
     assert held.status == m.INLINE
     driver.core.references.drop(entry)
-    assert driver.said(m.Release, NODE)[0].objects == [(oid, 1, True)]
+    assert driver.take_sent(m.Release, NODE)[0].objects == [(oid, 1, True)]
     entry, held = driver.core.nested.claim_found(oid)
-    driver.hear(NODE, m.Ack(driver.said(m.Hold, NODE)[0].request, "it is gone"))
+    driver.receive(NODE, m.Ack(driver.take_sent(m.Hold, NODE)[0].request, "it is gone"))
     assert held.status == m.ERROR
     driver.core.nested.unclaim(entry)
-    assert driver.said(m.Release) == []
+    assert driver.take_sent(m.Release) == []
     far = driver.core.nested.claim_found(actor_id(FAR_WORKER, 7))
     near = driver.core.nested.claim_found(oid)
-    driver.hear(NODE, m.NodeGone(FAR, "it was killed"))
+    driver.receive(NODE, m.NodeGone(FAR, "it was killed"))
     assert far[1].value[0] == "OwnerDiedError", "nobody else will answer"
     assert near[1].status == m.PENDING
 
@@ -669,7 +669,7 @@ class Copies:
         self.dropped: list[Any] = []
         self.wanted: list[Any] = []
 
-    def is_far(self, place: Any) -> bool:
+    def is_remote(self, place: Any) -> bool:
         return bool(place[2][:8] == FAR)
 
     def want(self, oid: bytes, place: Any) -> Any:

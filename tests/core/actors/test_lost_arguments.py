@@ -82,11 +82,11 @@ def test_concurrent_actor_returns_only_the_call_with_the_lost_argument() -> None
 @pytest.fixture
 def stored(driver: Driver) -> Entry:  # noqa: F811
     """A result that is stored on another host and has lineage."""
-    driver.hear(NODE, m.MembersChanged([{"CPU": m.UNIT}, {"CPU": m.UNIT}]))
+    driver.receive(NODE, m.MembersChanged([{"CPU": m.UNIT}, {"CPU": m.UNIT}]))
     task = driver.core.submission.submit(driver.core.new_spec(D, "f", {"CPU": m.UNIT}), b"x", None, 0, 0.0)
-    driver.hear(FAR_WORKER, m.Steal(1, {"CPU": m.UNIT}, 0.005))
+    driver.receive(FAR_WORKER, m.Steal(1, {"CPU": m.UNIT}, 0.005))
     driver.answer(task, m.STORED, PLACE, peer=FAR_WORKER)
-    driver.hear(FAR_WORKER, m.Unsteal(1))
+    driver.receive(FAR_WORKER, m.Unsteal(1))
     driver.core.effects.clear()
     return task
 
@@ -96,14 +96,14 @@ def starve(driver: Driver, call: Task, entry: Entry) -> None:  # noqa: F811
 
 
 def sent(driver: Driver) -> list[Any]:  # noqa: F811
-    return [(c.lost, [call[0] for call in c.calls]) for c in driver.said(a.Call, W)]
+    return [(c.lost, [call[0] for call in c.calls]) for c in driver.take_sent(a.Call, W)]
 
 
 def gone(driver: Driver) -> None:  # noqa: F811
     """Kill the result's host, and fail the attempt to copy it."""
-    driver.hear(NODE, m.NodeGone(FAR, "killed"))
-    pull = driver.said(m.Pull, NODE)[-1]
-    driver.hear(NODE, m.Pulled([(pull.objects[0][0], m.ERROR, ("ObjectLostError", "gone", {}))]))
+    driver.receive(NODE, m.NodeGone(FAR, "killed"))
+    pull = driver.take_sent(m.Pull, NODE)[-1]
+    driver.receive(NODE, m.Pulled([(pull.objects[0][0], m.ERROR, ("ObjectLostError", "gone", {}))]))
 
 
 def test_later_calls_wait_for_reconstruction_and_are_resent_in_order(driver: Driver, stored: Entry) -> None:  # noqa: F811
@@ -119,9 +119,9 @@ def test_later_calls_wait_for_reconstruction_and_are_resent_in_order(driver: Dri
     assert sent(driver) == []
     driver.answer(calls[0])
     again = next(driver.core.references.seqs) - 1
-    driver.hear(NODE, m.Ack(0))
-    driver.hear(W2, m.Steal(2, {"CPU": m.UNIT}, 0.005))
-    driver.hear(W2, m.Done([(again, 1, m.STORED, (4, 1000, W2))], [], []))
+    driver.receive(NODE, m.Ack(0))
+    driver.receive(W2, m.Steal(2, {"CPU": m.UNIT}, 0.005))
+    driver.receive(W2, m.Done([(again, 1, m.STORED, (4, 1000, W2))], [], []))
     assert sent(driver) == [(1, [calls[1].seq, calls[2].seq, later.seq])]
     assert [call.status for call in calls] == [m.INLINE, m.PENDING, m.PENDING, m.ERROR]
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from zmesh._core.actors.names import SURE_S, Names
+from zmesh._core.actors.names import SETTLE_S, Names
 from zmesh._core.effects import Effect, Send
 from zmesh._core.timers import Timers
 from zmesh._wire.codec import decode, encode
@@ -32,7 +32,7 @@ class Net:
         self.apart: dict[tuple[NodeID, NodeID], bool] = {}  # pairs that consider each other dead
         for _ in range(count):
             self.join()
-        self.pass_time(SURE_S)
+        self.pass_time(SETTLE_S)
 
     def join(self) -> NodeID:
         node = self.rng.randbytes(NODE_ID_BYTES)
@@ -91,7 +91,7 @@ class Net:
                 self.names[one].members_changed(self.now, other)
             del self.apart[one, other], self.apart[other, one]
             if stopped:
-                self.names[one].taken_for_dead(self.now)
+                self.names[one].declared_dead(self.now)
             else:
                 self.names[one].met(self.now)
             self.names[other].met(self.now)
@@ -116,7 +116,7 @@ class Net:
     def find(self, name: str) -> list[Any]:
         """Look up a name on every node, and return the replies after all messages have been delivered."""
         requests = [self.ask(node, m.NAME_FIND, name) for node in self.living]
-        self.pass_time(SURE_S)
+        self.pass_time(SETTLE_S)
         return [self.told[request] for request in requests]
 
     def _collect(self) -> None:
@@ -216,10 +216,10 @@ def test_names_are_found_while_nodes_die_and_join(seed: int) -> None:
         for _ in range(net.rng.randrange(10)):
             net.step()
         finds = [net.ask(net.rng.choice(net.living), m.NAME_FIND, f"a{i}") for i in range(10)]
-        net.pass_time(SURE_S * net.rng.choice([0.2, 1.0]))
+        net.pass_time(SETTLE_S * net.rng.choice([0.2, 1.0]))
         asked = [net.told[find][1] for find in finds if find in net.told]
         assert all(asked), "no name was said to be free"
-    net.pass_time(SURE_S)
+    net.pass_time(SETTLE_S)
     assert all(len(net.holders(f"a{i}")) == 1 for i in range(10))
 
 
@@ -235,7 +235,7 @@ def test_every_request_is_answered_while_nodes_die_and_join(seed: int) -> None:
             net.die(net.living[1])
         else:
             net.join()
-    net.pass_time(SURE_S)
+    net.pass_time(SETTLE_S)
     assert [net.told[take][2] for take in takes] == [actor_id(net.client(owner), i) for i in range(10)]
     assert all(net.find("a3"))
 
@@ -248,7 +248,7 @@ def test_new_home_does_not_reassign_a_name_before_it_is_reported(seed: int) -> N
     net.settle()
     net.die(net.names[owner].home(("ns", "a"))) if net.names[owner].home(("ns", "a")) != owner else net.join()
     second = net.take(net.living[-1], "a", seq=2)
-    net.pass_time(SURE_S)
+    net.pass_time(SETTLE_S)
     assert net.told[second][2] == net.told[first][2]
 
 
@@ -331,7 +331,7 @@ def test_a_name_that_is_dropped_is_free_while_nodes_come_and_die(seed: int) -> N
             net.join()
         for _ in range(net.rng.randrange(6)):
             net.step()
-    net.pass_time(SURE_S)
+    net.pass_time(SETTLE_S)
     assert net.holders("a") == []
 
 
@@ -348,12 +348,12 @@ def stopped(net: Net) -> tuple[NodeID, bytes]:
 def test_an_actor_keeps_its_name_while_others_take_its_node_for_dead(seed: int) -> None:
     net = Net(5, seed)
     node, actor = stopped(net)
-    net.pass_time(SURE_S)
+    net.pass_time(SETTLE_S)
     find = net.ask(next(one for one in net.living if one != node), m.NAME_FIND, "a")
     net.settle()
     assert net.told[find] == ()
     net.meet(stopped=node)
-    net.pass_time(SURE_S)
+    net.pass_time(SETTLE_S)
     assert [found[2] for found in net.find("a")] == [actor] * 5
     assert net.lost == []
 
@@ -363,10 +363,10 @@ def test_actor_loses_a_name_that_was_reassigned_while_its_node_was_presumed_dead
     net = Net(5, seed)
     node, actor = stopped(net)
     second = net.take(next(one for one in net.living if one != node), "a")
-    net.pass_time(SURE_S)
+    net.pass_time(SETTLE_S)
     assert net.told[second][2] != actor
     net.meet(stopped=node)
-    net.pass_time(SURE_S)
+    net.pass_time(SETTLE_S)
     assert [found[2] for found in net.find("a")] == [net.told[second][2]] * 5
     assert net.lost == [actor]
 
@@ -376,12 +376,12 @@ def test_each_name_has_one_holder_after_a_partition_heals(seed: int) -> None:
     net = Net(6, seed)
     sides = net.living[:3], net.living[3:]
     net.part(sides[0])
-    net.pass_time(SURE_S)
+    net.pass_time(SETTLE_S)
     takes = [net.take(side[net.rng.randrange(3)], f"a{i}", seq=i) for i in range(8) for side in sides]
     net.settle()
     actors = [bytes(net.told[take][2]) for take in takes]
     net.meet()
-    net.pass_time(SURE_S)
+    net.pass_time(SETTLE_S)
     winners = [bytes(net.find(f"a{i}")[0][2]) for i in range(8)]
     assert sorted(net.lost + winners) == sorted(actors)
 
@@ -395,7 +395,7 @@ def test_name_is_freed_if_its_actor_exits_during_reregistration(seed: int) -> No
         net.step()
     net.names[node].actor_gone(actor)
     net._collect()
-    net.pass_time(SURE_S)
-    net.pass_time(SURE_S)
+    net.pass_time(SETTLE_S)
+    net.pass_time(SETTLE_S)
     assert net.holders("a") == []
     assert net.lost == []

@@ -27,14 +27,14 @@ class Client:
     def __init__(self) -> None:
         self.now = 0.0
         self.core = ClientCore(D, [], Timers(), lambda status: (None, "SIGKILL", "was killed by SIGKILL"))
-        self.hear(NODE, m.Welcome(N, 1, {"CPU": 2 * m.UNIT}))
+        self.receive(NODE, m.Welcome(N, 1, {"CPU": 2 * m.UNIT}))
 
-    def hear(self, peer: bytes, message: Any) -> None:
+    def receive(self, peer: bytes, message: Any) -> None:
         self.core.receive(peer, decode(encode(message)), self.now)
         self.core.check()
 
     def state(self, state: str, text: str = "some reason", bundles: list[Any] = BUNDLES) -> None:
-        self.hear(COORDINATOR, g.GroupState(GROUP, state, text, bundles))
+        self.receive(COORDINATOR, g.GroupState(GROUP, state, text, bundles))
 
     def ready(self) -> Entry:
         entry = self.core.references.put(m.PENDING, None, [])
@@ -44,7 +44,7 @@ class Client:
     def task(self) -> Task:
         return self.core.submission.submit(self.core.new_spec(D, "f", SHAPE), b"x", None, 0, self.now)
 
-    def said(self, to: bytes) -> list[Any]:
+    def take_sent(self, to: bytes) -> list[Any]:
         messages = [e.message for e in self.core.effects if isinstance(e, Send) and e.to == to]
         self.core.effects.clear()
         return messages
@@ -64,16 +64,16 @@ def test_a_client_that_needs_a_group_watches_it_once(client: Client) -> None:
     client.task()
     client.task()
     client.ready()
-    assert client.said(COORDINATOR) == [g.WatchGroup(GROUP)]
+    assert client.take_sent(COORDINATOR) == [g.WatchGroup(GROUP)]
 
 
 def test_demand_for_workers_is_limited_by_the_bundle_capacity(client: Client) -> None:
     client.state("PENDING")
     for _ in range(10):
         client.task()
-    assert client.said(NODE)[-1].workers == 1, "nothing is known of it yet"
+    assert client.take_sent(NODE)[-1].workers == 1, "nothing is known of it yet"
     client.state("PENDING")
-    assert client.said(NODE)[-1].workers == 4
+    assert client.take_sent(NODE)[-1].workers == 4
 
 
 def test_ready_ref_resolves_when_the_group_is_created(client: Client) -> None:
@@ -110,7 +110,7 @@ def test_removal_fails_pending_and_later_tasks_of_the_group(client: Client) -> N
     assert "is no more" in client.core.reasons.of(late)
     client.pass_time(0.0)
     assert late.value[0] == "TaskPlacementGroupRemovedError"
-    client.hear(NODE, m.MembersChanged([{"CPU": m.UNIT}]))
+    client.receive(NODE, m.MembersChanged([{"CPU": m.UNIT}]))
     again = client.task()
     client.pass_time(0.0)
     assert again.value[0] == "TaskPlacementGroupRemovedError"
@@ -142,8 +142,8 @@ def test_an_infeasible_group_may_become_feasible(client: Client) -> None:
 def test_coordinator_death_fails_waits_and_completes_removal(client: Client) -> None:
     entry = client.ready()
     ticket = client.core.groups.remove(GROUP)
-    assert client.said(COORDINATOR)[-1] == g.RemoveGroup(ticket.seq, GROUP)
-    client.hear(NODE, m.NodeGone(FAR, "killed"))
+    assert client.take_sent(COORDINATOR)[-1] == g.RemoveGroup(ticket.seq, GROUP)
+    client.receive(NODE, m.NodeGone(FAR, "killed"))
     assert entry.value[0] == "TaskPlacementGroupRemovedError"
     assert "killed" in entry.value[1]
     assert ticket.status == m.INLINE
@@ -159,15 +159,15 @@ def test_loss_of_the_local_node_fails_all_group_operations(client: Client) -> No
 
 def test_refused_creation_fails_with_config_error(client: Client) -> None:
     ticket = client.core.groups.create(GROUP, D, "x", "PACK", BUNDLES)
-    client.hear(COORDINATOR, g.GroupReply(ticket.seq, "no"))
+    client.receive(COORDINATOR, g.GroupReply(ticket.seq, "no"))
     assert ticket.value == ("ConfigError", "no", {})
 
 
 def test_task_killed_by_group_removal_is_not_retried(client: Client) -> None:
     worker = N + b"worker.."
     task = client.task()
-    client.hear(worker, m.Steal(1, SHAPE, 0.005))
-    client.hear(NODE, m.WorkerDied(worker, 1, 9, D, task.seq, 0, "group", ""))
+    client.receive(worker, m.Steal(1, SHAPE, 0.005))
+    client.receive(NODE, m.WorkerDied(worker, 1, 9, D, task.seq, 0, "group", ""))
     client.pass_time(0.1)
     assert task.value[0] == "TaskPlacementGroupRemovedError"
 

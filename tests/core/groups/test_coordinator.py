@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from zmesh._core.actors.names import SURE_S
+from zmesh._core.actors.names import SETTLE_S
 from zmesh._core.effects import Effect, KillProcess, Send, Spawn
 from zmesh._core.groups import bin_packing
-from zmesh._core.groups.coordinator import ANSWER_S, ENDED_MAX, GAVE_UP, HELD_BY_GROUPS
+from zmesh._core.groups.coordinator import ENDED_MAX, GAVE_UP, HELD_BY_GROUPS, REPLY_TIMEOUT_S
 from zmesh._core.groups.participant import ORPHAN_S, GroupParticipant
 from zmesh._core.host_calls import HostCalls
 from zmesh._core.records import Executing, Limits
@@ -55,12 +55,12 @@ class Net:
         }
         for core in self.cores.values():
             for node, other in self.cores.items():
-                core.member_up(node, other.resources.total, -SURE_S)
+                core.member_up(node, other.resources.total, -SETTLE_S)
         for peer in (DRIVER, OTHER)[:count]:
-            self.say(peer, m.Hello("driver", 5, {}))
+            self.send(peer, m.Hello("driver", 5, {}))
         self.to_clients.clear()
 
-    def say(self, peer: bytes, message: Any, to: bytes = b"") -> None:
+    def send(self, peer: bytes, message: Any, to: bytes = b"") -> None:
         self.cores[to or peer[:8]].receive(peer, message, self.now)
         self.settle()
 
@@ -103,7 +103,7 @@ class Net:
 
     def create(self, *bundles: dict[str, int], strategy: str = "PACK", group: bytes = GROUP, **fields: Any) -> str:
         message = g.CreateGroup(7, group, fields.pop("job", DRIVER), fields.pop("name", ""), strategy, list(bundles))
-        self.say(DRIVER, message)
+        self.send(DRIVER, message)
         return next(
             sent.error for to, sent in reversed(self.to_clients) if isinstance(sent, g.GroupReply) and to == DRIVER
         )
@@ -137,15 +137,15 @@ def first(kind: type[Any]) -> Callable[[Any], bool]:
 
 def test_bundles_are_reserved_committed_and_released() -> None:
     net = Net()
-    net.say(DRIVER, g.WatchGroup(GROUP))
+    net.send(DRIVER, g.WatchGroup(GROUP))
     assert net.states_sent(DRIVER) == ["REMOVED"], "it is not known yet"
     assert net.create(CPU, CPU, CPU, strategy="STRICT_SPREAD") == ""
-    net.say(OTHER, g.WatchGroup(GROUP), to=NODES[0])
+    net.send(OTHER, g.WatchGroup(GROUP), to=NODES[0])
     assert (net.state(), net.held) == ("CREATED", [1, 1, 1])
     assert sorted(net.nodes()) == ["a", "b", "c"]
-    net.say(OTHER, g.RemoveGroup(8, GROUP), to=NODES[0])
+    net.send(OTHER, g.RemoveGroup(8, GROUP), to=NODES[0])
     assert (net.state(), net.held) == ("REMOVED", [0, 0, 0])
-    net.say(OTHER, g.RemoveGroup(9, GROUP), to=NODES[0])
+    net.send(OTHER, g.RemoveGroup(9, GROUP), to=NODES[0])
     assert net.states_sent(OTHER) == ["CREATED", "REMOVED"]
 
 
@@ -154,15 +154,15 @@ def test_one_lost_message_only_delays_a_group(lost: type[Any]) -> None:
     """Links are reliable while both ends are alive. If a message is lost anyway, queries and timeouts recover."""
     net = Net(4)
     net.create({"CPU": 2 * m.UNIT}, strategy="STRICT_PACK", group=NODES[0] + b"before..")
-    net.cores[NODES[1]].foreign_work.drain(0.0)  # it refuses: so there is something to release
+    net.cores[NODES[1]].remote_work.drain(0.0)  # it refuses: so there is something to release
     net.drop = first(lost)
     net.create({"CPU": 2 * m.UNIT}, {"CPU": 2 * m.UNIT}, strategy="STRICT_SPREAD")
-    net.run(2 * ANSWER_S + 30)
+    net.run(2 * REPLY_TIMEOUT_S + 30)
     assert net.state() == "CREATED"
     assert sorted(net.nodes()) == ["c", "d"]
     assert net.held == [2, 0, 2, 2]
     assert net.drop(lost(*[b""] * len(fields(lost)))) is False, "such a message was sent, and dropped"
-    net.say(DRIVER, g.RemoveGroup(8, GROUP))
+    net.send(DRIVER, g.RemoveGroup(8, GROUP))
     assert net.held == [2, 0, 0, 0]
 
 
@@ -268,7 +268,7 @@ def test_pending_group_is_created_as_soon_as_another_group_is_removed() -> None:
     net.create(CPU, group=second)
     net.run(3.0)
     assert (net.state(), net.state(second)) == ("CREATED", "PENDING")
-    net.say(DRIVER, g.RemoveGroup(8, GROUP))
+    net.send(DRIVER, g.RemoveGroup(8, GROUP))
     assert net.state(second) == "CREATED", "without a pause"
 
 
@@ -277,15 +277,15 @@ def test_plan_based_on_stale_gossip_is_refused_and_retried() -> None:
     stale = {"available": {"CPU": 2.0}, "held": {}}
     net.create({"CPU": 2 * m.UNIT}, {"CPU": 2 * m.UNIT}, strategy="STRICT_SPREAD")
     second = NODES[0] + b"second.."
-    net.cores[NODES[0]].foreign_work.load_changed(NODES[1], stale, net.now)
+    net.cores[NODES[0]].remote_work.load_changed(NODES[1], stale, net.now)
     net.create(CPU, group=second)
     assert any(isinstance(sent, g.Refused) for sent in net.between_nodes), (
         "at once: no node waits for a group's resources"
     )
-    net.cores[NODES[0]].foreign_work.load_changed(NODES[1], {}, net.now)  # too large a load
+    net.cores[NODES[0]].remote_work.load_changed(NODES[1], {}, net.now)  # too large a load
     net.run(3.0)
     assert net.state(second) == "PENDING"
-    net.say(DRIVER, g.RemoveGroup(8, GROUP))
+    net.send(DRIVER, g.RemoveGroup(8, GROUP))
     net.run(3.0)
     assert net.state(second) == "CREATED"
 
@@ -301,7 +301,7 @@ def test_node_that_dies_during_reservation_is_replaced_without_leaking_bundles()
     net.run(3.0)
     assert net.state() == "CREATED"
     assert asked[0][:1].decode() not in net.nodes()
-    net.say(DRIVER, g.RemoveGroup(8, GROUP))
+    net.send(DRIVER, g.RemoveGroup(8, GROUP))
     assert net.held == [0, 0]
 
 
@@ -350,8 +350,8 @@ def test_groups_are_removed_when_their_program_exits() -> None:
 def test_dead_watcher_gets_no_state_and_removing_an_unknown_group_succeeds() -> None:
     net = Net()
     net.create(CPU)
-    net.say(NODES[1] + b"nobody..", g.WatchGroup(GROUP), to=NODES[0])
-    net.say(NODES[1] + b"nobody..", g.RemoveGroup(1, b"?" * 16), to=NODES[0])
+    net.send(NODES[1] + b"nobody..", g.WatchGroup(GROUP), to=NODES[0])
+    net.send(NODES[1] + b"nobody..", g.RemoveGroup(1, b"?" * 16), to=NODES[0])
     net.cores[NODES[0]].member_down(NODES[1], "killed", net.now)
     net.settle()
     net.cores[NODES[0]].groups.coordinator.watch(OTHER, g.WatchGroup(GROUP))
@@ -363,7 +363,7 @@ def test_group_created_by_a_task_is_removed_when_its_remote_program_exits() -> N
     net = Net()
     net.create(CPU, job=OTHER)
     assert net.state() == "CREATED"
-    net.say(OTHER, g.WatchGroup(GROUP), to=NODES[0])
+    net.send(OTHER, g.WatchGroup(GROUP), to=NODES[0])
     net.cores[NODES[1]].client_ended(OTHER, net.now)
     net.settle()
     assert net.state() == "REMOVED"
@@ -374,7 +374,7 @@ def test_only_the_most_recently_removed_groups_are_remembered() -> None:
     for index in range(ENDED_MAX + 20):
         group = NODES[0] + index.to_bytes(8, "big")
         net.create(CPU, group=group, name="again")
-        net.say(DRIVER, g.RemoveGroup(8, group))
+        net.send(DRIVER, g.RemoveGroup(8, group))
     assert len(net.cores[NODES[0]].groups.coordinator.describe()) == ENDED_MAX
 
 
@@ -386,12 +386,12 @@ def test_a_name_is_unique_in_the_mesh_until_its_group_is_gone() -> None:
     net = Net()
     assert net.create(CPU, name="x") == ""
     other = NODES[1] + b"group..."
-    net.say(OTHER, g.CreateGroup(7, other, OTHER, "x", "PACK", [CPU]))
+    net.send(OTHER, g.CreateGroup(7, other, OTHER, "x", "PACK", [CPU]))
     (reply,) = [sent for to, sent in net.to_clients if to == OTHER and isinstance(sent, g.GroupReply)]
     assert "named 'x' already" in reply.error
     assert reply.holder == GROUP
-    net.say(DRIVER, g.RemoveGroup(8, GROUP))
-    net.say(OTHER, g.CreateGroup(9, other, OTHER, "x", "PACK", [CPU]))
+    net.send(DRIVER, g.RemoveGroup(8, GROUP))
+    net.send(OTHER, g.CreateGroup(9, other, OTHER, "x", "PACK", [CPU]))
     assert net.state(other) == "CREATED"
 
 
@@ -407,13 +407,13 @@ def test_requests_are_deferred_until_the_group_name_is_registered() -> None:
 
     net.drop = hold
     message = g.CreateGroup(7, GROUP, DRIVER, name, "PACK", [CPU])
-    net.say(DRIVER, message)
-    net.say(DRIVER, g.WatchGroup(GROUP))
-    net.say(DRIVER, g.RemoveGroup(8, GROUP))
+    net.send(DRIVER, message)
+    net.send(DRIVER, g.WatchGroup(GROUP))
+    net.send(DRIVER, g.RemoveGroup(8, GROUP))
     assert replies(net) == []
-    net.say(DRIVER, message)  # the ID is not new
+    net.send(DRIVER, message)  # the ID is not new
     assert "already in use" in replies(net)[0].error
-    net.say(node_peer(NODES[1]), held[0], to=NODES[0])
+    net.send(node_peer(NODES[1]), held[0], to=NODES[0])
     assert [reply.error for reply in replies(net)[1:]] == ["", ""]
     assert net.states_sent(DRIVER) == ["PENDING", "REMOVED"]
     assert net.held == [0, 0, 0]
@@ -424,10 +424,10 @@ def test_name_is_released_if_the_program_exits_during_registration() -> None:
     name = next(n for n in "abcdefgh" if net.cores[NODES[0]].actors.names.home(("", n)) != NODES[0])
     held: list[Any] = []
     net.drop = lambda message: isinstance(message, a.NameReply) and not held.append(message)
-    net.say(DRIVER, g.CreateGroup(7, GROUP, DRIVER, name, "PACK", [CPU]))
+    net.send(DRIVER, g.CreateGroup(7, GROUP, DRIVER, name, "PACK", [CPU]))
     net.cores[NODES[0]].client_ended(DRIVER, net.now)
     net.drop = lambda message: False
-    net.say(node_peer(NODES[1]), held[0], to=NODES[0])
+    net.send(node_peer(NODES[1]), held[0], to=NODES[0])
     assert "has exited" in replies(net)[0].error
     assert all(not core.actors.names._entries for core in net.cores.values())
 
@@ -448,9 +448,9 @@ def test_a_detached_group_outlives_its_program_but_not_its_coordinator() -> None
 def worker_in(net: Net, *, running: bool) -> bytes:
     """Attach a worker to a bundle of the group, and return its ID."""
     shape = {f"CPU@{GROUP.hex()}:0": m.UNIT, f"bundle@{GROUP.hex()}:0": 1}
-    net.say(DRIVER, m.Demand(DRIVER, shape, 1))
+    net.send(DRIVER, m.Demand(DRIVER, shape, 1))
     (spawn,) = [effect for effect in net.others if isinstance(effect, Spawn)]
-    net.say(spawn.peer, m.Hello("worker", 100))
+    net.send(spawn.peer, m.Hello("worker", 100))
     assert any(to == spawn.peer and isinstance(sent, m.Attach) for to, sent in net.to_clients)
     if running:
         net.boxes[NODES[0]][spawn.slot] = Executing(DRIVER, 1, 0, DRIVER)
@@ -462,7 +462,7 @@ def test_removal_kills_running_tasks_and_frees_resources_after_their_exit() -> N
     net = Net(1)
     net.create({"CPU": 2 * m.UNIT})
     worker = worker_in(net, running=True)
-    net.say(DRIVER, g.RemoveGroup(8, GROUP))
+    net.send(DRIVER, g.RemoveGroup(8, GROUP))
     net.run(0.2)
     assert net.others == [KillProcess(worker)], "once"
     assert net.held == [2]
@@ -478,7 +478,7 @@ def test_removal_recalls_an_idle_worker_and_kills_it_if_it_starts_a_task() -> No
     net = Net(1)
     net.create(CPU)
     worker = worker_in(net, running=False)
-    net.say(DRIVER, g.RemoveGroup(8, GROUP))
+    net.send(DRIVER, g.RemoveGroup(8, GROUP))
     assert any(to == worker and isinstance(sent, m.Detach) for to, sent in net.to_clients)
     assert not net.others
     net.boxes[NODES[0]][0] = Executing(DRIVER, 1, 0, DRIVER)
@@ -490,7 +490,7 @@ def test_a_worker_that_does_not_leave_its_bundle_is_killed_after_a_while() -> No
     net = Net(1)
     net.create(CPU)
     worker = worker_in(net, running=False)
-    net.say(DRIVER, g.RemoveGroup(8, GROUP))
+    net.send(DRIVER, g.RemoveGroup(8, GROUP))
     net.run(1.5)
     assert not net.others
     net.run(1.0)
@@ -499,7 +499,7 @@ def test_a_worker_that_does_not_leave_its_bundle_is_killed_after_a_while() -> No
 
 def test_draining_node_accepts_no_bundles() -> None:
     net = Net(2)
-    net.cores[NODES[1]].foreign_work.drain(0.0)
+    net.cores[NODES[1]].remote_work.drain(0.0)
     net.create(CPU, CPU, strategy="STRICT_SPREAD")
     net.run(3.0)
     assert (net.state(), net.held) == ("PENDING", [0, 0])
@@ -507,9 +507,9 @@ def test_draining_node_accepts_no_bundles() -> None:
 
 def test_infeasible_group_becomes_pending_when_a_suitable_node_joins() -> None:
     net = Net(1)
-    net.say(DRIVER, g.WatchGroup(GROUP))
+    net.send(DRIVER, g.WatchGroup(GROUP))
     net.create(CPU, {"GPU": m.UNIT})
-    net.say(DRIVER, g.WatchGroup(GROUP))
+    net.send(DRIVER, g.WatchGroup(GROUP))
     net.run(0.9)
     assert net.state() == "PENDING"
     net.run(0.2)
@@ -534,9 +534,9 @@ def test_group_that_lost_a_node_is_infeasible_until_another_joins() -> None:
 
 def test_group_keeps_retrying_until_a_running_task_releases_its_resources() -> None:
     net = Net(1, cpus=1)
-    net.say(DRIVER, m.Demand(DRIVER, CPU, 1))
+    net.send(DRIVER, m.Demand(DRIVER, CPU, 1))
     (spawn,) = [effect for effect in net.others if isinstance(effect, Spawn)]
-    net.say(spawn.peer, m.Hello("worker", 100))
+    net.send(spawn.peer, m.Hello("worker", 100))
     net.boxes[NODES[0]][spawn.slot] = Executing(DRIVER, 1, 0, DRIVER)
     net.run(0.1)
     second = NODES[0] + b"second.."
@@ -546,24 +546,24 @@ def test_group_keeps_retrying_until_a_running_task_releases_its_resources() -> N
     net.run(3.0)
     assert (net.state(), net.state(second)) == ("PENDING", "PENDING")
     attach = next(sent for to, sent in net.to_clients if isinstance(sent, m.Attach))
-    net.say(DRIVER, m.Demand(DRIVER, CPU, 0))
-    net.say(spawn.peer, m.WorkerFree(attach.epoch))
+    net.send(DRIVER, m.Demand(DRIVER, CPU, 0))
+    net.send(spawn.peer, m.WorkerFree(attach.epoch))
     net.run(2.0)
     assert sorted([net.state(), net.state(second)]) == ["CREATED", "PENDING"], "exactly one group gets the CPU"
     created = GROUP if net.state() == "CREATED" else second
-    net.say(DRIVER, g.RemoveGroup(8, created))
+    net.send(DRIVER, g.RemoveGroup(8, created))
     net.run(1.5)
     assert net.state(second if created == GROUP else GROUP) == "CREATED"
 
 
 def test_removing_a_pending_group_cancels_its_resource_request() -> None:
     net = Net(1, cpus=1)
-    net.say(DRIVER, m.Demand(DRIVER, CPU, 1))
+    net.send(DRIVER, m.Demand(DRIVER, CPU, 1))
     (spawn,) = [effect for effect in net.others if isinstance(effect, Spawn)]
-    net.say(spawn.peer, m.Hello("worker", 100))
+    net.send(spawn.peer, m.Hello("worker", 100))
     net.create(CPU)
     assert net.cores[NODES[0]].groups.participant._reservations
-    net.say(DRIVER, g.RemoveGroup(8, GROUP))
+    net.send(DRIVER, g.RemoveGroup(8, GROUP))
     assert not net.cores[NODES[0]].groups.participant._reservations
     assert not any(demand.grant for demand in net.cores[NODES[0]].matchmaking.demands.values())
 
@@ -622,7 +622,7 @@ def test_a_group_spreads_over_the_nodes_that_a_removed_group_has_just_released()
     for node in NODES[1:]:
         coordinator.load_changed(node, {"CPU": 2 * m.UNIT}, {}, net.now)
     net.create(*[{"CPU": 2 * m.UNIT}] * 3, strategy="SPREAD")
-    net.say(DRIVER, g.RemoveGroup(8, GROUP))
+    net.send(DRIVER, g.RemoveGroup(8, GROUP))
     net.create(*[CPU] * 4, strategy="SPREAD", group=second)
     assert len(set(coordinator.describe()[second.hex()]["bundles_to_node_id"].values())) == 4
 
@@ -642,7 +642,7 @@ def run_with_gossip(net, seconds):
     for _ in range(seconds):
         for node, core in net.cores.items():
             for other in net.cores.values():
-                other.foreign_work.load_changed(node, core.status.load(), net.now)
+                other.remote_work.load_changed(node, core.status.load(), net.now)
         net.run(1.0)
 
 
@@ -654,7 +654,7 @@ def test_of_two_groups_that_each_lose_a_bundle_one_is_completed(creator):
             patch.setattr(
                 bin_packing, "plan", lambda *args, nodes=nodes: bin_packing.Plan(dict(enumerate(nodes)), True)
             )
-            net.say(peer, g.CreateGroup(1, group, peer, "", "PACK", [CPU, CPU]))
+            net.send(peer, g.CreateGroup(1, group, peer, "", "PACK", [CPU, CPU]))
             run_with_gossip(net, 2)
     assert net.held == [1] * 4
     net.lose(NODES[2])
@@ -668,7 +668,7 @@ def test_watchers_learn_that_the_search_gave_up(monkeypatch):
     monkeypatch.setattr(bin_packing, "STEPS_MAX", 1)
     net = Net(3, cpus=10)
     net.create(*({"CPU": cpus * m.UNIT} for cpus in (6, 7, 8, 9)))
-    net.say(DRIVER, g.WatchGroup(GROUP))
+    net.send(DRIVER, g.WatchGroup(GROUP))
     net.run(10.0)
     assert [sent.text for _, sent in net.to_clients if isinstance(sent, g.GroupState)] == ["", GAVE_UP]
 
@@ -682,6 +682,6 @@ def test_the_bundles_of_a_detached_group_wait_for_another_coordinator(is_taken_o
     net.lose(NODES[0])
     assert net.held == [1, 1]
     if is_taken_over:
-        net.say(OTHER, g.CreateGroup(1, group, b"", "", "SPREAD", [CPU] * 3, b"", nodes))
+        net.send(OTHER, g.CreateGroup(1, group, b"", "", "SPREAD", [CPU] * 3, b"", nodes))
     net.run(ORPHAN_S + 1)
     assert sum(net.held) == 3 * is_taken_over

@@ -22,7 +22,7 @@ class Desk:
             send=lambda source, to, frame, now: self.sent.append((source, frame)),
         )  # fmt: skip
 
-    def say(self, frame: bytes, source: bytes = D, node: bytes = NODE) -> None:
+    def send(self, frame: bytes, source: bytes = D, node: bytes = NODE) -> None:
         self.unknown_nodes.keep(node, source, PEER, frame, 0.0)
         self.unknown_nodes.check()
 
@@ -35,12 +35,12 @@ class Desk:
 
 def test_frames_for_an_unknown_node_are_forwarded_in_order_once_it_is_known() -> None:
     desk = Desk()
-    desk.say(b"first")
-    desk.say(b"other", R)
-    desk.say(b"second")
+    desk.send(b"first")
+    desk.send(b"other", R)
+    desk.send(b"second")
     desk.unknown_nodes.met(NODE, 1.0)
     assert desk.sent == [(D, b"first"), (R, b"other"), (D, b"second")]
-    desk.timers.tick(unknown_nodes.PATIENCE_S)
+    desk.timers.tick(unknown_nodes.DISCOVERY_TIMEOUT_S)
     assert desk.told() == []
     desk.unknown_nodes.check()
 
@@ -48,8 +48,8 @@ def test_frames_for_an_unknown_node_are_forwarded_in_order_once_it_is_known() ->
 def test_each_sender_gets_one_node_gone_after_the_timeout() -> None:
     desk = Desk()
     for source in (D, R, D):
-        desk.say(b"frame", source)
-    desk.timers.tick(unknown_nodes.PATIENCE_S)
+        desk.send(b"frame", source)
+    desk.timers.tick(unknown_nodes.DISCOVERY_TIMEOUT_S)
     assert desk.told() == [(D, NODE), (R, NODE)]
     desk.unknown_nodes.met(NODE, 6.0)
     assert desk.sent == []
@@ -58,8 +58,8 @@ def test_each_sender_gets_one_node_gone_after_the_timeout() -> None:
 def test_dead_node_or_full_buffer_is_reported_immediately(monkeypatch: Any) -> None:
     desk = Desk()
     monkeypatch.setattr(unknown_nodes, "FRAMES_MAX", 2)
-    desk.say(b"late", node=DEAD)
+    desk.send(b"late", node=DEAD)
     assert desk.told() == [(D, DEAD)]
     for _ in range(3):
-        desk.say(b"frame")
+        desk.send(b"frame")
     assert desk.told() == [(D, NODE)]

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from zmesh._core.effects import Effect, Send
-from zmesh._core.objects.dead_holders import CYCLE_WAIT_S, FAR_CYCLE_WAIT_S, DeadHolders, lends
+from zmesh._core.objects.dead_holders import CYCLE_WAIT_S, REMOTE_CYCLE_WAIT_S, DeadHolders, lends
 from zmesh._core.timers import Timers
 from zmesh._wire.codec import encode
 from zmesh._wire.ids import node_peer
@@ -28,7 +28,7 @@ class Node:
         self.timers = Timers()
         self.all = DeadHolders(N, self.effects, self.timers, members=self.members, release=self.released.append)
 
-    def said(self) -> list[tuple[bytes, Any]]:
+    def take_sent(self) -> list[tuple[bytes, Any]]:
         """Return and clear the sent (node, message) pairs."""
         self.all.check()
         messages = [(e.to[:8], e.message) for e in self.effects if isinstance(e, Send)]
@@ -48,14 +48,14 @@ def node() -> Node:
 def test_a_client_without_borrowers_is_released_at_once(node: Node) -> None:
     node.all.client_died(D, {})
     assert node.released == [D]
-    assert node.said() == []
+    assert node.take_sent() == []
 
 
 def test_dead_client_is_released_after_all_acknowledgements(node: Node) -> None:
     node.all.sent_to(D, F)
     node.all.sent_to(D, b"z" * 8)  # it is not a member any more
     node.all.client_died(D, {W: 2}, [F, G])
-    assert node.said() == [(F, PeersDied([D])), (G, PeersDied([D]))]
+    assert node.take_sent() == [(F, PeersDied([D])), (G, PeersDied([D]))]
     node.all.handled(W, D)
     node.all.handled(node_peer(F), D)
     node.all.handled(node_peer(G), D)
@@ -101,20 +101,20 @@ def test_workers_on_two_hosts_that_served_each_other_and_die_at_once_are_release
     """The other node is in the same position, so neither would ever report the release of its worker."""
     node.all.client_died(D, {W: 1})
     node.all.client_died(W, {FAR_WORKER: 1}, [F])
-    node.all.far_client_died(FAR_WORKER, {})
+    node.all.remote_client_died(FAR_WORKER, {})
     node.all.handled(node_peer(F), W)
     node.timers.tick(0.0)
-    node.timers.tick(FAR_CYCLE_WAIT_S - 1)
+    node.timers.tick(REMOTE_CYCLE_WAIT_S - 1)
     assert node.released == []
-    node.timers.tick(FAR_CYCLE_WAIT_S)
+    node.timers.tick(REMOTE_CYCLE_WAIT_S)
     assert node.released == [W, D]
 
 
 def test_a_client_of_another_node_is_released_when_its_node_says_so(node: Node) -> None:
-    node.all.far_client_died(FAR_CLIENT, {W: 1})
-    assert node.said() == []
+    node.all.remote_client_died(FAR_CLIENT, {W: 1})
+    assert node.take_sent() == []
     node.all.handled(W, FAR_CLIENT)
-    assert node.said() == [(F, DeathHandled(FAR_CLIENT))]
+    assert node.take_sent() == [(F, DeathHandled(FAR_CLIENT))]
     assert node.released == []
     node.all.client_died(D, {FAR_WORKER: 1})
     node.all.released(FAR_WORKER)
@@ -124,57 +124,57 @@ def test_a_client_of_another_node_is_released_when_its_node_says_so(node: Node) 
 def test_a_node_that_is_gone_is_neither_waited_for_nor_answered(node: Node) -> None:
     node.all.sent_to(D, F)
     node.all.client_died(D, {FAR_WORKER: 1})
-    node.all.far_client_died(FAR_CLIENT, {W: 1})
+    node.all.remote_client_died(FAR_CLIENT, {W: 1})
     node.all.request(G + b"client..", F, back=False)
-    node.said()
+    node.take_sent()
     node.lose(F, {})
     assert node.released == [D]
-    assert node.said() == []
+    assert node.take_sent() == []
     node.all.handled(W, FAR_CLIENT)
     assert node.released == [D, FAR_CLIENT]
     node.lose(G, {})
-    assert node.said() == []
+    assert node.take_sent() == []
 
 
 def test_a_home_asks_all_others_about_clients_of_a_node_that_is_gone(node: Node) -> None:
     node.lose(F, {FAR_CLIENT: {W: 1}, FAR_WORKER: {}}, FAR_CLIENT)
     assert node.released == [FAR_WORKER], "nothing is counted for it"
-    assert node.said() == [(G, PeersDied([FAR_CLIENT]))]
+    assert node.take_sent() == [(G, PeersDied([FAR_CLIENT]))]
     node.all.request(FAR_CLIENT, G, back=False)
     node.all.handled(node_peer(G), FAR_CLIENT)
-    assert node.said() == []
+    assert node.take_sent() == []
     node.all.handled(W, FAR_CLIENT)
-    assert node.said() == [(G, DeathHandled(FAR_CLIENT))]
+    assert node.take_sent() == [(G, DeathHandled(FAR_CLIENT))]
     assert node.released == [FAR_WORKER, FAR_CLIENT]
     node.all.request(FAR_CLIENT, G, back=False)
-    assert node.said() == [(G, DeathHandled(FAR_CLIENT))]
+    assert node.take_sent() == [(G, DeathHandled(FAR_CLIENT))]
 
 
 def test_two_homes_that_ask_each_other_do_not_wait_for_each_other(node: Node) -> None:
     node.lose(F, {FAR_CLIENT: {}}, FAR_CLIENT)
-    node.said()
+    node.take_sent()
     node.all.request(FAR_CLIENT, G, back=False)
-    assert node.said() == [(G, DeathHandled(FAR_CLIENT))]
+    assert node.take_sent() == [(G, DeathHandled(FAR_CLIENT))]
     assert node.released == []
 
 
 def test_early_request_is_answered_once_the_node_is_declared_dead(node: Node) -> None:
     node.all.request(FAR_CLIENT, G, back=False)
-    assert node.said() == []
+    assert node.take_sent() == []
     node.lose(F, {FAR_CLIENT: {W: 1}})
-    assert node.said() == []
+    assert node.take_sent() == []
     node.all.handled(W, FAR_CLIENT)
-    assert node.said() == [(G, DeathHandled(FAR_CLIENT))]
+    assert node.take_sent() == [(G, DeathHandled(FAR_CLIENT))]
 
 
 def test_a_node_answers_at_once_for_a_client_that_is_released_meanwhile(node: Node) -> None:
     node.all.request(FAR_CLIENT, G, back=False)
     node.all.released(FAR_CLIENT)
-    assert node.said() == [(G, DeathHandled(FAR_CLIENT))]
+    assert node.take_sent() == [(G, DeathHandled(FAR_CLIENT))]
 
 
 def test_a_dead_client_is_still_waited_for_when_its_node_dies_too(node: Node) -> None:
-    node.all.far_client_died(FAR_CLIENT, {W: 1})
+    node.all.remote_client_died(FAR_CLIENT, {W: 1})
     node.lose(F, {FAR_CLIENT: {}}, FAR_CLIENT)
     node.all.handled(node_peer(G), FAR_CLIENT)
     assert node.released == []
@@ -183,21 +183,21 @@ def test_a_dead_client_is_still_waited_for_when_its_node_dies_too(node: Node) ->
 
 
 def test_returning_node_withdraws_requests_to_confirm_its_death(node: Node) -> None:
-    node.all.far_client_died(G + b"client..", {W: 1})
+    node.all.remote_client_died(G + b"client..", {W: 1})
     node.lose(F, {FAR_CLIENT: {W: 1}}, FAR_CLIENT, FAR_WORKER)
-    node.said()
+    node.take_sent()
     node.all.request(FAR_CLIENT, G, back=False)
     node.members[F] = True
     node.all.node_came_back(F)
     node.all.node_came_back(G)  # never declared dead
     assert node.released == [FAR_CLIENT, FAR_WORKER]
     back = PeersDied([FAR_CLIENT, FAR_WORKER], back=True)
-    assert node.said() == [(G, back), (F, back), (G, DeathHandled(FAR_CLIENT))]
+    assert node.take_sent() == [(G, back), (F, back), (G, DeathHandled(FAR_CLIENT))]
     node.all.request(FAR_CLIENT, G, back=False)
     node.all.request(FAR_CLIENT, G, back=True)
     node.all.request(FAR_CLIENT, G, back=True)
     node.all.released(FAR_CLIENT)
-    assert node.said() == []
+    assert node.take_sent() == []
 
 
 def test_only_messages_that_may_pass_references_count_as_lending() -> None:

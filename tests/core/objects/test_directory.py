@@ -70,7 +70,7 @@ class Harness:
     def _release(self, nbytes: int) -> None:
         self.free += nbytes
 
-    def said(self) -> list[Any]:
+    def take_sent(self) -> list[Any]:
         effects = [(e.to, e.message) if isinstance(e, Send) else e for e in self.effects]
         self.effects.clear()
         self.directory.check()
@@ -96,7 +96,7 @@ OID = object_id(A, 1)
 def test_the_value_of_a_promoted_object_is_sent_to_each_client_that_asks(harness: Harness) -> None:
     harness.directory.promote(A, 7, [(OID, INLINE, b"v", [])])
     harness.directory.fetch(B, [OID])
-    assert harness.said() == [(A, Ack(7)), (B, Fetched([(OID, INLINE, b"v")]))]
+    assert harness.take_sent() == [(A, Ack(7)), (B, Fetched([(OID, INLINE, b"v")]))]
 
 
 def test_inline_values_are_sent_to_remote_holders_before_the_node_exits(harness: Harness) -> None:
@@ -106,23 +106,23 @@ def test_inline_values_are_sent_to_remote_holders_before_the_node_exits(harness:
         A, 7, [(small, INLINE, b"v", []), (large, STORED, (5, 1000, A), []), (alone, INLINE, b"", [])]
     )
     harness.directory.hold(A, 0, [(small, far), (large, far), (alone, B)])
-    harness.said()
-    harness.directory.tell_small()
-    assert harness.said() == [(far, Fetched([(small, INLINE, b"v")]))]
+    harness.take_sent()
+    harness.directory.push_inline_values()
+    assert harness.take_sent() == [(far, Fetched([(small, INLINE, b"v")]))]
 
 
 def test_pending_object_is_sent_when_it_resolves(harness: Harness) -> None:
     harness.directory.promote(A, 7, [(OID, PENDING, None, [])])
     harness.directory.fetch(B, [OID])
-    assert harness.said() == [(A, Ack(7))]
+    assert harness.take_sent() == [(A, Ack(7))]
     harness.directory.resolve([(OID, INLINE, b"v", [])])
-    assert harness.said() == [(B, Fetched([(OID, INLINE, b"v")]))]
+    assert harness.take_sent() == [(B, Fetched([(OID, INLINE, b"v")]))]
     assert harness.free == 999
 
 
 def test_fetching_an_unknown_object_returns_an_error(harness: Harness) -> None:
     harness.directory.fetch(B, [OID])
-    ((to, message),) = harness.said()
+    ((to, message),) = harness.take_sent()
     assert to == B
     assert message.objects[0][1] == ERROR
     assert message.objects[0][2][0] == "ObjectLostError"
@@ -130,7 +130,7 @@ def test_fetching_an_unknown_object_returns_an_error(harness: Harness) -> None:
 
 def test_a_value_that_does_not_fit_is_refused_and_nothing_is_kept(harness: Harness) -> None:
     harness.directory.promote(A, 7, [(OID, INLINE, b"v" * 1001, [])])
-    ((_, ack),) = harness.said()
+    ((_, ack),) = harness.take_sent()
     assert "1,001 bytes" in ack.error
     assert len(harness.directory) == 0
 
@@ -139,17 +139,17 @@ def test_the_last_release_frees_and_recycles_a_clean_segment(harness: Harness) -
     harness.directory.promote(A, 0, [(OID, STORED, (5, 100, B), [])])
     harness.directory.hold(A, 0, [(OID, C)])
     harness.directory.release(A, [(OID, 1, True)])
-    assert harness.said() == [(A, Ack(0))]
+    assert harness.take_sent() == [(A, Ack(0))]
     assert harness.directory.segments_in_use() == [5]
     harness.directory.release(C, [(OID, 1, True)])
-    assert harness.said() == [(B, RecycleSegments([5]))]
+    assert harness.take_sent() == [(B, RecycleSegments([5]))]
 
 
 @pytest.mark.parametrize("why", ["unclean", "producer dead", "holder died"])
 def test_a_segment_that_a_dead_process_may_have_read_is_dropped(harness: Harness, why: str) -> None:
     harness.directory.promote(A, 0, [(OID, STORED, (5, 100, B), [])])
     harness.directory.hold(A, 9, [(OID, C)])
-    harness.said()
+    harness.take_sent()
     if why == "producer dead":
         del harness.living[B]
     harness.directory.release(A, [(OID, 1, why != "unclean")])
@@ -157,7 +157,7 @@ def test_a_segment_that_a_dead_process_may_have_read_is_dropped(harness: Harness
         harness.directory.holder_died(C)
     else:
         harness.directory.release(C, [(OID, 1, True)])
-    assert harness.said() == [DropSegments([5])]
+    assert harness.take_sent() == [DropSegments([5])]
 
 
 def test_a_release_may_overtake_the_hold_it_belongs_to(harness: Harness) -> None:
@@ -205,15 +205,15 @@ def test_owner_death_fails_pending_objects_and_keeps_resolved_ones(harness: Harn
     harness.directory.promote(A, 0, [(OID, PENDING, None, []), (ready, INLINE, b"v", [])])
     harness.directory.hold(A, 0, [(OID, B), (ready, B)])
     harness.directory.fetch(B, [OID])
-    harness.said()
+    harness.take_sent()
     del harness.living[A]
     harness.directory.owner_died(A)
     harness.directory.holder_died(A)
-    ((to, told),) = harness.said()
+    ((to, told),) = harness.take_sent()
     assert to == B
     assert told.objects[0][2][0] == "OwnerDiedError"
     harness.directory.fetch(B, [ready])
-    assert harness.said() == [(B, Fetched([(ready, INLINE, b"v")]))]
+    assert harness.take_sent() == [(B, Fetched([(ready, INLINE, b"v")]))]
 
 
 def test_hold_is_ignored_for_a_dead_holder_and_refused_for_a_freed_object(harness: Harness) -> None:
@@ -221,22 +221,22 @@ def test_hold_is_ignored_for_a_dead_holder_and_refused_for_a_freed_object(harnes
     harness.directory.hold(A, 3, [(OID, DEAD)])
     harness.directory.release(A, [(OID, 1, True)])
     assert len(harness.directory) == 0
-    harness.said()
+    harness.take_sent()
     harness.directory.hold(A, 4, [(OID, B)])
-    ((_, ack),) = harness.said()
+    ((_, ack),) = harness.take_sent()
     assert "freed" in ack.error
 
 
 def test_a_result_for_an_object_without_holders_frees_its_segment(harness: Harness) -> None:
     harness.directory.resolve([(OID, STORED, (5, 100, B), [])])
-    assert harness.said() == [(B, RecycleSegments([5]))]
+    assert harness.take_sent() == [(B, RecycleSegments([5]))]
 
 
 def test_a_client_that_waits_for_an_object_is_told_when_it_is_freed(harness: Harness) -> None:
     harness.directory.promote(A, 0, [(OID, PENDING, None, [])])
     harness.directory.fetch(B, [OID])
     harness.directory.release(A, [(OID, 1, True)])
-    assert harness.said()[-1][1].objects[0][1] == ERROR
+    assert harness.take_sent()[-1][1].objects[0][1] == ERROR
 
 
 @pytest.mark.parametrize("seed", range(30))
@@ -279,7 +279,7 @@ def lose(harness: Harness) -> bytes:
     oid = object_id(A, 1)
     harness.directory.promote(A, 1, [(oid, STORED, AWAY, [])])
     harness.directory.hold(A, 0, [(oid, B)])
-    harness.said()
+    harness.take_sent()
     harness.directory.missing(B, [(oid, 7, AWAY[2])])
     return oid
 
@@ -299,20 +299,20 @@ def test_owner_is_asked_once_for_lost_data_and_all_waiters_get_the_reply(harness
     oid = lose(harness)
     harness.directory.missing(C, [(oid, 7, AWAY[2])])
     harness.directory.fetch(B, [oid])
-    assert harness.said() == [(A, Missing([(oid, 7, AWAY[2])]))]
+    assert harness.take_sent() == [(A, Missing([(oid, 7, AWAY[2])]))]
     harness.directory.resolve([(oid, STORED, ELSEWHERE, [])])
-    told = harness.said()
+    told = harness.take_sent()
     assert told[0] == (node_peer(FAR), FreeSegments([(AWAY[2], 7, False)])), "somebody may still read it there"
     assert [(peer, message.objects[0][2]) for peer, message in told[-2:]] == [(B, ELSEWHERE), (C, ELSEWHERE)]
     harness.directory.missing(C, [(oid, 7, AWAY[2])])
-    assert harness.said() == [(C, Fetched([(oid, STORED, ELSEWHERE)]))], "it asked for the old place"
+    assert harness.take_sent() == [(C, Fetched([(oid, STORED, ELSEWHERE)]))], "it asked for the old place"
 
 
 def test_data_wrongly_reported_missing_is_not_freed(harness: Harness) -> None:
     oid = lose(harness)
-    harness.said()
+    harness.take_sent()
     harness.directory.resolve([(oid, STORED, AWAY, [])])
-    assert harness.said() == [
+    assert harness.take_sent() == [
         (node_peer(FAR), KeepSegments([7])),
         (B, Fetched([(oid, STORED, AWAY)])),
     ]
@@ -325,14 +325,14 @@ def test_lost_bytes_of_a_dead_owner_are_lost_for_good(harness: Harness, when: st
         harness.directory.promote(A, 1, [(oid, STORED, AWAY, [])])
         harness.directory.hold(A, 0, [(oid, B)])
         del harness.living[A]
-        harness.said()
+        harness.take_sent()
         harness.directory.missing(B, [(oid, 7, AWAY[2])])
     else:
         oid = lose(harness)
-        harness.said()
+        harness.take_sent()
         del harness.living[A]
         harness.directory.owner_died(A)
-    freed, (peer, answer) = harness.said()
+    freed, (peer, answer) = harness.take_sent()
     assert freed == (node_peer(FAR), FreeSegments([(AWAY[2], 7, False)]))
     assert (peer, answer.objects[0][1], answer.objects[0][2][0]) == (B, ERROR, "ObjectLostError")
 
@@ -342,19 +342,19 @@ def test_node_loss_fails_only_objects_whose_owner_is_dead(harness: Harness) -> N
     for oid in (mine, orphan):
         harness.directory.promote(A, 1, [(oid, STORED, AWAY, [])])
     harness.directory.node_died(FAR)
-    harness.said()
+    harness.take_sent()
     harness.directory.fetch(A, [mine, orphan])
-    assert [message.objects[0][1] for _, message in harness.said()] == [STORED, ERROR]
+    assert [message.objects[0][1] for _, message in harness.take_sent()] == [STORED, ERROR]
 
 
 def test_object_freed_during_reconstruction_leaks_no_segment(harness: Harness) -> None:
     oid = lose(harness)
-    harness.said()
+    harness.take_sent()
     for peer in (A, B):
         harness.directory.release(peer, [(oid, 1, True)])
-    assert (node_peer(FAR), FreeSegments([(AWAY[2], 7, False)])) in harness.said()
+    assert (node_peer(FAR), FreeSegments([(AWAY[2], 7, False)])) in harness.take_sent()
     harness.directory.resolve([(oid, STORED, ELSEWHERE, [])])
-    assert harness.said() == [(node_peer(FAR), FreeSegments([(ELSEWHERE[2], 8, True)]))]
+    assert harness.take_sent() == [(node_peer(FAR), FreeSegments([(ELSEWHERE[2], 8, True)]))]
 
 
 def test_reconstruction_replaces_nested_references(harness: Harness) -> None:
@@ -365,22 +365,22 @@ def test_reconstruction_replaces_nested_references(harness: Harness) -> None:
     harness.directory.resolve([(outer, STORED, ELSEWHERE, [new])])
     harness.directory.release(B, [(new, 1, True)])
     assert len(harness.directory) == 2, "the old one went with the old value"
-    harness.said()
+    harness.take_sent()
     harness.directory.resolve([(outer, ERROR, ("ObjectLostError", "late", {}), [])])
     harness.directory.resolve([(outer, INLINE, b"small", [])])
     assert len(harness.directory) == 1
     harness.directory.fetch(A, [outer])
-    assert harness.said()[-1] == (A, Fetched([(outer, INLINE, b"small")]))
+    assert harness.take_sent()[-1] == (A, Fetched([(outer, INLINE, b"small")]))
 
 
 def test_owner_is_notified_when_the_last_borrower_releases_its_result(harness: Harness) -> None:
     oid, gone = object_id(A, 1), object_id(A, 2)
     harness.directory.promote(A, 1, [(oid, STORED, AWAY, [])])
     harness.directory.hold(A, 0, [(oid, B)])
-    harness.said()
+    harness.take_sent()
     harness.directory.remember(A, [oid, gone])
-    assert harness.said() == [(A, Forget([gone]))]
+    assert harness.take_sent() == [(A, Forget([gone]))]
     harness.directory.release(A, [(oid, 1, True)])
-    assert harness.said() == []
+    assert harness.take_sent() == []
     harness.directory.release(B, [(oid, 1, True)])
-    assert (A, Forget([oid])) in harness.said()
+    assert (A, Forget([oid])) in harness.take_sent()

@@ -5,7 +5,7 @@ from typing import Any
 from tests.core.roles.test_client import CPU, NODE, D, Driver, W
 from tests.core.roles.test_node import DRIVER, OTHER, Host
 from zmesh._core.objects.catalog import ROWS_MAX
-from zmesh._core.objects.listing import ANSWER_S
+from zmesh._core.objects.listing import REPLY_TIMEOUT_S
 from zmesh._wire import messages as m
 from zmesh._wire.ids import object_id
 from zmesh._wire.messages import objects as s
@@ -22,7 +22,7 @@ def host_with(*clients: bytes) -> Host:
 
 
 def listed(host: Host, peer: bytes) -> list[Any]:
-    (answer,) = [message for message in host.said(peer) if isinstance(message, s.Objects)]
+    (answer,) = [message for message in host.take_sent(peer) if isinstance(message, s.Objects)]
     return list(answer.objects)
 
 
@@ -31,9 +31,9 @@ def test_the_node_asks_all_clients_and_answers_when_all_have() -> None:
     host.core.receive(OTHER, s.ListObjects(4), 0.0)
     (asked,) = [effect.message for effect in host.effects if effect.to == DRIVER]  # type: ignore[union-attr]
     host.core.receive(DRIVER, m.Promote(1, [(OID, m.STORED, (5, 1000, DRIVER), [])]), 0.0)
-    host.said()
+    host.take_sent()
     host.core.receive(DRIVER, s.Objects(asked.request, [ROW]), 0.0)
-    assert host.said() == []
+    assert host.take_sent() == []
     host.core.receive(OTHER, s.Objects(asked.request, []), 0.0)
     row, rest = listed(host, OTHER)
     assert rest == {"copies": []}
@@ -51,7 +51,7 @@ def test_the_node_asks_all_clients_and_answers_when_all_have() -> None:
         "holders": 1,
     }
     host.core.receive(OTHER, s.Objects(asked.request, [ROW]), 0.0)
-    assert host.said() == [], "an answer that comes too late is ignored"
+    assert host.take_sent() == [], "an answer that comes too late is ignored"
 
 
 def test_shared_objects_of_an_unresponsive_client_are_listed_after_a_timeout() -> None:
@@ -60,8 +60,8 @@ def test_shared_objects_of_an_unresponsive_client_are_listed_after_a_timeout() -
     host.core.receive(DRIVER, m.Promote(1, [(OID, m.STORED, (5, 1000, DRIVER), []), (inner, m.INLINE, b"xx", [])]), 0.0)
     host.core.receive(DRIVER, m.Promote(2, [(object_id(DRIVER, 9, 1), m.INLINE, b"", [])]), 0.0)  # a handle: not listed
     host.core.receive(DRIVER, s.ListObjects(4), 0.0)
-    host.said()
-    host.pass_time(ANSWER_S)
+    host.take_sent()
+    host.pass_time(REPLY_TIMEOUT_S)
     *rows, _ = listed(host, DRIVER)
     told = [(row["object_id"], row["size"], row["state"], row["holders"], row["owner_pid"]) for row in rows]
     assert told == [(OID.hex(), 1000, "memory", 1, 5), (inner.hex(), 2, "inline", 1, 5)]
@@ -73,8 +73,8 @@ def test_an_owner_that_is_gone_has_no_pid() -> None:
     host.core.receive(OTHER, m.Hold(0, [(OID, OTHER)]), 0.0)
     host.core.client_ended(DRIVER, 0.0)
     host.core.receive(OTHER, s.ListObjects(4), 0.0)
-    host.said()
-    host.pass_time(ANSWER_S)
+    host.take_sent()
+    host.pass_time(REPLY_TIMEOUT_S)
     row, _ = listed(host, OTHER)
     assert row["owner_pid"] is None
 
@@ -88,9 +88,9 @@ def test_without_clients_the_answer_comes_at_once() -> None:
 
 
 def rows_of(driver: Driver) -> list[Any]:
-    driver.said()
-    driver.hear(NODE, s.ListObjects(3))
-    (answer,) = driver.said(NODE)
+    driver.take_sent()
+    driver.receive(NODE, s.ListObjects(3))
+    (answer,) = driver.take_sent(NODE)
     assert answer.request == 3
     return list(answer.objects)
 
@@ -144,5 +144,5 @@ def test_listing_is_limited_to_the_largest_objects() -> None:
 def test_the_answer_of_a_node_goes_to_the_client_that_asked() -> None:
     driver = Driver()
     ticket = driver.core.tickets.ask()
-    driver.hear(NODE, s.Objects(ticket.seq, [{"copies": []}]))
+    driver.receive(NODE, s.Objects(ticket.seq, [{"copies": []}]))
     assert list(ticket.value) == [{"copies": ()}]

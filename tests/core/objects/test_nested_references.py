@@ -3,7 +3,7 @@
 import pytest
 
 from tests.core.roles.test_client import NODE, D, Driver, N, W, Worker
-from zmesh._core.objects.holds import LOOK_S
+from zmesh._core.objects.holds import REPORT_INTERVAL_S
 from zmesh._core.records import Entry, Inputs
 from zmesh._wire import messages as m
 from zmesh._wire.ids import node_peer, object_id
@@ -22,7 +22,7 @@ def driver() -> Driver:
 
 def borrowed(driver: Driver, oid: bytes = BOX) -> Entry:
     entry = driver.core.references.borrow(oid, counted=True)
-    driver.said()
+    driver.take_sent()
     return entry
 
 
@@ -34,15 +34,15 @@ def test_borrowed_value_is_held_until_extracted_references_are_registered(driver
     again, new = driver.core.nested.borrow_inside(INNER)
     assert (again, new) == (inner, False)
     driver.core.nested.claim_inside(box, [inner])
-    (hold,) = driver.said(HOME)
+    (hold,) = driver.take_sent(HOME)
     assert hold.holders == [(INNER, D)]
     references.drop(box)
-    assert driver.said() == []
-    driver.hear(HOME, m.Ack(hold.request))
-    assert driver.said(HOME) == [m.Release([(BOX, 1, True)])]
+    assert driver.take_sent() == []
+    driver.receive(HOME, m.Ack(hold.request))
+    assert driver.take_sent(HOME) == [m.Release([(BOX, 1, True)])]
     references.drop(inner)
     references.drop(inner)
-    assert driver.said(HOME) == [m.Release([(INNER, 1, True)])]
+    assert driver.take_sent(HOME) == [m.Release([(INNER, 1, True)])]
     assert driver.core.borrowed.nothing
 
 
@@ -54,12 +54,12 @@ def test_owner_registers_again_for_a_released_object_found_in_a_borrowed_value(d
     assert driver.core.nested.borrow_inside(oid) == (own, False)
     references.drop(own)
     references.drop(own)
-    driver.said()
+    driver.take_sent()
     found, new = driver.core.nested.borrow_inside(oid)
     assert new
     assert found is not own
     driver.core.nested.claim_inside(borrowed(driver), [found])
-    assert driver.said(NODE)[0].holders == [(oid, D)]
+    assert driver.take_sent(NODE)[0].holders == [(oid, D)]
 
 
 def test_node_loss_ends_pending_registrations(driver: Driver) -> None:
@@ -67,7 +67,7 @@ def test_node_loss_ends_pending_registrations(driver: Driver) -> None:
     driver.core.nested.claim_inside(box, [driver.core.nested.borrow_inside(INNER)[0]])
     found, ticket = driver.core.nested.claim_found(object_id(FAR + b"driver..", 3))
     here, waiting = driver.core.nested.claim_found(object_id(N + b"other...", 3))
-    driver.hear(NODE, m.NodeGone(FAR, "it is gone"))
+    driver.receive(NODE, m.NodeGone(FAR, "it is gone"))
     assert box.refs == 1
     assert ticket.value[0] == "OwnerDiedError"
     assert waiting.status == m.PENDING
@@ -83,15 +83,15 @@ def test_node_is_registered_as_holder_of_remote_nested_references(driver: Driver
     inner = borrowed(driver, INNER)
     box = driver.core.references.put(m.INLINE, b"box", [inner])
     driver.core.nested.promote([box])
-    assert [type(word) for word in driver.said()] == [m.Promote, m.Hold]
+    assert [type(word) for word in driver.take_sent()] == [m.Promote, m.Hold]
     driver.core.nested.promote([driver.core.references.put(m.INLINE, b"box", [inner])])
-    hold = driver.said(HOME)[0]
+    hold = driver.take_sent(HOME)[0]
     assert hold.holders == [(INNER, NODE)]
     task = driver.submit()
     driver.core.nested.promote([task])
     driver.steal()
-    driver.hear(W, m.Done([(task.seq, 0, m.INLINE, b"r", [INNER])], [], []))
-    said = driver.said(HOME)
+    driver.receive(W, m.Done([(task.seq, 0, m.INLINE, b"r", [INNER])], [], []))
+    said = driver.take_sent(HOME)
     assert said[0].holders == [(INNER, NODE)]
     assert said[1].holders == [(INNER, D)]
 
@@ -102,12 +102,12 @@ def test_holder_sends_checksums_periodically_and_all_holds_on_recount(driver: Dr
     driver.core.nested.promote([own])
     borrowed(driver)
     driver.pass_time(0.0)
-    driver.pass_time(LOOK_S)
-    assert [type(word) for word in driver.said(NODE)] == [HoldsChecksum]
-    driver.hear(NODE, Recount())
-    assert driver.said(NODE) == [AllHolds([(references.oid(own), 1)])]
-    driver.hear(HOME, Recount())
-    assert driver.said(HOME) == [AllHolds([(BOX, 1)])]
+    driver.pass_time(REPORT_INTERVAL_S)
+    assert [type(word) for word in driver.take_sent(NODE)] == [HoldsChecksum]
+    driver.receive(NODE, Recount())
+    assert driver.take_sent(NODE) == [AllHolds([(references.oid(own), 1)])]
+    driver.receive(HOME, Recount())
+    assert driver.take_sent(HOME) == [AllHolds([(BOX, 1)])]
 
 
 def test_object_freed_by_its_home_fails_if_pending_and_needs_no_release(driver: Driver) -> None:
@@ -118,15 +118,15 @@ def test_object_freed_by_its_home_fails_if_pending_and_needs_no_release(driver: 
     own = driver.core.references.put(m.INLINE, b"v", [])
     driver.core.nested.promote([own])
     oid = references.oid(own)
-    driver.said()
-    driver.hear(HOME, Uncounted([BOX, INNER, object_id(FAR + b"driver..", 9)]))
+    driver.take_sent()
+    driver.receive(HOME, Uncounted([BOX, INNER, object_id(FAR + b"driver..", 9)]))
     assert pending.value[0] == "ObjectLostError"
     assert task.value[0] == "ObjectLostError"
     assert known.value == b"v"
     references.drop(known)
     references.drop(pending)
-    assert driver.said(HOME) == []
-    driver.hear(NODE, Uncounted([oid]))
+    assert driver.take_sent(HOME) == []
+    driver.receive(NODE, Uncounted([oid]))
     assert driver.core.nested.promote([own]) is not None, "it is told anew before it leaves"
 
 
@@ -138,14 +138,14 @@ def test_arguments_are_held_until_references_kept_by_the_worker_are_registered(d
     driver.steal()
     references.drop(box)
     references.drop(known)
-    driver.said()
-    driver.hear(W, m.Done([(task.seq, 0, m.INLINE, b"r")], [], [references.oid(known), INNER]))
-    sure, hold = driver.said(HOME)
+    driver.take_sent()
+    driver.receive(W, m.Done([(task.seq, 0, m.INLINE, b"r")], [], [references.oid(known), INNER]))
+    sure, hold = driver.take_sent(HOME)
     assert sure == m.Hold(0, [(references.oid(known), W)])
     assert hold.holders == [(INNER, W)]
     assert not driver.core.nested.idle
-    driver.hear(HOME, m.Ack(hold.request))
-    assert [one for word in driver.said(HOME) for one in word.objects] == [
+    driver.receive(HOME, m.Ack(hold.request))
+    assert [one for word in driver.take_sent(HOME) for one in word.objects] == [
         (BOX, 1, True),
         (references.oid(known), 1, True),
     ]
@@ -156,9 +156,9 @@ def test_arguments_are_released_when_the_home_of_a_nested_reference_dies(driver:
     box.status, box.value = m.INLINE, b"box"
     task = driver.submit(inputs=Inputs([box]))
     driver.steal()
-    driver.hear(W, m.Done([(task.seq, 0, m.INLINE, b"r")], [], [INNER]))
+    driver.receive(W, m.Done([(task.seq, 0, m.INLINE, b"r")], [], [INNER]))
     assert box.refs == 2
-    driver.hear(NODE, m.NodeGone(FAR, "it is gone"))
+    driver.receive(NODE, m.NodeGone(FAR, "it is gone"))
     assert box.refs == 1
 
 
@@ -166,24 +166,24 @@ def test_worker_death_is_acknowledged_after_its_returned_references_are_register
     """The acknowledgement releases the worker's references, and that release could overtake this process's Hold."""
     tasks = [driver.submit(), driver.submit()]
     driver.steal()
-    driver.hear(W, m.Done([(tasks[0].seq, 0, m.INLINE, b"r", [INNER])], [], []))
-    claim = driver.said(HOME)[-1]
-    driver.hear(NODE, m.WorkerDied(W, 1, 9, D, tasks[1].seq, 0, "", ""))
+    driver.receive(W, m.Done([(tasks[0].seq, 0, m.INLINE, b"r", [INNER])], [], []))
+    claim = driver.take_sent(HOME)[-1]
+    driver.receive(NODE, m.WorkerDied(W, 1, 9, D, tasks[1].seq, 0, "", ""))
     driver.pass_time(1.0)
-    assert m.DeathHandled(W) not in driver.said(NODE)
-    driver.hear(HOME, m.Ack(claim.request))
-    assert m.DeathHandled(W) in driver.said(NODE)
+    assert m.DeathHandled(W) not in driver.take_sent(NODE)
+    driver.receive(HOME, m.Ack(claim.request))
+    assert m.DeathHandled(W) in driver.take_sent(NODE)
 
 
 def test_worker_death_is_acknowledged_if_the_home_of_a_returned_reference_dies(driver: Driver) -> None:
     task = driver.submit()
     driver.steal()
     driver.done(task, inside=[INNER])
-    driver.hear(NODE, m.WorkerDied(W, 1, 9, b"", 0, 0, "", ""))
+    driver.receive(NODE, m.WorkerDied(W, 1, 9, b"", 0, 0, "", ""))
     driver.pass_time(1.0)
-    driver.said()
-    driver.hear(NODE, m.NodeGone(FAR, "it is gone"))
-    assert m.DeathHandled(W) in driver.said(NODE)
+    driver.take_sent()
+    driver.receive(NODE, m.NodeGone(FAR, "it is gone"))
+    assert m.DeathHandled(W) in driver.take_sent(NODE)
 
 
 def test_actor_registers_a_reference_once_all_callers_that_lent_it_are_dead() -> None:
@@ -191,15 +191,15 @@ def test_actor_registers_a_reference_once_all_callers_that_lent_it_are_dead() ->
     actor, other = Worker(), FAR + b"other..."
     entry = actor.core.references.borrow(INNER, caller=D)
     actor.core.references.borrow(INNER, caller=other)
-    actor.hear(NODE, CallerGone(D))
-    assert actor.said() == [m.DeathHandled(D)], "the other holds it"
-    actor.hear(NODE, CallerGone(other))
-    assert actor.said() == [HoldAtLeast(1, [(INNER, 1)])]
-    actor.hear(HOME, m.Ack(1))
-    assert actor.said() == [m.DeathHandled(other)]
+    actor.receive(NODE, CallerGone(D))
+    assert actor.take_sent() == [m.DeathHandled(D)], "the other holds it"
+    actor.receive(NODE, CallerGone(other))
+    assert actor.take_sent() == [HoldAtLeast(1, [(INNER, 1)])]
+    actor.receive(HOME, m.Ack(1))
+    assert actor.take_sent() == [m.DeathHandled(other)]
     actor.core.references.drop(entry)
     actor.core.references.drop(entry)
-    assert actor.said() == [m.Release([(INNER, 1, True)])]
+    assert actor.take_sent() == [m.Release([(INNER, 1, True)])]
 
 
 def test_reference_lent_by_two_callers_is_reported_to_only_one() -> None:
@@ -213,12 +213,12 @@ def test_reference_lent_by_two_callers_is_reported_to_only_one() -> None:
 def test_worker_registers_references_from_the_task_of_a_dead_owner() -> None:
     worker = Worker()
     worker.attach()
-    worker.said()
+    worker.take_sent()
     worker.core.references.borrow(INNER)
-    worker.hear(NODE, m.Detach(FAR + b"earlier.", 0, dead=True))
-    assert worker.said() == [m.DeathHandled(FAR + b"earlier.")]
-    worker.hear(NODE, m.Detach(D, 1, dead=True))
-    assert worker.said(HOME) == [HoldAtLeast(1, [(INNER, 1)])]
+    worker.receive(NODE, m.Detach(FAR + b"earlier.", 0, dead=True))
+    assert worker.take_sent() == [m.DeathHandled(FAR + b"earlier.")]
+    worker.receive(NODE, m.Detach(D, 1, dead=True))
+    assert worker.take_sent(HOME) == [HoldAtLeast(1, [(INNER, 1)])]
 
 
 def test_actor_registers_a_reported_reference_itself_when_the_caller_dies() -> None:
@@ -226,32 +226,32 @@ def test_actor_registers_a_reported_reference_itself_when_the_caller_dies() -> N
     actor = Worker()
     entry = actor.core.references.borrow(INNER, caller=D)
     assert actor.core.borrowed.keys_for(D) == [INNER]
-    actor.hear(NODE, CallerGone(D))
-    assert actor.said() == [HoldAtLeast(1, [(INNER, 1)])]
-    actor.hear(NODE, m.NodeGone(FAR, "its home"))
-    assert m.DeathHandled(D) in actor.said(NODE)
+    actor.receive(NODE, CallerGone(D))
+    assert actor.take_sent() == [HoldAtLeast(1, [(INNER, 1)])]
+    actor.receive(NODE, m.NodeGone(FAR, "its home"))
+    assert m.DeathHandled(D) in actor.take_sent(NODE)
     actor.core.references.drop(entry)
-    assert actor.core.borrowed._told == {}
+    assert actor.core.borrowed._reported == {}
 
 
 def test_caller_death_is_acknowledged_after_its_arguments_are_unpacked() -> None:
     actor = Worker()
     actor.core.server.open({"": 1})
-    actor.hear(D, Call([[0, D, "A.m", 1, {}, b"", b""]], [[1, 0, 0, 0, b"x"]]))
+    actor.receive(D, Call([[0, D, "A.m", 1, {}, b"", b""]], [[1, 0, 0, 0, b"x"]]))
     call = actor.core.next_call(0.0)
-    actor.hear(NODE, CallerGone(D))
-    assert actor.said() == []
+    actor.receive(NODE, CallerGone(D))
+    assert actor.take_sent() == []
     actor.core.references.borrow(INNER, caller=D)
     call.unpacked = True
     actor.core.dead_callers.count()
-    assert actor.said() == [HoldAtLeast(1, [(INNER, 1)])]
+    assert actor.take_sent() == [HoldAtLeast(1, [(INNER, 1)])]
 
 
 def test_the_death_of_a_caller_is_handled_when_a_call_ends_that_could_not_unpack_its_arguments() -> None:
     actor = Worker()
     actor.core.server.open({"": 1})
-    actor.hear(D, Call([[0, D, "A.m", 1, {}, b"", b""]], [[1, 0, 0, 0, b"x"]]))
+    actor.receive(D, Call([[0, D, "A.m", 1, {}, b"", b""]], [[1, 0, 0, 0, b"x"]]))
     call = actor.core.next_call(0.0)
-    actor.hear(NODE, CallerGone(D))
+    actor.receive(NODE, CallerGone(D))
     actor.core.call_finished(call, m.FAILED, b"e", [], 1, 0.0)
-    assert actor.said() == [m.DeathHandled(D)]
+    assert actor.take_sent() == [m.DeathHandled(D)]

@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from zmesh._core.effects import Effect, Send
-from zmesh._core.objects.holds import GONE_LOOKS, LOOK_S, HoldReporter, added, weight
-from zmesh._core.objects.reconciliation import APART_S, Reconciliation
+from zmesh._core.objects.holds import REPORT_INTERVAL_S, SKIPPED_REPORTS, HoldReporter, added, weight
+from zmesh._core.objects.reconciliation import CONFIRM_AFTER_S, Reconciliation
 from zmesh._core.objects.remote_references import RemoteReferences
 from zmesh._core.timers import Timers
 from zmesh._runtime.node.table_sizes import table_sizes
@@ -48,25 +48,25 @@ class Harness:
         self.counts[oid][holder] = holds
         self.reconciliation.changed(oid, holder, change)
 
-    def say(self, holder: bytes, **holds: int) -> list[Any]:
+    def send(self, holder: bytes, **holds: int) -> list[Any]:
         """Send a holder's checksum, and its full list if requested. Return the home's further replies."""
         objects = [({"x": X, "y": Y, "z": Z, "far": FAR}[name], count) for name, count in holds.items()]
         total = 0
         for oid, count in objects:
             total = added(total, oid, count)
-        handlers = self.reconciliation.of_clients
+        handlers = self.reconciliation.client_handlers
         handlers[HoldsChecksum](holder, HoldsChecksum(total), self.now)
-        if self.said() == [Recount()]:
+        if self.take_sent() == [Recount()]:
             handlers[AllHolds](holder, AllHolds(objects), self.now)
         self.reconciliation.check()
-        return self.said()
+        return self.take_sent()
 
-    def said(self) -> list[Any]:
+    def take_sent(self) -> list[Any]:
         messages = [effect.message for effect in self.effects if isinstance(effect, Send)]
         self.effects.clear()
         return messages
 
-    def pass_time(self, seconds: float = LOOK_S) -> None:
+    def pass_time(self, seconds: float = REPORT_INTERVAL_S) -> None:
         self.now += seconds
         self.timers.tick(self.now)
 
@@ -79,9 +79,9 @@ def harness() -> Harness:
 def test_matching_checksum_needs_no_reply(harness: Harness) -> None:
     harness.count(X, A, 2)
     harness.count(Y, A)
-    assert harness.say(A, x=2, y=1) == []
-    harness.reconciliation.of_clients[HoldsChecksum](A, HoldsChecksum(added(added(0, X, 2), Y, 1)), harness.now)
-    assert harness.said() == []
+    assert harness.send(A, x=2, y=1) == []
+    harness.reconciliation.client_handlers[HoldsChecksum](A, HoldsChecksum(added(added(0, X, 2), Y, 1)), harness.now)
+    assert harness.take_sent() == []
 
 
 def test_errors_on_sequential_ids_do_not_cancel_in_the_checksum() -> None:
@@ -95,23 +95,23 @@ def test_errors_on_sequential_ids_do_not_cancel_in_the_checksum() -> None:
 
 def test_lost_refcount_is_repaired_after_two_checks(harness: Harness) -> None:
     harness.count(X, A)
-    harness.say(A, x=1, y=1)
+    harness.send(A, x=1, y=1)
     assert not harness.counts[Y].get(A)
     harness.pass_time()
-    harness.say(A, x=1, y=1)
+    harness.send(A, x=1, y=1)
     assert harness.counts[Y][A] == 1
     assert harness.reconciliation.repaired == 1
     harness.pass_time()
-    assert harness.say(A, x=1, y=1) == []
+    assert harness.send(A, x=1, y=1) == []
     assert harness.reconciliation.repaired == 1
 
 
 def test_excess_refcount_is_lowered_after_two_checks(harness: Harness) -> None:
     harness.count(X, A, 3)
-    harness.say(A, x=1)
+    harness.send(A, x=1)
     assert harness.counts[X][A] == 3
     harness.pass_time()
-    harness.say(A, x=1)
+    harness.send(A, x=1)
     assert harness.counts[X][A] == 1
 
 
@@ -119,7 +119,7 @@ def test_a_count_below_zero_whose_hold_will_never_come_is_dropped(harness: Harne
     harness.count(X, A, -1)
     harness.pass_time(0.0)
     harness.pass_time()
-    assert harness.said() == [Recount()], "who holds nothing tells nothing, so it is asked"
+    assert harness.take_sent() == [Recount()], "who holds nothing tells nothing, so it is asked"
     harness.reconciliation.compare(A, [], harness.now)
     harness.pass_time()
     harness.reconciliation.compare(A, [], harness.now)
@@ -130,54 +130,54 @@ def test_a_count_below_zero_whose_hold_will_never_come_is_dropped(harness: Harne
 def test_count_that_changed_between_checks_is_not_repaired(harness: Harness, change: int) -> None:
     """A Hold overtakes the first report and a Release precedes the second, so both show the same mismatch."""
     harness.count(X, A, 2)
-    harness.say(A, x=1)
+    harness.send(A, x=1)
     harness.count(X, A, change)
     harness.count(X, A, -change)
     harness.pass_time()
-    harness.say(A, x=1)
+    harness.send(A, x=1)
     assert harness.counts[X][A] == 2, "it is a suspect only now"
     harness.pass_time()
-    harness.say(A, x=1)
+    harness.send(A, x=1)
     assert harness.counts[X][A] == 1
 
 
 def test_reports_in_quick_succession_count_as_one_check(harness: Harness) -> None:
-    harness.say(A, x=1)
-    harness.pass_time(APART_S / 2)
-    harness.say(A, x=1)
+    harness.send(A, x=1)
+    harness.pass_time(CONFIRM_AFTER_S / 2)
+    harness.send(A, x=1)
     assert not harness.counts[X].get(A)
-    harness.pass_time(APART_S / 2)
-    harness.say(A, x=1)
+    harness.pass_time(CONFIRM_AFTER_S / 2)
+    harness.send(A, x=1)
     assert harness.counts[X][A] == 1
 
 
 def test_hold_that_arrives_after_a_repair_is_corrected_again(harness: Harness) -> None:
     """The sender of the Hold was suspended for two checks."""
     for _ in range(2):
-        harness.say(A, x=1)
+        harness.send(A, x=1)
         harness.pass_time()
     harness.count(X, A)
     assert harness.counts[X][A] == 2
     for _ in range(2):
-        harness.say(A, x=1)
+        harness.send(A, x=1)
         harness.pass_time()
     assert harness.counts[X][A] == 1
 
 
 def test_holder_of_a_freed_object_is_notified_after_two_checks(harness: Harness) -> None:
-    assert harness.say(A, far=1) == []
+    assert harness.send(A, far=1) == []
     harness.pass_time()
-    assert harness.say(A, far=1) == [Uncounted([FAR])]
+    assert harness.send(A, far=1) == [Uncounted([FAR])]
     harness.pass_time()
-    assert harness.say(A) == []
+    assert harness.send(A) == []
 
 
 def test_matching_checksum_clears_earlier_mismatches(harness: Harness) -> None:
-    harness.say(A, x=1)
+    harness.send(A, x=1)
     harness.pass_time()
-    harness.say(A)
+    harness.send(A)
     harness.pass_time()
-    harness.say(A, x=1)
+    harness.send(A, x=1)
     assert not harness.counts[X].get(A)
 
 
@@ -186,7 +186,7 @@ def test_dead_holders_get_no_messages(harness: Harness) -> None:
     harness.dead[A] = True
     harness.pass_time(0.0)
     harness.pass_time()
-    assert harness.said() == []
+    assert harness.take_sent() == []
     harness.reconciliation.compare(A, [(Y, 1)], harness.now)
     harness.reconciliation.holder_gone(A)
     harness.counts[X].clear()
@@ -199,7 +199,7 @@ def test_containing_values_are_not_polled(harness: Harness) -> None:
     harness.reconciliation.changed(X, Y, 1)
     harness.pass_time()
     harness.pass_time()
-    assert harness.said() == []
+    assert harness.take_sent() == []
 
 
 # The holder's half.
@@ -215,7 +215,7 @@ def test_holder_sends_periodic_checksums_only_while_it_holds_references() -> Non
     holder.wake()
     timers.tick(0.0)
     assert not effects
-    timers.tick(LOOK_S)
+    timers.tick(REPORT_INTERVAL_S)
     assert effects == [
         Send(node_peer(N), HoldsChecksum(added(added(0, X, 1), Y, 2))),
         Send(node_peer(M), HoldsChecksum(added(0, FAR, 1))),
@@ -225,7 +225,7 @@ def test_holder_sends_periodic_checksums_only_while_it_holds_references() -> Non
     assert effects == [Send(node_peer(N), AllHolds([(X, 1), (Y, 2)]))]
     effects.clear()
     held.clear()
-    timers.tick(2 * LOOK_S)
+    timers.tick(2 * REPORT_INTERVAL_S)
     assert not effects
     assert timers.next_deadline() is None
 
@@ -238,19 +238,19 @@ def test_reports_to_a_lost_home_node_are_paused() -> None:
     timers.tick(0.0)
     holder.home_gone(M)
     told = []
-    for look in range(1, GONE_LOOKS + 2):
-        timers.tick(look * LOOK_S)
+    for look in range(1, SKIPPED_REPORTS + 2):
+        timers.tick(look * REPORT_INTERVAL_S)
         told.append(len(effects))
-    assert told == [0] * GONE_LOOKS + [1]
+    assert told == [0] * SKIPPED_REPORTS + [1]
 
 
 def test_a_home_that_is_gone_is_forgotten_although_nothing_is_held() -> None:
     timers = Timers()
     holder = HoldReporter([], timers, list)
     holder.home_gone(M)
-    for look in range(GONE_LOOKS + 1):
+    for look in range(SKIPPED_REPORTS + 1):
         assert table_sizes(holder)["_gone"] == 1
-        timers.tick(look * LOOK_S)
+        timers.tick(look * REPORT_INTERVAL_S)
     assert table_sizes(holder)["_gone"] == 0
     assert timers.next_deadline() is None
 

@@ -36,14 +36,14 @@ class Host:
     def small_value(self, oid):
         return None
 
-    def place_of(self, oid: bytes) -> Any:
+    def location_of(self, oid: bytes) -> Any:
         return self.known.get(oid)
 
     def copied(self, oid: bytes, error: str) -> None:
         if not self.replicas.copied(oid, error):
             self.refused.append(oid)
 
-    def said(self) -> list[Any]:
+    def take_sent(self) -> list[Any]:
         effects = [(e.to, e.message) if isinstance(e, Send) else e for e in self.effects]
         self.effects.clear()
         self.replicas.check()
@@ -52,7 +52,7 @@ class Host:
 
     def asked(self) -> list[NodeID]:
         """The members that were asked for something."""
-        return [to[:8] for to, _ in self.said()]
+        return [to[:8] for to, _ in self.take_sent()]
 
 
 @pytest.fixture
@@ -62,18 +62,18 @@ def host() -> Host:
 
 def test_owner_is_notified_when_all_replicas_exist(host: Host) -> None:
     host.replicas.replicate(D, 5, MINE, 3)
-    [(first, word), (second, _)] = host.said()
+    [(first, word), (second, _)] = host.take_sent()
     assert word == KeepReplica(MINE, PLACE)
     host.replicas.replicated(first[:8], MINE, "")
-    assert host.said() == []
+    assert host.take_sent() == []
     host.replicas.replicated(second[:8], MINE, "")
-    [(peer, guarded)] = host.said()
+    [(peer, guarded)] = host.take_sent()
     assert (peer, guarded.request, guarded.copies) == (D, 5, 3)
     host.replicas.freed(MINE)
-    assert host.said() == [(first, DropReplica(MINE)), (second, DropReplica(MINE))]
+    assert host.take_sent() == [(first, DropReplica(MINE)), (second, DropReplica(MINE))]
     host.replicas.freed(MINE)
     host.replicas.replicated(first[:8], MINE, "")
-    assert host.said() == [], "late words of what is freed"
+    assert host.take_sent() == [], "late words of what is freed"
 
 
 def test_failed_replica_is_requested_from_another_member(host: Host) -> None:
@@ -84,16 +84,16 @@ def test_failed_replica_is_requested_from_another_member(host: Host) -> None:
         tried.append(node)
         host.replicas.replicated(node, MINE, "no room")
     assert sorted(tried) == sorted(host.members)
-    assert host.said() == [(D, ReplicaCount(5, 1, "no room"))]
+    assert host.take_sent() == [(D, ReplicaCount(5, 1, "no room"))]
 
 
 def test_departing_node_replicates_objects_that_others_hold(host: Host) -> None:
     host.replicas.leave([MINE, THEIRS])  # the second has no known location
-    [(first, word)] = host.said()
+    [(first, word)] = host.take_sent()
     assert word == KeepReplica(MINE, PLACE)
     assert not host.replicas.complete
     host.replicas.replicated(first[:8], MINE, "it has no room")
-    [(second, _)] = host.said()
+    [(second, _)] = host.take_sent()
     host.replicas.replicated(second[:8], MINE, "")
     assert host.replicas.complete
 
@@ -102,7 +102,7 @@ def test_replica_on_a_dead_node_is_replaced(host: Host) -> None:
     host.replicas.replicate(D, 5, MINE, 2)
     [node] = host.asked()
     host.replicas.replicated(node, MINE, "")
-    host.said()
+    host.take_sent()
     del host.members[node]
     host.replicas.node_gone(node)
     [other] = host.asked()
@@ -111,28 +111,28 @@ def test_replica_on_a_dead_node_is_replaced(host: Host) -> None:
 
 def test_only_stored_objects_are_replicated(host: Host) -> None:
     host.replicas.replicate(D, 5, object_id(D, 2), 3)
-    [(_, guarded)] = host.said()
+    [(_, guarded)] = host.take_sent()
     assert guarded.copies == 1
 
 
 def test_a_replica_is_kept_until_its_home_says_otherwise(host: Host) -> None:
     host.replicas.keep(THEIRS, (7, 1000, HOME + b"driver.."))
     host.replicas.keep(THEIRS, (7, 1000, HOME + b"driver.."))
-    assert [type(effect) for effect in host.said()] == [FetchCopy]
+    assert [type(effect) for effect in host.take_sent()] == [FetchCopy]
     host.copies.fetched(THEIRS, HERE, "", 0.0)
-    assert host.said() == [(node_peer(HOME), Replicated(THEIRS, ""))]
-    host.replicas.make_room(0.0, can_spill=False)
-    assert host.said() == []
+    assert host.take_sent() == [(node_peer(HOME), Replicated(THEIRS, ""))]
+    host.replicas.free_space(0.0, can_spill=False)
+    assert host.take_sent() == []
     host.replicas.drop(THEIRS)
     host.replicas.drop(THEIRS)
-    assert host.said() == [DropCopies([THEIRS], clean=True)]
+    assert host.take_sent() == [DropCopies([THEIRS], clean=True)]
 
 
 def test_failed_replica_is_reported_to_the_home_node(host: Host) -> None:
     host.replicas.keep(THEIRS, (7, 1000, HOME + b"driver.."))
-    host.said()
+    host.take_sent()
     host.copies.fetched(THEIRS, None, "no room", 0.0, full=True)
-    [(peer, word)] = host.said()
+    [(peer, word)] = host.take_sent()
     assert (peer, "no room" in word.why) == (node_peer(HOME), True)
     assert len(host.copies) == 0
 
@@ -149,13 +149,13 @@ def test_a_replica_without_a_home_stays_a_while_if_it_can_spill(host: Host, late
     host.copies.fetched(THEIRS, HERE, "", 0.0)
     del host.members[HOME]
     host.replicas.node_gone(HOME)
-    host.said()
-    assert host.copies.place_of(THEIRS) == HERE
-    host.replicas.make_room(0.0, can_spill=True)
-    host.replicas.make_room(later - 1, can_spill=True)
-    assert host.said() == []
-    host.replicas.make_room(later, can_spill=can_spill)
-    assert host.said() == [DropCopies([THEIRS], clean=True)]
+    host.take_sent()
+    assert host.copies.location_of(THEIRS) == HERE
+    host.replicas.free_space(0.0, can_spill=True)
+    host.replicas.free_space(later - 1, can_spill=True)
+    assert host.take_sent() == []
+    host.replicas.free_space(later, can_spill=can_spill)
+    assert host.take_sent() == [DropCopies([THEIRS], clean=True)]
 
 
 def test_a_client_finds_a_replica_wherever_it_is(host: Host) -> None:
@@ -167,9 +167,9 @@ def test_a_client_finds_a_replica_wherever_it_is(host: Host) -> None:
     host.replicas.found(asked[0], THEIRS, [])
     host.replicas.found(asked[1], THEIRS, [3, 1000, node_peer(asked[1])])
     place = (3, 1000, node_peer(asked[1]))
-    assert host.said() == [(peer, Fetched([(THEIRS, STORED, place)])) for peer in (D, E)]
+    assert host.take_sent() == [(peer, Fetched([(THEIRS, STORED, place)])) for peer in (D, E)]
     host.replicas.found(asked[2], THEIRS, [4, 1000, node_peer(asked[2])])
-    assert host.said() == []
+    assert host.take_sent() == []
 
 
 def test_client_gets_an_error_when_no_replica_exists(host: Host) -> None:
@@ -180,22 +180,22 @@ def test_client_gets_an_error_when_no_replica_exists(host: Host) -> None:
     host.replicas.node_gone(first)
     for node in rest:
         host.replicas.found(node, THEIRS, [])
-    [(peer, word)] = host.said()
+    [(peer, word)] = host.take_sent()
     assert (peer, word.objects[0][1], word.objects[0][2][0]) == (D, ERROR, "OwnerDiedError")
     host.members.clear()
     host.replicas.seek(D, [THEIRS])
-    assert host.said()[0][1].objects[0][1] == ERROR, "nobody to ask"
+    assert host.take_sent()[0][1].objects[0][1] == ERROR, "nobody to ask"
 
 
 def test_a_copy_on_this_host_is_found_by_its_clients_and_by_others(host: Host) -> None:
     host.replicas.asked(OTHERS[0], THEIRS)
-    assert host.said() == [(node_peer(OTHERS[0]), ReplicaAt(THEIRS, ()))]
+    assert host.take_sent() == [(node_peer(OTHERS[0]), ReplicaAt(THEIRS, ()))]
     host.replicas.keep(THEIRS, (7, 1000, HOME + b"driver.."))
     host.copies.fetched(THEIRS, HERE, "", 0.0)
-    host.said()
+    host.take_sent()
     host.replicas.asked(OTHERS[0], THEIRS)
     host.replicas.seek(D, [THEIRS])
-    assert host.said() == [
+    assert host.take_sent() == [
         (node_peer(OTHERS[0]), ReplicaAt(THEIRS, HERE)),
         (D, Fetched([(THEIRS, STORED, HERE)])),
     ]
@@ -203,6 +203,6 @@ def test_a_copy_on_this_host_is_found_by_its_clients_and_by_others(host: Host) -
 
 def test_lookup_and_placement_rank_members_alike(host: Host) -> None:
     host.replicas.seek(D, [MINE])
-    asked = [to for to, word in host.said() if isinstance(word, AskReplica)]
+    asked = [to for to, word in host.take_sent() if isinstance(word, AskReplica)]
     host.replicas.replicate(D, 1, MINE, 3)
-    assert [to for to, _ in host.said()] == asked[:2]
+    assert [to for to, _ in host.take_sent()] == asked[:2]

@@ -45,11 +45,11 @@ class Side:
     def __init__(self) -> None:
         self.now = 0.0
 
-    def hear(self, peer: bytes, message: Any) -> None:
+    def receive(self, peer: bytes, message: Any) -> None:
         self.core.receive(peer, decode(encode(message)), self.now)
         self.core.check()
 
-    def said(self, to: bytes | None = None) -> list[Any]:
+    def take_sent(self, to: bytes | None = None) -> list[Any]:
         messages = [e.message for e in self.core.effects if isinstance(e, Send) and to in (None, e.to)]
         self.core.effects.clear()
         return messages
@@ -69,21 +69,21 @@ class Driver(Side):
     def __init__(self) -> None:
         super().__init__()
         self.core = ClientCore(D, [], Timers(), describe)
-        self.hear(NODE, m.Welcome(N, 1, {"CPU": 2 * m.UNIT}))
+        self.receive(NODE, m.Welcome(N, 1, {"CPU": 2 * m.UNIT}))
         self.spec = self.core.new_spec(D, "f", CPU)
 
     def submit(self, spec: Spec | None = None, inputs: Inputs | None = None, args: Any = b"x") -> Task:
         return self.core.submission.submit(spec or self.spec, args, inputs, 0, self.now)
 
     def steal(self, peer: bytes = W, epoch: int = 1) -> list[Any]:
-        self.hear(peer, m.Steal(epoch, CPU, 0.005))
-        return self.said(peer)
+        self.receive(peer, m.Steal(epoch, CPU, 0.005))
+        return self.take_sent(peer)
 
     def done(self, task: Task, status: int = m.INLINE, value: Any = b"r", peer: bytes = W, **fields: Any) -> list[Any]:
         inside = fields.pop("inside", None)
         result = (task.seq, fields.pop("attempt", task.attempt), status, value, *([inside] if inside else []))
-        self.hear(peer, m.Done([result], fields.pop("timings", []), fields.pop("kept", [])))
-        return self.said(peer)
+        self.receive(peer, m.Done([result], fields.pop("timings", []), fields.pop("kept", [])))
+        return self.take_sent(peer)
 
 
 @pytest.fixture
@@ -105,38 +105,38 @@ def died(worker: bytes = W, task: Task | None = None, **fields: Any) -> m.Worker
 def test_late_failure_of_an_earlier_attempt_is_ignored_but_late_success_is_accepted(driver: Driver) -> None:
     task = driver.submit()
     driver.steal()
-    driver.hear(NODE, died(W, task))
+    driver.receive(NODE, died(W, task))
     driver.pass_time(DRAIN_S)
     assert task.attempt == 1
-    driver.hear(W, m.Done([(task.seq, 0, m.FAILED, b"late")], [], []))
+    driver.receive(W, m.Done([(task.seq, 0, m.FAILED, b"late")], [], []))
     assert task.status == m.PENDING
-    driver.hear(W, m.Done([(task.seq, 0, m.INLINE, b"late")], [], []))
+    driver.receive(W, m.Done([(task.seq, 0, m.INLINE, b"late")], [], []))
     assert (task.status, task.value) == (m.INLINE, b"late")
-    driver.hear(W, m.Done([(task.seq, 0, m.INLINE, b"again")], [], []))
+    driver.receive(W, m.Done([(task.seq, 0, m.INLINE, b"again")], [], []))
     assert task.value == b"late"
 
 
 def test_late_success_is_ignored_while_the_retry_runs(driver: Driver) -> None:
     task = driver.submit()
     driver.steal()
-    driver.hear(NODE, died(W, task))
+    driver.receive(NODE, died(W, task))
     driver.pass_time(DRAIN_S)
     driver.steal(W2)
-    driver.hear(W, m.Done([(task.seq, 0, m.INLINE, b"late")], [], []))
+    driver.receive(W, m.Done([(task.seq, 0, m.INLINE, b"late")], [], []))
     assert task.state == LEASED
     driver.done(task, peer=W2)
     assert task.value == b"r"
 
 
 def test_the_segment_of_a_result_without_a_lease_is_freed(driver: Driver) -> None:
-    driver.hear(W, m.Done([(99, 0, m.STORED, (7, 100, W))], [], []))
-    assert driver.said(NODE) == [m.FreeSegments([(W, 7, True)])]
+    driver.receive(W, m.Done([(99, 0, m.STORED, (7, 100, W))], [], []))
+    assert driver.take_sent(NODE) == [m.FreeSegments([(W, 7, True)])]
 
 
 def test_no_state_is_kept_for_a_dead_worker(driver: Driver) -> None:
     """This includes its reply route, because a program may outlive any number of workers."""
     driver.steal()
-    driver.hear(NODE, died())
+    driver.receive(NODE, died())
     driver.core.effects.clear()
     driver.pass_time(DRAIN_S)
     assert driver.did(Disconnect) == [Disconnect(W)]
@@ -149,7 +149,7 @@ def test_no_state_is_kept_for_a_dead_worker(driver: Driver) -> None:
 def test_error_of_the_last_attempt_reports_how_the_worker_died(driver: Driver, reason: str, name: str) -> None:
     task = driver.submit(driver.core.new_spec(D, "g", CPU, max_retries=0, timeout_s=5.0))
     driver.steal()
-    driver.hear(NODE, died(W, task, reason=reason, tail="boom"))
+    driver.receive(NODE, died(W, task, reason=reason, tail="boom"))
     driver.pass_time(DRAIN_S)
     assert task.value[0] == name
     assert task.value[2] == {
@@ -165,7 +165,7 @@ def test_error_of_the_last_attempt_reports_how_the_worker_died(driver: Driver, r
 def test_finished_task_with_a_lost_result_reruns_without_using_a_retry(driver: Driver) -> None:
     task = driver.submit()
     driver.steal()
-    driver.hear(NODE, died(W, task, over=True))
+    driver.receive(NODE, died(W, task, over=True))
     driver.pass_time(DRAIN_S)
     assert (task.status, task.attempt) == (m.PENDING, 0)
 
@@ -173,7 +173,7 @@ def test_finished_task_with_a_lost_result_reruns_without_using_a_retry(driver: D
 def test_without_retries_a_lost_result_is_an_error(driver: Driver) -> None:
     task = driver.submit(driver.core.new_spec(D, "g", CPU, max_retries=0))
     driver.steal()
-    driver.hear(NODE, died(W, task, over=True))
+    driver.receive(NODE, died(W, task, over=True))
     driver.pass_time(DRAIN_S)
     assert task.value[0] == "WorkerDiedError"
 
@@ -192,7 +192,7 @@ def test_cancelled_task_resolves_with_any_outcome_from_its_worker(driver: Driver
     task = driver.submit()
     driver.steal()
     driver.core.unresolved.cancel(task, driver.now, force=True)
-    assert driver.said() == [m.Cancel(task.seq, 0, True), m.Kill(W, task.seq, 0, "cancel")]
+    assert driver.take_sent() == [m.Cancel(task.seq, 0, True), m.Kill(W, task.seq, 0, "cancel")]
     if how == "result":
         driver.done(task)
     elif how == "cancelled":
@@ -200,16 +200,16 @@ def test_cancelled_task_resolves_with_any_outcome_from_its_worker(driver: Driver
     elif how == "retryable":
         driver.done(task, m.RETRYABLE, b"e")
     elif how == "give-back":
-        driver.hear(W, m.GiveBack([(task.seq, 0)]))
+        driver.receive(W, m.GiveBack([(task.seq, 0)]))
     else:
-        driver.hear(NODE, died(W, task))
+        driver.receive(NODE, died(W, task))
         driver.pass_time(DRAIN_S)
     if how == "result":
         assert task.status == m.INLINE
     else:
         assert task.value[0] == "TaskCancelledError"
     driver.core.unresolved.cancel(task, driver.now)
-    assert driver.said(W) == []
+    assert driver.take_sent(W) == []
 
 
 def test_cancel_all_cancels_queued_and_dependent_tasks(driver: Driver) -> None:
@@ -243,11 +243,11 @@ def test_arguments_are_sent_with_the_task_and_freed_once_unpinned(driver: Driver
     driver.core.references.drop(inline)
     (work,) = driver.steal()
     assert work.tasks[0][5] == [(m.STORED, (5, 100, D), (stored.seq, 0)), (m.INLINE, b"v", None)]
-    driver.hear(W, m.Done([(task.seq, 0, m.INLINE, b"r")], [], [(stored.seq, 0)]))
+    driver.receive(W, m.Done([(task.seq, 0, m.INLINE, b"r")], [], [(stored.seq, 0)]))
     assert driver.did(Recycle) == [], "the worker kept a view"
-    driver.hear(W, m.Unpin([(stored.seq, 0)]))
+    driver.receive(W, m.Unpin([(stored.seq, 0)]))
     assert driver.did(Recycle) == [Recycle([5])]
-    driver.hear(W, m.Unpin([(stored.seq, 0)]))
+    driver.receive(W, m.Unpin([(stored.seq, 0)]))
 
 
 def test_segment_is_not_reused_after_its_reader_dies(driver: Driver) -> None:
@@ -256,9 +256,9 @@ def test_segment_is_not_reused_after_its_reader_dies(driver: Driver) -> None:
     driver.core.references.drop(stored)
     driver.steal()
     driver.done(task, kept=[(stored.seq, 0)])
-    driver.hear(NODE, died(W))
+    driver.receive(NODE, died(W))
     driver.pass_time(DRAIN_S)
-    assert m.FreeSegments([(D, 5, False)]) in driver.said(NODE)
+    assert m.FreeSegments([(D, 5, False)]) in driver.take_sent(NODE)
 
 
 def test_large_arguments_are_sent_by_location(driver: Driver) -> None:
@@ -267,7 +267,7 @@ def test_large_arguments_are_sent_by_location(driver: Driver) -> None:
     task = driver.submit(inputs=Inputs(held=[large]), args=(5, 100, D, large.seq))
     (work,) = driver.steal()
     assert work.tasks[0][4] == (5, 100, D, large.seq)
-    driver.hear(W, m.Done([(task.seq, 0, m.INLINE, b"r")], [], []))
+    driver.receive(W, m.Done([(task.seq, 0, m.INLINE, b"r")], [], []))
     assert driver.did(Recycle) == [Recycle([5])]
 
 
@@ -278,7 +278,7 @@ def test_several_results_have_an_entry_each(driver: Driver) -> None:
     assert task.outputs is not None
     assert [output.status for output in task.outputs] == [m.INLINE, m.STORED]
     driver.core.references.drop(task.outputs[1])
-    assert driver.said(NODE)[-1] == m.FreeSegments([(W, 7, True)])
+    assert driver.take_sent(NODE)[-1] == m.FreeSegments([(W, 7, True)])
 
 
 def stream(driver: Driver, **options: Any) -> Task:
@@ -295,13 +295,13 @@ def test_unreferenced_function_is_dropped_by_client_and_workers(driver: Driver) 
     driver.steal()
     gone = driver.core.new_spec(D, "old", CPU, digest=b"old")
     task = driver.submit(gone)
-    assert [spec[0] for spec in driver.said(W)[0].specs] == [1]
+    assert [spec[0] for spec in driver.take_sent(W)[0].specs] == [1]
     driver.done(task)
     new = driver.core.new_spec(D, "new", CPU, digest=b"new")
     driver.core.references.drop(task)
     del gone, task
     task = driver.submit(new)
-    (work,) = driver.said(W)
+    (work,) = driver.take_sent(W)
     assert [spec[0] for spec in work.specs] == [1, 2]
     assert work.specs[0] == (1,)
     assert list(driver.core.specs) == [0, 2]
@@ -312,8 +312,8 @@ def test_unreferenced_function_is_dropped_by_client_and_workers(driver: Driver) 
 def test_a_replayed_item_is_dropped_and_its_segment_freed(driver: Driver) -> None:
     task = stream(driver)
     item(driver, task, 0)
-    driver.hear(W, m.Done([(task.seq, 0, m.ITEM, (0, m.STORED, (7, 9, W), []))], [], []))
-    assert driver.said(NODE) == [m.FreeSegments([(W, 7, True)])]
+    driver.receive(W, m.Done([(task.seq, 0, m.ITEM, (0, m.STORED, (7, 9, W), []))], [], []))
+    assert driver.take_sent(NODE) == [m.FreeSegments([(W, 7, True)])]
     assert task.outputs is not None
     assert len(task.outputs) == 1
 
@@ -338,32 +338,32 @@ def test_abandoned_stream_frees_unread_and_future_items(driver: Driver) -> None:
     item(driver, task, 0)
     item(driver, task, 1, m.STORED, (7, 9, W))
     driver.core.tasks.streams.consumed(task, 1)
-    assert driver.said(W) == [m.Consumed(task.seq, 1)]
+    assert driver.take_sent(W) == [m.Consumed(task.seq, 1)]
     driver.core.tasks.streams.abandon(task, 1)
-    assert driver.said(NODE) == [m.FreeSegments([(W, 7, True)])]
-    driver.hear(W, m.Done([(task.seq, 0, m.ITEM, (2, m.STORED, (8, 9, W), []))], [], []))
-    assert driver.said(NODE) == [m.FreeSegments([(W, 8, True)])]
+    assert driver.take_sent(NODE) == [m.FreeSegments([(W, 7, True)])]
+    driver.receive(W, m.Done([(task.seq, 0, m.ITEM, (2, m.STORED, (8, 9, W), []))], [], []))
+    assert driver.take_sent(NODE) == [m.FreeSegments([(W, 8, True)])]
 
 
 def test_owner_holds_nested_references_before_the_worker_releases_them(driver: Driver) -> None:
     task = driver.submit()
     driver.steal()
     oid = object_id(W, 3)
-    driver.hear(W, m.Done([(task.seq, 0, m.INLINE, b"r", [oid])], [], []))
-    (hold,) = driver.said(NODE)
+    driver.receive(W, m.Done([(task.seq, 0, m.INLINE, b"r", [oid])], [], []))
+    (hold,) = driver.take_sent(NODE)
     assert hold.holders == [(oid, D)]
-    driver.hear(NODE, m.Ack(hold.request))
-    assert driver.said(W) == [m.Taken(task.seq)]
+    driver.receive(NODE, m.Ack(hold.request))
+    assert driver.take_sent(W) == [m.Taken(task.seq)]
     driver.core.references.drop(task)
-    assert driver.said(NODE) == [m.Release([(oid, 1, True)])]
+    assert driver.take_sent(NODE) == [m.Release([(oid, 1, True)])]
 
 
 def test_late_result_with_nested_references_is_acknowledged_without_holding_them(driver: Driver) -> None:
-    driver.hear(W, m.Done([(99, 0, m.INLINE, b"r", [object_id(W, 3)])], [], []))
-    (hold,) = driver.said(NODE)
+    driver.receive(W, m.Done([(99, 0, m.INLINE, b"r", [object_id(W, 3)])], [], []))
+    (hold,) = driver.take_sent(NODE)
     assert hold.holders == []
-    driver.hear(NODE, m.Ack(hold.request))
-    assert driver.said(W) == [m.Taken(99)]
+    driver.receive(NODE, m.Ack(hold.request))
+    assert driver.take_sent(W) == [m.Taken(99)]
 
 
 def test_references_in_stream_items_are_released_in_order(driver: Driver) -> None:
@@ -375,20 +375,20 @@ def test_references_in_stream_items_are_released_in_order(driver: Driver) -> Non
         sender.core.nested.promote([entry])
         sender.core.nested.give(D, 4, [entry])
         refs.drop(entry)
-    sender.said()
-    sender.hear(D, m.Taken(4))
-    assert [message.objects[0][0] for message in sender.said(NODE)] == [refs.oid(entries[0])]
-    sender.hear(D, m.Taken(4))
-    sender.hear(D, m.Taken(4))
-    assert [message.objects[0][0] for message in sender.said(NODE)] == [refs.oid(entries[1])]
+    sender.take_sent()
+    sender.receive(D, m.Taken(4))
+    assert [message.objects[0][0] for message in sender.take_sent(NODE)] == [refs.oid(entries[0])]
+    sender.receive(D, m.Taken(4))
+    sender.receive(D, m.Taken(4))
+    assert [message.objects[0][0] for message in sender.take_sent(NODE)] == [refs.oid(entries[1])]
 
 
 def test_borrowed_object_is_not_confused_with_an_own_task_of_the_same_seq(driver: Driver) -> None:
     many = driver.submit(driver.core.new_spec(D, "g", CPU, num_returns=2))
     assert many.outputs is not None
-    assert driver.core.tasks.maker_of(many.outputs[1]) is many
+    assert driver.core.tasks.producer_of(many.outputs[1]) is many
     borrowed = driver.core.references.borrow(object_id(W, many.seq))
-    assert driver.core.tasks.maker_of(borrowed) is None
+    assert driver.core.tasks.producer_of(borrowed) is None
     assert "another process" in driver.core.reasons.of(borrowed)
 
 
@@ -397,25 +397,25 @@ def test_timeout_starts_at_dispatch_and_kill_is_repeated_until_the_task_ends(dri
     driver.pass_time(5.0)
     driver.steal()
     driver.pass_time(1.0)
-    assert m.Kill(W, task.seq, 0, "timeout") in driver.said(NODE)
+    assert m.Kill(W, task.seq, 0, "timeout") in driver.take_sent(NODE)
     driver.pass_time(0.2)
-    assert m.Kill(W, task.seq, 0, "timeout") in driver.said(NODE)
+    assert m.Kill(W, task.seq, 0, "timeout") in driver.take_sent(NODE)
     driver.done(task)
     driver.pass_time(1.0)
-    assert not [message for message in driver.said(NODE) if isinstance(message, m.Kill)]
+    assert not [message for message in driver.take_sent(NODE) if isinstance(message, m.Kill)]
 
 
 def test_detached_worker_is_forgotten_after_returning_all_its_tasks(driver: Driver) -> None:
     """Work and Unsteal cross in flight. No Done follows, so a leftover record would count as busy forever."""
     driver.steal()
     task = driver.submit()
-    driver.hear(W, m.Unsteal(1))
-    driver.hear(W, m.GiveBack([(task.seq, 0)]))
+    driver.receive(W, m.Unsteal(1))
+    driver.receive(W, m.GiveBack([(task.seq, 0)]))
     assert not driver.core.victim.thieves
     driver.core.unresolved.cancel(task, driver.now)
     driver.pass_time(1.0)
     driver.pass_time(1.0)
-    assert [said.workers for said in driver.said(NODE) if isinstance(said, m.Demand)][-1:] == [0]
+    assert [said.workers for said in driver.take_sent(NODE) if isinstance(said, m.Demand)][-1:] == [0]
 
 
 @pytest.mark.parametrize("options", [{"max_retries": 0}, {"timeout_s": 5.0}, {}], ids=["once", "limited", "not timed"])
@@ -437,15 +437,15 @@ def test_unbatchable_task_is_not_queued_behind_an_argument_transfer(driver: Driv
 def test_timeout_is_cancelled_when_a_worker_returns_the_task(driver: Driver) -> None:
     task = driver.submit(driver.core.new_spec(D, "g", CPU, timeout_s=1.0))
     driver.steal()
-    driver.hear(W, m.GiveBack([(task.seq, 0), (77, 0)]))
+    driver.receive(W, m.GiveBack([(task.seq, 0), (77, 0)]))
     driver.pass_time(2.0)
-    assert not [message for message in driver.said(NODE) if isinstance(message, m.Kill)]
-    driver.hear(W2, m.GiveBack([]))
+    assert not [message for message in driver.take_sent(NODE) if isinstance(message, m.Kill)]
+    driver.receive(W2, m.GiveBack([]))
 
 
 def test_current_and_later_infeasible_tasks_fail_after_the_grace_period(driver: Driver) -> None:
     task = driver.submit()
-    driver.hear(NODE, m.Infeasible(CPU, "no CPU at all"))
+    driver.receive(NODE, m.Infeasible(CPU, "no CPU at all"))
     assert "no CPU at all" in driver.core.reasons.of(task)
     driver.pass_time(INFEASIBLE_GRACE_S)
     assert task.value[0] == "TaskUnschedulableError"
@@ -460,7 +460,7 @@ def test_fallback_label_selectors_are_tried_in_order(driver: Driver) -> None:
     tasks = [driver.submit(spec), driver.submit(spec)]
     for shape in shapes:
         assert spec.shape == shape
-        driver.hear(NODE, m.Infeasible(shape, "no node has that"))
+        driver.receive(NODE, m.Infeasible(shape, "no node has that"))
         assert tasks[1].status == m.PENDING
         driver.pass_time(INFEASIBLE_GRACE_S)
     assert [task.value[0] for task in tasks] == ["TaskUnschedulableError"] * 2
@@ -468,15 +468,15 @@ def test_fallback_label_selectors_are_tried_in_order(driver: Driver) -> None:
 
 def test_demand_is_resent_after_a_node_leaves(driver: Driver) -> None:
     """The previous Demand was for the same number of workers, and the node would not re-evaluate it."""
-    driver.hear(NODE, m.MembersChanged([CPU, CPU]))
+    driver.receive(NODE, m.MembersChanged([CPU, CPU]))
     task = driver.submit()
     driver.steal()
     driver.done(task)
-    driver.hear(W, m.Unsteal(1))
-    driver.said()
-    driver.hear(NODE, m.MembersChanged([CPU]))
+    driver.receive(W, m.Unsteal(1))
+    driver.take_sent()
+    driver.receive(NODE, m.MembersChanged([CPU]))
     driver.submit()
-    assert [message.workers for message in driver.said(NODE) if isinstance(message, m.Demand)] == [0, 1]
+    assert [message.workers for message in driver.take_sent(NODE) if isinstance(message, m.Demand)] == [0, 1]
 
 
 def test_when_the_node_is_lost_everything_fails_and_nothing_hangs(driver: Driver) -> None:
@@ -504,43 +504,43 @@ def test_waiting_thread_is_woken_once_per_message(driver: Driver) -> None:
     for task in tasks:
         task.waiter = "somebody"
     driver.steal()
-    driver.hear(W, m.Done([(task.seq, 0, m.INLINE, b"r") for task in tasks], [], []))
+    driver.receive(W, m.Done([(task.seq, 0, m.INLINE, b"r") for task in tasks], [], []))
     assert driver.did(Resolved) == [Resolved(tasks)]
 
 
 def test_logs_are_shown_with_name_and_pid(driver: Driver) -> None:
-    driver.hear(NODE, m.Log(W, 5, 2, [("f", b"one\ntwo\n"), ("g", b"three\n")]))
+    driver.receive(NODE, m.Log(W, 5, 2, [("f", b"one\ntwo\n"), ("g", b"three\n")]))
     show = Show(2, [("(f pid=5) ", "one\ntwo\n"), ("(g pid=5) ", "three\n")], NODE, W)
     assert driver.did(Show) == [show]
     driver.core.output.shown(show)
-    assert driver.said(NODE) == [Shown(W, 2)]
+    assert driver.take_sent(NODE) == [Shown(W, 2)]
 
 
 def test_output_written_before_a_result_is_flushed_at_the_writers_node(driver: Driver) -> None:
     far = b"far-node" + W[8:]
-    driver.hear(W, Wrote([W, far]))
+    driver.receive(W, Wrote([W, far]))
     assert driver.core.writers.unseen
     here, there = driver.core.output.flush_written()
-    assert driver.said(NODE) == [Flush(here.seq, [W])]
-    driver.hear(NODE, Flushed(here.seq, []))
+    assert driver.take_sent(NODE) == [Flush(here.seq, [W])]
+    driver.receive(NODE, Flushed(here.seq, []))
     assert (here.status, there.status) == (m.INLINE, m.PENDING)
     assert driver.core.output.flush_written() == []
 
 
 def test_a_message_for_another_kind_of_process_is_dropped_with_a_warning(driver: Driver) -> None:
-    driver.hear(W, m.Work([], []))
+    driver.receive(W, m.Work([], []))
     assert len(driver.did(Warn)) == 1
 
 
 def test_trim_and_recycle_reach_the_store(driver: Driver) -> None:
-    driver.hear(NODE, m.Trim())
-    driver.hear(NODE, m.RecycleSegments([4]))
+    driver.receive(NODE, m.Trim())
+    driver.receive(NODE, m.RecycleSegments([4]))
     assert driver.did(Recycle) == [Recycle([]), Recycle([4])]
 
 
 def test_unexpected_reply_is_ignored(driver: Driver) -> None:
-    driver.hear(NODE, m.StatusReply(99, {}))
-    driver.hear(NODE, m.Fetched([(object_id(W, 9), m.INLINE, b"v")]))
+    driver.receive(NODE, m.StatusReply(99, {}))
+    driver.receive(NODE, m.Fetched([(object_id(W, 9), m.INLINE, b"v")]))
     assert driver.core.effects == []
 
 
@@ -551,22 +551,22 @@ def test_object_is_registered_with_its_node_once_and_lists_nested_references(dri
     inner = driver.core.references.put(m.INLINE, b"i", [])
     driver.core.nested.promote([inner])
     outer = driver.core.references.put(m.INLINE, b"o", [inner])
-    driver.said()
+    driver.take_sent()
     ticket = driver.core.nested.promote([inner, outer])
-    (promote,) = driver.said(NODE)
+    (promote,) = driver.take_sent(NODE)
     refs = driver.core.references
     assert promote.objects == [(refs.oid(outer), m.INLINE, b"o", [refs.oid(inner)])]
     assert driver.core.nested.promote([outer]) is ticket, "whoever waits for it too must not be faster than the node"
-    driver.hear(NODE, m.Ack(promote.request, "store full"))
+    driver.receive(NODE, m.Ack(promote.request, "store full"))
     assert ticket is not None
     assert ticket.value == ("StoreFullError", "store full", {})
     again = driver.core.nested.promote([outer])
     assert again is not None, "the node does not count it, so it is told again before it leaves"
-    (promote,) = driver.said(NODE)
-    driver.hear(NODE, m.Ack(promote.request))
+    (promote,) = driver.take_sent(NODE)
+    driver.receive(NODE, m.Ack(promote.request))
     assert driver.core.nested.promote([outer]) is None
     refs.drop(outer)
-    assert driver.said(NODE) == [m.Release([(refs.oid(outer), 1, True)])]
+    assert driver.take_sent(NODE) == [m.Release([(refs.oid(outer), 1, True)])]
     assert refs.borrow(refs.oid(inner)) is inner
 
 
@@ -575,10 +575,10 @@ def test_result_of_a_shared_task_reaches_the_node_without_a_local_reference(driv
     driver.core.nested.promote([task])
     driver.core.references.drop(task)
     driver.steal()
-    driver.said()
-    driver.hear(W, m.Done([(task.seq, 0, m.INLINE, b"r")], [], []))
+    driver.take_sent()
+    driver.receive(W, m.Done([(task.seq, 0, m.INLINE, b"r")], [], []))
     oid = object_id(D, task.seq)
-    assert driver.said(NODE) == [m.Resolve([(oid, m.INLINE, b"r", [])]), m.Release([(oid, 1, True)])]
+    assert driver.take_sent(NODE) == [m.Resolve([(oid, m.INLINE, b"r", [])]), m.Release([(oid, 1, True)])]
 
 
 def test_a_borrowed_object_is_fetched_once_and_gates_a_task(driver: Driver) -> None:
@@ -586,20 +586,20 @@ def test_a_borrowed_object_is_fetched_once_and_gates_a_task(driver: Driver) -> N
     borrowed = driver.core.references.borrow(oid)
     task = driver.submit(inputs=Inputs([borrowed]))
     driver.submit(inputs=Inputs([borrowed]))
-    assert [message for message in driver.said(NODE) if isinstance(message, m.Fetch)] == [m.Fetch([oid])]
+    assert [message for message in driver.take_sent(NODE) if isinstance(message, m.Fetch)] == [m.Fetch([oid])]
     assert "another process" in driver.core.reasons.of(borrowed)
-    driver.hear(NODE, m.Fetched([(oid, m.STORED, (7, 9, W))]))
+    driver.receive(NODE, m.Fetched([(oid, m.STORED, (7, 9, W))]))
     (work,) = driver.steal()
     assert work.tasks[0][5] == [(m.STORED, (7, 9, W), oid)]
     driver.done(task, kept=[oid, (88, 0)])
-    driver.said()
+    driver.take_sent()
 
 
 def test_reference_retained_by_a_worker_is_counted_at_the_node(driver: Driver) -> None:
     task = driver.submit()
     driver.steal()
-    driver.hear(W, m.Done([(task.seq, 0, m.INLINE, b"r")], [], [object_id(W2, 9)]))
-    assert driver.said(NODE)[0] == m.Hold(0, [(object_id(W2, 9), W)])
+    driver.receive(W, m.Done([(task.seq, 0, m.INLINE, b"r")], [], [object_id(W2, 9)]))
+    assert driver.take_sent(NODE)[0] == m.Hold(0, [(object_id(W2, 9), W)])
 
 
 def test_array_view_keeps_an_object_alive_like_a_ref(driver: Driver) -> None:
@@ -624,11 +624,11 @@ class Worker(Side):
         self.thread_runs: tuple[bytes, int] | None = None  # the call of the thread that submits something
 
     def attach(self, epoch: int = 1, victim: bytes = D) -> None:
-        self.hear(NODE, m.Attach(victim, epoch, D, CPU, [], {}))
+        self.receive(NODE, m.Attach(victim, epoch, D, CPU, [], {}))
 
     def work(self, count: int = 1, first: int = 1, options: dict[str, Any] | None = None, returns: int = 1) -> None:
         specs = [(0, D, "f", returns, options or {}, b"digest", b"blob")] if first == 1 else []
-        self.hear(D, m.Work(specs, [(first + n, 0, 0, 0, b"x") for n in range(count)]))
+        self.receive(D, m.Work(specs, [(first + n, 0, 0, 0, b"x") for n in range(count)]))
 
     def run(self, seconds: float = 0.0001, size: int = 1) -> None:
         running = self.core.next(self.now)
@@ -638,13 +638,13 @@ class Worker(Side):
 
 
 def test_worker_reports_written_output_before_the_result(worker: Worker) -> None:
-    worker.said()
+    worker.take_sent()
     worker.work(2)
     worker.run()
     worker.core.writers.note()
     worker.run()
     worker.core.next(worker.now)
-    wrote, done = worker.said(D)
+    wrote, done = worker.take_sent(D)
     assert wrote == Wrote([W], [1])
     assert len(done.results) == 2
 
@@ -654,18 +654,18 @@ def worker() -> Worker:
     worker = Worker()
     worker.attach()
     assert isinstance(worker.core.effects[0], Connect)
-    assert worker.said() == [m.Steal(1, CPU, 0.005)]
+    assert worker.take_sent() == [m.Steal(1, CPU, 0.005)]
     return worker
 
 
 def test_results_of_short_tasks_are_batched(worker: Worker) -> None:
     worker.work(10)
     worker.run()
-    assert worker.said() == []
+    assert worker.take_sent() == []
     for _ in range(9):
         worker.run()
     assert worker.core.next(worker.now) is None
-    (done,) = worker.said()
+    (done,) = worker.take_sent()
     assert len(done.results) == 10
     assert done.timings[0][1] == pytest.approx(0.0001)
 
@@ -674,7 +674,7 @@ def test_results_of_short_tasks_are_batched(worker: Worker) -> None:
 def test_result_batches_are_flushed_at_their_limits(worker: Worker, why: str) -> None:
     worker.work(400)
     if why == "unknown":
-        worker.hear(D, m.Work([(1, D, "g", 1, {}, b"other", b"blob")], [(900, 0, 1, 0, b"x")]))
+        worker.receive(D, m.Work([(1, D, "g", 1, {}, b"other", b"blob")], [(900, 0, 1, 0, b"x")]))
     worker.run(0.00001)
     ran = 1
     while not worker.core.effects and ran < 401:
@@ -685,11 +685,11 @@ def test_result_batches_are_flushed_at_their_limits(worker: Worker, why: str) ->
 
 def test_worker_drops_functions_that_no_queued_task_or_spec_uses(worker: Worker) -> None:
     worker.work(1)
-    worker.hear(D, m.Work([(1, D, "g", 1, {}, b"digest", b""), (2, D, "h", 1, {}, b"other", b"")], []))
-    worker.hear(D, m.Work([(0,), (1,), (2,), (3,)], []))
+    worker.receive(D, m.Work([(1, D, "g", 1, {}, b"digest", b""), (2, D, "h", 1, {}, b"other", b"")], []))
+    worker.receive(D, m.Work([(0,), (1,), (2,), (3,)], []))
     assert [spec.name for spec in worker.core.thief.take_forgotten()] == ["h"]
     worker.run()
-    worker.hear(D, m.Work([(0,)], []))
+    worker.receive(D, m.Work([(0,)], []))
     assert [spec.name for spec in worker.core.thief.take_forgotten()] == ["f"]
 
 
@@ -698,16 +698,16 @@ def test_tasks_queued_behind_a_long_task_are_returned(worker: Worker) -> None:
     worker.core.next(worker.now)
     due = worker.core.thief.stalled(worker.now + 0.001)
     assert due is not None, "the task may become a long one, with nobody to tell"
-    assert worker.said() == []
+    assert worker.take_sent() == []
     assert worker.core.thief.stalled(due) is None
-    assert worker.said() == [m.GiveBack([(3, 0), (2, 0)])]
+    assert worker.take_sent() == [m.GiveBack([(3, 0), (2, 0)])]
     worker.work(1, first=5)
-    assert worker.said() == [m.GiveBack([(5, 0)])], "it was on its way before the owner heard"
+    assert worker.take_sent() == [m.GiveBack([(5, 0)])], "it was on its way before the owner heard"
     worker.core.finished(m.INLINE, b"", [], 0, worker.now + 1.0)
     assert worker.core.next(worker.now + 1.0) is None
-    worker.said()
+    worker.take_sent()
     worker.work(1, first=6)
-    assert worker.said() == [], "that one was the last of its kind"
+    assert worker.take_sent() == [], "that one was the last of its kind"
     assert worker.core.next(worker.now + 1.0) is not None
 
 
@@ -717,11 +717,11 @@ def test_blocked_task_returns_queued_tasks_and_releases_its_cpu_until_it_resumes
     worker.core.blocking.begin(worker.now)
     worker.core.blocking.begin(worker.now)
     worker.pass_time(BLOCK_AFTER_S)
-    assert worker.said() == [m.GiveBack([(2, 0)]), m.Blocked(), m.Blocked()], "to its node and to its victim"
+    assert worker.take_sent() == [m.GiveBack([(2, 0)]), m.Blocked(), m.Blocked()], "to its node and to its victim"
     worker.work(1, first=5)
-    assert worker.said() == [m.GiveBack([(5, 0)])]
+    assert worker.take_sent() == [m.GiveBack([(5, 0)])]
     worker.core.blocking.end()
-    assert worker.said() == [m.Unblocked(), m.Unblocked()]
+    assert worker.take_sent() == [m.Unblocked(), m.Unblocked()]
     worker.core.blocking.begin(worker.now)
     worker.core.blocking.end()
     assert worker.core.timers.next_deadline() is None
@@ -730,41 +730,41 @@ def test_blocked_task_returns_queued_tasks_and_releases_its_cpu_until_it_resumes
 def test_detaching_worker_returns_queued_tasks_and_finishes_before_reporting_free(worker: Worker) -> None:
     worker.work(3)
     worker.core.next(0.0)
-    worker.hear(NODE, m.Detach(D, 1))
-    worker.hear(NODE, m.Detach(D, 1))
-    assert worker.said() == [m.GiveBack([(3, 0), (2, 0)]), m.Unsteal(1)]
+    worker.receive(NODE, m.Detach(D, 1))
+    worker.receive(NODE, m.Detach(D, 1))
+    assert worker.take_sent() == [m.GiveBack([(3, 0), (2, 0)]), m.Unsteal(1)]
     worker.work(1, first=7)
-    assert worker.said() == [m.GiveBack([(7, 0)])]
-    worker.hear(D, m.Unstolen(9))
-    worker.hear(D, m.Unstolen(1))
-    assert worker.said() == []
+    assert worker.take_sent() == [m.GiveBack([(7, 0)])]
+    worker.receive(D, m.Unstolen(9))
+    worker.receive(D, m.Unstolen(1))
+    assert worker.take_sent() == []
     worker.core.finished(m.INLINE, b"r", [], 1, 1.0)
-    done, free = worker.said()
+    done, free = worker.take_sent()
     assert (type(done), free) == (m.Done, m.WorkerFree(1))
-    worker.hear(NODE, m.Detach(D, 1))
+    worker.receive(NODE, m.Detach(D, 1))
     worker.work(1, first=9)
-    assert worker.said() == []
+    assert worker.take_sent() == []
 
 
 def test_worker_drops_results_and_disconnects_when_its_client_dies(worker: Worker) -> None:
     worker.work(2)
     worker.core.next(0.0)
-    worker.hear(NODE, m.Detach(D, 1, True))
+    worker.receive(NODE, m.Detach(D, 1, True))
     assert worker.did(Disconnect) == [Disconnect(D)]
     worker.core.finished(m.INLINE, b"r", [], 1, 1.0)
-    assert worker.said() == [m.WorkerFree(1)]
+    assert worker.take_sent() == [m.WorkerFree(1)]
 
 
 def test_cancel_drops_a_queued_task_interrupts_a_running_one_and_ignores_others(worker: Worker) -> None:
     worker.work(2)
     worker.core.next(0.0)
-    worker.hear(D, m.Cancel(2, 0, False))
-    (done,) = worker.said()
+    worker.receive(D, m.Cancel(2, 0, False))
+    (done,) = worker.take_sent()
     assert done.results == [(2, 0, m.ERROR, ("TaskCancelledError", "it was cancelled before it started", {}))]
-    worker.hear(D, m.Cancel(1, 0, True))
+    worker.receive(D, m.Cancel(1, 0, True))
     assert worker.did(Interrupt) == [Interrupt(D, 1, 0)]
-    worker.hear(D, m.Cancel(77, 0, True))
-    worker.hear(W2, m.Cancel(1, 0, True))
+    worker.receive(D, m.Cancel(77, 0, True))
+    worker.receive(W2, m.Cancel(1, 0, True))
     assert worker.core.effects == []
 
 
@@ -773,7 +773,7 @@ def test_cancelling_a_parent_cancels_its_children(worker: Worker) -> None:
     worker.core.next(0.0)
     spec = worker.core.new_spec(D, "child", CPU)
     child = worker.core.submission.submit(spec, b"", None, 1, 0.0)
-    worker.hear(D, m.Cancel(1, 0, True))
+    worker.receive(D, m.Cancel(1, 0, True))
     assert child.value[0] == "TaskCancelledError"
     assert worker.core.tasks.parents == {}
 
@@ -783,11 +783,11 @@ def test_a_stream_waits_for_its_reader(worker: Worker) -> None:
     worker.core.next(0.0)
     assert worker.core.thief.running.may_yield()
     worker.core.item(worker.core.thief.running, m.INLINE, b"i", [], 0.0)
-    assert worker.said()[0].results == [(1, 0, m.ITEM, (0, m.INLINE, b"i", []))]
+    assert worker.take_sent()[0].results == [(1, 0, m.ITEM, (0, m.INLINE, b"i", []))]
     assert not worker.core.thief.running.may_yield()
-    worker.hear(D, m.Consumed(9, 1))
+    worker.receive(D, m.Consumed(9, 1))
     assert not worker.core.thief.running.may_yield()
-    worker.hear(D, m.Consumed(1, 1))
+    worker.receive(D, m.Consumed(1, 1))
     assert worker.core.thief.running.may_yield()
 
 
@@ -796,10 +796,10 @@ def test_max_calls_exits_the_worker_after_its_results_are_sent(worker: Worker) -
     worker.run()
     worker.run()
     assert worker.core.effects[-1] == Exit()
-    assert [type(message) for message in worker.said()] == [m.Done, m.GiveBack, m.Blocked]
+    assert [type(message) for message in worker.take_sent()] == [m.Done, m.GiveBack, m.Blocked]
     assert worker.core.next(worker.now) is None
     worker.work(1, first=9)
-    assert worker.said() == [m.GiveBack([(9, 0)])]
+    assert worker.take_sent() == [m.GiveBack([(9, 0)])]
 
 
 def test_max_calls_does_not_end_a_worker_whose_children_still_run(worker: Worker) -> None:
@@ -810,7 +810,7 @@ def test_max_calls_does_not_end_a_worker_whose_children_still_run(worker: Worker
     worker.core.finished(m.INLINE, b"r", [], 1, 1.0)
     assert worker.did(Exit) == []
     worker.core.unresolved.cancel(child, 1.0)
-    worker.hear(NODE, m.Ack(99))
+    worker.receive(NODE, m.Ack(99))
     assert worker.did(Exit) == [Exit()]
 
 
@@ -833,7 +833,7 @@ def _threaded(worker: Worker, seqs: list[int], options: dict[str, Any] | None = 
     worker.core.next(0.0)
     worker.core.serve({"": 4}, {}, b"", 0.0, lambda: worker.thread_runs)
     spec = (0, D, "A.m", 1, {"method": "m"} | (options or {}), b"", b"")
-    worker.hear(D, a.Call([spec], [(seq, 0, 0, 0, b"x") for seq in seqs]))
+    worker.receive(D, a.Call([spec], [(seq, 0, 0, 0, b"x") for seq in seqs]))
     worker.core.effects.clear()
     return [worker.core.next_call(0.0) for _ in seqs]
 
@@ -850,7 +850,7 @@ def test_cancelling_a_threaded_call_cancels_only_its_own_children(worker: Worker
         children.append(worker.core.submission.submit(spec, b"", None, 1, 0.0))
     worker.thread_runs = None
     children.append(worker.core.submission.submit(spec, b"", None, 1, 0.0))
-    worker.hear(D, m.Cancel(1, 0, True))
+    worker.receive(D, m.Cancel(1, 0, True))
     assert [child.status for child in children] == [m.ERROR, m.PENDING, m.PENDING]
 
 
@@ -861,10 +861,10 @@ def test_dead_actor_refuses_submissions_and_exits_once_its_references_are_droppe
     child = worker.core.submission.submit(spec, b"", None, 1, 0.0)
     shared = worker.core.references.put(m.INLINE, b"x", [])
     worker.core.nested.promote([shared])
-    worker.hear(NODE, m.Ack(1))
+    worker.receive(NODE, m.Ack(1))
     worker.core.actor_ended(OVER, 0.0)
     assert child.value[0] == "TaskCancelledError"
-    (done,) = [message for message in worker.said(D) if isinstance(message, m.Done)]
+    (done,) = [message for message in worker.take_sent(D) if isinstance(message, m.Done)]
     assert [result[:3] for result in done.results] == [(seq, 0, m.ERROR) for seq in (1, 2, 3)]
     assert worker.core.submission.submit(spec, b"", None, 1, 0.0).value == OVER[1]
     handle = worker.core.submission.new_actor(spec, b"", None, 1, name="A", ordered=True)
@@ -893,9 +893,9 @@ def test_an_actor_asks_its_owner_for_its_own_handle(worker: Worker) -> None:
     oid = actor_id(D, 1)
     for error, status in (("", m.INLINE), ("no handle to it remains", m.ERROR)):
         entry, ticket = worker.core.actors.ask_own_handle(oid)
-        (asked,) = worker.said(D)
+        (asked,) = worker.take_sent(D)
         assert asked == a.ShareActor(ticket.seq, oid)
-        worker.hear(D, a.ActorShared(ticket.seq, error))
+        worker.receive(D, a.ActorShared(ticket.seq, error))
         assert ticket.status == status
         assert entry.share is not None
         assert entry.share.holds >= 1
@@ -906,7 +906,7 @@ def test_references_in_a_result_for_a_dead_caller_are_released_only_once(worker:
     value = worker.core.references.put(m.INLINE, b"x", [])
     worker.core.give(call, [value])
     worker.core.actor_ended(OVER, 0.0)
-    worker.hear(NODE, a.CallerGone(D))
+    worker.receive(NODE, a.CallerGone(D))
     assert value.refs == 1
     worker.core.call_finished(call, m.INLINE, b"r", [b"o"], 1, 0.0)
     assert value.refs == 1
@@ -917,29 +917,29 @@ def test_child_actor_waits_for_its_owner_to_retire_it_at_program_exit(owner: byt
     """Both get Stop at the same time, while calls may still be in flight."""
     worker = Worker()
     worker.attach(victim=owner)
-    worker.hear(owner, m.Work([(0, D, "A", 1, {"max_calls": 1, "actor": {}}, b"", b"")], [(1, 0, 0, 0, b"x")]))
+    worker.receive(owner, m.Work([(0, D, "A", 1, {"max_calls": 1, "actor": {}}, b"", b"")], [(1, 0, 0, 0, b"x")]))
     worker.core.next(0.0)
     worker.core.serve({"": 1}, {}, b"", 0.0)
-    worker.hear(NODE, m.Stop(over=True))
+    worker.receive(NODE, m.Stop(over=True))
     assert worker.core.server.retired == (owner == D)
-    worker.hear(NODE, m.Stop(over=True))  # the owner has died
+    worker.receive(NODE, m.Stop(over=True))  # the owner has died
     assert worker.core.server.retired
 
 
 def test_stop_is_refused_by_a_worker_that_owns_something(worker: Worker) -> None:
-    worker.hear(NODE, m.Stop())
-    assert worker.said() == [m.WorkerFree(1)]
-    worker.hear(NODE, m.Detach(D, 1))
-    worker.hear(D, m.Unstolen(1))
-    worker.said()
+    worker.receive(NODE, m.Stop())
+    assert worker.take_sent() == [m.WorkerFree(1)]
+    worker.receive(NODE, m.Detach(D, 1))
+    worker.receive(D, m.Unstolen(1))
+    worker.take_sent()
     entry = worker.core.references.put(m.INLINE, b"v", [])
     worker.core.nested.promote([entry])
-    worker.hear(NODE, m.Stop())
-    assert m.WorkerFree(1) in worker.said()
-    worker.hear(NODE, m.Ack(1))
+    worker.receive(NODE, m.Stop())
+    assert m.WorkerFree(1) in worker.take_sent()
+    worker.receive(NODE, m.Ack(1))
     worker.core.references.drop(entry)
-    worker.said()
-    worker.hear(NODE, m.Stop())
+    worker.take_sent()
+    worker.receive(NODE, m.Stop())
     assert worker.did(Exit) == [Exit()]
 
 
@@ -951,14 +951,14 @@ def test_array_views_that_outlive_their_task_are_reported_and_later_released(wor
     worker.core.borrowed.view_opened(D, (4, 0))
     borrowed = refs.borrow(object_id(W2, 5))
     worker.core.finished(m.INLINE, b"r", [], 1, 1.0)
-    (done,) = worker.said()
+    (done,) = worker.take_sent()
     assert done.kept == [(4, 0), object_id(W2, 9), object_id(W2, 5)]
     worker.core.borrowed.view_closed(own)
     worker.core.borrowed.view_closed(own)
-    assert worker.said(D) == [m.Unpin([(4, 0)])]
+    assert worker.take_sent(D) == [m.Unpin([(4, 0)])]
     worker.core.borrowed.view_closed(shared)
     refs.drop(borrowed)
-    released = [message.objects[0] for message in worker.said(NODE)]
+    released = [message.objects[0] for message in worker.take_sent(NODE)]
     assert released == [(object_id(W2, 9), 1, True), (object_id(W2, 5), 1, True)]
 
 
@@ -967,16 +967,16 @@ def test_closing_a_view_of_a_dead_clients_object_sends_nothing(worker: Worker) -
     assert worker.core.borrowed.keys_for(D) == [(4, 0)]
     assert worker.core.borrowed.watched == [D]
     worker.core.nested.give(D, 3, [Entry(1, 0, m.INLINE, b"v")])
-    worker.hear(NODE, m.Detach(D, 1, True))
-    worker.said()
+    worker.receive(NODE, m.Detach(D, 1, True))
+    worker.take_sent()
     worker.core.borrowed.view_closed(key)
-    assert worker.said() == []
+    assert worker.take_sent() == []
 
 
 def test_worker_closes_its_oldest_connections_above_the_limit(worker: Worker) -> None:
     for n in range(LINKS_MAX + 1):
-        worker.hear(NODE, m.Detach(worker.core.thief.victim, n + 1))
-        worker.hear(worker.core.thief.victim, m.Unstolen(n + 1))
+        worker.receive(NODE, m.Detach(worker.core.thief.victim, n + 1))
+        worker.receive(worker.core.thief.victim, m.Unstolen(n + 1))
         worker.attach(n + 2, N + n.to_bytes(8, "big"))
     assert len([e for e in worker.core.effects if isinstance(e, Connect)]) == LINKS_MAX + 1
     assert [e.peer for e in worker.core.effects if isinstance(e, Disconnect)] == [D, N + bytes(8)]
@@ -989,14 +989,14 @@ def test_result_for_a_dead_client_keeps_no_references(worker: Worker) -> None:
     assert running is not None
     entry = worker.core.references.put(m.INLINE, b"v", [])
     worker.core.nested.promote([entry])
-    (promote,) = [said for said in worker.said() if isinstance(said, m.Promote)]
-    worker.hear(NODE, m.Detach(D, 1, dead=True))
-    worker.hear(NODE, m.Ack(promote.request))
+    (promote,) = [said for said in worker.take_sent() if isinstance(said, m.Promote)]
+    worker.receive(NODE, m.Detach(D, 1, dead=True))
+    worker.receive(NODE, m.Ack(promote.request))
     worker.core.give(running, [entry])
     worker.core.references.drop(entry)
     worker.core.finished(m.INLINE, b"r", [], 1, 1.0)
-    worker.said()
-    worker.hear(NODE, m.Stop())
+    worker.take_sent()
+    worker.receive(NODE, m.Stop())
     assert worker.did(Exit)
 
 
@@ -1025,17 +1025,17 @@ def test_graceful_node_shutdown_does_not_use_up_retries(driver: Driver) -> None:
         node = b"far%05d" % number
         for index in range(2 if not number else 1):
             driver.steal(node + b"worker.%d" % index)
-        driver.hear(NODE, m.NodeGone(node, IT_LEFT))
+        driver.receive(NODE, m.NodeGone(node, IT_LEFT))
     assert (task.status, task.attempt) == (m.PENDING, 5)
     assert (once.status, once.value[0]) == (m.ERROR, "NodeDiedError")
     for _ in range(2):
         driver.steal(b"far88888" + b"worker..")
-        driver.hear(NODE, m.NodeGone(b"far88888", "it is silent"))
+        driver.receive(NODE, m.NodeGone(b"far88888", "it is silent"))
     assert (task.status, task.value[0]) == (m.ERROR, "NodeDiedError"), "a death counts as before"
 
 
 def test_a_process_knows_when_its_host_leaves(driver: Driver) -> None:
     assert driver.core.leaves_s is None
     driver.now = 7.0
-    driver.hear(NODE, HostLeaves(30.0))
+    driver.receive(NODE, HostLeaves(30.0))
     assert driver.core.leaves_s == 37.0

@@ -53,14 +53,14 @@ class Host:
     def demand(self, workers: int, shape: dict[str, int] | None = None, peer: bytes = DRIVER, **fields: Any) -> None:
         self.core.receive(peer, m.Demand(peer, CPU if shape is None else shape, workers, **fields), self.now)
 
-    def said(self, to: bytes | None = None) -> list[Any]:
+    def take_sent(self, to: bytes | None = None) -> list[Any]:
         """Return and forget the messages (to one peer)."""
         messages = [e.message for e in self.effects if isinstance(e, Send) and to in (None, e.to)]
         self.effects.clear()
         self.core.check()
         return messages
 
-    def born(self) -> list[bytes]:
+    def start_workers(self) -> list[bytes]:
         """Start and register all workers that the core has requested, and return them."""
         spawned = [effect for effect in self.effects if isinstance(effect, Spawn)]
         self.effects.clear()
@@ -84,22 +84,22 @@ def host() -> Host:
 def attached(host: Host, count: int = 1) -> list[bytes]:
     """Demand workers and have them attached."""
     host.demand(count)
-    workers = host.born()
+    workers = host.start_workers()
     host.effects.clear()
     return workers
 
 
 def test_a_first_demand_forks_a_worker_which_is_attached_when_it_says_hello(host: Host) -> None:
     host.demand(1)
-    (worker,) = host.born()
-    welcome, attach = host.said(worker)
+    (worker,) = host.start_workers()
+    welcome, attach = host.take_sent(worker)
     assert welcome.total["CPU"] == 2 * m.UNIT
     assert (attach.victim, attach.job, attach.config["cwd"]) == (DRIVER, DRIVER, "/here")
 
 
 def test_only_as_many_workers_are_forked_as_the_cpus_allow(host: Host) -> None:
     host.demand(10)
-    assert len(host.born()) == 2
+    assert len(host.start_workers()) == 2
 
 
 def test_small_workers_start_in_batches_without_announcing_a_backlog():
@@ -107,7 +107,7 @@ def test_small_workers_start_in_batches_without_announcing_a_backlog():
     host.driver()
     host.demand(40, {"CPU": m.UNIT // 20})
     assert host.core.status.load()["backlog"] == []
-    assert [len(host.born()) for _ in range(9)] == [5] * 8 + [0]
+    assert [len(host.start_workers()) for _ in range(9)] == [5] * 8 + [0]
     assert [worker["state"] for worker in host.core.status.all()["workers"]] == ["attached"] * 40
 
 
@@ -115,10 +115,10 @@ def test_a_workers_second_attachment_carries_no_config(host: Host) -> None:
     (worker,) = attached(host)
     host.demand(0)
     host.pass_time(3.0)
-    (detach,) = host.said(worker)
+    (detach,) = host.take_sent(worker)
     host.core.receive(worker, m.WorkerFree(detach.epoch), host.now)
     host.demand(1)
-    (attach,) = host.said(worker)
+    (attach,) = host.take_sent(worker)
     assert attach.config == {}
     assert attach.epoch > detach.epoch
 
@@ -133,10 +133,10 @@ def test_hello_with_unknown_kind_worker_id_or_protocol_version_is_refused() -> N
     host = Host()
     for hello in (m.Hello("spy", 1), m.Hello("worker", 1), m.Hello("driver", 1, {}, 99)):
         host.core.receive(OTHER, hello, 0.0)
-        (welcome,) = host.said(OTHER)
+        (welcome,) = host.take_sent(OTHER)
         assert welcome.refused
     host.demand(1, peer=OTHER)
-    assert host.said() == [], "who was not greeted is not heard"
+    assert host.take_sent() == [], "who was not greeted is not heard"
 
 
 def test_a_message_that_is_not_for_a_node_is_dropped_with_a_warning(host: Host) -> None:
@@ -148,11 +148,11 @@ def test_worker_death_is_reported_to_the_clients_it_served(host: Host) -> None:
     (worker,) = attached(host)
     host.boxes[0] = Executing(DRIVER, 12, 1, DRIVER)
     host.core.worker_ended(worker, 9, host.now, "last words", "")
-    (died,) = [message for message in host.said(DRIVER) if isinstance(message, m.WorkerDied)]
+    (died,) = [message for message in host.take_sent(DRIVER) if isinstance(message, m.WorkerDied)]
     assert (died.seq, died.attempt, died.status, died.tail, died.over) == (12, 1, 9, "last words", False)
     assert host.core.resources.available == host.core.resources.total
     host.core.worker_ended(worker, 9, host.now, "", "")
-    assert host.said() == []
+    assert host.take_sent() == []
 
 
 def test_a_kill_acts_only_on_the_attempt_it_names(host: Host) -> None:
@@ -164,7 +164,7 @@ def test_a_kill_acts_only_on_the_attempt_it_names(host: Host) -> None:
     host.core.receive(DRIVER, m.Kill(worker, 12, 1, "timeout"), 0.0)
     assert KillProcess(worker) in host.effects
     host.core.worker_ended(worker, 9, host.now, "", "oom")
-    assert host.said(DRIVER)[-1].reason == "timeout"
+    assert host.take_sent(DRIVER)[-1].reason == "timeout"
 
 
 def test_a_dead_drivers_running_work_is_killed_and_its_idle_workers_stop(host: Host) -> None:
@@ -172,19 +172,19 @@ def test_a_dead_drivers_running_work_is_killed_and_its_idle_workers_stop(host: H
     host.boxes[0] = Executing(DRIVER, 1, 0, DRIVER)
     host.core.client_ended(DRIVER, host.now)
     assert KillProcess(first) in host.effects
-    assert [message.dead for message in host.said(second)] == [True]
+    assert [message.dead for message in host.take_sent(second)] == [True]
     host.core.receive(second, m.WorkerFree(2), host.now)
-    assert [type(message) for message in host.said(second)] == [m.Stop]
+    assert [type(message) for message in host.take_sent(second)] == [m.Stop]
     host.core.client_ended(DRIVER, host.now)
 
 
 def test_blocked_workers_lend_their_cpu_and_take_it_back(host: Host) -> None:
     workers = attached(host, 2)
     host.demand(3)
-    assert host.said() == []
+    assert host.take_sent() == []
     host.core.receive(workers[0], m.Blocked(), host.now)
-    (third,) = host.born()
-    assert [type(message) for message in host.said(third)] == [m.Welcome, m.Attach]
+    (third,) = host.start_workers()
+    assert [type(message) for message in host.take_sent(third)] == [m.Welcome, m.Attach]
     host.core.receive(workers[0], m.Unblocked(), host.now)
     assert host.core.resources.available["CPU"] == -m.UNIT
     states = [worker["state"] for worker in host.core.status.all()["workers"]]
@@ -197,12 +197,12 @@ def test_new_worker_is_reassigned_from_the_driver_to_a_blocked_parent_task() -> 
     host.driver()
     (parent,) = attached(host)
     host.core.receive(parent, m.Blocked(), host.now)
-    (other,) = host.born()
-    host.said()
+    (other,) = host.start_workers()
+    host.take_sent()
     host.core.receive(parent, m.Demand(DRIVER, CPU, 1, depth=1), host.now)
-    assert host.said(other) == [], "its client may be about to send it something"
+    assert host.take_sent(other) == [], "its client may be about to send it something"
     host.pass_time(Limits().fresh_s)
-    assert [type(message) for message in host.said(other)] == [m.Detach]
+    assert [type(message) for message in host.take_sent(other)] == [m.Detach]
 
 
 def test_newest_workers_are_detached_when_resumed_tasks_oversubscribe_the_node(host: Host) -> None:
@@ -210,9 +210,9 @@ def test_newest_workers_are_detached_when_resumed_tasks_oversubscribe_the_node(h
     host.demand(4)
     for parent in parents:
         host.core.receive(parent, m.Blocked(), host.now)
-    children = host.born()
+    children = host.start_workers()
     assert len(children) == 2
-    host.said()
+    host.take_sent()
     host.boxes.update(dict.fromkeys(range(4), Executing(DRIVER, 1, 0, DRIVER)))
     for parent in parents:
         host.core.receive(parent, m.Unblocked(), host.now)
@@ -222,19 +222,19 @@ def test_newest_workers_are_detached_when_resumed_tasks_oversubscribe_the_node(h
     assert detached == dict.fromkeys(children, m.Detach), "the last that came"
     host.effects.clear()
     host.pass_time(OVERBOOKED_S)
-    assert host.said() == [], "they are on their way"
+    assert host.take_sent() == [], "they are on their way"
 
 
 def test_idle_worker_does_not_count_as_oversubscription(host: Host) -> None:
     parents = attached(host, 2)
     host.demand(3)
     host.core.receive(parents[0], m.Blocked(), host.now)
-    (child,) = host.born()
-    host.said()
+    (child,) = host.start_workers()
+    host.take_sent()
     host.boxes.update(dict.fromkeys(range(2), Executing(DRIVER, 1, 0, DRIVER)))
     host.core.receive(parents[0], m.Unblocked(), host.now)
     host.pass_time(OVERBOOKED_S)
-    assert host.said(child) == []
+    assert host.take_sent(child) == []
 
 
 def test_worker_that_is_surplus_after_unblocking_is_eventually_detached(host: Host) -> None:
@@ -242,18 +242,18 @@ def test_worker_that_is_surplus_after_unblocking_is_eventually_detached(host: Ho
     host.core.receive(worker, m.Blocked(), host.now)
     host.demand(0)  # like a lease that was returned while the worker was blocked
     host.core.receive(worker, m.Unblocked(), host.now)
-    host.said()
+    host.take_sent()
     host.boxes.clear()
     host.pass_time(10.0)
-    assert [type(message) for message in host.said(worker)] == [m.Detach]
+    assert [type(message) for message in host.take_sent(worker)] == [m.Detach]
 
 
 def test_logs_go_to_the_driver_of_the_workers_job(host: Host) -> None:
     (worker,) = attached(host)
     assert host.core.outputs.wrote(worker, 1, [("f", b"hello\n")])
-    assert host.said(DRIVER) == [m.Log(worker, 100, 1, [("f", b"hello\n")])]
+    assert host.take_sent(DRIVER) == [m.Log(worker, 100, 1, [("f", b"hello\n")])]
     assert not host.core.outputs.wrote(b"?" * 16, 1, [("f", b"lost\n")])
-    assert host.said() == []
+    assert host.take_sent() == []
 
 
 def test_program_can_flush_only_its_own_workers_output(host: Host) -> None:
@@ -282,7 +282,7 @@ def test_output_reading_resumes_when_the_driver_catches_up_or_exits(host: Host) 
 
 def test_infeasible_demand_is_rejected_immediately(host: Host) -> None:
     host.demand(1, {"CPU": 3 * m.UNIT})
-    (reply,) = host.said(DRIVER)
+    (reply,) = host.take_sent(DRIVER)
     assert isinstance(reply, m.Infeasible)
     assert "CPU 3" in reply.text
 
@@ -290,7 +290,7 @@ def test_infeasible_demand_is_rejected_immediately(host: Host) -> None:
 def test_a_brief_status_has_the_resources_and_no_tables(host):
     attached(host)
     host.core.receive(DRIVER, m.StatusRequest(4, brief=True), 0.0)
-    (reply,) = host.said(DRIVER)
+    (reply,) = host.take_sent(DRIVER)
     assert reply.status.pop("accepts_work") is True
     assert sorted(reply.status) == ["labels", "members", "node", "pid", "resources", "store"]
     assert reply.status.items() <= host.core.status.all().items()
@@ -300,7 +300,7 @@ def test_the_status_names_workers_demands_and_the_store(host: Host) -> None:
     attached(host)
     host.core.status.store_changed(10, 100, 0)
     host.core.receive(DRIVER, m.StatusRequest(4), 0.0)
-    (reply,) = host.said(DRIVER)
+    (reply,) = host.take_sent(DRIVER)
     assert reply.request == 4
     assert reply.status["resources"]["available"]["CPU"] == 1.0
     assert reply.status["store"] == {"used": 10, "capacity": 100, "spilled": 0}
@@ -313,7 +313,7 @@ def test_a_worker_without_a_process_has_no_pid(host: Host) -> None:
     host.demand(1)
     assert [(worker["state"], worker["pid"]) for worker in host.core.status.all()["workers"]] == [("starting", None)]
     assert "pid -        starting" in describe("default", host.core.status.all())
-    host.born()
+    host.start_workers()
     assert [worker["pid"] for worker in host.core.status.all()["workers"]] == [100]
 
 
@@ -322,21 +322,21 @@ def test_an_idle_worker_stops_and_one_that_refuses_is_used_again(host: Host) -> 
     host.demand(0)
     host.pass_time(3.0)
     host.core.receive(worker, m.WorkerFree(1), host.now)
-    host.said()
+    host.take_sent()
     host.pass_time(31.0)
-    assert [type(message) for message in host.said(worker)] == [m.Stop]
+    assert [type(message) for message in host.take_sent(worker)] == [m.Stop]
     host.core.receive(worker, m.WorkerFree(1), host.now)
     host.demand(1)
-    assert [type(message) for message in host.said(worker)] == [m.Attach]
+    assert [type(message) for message in host.take_sent(worker)] == [m.Attach]
 
 
 def test_a_worker_whose_job_is_over_cannot_refuse_to_stop(host: Host) -> None:
     """Otherwise Stop and WorkerFree would alternate forever, thousands of times per second."""
     (worker,) = attached(host)
     host.core.client_ended(DRIVER, host.now)
-    (detach,) = [said for said in host.said(worker) if isinstance(said, m.Detach)]
+    (detach,) = [said for said in host.take_sent(worker) if isinstance(said, m.Detach)]
     host.core.receive(worker, m.WorkerFree(detach.epoch), host.now)
-    assert host.said(worker) == [m.Stop(over=True)]
+    assert host.take_sent(worker) == [m.Stop(over=True)]
 
 
 def test_end_job_is_acknowledged_after_all_workers_exit(host: Host) -> None:
@@ -344,15 +344,15 @@ def test_end_job_is_acknowledged_after_all_workers_exit(host: Host) -> None:
     busy, idle = attached(host, 2)
     host.boxes[0] = Executing(DRIVER, 1, 0, DRIVER)
     host.core.receive(DRIVER, EndJob(7), host.now)
-    assert host.said() == [m.Stop(over=True), m.Stop(over=True)]
+    assert host.take_sent() == [m.Stop(over=True), m.Stop(over=True)]
     host.pass_time(TASKS_END_S)
     assert [effect for effect in host.effects if isinstance(effect, KillProcess)] == [KillProcess(busy)]
     host.core.worker_ended(busy, 9, host.now, "", "")
-    assert m.Ack(7) not in host.said()
+    assert m.Ack(7) not in host.take_sent()
     host.pass_time(END_S)
     assert KillProcess(idle) in host.effects
     host.core.worker_ended(idle, 9, host.now, "", "")
-    assert m.Ack(7) in host.said(DRIVER)
+    assert m.Ack(7) in host.take_sent(DRIVER)
     host.core.check()
 
 
@@ -361,11 +361,11 @@ def test_worker_that_detaches_during_program_shutdown_is_stopped(host: Host) -> 
     (worker,) = attached(host)
     host.demand(0)
     host.pass_time(3.0)
-    (detach,) = host.said(worker)
+    (detach,) = host.take_sent(worker)
     host.core.receive(DRIVER, EndJob(7), host.now)
-    host.said()
+    host.take_sent()
     host.core.receive(worker, m.WorkerFree(detach.epoch), host.now)
-    assert host.said(worker) == [m.Stop(over=True)]
+    assert host.take_sent(worker) == [m.Stop(over=True)]
 
 
 def test_busy_surplus_worker_is_detached_after_its_task_finishes(host: Host) -> None:
@@ -373,10 +373,10 @@ def test_busy_surplus_worker_is_detached_after_its_task_finishes(host: Host) -> 
     host.boxes[0] = Executing(DRIVER, 1, 0, DRIVER)
     host.demand(0)
     host.pass_time(2.0)
-    assert host.said() == []
+    assert host.take_sent() == []
     host.boxes.clear()
     host.pass_time(2.0)
-    (detach,) = host.said(worker)
+    (detach,) = host.take_sent(worker)
     assert type(detach) is m.Detach
     host.core.receive(worker, m.WorkerFree(detach.epoch), host.now)
     host.pass_time(100.0)
@@ -396,7 +396,7 @@ def test_workers_that_cannot_start_are_not_forked_for_ever() -> None:
     assert "fail to start" in host.core.status.all()["demands"][0]["waits_for"]
     host.effects.clear()
     host.pass_time(1.0)
-    assert len(host.born()) == 1
+    assert len(host.start_workers()) == 1
 
 
 def test_idle_worker_of_another_job_is_stopped_at_the_worker_limit() -> None:
@@ -408,18 +408,18 @@ def test_idle_worker_of_another_job_is_stopped_at_the_worker_limit() -> None:
     host.core.receive(worker, m.WorkerFree(1), host.now)
     host.driver(OTHER)
     host.demand(1, peer=OTHER)
-    assert [type(message) for message in host.said(worker)] == [m.Stop]
+    assert [type(message) for message in host.take_sent(worker)] == [m.Stop]
     assert "which is its limit" in host.core.status.all()["demands"][0]["waits_for"]
     host.core.worker_ended(worker, 0, host.now, "", "")
-    assert len(host.born()) == 1
+    assert len(host.start_workers()) == 1
 
 
 def test_tasks_without_resources_have_a_limit_of_their_own() -> None:
     host = Host(zero_cpu_workers_max=2)
     host.driver()
     host.demand(5, {})
-    host.born()
-    assert len(host.born()) == 0
+    host.start_workers()
+    assert len(host.start_workers()) == 0
     assert "without resources" in host.core.status.all()["demands"][0]["waits_for"]
 
 
@@ -429,7 +429,7 @@ def test_idle_attached_worker_of_the_same_job_is_reused_before_forking() -> None
     (first,) = attached(host)
     host.now += 1.0
     host.core.receive(first, m.Demand(DRIVER, CPU, 1, 1), host.now)
-    assert [type(message) for message in host.said()] == [m.Detach]
+    assert [type(message) for message in host.take_sent()] == [m.Detach]
 
 
 def test_goodbye_deregisters_the_client(host: Host) -> None:
@@ -472,12 +472,12 @@ def test_driver_with_another_python_version_is_refused() -> None:
     host = Host()
     for python, refused in (("3.11", False), ("", False), ("3.12", True)):
         host.core.receive(DRIVER, m.Hello("driver", 5, {"python": python}), 0.0)
-        (welcome,) = host.said(DRIVER)
+        (welcome,) = host.take_sent(DRIVER)
         assert bool(welcome.refused) == refused
     assert "3.11" in welcome.refused
     assert "3.12" in welcome.refused
     host.core.receive(OTHER, m.Hello("observer", 6, {"python": "3.12"}), 0.0)
-    assert not host.said(OTHER)[0].refused, "one may look"
+    assert not host.take_sent(OTHER)[0].refused, "one may look"
 
 
 def test_no_tasks_go_between_nodes_on_different_pythons(host: Host) -> None:
@@ -485,16 +485,16 @@ def test_no_tasks_go_between_nodes_on_different_pythons(host: Host) -> None:
     many = {"CPU": 8 * m.UNIT}
     host.core.member_up(far, many, 0.0, "3.12")
     host.demand(1, many)
-    assert any(isinstance(message, m.Infeasible) for message in host.said(DRIVER)), "only that one has so many"
+    assert any(isinstance(message, m.Infeasible) for message in host.take_sent(DRIVER)), "only that one has so many"
     host.demand(5)
-    host.said()
+    host.take_sent()
     host.core.receive(far + bytes(8), m.FreeResources(many), 0.0)
-    host.core.foreign_work.load_changed(far, {"backlog": [(CPU, 3, b"")]}, 0.0)
-    assert not [message for message in host.said() if isinstance(message, m.NodeLease | m.FreeResources)]
+    host.core.remote_work.load_changed(far, {"backlog": [(CPU, 3, b"")]}, 0.0)
+    assert not [message for message in host.take_sent() if isinstance(message, m.NodeLease | m.FreeResources)]
     host.core.link_ended(far, "it took us for dead", 0.0)
     host.core.member_up(near, many, 0.0, "3.11")
     host.core.receive(near + bytes(8), m.FreeResources(many), 0.0)
-    (lease,) = [message for message in host.said() if isinstance(message, m.NodeLease)]
+    (lease,) = [message for message in host.take_sent() if isinstance(message, m.NodeLease)]
     assert lease.workers == 3
     host.core.member_down(far, "killed", 0.0)
     host.core.check()
@@ -504,31 +504,31 @@ def test_task_pinned_to_a_node_with_another_python_gets_an_explanation(host: Hos
     far = b"f" * 8
     affinity = f"node:{far.hex()}"
     host.demand(1, CPU | {affinity: 1})
-    assert "is not a member" in host.said(DRIVER)[-1].text
+    assert "is not a member" in host.take_sent(DRIVER)[-1].text
     host.core.member_up(far, {"CPU": m.UNIT, affinity: 1 << 40}, 0.0, "3.12")
     host.demand(1, CPU | {affinity: 1})
-    reply = host.said(DRIVER)[-1]
+    reply = host.take_sent(DRIVER)[-1]
     assert isinstance(reply, m.Infeasible)
     assert all(part in reply.text for part in (far.hex(), "Python 3.12"))
     host.demand(1, {"CPU": 9 * m.UNIT})
-    assert "CPU 9" in host.said(DRIVER)[-1].text
+    assert "CPU 9" in host.take_sent(DRIVER)[-1].text
 
 
 def test_spread_ignores_nodes_with_another_python_version(host: Host) -> None:
     for number in range(8):
         host.core.member_up(b"far%05d" % number, {"CPU": m.UNIT, "spread": 1 << 40}, 0.0, "3.12")
     host.demand(2, CPU | {"spread": 1})
-    assert len(host.born()) == 2
+    assert len(host.start_workers()) == 2
 
 
 def test_only_workers_that_hold_the_needed_resource_are_preempted() -> None:
     host = Host(cpus=2)
     host.driver()
     host.demand(1, {"GPU": m.UNIT})
-    (gpu_worker,) = host.born()
+    (gpu_worker,) = host.start_workers()
     host.demand(1)
-    (cpu_worker,) = host.born()
-    host.said()
+    (cpu_worker,) = host.start_workers()
+    host.take_sent()
     for slot in range(2):
         host.boxes[slot] = Executing(DRIVER, slot + 1, 0, DRIVER)
     host.pass_time(0.1)
@@ -544,20 +544,20 @@ def test_only_workers_that_hold_the_needed_resource_are_preempted() -> None:
 
 def spawned(host: Host) -> int:
     """Start the workers requested since the last call, and return their number."""
-    return len(host.born())
+    return len(host.start_workers())
 
 
 def test_workers_are_forked_in_advance_during_a_burst_of_actor_creations(host: Host) -> None:
     """Two actors can be created at a time. The next two workers are forked meanwhile, and wait for resources."""
     host.demand(2)
-    first, second = host.born()
+    first, second = host.start_workers()
     host.effects.clear()
     host.core.receive(first, BecomeActor(CPU), host.now)
     assert spawned(host) == 0, "it may be the only one that is made"
     host.pass_time(NEXT_ACTOR_S)
-    (third,) = host.born()
+    (third,) = host.start_workers()
     host.core.receive(second, BecomeActor(CPU), host.now)
-    _, ahead = host.born()
+    _, ahead = host.start_workers()
     host.effects.clear()
     host.core.receive(third, BecomeActor(CPU), host.now)
     attached = [e.to for e in host.effects if isinstance(e, Send) and isinstance(e.message, m.Attach)]
@@ -567,7 +567,7 @@ def test_workers_are_forked_in_advance_during_a_burst_of_actor_creations(host: H
 def test_no_worker_is_forked_in_advance_for_occasional_actors(host: Host) -> None:
     host.demand(1)
     for _ in range(3):
-        (worker,) = host.born()
+        (worker,) = host.start_workers()
         host.core.receive(worker, BecomeActor(CPU), host.now)
         assert spawned(host) == 0
         host.pass_time(AHEAD_S)
@@ -578,11 +578,11 @@ def test_worker_is_notified_when_a_former_client_dies(host: Host) -> None:
     (worker,) = attached(host)
     host.demand(0)
     host.pass_time(3.0)
-    (detach,) = host.said(worker)
+    (detach,) = host.take_sent(worker)
     host.core.receive(worker, m.WorkerFree(detach.epoch), host.now)
-    host.said()
+    host.take_sent()
     host.core.client_ended(DRIVER, host.now)
-    assert m.Detach(DRIVER, 0, dead=True) in host.said(worker)
+    assert m.Detach(DRIVER, 0, dead=True) in host.take_sent(worker)
 
 
 def test_client_that_violates_the_protocol_is_expelled_with_a_reason(host: Host) -> None:
@@ -592,17 +592,17 @@ def test_client_that_violates_the_protocol_is_expelled_with_a_reason(host: Host)
     host.effects.clear()
     host.core.expel(worker, "Hold.holders is malformed", host.now)
     assert KillProcess(worker) in host.effects
-    assert host.said(worker) == [Expelled("Hold.holders is malformed")]
+    assert host.take_sent(worker) == [Expelled("Hold.holders is malformed")]
     assert host.core.clients.pid_of(DRIVER) == 5
     host.core.expel(DRIVER, "it is no message", host.now)
-    assert Expelled("it is no message") in host.said(DRIVER)
+    assert Expelled("it is no message") in host.take_sent(DRIVER)
     assert host.core.clients.pid_of(DRIVER) == 0
 
 
 def test_worker_cannot_register_as_a_driver(host: Host) -> None:
     [worker] = attached(host)
     host.core.receive(worker, m.Hello("driver", 7, {}), host.now)
-    [welcome] = host.said(worker)
+    [welcome] = host.take_sent(worker)
     assert welcome.refused == "this node did not start a worker with that ID"
 
 
@@ -616,7 +616,7 @@ def test_job_of_an_existing_demand_cannot_change(host: Host) -> None:
 def templates(host: Host) -> list[Any]:
     """Start the requested workers, and return their templates."""
     requested = [effect.template for effect in host.effects if isinstance(effect, Spawn)]
-    host.born()
+    host.start_workers()
     return requested
 
 
@@ -664,16 +664,16 @@ def test_owner_of_detached_actors_survives_its_programs_kill_and_exit(host: Host
     killed = [effect.peer for effect in host.effects if isinstance(effect, KillProcess)]
     assert dict.fromkeys(killed) == {plain: None}
     assert host.core.clients.config_of(owner)["cwd"] == "/here", "its own workers get the settings of the program"
-    host.said()
+    host.take_sent()
     host.demand(1, peer=owner)
     host.core.worker_ended(owner, 9, host.now, "", "")
     assert host.core.matchmaking.demands == {}
-    host.said()
+    host.take_sent()
 
 
 def test_current_and_new_clients_are_notified_of_host_shutdown(host: Host) -> None:
     host.core.leave(20.0, host.now)
-    assert host.said(DRIVER) == [HostLeaves(20.0)]
+    assert host.take_sent(DRIVER) == [HostLeaves(20.0)]
     host.pass_time(5.0)
     host.core.receive(OTHER, m.Hello("driver", 6), host.now)
-    assert HostLeaves(15.0) in host.said(OTHER)
+    assert HostLeaves(15.0) in host.take_sent(OTHER)

@@ -19,14 +19,14 @@ def host_with_driver(**limits: float) -> Host:
 
 
 def attach_of(host: Host, worker: bytes) -> m.Attach:
-    (attach,) = [message for message in host.said(worker) if isinstance(message, m.Attach)]
+    (attach,) = [message for message in host.take_sent(worker) if isinstance(message, m.Attach)]
     return attach
 
 
 def set_free(host: Host, worker: bytes, epoch: int) -> None:
     """Let the surplus timeout detach a parked worker, and confirm the detachment."""
     host.pass_time(2.5)
-    assert [type(message) for message in host.said(worker)] == [m.Detach]
+    assert [type(message) for message in host.take_sent(worker)] == [m.Detach]
     host.core.receive(worker, m.WorkerFree(epoch), host.now)
 
 
@@ -40,7 +40,7 @@ def test_environment_constraint_is_not_a_resource() -> None:
 def test_environment_is_sent_to_the_worker_but_not_booked() -> None:
     host = host_with_driver()
     host.demand(1, ONE)
-    (worker,) = host.born()
+    (worker,) = host.start_workers()
     assert attach_of(host, worker).shape == ONE
     assert host.core.resources.available["CPU"] == m.UNIT
     assert not any("env:" in name for name in host.core.resources.available)
@@ -49,13 +49,13 @@ def test_environment_is_sent_to_the_worker_but_not_booked() -> None:
 def test_an_idle_worker_serves_no_other_environment_of_its_job() -> None:
     host = host_with_driver()
     host.demand(1, ONE)
-    (first,) = host.born()
+    (first,) = host.start_workers()
     epoch = attach_of(host, first).epoch
     host.demand(0, ONE)
     set_free(host, first, epoch)
     for shape in (TWO, CPU):
         host.demand(1, shape)
-        (other,) = host.born()
+        (other,) = host.start_workers()
         assert other != first
         assert attach_of(host, other).shape == shape
 
@@ -63,12 +63,12 @@ def test_an_idle_worker_serves_no_other_environment_of_its_job() -> None:
 def test_an_idle_worker_serves_its_environment_again() -> None:
     host = host_with_driver()
     host.demand(1, ONE)
-    (first,) = host.born()
+    (first,) = host.start_workers()
     epoch = attach_of(host, first).epoch
     host.demand(0, ONE)
     set_free(host, first, epoch)
     host.demand(1, ONE)
-    assert host.born() == []
+    assert host.start_workers() == []
     assert host.core.matchmaking.workers[first].victim == DRIVER
 
 
@@ -76,20 +76,20 @@ def test_parked_worker_of_another_environment_is_preempted_but_not_reused() -> N
     host = Host(1)
     host.driver()
     host.demand(1, ONE)
-    (first,) = host.born()
+    (first,) = host.start_workers()
     epoch = attach_of(host, first).epoch
     host.pass_time(0.1)
     host.demand(1, TWO)
-    assert [type(message) for message in host.said(first)] == [m.Detach]
+    assert [type(message) for message in host.take_sent(first)] == [m.Detach]
     host.core.receive(first, m.WorkerFree(epoch), host.now)
-    (second,) = host.born()
+    (second,) = host.start_workers()
     assert attach_of(host, second).shape == TWO
 
 
 def test_tasks_without_resources_are_limited_in_an_environment_too() -> None:
     host = host_with_driver(zero_cpu_workers_max=1)
     host.demand(2, {"env:1": 1})
-    assert len(host.born()) == 2  # the limit applies to attaching, not to forking
+    assert len(host.start_workers()) == 2  # the limit applies to attaching, not to forking
     assert len([worker for worker in host.core.matchmaking.workers.values() if worker.victim]) == 1
 
 

@@ -13,14 +13,14 @@ def host_with_gpu_worker(gpus=1):
     host.driver()
     host.driver(OTHER)
     host.demand(1, ONE)
-    (worker,) = host.born()
-    assert host.said(worker)[-1].gpus == [0]
+    (worker,) = host.start_workers()
+    assert host.take_sent(worker)[-1].gpus == [0]
     host.demand(0, ONE)
     return host, worker
 
 
 def release(host, worker):
-    assert [type(message) for message in host.said(worker)] == [m.Detach]
+    assert [type(message) for message in host.take_sent(worker)] == [m.Detach]
     host.core.receive(worker, m.WorkerFree(host.core.matchmaking.workers[worker].epoch), host.now)
 
 
@@ -30,22 +30,22 @@ def test_a_gpu_stays_booked_until_its_worker_has_exited():
     release(host, worker)
     assert [effect.message for effect in host.effects] == [m.Stop()]
     host.core.worker_ended(worker, 0, host.now, "", "")
-    (second,) = host.born()
-    assert host.said(second)[-1].gpus == [0]
+    (second,) = host.start_workers()
+    assert host.take_sent(second)[-1].gpus == [0]
 
 
 def test_a_worker_exits_when_its_program_has_no_more_gpu_tasks():
     host, worker = host_with_gpu_worker()
     host.pass_time(2.5)
     release(host, worker)
-    assert host.said(worker) == [m.Stop()]
+    assert host.take_sent(worker) == [m.Stop()]
 
 
 def test_the_same_program_reuses_a_worker_for_the_same_gpu():
     host, worker = host_with_gpu_worker()
     host.demand(1, {"CPU": m.UNIT, "GPU": m.UNIT // 2})
     release(host, worker)
-    (attach,) = host.said()
+    (attach,) = host.take_sent()
     assert (attach.victim, attach.gpus) == (DRIVER, [0])
 
 
@@ -54,8 +54,8 @@ def test_a_worker_with_one_gpu_is_never_given_two():
     host.demand(1, TWO)
     release(host, worker)
     assert m.Stop() in [getattr(effect, "message", None) for effect in host.effects]
-    (second,) = host.born()
-    assert host.said(second)[-1].gpus == [0, 1]
+    (second,) = host.start_workers()
+    assert host.take_sent(second)[-1].gpus == [0, 1]
 
 
 @pytest.mark.parametrize(("shape", "reused"), [(ONE, True), (TWO, False), (CPU, False)])
@@ -64,7 +64,7 @@ def test_a_worker_that_must_stay_for_its_objects_serves_only_its_own_gpus(shape,
     host.pass_time(2.5)
     release(host, worker)
     host.core.receive(worker, m.WorkerFree(1), host.now)
-    host.said()
+    host.take_sent()
     host.demand(1, shape)
     assert (host.core.matchmaking.workers[worker].victim == DRIVER) == reused
-    assert len(host.born()) == (not reused)
+    assert len(host.start_workers()) == (not reused)

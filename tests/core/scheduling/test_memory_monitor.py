@@ -16,7 +16,9 @@ from zmesh._wire.messages import PENDING, UNIT, FreeResources, WorkerDied
 MB = 1_000_000
 
 
-def usage(pid: int, start_s: float, nbytes: int, *, requested: int = 0, retryable: bool = True, job: bytes = b"j") -> Usage:
+def usage(
+    pid: int, start_s: float, nbytes: int, *, requested: int = 0, retryable: bool = True, job: bytes = b"j"
+) -> Usage:
     return Usage(bytes([pid]), pid, job, f"f{pid}", nbytes * MB, requested * MB, start_s, retryable)
 
 
@@ -68,7 +70,7 @@ def test_the_table_says_what_each_task_used_and_which_was_killed() -> None:
 def test_sample_reports_only_the_start_and_end_of_a_shortage() -> None:
     memory_monitor = MemoryMonitor()
     assert [memory_monitor.sample(used) for used in (0.5, 0.79, 0.8, 0.99, 0.7)] == [False, False, True, False, True]
-    assert memory_monitor.short == ""
+    assert memory_monitor.shortage == ""
 
 
 # The node.
@@ -78,7 +80,7 @@ def running(host: Host, count: int, shape: dict[str, int] | None = None) -> list
     """Start a task of the driver on each of `count` workers. Worker n starts at time n."""
     host.driver()
     host.demand(count, shape)
-    peers = host.born()
+    peers = host.start_workers()
     host.effects.clear()
     for number, peer in enumerate(peers):
         slot = host.core.matchmaking.workers[peer].slot
@@ -100,7 +102,7 @@ def test_the_newest_task_is_killed_and_its_owner_is_told_why() -> None:
     host.core.job_workers.memory(0.95, inspect_worker, 10.0)
     assert killed(host) == [peers[2]]
     host.core.worker_ended(peers[2], 9, 10.0, "", "")
-    (died,) = [message for message in host.said(DRIVER) if isinstance(message, WorkerDied)]
+    (died,) = [message for message in host.take_sent(DRIVER) if isinstance(message, WorkerDied)]
     assert died.reason == "oom"
     assert died.detail.count("\n") == 5
     assert "f2  <- this one" in died.detail
@@ -128,12 +130,12 @@ def test_while_memory_is_short_no_worker_but_the_first_is_started() -> None:
     host.driver()
     host.core.job_workers.memory(0.85, inspect_worker, 0.0)
     host.demand(3)
-    assert len(host.born()) == 1
+    assert len(host.start_workers()) == 1
     (demand,) = host.core.status.all()["demands"]
     assert demand["waits_for"] == "memory is low: 85% of it is in use"
     host.effects.clear()
     host.core.job_workers.memory(0.5, inspect_worker, 1.0)
-    assert len(host.born()) == 2
+    assert len(host.start_workers()) == 2
     assert host.core.status.all()["memory_used"] == 0.5
 
 
@@ -141,13 +143,13 @@ def test_offers_are_withdrawn_under_memory_pressure() -> None:
     host = Host(cpus=4)
     there = b"t" * 8
     host.core.member_up(there, {"CPU": 4 * UNIT}, 0.0)
-    host.core.foreign_work.load_changed(there, {"backlog": [({"CPU": UNIT}, 9, b"")]}, 0.0)
-    assert [type(message).__name__ for message in host.said(node_peer(there))] == ["FreeResources"]
+    host.core.remote_work.load_changed(there, {"backlog": [({"CPU": UNIT}, 9, b"")]}, 0.0)
+    assert [type(message).__name__ for message in host.take_sent(node_peer(there))] == ["FreeResources"]
     host.core.job_workers.memory(0.85, inspect_worker, 0.0)
-    (withdrawn,) = host.said(node_peer(there))
+    (withdrawn,) = host.take_sent(node_peer(there))
     assert withdrawn == FreeResources({})
-    host.core.foreign_work.load_changed(there, {"backlog": [({"CPU": UNIT}, 9, b"")]}, 0.0)
-    assert host.said(node_peer(there)) == []
+    host.core.remote_work.load_changed(there, {"backlog": [({"CPU": UNIT}, 9, b"")]}, 0.0)
+    assert host.take_sent(node_peer(there)) == []
 
 
 def test_a_node_without_tasks_kills_nothing() -> None:
@@ -167,7 +169,7 @@ def oom(task: Any, **fields: Any) -> WorkerDied:
 
 def kill_once(driver: Driver, task: Any) -> None:
     driver.steal()
-    driver.hear(NODE, oom(task))
+    driver.receive(NODE, oom(task))
     driver.pass_time(DRAIN_S)
 
 
@@ -189,11 +191,11 @@ def test_oom_retries_do_not_count_towards_max_retries() -> None:
     for _ in range(5):
         kill_once(driver, task)
     driver.steal()
-    driver.hear(NODE, died(W, task))
+    driver.receive(NODE, died(W, task))
     driver.pass_time(DRAIN_S)
     assert task.status == PENDING
     driver.steal()
-    driver.hear(NODE, died(W, task))
+    driver.receive(NODE, died(W, task))
     driver.pass_time(DRAIN_S)
     assert task.value[0] == "WorkerDiedError"
 

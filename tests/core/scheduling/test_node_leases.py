@@ -16,9 +16,9 @@ class Thief(Host):
         for victim in VICTIMS:
             self.core.member_up(victim, CPU, 0.0)
 
-    def hears(self, victim, *shapes):
+    def receive_backlog(self, victim, *shapes):
         load = {"backlog": [(shape, 3, victim + b"program.") for shape in shapes]}
-        self.core.foreign_work.load_changed(victim, load, self.now)
+        self.core.remote_work.load_changed(victim, load, self.now)
 
     def offers(self):
         sent = [effect for effect in self.effects if isinstance(effect, Send)]
@@ -29,10 +29,10 @@ class Thief(Host):
 def test_offers_are_limited_and_move_on_when_a_backlog_ends():
     thief = Thief()
     for victim in VICTIMS:
-        thief.hears(victim, CPU)
+        thief.receive_backlog(victim, CPU)
     parked = [victim for victim, free in thief.offers().items() if free]
     assert len(parked) == PARKED_AT_MAX
-    thief.hears(parked[0])
+    thief.receive_backlog(parked[0])
     changes = thief.offers()
     assert changes.pop(parked[0]) == {}, "its offer is withdrawn"
     assert [free["CPU"] for free in changes.values()] == [2 * m.UNIT]
@@ -43,19 +43,19 @@ def test_bundle_is_offered_beyond_the_offer_limit_but_only_for_group_tasks():
     thief.core.resources.hold(GROUP, {0: CPU})
     thief.core.resources.open(GROUP, 0)
     for victim in VICTIMS[:5]:
-        thief.hears(victim, CPU)
+        thief.receive_backlog(victim, CPU)
     assert not any(name in free for free in thief.offers().values())
-    thief.hears(VICTIMS[5], {name: 1})
+    thief.receive_backlog(VICTIMS[5], {name: 1})
     assert name in thief.offers()[VICTIMS[5]]
 
 
 def test_offer_is_resent_after_an_unused_lease():
     thief, client = Thief(), VICTIMS[0] + b"program."
-    thief.hears(VICTIMS[0], CPU)
+    thief.receive_backlog(VICTIMS[0], CPU)
     offered = thief.offers()
     thief.core.clients.dead_elsewhere[client] = True
     thief.core.receive(VICTIMS[0] + bytes(8), m.NodeLease(client, client, CPU, 2, 0, 0, {}, 1), 0.0)
-    thief.hears(VICTIMS[0], CPU)
+    thief.receive_backlog(VICTIMS[0], CPU)
     assert thief.offers() == offered
 
 

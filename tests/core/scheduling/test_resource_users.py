@@ -1,6 +1,15 @@
 """The message that names the users of a resource, built from the replies of all nodes."""
 
-from zmesh._core.scheduling.resource_users import ACTOR, GROUP, LONG_S, NAMES_MAX, PARENT, TASK, describe, moves
+from zmesh._core.scheduling.resource_users import (
+    ACTOR,
+    GROUP,
+    LONG_S,
+    NAMES_MAX,
+    PARENT,
+    TASK,
+    describe,
+    is_progressing,
+)
 from zmesh._wire.messages import UNIT
 
 ME, OTHER = b"m" * 16, b"o" * 16
@@ -42,6 +51,6 @@ def test_scarcest_resource_is_reported_with_matching_advice() -> None:
 def test_only_recently_started_tasks_count_as_progress() -> None:
     old, new = ([TASK, "f", ME, 7, 1, {"CPU": UNIT}, seconds] for seconds in (LONG_S + 1, 1.0))
     held = [ACTOR, "A", ME, 7, 1, {"CPU": UNIT}, 0.0]
-    assert moves({"CPU": UNIT}, [HOST], [old, new])
-    assert not moves({"CPU": UNIT}, [HOST], [old, held])
-    assert not moves({"CPU": UNIT}, [HOST], [])
+    assert is_progressing({"CPU": UNIT}, [HOST], [old, new])
+    assert not is_progressing({"CPU": UNIT}, [HOST], [old, held])
+    assert not is_progressing({"CPU": UNIT}, [HOST], [])

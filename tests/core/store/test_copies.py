@@ -30,7 +30,7 @@ class Harness:
             copied=lambda oid, error: self.kept.append((oid, error)),
         )
 
-    def said(self) -> list[Any]:
+    def take_sent(self) -> list[Any]:
         taken, self.effects[:] = self.effects[:], []
         self.copies.check()
         return [(e.to, e.message) if isinstance(e, Send) else e for e in taken]
@@ -40,11 +40,11 @@ def test_two_clients_share_one_copy() -> None:
     harness = Harness()
     harness.copies.pull(A, [(OID, *PLACE)], 0.0)
     harness.copies.pull(B, [(OID, *PLACE)], 0.0)
-    assert harness.said() == [FetchCopy(OID, *PLACE)]
+    assert harness.take_sent() == [FetchCopy(OID, *PLACE)]
     harness.copies.fetched(OID, COPY, "", 1.0)
-    assert harness.said() == [(A, Pulled([(OID, STORED, COPY)])), (B, Pulled([(OID, STORED, COPY)]))]
+    assert harness.take_sent() == [(A, Pulled([(OID, STORED, COPY)])), (B, Pulled([(OID, STORED, COPY)]))]
     harness.copies.pull(A, [(OID, *PLACE)], 2.0)
-    assert harness.said() == [(A, Pulled([(OID, STORED, COPY)]))]
+    assert harness.take_sent() == [(A, Pulled([(OID, STORED, COPY)]))]
     assert len(harness.copies) == 1
 
 
@@ -52,13 +52,13 @@ def test_copy_is_retried_while_the_store_is_full() -> None:
     harness = Harness()
     harness.copies.pull(A, [(OID, *PLACE)], 0.0)
     for tries in range(FULL_TRIES - 1):
-        assert harness.said() == [FetchCopy(OID, *PLACE)]
+        assert harness.take_sent() == [FetchCopy(OID, *PLACE)]
         harness.copies.fetched(OID, None, "all is in use", float(tries), full=True)
-        assert harness.said() == []
+        assert harness.take_sent() == []
         harness.timers.tick(tries + FULL_PAUSE_S)
-    harness.said()
+    harness.take_sent()
     harness.copies.fetched(OID, None, "all is in use", 9.0, full=True)
-    [(_, reply)] = harness.said()
+    [(_, reply)] = harness.take_sent()
     assert reply.objects[0][2][0] == "StoreFullError"
 
 
@@ -66,42 +66,42 @@ def test_dropped_copy_is_not_retried() -> None:
     harness = Harness()
     harness.copies.pull(A, [(OID, *PLACE)], 0.0)
     harness.copies.fetched(OID, None, "all is in use", 0.0, full=True)
-    harness.copies.let_go(A, [(OID, True)], 0.0)
+    harness.copies.release(A, [(OID, True)], 0.0)
     harness.copies.keep(OID, *PLACE)
     harness.copies.drop(OID)
-    harness.said()
+    harness.take_sent()
     harness.timers.tick(FULL_PAUSE_S)
-    assert harness.said() == []
+    assert harness.take_sent() == []
 
 
 def test_unused_copy_is_cached_until_it_expires() -> None:
     harness = Harness()
     harness.copies.pull(A, [(OID, *PLACE)], 0.0)
     harness.copies.fetched(OID, COPY, "", 0.0)
-    harness.copies.let_go(A, [(OID, True)], 1.0)
-    harness.copies.let_go(A, [(OID, True)], 1.0)
-    harness.said()
+    harness.copies.release(A, [(OID, True)], 1.0)
+    harness.copies.release(A, [(OID, True)], 1.0)
+    harness.take_sent()
     harness.copies.pull(B, [(OID, *PLACE)], 2.0)
-    assert harness.said() == [(B, Pulled([(OID, STORED, COPY)]))]
+    assert harness.take_sent() == [(B, Pulled([(OID, STORED, COPY)]))]
     harness.timers.tick(2.0 + UNUSED_S)
-    assert harness.said() == []
-    harness.copies.let_go(B, [(OID, True)], 40.0)
+    assert harness.take_sent() == []
+    harness.copies.release(B, [(OID, True)], 40.0)
     harness.timers.tick(40.0 + UNUSED_S)
-    assert harness.said() == [DropCopies([OID], clean=True)]
+    assert harness.take_sent() == [DropCopies([OID], clean=True)]
 
 
 def test_expiry_counts_from_the_last_use() -> None:
     harness = Harness()
     harness.copies.pull(A, [(OID, *PLACE)], 0.0)
     harness.copies.fetched(OID, COPY, "", 0.0)
-    harness.copies.let_go(A, [(OID, True)], 1.0)
+    harness.copies.release(A, [(OID, True)], 1.0)
     harness.copies.pull(A, [(OID, *PLACE)], 2.0)
-    harness.copies.let_go(A, [(OID, True)], 3.0)
-    harness.said()
+    harness.copies.release(A, [(OID, True)], 3.0)
+    harness.take_sent()
     harness.timers.tick(1.0 + UNUSED_S)
-    assert harness.said() == []
+    assert harness.take_sent() == []
     harness.timers.tick(3.0 + UNUSED_S)
-    assert harness.said() == [DropCopies([OID], clean=True)]
+    assert harness.take_sent() == [DropCopies([OID], clean=True)]
 
 
 def test_full_store_drops_a_dead_readers_copy_without_reusing_its_segment() -> None:
@@ -110,44 +110,44 @@ def test_full_store_drops_a_dead_readers_copy_without_reusing_its_segment() -> N
     harness.copies.fetched(OID, COPY, "", 0.0)
     harness.copies.client_gone(A, 1.0)
     harness.copies.client_gone(B, 1.0)
-    harness.said()
-    harness.copies.make_room()
-    assert harness.said() == [DropCopies([OID], clean=False)]
+    harness.take_sent()
+    harness.copies.free_space()
+    assert harness.take_sent() == [DropCopies([OID], clean=False)]
 
 
 def test_failed_copy_is_reported_and_can_be_requested_again() -> None:
     harness = Harness()
     harness.copies.pull(A, [(OID, *PLACE)], 0.0)
-    harness.said()
+    harness.take_sent()
     harness.copies.fetched(OID, None, "no room", 0.0)
-    ((to, answer),) = harness.said()
+    ((to, answer),) = harness.take_sent()
     assert (to, answer.objects[0][1]) == (A, ERROR)
     assert "no room" in answer.objects[0][2][1]
-    harness.copies.let_go(A, [(OID, True)], 1.0)
+    harness.copies.release(A, [(OID, True)], 1.0)
     harness.copies.pull(A, [(OID, *PLACE)], 2.0)
-    assert harness.said() == [FetchCopy(OID, *PLACE)]
+    assert harness.take_sent() == [FetchCopy(OID, *PLACE)]
 
 
 def test_a_node_that_is_gone_is_not_asked() -> None:
     harness = Harness(reachable=False)
     harness.copies.pull(A, [(OID, *PLACE)], 0.0)
-    ((_, answer),) = harness.said()
+    ((_, answer),) = harness.take_sent()
     assert answer.objects[0][1] == ERROR
 
 
 def test_a_copy_that_comes_too_late_is_dropped() -> None:
     harness = Harness()
     harness.copies.fetched(OID, COPY, "", 0.0)
-    assert harness.said() == [DropCopies([OID], clean=True)]
+    assert harness.take_sent() == [DropCopies([OID], clean=True)]
     harness.copies.pull(A, [(OID, *PLACE)], 0.0)
     harness.copies.client_gone(A, 0.5)
-    harness.said()
+    harness.take_sent()
     harness.copies.fetched(OID, COPY, "", 1.0)
     harness.copies.fetched(OID, COPY, "", 1.0)
-    assert harness.said() == []
+    assert harness.take_sent() == []
     harness.timers.tick(1.0 + UNUSED_S)
     harness.timers.tick(2.0 + 2 * UNUSED_S)
-    assert harness.said() == [DropCopies([OID], clean=False)]
+    assert harness.take_sent() == [DropCopies([OID], clean=False)]
 
 
 def test_process_pulls_once_and_releases_after_the_last_use() -> None:
@@ -155,9 +155,9 @@ def test_process_pulls_once_and_releases_after_the_last_use() -> None:
     node = HERE + bytes(8)
     pulls = Pulls(node, effects)
     heard = []
-    assert pulls.is_far(PLACE)
-    assert not pulls.is_far((8, 1000, HERE + b"worker.."))
-    assert pulls.is_far(COPY), "a copy of the node's stays only as long as somebody pulled it"
+    assert pulls.is_remote(PLACE)
+    assert not pulls.is_remote((8, 1000, HERE + b"worker.."))
+    assert pulls.is_remote(COPY), "a copy of the node's stays only as long as somebody pulled it"
     copy = pulls.want(OID, PLACE)
     copy.waiters.append(lambda one: heard.append(one.status))
     assert pulls.want(OID, PLACE) is copy
@@ -191,6 +191,6 @@ def test_pulling_and_releasing_copies_does_not_scan_the_others():
     for oid in oids:
         harness.copies.pull(A, [(oid, *PLACE)], 0.0)
         harness.copies.fetched(oid, COPY, "", 0.0)
-        harness.copies.let_go(A, [(oid, True)], 0.0)
+        harness.copies.release(A, [(oid, True)], 0.0)
     assert [effect.oid for effect in harness.effects if isinstance(effect, FetchCopy)] == oids
     assert harness.timers.next_deadline() == UNUSED_S

@@ -39,17 +39,17 @@ class Host:
             self.core.member_up(node, dict(CPU), 0.0)
         self.effects.clear()
 
-    def hear(self, peer: bytes, message: Any) -> None:
+    def receive(self, peer: bytes, message: Any) -> None:
         self.core.receive(peer, decode(encode(message)), 0.0)
         self.core.check()
 
     def promote(self, seq: int, status: int = m.STORED, value: Any = PLACE, inside: Any = ()) -> bytes:
         oid = object_id(D, seq)
-        self.hear(D, m.Promote(1, [(oid, status, value, list(inside))]))
+        self.receive(D, m.Promote(1, [(oid, status, value, list(inside))]))
         self.effects.clear()
         return oid
 
-    def said(self, to: bytes) -> list[Any]:
+    def take_sent(self, to: bytes) -> list[Any]:
         return [effect.message for effect in self.effects if isinstance(effect, Send) and effect.to == to]
 
     def did(self, kind: type[Effect]) -> list[Any]:
@@ -62,7 +62,7 @@ class Host:
     def answers(self) -> None:
         """Make both drivers reply that they have nothing to evacuate."""
         for driver in (D, E):
-            self.hear(driver, m.Evacuated(LEAVER, 0, 0))
+            self.receive(driver, m.Evacuated(LEAVER, 0, 0))
 
 
 @pytest.fixture
@@ -71,128 +71,128 @@ def host() -> Host:
 
 
 def test_a_member_asks_its_clients_and_answers_when_all_have(host: Host) -> None:
-    host.hear(GOING, m.Leaving(LEAVER))
-    assert host.said(D) == host.said(E) == [m.Leaving(LEAVER)]
-    host.hear(GOING, m.Leaving(LEAVER))
-    assert len(host.said(D)) == 1
-    host.hear(D, m.Evacuated(LEAVER, 3, 1, "no room"))
-    host.hear(D, m.Evacuated(LEAVER, 3, 1, "no room"))
-    host.hear(D, m.Evacuated(THIRD, 3, 1, "never asked"))
-    assert host.said(GOING) == []
-    host.hear(E, m.Evacuated(LEAVER, 2, 2, "no time"))
-    assert host.said(GOING) == [m.Evacuated(LEAVER, 5, 3, "no room")]
+    host.receive(GOING, m.Leaving(LEAVER))
+    assert host.take_sent(D) == host.take_sent(E) == [m.Leaving(LEAVER)]
+    host.receive(GOING, m.Leaving(LEAVER))
+    assert len(host.take_sent(D)) == 1
+    host.receive(D, m.Evacuated(LEAVER, 3, 1, "no room"))
+    host.receive(D, m.Evacuated(LEAVER, 3, 1, "no room"))
+    host.receive(D, m.Evacuated(THIRD, 3, 1, "never asked"))
+    assert host.take_sent(GOING) == []
+    host.receive(E, m.Evacuated(LEAVER, 2, 2, "no time"))
+    assert host.take_sent(GOING) == [m.Evacuated(LEAVER, 5, 3, "no room")]
 
 
 def test_a_client_that_dies_is_not_waited_for(host: Host) -> None:
-    host.hear(GOING, m.Leaving(LEAVER))
-    host.hear(D, m.Evacuated(LEAVER, 1, 0))
+    host.receive(GOING, m.Leaving(LEAVER))
+    host.receive(D, m.Evacuated(LEAVER, 1, 0))
     host.core.client_ended(E, 0.0)
-    assert host.said(GOING) == [m.Evacuated(LEAVER, 1, 0)]
+    assert host.take_sent(GOING) == [m.Evacuated(LEAVER, 1, 0)]
 
 
 def test_home_node_copies_shared_objects_from_a_departing_node(host: Host) -> None:
     oid, inline = host.promote(1), host.promote(2, m.INLINE, b"x")
     elsewhere = host.promote(3, value=(9, 1000, FAR))
-    host.hear(GOING, m.Leaving(LEAVER))
+    host.receive(GOING, m.Leaving(LEAVER))
     assert host.did(FetchCopy) == [FetchCopy(oid, *PLACE)]
     host.answers()
-    assert host.said(GOING) == []
+    assert host.take_sent(GOING) == []
     host.fetched(oid)
-    assert host.said(GOING) == [m.Evacuated(LEAVER, 1, 0)]
+    assert host.take_sent(GOING) == [m.Evacuated(LEAVER, 1, 0)]
     host.core.member_down(LEAVER, "it left", 0.0)
     host.effects.clear()
-    host.hear(E, m.Fetch([oid, inline, elsewhere]))
-    assert [answer.objects[0][1] for answer in host.said(E)] == [m.STORED, m.INLINE, m.STORED]
-    host.hear(E, m.Pull([(oid, *PLACE)]))
-    assert host.said(E)[-1] == m.Pulled([(oid, m.STORED, HERE)])
-    host.hear(E, m.ReleaseCopies([(oid, True)]))
+    host.receive(E, m.Fetch([oid, inline, elsewhere]))
+    assert [answer.objects[0][1] for answer in host.take_sent(E)] == [m.STORED, m.INLINE, m.STORED]
+    host.receive(E, m.Pull([(oid, *PLACE)]))
+    assert host.take_sent(E)[-1] == m.Pulled([(oid, m.STORED, HERE)])
+    host.receive(E, m.ReleaseCopies([(oid, True)]))
     host.timers.tick(1000.0)
     assert host.did(DropCopies) == []
-    host.hear(D, m.Release([(oid, 1, True)]))
+    host.receive(D, m.Release([(oid, 1, True)]))
     assert host.did(DropCopies) == [DropCopies([oid], clean=True)]
 
 
 def test_object_that_cannot_be_copied_is_reported_as_lost(host: Host) -> None:
     oid = host.promote(1)
-    host.hear(GOING, m.Leaving(LEAVER))
+    host.receive(GOING, m.Leaving(LEAVER))
     host.answers()
     host.fetched(oid, "no room")
-    (told,) = host.said(GOING)
+    (told,) = host.take_sent(GOING)
     assert (told.moved, told.lost) == (0, 1)
     assert "no room" in told.why
     assert len(host.core.copies) == 0
     host.core.member_down(LEAVER, "it left", 0.0)
     host.core.client_ended(D, 0.0)
-    host.hear(E, Missing([(oid, PLACE[0], PLACE[2])]))
-    assert host.said(E)[-1].objects[0][1] == m.ERROR
+    host.receive(E, Missing([(oid, PLACE[0], PLACE[2])]))
+    assert host.take_sent(E)[-1].objects[0][1] == m.ERROR
 
 
 def test_an_object_that_is_freed_meanwhile_is_neither_moved_nor_lost(host: Host) -> None:
     oid = host.promote(1)
-    host.hear(GOING, m.Leaving(LEAVER))
+    host.receive(GOING, m.Leaving(LEAVER))
     host.answers()
-    host.hear(D, m.Release([(oid, 1, True)]))
-    assert m.Evacuated(LEAVER, 0, 0) in host.said(GOING)
+    host.receive(D, m.Release([(oid, 1, True)]))
+    assert m.Evacuated(LEAVER, 0, 0) in host.take_sent(GOING)
     host.fetched(oid)
     assert host.did(DropCopies) == [DropCopies([oid], clean=True)]
 
 
 def test_object_shared_after_the_departure_notice_is_copied_at_once(host: Host) -> None:
-    host.hear(GOING, m.Leaving(LEAVER))
+    host.receive(GOING, m.Leaving(LEAVER))
     host.answers()
     oid = object_id(D, 1)
-    host.hear(D, m.Promote(1, [(oid, m.STORED, PLACE, [])]))
+    host.receive(D, m.Promote(1, [(oid, m.STORED, PLACE, [])]))
     assert host.did(FetchCopy) == [FetchCopy(oid, *PLACE)]
     host.fetched(oid)
     pending = host.promote(2, m.PENDING, None)
     copied = host.promote(3, m.PENDING, None)
-    host.hear(E, m.Pull([(copied, *PLACE)]))
+    host.receive(E, m.Pull([(copied, *PLACE)]))
     host.fetched(copied)
     host.core.member_down(LEAVER, "it left", 0.0)
     host.effects.clear()
-    host.hear(D, m.Resolve([(pending, m.STORED, PLACE, []), (copied, m.STORED, PLACE, [])]))
+    host.receive(D, m.Resolve([(pending, m.STORED, PLACE, []), (copied, m.STORED, PLACE, [])]))
     assert host.did(FetchCopy) == [], "there is nobody to ask"
-    host.hear(E, m.ReleaseCopies([(copied, True)]))
+    host.receive(E, m.ReleaseCopies([(copied, True)]))
     host.timers.tick(1000.0)
     assert host.did(DropCopies) == [], "its owner's host keeps it, as it is all there is"
 
 
 def test_evacuation_waits_for_an_object_that_resolves_meanwhile(host: Host) -> None:
     oid = host.promote(1, m.PENDING, None)
-    host.hear(GOING, m.Leaving(LEAVER))
-    host.hear(D, m.Resolve([(oid, m.STORED, PLACE, [])]))
+    host.receive(GOING, m.Leaving(LEAVER))
+    host.receive(D, m.Resolve([(oid, m.STORED, PLACE, [])]))
     host.answers()
-    assert m.Evacuated(LEAVER, 0, 0) not in host.said(GOING)
+    assert m.Evacuated(LEAVER, 0, 0) not in host.take_sent(GOING)
     host.fetched(oid)
-    assert host.said(GOING)[-1] == m.Evacuated(LEAVER, 1, 0)
+    assert host.take_sent(GOING)[-1] == m.Evacuated(LEAVER, 1, 0)
 
 
 def test_uncopied_objects_are_lost_if_the_departing_node_dies(host: Host) -> None:
     here, away = host.promote(1), host.promote(2)
-    host.hear(GOING, m.Leaving(LEAVER))
+    host.receive(GOING, m.Leaving(LEAVER))
     host.fetched(here)
     host.core.member_down(LEAVER, "killed", 0.0)
     host.core.check()
     host.fetched(away, "its host is gone")
     host.answers()
-    assert host.said(GOING) == []
+    assert host.take_sent(GOING) == []
     host.effects.clear()
-    host.hear(E, m.Fetch([here, away]))
-    assert [answer.objects[0][1] for answer in host.said(E)] == [m.STORED, m.STORED], "its owner lives"
+    host.receive(E, m.Fetch([here, away]))
+    assert [answer.objects[0][1] for answer in host.take_sent(E)] == [m.STORED, m.STORED], "its owner lives"
     host.effects.clear()
-    host.hear(E, Missing([(away, PLACE[0], PLACE[2])]))
-    assert host.said(D) == [Missing([(away, PLACE[0], PLACE[2])])]
-    host.hear(D, m.Resolve([(away, m.ERROR, ("ObjectLostError", "it was put", {}), [])]))
-    assert host.said(E)[-1].objects[0][1] == m.ERROR
+    host.receive(E, Missing([(away, PLACE[0], PLACE[2])]))
+    assert host.take_sent(D) == [Missing([(away, PLACE[0], PLACE[2])])]
+    host.receive(D, m.Resolve([(away, m.ERROR, ("ObjectLostError", "it was put", {}), [])]))
+    assert host.take_sent(E)[-1].objects[0][1] == m.ERROR
 
 
 def test_a_node_that_leaves_waits_for_all_members_that_live(host: Host) -> None:
     evacuation = host.core.evacuation
     assert not evacuation.done
-    host.hear(GOING, m.Evacuated(US, 1, 0))  # we did not ask
+    host.receive(GOING, m.Evacuated(US, 1, 0))  # we did not ask
     evacuation.leave()
-    assert host.said(GOING) == [m.Leaving(US)]
-    host.hear(GOING, m.Evacuated(US, 2, 1, "no room"))
+    assert host.take_sent(GOING) == [m.Leaving(US)]
+    host.receive(GOING, m.Evacuated(US, 2, 1, "no room"))
     assert not evacuation.done
     told = evacuation.report(0)
     assert (told.moved, told.lost, len(told.notes)) == (2, 1, 2)
@@ -207,7 +207,7 @@ def test_departing_node_reports_its_remotely_held_objects_as_lost(host: Host) ->
     inner = host.promote(1, m.INLINE, b"inner")
     outer = host.promote(2, m.INLINE, b"outer", inside=[inner])
     host.promote(3, m.INLINE, b"mine")
-    host.hear(D, m.Hold(0, [(outer, FAR)]))
+    host.receive(D, m.Hold(0, [(outer, FAR)]))
     lost = host.core.directory.held_elsewhere()
     assert sorted(lost) == sorted([inner, outer])
     told = host.core.evacuation.report(len(lost))
@@ -216,9 +216,9 @@ def test_departing_node_reports_its_remotely_held_objects_as_lost(host: Host) ->
 
 
 def test_only_a_node_may_say_that_it_leaves(host: Host) -> None:
-    host.hear(D, m.Leaving(LEAVER))
+    host.receive(D, m.Leaving(LEAVER))
     assert isinstance(host.effects[-1], Warn)
-    assert host.said(E) == []
+    assert host.take_sent(E) == []
 
 
 class Owner:
@@ -226,24 +226,24 @@ class Owner:
 
     def __init__(self) -> None:
         self.core = ClientCore(D, [], Timers(), lambda status: (None, None, "ended"))
-        self.hear(NODE, m.MembersChanged([CPU, CPU]))
+        self.receive(NODE, m.MembersChanged([CPU, CPU]))
         self.spec = self.core.new_spec(D, "f", CPU)
-        self.hear(MAKER, m.Steal(1, CPU, 0.05))
+        self.receive(MAKER, m.Steal(1, CPU, 0.05))
 
-    def hear(self, peer: bytes, message: Any) -> None:
+    def receive(self, peer: bytes, message: Any) -> None:
         self.core.receive(peer, decode(encode(message)), 0.0)
         self.core.check()
 
     def result(self, segment: int) -> Task:
         """Return a task whose result is stored on the departing node."""
         task = self.core.submission.submit(self.spec, b"args", None, 0, 0.0)
-        self.hear(MAKER, m.Done([(task.seq, 0, m.STORED, (segment, 1000, MAKER))], [], []))
+        self.receive(MAKER, m.Done([(task.seq, 0, m.STORED, (segment, 1000, MAKER))], [], []))
         return task
 
     def oid(self, task: Task) -> bytes:
         return object_id(D, task.seq)
 
-    def said(self) -> list[Any]:
+    def take_sent(self) -> list[Any]:
         """Return and clear the messages sent to the node."""
         messages = [e.message for e in self.core.effects if isinstance(e, Send) and e.to == NODE]
         self.core.effects.clear()
@@ -258,79 +258,79 @@ def owner() -> Owner:
 def test_client_copies_and_keeps_its_results_from_a_departing_node(owner: Owner) -> None:
     task, shared = owner.result(7), owner.result(9)
     owner.core.nested.promote([shared])
-    owner.said()
-    owner.hear(NODE, m.Leaving(THIRD))
-    assert owner.said() == [m.Evacuated(THIRD, 0, 0)]
-    owner.hear(NODE, m.Leaving(LEAVER))
-    assert owner.said() == [m.Pull([(owner.oid(task), 7, 1000, MAKER)])], "the other is the node's to copy"
-    owner.hear(NODE, m.Pulled([(owner.oid(task), m.STORED, HERE)]))
-    assert owner.said() == [m.Evacuated(LEAVER, 1, 0)]
-    owner.hear(NODE, m.NodeGone(LEAVER, "it left"))
-    assert owner.core.places.localize([task]) is None
-    assert owner.core.places.location(task) == (m.STORED, HERE)
+    owner.take_sent()
+    owner.receive(NODE, m.Leaving(THIRD))
+    assert owner.take_sent() == [m.Evacuated(THIRD, 0, 0)]
+    owner.receive(NODE, m.Leaving(LEAVER))
+    assert owner.take_sent() == [m.Pull([(owner.oid(task), 7, 1000, MAKER)])], "the other is the node's to copy"
+    owner.receive(NODE, m.Pulled([(owner.oid(task), m.STORED, HERE)]))
+    assert owner.take_sent() == [m.Evacuated(LEAVER, 1, 0)]
+    owner.receive(NODE, m.NodeGone(LEAVER, "it left"))
+    assert owner.core.locations.localize([task]) is None
+    assert owner.core.locations.location(task) == (m.STORED, HERE)
     owner.core.references.drop(task)
-    assert m.ReleaseCopies([(owner.oid(task), True)]) in owner.said()
+    assert m.ReleaseCopies([(owner.oid(task), True)]) in owner.take_sent()
 
 
 def test_a_client_says_what_it_could_not_copy(owner: Owner) -> None:
     task = owner.result(7)
-    owner.said()
-    owner.hear(NODE, m.Leaving(LEAVER))
-    owner.hear(NODE, m.Pulled([(owner.oid(task), m.ERROR, ("ObjectLostError", "no room", {}))]))
+    owner.take_sent()
+    owner.receive(NODE, m.Leaving(LEAVER))
+    owner.receive(NODE, m.Pulled([(owner.oid(task), m.ERROR, ("ObjectLostError", "no room", {}))]))
     assert [effect.text for effect in owner.core.effects if isinstance(effect, Warn)]
-    assert owner.said()[-1] == m.Evacuated(LEAVER, 0, 1, "no room")
+    assert owner.take_sent()[-1] == m.Evacuated(LEAVER, 0, 1, "no room")
 
 
 def test_evacuation_completes_if_a_result_is_dropped_meanwhile(owner: Owner) -> None:
     task, known = owner.result(7), owner.result(9)
-    owner.core.places.localize([known])
-    owner.hear(NODE, m.Pulled([(owner.oid(known), m.STORED, HERE)]))
-    owner.hear(NODE, m.Leaving(LEAVER))
+    owner.core.locations.localize([known])
+    owner.receive(NODE, m.Pulled([(owner.oid(known), m.STORED, HERE)]))
+    owner.receive(NODE, m.Leaving(LEAVER))
     owner.core.references.drop(task)
-    owner.said()
-    owner.hear(NODE, m.Pulled([(owner.oid(task), m.STORED, HERE)]))
-    told = owner.said()
+    owner.take_sent()
+    owner.receive(NODE, m.Pulled([(owner.oid(task), m.STORED, HERE)]))
+    told = owner.take_sent()
     assert m.Evacuated(LEAVER, 2, 0) in told
     assert m.ReleaseCopies([(owner.oid(task), True)]) in told
 
 
 def test_result_that_arrives_after_the_departure_notice_is_copied_at_once(owner: Owner) -> None:
-    owner.hear(NODE, m.Leaving(LEAVER))
-    owner.said()
+    owner.receive(NODE, m.Leaving(LEAVER))
+    owner.take_sent()
     task = owner.result(7)
-    assert m.Pull([(owner.oid(task), 7, 1000, MAKER)]) in owner.said()
-    owner.hear(NODE, m.Pulled([(owner.oid(task), m.STORED, HERE)]))
-    owner.hear(NODE, m.NodeGone(LEAVER, "it left"))
-    assert owner.core.places.location(task) == (m.STORED, HERE)
+    assert m.Pull([(owner.oid(task), 7, 1000, MAKER)]) in owner.take_sent()
+    owner.receive(NODE, m.Pulled([(owner.oid(task), m.STORED, HERE)]))
+    owner.receive(NODE, m.NodeGone(LEAVER, "it left"))
+    assert owner.core.locations.location(task) == (m.STORED, HERE)
 
 
 def test_client_reports_the_loss_if_its_own_node_dies_during_evacuation(owner: Owner) -> None:
     owner.result(7)
-    owner.hear(NODE, m.Leaving(LEAVER))
+    owner.receive(NODE, m.Leaving(LEAVER))
     owner.core.node_lost("the node is gone", 0.0)
     owner.core.check()
-    assert owner.said()[-1].lost == 1
+    assert owner.take_sent()[-1].lost == 1
 
 
 def test_two_members_may_leave_at_once(host: Host) -> None:
     here, there = host.promote(1), host.promote(2, value=(9, 1000, FAR))
-    host.hear(GOING, m.Leaving(LEAVER))
-    host.hear(node_peer(THIRD), m.Leaving(THIRD))
-    host.hear(D, m.Evacuated(THIRD, 0, 0))
+    host.receive(GOING, m.Leaving(LEAVER))
+    host.receive(node_peer(THIRD), m.Leaving(THIRD))
+    host.receive(D, m.Evacuated(THIRD, 0, 0))
     host.core.client_ended(E, 0.0)
     host.fetched(there)
-    assert host.said(node_peer(THIRD))[-1] == m.Evacuated(THIRD, 1, 0)
-    host.hear(D, m.Evacuated(LEAVER, 0, 0))
+    assert host.take_sent(node_peer(THIRD))[-1] == m.Evacuated(THIRD, 1, 0)
+    host.receive(D, m.Evacuated(LEAVER, 0, 0))
     host.fetched(here)
-    assert host.said(GOING)[-1] == m.Evacuated(LEAVER, 1, 0)
+    assert host.take_sent(GOING)[-1] == m.Evacuated(LEAVER, 1, 0)
 
 
 def test_an_object_that_is_kept_already_is_not_kept_twice(host: Host) -> None:
-    host.hear(GOING, m.Leaving(LEAVER))
+    host.receive(GOING, m.Leaving(LEAVER))
     host.answers()
     oid = host.promote(1)
     host.fetched(oid)
     host.core.evacuation.stored(oid, PLACE)
-    host.hear(D, m.Release([(oid, 1, True)]))
+    host.receive(D, m.Release([(oid, 1, True)]))
     assert host.did(DropCopies) == [DropCopies([oid], clean=True)]
     assert len(host.core.copies) == 0

@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 
 from zmesh._core.store.spilling import (
-    ASK_S,
     BUSY_S,
+    DISK_RETRY_S,
     FULL,
     FULL_WAIT_S,
     GONE,
@@ -17,7 +17,7 @@ from zmesh._core.store.spilling import (
     RESIDENT,
     SPILL,
     SPILLED,
-    TROUBLE_S,
+    UNMAP_TIMEOUT_S,
     AskUnmap,
     DropFile,
     Evict,
@@ -44,10 +44,12 @@ class Harness:
         return taken
 
     def ask(self, name: str, nbytes: int, now: float = 0.0, peer: bytes = A) -> int:
-        return self.store.room(nbytes, peer, now, lambda why, text: self.replies.append((name, why, text)))
+        return self.store.request_space(nbytes, peer, now, lambda why, text: self.replies.append((name, why, text)))
 
     def put(self, segment: int, size: int, now: float = 0.0, peer: bytes = A) -> None:
-        self.store.room(size, peer, now, lambda why, text: None if why else self.store.add(segment, size, [peer], now))
+        self.store.request_space(
+            size, peer, now, lambda why, text: None if why else self.store.add(segment, size, [peer], now)
+        )
 
     def open(self, segment: int, now: float = 0.0, peer: bytes = B) -> None:
         self.store.open(segment, peer, now, lambda why, text: self.replies.append((segment, why, text)))
@@ -75,7 +77,7 @@ def one_on_disk() -> Harness:
     harness.store.closed(A, 1, 0, 0.0)
     harness.spill(1)
     assert [harness.store.state(one) for one in (1, 2, 3)] == [SPILLED, RESIDENT, RESIDENT]
-    harness.store.look(0.0)
+    harness.store.poll(0.0)
     return harness
 
 
@@ -146,9 +148,9 @@ def test_busy_segment_is_skipped_for_the_next_coldest() -> None:
     harness.store.busy(A, 2, 0.0)
     harness.store.busy(A, 2, 0.0)
     assert harness.take_orders() == []
-    harness.store.look(BUSY_S / 2)
+    harness.store.poll(BUSY_S / 2)
     assert harness.take_orders() == []
-    harness.store.look(BUSY_S)
+    harness.store.poll(BUSY_S)
     assert harness.take_orders() == [AskUnmap(A, [1])]
 
 
@@ -158,7 +160,7 @@ def test_unmap_requests_for_a_busy_segment_back_off() -> None:
     asked = []
     for tick in range(4000):
         now = tick * 0.05
-        harness.store.look(now)
+        harness.store.poll(now)
         for order in harness.take_orders():
             assert order == AskUnmap(A, [1])
             asked.append(now)
@@ -175,7 +177,7 @@ def test_unmap_requests_do_not_back_off_while_a_request_waits() -> None:
         now = tick * 0.05
         if tick % 10 == 0:
             harness.ask("new", 60, now, peer=b"")
-        harness.store.look(now)
+        harness.store.poll(now)
         for order in harness.take_orders():
             asked += len(order.segments)
             for segment in order.segments:
@@ -187,14 +189,14 @@ def test_a_process_that_does_not_answer_is_not_waited_for() -> None:
     harness = full()
     harness.ask("new", 20 + 1)
     assert harness.take_orders() == [AskUnmap(A, [1])]
-    harness.store.look(ASK_S / 2)
+    harness.store.poll(UNMAP_TIMEOUT_S / 2)
     assert harness.take_orders() == []
-    harness.store.look(ASK_S)
+    harness.store.poll(UNMAP_TIMEOUT_S)
     assert harness.take_orders() == [AskUnmap(A, [2])]
-    harness.store.closed(A, 1, 0, ASK_S)  # a late reply still counts
-    harness.store.busy(A, 2, ASK_S)
+    harness.store.closed(A, 1, 0, UNMAP_TIMEOUT_S)  # a late reply still counts
+    harness.store.busy(A, 2, UNMAP_TIMEOUT_S)
     assert harness.take_orders() == []
-    harness.store.look(ASK_S + BUSY_S)
+    harness.store.poll(UNMAP_TIMEOUT_S + BUSY_S)
     assert harness.take_orders() == [WriteOut(1, 40)]
 
 
@@ -205,13 +207,13 @@ def test_new_segment_overcommits_a_busy_store_and_is_spilled_next() -> None:
     harness.take_orders()
     for segment in (1, 2):
         harness.store.busy(A, segment, 0.0)
-    harness.store.look(0.0)
+    harness.store.poll(0.0)
     harness.take_orders()
     assert harness.replies == [("new", "", "")]
     harness.store.add(3, 60, [A], 0.0)
     assert harness.take_orders() == [AskUnmap(A, [3])]
     harness.ask("next", 10)
-    harness.store.look(0.0)
+    harness.store.poll(0.0)
     assert len(harness.replies) == 1
 
 
@@ -221,7 +223,7 @@ def test_reader_that_accepts_a_private_copy_does_not_wait_for_busy_segments() ->
     harness.take_orders()
     for segment in (2, 3):
         harness.store.busy(A, segment, 0.0)
-    harness.store.look(0.0)
+    harness.store.poll(0.0)
     assert harness.replies == [(1, FULL, "")]
     assert harness.store.state(1) == SPILLED
 
@@ -231,9 +233,9 @@ def test_request_for_space_is_refused_after_a_timeout() -> None:
     harness.ask("new", 60, peer=b"")
     harness.store.busy(A, 1, 0.0)
     harness.store.busy(A, 2, 0.0)
-    harness.store.look(FULL_WAIT_S / 2)
+    harness.store.poll(FULL_WAIT_S / 2)
     assert harness.replies == []
-    harness.store.look(FULL_WAIT_S)
+    harness.store.poll(FULL_WAIT_S)
     assert harness.replies == [("new", FULL, "")]
 
 
@@ -244,9 +246,9 @@ def test_process_that_maps_segments_is_refused_first() -> None:
     harness.open(1, peer=A)
     for segment in (2, 3):
         harness.store.busy(A, segment, 0.0)
-    harness.store.look(FULL_WAIT_S)
+    harness.store.poll(FULL_WAIT_S)
     assert harness.replies == [(1, FULL, "")]
-    harness.store.look(FULL_WAIT_S)
+    harness.store.poll(FULL_WAIT_S)
     assert len(harness.replies) == 1
     harness.take_orders()
     harness.store.closed(A, 2, 40, FULL_WAIT_S)
@@ -262,7 +264,7 @@ def test_overdue_requests_are_refused_one_at_a_time() -> None:
         now = FULL_WAIT_S + tries * (REFUSE_S + 0.01)
         for segment in (1, 2):
             harness.store.busy(A, segment, now)
-        harness.store.look(now)
+        harness.store.poll(now)
     assert [name for name, _, _ in harness.replies] == ["one", "two", "three"]
 
 
@@ -270,7 +272,7 @@ def test_no_process_is_refused_while_something_is_written() -> None:
     harness = full()
     harness.ask("new", 100)
     harness.store.closed(A, 1, 0, 0.0)
-    harness.store.look(10 * FULL_WAIT_S)
+    harness.store.poll(10 * FULL_WAIT_S)
     assert harness.replies == []
     assert [order for order in harness.take_orders() if isinstance(order, WriteOut)] == [WriteOut(1, 40)]
 
@@ -362,7 +364,7 @@ def test_segment_read_without_a_mapping_stays_for_the_next_read() -> None:
     harness.store.reserve(60, 0.0)
     assert harness.take_orders() == []
     assert harness.store.due(0.0) == BUSY_S
-    harness.store.look(BUSY_S)
+    harness.store.poll(BUSY_S)
     assert harness.take_orders() == [Evict(1)]
 
 
@@ -388,7 +390,7 @@ def test_segment_stays_on_disk_if_there_is_no_space_to_restore_it() -> None:
     harness.store.busy(A, 2, 0.0)
     harness.store.busy(A, 3, 0.0)
     harness.take_orders()
-    harness.store.look(FULL_WAIT_S)
+    harness.store.poll(FULL_WAIT_S)
     assert harness.replies == [(1, FULL, "")]
     assert harness.store.state(1) == SPILLED
 
@@ -430,7 +432,7 @@ def test_segment_opened_during_its_write_stays_in_memory() -> None:
     assert harness.take_orders() == [AskUnmap(A, [1]), WriteOut(1, 40)]
     harness.store.wrote(1, 40, "", 0.0)
     assert harness.store.state(1) == RESIDENT
-    harness.store.look(0.1)
+    harness.store.poll(0.1)
     assert harness.take_orders() == [AskUnmap(A, [2])]
 
 
@@ -487,16 +489,16 @@ def test_disk_error_pauses_spilling_and_is_reported() -> None:
     harness.store.wrote(1, 0, "the disk is full", 0.0)
     assert harness.take_orders() == []
     assert not harness.store.reserve(40, 0.0)
-    harness.store.look(TROUBLE_S / 2)
+    harness.store.poll(DISK_RETRY_S / 2)
     assert harness.take_orders() == []
     assert harness.store.due(0.0) is not None
-    harness.store.look(TROUBLE_S)
+    harness.store.poll(DISK_RETRY_S)
     assert harness.take_orders() == [WriteOut(1, 40)]
-    harness.store.wrote(1, 0, "the disk is full", TROUBLE_S)
-    harness.store.look(FULL_WAIT_S)
+    harness.store.wrote(1, 0, "the disk is full", DISK_RETRY_S)
+    harness.store.poll(FULL_WAIT_S)
     assert harness.take_orders() == [WriteOut(1, 40)]
     harness.store.wrote(1, 0, "the disk is full", FULL_WAIT_S)
-    harness.store.look(FULL_WAIT_S)
+    harness.store.poll(FULL_WAIT_S)
     assert harness.replies == [("new", SPILL, "the disk is full")]
     assert harness.store.disk_bytes == 0
     assert harness.store.state(1) == RESIDENT
@@ -509,13 +511,13 @@ def test_restore_overcommits_the_store_if_the_disk_is_full_too() -> None:
     harness.store.closed(A, 2, 40, 0.0)
     harness.take_orders()
     harness.store.wrote(2, 0, "the disk is full", 0.0)
-    harness.store.look(0.05)
+    harness.store.poll(0.05)
     assert harness.take_orders() == [ReadBack(1, 40)]
     harness.store.restored(1, "", 0.1)
     assert harness.replies == [(1, "", "")]
     assert harness.take_orders() == [DropFile(1)]
     assert harness.store.used_bytes == 120
-    harness.store.look(TROUBLE_S)
+    harness.store.poll(DISK_RETRY_S)
     assert harness.take_orders() == [WriteOut(2, 40)]
 
 
@@ -530,7 +532,7 @@ def test_exhausted_disk_quota_is_reported() -> None:
     harness.put(3, 40)
     harness.ask("two", 40)
     assert harness.take_orders() == []
-    harness.store.look(FULL_WAIT_S)
+    harness.store.poll(FULL_WAIT_S)
     assert harness.replies == [("one", "", ""), ("two", SPILL, "40 of 50 bytes of spill_bytes_max are in use")]
 
 
@@ -628,7 +630,7 @@ class World:
                 self.mapped[peer, segment] = 0
 
         self.open_requests += 1
-        self.harness.store.room(size, peer, self.now, granted)
+        self.harness.store.request_space(size, peer, self.now, granted)
 
     def open(self, segment: int) -> None:
         peer = self.rng.choice([A, B])
@@ -676,7 +678,7 @@ class World:
             self.drop(self.rng.choice(known))
         else:
             self.now += 0.05
-            self.harness.store.look(self.now)
+            self.harness.store.poll(self.now)
         self.carry_out()
 
     def finish(self) -> None:
@@ -692,7 +694,7 @@ class World:
                 self.end_job()
                 self.carry_out()
             self.now += 0.05
-            self.harness.store.look(self.now)
+            self.harness.store.poll(self.now)
             self.carry_out()
         raise AssertionError(f"{self.open_requests - self.answers} requests were never answered")
 
@@ -711,9 +713,9 @@ def test_request_is_refused_if_the_disk_hangs_and_the_store_recovers_with_the_di
     harness = full()
     harness.ask("new", 40)
     harness.store.closed(A, 1, 0, 0.0)
-    harness.store.look(20.0)
+    harness.store.poll(20.0)
     assert not harness.replies
-    harness.store.look(30.0)
+    harness.store.poll(30.0)
     assert harness.replies == [("new", SPILL, "the spill directory has not completed a write for 30 s")]
     harness.store.wrote(1, 40, "", 31.0)
     harness.ask("again", 40, 31.0)

@@ -57,8 +57,8 @@ class Net:
                     return
                 for name in self.names:
                     if name not in self.gone:
-                        self.nodes[name].look(self.now)
-                self.server.look(self.now)
+                        self.nodes[name].poll(self.now)
+                self.server.poll(self.now)
 
     def _carry_out(self, name: bytes) -> None:
         taken, self.effects[name][:] = self.effects[name][:], []
@@ -284,7 +284,7 @@ def test_an_object_that_is_not_asked_for_any_longer_is_forgotten() -> None:
     assert server.parent(b"a" * 8, OID, 0.0) is None
     assert server.parent(b"b" * 8, OID, 0.0) is None
     assert server.parent(b"c" * 8, OID, 0.0) == b"a" * 8
-    server.look(object_transfer.FORGET_S + 1)
+    server.poll(object_transfer.FORGET_S + 1)
     assert server.parent(b"c" * 8, OID, 100.0) is None
 
 
@@ -331,7 +331,7 @@ def test_requests_are_not_repeated_while_a_slow_link_delivers_earlier_ones():
     receiver, effects, oids = start_small_objects(300)
     for second, oid in enumerate(oids, 1):
         receiver.arrived(S, oid, 0, second)
-        receiver.look(second)
+        receiver.poll(second)
     assert [ask.oid for ask in effects if isinstance(ask, Ask)] == oids
 
 
@@ -339,5 +339,5 @@ def test_a_lost_request_is_repeated_while_later_ones_are_delivered():
     receiver, effects, (lost, *others) = start_small_objects(300)
     for second, oid in enumerate(others[:200], 1):
         receiver.arrived(S, oid, 0, second)
-        receiver.look(second)
+        receiver.poll(second)
     assert sum(isinstance(ask, Ask) and ask.oid == lost for ask in effects) == 2

@@ -34,11 +34,11 @@ class Owner:
         self.now = 0.0
         self.segments = 100
         self.core = ClientCore(D, [], Timers(), lambda status: (None, "SIGKILL", "was killed"))
-        self.hear(NODE, m.MembersChanged([CPU, CPU]))
+        self.receive(NODE, m.MembersChanged([CPU, CPU]))
         self.spec = self.core.new_spec(D, "f", CPU)
         self.epoch = 0
 
-    def hear(self, peer: bytes, message: Any) -> None:
+    def receive(self, peer: bytes, message: Any) -> None:
         self.core.receive(peer, decode(encode(message)), self.now)
         self.core.check()
 
@@ -46,7 +46,7 @@ class Owner:
         self.core.timers.tick(self.now)
         self.core.check()
 
-    def said(self, to: bytes, kind: type[Any] = object) -> list[Any]:
+    def take_sent(self, to: bytes, kind: type[Any] = object) -> list[Any]:
         """Return and clear the messages sent to a peer, except demands."""
         messages = [e.message for e in self.core.effects if isinstance(e, Send) and e.to == to]
         self.core.effects[:] = [e for e in self.core.effects if not (isinstance(e, Send) and e.to == to)]
@@ -54,7 +54,7 @@ class Owner:
 
     def steal(self, peer: bytes = MAKER) -> None:
         self.epoch += 1
-        self.hear(peer, m.Steal(self.epoch, CPU, 0.05))
+        self.receive(peer, m.Steal(self.epoch, CPU, 0.05))
 
     def submit(self, *deps: Entry, spec: Spec | None = None, args: Any = b"args", held: Any = ()) -> Task:
         inputs = Inputs(list(deps), list(held)) if deps or held else None
@@ -68,7 +68,7 @@ class Owner:
     def done(self, task: Any, status: int = m.STORED, value: Any = None, peer: bytes = MAKER, inside: Any = ()) -> None:
         value = self.place(peer) if value is None else value
         seq, attempt = (task.seq, task.attempt) if isinstance(task, Task) else task
-        self.hear(peer, m.Done([(seq, attempt, status, value, *([list(inside)] if inside else []))], [], []))
+        self.receive(peer, m.Done([(seq, attempt, status, value, *([list(inside)] if inside else []))], [], []))
 
     def result(self, *deps: Entry, **call: Any) -> Task:
         """Return a task whose result is stored on the remote host."""
@@ -81,20 +81,20 @@ class Owner:
 
     def lose(self) -> None:
         """The other host dies."""
-        self.hear(NODE, m.NodeGone(FAR, "killed"))
-        self.said(NODE)
+        self.receive(NODE, m.NodeGone(FAR, "killed"))
+        self.take_sent(NODE)
         self.core.effects.clear()
 
     def localize(self, *entries: Entry) -> Any:
-        ticket = self.core.places.localize(list(entries))
+        ticket = self.core.locations.localize(list(entries))
         self.core.check()
         return ticket
 
     def pulls_fail(self) -> list[bytes]:
         """Fail every pending pull, and return the IDs of the objects."""
-        asked = [request for pull in self.said(NODE, m.Pull) for request in pull.objects]
+        asked = [request for pull in self.take_sent(NODE, m.Pull) for request in pull.objects]
         for oid, *_ in asked:
-            self.hear(NODE, m.Pulled([(oid, m.ERROR, LOST)]))
+            self.receive(NODE, m.Pulled([(oid, m.ERROR, LOST)]))
         self.tick()
         return [oid for oid, *_ in asked]
 
@@ -109,14 +109,14 @@ class Owner:
 
     def work(self, peer: bytes = NEAR) -> list[Any]:
         """Return the tasks a thief was sent: [(seq, attempt, dependencies), ...]."""
-        return [(task[0], task[1], list(task[5:])) for work in self.said(peer, m.Work) for task in work.tasks]
+        return [(task[0], task[1], list(task[5:])) for work in self.take_sent(peer, m.Work) for task in work.tasks]
 
     def oid(self, entry: Entry) -> bytes:
         oid: bytes = self.core.references.oid(entry)
         return oid
 
     def failure(self, entry: Entry) -> str:
-        status, value = self.core.places.location(entry)
+        status, value = self.core.locations.location(entry)
         assert (status, value[0]) == (m.ERROR, "ObjectLostError")
         return str(value[1])
 
@@ -142,7 +142,7 @@ def test_lost_result_is_reconstructed_on_demand_with_the_same_id(owner: Owner) -
     assert owner.oid(task) == oid
     assert owner.localize(task) is None
     owner.core.references.drop(task)
-    assert m.FreeSegments([(NEAR, 7, True)]) in owner.said(NODE)
+    assert m.FreeSegments([(NEAR, 7, True)]) in owner.take_sent(NODE)
     assert not owner.core.lineage
 
 
@@ -150,8 +150,8 @@ def test_local_copy_avoids_reconstruction(owner: Owner) -> None:
     task = owner.result()
     owner.lose()
     ticket = owner.localize(task)
-    [pull] = owner.said(NODE, m.Pull)
-    owner.hear(NODE, m.Pulled([(pull.objects[0][0], m.STORED, (9, 1000, NODE))]))
+    [pull] = owner.take_sent(NODE, m.Pull)
+    owner.receive(NODE, m.Pulled([(pull.objects[0][0], m.STORED, (9, 1000, NODE))]))
     owner.tick()
     assert ticket.status == m.INLINE
     assert not owner.core.tasks.open
@@ -174,7 +174,7 @@ def test_freed_inputs_are_reconstructed_first(owner: Owner) -> None:
     assert third.value[2] == NEAR
     owner.core.references.drop(third)
     assert not owner.core.lineage
-    freed = [one for message in owner.said(NODE, m.FreeSegments) for one in message.segments if one[0] == NEAR]
+    freed = [one for message in owner.take_sent(NODE, m.FreeSegments) for one in message.segments if one[0] == NEAR]
     assert len(freed) == 3, "and their bytes with them"
 
 
@@ -204,7 +204,7 @@ def test_rerun_with_multiple_returns_replaces_only_lost_results(owner: Owner) ->
     again = [(m.STORED, (3, 10, NEAR), []), (m.STORED, (4, 10, NEAR), []), (m.INLINE, b"x", [])]
     owner.done((seq, attempt), m.MANY, again, peer=NEAR)
     assert [output.value for output in outputs] == [(3, 10, NEAR), (2, 10, NEAR), b"x"]
-    assert m.FreeSegments([(NEAR, 4, True)]) in owner.said(NODE)
+    assert m.FreeSegments([(NEAR, 4, True)]) in owner.take_sent(NODE)
 
 
 def pair(owner: Owner, *, spec: Any = None) -> tuple[Task, list[Entry]]:
@@ -239,12 +239,12 @@ def test_restored_sibling_held_only_by_borrowers_is_reported_to_the_home_node(ow
     owner.core.nested.promote([second])
     owner.core.references.drop(second)
     seq, attempt = owner.start_reconstruction(first)
-    owner.said(NODE)
+    owner.take_sent(NODE)
     owner.done((seq, attempt), m.MANY, AGAIN, peer=NEAR)
-    assert m.Resolve([(oid, m.STORED, (4, 10, NEAR), [])]) in owner.said(NODE)
-    owner.hear(NODE, Missing([(oid, 2, MAKER)]))  # this request crossed the Resolve
+    assert m.Resolve([(oid, m.STORED, (4, 10, NEAR), [])]) in owner.take_sent(NODE)
+    owner.receive(NODE, Missing([(oid, 2, MAKER)]))  # this request crossed the Resolve
     assert not owner.work()
-    owner.hear(NODE, Forget([oid]))
+    owner.receive(NODE, Forget([oid]))
     owner.core.references.drop(first)
     assert not owner.core.lineage
 
@@ -252,19 +252,19 @@ def test_restored_sibling_held_only_by_borrowers_is_reported_to_the_home_node(ow
 def test_sibling_result_with_a_local_copy_is_not_replaced(owner: Owner) -> None:
     _, outputs = pair(owner)
     owner.localize(outputs[1])
-    [pull] = owner.said(NODE, m.Pull)
-    owner.hear(NODE, m.Pulled([(pull.objects[0][0], m.STORED, (9, 10, NODE))]))
+    [pull] = owner.take_sent(NODE, m.Pull)
+    owner.receive(NODE, m.Pulled([(pull.objects[0][0], m.STORED, (9, 10, NODE))]))
     seq, attempt = owner.start_reconstruction(outputs[0])
     owner.done((seq, attempt), m.MANY, AGAIN, peer=NEAR)
     assert [output.value for output in outputs] == [(3, 10, NEAR), (2, 10, MAKER)]
-    assert m.FreeSegments([(NEAR, 4, True)]) in owner.said(NODE)
+    assert m.FreeSegments([(NEAR, 4, True)]) in owner.take_sent(NODE)
 
 
 def test_a_result_that_is_small_the_second_time_is_inline(owner: Owner) -> None:
     task = owner.result()
     seq, attempt = owner.start_reconstruction(task)
     owner.done((seq, attempt), m.INLINE, b"small", peer=NEAR)
-    assert owner.core.places.location(task) == (m.INLINE, b"small")
+    assert owner.core.locations.location(task) == (m.INLINE, b"small")
     assert not owner.core.lineage
 
 
@@ -274,10 +274,10 @@ def test_nested_references_come_from_the_rerun(owner: Owner) -> None:
     seq, attempt = owner.start_reconstruction(task)
     inner = object_id(NEAR, 5)
     owner.done((seq, attempt), peer=NEAR, value=(7, 1000, NEAR), inside=[inner])
-    told = owner.said(NODE)
+    told = owner.take_sent(NODE)
     assert m.Resolve([(owner.oid(task), m.STORED, (7, 1000, NEAR), [inner])]) in told
     owner.core.references.drop(task)
-    assert m.Release([(inner, 1, True)]) in owner.said(NODE)
+    assert m.Release([(inner, 1, True)]) in owner.take_sent(NODE)
 
 
 # Requests for lost objects.
@@ -303,7 +303,7 @@ def test_task_with_a_lost_argument_waits_without_using_a_retry(owner: Owner) -> 
 def test_task_is_resent_at_once_if_its_argument_was_already_reconstructed(owner: Owner) -> None:
     task = owner.result()
     user = owner.submit(task)
-    owner.core.places.moved_to(task, m.STORED, (7, 1000, NEAR))
+    owner.core.locations.moved_to(task, m.STORED, (7, 1000, NEAR))
     owner.done(user, m.LOST, [((task.seq, 0), 1, MAKER)])
     assert [work[0] for work in owner.work(MAKER)][-1] == user.seq
 
@@ -337,12 +337,12 @@ def test_timeout_is_suspended_while_a_lost_argument_is_recovered(owner: Owner) -
 def test_owner_tries_to_copy_a_missing_object_before_reconstructing_it(owner: Owner) -> None:
     task = owner.result()
     owner.core.nested.promote([task])
-    owner.said(NODE)
-    owner.hear(NODE, Missing([(owner.oid(task), task.value[0], MAKER)]))
-    [pull] = owner.said(NODE, m.Pull)
-    owner.hear(NODE, m.Pulled([(pull.objects[0][0], m.STORED, (9, 1000, NODE))]))
+    owner.take_sent(NODE)
+    owner.receive(NODE, Missing([(owner.oid(task), task.value[0], MAKER)]))
+    [pull] = owner.take_sent(NODE, m.Pull)
+    owner.receive(NODE, m.Pulled([(pull.objects[0][0], m.STORED, (9, 1000, NODE))]))
     owner.tick()
-    assert owner.said(NODE) == [m.Resolve([(owner.oid(task), m.STORED, task.value, [])])]
+    assert owner.take_sent(NODE) == [m.Resolve([(owner.oid(task), m.STORED, task.value, [])])]
 
 
 def test_released_result_can_be_reconstructed_while_borrowers_hold_it(owner: Owner) -> None:
@@ -350,14 +350,14 @@ def test_released_result_can_be_reconstructed_while_borrowers_hold_it(owner: Own
     oid = owner.oid(task)
     owner.core.nested.promote([task])
     owner.core.references.drop(task)
-    assert owner.said(NODE)[1:] == [Remember([oid]), m.Release([(oid, 1, True)])]
+    assert owner.take_sent(NODE)[1:] == [Remember([oid]), m.Release([(oid, 1, True)])]
     owner.lose()
-    owner.hear(NODE, Missing([(oid, task.seq, MAKER)]))
+    owner.receive(NODE, Missing([(oid, task.seq, MAKER)]))
     owner.steal(NEAR)
     [(seq, attempt, _)] = owner.work()
     owner.done((seq, attempt), peer=NEAR, value=(7, 1000, NEAR))
-    assert owner.said(NODE) == [m.Resolve([(oid, m.STORED, (7, 1000, NEAR), [])])], "and it frees nothing"
-    owner.hear(NODE, Forget([oid, object_id(D, 99)]))
+    assert owner.take_sent(NODE) == [m.Resolve([(oid, m.STORED, (7, 1000, NEAR), [])])], "and it frees nothing"
+    owner.receive(NODE, Forget([oid, object_id(D, 99)]))
     assert not owner.core.lineage
 
 
@@ -369,35 +369,35 @@ def test_rerun_borrows_an_input_that_only_borrowers_still_hold(owner: Owner) -> 
     owner.core.references.drop(first)
     owner.lose()
     owner.localize(second)
-    asked = owner.said(NODE, m.Pull)[0].objects[0][0]
-    owner.hear(NODE, m.Pulled([(asked, m.ERROR, LOST)]))
+    asked = owner.take_sent(NODE, m.Pull)[0].objects[0][0]
+    owner.receive(NODE, m.Pulled([(asked, m.ERROR, LOST)]))
     owner.tick()
-    assert owner.said(NODE) == [m.Hold(0, [(oid, D)]), m.Fetch([oid])]
+    assert owner.take_sent(NODE) == [m.Hold(0, [(oid, D)]), m.Fetch([oid])]
     owner.steal(NEAR)
-    owner.hear(NODE, m.Fetched([(oid, m.STORED, (5, 1000, NEAR))]))
+    owner.receive(NODE, m.Fetched([(oid, m.STORED, (5, 1000, NEAR))]))
     [(seq, attempt, deps)] = owner.work()
     assert deps == [[(m.STORED, (5, 1000, NEAR), oid)]]
     owner.done((seq, attempt), peer=NEAR)
-    assert m.Release([(oid, 1, True)]) in owner.said(NODE)
+    assert m.Release([(oid, 1, True)]) in owner.take_sent(NODE)
     assert second.value[2] == NEAR
 
 
 def test_owner_replies_to_a_stale_missing_report_with_the_current_location(owner: Owner) -> None:
     task = owner.result()
     owner.core.nested.promote([task])
-    owner.said(NODE)
-    owner.hear(NODE, Missing([(owner.oid(task), 1, MAKER)]))
-    assert owner.said(NODE) == [m.Resolve([(owner.oid(task), m.STORED, task.value, [])])]
+    owner.take_sent(NODE)
+    owner.receive(NODE, Missing([(owner.oid(task), 1, MAKER)]))
+    assert owner.take_sent(NODE) == [m.Resolve([(owner.oid(task), m.STORED, task.value, [])])]
 
 
-def test_an_owner_asked_for_what_it_put_says_that_it_is_lost(owner: Owner) -> None:
+def test_owner_reports_a_lost_put_object_as_unrecoverable(owner: Owner) -> None:
     entry = owner.core.references.put(m.STORED, (3, 10, D), [])
     owner.core.nested.promote([entry])
-    owner.said(NODE)
+    owner.take_sent(NODE)
     for oid, segment in ((owner.oid(entry), 3), (object_id(D, 77), 4)):
-        owner.hear(NODE, Missing([(oid, segment, D)]))
+        owner.receive(NODE, Missing([(oid, segment, D)]))
         owner.tick()
-        [(told, status, (name, text, _), _)] = owner.said(NODE)[0].objects
+        [(told, status, (name, text, _), _)] = owner.take_sent(NODE)[0].objects
         assert (told, status, name) == (oid, m.ERROR, "ObjectLostError")
         assert "it was put" in text
 
@@ -406,14 +406,14 @@ def test_a_borrower_asks_the_home_where_a_lost_object_is_now(owner: Owner) -> No
     oid = object_id(STRANGER, 3)
     entry = owner.core.references.borrow(oid, counted=True)
     owner.core.fetch(entry)
-    owner.hear(NODE, m.Fetched([(oid, m.STORED, (5, 1000, MAKER))]))
+    owner.receive(NODE, m.Fetched([(oid, m.STORED, (5, 1000, MAKER))]))
     owner.core.effects.clear()
     tickets = [owner.localize(entry), owner.localize(entry)]
     owner.pulls_fail()
-    assert owner.said(node_peer(THIRD)) == [Missing([(oid, 5, MAKER)])], "once, whoever waits"
-    owner.hear(node_peer(THIRD), m.Fetched([(oid, m.STORED, (6, 1000, NEAR))]))
+    assert owner.take_sent(node_peer(THIRD)) == [Missing([(oid, 5, MAKER)])], "once, whoever waits"
+    owner.receive(node_peer(THIRD), m.Fetched([(oid, m.STORED, (6, 1000, NEAR))]))
     assert [ticket.status for ticket in tickets] == [m.INLINE] * 2
-    assert owner.core.places.location(entry) == (m.STORED, (6, 1000, NEAR))
+    assert owner.core.locations.location(entry) == (m.STORED, (6, 1000, NEAR))
 
 
 @pytest.mark.parametrize("end", ["home", "node", "answer"])
@@ -421,17 +421,17 @@ def test_borrower_gets_an_error_for_an_unrecoverable_object(owner: Owner, end: s
     oid = object_id(STRANGER, 3)
     entry = owner.core.references.borrow(oid, counted=True)
     owner.core.fetch(entry)
-    owner.hear(NODE, m.Fetched([(oid, m.STORED, (5, 1000, MAKER))]))
+    owner.receive(NODE, m.Fetched([(oid, m.STORED, (5, 1000, MAKER))]))
     ticket = owner.localize(entry)
     owner.pulls_fail()
     if end == "home":
-        owner.hear(NODE, m.NodeGone(THIRD, "killed"))
-        assert owner.said(NODE) == [Seek([oid])], "there may be a replica"
-        owner.hear(NODE, m.Fetched([(oid, m.ERROR, ("OwnerDiedError", "nobody has one", {}))]))
+        owner.receive(NODE, m.NodeGone(THIRD, "killed"))
+        assert owner.take_sent(NODE) == [Seek([oid])], "there may be a replica"
+        owner.receive(NODE, m.Fetched([(oid, m.ERROR, ("OwnerDiedError", "nobody has one", {}))]))
     elif end == "node":
         owner.core.node_lost("the node is gone", 0.0)
     else:
-        owner.hear(node_peer(THIRD), m.Fetched([(oid, m.ERROR, LOST)]))
+        owner.receive(node_peer(THIRD), m.Fetched([(oid, m.ERROR, LOST)]))
     assert ticket.status == m.INLINE
     name = {"home": "OwnerDiedError", "node": "NodeDiedError", "answer": "ObjectLostError"}[end]
     assert (entry.status, entry.value[0]) == (m.ERROR, name)
@@ -474,14 +474,14 @@ def test_oom_retries_do_not_count_against_reconstruction(owner: Owner) -> None:
     spec = owner.core.new_spec(D, "h", CPU, max_retries=1, oom_retries=2)
     owner.steal()
     task = owner.submit(spec=spec)
-    owner.hear(NODE, m.WorkerDied(MAKER, 1, 9, D, task.seq, 0, "oom", ""))
+    owner.receive(NODE, m.WorkerDied(MAKER, 1, 9, D, task.seq, 0, "oom", ""))
     owner.now += 1.0
     owner.tick()
     owner.steal(OTHER_MAKER)
     owner.done(task, peer=OTHER_MAKER)
     assert (task.status, task.attempt) == (m.STORED, 1)
     seq, attempt = owner.start_reconstruction(task)
-    owner.hear(NODE, m.WorkerDied(NEAR, 1, 9, D, seq, attempt, "oom", ""))
+    owner.receive(NODE, m.WorkerDied(NEAR, 1, 9, D, seq, attempt, "oom", ""))
     owner.now += 1.0
     owner.tick()
     owner.steal(US + b"worker.2")
@@ -539,7 +539,7 @@ def test_error_names_a_freed_put_input(owner: Owner) -> None:
 
 
 def test_error_explains_that_a_single_host_keeps_no_lineage(owner: Owner) -> None:
-    owner.hear(NODE, m.MembersChanged([CPU]))
+    owner.receive(NODE, m.MembersChanged([CPU]))
     task = owner.result()
     assert not owner.core.lineage
     assert "when the mesh had one host" in lost(owner, task)
@@ -551,7 +551,7 @@ def test_actor_results_are_not_reconstructed(owner: Owner) -> None:
     owner.core.submission.start_actor(handle, owner.now)
     owner.steal()
     creation = handle.actor.creation
-    owner.hear(MAKER, m.Done([(creation.seq, 0, m.ITEM, (0, m.INLINE, b"", []))], [], []))
+    owner.receive(MAKER, m.Done([(creation.seq, 0, m.ITEM, (0, m.INLINE, b"", []))], [], []))
     method = owner.core.new_spec(D, "A.m", {}, max_retries=3, options={"method": "m"})
     call = owner.core.submission.call(handle.actor, handle, method, b"x", None, 0, owner.now)
     owner.done(call)
@@ -576,7 +576,7 @@ def test_actor_creation_waits_for_reconstruction_of_a_lost_argument(owner: Owner
     owner.done((again, again_attempt), peer=NEAR)
     [(seq, attempt, _)] = owner.work()
     assert (seq, attempt) == (creation.seq, 0), "it had not started"
-    owner.hear(NEAR, m.Done([(seq, 0, m.ITEM, (0, m.INLINE, b"", []))], [], []))
+    owner.receive(NEAR, m.Done([(seq, 0, m.ITEM, (0, m.INLINE, b"", []))], [], []))
     assert handle.actor.peer == NEAR
 
 
@@ -595,7 +595,7 @@ def test_reconstructed_object_is_listed_with_its_function(owner: Owner) -> None:
 def test_full_store_does_not_trigger_reconstruction(owner: Owner) -> None:
     task = owner.result()
     ticket = owner.localize(task)
-    owner.hear(NODE, m.Pulled([(owner.oid(task), m.ERROR, ("StoreFullError", "no room", {}))]))
+    owner.receive(NODE, m.Pulled([(owner.oid(task), m.ERROR, ("StoreFullError", "no room", {}))]))
     owner.tick()
     assert ticket.status == m.INLINE
     assert not owner.core.tasks.open
@@ -604,9 +604,9 @@ def test_full_store_does_not_trigger_reconstruction(owner: Owner) -> None:
 def test_a_run_whose_input_failed_meanwhile_ends_at_once(owner: Owner) -> None:
     entry = owner.core.references.borrow(object_id(STRANGER, 3), counted=True)
     owner.core.fetch(entry)
-    owner.hear(NODE, m.Fetched([(object_id(STRANGER, 3), m.STORED, (5, 1000, NEAR))]))
+    owner.receive(NODE, m.Fetched([(object_id(STRANGER, 3), m.STORED, (5, 1000, NEAR))]))
     task = owner.result(entry)
-    owner.core.places.moved_to(entry, m.ERROR, ("OwnerDiedError", "its owner is gone", {}))
+    owner.core.locations.moved_to(entry, m.ERROR, ("OwnerDiedError", "its owner is gone", {}))
     assert "f was run again to recompute it, and failed: its owner is gone" in lost(owner, task)
     assert owner.core.tasks.open == 0
 
@@ -631,7 +631,9 @@ def test_shared_input_is_reconstructed_once(owner: Owner) -> None:
 # The lineage size limit.
 
 
-def test_the_largest_of_the_oldest_goes_first_and_says_so(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lineage_eviction_picks_the_largest_old_recipe_and_is_named_in_the_error(
+    owner: Owner, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(lineage, "LINEAGE_BYTES_MAX", 10_000)
     small, large = owner.result(), owner.result(args=b"x" * 7000)
     child = owner.result(large)
@@ -656,7 +658,7 @@ def test_stored_arguments_are_held_until_the_store_is_full(owner: Owner) -> None
     task = owner.submit(args=(3, 1000, D, args.seq), held=[args])
     owner.done(task)
     assert Recycle([3]) not in owner.core.effects
-    owner.hear(NODE, m.Trim())
+    owner.receive(NODE, m.Trim())
     assert owner.core.effects[-2:] == [Recycle([3]), Recycle([])]
     assert "the store needed the space" in lost(owner, task)
 
@@ -671,7 +673,7 @@ def test_rerun_reuses_stored_arguments(owner: Owner) -> None:
     owner.localize(task)
     owner.pulls_fail()
     owner.steal(NEAR)
-    [work] = owner.said(NEAR, m.Work)
+    [work] = owner.take_sent(NEAR, m.Work)
     assert work.tasks[0][4] == (3, 1000, D, args.seq)
     owner.done((work.tasks[0][0], 1), peer=NEAR)
     owner.core.references.drop(task)

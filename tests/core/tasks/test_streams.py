@@ -14,22 +14,22 @@ from zmesh._wire.ids import object_id
 def begin(driver: Driver, **options: Any) -> Task:  # noqa: F811
     task = driver.submit(driver.core.new_spec(D, "g", CPU, num_returns=-1, **options))
     driver.steal()
-    driver.said()
+    driver.take_sent()
     return task
 
 
 def item(driver: Driver, task: Task, index: int, peer: bytes = W) -> list[Any]:  # noqa: F811
     """Deliver an item, and return the messages sent to the worker."""
-    driver.hear(peer, m.Done([(task.seq, task.attempt, m.ITEM, (index, m.INLINE, b"i", []))], [], []))
-    return driver.said(peer)
+    driver.receive(peer, m.Done([(task.seq, task.attempt, m.ITEM, (index, m.INLINE, b"i", []))], [], []))
+    return driver.take_sent(peer)
 
 
 def again(driver: Driver, task: Task, peer: bytes) -> None:  # noqa: F811
     """The worker dies, another takes the task."""
-    driver.hear(NODE, died(task=task))
+    driver.receive(NODE, died(task=task))
     driver.pass_time(1.0)
     driver.steal(peer)
-    driver.said()
+    driver.take_sent()
 
 
 def test_retry_receives_the_readers_position(driver: Driver) -> None:  # noqa: F811
@@ -37,7 +37,7 @@ def test_retry_receives_the_readers_position(driver: Driver) -> None:  # noqa: F
     for index in range(3):
         assert item(driver, task, index) == []
         driver.core.tasks.streams.consumed(task, index + 1)
-        assert driver.said(W) == [m.Consumed(task.seq, index + 1)]
+        assert driver.take_sent(W) == [m.Consumed(task.seq, index + 1)]
     second = W[:8] + b"second.."
     again(driver, task, second)
     assert item(driver, task, 0, second) == [m.Consumed(task.seq, 3)], "else it would wait, and so would its reader"
@@ -45,10 +45,10 @@ def test_retry_receives_the_readers_position(driver: Driver) -> None:  # noqa: F
     assert item(driver, task, 3, second) == []
     assert task.outputs is not None
     assert len(task.outputs) == 4
-    driver.hear(second, m.Done([(task.seq, 1, m.END, 4)], [], []))
+    driver.receive(second, m.Done([(task.seq, 1, m.END, 4)], [], []))
     assert task.status == m.INLINE
     driver.core.tasks.streams.consumed(task, 4)
-    assert driver.said() == []
+    assert driver.take_sent() == []
     assert driver.core.tasks.streams._taken == {}
 
 
@@ -57,25 +57,25 @@ def test_stream_without_backpressure_sends_no_acknowledgements(driver: Driver) -
     driver.core.tasks.streams.consumed(task, 0)
     assert item(driver, task, 0) == []
     driver.core.tasks.streams.consumed(task, 1)
-    assert driver.said(W) == []
+    assert driver.take_sent(W) == []
 
 
 def test_abandoned_generator_is_stopped_without_an_item_count_check(driver: Driver) -> None:  # noqa: F811
     task = begin(driver)
     item(driver, task, 0)
     driver.core.tasks.streams.abandon(task, 0)
-    assert driver.said(W) == [m.Consumed(task.seq, m.ABANDONED)]
+    assert driver.take_sent(W) == [m.Consumed(task.seq, m.ABANDONED)]
     assert item(driver, task, 1) == []
-    driver.hear(W, m.Done([(task.seq, 0, m.END, 2)], [], []))
+    driver.receive(W, m.Done([(task.seq, 0, m.END, 2)], [], []))
     assert task.status == m.INLINE
 
 
 def test_stream_abandoned_before_it_starts_stops_at_its_first_item(driver: Driver) -> None:  # noqa: F811
     task = driver.submit(driver.core.new_spec(D, "g", CPU, num_returns=-1))
     driver.core.tasks.streams.abandon(task, 0)
-    assert driver.said(W) == []
+    assert driver.take_sent(W) == []
     driver.steal()
-    driver.said()
+    driver.take_sent()
     assert item(driver, task, 0) == [m.Consumed(task.seq, m.ABANDONED)]
 
 
@@ -85,7 +85,7 @@ def test_an_abandoned_stream_is_not_retried(driver: Driver) -> None:  # noqa: F8
         driver.core.tasks.streams.abandon(task, 0)
         notice = died(task=task)
         notice.reason = reason
-        driver.hear(NODE, notice)
+        driver.receive(NODE, notice)
         driver.pass_time(1.0)
         assert task.status == m.ERROR
         assert not driver.core.tasks.retried
@@ -101,13 +101,13 @@ def far_stream(driver: Driver, **options: Any) -> Task:  # noqa: F811
     driver.steal(THERE)
     for index in range(2):
         stored(driver, task, index, THERE)
-    driver.said()
+    driver.take_sent()
     return task
 
 
 def stored(driver: Driver, task: Task, index: int, peer: bytes, *inside: bytes) -> None:  # noqa: F811
     place = (10 * task.attempt + index, 1000, peer)
-    driver.hear(peer, m.Done([(task.seq, task.attempt, m.ITEM, (index, m.STORED, place, inside))], [], []))
+    driver.receive(peer, m.Done([(task.seq, task.attempt, m.ITEM, (index, m.STORED, place, inside))], [], []))
 
 
 def await_items(driver: Driver, task: Task) -> list[tuple[int, bool]]:  # noqa: F811
@@ -126,7 +126,7 @@ def await_items(driver: Driver, task: Task) -> list[tuple[int, bool]]:  # noqa: 
 def test_items_lost_with_their_node_are_recovered_from_the_retry(driver: Driver) -> None:  # noqa: F811
     task = far_stream(driver, max_retries=1)
     heard = await_items(driver, task)
-    driver.hear(NODE, m.NodeGone(FAR, "killed"))
+    driver.receive(NODE, m.NodeGone(FAR, "killed"))
     driver.steal(W)
     driver.pass_time(REPLAY_WAIT_S + 1)
     assert heard == [], "its node is gone, so it is yielded again"
@@ -139,7 +139,7 @@ def test_items_lost_with_their_node_are_recovered_from_the_retry(driver: Driver)
     assert task.outputs[0].share is not None
     assert [driver.core.references.oid(one) for one in task.outputs[0].share.inside] == [inner]
     assert not driver.core.tasks.streams.await_item(task.outputs[0], (0, 1000, THERE), 0.0, lambda made, now: None)
-    driver.hear(W, m.Done([(task.seq, 1, m.FAILED, b"e")], [], []))
+    driver.receive(W, m.Done([(task.seq, 1, m.FAILED, b"e")], [], []))
     driver.pass_time(0.1)
     assert heard == [(0, True), (1, False)]
     assert await_items(driver, task) == [(0, False), (1, False)]
@@ -163,7 +163,7 @@ def test_actor_creation_is_not_treated_as_an_abandoned_stream() -> None:
     caller = Caller()
     handle = caller.create(restarts=1)
     caller.made(handle)
-    assert caller.said(m.Consumed) == []
+    assert caller.take_sent(m.Consumed) == []
     caller.died(W, handle.actor.creation)
     assert handle.actor.failure is None, "it is made again"
 
@@ -173,7 +173,7 @@ def test_a_worker_ends_a_stream_without_a_reader(worker: Worker) -> None:  # noq
     running = worker.core.next(0.0)
     worker.core.item(running, m.INLINE, b"i", [], 0.0)
     assert not running.may_yield()
-    worker.hear(D, m.Consumed(1, m.ABANDONED))
+    worker.receive(D, m.Consumed(1, m.ABANDONED))
     assert (running.stopped, running.may_yield()) == (m.END, True)
 
 
@@ -181,7 +181,7 @@ def test_worker_stops_a_stream_whose_owner_is_dead(worker: Worker) -> None:  # n
     worker.work(1, options={"backpressure": 1}, returns=-1)
     running = worker.core.next(0.0)
     worker.core.item(running, m.INLINE, b"i", [], 0.0)
-    worker.hear(NODE, m.Detach(D, worker.core.thief.epoch, True))
+    worker.receive(NODE, m.Detach(D, worker.core.thief.epoch, True))
     assert running.stopped == m.CANCELLED
 
 

@@ -264,7 +264,7 @@ class ActorCalls:
             return  # a handle came back meanwhile
         actor.retiring, creation = True, actor.creation
         if creation is None or actor.failure is not None:
-            self._tasks.unseen.actor_dropped(oid.hex(), now)
+            self._tasks.unhandled.actor_dropped(oid.hex(), now)
             self._forget(actor)
         elif actor.peer:
             self.retire(actor, now)

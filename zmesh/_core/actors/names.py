@@ -2,8 +2,8 @@
 
 Each name has a *home*, a live node chosen by rendezvous hashing, which decides which actor gets the name. Names are not
 replicated: after a membership change, each node reports its own actors' names to their new homes. A new home therefore
-waits SURE_S before it reports an unknown name as free. Placement groups have their own namespace, and their coordinator
-registers their names.
+waits SETTLE_S before it reports an unknown name as free. Placement groups have their own namespace, and their
+coordinator registers their names.
 """
 
 from collections.abc import Callable
@@ -25,7 +25,7 @@ from zmesh._wire.messages.actors import (
     NameRequest,
 )
 
-SURE_S = 1.0  # the time allowed for all nodes to notice a membership change and report names to their new homes
+SETTLE_S = 1.0  # the time allowed for all nodes to notice a membership change and report names to their new homes
 
 Key = tuple[str, str]  # (namespace, name)
 
@@ -208,7 +208,7 @@ class Names:
         members = self._members()
         if gone:
             self._timers.cancel(self._left.pop(gone, 0))
-            self._left[gone] = self._timers.set(now + SURE_S, lambda then: self._forget_left(gone))
+            self._left[gone] = self._timers.set(now + SETTLE_S, lambda then: self._forget_left(gone))
         elif len(members) == 1:
             self.met(now)
         living = dict.fromkeys((self._node, *members))
@@ -249,7 +249,7 @@ class Names:
         self._retry_waiting()
 
     def met(self, now: float) -> None:
-        """Treat unknown names as uncertain for SURE_S after joining or rejoining other nodes, which may hold them."""
+        """Treat unknown names as uncertain for SETTLE_S after joining or rejoining other nodes, which may hold them."""
 
         def settled(then: float) -> None:
             del then
@@ -257,9 +257,9 @@ class Names:
             self._retry_waiting()
 
         self._timers.cancel(self._settle_timer)
-        self._settle_timer = self._timers.set(now + SURE_S, settled)
+        self._settle_timer = self._timers.set(now + SETTLE_S, settled)
 
-    def taken_for_dead(self, now: float) -> None:
+    def declared_dead(self, now: float) -> None:
         """Register local names again after this node was declared dead. An actor that took one meanwhile keeps it."""
         self.met(now)
         for entry, _ in list(self._ours.values()):

@@ -33,7 +33,7 @@ class NodeActors:
         alive: whether a client lives, here or elsewhere.
         members: the other living members.
         held: whether an object that this node counts has a holder.
-        nameless: Called with (namespace, name, ID) when a local actor or placement group loses its name to another.
+        name_lost: Called with (namespace, name, ID) when a local actor or placement group loses its name to another.
         homes: see Names.
     """
 
@@ -47,15 +47,15 @@ class NodeActors:
         alive: Callable[[PeerID], bool],
         members: Callable[[], list[NodeID]],
         held: Callable[[ObjectID], bool],
-        nameless: Callable[[str, str, ObjectID], None],
+        name_lost: Callable[[str, str, ObjectID], None],
         homes: Callable[[], list[NodeID]] | None = None,
     ) -> None:
         self._effects = effects
         self._matchmaking = matchmaking
         self._alive = alive
-        self.names = Names(node, effects, timers, members=members, alive=alive, lost=nameless, homes=homes)
+        self.names = Names(node, effects, timers, members=members, alive=alive, lost=name_lost, homes=homes)
         self.directory = ActorDirectory(effects, gone=self.names.actor_gone, held=held)
-        self.of_clients: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
+        self.client_handlers: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
             BecomeActor: self._become_actor,
             Follow: self._follow,
             ActorState: lambda peer, m, now: self.directory.update(peer, m),

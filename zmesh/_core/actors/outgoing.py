@@ -40,9 +40,9 @@ class OutgoingCalls:
                 actor.queue.appendleft(call)
         elif not actor.ordered:
             actor.queue.append(call)
-            if not actor.together and self._defer_for_batch(actor, now):
+            if not actor.is_deferring and self._defer_for_batch(actor, now):
                 return
-        if not actor.together:
+        if not actor.is_deferring:
             self.send(actor)
 
     def _defer_for_batch(self, actor: Actor, now: float) -> bool:
@@ -56,10 +56,10 @@ class OutgoingCalls:
             self._timers.set(now, lambda _: self._send_gathered(actor))
         return True
 
-    def put_off(self, actor: Actor, now: float) -> None:
+    def defer(self, actor: Actor, now: float) -> None:
         """Defer an actor's calls until this event loop iteration ends, or until the next timer tick."""
-        if not actor.together:
-            actor.together = True
+        if not actor.is_deferring:
+            actor.is_deferring = True
             if not self.in_round:
                 self._round_timer = self._timers.set(now, lambda _: self.end_round())
             self.in_round.append(actor)
@@ -68,7 +68,7 @@ class OutgoingCalls:
         """Send the deferred calls."""
         self._timers.cancel(self._round_timer)
         for actor in self.in_round:
-            actor.together = False
+            actor.is_deferring = False
             self.send(actor)
         self.in_round.clear()
 
@@ -82,9 +82,9 @@ class OutgoingCalls:
             return
         queue, sent = actor.queue, actor.sent
         while queue and (not actor.ordered or len(sent) < sent_max):
-            room = min(BATCH_TASKS_MAX, sent_max - len(sent)) if actor.ordered else BATCH_TASKS_MAX
+            batch_max = min(BATCH_TASKS_MAX, sent_max - len(sent)) if actor.ordered else BATCH_TASKS_MAX
             batch = Batch()
-            while queue and len(batch.tasks) < room and batch.size < BATCH_BYTES_MAX:
+            while queue and len(batch.tasks) < batch_max and batch.size < BATCH_BYTES_MAX:
                 call = queue[0]
                 if call.state is WAITING:
                     break

@@ -224,7 +224,7 @@ class ClientGroups:
         group = self.awaited_by(entry)
         return self.describe(group) if group else ""
 
-    def is_there(self, group: bytes) -> bool:
+    def is_ready(self, group: bytes) -> bool:
         """Whether a watched group has its bundles."""
         return self._groups[group].state == GroupStatus.CREATED
 

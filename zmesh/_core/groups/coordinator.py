@@ -54,7 +54,7 @@ RESERVE_WAIT_S = 0.5  # how long a reservation waits for running tasks; doubles 
 RESERVE_WAIT_MAX_S = 30.0
 RETRY_S = 0.05  # the base of the exponential backoff after a refusal; jitter shortens each delay by up to half
 RETRY_MAX_S = 1.0
-ANSWER_S = 10.0  # an attempt fails if a node has not replied this long after its wait should have ended
+REPLY_TIMEOUT_S = 10.0  # an attempt fails if a node has not replied this long after its wait should have ended
 GRACE_S = 1.0  # a group that no members can hold becomes infeasible after this time, so that a node may still join
 STUCK_S = 5.0  # a group that is incomplete for this long reports why, and yields its unused bundles to waiting groups
 WAITING_MAX = 4  # incomplete groups that are gossiped, so that the autoscaler can start hosts for them
@@ -235,7 +235,7 @@ class GroupCoordinator:
         if group is not None:
             self._remove(group, SUPERSEDED if m.superseded else "it was removed", now)
 
-    def nameless(self, group: bytes, now: float) -> None:
+    def name_lost(self, group: bytes, now: float) -> None:
         """A group has lost its name to another. A detached one could never be found again, so it is removed."""
         loser = next((known for known in self._groups.values() if self.name_holder(known.id) == group), None)
         if loser is not None and not loser.job:
@@ -414,7 +414,7 @@ class GroupCoordinator:
         self._epochs += 1
         group.epoch, group.plan, group.asked = self._epochs, placement, dict.fromkeys(placement.values(), False)
         wait_s = min(RESERVE_WAIT_S * 2**group.failures, RESERVE_WAIT_MAX_S)
-        group.timer = self._timers.set(now + wait_s + ANSWER_S, lambda then: self._timed_out(group, then))
+        group.timer = self._timers.set(now + wait_s + REPLY_TIMEOUT_S, lambda then: self._timed_out(group, then))
         for node in group.asked:
             bundles = [
                 (index, without_labels(group.bundles[index])) for index, target in placement.items() if target == node

@@ -41,7 +41,7 @@ class NodeGroups:
     """The groups of one node, as coordinator and as participant.
 
     Attributes:
-        of_clients, of_nodes: {message class: handler} for messages from clients and from nodes.
+        client_handlers, node_handlers: {message class: handler} for messages from clients and from nodes.
     """
 
     def __init__(
@@ -66,12 +66,12 @@ class NodeGroups:
         self.coordinator = GroupCoordinator(node, rng, effects, timers, resources, remote_nodes, context, self.send)
         self.participant = GroupParticipant(timers, resources, self)
         coordinator, bundles = self.coordinator, self.participant
-        self.of_clients: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
+        self.client_handlers: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
             CreateGroup: coordinator.create,
             RemoveGroup: coordinator.remove,
             WatchGroup: lambda peer, m, now: coordinator.watch(peer, m),
         }
-        self.of_nodes: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
+        self.node_handlers: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
             Reserve: bundles.reserve,
             Reserved: coordinator.reserved,
             Refused: coordinator.refused,
@@ -85,7 +85,7 @@ class NodeGroups:
     def send(self, node: NodeID, message: Any, now: float) -> None:
         """Send a message to a node, which may be this one."""
         if node == self._node:
-            self._timers.set(now, lambda then: self.of_nodes[type(message)](node, message, then))
+            self._timers.set(now, lambda then: self.node_handlers[type(message)](node, message, then))
         else:
             self._effects.append(Send(node_peer(node), message))
 

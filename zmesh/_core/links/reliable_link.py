@@ -56,16 +56,16 @@ class Link:
     node: NodeID
     epoch: int = 0
     open: bool = True
-    made: int = 0  # the last sequence number assigned
+    last_seq: int = 0  # the last sequence number assigned
     unsent: deque[Parcel] = field(default_factory=deque)
     unacked: deque[Parcel] = field(default_factory=deque)
     unsent_bytes: int = 0
     unacked_bytes: int = 0
     delivered: int = 0  # the last sequence number received in order
-    told: int = 0  # the last acknowledgement sent
+    last_ack_sent: int = 0  # the last acknowledgement sent
     owed_bytes: int = 0  # bytes received since that acknowledgement
     fragments: list[bytes] = field(default_factory=list)
-    asked: bool = False  # the current gap has been reported to the sender
+    gap_reported: bool = False  # the current gap has been reported to the sender
     ack_timer: int = 0
     resend_timer: int = 0  # set while anything is unacknowledged, and a while after
     progress_s: float = 0.0  # when the current retransmission timeout began
@@ -118,10 +118,10 @@ class Links:
         if not link.open:
             return
         for start in range(0, max(len(frame), 1), FRAGMENT_BYTES):
-            link.made += 1
+            link.last_seq += 1
             more = start + FRAGMENT_BYTES < len(frame)
             fragment = frame[start : start + FRAGMENT_BYTES] if more or start else frame
-            link.unsent.append(Parcel(link.made, more, source, to, fragment))
+            link.unsent.append(Parcel(link.last_seq, more, source, to, fragment))
             link.unsent_bytes += len(fragment)
         self._pump(link, now)
 
@@ -144,7 +144,7 @@ class Links:
         return min(max(RESEND_S, RESEND_ROUND_TRIPS * self._round_trip_s, link.backoff_s), RESEND_MAX_S)
 
     def _post(self, link: Link, parcel: Parcel) -> None:
-        link.told = link.delivered
+        link.last_ack_sent = link.delivered
         link.owed_bytes = 0
         self._effects.append(
             Post(link.node, link.epoch, parcel.seq, link.delivered, parcel.more, parcel.source, parcel.to, parcel.frame)
@@ -216,12 +216,12 @@ class Links:
                 self._detours.repeated(node, now)
             return
         if seq > link.delivered + 1:
-            if not link.asked:
-                link.asked = True
+            if not link.gap_reported:
+                link.gap_reported = True
                 self._send_ack(link, missing=True)
             return
         link.delivered = seq
-        link.asked = False
+        link.gap_reported = False
         link.owed_bytes += len(frame)
         if more:
             link.fragments.append(frame)
@@ -230,7 +230,7 @@ class Links:
                 frame = b"".join([*link.fragments, frame])
                 link.fragments.clear()
             self._effects.append(Relay(source, to, frame))
-        if link.delivered - link.told >= ACK_FRAMES or link.owed_bytes >= ACK_BYTES:
+        if link.delivered - link.last_ack_sent >= ACK_FRAMES or link.owed_bytes >= ACK_BYTES:
             self._send_ack(link)
         elif not link.ack_timer:
             link.ack_timer = self._timers.set(now + ACK_DELAY_S, lambda then: self._ack_due(link))
@@ -265,13 +265,13 @@ class Links:
             self._pump(link, now)
 
     def _send_ack(self, link: Link, *, missing: bool = False) -> None:
-        link.told = link.delivered
+        link.last_ack_sent = link.delivered
         link.owed_bytes = 0
         self._effects.append(PostAck(link.node, link.epoch, link.delivered, missing))
 
     def _ack_due(self, link: Link) -> None:
         link.ack_timer = 0
-        if link.open and link.told < link.delivered:
+        if link.open and link.last_ack_sent < link.delivered:
             self._send_ack(link)
 
     # Link lifecycle.
@@ -286,12 +286,12 @@ class Links:
         link = self._link(node)
         if epoch > link.epoch:
             # The peer declared this node dead and started a new epoch, so both sides discard their shared state.
-            if link.open and (link.made or link.delivered):
+            if link.open and (link.last_seq or link.delivered):
                 self._effects.append(LinkEnded(node))
             self._close(link)
             self._closed.pop(node, None)
             link = self._links[node] = Link(node, epoch)
-        elif epoch < link.epoch == self._epoch and link.open and not (link.made or link.delivered):
+        elif epoch < link.epoch == self._epoch and link.open and not (link.last_seq or link.delivered):
             # Announce our epoch, because the peer may still be using a link that this node has forgotten.
             self._send_ack(link)
         return link if link.open and epoch == link.epoch else None
@@ -344,4 +344,4 @@ class Links:
             assert link.unsent_bytes == sum(len(parcel.frame) for parcel in link.unsent) or not link.open
             assert not link.unacked or link.resend_timer or not link.open
             numbers = [parcel.seq for parcel in (*link.unacked, *link.unsent)]
-            assert numbers == list(range(numbers[0], link.made + 1)) if numbers else True
+            assert numbers == list(range(numbers[0], link.last_seq + 1)) if numbers else True

@@ -11,7 +11,7 @@ from zmesh._core.timers import Timers
 from zmesh._wire.ids import NodeID, PeerID
 from zmesh._wire.messages import NodeGone
 
-PATIENCE_S = 5.0  # gossip reaches all members within a second, and anti-entropy repairs losses within a few
+DISCOVERY_TIMEOUT_S = 5.0  # gossip reaches all members within a second, and anti-entropy repairs losses within a few
 FRAMES_MAX = 1000  # total buffered frames; beyond this, the sender gets NodeGone
 
 
@@ -45,7 +45,7 @@ class UnknownNodes:
             return
         if node not in self._buffered:
             self._buffered[node] = []
-            self._expiry_timers[node] = self._timers.set(now + PATIENCE_S, lambda then: self._give_up(node))
+            self._expiry_timers[node] = self._timers.set(now + DISCOVERY_TIMEOUT_S, lambda then: self._give_up(node))
         self._buffered[node].append((source, to, frame))
 
     def met(self, node: NodeID, now: float) -> None:

@@ -48,13 +48,13 @@ class AntiEntropy:
         member = self._members.get(node)
         if member is not None and now - self._asked.get(node, -1e9) >= self._limits.ask_s:
             self._asked[node] = now
-            self._sender.say(node, member.row.address, self.digest())
+            self._sender.send(node, member.row.address, self.digest())
 
     def forget(self, node: NodeID) -> None:
         """Drop the state of a member that was removed from the table."""
         self._asked.pop(node, None)
 
-    def tell_rows(self, node: NodeID, address: Address, buckets: list[int], *, answer: bool) -> None:
+    def send_rows(self, node: NodeID, address: Address, buckets: list[int], *, answer: bool) -> None:
         """Send all rows of these buckets, split by size. With `answer`, request the peer's rows in return."""
         me = self._members.me.node
         batch_rows: list[Any] = []
@@ -67,9 +67,11 @@ class AntiEntropy:
                 batch_rows.append(packed)
                 size += packed_bytes(packed)
             if size > self._limits.rows_bytes_max:
-                self._sender.say(node, address, Rows(self._sender.cluster, me, batch_rows, batch_buckets, answer, True))
+                self._sender.send(
+                    node, address, Rows(self._sender.cluster, me, batch_rows, batch_buckets, answer, True)
+                )
                 batch_rows, batch_buckets, size = [], [], 0
-        self._sender.say(node, address, Rows(self._sender.cluster, me, batch_rows, batch_buckets, answer, False))
+        self._sender.send(node, address, Rows(self._sender.cluster, me, batch_rows, batch_buckets, answer, False))
 
     def sync_soon(self, now: float) -> None:
         """Schedule a table comparison, to recover what was published before a new subscription took effect."""
@@ -83,7 +85,7 @@ class AntiEntropy:
         self._sync_timer = 0
         node = self._members.pick(self._rng, lambda node: True)
         if node is not None:
-            self._sender.say(node, self._members[node].row.address, self.digest())
+            self._sender.send(node, self._members[node].row.address, self.digest())
 
     def redial(self, now: float) -> None:
         """Occasionally contact a random dead member, so that the two sides of a healed partition find each other."""
@@ -92,14 +94,14 @@ class AntiEntropy:
         dead = [row.node for row in rows if row.state == DEAD and not row.relay]
         if dead and self._rng.random() < min(1.0, len(dead) / max(1, self._members.living)):
             node = self._rng.choice(dead)
-            self._sender.say(node, self._members[node].row.address, self.digest())
+            self._sender.send(node, self._members[node].row.address, self.digest())
 
-    def knock(self, seeds: list[Address], now: float) -> None:
+    def contact_seed(self, seeds: list[Address], now: float) -> None:
         """Send a digest to a random seed address that has no live member."""
         del now
         others = [seed for seed in seeds if self._members.at(seed) is None]
         if others:
-            self._sender.say(b"", self._rng.choice(others), self.digest())
+            self._sender.send(b"", self._rng.choice(others), self.digest())
 
     def outdated(self, now: float) -> list[NodeID]:
         """Return the dead or departed members whose rows have expired or exceed the size limit."""

@@ -56,14 +56,14 @@ class FailureDetector:
         self.health = 0  # Lifeguard's local health score: 0 is healthy, and each point lengthens the timeouts
         self._false_alarms: dict[NodeID, float] = {}  # {suspect that turned out to be alive: when}
         # Times of recent event loop lags.
-        self._lags: deque[float] = deque(maxlen=limits.patience_max * limits.false_alarms_per_step)
-        self.hears_s = 0.0  # when this node last had recent messages from at least half of its publishers
+        self._lags: deque[float] = deque(maxlen=limits.overload_factor_max * limits.false_alarms_per_step)
+        self.receiving_s = 0.0  # when this node last had recent messages from at least half of its publishers
 
     # Heartbeats.
 
     def start(self, now: float) -> None:
         """Start the clock, so that the time before joining does not count as silence."""
-        self.hears_s = now
+        self.receiving_s = now
 
     def watch(self, node: NodeID, now: float) -> None:
         """Start monitoring a member that this node has subscribed to."""
@@ -93,16 +93,16 @@ class FailureDetector:
         pulse.heard_s, pulse.seq, pulse.ping = now, max(seq, pulse.seq), 0
         return lost
 
-    def check_hearing(self, now: float) -> None:
+    def check_reception(self, now: float) -> None:
         """Record whether at least half of the publishers have sent recently. Called once per heartbeat."""
         recent = now - 1.6 * self._limits.heartbeat_s
         heard = [pulse.heard_s >= recent for pulse in self.pulses.values() if not pulse.guest]
         if 2 * sum(heard) >= len(heard):
-            self.hears_s = now
+            self.receiving_s = now
 
     def rx_age(self, now: float) -> float:
         """Return the seconds since this node was last receiving from at least half of its publishers."""
-        return max(0.0, now - self.hears_s)
+        return max(0.0, now - self.receiving_s)
 
     def deaf(self, now: float) -> bool:
         """Whether this node receives so little that the fault may be in its own connectivity."""
@@ -117,7 +117,7 @@ class FailureDetector:
         age = self.rx_age(now)
         if sum(not pulse.guest for pulse in self.pulses.values()) <= 1:
             return True  # there is no second publisher to compare with
-        return age <= self._limits.hard_of_hearing_s or age > self._limits.alone_s
+        return age <= self._limits.withhold_suspicion_s or age > self._limits.alone_s
 
     def silent(self, now: float) -> list[NodeID]:
         """Return the members to ping: those silent for longer than usual."""
@@ -126,7 +126,7 @@ class FailureDetector:
         for node, pulse in self.pulses.items():
             timeout_s = max(limits.silence_s, pulse.gap_s + limits.silence_sigmas * 1.25 * pulse.spread_s)
             # The first message of a publisher comes only after a handshake, which is slow when many nodes join.
-            times = factor if pulse.seq or pulse.guest else max(factor, limits.patience_max)
+            times = factor if pulse.seq or pulse.guest else max(factor, limits.overload_factor_max)
             if not pulse.ping and now - pulse.heard_s > timeout_s * times:
                 silent.append(node)
         return silent
@@ -153,16 +153,16 @@ class FailureDetector:
 
     def timeout_factor(self, now: float) -> int:
         """Return the factor by which this node waits longer for a heartbeat, or for the reply to a ping."""
-        return max(1 + self.health, self.patience(now))
+        return max(1 + self.health, self.overload_factor(now))
 
-    def patience(self, now: float) -> int:
+    def overload_factor(self, now: float) -> int:
         """Return the factor by which recent false alarms and lags lengthen the silence and suspicion timeouts."""
         limits = self._limits
         oldest_s = now - limits.false_alarm_s
         if self._false_alarms:
             self._false_alarms = {node: then for node, then in self._false_alarms.items() if then > oldest_s}
         signs = len(self._false_alarms) + sum(then > oldest_s for then in self._lags)
-        return min(limits.patience_max, 1 + signs // limits.false_alarms_per_step)
+        return min(limits.overload_factor_max, 1 + signs // limits.false_alarms_per_step)
 
     # Suspicion.
 
@@ -189,7 +189,7 @@ class FailureDetector:
         if suspicion.refused and (confirmations >= 1 or members <= 2):
             return suspicion.since_s + limits.fast_s
         min_s = limits.suspicion_s * max(1.0, math.log10(members))
-        wanted = 0 if members <= limits.lonely_members else limits.confirmations
+        wanted = 0 if members <= limits.small_mesh_members else limits.confirmations
         max_s = min_s * (limits.suspicion_max_factor if wanted else 1.0)
         if not wanted:
             return suspicion.since_s + min_s

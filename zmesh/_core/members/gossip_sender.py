@@ -31,15 +31,15 @@ class GossipSender:
         self._has_left = False
         self.seq = 0
 
-    def say(self, node: NodeID, address: Address, message: Any) -> None:
+    def send(self, node: NodeID, address: Address, message: Any) -> None:
         """Send a message to an address. `node` is b"" if its ID is not known."""
         self._effects.append(SendGossip(node, address, message))
 
-    def say_to(self, node: NodeID, message: Any) -> None:
+    def send_to(self, node: NodeID, message: Any) -> None:
         """Send a message to a member, if it is known."""
         member = self._members.get(node)
         if member is not None:
-            self.say(node, member.row.address, message)
+            self.send(node, member.row.address, message)
 
     def redial(self, node: NodeID) -> None:
         """Reconnect to a node."""

@@ -58,7 +58,7 @@ class Joiner:
     def _ask(self, address: Address) -> None:
         if not self.joined:
             me = self._members.me
-            self._sender.say(b"", address, Join(self._sender.cluster, me.node, list(me.packed())))
+            self._sender.send(b"", address, Join(self._sender.cluster, me.node, list(me.packed())))
 
     def answered(self) -> bool:
         """Mark this node as joined. Return False if it had joined already."""

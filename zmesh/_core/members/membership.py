@@ -50,9 +50,9 @@ from zmesh._wire.gossip import (
     Pong,
     Row,
     Rows,
+    is_valid_rumour,
     parse_row,
     row_major,
-    sane_rumour,
 )
 from zmesh._wire.ids import NodeID
 from zmesh._wire.messages.nodes import IT_LEFT
@@ -205,7 +205,7 @@ class Membership:
             self.set_meta(self.me.meta | {"relay": relay}, now)
         self.detector.watch(relay, now)
         # Recover the gossip that was missed without a relay.
-        self._sender.say(relay, GUEST_ADDRESS, self._anti_entropy.digest())
+        self._sender.send(relay, GUEST_ADDRESS, self._anti_entropy.digest())
 
     def set_meta(self, meta: dict[str, Any], now: float) -> None:
         """Change our own row."""
@@ -252,7 +252,7 @@ class Membership:
 
     def _beat(self, now: float) -> None:
         """Once a second: publish a heartbeat, and ping members that are silent."""
-        self.detector.check_hearing(now)
+        self.detector.check_reception(now)
         if self.members.living + self.members.guests:
             self._sender.beat(self.detector.rx_age(now), self.loads.own)
             if self._has_partial_view:
@@ -328,7 +328,7 @@ class Membership:
     def _news(self, sender: NodeID, message: News, now: float) -> None:
         self._published(sender, message.seq, now)
         for rumour in message.rumours:
-            if not sane_rumour(rumour):
+            if not is_valid_rumour(rumour):
                 self._warn("rumour")
                 continue
             kind, *fields = rumour[:5]  # a newer release may append fields
@@ -425,12 +425,12 @@ class Membership:
             return
         elif len(self._push_pulls) >= self._limits.push_pulls_max:
             ask = [list(self.members[node].row.address) for node in self.view._nodes][: self._limits.busy_addresses]
-            self._sender.say(sender, row.address, Busy(self._cluster, self.me.node, self._size, ask))
+            self._sender.send(sender, row.address, Busy(self._cluster, self.me.node, self._size, ask))
         else:
             self._push_pulls[sender] = True
             self._timers.set(now + self._limits.push_pull_window_s, lambda then: self._served(sender))
             self._apply_row(row, now)
-            self._anti_entropy.tell_rows(sender, row.address, list(range(BUCKETS)), answer=False)
+            self._anti_entropy.send_rows(sender, row.address, list(range(BUCKETS)), answer=False)
 
     def _served(self, node: NodeID) -> None:
         del self._push_pulls[node]
@@ -438,7 +438,7 @@ class Membership:
     def _refuse(self, message: Join, why: str) -> None:
         row = parse_row(message.row, self._limits.row_bytes_max) if not malformed(message) else None
         if row is not None:
-            self._sender.say(
+            self._sender.send(
                 row.node, row.address, JoinRefused(message.cluster, self.me.node, row.node, why, __version__)
             )
 
@@ -460,7 +460,7 @@ class Membership:
         if address is None and member is not None:
             address = member.row.address
         if message.answer and address is not None:
-            self._anti_entropy.tell_rows(sender, address, list(message.buckets), answer=False)
+            self._anti_entropy.send_rows(sender, address, list(message.buckets), answer=False)
         # A sender that is still unknown has an incompatible protocol version.
         if not message.more and member is not None and self._joiner.answered():
             self._joined_at = address
@@ -476,11 +476,11 @@ class Membership:
         known = self.members.get(sender)
         if known is not None and not known.alive and row.inc <= known.row.inc and known.row.state == DEAD:
             # The sender does not know that we declared it dead. This ping makes it refute with a higher incarnation.
-            self._sender.say(sender, row.address, Ping(self._cluster, self.me.node, sender, 0, known.row.inc))
+            self._sender.send(sender, row.address, Ping(self._cluster, self.me.node, sender, 0, known.row.inc))
         self._apply_row(row, now)
         differing = self.members.differing(message.buckets)
         if differing:
-            self._anti_entropy.tell_rows(sender, row.address, differing, answer=True)
+            self._anti_entropy.send_rows(sender, row.address, differing, answer=True)
 
     def _run_anti_entropy(self, now: float) -> None:
         """Periodically compare tables with a member, and forget members that have long been gone."""
@@ -495,17 +495,17 @@ class Membership:
     def _contact_seed(self, now: float) -> None:
         """Try a seed, in case this node lost all members."""
         if self._joiner.joined:
-            self._anti_entropy.knock(self._seeds, now)
+            self._anti_entropy.contact_seed(self._seeds, now)
 
     def _await_restart(self, address: Address, until: float, now: float) -> None:
         """Try a seed that has just gone more often. It may restart without `--join`, as a mesh of its own."""
 
-        def knock(then: float) -> None:
+        def contact_seed(then: float) -> None:
             if not self._gone and then < until and self.members.at(address) is None:
-                self._anti_entropy.knock([address], then)
+                self._anti_entropy.contact_seed([address], then)
                 self._await_restart(address, until, then)
 
-        self._timers.set(now + self._size * self._limits.restart_knock_s * self._rng.uniform(0.5, 1.5), knock)
+        self._timers.set(now + self._size * self._limits.restart_retry_s * self._rng.uniform(0.5, 1.5), contact_seed)
 
     def _ping(self, sender: NodeID, message: Ping, now: float) -> None:
         if message.to != self.me.node:
@@ -514,12 +514,12 @@ class Membership:
             self._refute(message.accused, now)
         member = self.members.get(sender)
         if member is not None and member.row.state == DEAD:  # it is alive after all, so prompt it to refute
-            self._sender.say_to(sender, Ping(self._cluster, self.me.node, sender, 0, member.row.inc))
+            self._sender.send_to(sender, Ping(self._cluster, self.me.node, sender, 0, member.row.inc))
         if message.number:
             pong = Pong(self._cluster, self.me.node, sender, message.number, self._sender.seq, self.me.inc)
-            self._sender.say_to(sender, pong)
+            self._sender.send_to(sender, pong)
         elif message.accused >= 0:  # reply directly, because it may not subscribe to this node
-            self._sender.say_to(sender, News(self._cluster, self.me.node, 0, [rumour_of(self.me)]))
+            self._sender.send_to(sender, News(self._cluster, self.me.node, 0, [rumour_of(self.me)]))
 
     def _pong(self, sender: NodeID, message: Pong, now: float) -> None:
         pulse = self.detector.pulses.get(sender)

@@ -70,7 +70,7 @@ class Suspicions:
         self._timers.set(now + self._limits.ping_s * self._detector.timeout_factor(now), unanswered)
 
     def _ping(self, node: NodeID, number: int, accused: int) -> None:
-        self._sender.say_to(node, Ping(self._sender.cluster, self._members.me.node, node, number, accused))
+        self._sender.send_to(node, Ping(self._sender.cluster, self._members.me.node, node, number, accused))
 
     def accuse(self, node: NodeID, now: float, *, refused: bool) -> None:
         """Suspect a member that is silent or, if `refused`, whose port is closed."""
@@ -111,7 +111,7 @@ class Suspicions:
     def _is_stale(self, node: NodeID, seq: int, now: float) -> bool:
         """Whether an accusation predates recent evidence of life. Late copies would otherwise be flooded again."""
         alive_seq, then = self._acquitted.get(node, (0, now))
-        return seq < alive_seq and now - then < self._limits.false_alarm_s * self._detector.patience(now)
+        return seq < alive_seq and now - then < self._limits.false_alarm_s * self._detector.overload_factor(now)
 
     def _await_death(self, node: NodeID, suspicion: Suspicion, now: float) -> None:
         self._timers.cancel(suspicion.timer)
@@ -136,8 +136,8 @@ class Suspicions:
         if node in self._connecting_s and now - self._connecting_s[node] < grace_s:
             return False
         usual_s = self._detector.deadline(suspicion, members) - suspicion.since_s
-        patience = self._detector.patience(now)
-        return patience == 1 or now - suspicion.since_s >= patience * usual_s
+        overload_factor = self._detector.overload_factor(now)
+        return overload_factor == 1 or now - suspicion.since_s >= overload_factor * usual_s
 
     # Evidence that a suspect is alive.
 

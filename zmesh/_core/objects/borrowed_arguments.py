@@ -41,7 +41,7 @@ class BorrowedArguments:
         # {object: (entry, {sender: True})} of references that their senders hold for this process
         self._uncounted: dict[ObjectID, tuple[Entry, dict[PeerID, bool]]] = {}
         # {object: (entry, sender)} of references listed in Done.kept, which that sender must register
-        self._told: dict[ObjectID, tuple[Entry, PeerID]] = {}
+        self._reported: dict[ObjectID, tuple[Entry, PeerID]] = {}
 
     # References.
 
@@ -60,7 +60,7 @@ class BorrowedArguments:
     def freed(self, oid: ObjectID) -> None:
         """This process does not need a borrowed object any longer."""
         self._uncounted.pop(oid, None)
-        self._told.pop(oid, None)
+        self._reported.pop(oid, None)
 
     # Views of arguments.
 
@@ -126,7 +126,7 @@ class BorrowedArguments:
                 del self._uncounted[oid]
                 assert entry.share is not None
                 entry.share.holds += 1
-                self._told[oid] = (entry, sender)
+                self._reported[oid] = (entry, sender)
                 keys.append(oid)
         return keys
 
@@ -180,9 +180,9 @@ class BorrowedArguments:
                 assert entry.share is not None
                 entry.share.holds += 1
                 unregistered[oid] = entry
-        for oid, (entry, reported_to) in list(self._told.items()):
+        for oid, (entry, reported_to) in list(self._reported.items()):
             if reported_to == dead:
-                del self._told[oid]
+                del self._reported[oid]
                 unregistered[oid] = entry
         return unregistered
 

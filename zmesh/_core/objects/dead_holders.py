@@ -30,7 +30,9 @@ from zmesh._wire.messages.nodes import PeersDied
 from zmesh.exceptions import RemoteProtocolError
 
 CYCLE_WAIT_S = 1.0  # a dead client waits no longer than this for one that died before it
-FAR_CYCLE_WAIT_S = 30.0  # ... or than this for a dead borrower on another node; longer than a live node can be silent
+REMOTE_CYCLE_WAIT_S = (
+    30.0  # ... or than this for a dead borrower on another node; longer than a live node can be silent
+)
 
 
 def lends(frame: bytes) -> bool:
@@ -93,8 +95,8 @@ class DeadHolders:
 
     def client_died(self, client: PeerID, borrowers: dict[PeerID, int], watchers: Iterable[NodeID] = ()) -> None:
         """A client of this node is dead. The nodes that it sent to, and those that watch it, ask their own clients."""
-        spoken = self._sent_to.pop(client, {}) | dict.fromkeys(watchers, True)
-        nodes = [node for node in spoken if node in self._members]
+        contacted = self._sent_to.pop(client, {}) | dict.fromkeys(watchers, True)
+        nodes = [node for node in contacted if node in self._members]
         self._effects += [Send(node_peer(node), PeersDied([client])) for node in nodes]
         before = [dead for dead, holder in self._dead.items() if holder.final and client in holder.borrowers]
         borrowers |= dict.fromkeys([*map(node_peer, nodes), *before], 1)
@@ -105,20 +107,20 @@ class DeadHolders:
     def _limit_wait(self, client: PeerID, others: list[PeerID], seconds: float) -> None:
         """Limit how long a client waits for other dead ones: they may wait for it by way of other nodes."""
 
-        def part(_: float) -> None:
+        def stop_waiting(_: float) -> None:
             for dead in others:
                 self._confirmed(client, dead)
 
         def begin(now: float) -> None:
-            self._timers.set(now + seconds, part)
+            self._timers.set(now + seconds, stop_waiting)
 
         self._timers.set(0.0, begin)
 
-    def far_client_died(self, client: PeerID, borrowers: dict[PeerID, int]) -> None:
+    def remote_client_died(self, client: PeerID, borrowers: dict[PeerID, int]) -> None:
         """Handle a remote client's death. Its node waits until the clients of this node have acknowledged it."""
         for dead, holder in self._dead.items():
             if client in holder.borrowers:  # its node may not have known of that death when this client died
-                self._limit_wait(dead, [client], FAR_CYCLE_WAIT_S)
+                self._limit_wait(dead, [client], REMOTE_CYCLE_WAIT_S)
         self._begin(client, DeadHolder(borrowers, final=False, requesters={client[:NODE_ID_BYTES]: True}))
 
     def request(self, client: PeerID, node: NodeID, *, back: bool) -> None:
@@ -132,7 +134,7 @@ class DeadHolders:
             holder.requesters[node] = True
             self._advance(client, holder)
         else:
-            self._answer(client, node)
+            self._reply(client, node)
 
     def node_died(self, node: NodeID, borrowers: dict[PeerID, dict[PeerID, int]], holders: list[PeerID]) -> None:
         """A member is dead, with all its clients.
@@ -189,7 +191,7 @@ class DeadHolders:
         """The node of a dead client has released it, and so does this one. Other dead clients do not wait for it."""
         self._dead.pop(client, None)
         for node in self._early.pop(client, ()):
-            self._answer(client, node)
+            self._reply(client, node)
         self._remove_borrower(client)
 
     def _begin(self, client: PeerID, holder: DeadHolder) -> None:
@@ -207,11 +209,11 @@ class DeadHolders:
         if not any(borrower[:NODE_ID_BYTES] == self._node for borrower in holder.borrowers):
             requesters, holder.requesters = holder.requesters, {}
             for node in requesters:
-                self._answer(client, node)
+                self._reply(client, node)
         ended = {dead: self._dead.pop(dead) for dead in self._cycle_of(client, holder)}
         for dead, record in ended.items():
             for node in record.requesters:
-                self._answer(dead, node)
+                self._reply(dead, node)
             if record.final:
                 self._release(dead)
         for dead in [dead for dead, record in ended.items() if record.final]:
@@ -237,7 +239,7 @@ class DeadHolders:
         for dead in [dead for dead, holder in self._dead.items() if client in holder.borrowers]:
             self._confirmed(dead, client)
 
-    def _answer(self, client: PeerID, node: NodeID) -> None:
+    def _reply(self, client: PeerID, node: NodeID) -> None:
         self._effects.append(Send(node_peer(node), DeathHandled(client)))
 
     def check(self) -> None:

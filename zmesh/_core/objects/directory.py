@@ -86,7 +86,7 @@ class Directory:
         self._freed = freed
         self._records: dict[ObjectID, Record] = {}
         self._remembered: dict[ObjectID, bool] = {}  # {object: True}: its owner is told when no holder is left
-        self.of_clients: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
+        self.client_handlers: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
             Missing: lambda peer, m, now: self.missing(peer, m.objects),
             Remember: lambda peer, m, now: self.remember(peer, m.objects),
         }
@@ -156,7 +156,7 @@ class Directory:
                 record.booked = self._reserve(len(value))
             self._keep(oid, record)
             self._hold_inside(oid, record)
-            self._answer(oid, record)
+            self._reply(oid, record)
             for inner in before:
                 held = self._records.get(inner)
                 if held is not None and oid in held.holders:
@@ -197,7 +197,7 @@ class Directory:
         if unknown:
             self._effects.append(Send(peer, Forget(unknown)))
 
-    def _answer(self, oid: ObjectID, record: Record) -> None:
+    def _reply(self, oid: ObjectID, record: Record) -> None:
         waiters, record.waiters = record.waiters, {}
         for peer in waiters:
             self._effects.append(Send(peer, Fetched([(oid, record.status, record.value)])))
@@ -283,7 +283,7 @@ class Directory:
             else:
                 self._effects.append(Send(peer, Fetched([(oid, record.status, record.value)])))
 
-    def tell_small(self) -> None:
+    def push_inline_values(self) -> None:
         """Before this node exits, send inline values to their remote holders, which may not have fetched them."""
         for oid in self.held_elsewhere():
             if self._records[oid].status == INLINE:
@@ -324,7 +324,7 @@ class Directory:
                 else:
                     text = f"the process that owned object {oid.hex()} died before the object was created"
                     record.status, record.value = ERROR, ("OwnerDiedError", text, {})
-                self._answer(oid, record)
+                self._reply(oid, record)
 
     def node_died(self, node: NodeID) -> None:
         """Remove a lost node's waiters, and fail the objects stored only there whose owners are dead too."""
@@ -377,7 +377,7 @@ class Directory:
             self._count(oid, record, holder, holds - record.holders.get(holder, 0))
         return record is not None or not holds
 
-    def place_of(self, oid: ObjectID) -> Location | None:
+    def location_of(self, oid: ObjectID) -> Location | None:
         """Return the location of an object, or None if it is not a stored object."""
         record = self._records.get(oid)
         return record.value if record is not None and record.status == STORED else None
@@ -391,7 +391,7 @@ class Directory:
         """Return whether an object is still being computed."""
         return oid in self._records and self._records[oid].status == PENDING
 
-    def lying_on(self, node: NodeID) -> list[tuple[ObjectID, Location]]:
+    def stored_on(self, node: NodeID) -> list[tuple[ObjectID, Location]]:
         """Return (object, location) of all objects stored on the given node."""
         stored = [(oid, record.value) for oid, record in self._records.items() if record.status == STORED]
         return [(oid, value) for oid, value in stored if node_of(value) == node]

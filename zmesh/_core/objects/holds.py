@@ -20,8 +20,8 @@ from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID, PeerID, home_of, no
 from zmesh._wire.messages import Hold
 from zmesh._wire.messages.objects import AllHolds, HoldsChecksum, Recount
 
-LOOK_S = 10.0
-GONE_LOOKS = 6  # the number of reports skipped for a home that is gone; they then resume, since it may return
+REPORT_INTERVAL_S = 10.0
+SKIPPED_REPORTS = 6  # the number of reports skipped for a home that is gone; they then resume, since it may return
 
 _PRIME = (1 << 61) - 1
 _MASK = (1 << 64) - 1
@@ -73,7 +73,7 @@ class HoldReporter:
             self._timer = self._timers.set(0.0, self._schedule_report)
 
     def _schedule_report(self, now: float) -> None:
-        self._timer = self._timers.set(now + LOOK_S, self._report)
+        self._timer = self._timers.set(now + REPORT_INTERVAL_S, self._report)
 
     def _report(self, now: float) -> None:
         self._timer = 0
@@ -93,7 +93,7 @@ class HoldReporter:
 
     def home_gone(self, node: NodeID) -> None:
         """Pause the reports to a home node that is gone."""
-        self._gone[node] = GONE_LOOKS
+        self._gone[node] = SKIPPED_REPORTS
         self.wake()
 
     handles: ClassVar[Handles] = {

@@ -19,7 +19,7 @@ from zmesh._wire.ids import PEER_ID_BYTES, NodeID, ObjectID, PeerID
 from zmesh._wire.messages import ERROR, FAILED, INLINE, PENDING, STORED
 from zmesh._wire.messages.objects import ListObjects, Objects
 
-ANSWER_S = 1.0  # the timeout for a busy client's reply
+REPLY_TIMEOUT_S = 1.0  # the timeout for a busy client's reply
 STATES = {PENDING: "pending", INLINE: "inline", STORED: "memory", FAILED: "failed", ERROR: "lost"}
 STORED_STATES: dict[str | None, str] = {None: "elsewhere", "resident": "memory", "lost": "lost"}  # by Residency
 
@@ -71,7 +71,7 @@ class Listing:
         number = self._numbers
         pending = self._requests[number] = _ListRequest(peer, message.request, dict.fromkeys(self._owner_pids(), True))
         self._effects += [Send(client, ListObjects(number)) for client in pending.waiting]
-        pending.timer = self._timers.set(now + ANSWER_S, lambda then: self._reply(number))
+        pending.timer = self._timers.set(now + REPLY_TIMEOUT_S, lambda then: self._reply(number))
         if not pending.waiting:
             self._reply(number)
 

@@ -26,24 +26,24 @@ class Locations:
     """The locations of one client's objects.
 
     Args:
-        remake: Called with (entry, location, reason for the loss, callback) to reconstruct an object.
+        reconstruct: Called with (entry, location, reason for the loss, callback) to reconstruct an object.
     """
 
     def __init__(
-        self, effects: list[Effect], tickets: Tickets, references: References, pulls: Pulls, *, remake: Reconstruct
+        self, effects: list[Effect], tickets: Tickets, references: References, pulls: Pulls, *, reconstruct: Reconstruct
     ) -> None:
         self._effects = effects
         self._tickets = tickets
         self._references = references
         self._pulls = pulls
-        self._remake = remake
-        self.coming: dict[Entry, list[Entry]] = {}  # {ticket of localize: entries whose bytes it waits for}
+        self._reconstruct = reconstruct
+        self.pending: dict[Entry, list[Entry]] = {}  # {ticket of localize: entries whose bytes it waits for}
 
     # Copying data to this host.
 
-    def is_away(self, entry: Entry) -> bool:
+    def needs_transfer(self, entry: Entry) -> bool:
         """Return whether an entry is stored on another host and has no local copy."""
-        if entry.status != STORED or not self._pulls.is_far(entry.value):
+        if entry.status != STORED or not self._pulls.is_remote(entry.value):
             return False
         return entry.share is None or entry.share.copy is None or entry.share.copy.status != STORED
 
@@ -57,18 +57,18 @@ class Locations:
 
         Otherwise return a ticket that resolves when every copy has arrived or failed; `location` says which.
         """
-        remote = [entry for entry in entries if self.is_away(entry)]
+        remote = [entry for entry in entries if self.needs_transfer(entry)]
         if not remote:
             return None
         ticket = Entry(0)
-        self.coming[ticket] = remote
+        self.pending[ticket] = remote
         left = len(remote)
 
         def on_done() -> None:
             nonlocal left
             left -= 1
             if not left:
-                del self.coming[ticket]
+                del self.pending[ticket]
                 self._tickets.resolve(ticket, INLINE, None)
 
         for entry in remote:
@@ -77,7 +77,7 @@ class Locations:
 
     def _fetch(self, entry: Entry, then: Callable[[], None]) -> None:
         """Copy an entry's data here, reconstructing it if it is lost. Call `then` on success or final failure."""
-        if not self.is_away(entry):
+        if not self.needs_transfer(entry):
             then()
             return
         copy = self._references.copy_of(entry)
@@ -90,7 +90,7 @@ class Locations:
         if entry.share is None or entry.share.copy is not copy:
             self._fetch(entry, then)  # its location has changed in the meantime
         elif is_lost(copy.status, copy.value):
-            self._remake(
+            self._reconstruct(
                 entry,
                 entry.value,
                 error_text(copy.value),
@@ -115,11 +115,11 @@ class Locations:
             del now
             self._tickets.answered(ticket.seq, INLINE if failure is None else ERROR, failure)
 
-        self._remake(entry, entry.value, why, on_done)
+        self._reconstruct(entry, entry.value, why, on_done)
         return ticket
 
     @staticmethod
-    def stay(entry: Entry) -> Any:
+    def adopt_copy(entry: Entry) -> Any:
         """Make the local copy the entry's location. Return the error if copying failed."""
         copy = entry.share.copy if entry.share is not None else None
         if copy is not None and copy.status == STORED:
@@ -131,7 +131,7 @@ class Locations:
 
         `then` is called immediately if there is nothing to wait for. The caller must hold the entries.
         """
-        copies = [self._references.copy_of(entry) for entry in entries if self.is_away(entry)]
+        copies = [self._references.copy_of(entry) for entry in entries if self.needs_transfer(entry)]
         missing = [copy for copy in copies if copy.status == PENDING]
         left = len(missing)
 
@@ -176,7 +176,7 @@ class Locations:
     def hand_over(self, oid: ObjectID, recomputed: Entry) -> None:
         """Send a recomputed value to the home of an object that only borrowers still hold."""
         inside = self._take_from(recomputed)
-        self._references.tell_value(oid, *_taken(recomputed), [self._references.oid(inner) for inner in inside])
+        self._references.report_value(oid, *_taken(recomputed), [self._references.oid(inner) for inner in inside])
         for inner in inside:
             self._references.drop(inner)
 
@@ -215,11 +215,11 @@ class ClientEvacuation:
     """Copies owned results from a departing node to this host, and keeps them while they are needed."""
 
     def __init__(
-        self, effects: list[Effect], references: References, places: Locations, direct_links: DirectLinks
+        self, effects: list[Effect], references: References, locations: Locations, direct_links: DirectLinks
     ) -> None:
         self._effects = effects
         self._references = references
-        self._places = places
+        self._locations = locations
         self._direct_links = direct_links
         self._first_notice: dict[NodeID, bool] = {}  # {departing node: whether its first Leaving came directly}
 
@@ -233,17 +233,17 @@ class ClientEvacuation:
         if (direct or self._direct_links.sends_directly(node)) and self._first_notice.pop(node, direct) == direct:
             self._first_notice[node] = direct  # the first of two messages
             return
-        entries = self._references.flee(node)
+        entries = self._references.start_evacuation(node)
         for entry in entries:
             entry.refs += 1  # so that its transfer is reported even if the program drops it meanwhile
-        self._places.when_local(entries, lambda: self._answer(node, entries))
+        self._locations.when_local(entries, lambda: self._reply(node, entries))
 
     def node_gone(self, node: NodeID) -> None:
         """Forget a node that has left or died."""
         self._first_notice.pop(node, None)
 
-    def _answer(self, node: NodeID, entries: list[Entry]) -> None:
-        outcomes = [self._places.location(entry) for entry in entries]
+    def _reply(self, node: NodeID, entries: list[Entry]) -> None:
+        outcomes = [self._locations.location(entry) for entry in entries]
         failures = [failure for status, failure in outcomes if status == ERROR]
         why = error_text(failures[0]) if failures else ""
         if failures:

@@ -6,8 +6,8 @@ before it sends a Hold, or two nodes take each other for dead and forget what th
     HoldsChecksum --matches--> nothing
                   --differs--> Recount --AllHolds--> mismatches --seen again--> repaired
 
-A count is repaired only if two reports, at least APART_S apart, show the same pair of numbers (the holder's and the
-home's), and the home has received no Hold or Release for that count in between.
+A count is repaired only if two reports, at least CONFIRM_AFTER_S apart, show the same pair of numbers (the holder's
+and the home's), and the home has received no Hold or Release for that count in between.
 
 Lowering a count in this way never drops a live reference. A holder records each hold before any process reports it to
 the home, and the holder's own messages arrive in order. The first report may be stale: it can miss a hold that the home
@@ -28,8 +28,8 @@ from zmesh._core.timers import Timers
 from zmesh._wire.ids import PEER_ID_BYTES, ObjectID, PeerID
 from zmesh._wire.messages.objects import AllHolds, HoldsChecksum, Recount, Uncounted
 
-LOOK_S = 10.0
-APART_S = 5.0  # reports closer than this count as one, since homes and holders have independent timers
+POLL_INTERVAL_S = 10.0
+CONFIRM_AFTER_S = 5.0  # reports closer than this count as one, since homes and holders have independent timers
 
 
 @dataclass(slots=True)
@@ -69,7 +69,7 @@ class Reconciliation:
         self._mismatches: dict[PeerID, dict[ObjectID, Mismatch]] = {}
         self._timer = 0
         self.repaired = 0  # the total number of counts repaired
-        self.of_clients: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
+        self.client_handlers: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
             HoldsChecksum: lambda peer, m, now: self.check_total(peer, m.total),
             AllHolds: lambda peer, m, now: self.compare(peer, m.objects, now),
         }
@@ -109,7 +109,7 @@ class Reconciliation:
             self._effects.append(Send(holder, Recount()))
 
     def _schedule_poll(self, now: float) -> None:
-        self._timer = self._timers.set(now + LOOK_S, self._poll_silent_holders)
+        self._timer = self._timers.set(now + POLL_INTERVAL_S, self._poll_silent_holders)
 
     def _poll_silent_holders(self, now: float) -> None:
         """Request a recount from holders that sent no checksum: they believe they hold nothing, or are suspended."""
@@ -139,7 +139,7 @@ class Reconciliation:
             mismatch = before.get(oid)
             if mismatch is None or (mismatch.reported, mismatch.counted) != (theirs, ours):
                 mismatch = Mismatch(theirs, ours, now)
-            if mismatch.since_s + APART_S <= now:
+            if mismatch.since_s + CONFIRM_AFTER_S <= now:
                 confirmed.append(oid)
             else:
                 mismatches[oid] = mismatch

@@ -218,18 +218,18 @@ class References:
         if entry.status == STORED and entry.refs:
             self.catalog.add(entry, spec)
         if share is not None and share.promoted:
-            self.tell(entry)
+            self.report(entry)
         if entry.status == STORED and self._leavers and self._is_stored_on(entry, self._leavers):
             self.copy_of(entry)
         if not entry.refs:
             self.free_if_unused(entry)
 
-    def tell(self, entry: Entry) -> None:
+    def report(self, entry: Entry) -> None:
         """Send the current value of a promoted entry to its home node."""
         inside = [self.oid(inner) for inner in entry.share.inside] if entry.share is not None else []
-        self.tell_value(self.oid(entry), entry.status, entry.value, inside)
+        self.report_value(self.oid(entry), entry.status, entry.value, inside)
 
-    def tell_value(self, oid: ObjectID, status: int, value: Any, inside: list[ObjectID]) -> None:
+    def report_value(self, oid: ObjectID, status: int, value: Any, inside: list[ObjectID]) -> None:
         """Send the value of an owned object to its home node."""
         self._effects.append(Send(self.node, Resolve([(oid, status, value, inside)])))
         self.hold_for_home(inside)
@@ -377,7 +377,7 @@ class References:
 
     def _is_stored_on(self, entry: Entry, nodes: dict[NodeID, bool]) -> bool:
         """Return whether an entry is stored remotely, on one of these nodes."""
-        return node_of(entry.value) in nodes and self._pulls.is_far(entry.value)
+        return node_of(entry.value) in nodes and self._pulls.is_remote(entry.value)
 
     def copy_of(self, entry: Entry) -> Copy:
         """Return the local copy of a remote entry. Request it if there is none or the last transfer failed."""
@@ -388,7 +388,7 @@ class References:
             share.copy = self._pulls.want(self.oid(entry), entry.value)
         return share.copy
 
-    def flee(self, node: NodeID) -> list[Entry]:
+    def start_evacuation(self, node: NodeID) -> list[Entry]:
         """Return the owned entries to evacuate from a departing node, except promoted ones, which their home copies.
 
         Results that arrive from that node later are copied here immediately.

@@ -87,11 +87,11 @@ class Replicas:
         self._fetching: dict[ObjectID, bool] = {}  # {own object that is copied here in order to be passed on: True}
         self._crowded_s: dict[ObjectID, float] = {}  # {orphaned replica: when its space was first needed}
         self._searches: dict[ObjectID, Search] = {}
-        self.of_clients: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
+        self.client_handlers: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
             Replicate: lambda peer, m, now: self.replicate(peer, m.request, m.oid, m.copies),
             Seek: lambda peer, m, now: self.seek(peer, m.objects),
         }
-        self.of_nodes: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
+        self.node_handlers: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
             KeepReplica: lambda node, m, now: self.keep(m.oid, m.place, node),
             SmallReplica: lambda node, m, now: self._keep_small(m.oid, m.value),
             Replicated: lambda node, m, now: self.replicated(node, m.oid, m.why),
@@ -105,22 +105,22 @@ class Replicas:
     def replicate(self, peer: PeerID, request: int, oid: ObjectID, copies: int) -> None:
         """Replicate an object on `copies` hosts, including this one. The reply is ReplicaCount."""
         replicated = self._replicated[oid] = ReplicatedObject(
-            self._directory.place_of(oid), copies - 1, requester=(peer, request)
+            self._directory.location_of(oid), copies - 1, requester=(peer, request)
         )
         self._fill(oid, replicated)
 
     def leave(self, objects: list[ObjectID]) -> None:
         """Before this node exits, hand these objects and all orphaned replicas over to other hosts."""
-        places = {oid: self._copies.place_of(oid) for oid, requester in self._kept.items() if not requester}
+        locations = {oid: self._copies.location_of(oid) for oid, requester in self._kept.items() if not requester}
         small = dict(self._small)
         for oid in objects:
             if (value := self._directory.small_value(oid)) is not None:
                 small[oid] = value
             else:
-                places[oid] = self._copies.place_of(oid) or self._directory.place_of(oid)
+                locations[oid] = self._copies.location_of(oid) or self._directory.location_of(oid)
         for oid, value in small.items():
             self._effects += [Send(node_peer(node), SmallReplica(oid, value)) for node in _best(oid, self._members, 2)]
-        for oid, location in places.items():
+        for oid, location in locations.items():
             replicated = self._replicated.setdefault(oid, ReplicatedObject(location, 1))
             replicated.wanted = max(1, replicated.wanted)
             if location is None or oid in self._kept or node_of(location) not in self._members:
@@ -176,7 +176,7 @@ class Replicas:
         known, self._kept[oid] = oid in self._kept, requester or oid[:NODE_ID_BYTES]
         if not known:
             self._copies.keep(oid, *location)
-        elif self._copies.place_of(oid) is not None:
+        elif self._copies.location_of(oid) is not None:
             self.copied(oid, "")
 
     def _keep_small(self, oid: ObjectID, value: Outcome) -> None:
@@ -192,7 +192,7 @@ class Replicas:
         """Handle a finished or failed transfer. Return False if it was not for replication."""
         if self._fetching.pop(oid, False):
             if (replicated := self._replicated.get(oid)) is not None:
-                replicated.location = self._copies.place_of(oid) or replicated.location
+                replicated.location = self._copies.location_of(oid) or replicated.location
                 self._fill(oid, replicated)
             return True
         if oid not in self._kept:
@@ -208,7 +208,7 @@ class Replicas:
         if self._kept.pop(oid, None) is not None:
             self._copies.drop(oid)
 
-    def make_room(self, now: float, *, can_spill: bool) -> None:
+    def free_space(self, now: float, *, can_spill: bool) -> None:
         """Drop orphaned replicas from a full store: after ORPHAN_S, or at once if spilling is impossible."""
         for oid in [oid for oid, counted in self._kept.items() if not counted]:
             if not can_spill or now - self._crowded_s.setdefault(oid, now) >= ORPHAN_S:
@@ -222,7 +222,7 @@ class Replicas:
             if oid in self._small:
                 self._effects.append(Send(peer, Fetched([(oid, *self._small[oid])])))
                 continue
-            location = self._copies.place_of(oid)
+            location = self._copies.location_of(oid)
             if location is not None:
                 self._effects.append(Send(peer, Fetched([(oid, STORED, location)])))
                 continue
@@ -237,7 +237,7 @@ class Replicas:
         """Another node looks for a copy."""
         if oid in self._small:  # ReplicaAt follows for earlier releases, which ignore this
             self._effects.append(Send(node_peer(node), SmallReplica(oid, self._small[oid])))
-        self._effects.append(Send(node_peer(node), ReplicaAt(oid, self._copies.place_of(oid) or ())))
+        self._effects.append(Send(node_peer(node), ReplicaAt(oid, self._copies.location_of(oid) or ())))
 
     def found(self, node: NodeID, oid: ObjectID, location: Location | Nothing) -> None:
         """Handle a reply to AskReplica. An empty `location` means that the member has no copy."""

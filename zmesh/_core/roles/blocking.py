@@ -2,7 +2,7 @@
 
 from zmesh._core.actors.caller import ActorCalls
 from zmesh._core.actors.server import ActorServer
-from zmesh._core.tasks.thief import ThiefHalf
+from zmesh._core.tasks.thief import Attachment
 from zmesh._core.tasks.victim import Victim
 from zmesh._core.timers import Timers
 
@@ -16,7 +16,7 @@ class Blocking:
     """Tracks whether a worker's task or actor is blocked in a wait."""
 
     def __init__(
-        self, timers: Timers, thief: ThiefHalf, server: ActorServer, victim: Victim, actors: ActorCalls
+        self, timers: Timers, thief: Attachment, server: ActorServer, victim: Victim, actors: ActorCalls
     ) -> None:
         self._actors = actors
         self._victim = victim

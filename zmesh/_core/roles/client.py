@@ -113,22 +113,22 @@ class ClientCore:
         self.nested = NestedReferences(
             effects, self.tickets, self.references, shared=lambda handle: self.actors.shared(handle)
         )
-        self.places = Locations(
+        self.locations = Locations(
             effects,
             self.tickets,
             self.references,
             self.pulls,
-            remake=lambda entry, location, why, then: self.lineage.remake(entry, location, why, then),
+            reconstruct=lambda entry, location, why, then: self.lineage.reconstruct(entry, location, why, then),
         )
-        self.rescue = ClientEvacuation(effects, self.references, self.places, self.direct_links)
+        self.evacuation = ClientEvacuation(effects, self.references, self.locations, self.direct_links)
         self.victim = Victim(node, effects, timers, self.references, lambda task, now: self.tasks.limit_time(task, now))
         push = self.queue_task  # share one bound method among the components
-        self.tasks = OwnedTasks(effects, timers, self.references, self.nested, self.places, self)
+        self.tasks = OwnedTasks(effects, timers, self.references, self.nested, self.locations, self)
         self.lineage = Lineage(
             effects,
             timers,
             references=self.references,
-            places=self.places,
+            locations=self.locations,
             tasks=self.tasks,
             needed=lambda: len(self.victim.totals) > 1,
         )
@@ -197,9 +197,9 @@ class ClientCore:
             actors=actors,
             groups=self.groups,
             references=references,
-            places=self.places,
+            locations=self.locations,
         )
-        self.looks = ClientMonitoring(
+        self.monitoring = ClientMonitoring(
             self.me,
             effects,
             timers,
@@ -215,19 +215,27 @@ class ClientCore:
             timers,
             self.reasons,
             self.unresolved.all,
-            lambda: [*references.awaited(), *self.places.coming, *self.groups.awaited()],
+            lambda: [*references.awaited(), *self.locations.coming, *self.groups.awaited()],
         )
 
     def rename(self, me: PeerID) -> None:
         """Change this core's PeerID. A worker inherits a core that the fork server has created in advance."""
-        for part in (self, self.writers, self.direct_links, self.references, self.spreading, self.reasons, self.looks):
+        for part in (
+            self,
+            self.writers,
+            self.direct_links,
+            self.references,
+            self.spreading,
+            self.reasons,
+            self.monitoring,
+        ):
             part.me = me
 
     # Inputs from the user's threads.
 
     def new_spec(self, job: PeerID, name: str, shape: dict[str, int], **options: Any) -> Spec:
         """Register one function with one set of options."""
-        spec = Spec(self.specs.made, job, short_name(name), shape, **options)
+        spec = Spec(self.specs.next_index, job, short_name(name), shape, **options)
         self.specs.add(spec)
         failure = self.groups.need(shape, spec.shape_key)
         if failure is not None:
@@ -287,18 +295,18 @@ class ClientCore:
         del peer
         self.welcome = message
         if not self.victim.totals:
-            self.victim.know([message.total])
+            self.victim.set_totals([message.total])
         self.victim.serve(now)
 
     def _members_changed(self, peer: PeerID, message: MembersChanged, now: float) -> None:
         """Re-evaluate infeasible tasks and the demand for workers after a membership change."""
         del peer
         before, self.others_lack_files = self.victim.totals, message.others_lack_files
-        self.victim.know(message.totals)
+        self.victim.set_totals(message.totals)
         self.unschedulable.members_changed(before)
         self.spreading.members_changed(now)
         self.actors.members_changed(message.totals)
-        self.victim.ask_anew(now)
+        self.victim.resend_demands(now)
         if self.victim.host_filter is not None:
             self.victim.serve(now)
 
@@ -308,7 +316,7 @@ class ClientCore:
         self.tasks.streams.node_gone(message.node)
         self.groups.node_gone(message.node, message.why, now)
         self.direct_links.node_gone(message.node)
-        self.rescue.node_gone(message.node)
+        self.evacuation.node_gone(message.node)
         self.leases.node_gone(message.node, message.why, now)
         self.references.node_gone(message.node)
         self.tickets.node_gone(message.node)
@@ -336,13 +344,13 @@ class ClientCore:
         """Another process cancels a task or call of ours. `force` never kills an actor."""
         del peer
         entry = self.references.find(message.object)
-        task = None if entry is None else self.tasks.maker_of(entry)
+        task = None if entry is None else self.tasks.producer_of(entry)
         if task is not None and type(task) is not Creation:
             self.unresolved.cancel(task, now, force=message.force and type(task) is Task, recursive=message.recursive)
 
     def _trim(self, peer: PeerID, message: Trim, now: float) -> None:
         del peer, message, now
-        self.lineage.make_room()
+        self.lineage.free_space()
         self.effects.append(Recycle([]))
 
     # The interfaces TaskOwner and ReleaseListener.
@@ -354,9 +362,9 @@ class ClientCore:
             return
         if type(task) is Creation:
             self.actors.starting(task, now)
-        if task.spec.turns is not None:
+        if task.spec.round_robin is not None:
             if self.host_failures.overrides_spreading(task):
-                task.spec = task.spec.turns.base
+                task.spec = task.spec.round_robin.base
             else:
                 self.spreading.place(task, now)
         self.victim.push(task, now, front=front)
@@ -388,7 +396,7 @@ class ClientCore:
 
     def failure_dropped(self, entry: Entry) -> None:
         """Report a task's error if the program has not retrieved it."""
-        self.tasks.unseen.dropped(entry)
+        self.tasks.unhandled.dropped(entry)
 
     def check(self) -> None:
         """Verify the tables; for tests and the simulator."""
@@ -414,12 +422,12 @@ class ClientCore:
         hold_reporter=HoldReporter.handles,
         leases=TaskLeases.handles,
         lineage=Lineage.handles,
-        looks=ClientMonitoring.handles,
+        monitoring=ClientMonitoring.handles,
         output=OutputReader.handles,
         pulls=Pulls.handles,
         reasons=Reasons.handles,
         references=References.handles,
-        rescue=ClientEvacuation.handles,
+        evacuation=ClientEvacuation.handles,
         direct_links=DirectLinks.handles,
         spreading=Spreading.handles,
         stalls=Stalls.handles,

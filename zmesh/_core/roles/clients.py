@@ -21,7 +21,7 @@ class Clients:
     """The clients of one node.
 
     Attributes:
-        here: The registered local clients.
+        local: The registered local clients.
         dead_elsewhere: The set of remote clients that are dead, but whose node has not yet sent PeersGone.
     """
 
@@ -34,9 +34,9 @@ class Clients:
         resources: Resources,
         remote_nodes: RemoteNodes,
     ) -> None:
-        self.here: dict[PeerID, Client] = {}
+        self.local: dict[PeerID, Client] = {}
         self.dead_elsewhere: dict[PeerID, bool] = {}
-        self._far_configs: dict[PeerID, dict[str, Any]] = {}  # {remote job: the configuration of its workers here}
+        self._remote_configs: dict[PeerID, dict[str, Any]] = {}  # {remote job: the configuration of its workers here}
         self.others_lack_files = False  # see MembersChanged
         self._node = node
         self._host = host
@@ -52,30 +52,30 @@ class Clients:
     def alive(self, peer: PeerID) -> bool:
         """Whether a client is alive. A remote one is presumed alive until reported dead, and is watched from now on."""
         if peer[:NODE_ID_BYTES] == self._node:
-            return peer in self.here
+            return peer in self.local
         return peer not in self.dead_elsewhere and self._remote_nodes.alive(peer)
 
     def is_owner(self, peer: PeerID) -> bool:
         """Whether a client owns detached actors."""
-        return peer in self.here and self.here[peer].kind is ClientKind.OWNER
+        return peer in self.local and self.local[peer].kind is ClientKind.OWNER
 
     def pid_of(self, peer: PeerID) -> int:
         """Return the pid of a local client, or 0 if it is unknown."""
-        return self.here[peer].pid if peer in self.here else 0
+        return self.local[peer].pid if peer in self.local else 0
 
     def config_of(self, job: PeerID) -> dict[str, Any]:
         """Return the configuration that a program's workers inherit."""
-        return self.here[job].config if job in self.here else self._far_configs.get(job, {})
+        return self.local[job].config if job in self.local else self._remote_configs.get(job, {})
 
     # Changes.
 
     def set_config(self, job: PeerID, config: dict[str, Any]) -> None:
         """Store the configuration of a remote program that has workers here."""
-        self._far_configs[job] = config
+        self._remote_configs[job] = config
 
     def job_ended(self, job: PeerID) -> None:
         """Drop the stored configuration of a program that has exited."""
-        self._far_configs.pop(job, None)
+        self._remote_configs.pop(job, None)
 
     def greet(self, peer: PeerID, message: Hello, worker: Worker | None, now: float) -> bool:
         """Reply to a Hello, and return whether the client was accepted. `worker` is set if this node forked it."""
@@ -89,7 +89,7 @@ class Clients:
         self._effects.append(Send(peer, welcome))
         if refused:
             return False
-        self.here[peer] = Client(ClientKind(message.kind), message.pid, dict(message.config))
+        self.local[peer] = Client(ClientKind(message.kind), message.pid, dict(message.config))
         if message.kind == ClientKind.DRIVER and (template := template_of(peer, message.config, ())) is not None:
             self._effects.append(Prepare(template))
         return True
@@ -114,7 +114,7 @@ class Clients:
 
     def become_owner(self, worker: Worker, config: dict[str, Any]) -> None:
         """Make a worker a job of its own, so that the detached actors that it owns outlive the original program."""
-        self.here[worker.peer] = Client(ClientKind.OWNER, worker.pid, dict(config or self.config_of(worker.job)))
+        self.local[worker.peer] = Client(ClientKind.OWNER, worker.pid, dict(config or self.config_of(worker.job)))
         worker.job = worker.victim = worker.peer
         # Stop waiting for the original program to print its output, because that program may exit.
         self._effects.append(ReadOutput(worker.peer, 0))
@@ -122,7 +122,7 @@ class Clients:
     def host_leaves(self, seconds: float, now: float) -> None:
         """Notify local clients that this host leaves within `seconds`, so that they can save their state."""
         self._leaves_s = now + seconds
-        self._effects += [Send(peer, HostLeaves(seconds)) for peer in self.here]
+        self._effects += [Send(peer, HostLeaves(seconds)) for peer in self.local]
 
     # Members.
 
@@ -134,7 +134,7 @@ class Clients:
     def _send_members(self, now: float) -> None:
         del now
         self._timer = 0
-        self._effects += [Send(peer, self._members()) for peer in self.here]
+        self._effects += [Send(peer, self._members()) for peer in self.local]
 
     def _members(self) -> MembersChanged:
         totals = [dict(self._resources.total), *(dict(total) for total in self._remote_nodes.usable)]

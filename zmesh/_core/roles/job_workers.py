@@ -37,7 +37,7 @@ class JobWorkers:
         # {live job: its exited workers, whose segments may still hold objects}
         self._ended: dict[PeerID, list[PeerID]] = {}
         self._ending: dict[PeerID, int] = {}  # {job that is waiting for its workers to exit: ID of its EndJob request}
-        self.of_clients: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
+        self.client_handlers: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
             WorkerFree: self._free,
             Blocked: self._blocked,
             Unblocked: self._unblocked,
@@ -113,7 +113,7 @@ class JobWorkers:
         victim = self._memory_monitor.victim(workers, self._host.executing, inspect, now)
         if victim is not None:
             self._effects.append(KillProcess(victim))
-        others_wait = any(demand.lacks > 0 for demand in matchmaking.demands.values())
+        others_wait = any(demand.deficit > 0 for demand in matchmaking.demands.values())
         for worker in workers:
             is_idle = worker.state is IDLE and worker.job and not worker.reason
             if is_idle and (others_wait or _holds_memory(worker, inspect)):

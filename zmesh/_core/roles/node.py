@@ -28,8 +28,8 @@ from zmesh._core.objects.replicas import Replicas
 from zmesh._core.output.flow import OutputFlow
 from zmesh._core.records import ClientKind, Limits
 from zmesh._core.roles.clients import Clients
-from zmesh._core.roles.foreign_work import ForeignWork
 from zmesh._core.roles.job_workers import JobWorkers
+from zmesh._core.roles.remote_work import RemoteWork
 from zmesh._core.roles.status import NO_TRAFFIC, NodeStatus
 from zmesh._core.scheduling.matchmaking import Matchmaking
 from zmesh._core.scheduling.memory_monitor import MemoryMonitor
@@ -111,7 +111,7 @@ class NodeCore:
         self.remote_nodes = RemoteNodes(node, effects)
         self.clients = Clients(node, host, effects, timers, self.resources, self.remote_nodes)
         self.detours = Detours(rng, self.remote_nodes.hosts, self._cannot_reach, self.traffic_stalled)
-        self.links = Links(effects, timers, known=self.remote_nodes.hears, detours=self.detours)
+        self.links = Links(effects, timers, known=self.remote_nodes.accepts_from, detours=self.detours)
         self.offered_links = OfferedLinks(node, rng, effects, self.links, address=host.address)
         self.unknown_nodes = UnknownNodes(effects, timers, send=self.forward, dead=self.links.ended)
         self._create_scheduling(rng, limits)
@@ -130,10 +130,10 @@ class NodeCore:
             groups=self.groups,
             directory=self.directory,
             copies=self.copies,
-            accepts_work=lambda now: self.foreign_work.accepts_work(now),
+            accepts_work=lambda now: self.remote_work.accepts_work(now),
             has_pools=lambda: bool(self.pools.known),
         )
-        self.foreign_work = ForeignWork(
+        self.remote_work = RemoteWork(
             host,
             effects,
             clients=self.clients,
@@ -146,7 +146,7 @@ class NodeCore:
             status=self.status,
             offers=self.offers,
         )
-        self.looks = NodeMonitoring(node, host, effects, timers, clients=self._watched)
+        self.monitoring = NodeMonitoring(node, host, effects, timers, clients=self._watched)
         self.pools = Autoscaler(
             node,
             effects,
@@ -156,8 +156,8 @@ class NodeCore:
             clock=host.clock,
             guest=not total,
         )
-        self._of_clients = self._handlers_of_clients()
-        self._of_nodes = self._handlers_of_nodes()
+        self._client_handlers = self._create_client_handlers()
+        self._node_handlers = self._create_node_handlers()
 
     def _create_scheduling(self, rng: random.Random, limits: Limits) -> None:
         effects, clients, remote_nodes = self._effects, self.clients, self.remote_nodes
@@ -202,7 +202,7 @@ class NodeCore:
         self.copies = Copies(node_peer(node), effects, timers, reachable=members.__contains__, copied=self._copied)
         self.kept_segments = KeptSegments(effects)
         self.evacuation = Evacuation(
-            node, effects, copies=self.copies, members=members, clients=clients.here, directly=self.offered_links.names
+            node, effects, copies=self.copies, members=members, clients=clients.local, directly=self.offered_links.names
         )
         self.dead_holders = DeadHolders(node, effects, timers, members=members, release=self._release_dead_holder)
         self.remote_references = RemoteReferences(node, effects, wake=lambda: self.hold_reporter.wake())
@@ -228,7 +228,7 @@ class NodeCore:
         hosts = self.remote_nodes.hosts
         self.replicas = Replicas(effects, copies=self.copies, members=hosts, directory=self.directory)
         self.listing = Listing(
-            node, effects, timers, host=self.host, clients=clients.here, directory=self.directory, copies=self.copies
+            node, effects, timers, host=self.host, clients=clients.local, directory=self.directory, copies=self.copies
         )
 
     def _create_actors(self) -> None:
@@ -241,27 +241,27 @@ class NodeCore:
             alive=self.clients.alive,
             members=lambda: list(others),
             held=lambda oid: oid in self.directory,
-            nameless=self._name_lost,
+            name_lost=self._name_lost,
             homes=lambda: [*own, *hosts],
         )
 
-    def _handlers_of_nodes(self) -> dict[type[Any], Callable[[NodeID, Any, float], None]]:
+    def _create_node_handlers(self) -> dict[type[Any], Callable[[NodeID, Any, float], None]]:
         return {
             WatchPeers: lambda node, m, now: self.remote_nodes.watch(node, m.peers, self._is_counted_holder),
             PeersGone: self._peers_gone,
             PeersDied: self._peers_died,
-            Leaving: lambda node, m, now: self.evacuation.leaving(node, self.directory.lying_on(node)),
+            Leaving: lambda node, m, now: self.evacuation.leaving(node, self.directory.stored_on(node)),
             Evacuated: lambda node, m, now: self.evacuation.member_evacuated(node, m),
             Recount: lambda node, m, now: self.hold_reporter.recount(node_peer(node)),
             Uncounted: lambda node, m, now: self.remote_references.lost(m.objects),
-            **self.foreign_work.of_nodes,
-            **self.groups.of_nodes,
-            **self.kept_segments.of_nodes,
-            **self.pools.of_nodes,
-            **self.replicas.of_nodes,
+            **self.remote_work.node_handlers,
+            **self.groups.node_handlers,
+            **self.kept_segments.node_handlers,
+            **self.pools.node_handlers,
+            **self.replicas.node_handlers,
         }
 
-    def _handlers_of_clients(self) -> dict[type[Any], Callable[[PeerID, Any, float], None]]:
+    def _create_client_handlers(self) -> dict[type[Any], Callable[[PeerID, Any, float], None]]:
         directory = self.directory
         return {
             Hello: self._hello,
@@ -272,8 +272,8 @@ class NodeCore:
             CancelObject: self._cancel_object,
             ListObjects: self.listing.request,
             Objects: self.listing.answered,
-            Look: self.looks.request,
-            Seen: self.looks.answered,
+            Look: self.monitoring.request,
+            Seen: self.monitoring.answered,
             Promote: lambda peer, m, now: directory.promote(peer, m.request, m.objects),
             Resolve: lambda peer, m, now: directory.resolve(m.objects),
             Hold: lambda peer, m, now: directory.hold(peer, m.request, m.holders),
@@ -283,20 +283,20 @@ class NodeCore:
             DeathHandled: lambda peer, m, now: self.dead_holders.handled(peer, m.worker),
             FreeSegments: self._free_segments,
             Pull: lambda peer, m, now: self.copies.pull(peer, m.objects, now),
-            ReleaseCopies: lambda peer, m, now: self.copies.let_go(peer, m.objects, now),
+            ReleaseCopies: lambda peer, m, now: self.copies.release(peer, m.objects, now),
             Switch: self.offered_links.switch,
             Carry: self.offered_links.carried,
             Evacuated: lambda peer, m, now: self.evacuation.evacuated(peer, m),
-            **self.actors.of_clients,
-            **self.directory.of_clients,
-            **self.foreign_work.of_clients,
-            **self.groups.of_clients,
-            **self.job_workers.of_clients,
-            **self.outputs.of_clients,
-            **self.pools.of_clients,
-            **self.reconciliation.of_clients,
-            **self.replicas.of_clients,
-            **self.status.of_clients,
+            **self.actors.client_handlers,
+            **self.directory.client_handlers,
+            **self.remote_work.client_handlers,
+            **self.groups.client_handlers,
+            **self.job_workers.client_handlers,
+            **self.outputs.client_handlers,
+            **self.pools.client_handlers,
+            **self.reconciliation.client_handlers,
+            **self.replicas.client_handlers,
+            **self.status.client_handlers,
         }
 
     # Messages.
@@ -307,13 +307,13 @@ class NodeCore:
         is_remote = node != self.node
         if is_remote and node not in self.remote_nodes.totals:
             return  # a late message from a dead member
-        handle = self._of_clients.get(type(message))
-        node_handler = self._of_nodes.get(type(message)) if is_remote and peer == node_peer(node) else None
+        handle = self._client_handlers.get(type(message))
+        node_handler = self._node_handlers.get(type(message)) if is_remote and peer == node_peer(node) else None
         if node_handler is not None:
             node_handler(node, message, now)
         elif handle is None or (is_remote and type(message) in (Hello, Demand)):
             self._effects.append(Warn(f"{type(message).__name__} from {peer.hex()} is not for a node: dropped"))
-        elif not is_remote and peer not in self.clients.here and type(message) is not Hello:
+        elif not is_remote and peer not in self.clients.local and type(message) is not Hello:
             return  # a late message from a dead process
         else:
             handle(peer, message, now)
@@ -322,19 +322,19 @@ class NodeCore:
         """Forward a frame to a peer on another host."""
         node = to[:NODE_ID_BYTES]
         if node in self.remote_nodes.totals:
-            if source in self.clients.here:
+            if source in self.clients.local:
                 self.dead_holders.sent_to(source, node)
             elif source != node_peer(self.node) and lends(frame):
                 return
             self.links.send(self.offered_links.names.get(to, node), source, to, frame, now)
-        elif source in self.clients.here:
+        elif source in self.clients.local:
             self.unknown_nodes.keep(node, source, to, frame, now)
 
     def _hello(self, peer: PeerID, message: Hello, now: float) -> None:
         worker = self.matchmaking.workers.get(peer)
         if self.clients.greet(peer, message, worker, now) and worker is not None:
             worker.pid = message.pid
-            self.matchmaking.said_hello(worker, now)
+            self.matchmaking.worker_registered(worker, now)
 
     def _demand(self, peer: PeerID, m: Demand, now: float) -> None:
         self.stalled_programs.heard_from(peer, now)
@@ -352,7 +352,7 @@ class NodeCore:
         """Forward a cancellation to the owner, to which the sender may have no connection."""
         del peer, now
         owner = message.object[:PEER_ID_BYTES]
-        if owner in self.clients.here:
+        if owner in self.clients.local:
             self._effects.append(Send(owner, message))
 
     def _free_segments(self, peer: PeerID, message: FreeSegments, now: float) -> None:
@@ -378,7 +378,7 @@ class NodeCore:
         owner, seq, attempt = (box.owner, box.seq, box.attempt) if box is not None else (b"", 0, 0)
         _, _, last_line = tail.strip().rpartition("\n")
         self.matchmaking.worker_gone(worker, now, last_line)
-        self.clients.here.pop(peer, None)
+        self.clients.local.pop(peer, None)
         self.copies.client_gone(peer, now)
         borrowers = {victim: 1 for victim in worker.victims if self.clients.alive(victim)}
         notice = WorkerDied(peer, worker.pid, status, owner, seq, attempt, worker.reason or reason, tail)
@@ -401,7 +401,7 @@ class NodeCore:
 
     def client_ended(self, peer: PeerID, now: float) -> None:
         """Clean up after a driver or observer that has died or sent Goodbye."""
-        if self.clients.here.pop(peer, None) is None:
+        if self.clients.local.pop(peer, None) is None:
             return
         self.dead_holders.client_died(peer, self._client_died(peer, {}), self.remote_nodes.watchers(peer))
         self.copies.client_gone(peer, now)
@@ -463,7 +463,7 @@ class NodeCore:
         self._effects.append(Warn(f"{peer.hex()} is dropped: {why}"))
         if peer in self.matchmaking.workers:
             self._effects += [Send(peer, Expelled(why)), KillProcess(peer)]
-        elif peer in self.clients.here:
+        elif peer in self.clients.local:
             self._effects.append(Send(peer, Expelled(why)))
             self.client_ended(peer, now)
 
@@ -472,7 +472,7 @@ class NodeCore:
     def leave(self, seconds: float, now: float) -> None:
         """Begin a graceful shutdown: accept no more remote work, and give running tasks `seconds` to finish."""
         self.clients.host_leaves(seconds, now)
-        self.foreign_work.drain(now)
+        self.remote_work.drain(now)
         self.pools.leave()
 
     def member_up(self, node: NodeID, total: Shape, now: float, python: str = "") -> None:
@@ -521,7 +521,7 @@ class NodeCore:
 
     def _notify_programs(self, text: str) -> None:
         self._effects += [
-            Send(peer, Notice(text)) for peer, client in self.clients.here.items() if client.kind is ClientKind.DRIVER
+            Send(peer, Notice(text)) for peer, client in self.clients.local.items() if client.kind is ClientKind.DRIVER
         ]
 
     def _address_of(self, node: NodeID) -> str:
@@ -533,7 +533,7 @@ class NodeCore:
             self._restart_link(node, f"it cannot connect to {self._address_of(self.node)}", now)
         if load.get("problem", "").startswith(NO_TRAFFIC):  # a program prints equal notices once
             self._notify_programs(f"on node {node.hex()}, {load['problem']}")
-        self.foreign_work.load_changed(node, load, now)
+        self.remote_work.load_changed(node, load, now)
 
     def link_ended(self, node: NodeID, why: str, now: float) -> None:
         """Handle a live member that had declared this node dead: discard all shared state, and add it again."""
@@ -542,7 +542,7 @@ class NodeCore:
             self._forget_member(node, why, now)
             self.remote_nodes.up(node, total, foreign=foreign)
             self.dead_holders.node_came_back(node)
-            self.actors.names.taken_for_dead(now)
+            self.actors.names.declared_dead(now)
             self.actors.names.members_changed(now)
 
     def _forget_member(self, node: NodeID, why: str, now: float) -> None:
@@ -564,7 +564,7 @@ class NodeCore:
         self.node_leases.node_gone(node, self.matchmaking.demands.get)
         self.offers.node_gone(node)
         self.kept_segments.node_gone(node)
-        self._effects += [Send(peer, NodeGone(node, why)) for peer in self.clients.here]
+        self._effects += [Send(peer, NodeGone(node, why)) for peer in self.clients.local]
         self.clients.members_changed(now)
         self.matchmaking.match(now)
 
@@ -576,7 +576,7 @@ class NodeCore:
             elif peer not in self.clients.dead_elsewhere and not message.back:
                 if self.remote_nodes.known(peer):  # its node will follow up with PeersGone
                     self.clients.dead_elsewhere[peer] = True
-                self.dead_holders.far_client_died(peer, self._remote_client_gone(peer, now))
+                self.dead_holders.remote_client_died(peer, self._remote_client_gone(peer, now))
         self.matchmaking.match(now)
 
     def _peers_gone(self, node: NodeID, message: PeersGone, now: float) -> None:
@@ -602,7 +602,7 @@ class NodeCore:
     def round_finished(self, now: float) -> None:
         """Watch the clients that have demands, and exchange work with other nodes."""
         self.stalled_programs.watch(now)
-        self.foreign_work.matched(now)
+        self.remote_work.matched(now)
 
     # The interface GroupContext.
 
@@ -612,7 +612,7 @@ class NodeCore:
 
     def is_draining(self) -> bool:
         """Return whether this node has stopped accepting work."""
-        return self.foreign_work.draining
+        return self.remote_work.draining
 
     def register_group_name(self, name: str, group: bytes, description: bytes, then: Callable[[bytes], None]) -> None:
         """Register a placement group's name, and call `then` with the ID of the group that holds it."""
@@ -630,7 +630,7 @@ class NodeCore:
 
     def _is_counted_holder(self, peer: PeerID) -> bool:
         """Whether a peer is a live local client, a dead one whose references are still counted, or this node."""
-        return peer in self.clients.here or peer in self.dead_holders or peer == node_peer(self.node)
+        return peer in self.clients.local or peer in self.dead_holders or peer == node_peer(self.node)
 
     def _name_lost(self, namespace: str, name: str, what: ObjectID) -> None:
         """Handle an actor or group whose name was reassigned while this node was considered dead.
@@ -638,7 +638,7 @@ class NodeCore:
         A detached one could never be looked up again, so it is stopped.
         """
         if namespace == GROUPS:
-            self._timers.set(0.0, lambda now: self.groups.coordinator.nameless(what, now))
+            self._timers.set(0.0, lambda now: self.groups.coordinator.name_lost(what, now))
         elif self.clients.is_owner(what[:PEER_ID_BYTES]):
             self.actors.directory.kill(KillActor(what, no_restart=True, superseded=True))
         text = f"{name!r} was assigned to another owner while this node was considered dead"
@@ -657,7 +657,7 @@ class NodeCore:
         workers, executes = self.matchmaking.workers, self.matchmaking.executes
         return {
             peer: client.pid
-            for peer, client in self.clients.here.items()
+            for peer, client in self.clients.local.items()
             if client.kind is not ClientKind.OBSERVER and (with_idle or peer not in workers or executes(workers[peer]))
         }
 

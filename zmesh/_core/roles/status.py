@@ -107,7 +107,7 @@ class NodeStatus:
         self._unreachable: dict[NodeID, str] = {}
         self._stall, self._stall_timer = "", 0
         self._store = {"used": 0, "capacity": 0, "spilled": 0}  # in bytes
-        self.of_clients: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
+        self.client_handlers: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
             StatusRequest: self._ask_status,
             AskBooked: self._ask_booked,
             HostAvoided: lambda peer, m, now: self._set_avoided(m.reason, m.seconds, now),
@@ -147,7 +147,7 @@ class NodeStatus:
         """Return why this node gets less work than its resources allow, or ""."""
         avoided = self._avoided and f"avoided because {self._avoided}"
         cut_off = next(iter(self._unreachable.values()), "")
-        text = cut_off or self._stall or self._matchmaking.start_problem or avoided or self._memory_monitor.short
+        text = cut_off or self._stall or self._matchmaking.start_problem or avoided or self._memory_monitor.shortage
         return "".join(filter(str.isprintable, text.encode()[:PROBLEM_BYTES_MAX].decode(errors="ignore")))
 
     def load(self) -> dict[str, Any]:
@@ -226,7 +226,7 @@ class NodeStatus:
         spared = self._spared()
         programs = sum(
             client.kind in (ClientKind.DRIVER, ClientKind.OWNER) and peer not in spared
-            for peer, client in self._clients.here.items()
+            for peer, client in self._clients.local.items()
         )
         workers = sum(
             worker.booking is not None and worker.victim not in spared for worker in self._matchmaking.workers.values()
@@ -235,7 +235,7 @@ class NodeStatus:
 
     def _spared(self) -> dict[PeerID, bool]:
         """Return the local owners of detached actors that have no actors, or only replaceable ones."""
-        spared = {peer: True for peer, client in self._clients.here.items() if client.kind is ClientKind.OWNER}
+        spared = {peer: True for peer, client in self._clients.local.items() if client.kind is ClientKind.OWNER}
         for namespace, _, actor, _ in self._actors.names.of_actors():
             if not namespace.startswith(REPLACED):
                 spared.pop(actor[:PEER_ID_BYTES], None)
@@ -263,7 +263,7 @@ class NodeStatus:
         return self.brief() | {
             "clients": [
                 {"peer": peer.hex(), "kind": client.kind.value, "pid": client.pid}
-                for peer, client in self._clients.here.items()
+                for peer, client in self._clients.local.items()
             ],
             "workers": [_worker(worker, matchmaking.executes(worker)) for worker in matchmaking.workers.values()],
             "demands": [_demand(demand) for demand in matchmaking.demands.values()],
@@ -302,11 +302,11 @@ class NodeStatus:
             return
         workers, bundles = self._matchmaking.workers.values(), self._resources.bundles.values()
         host, shape = self._host, without_environment(m.shape)
-        users = rows(shape, workers, bundles, host.executing, host.label, self._clients.here, now)
+        users = rows(shape, workers, bundles, host.executing, host.label, self._clients.local, now)
         demand = self._matchmaking.demands.get((peer, shape_key(m.shape)))
         why = demand.waits_for if demand is not None and demand.waits_for != IN_USE else ""
-        obstacle = self._matchmaking.start_problem or self._memory_monitor.short
-        if obstacle and not why and self._resources.room_for(shape, {}, 1):
+        obstacle = self._matchmaking.start_problem or self._memory_monitor.shortage
+        if obstacle and not why and self._resources.capacity_for(shape, {}, 1):
             why = f"on node {self._node.hex()}, {obstacle}"
         self._effects.append(Send(peer, Booked(m.request, users, why)))
 
@@ -333,7 +333,7 @@ def _demand(demand: ClientDemand) -> dict[str, Any]:
         "attached": len(demand.attached),
         "depth": demand.depth,
         "priority": demand.priority,
-        "waits_for": demand.waits_for if demand.lacks > 0 or not demand.workers else "",
+        "waits_for": demand.waits_for if demand.deficit > 0 or not demand.workers else "",
     }
 
 

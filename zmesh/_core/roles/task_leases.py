@@ -189,7 +189,7 @@ class TaskLeases:
             return
         thief.paused, thief.sent_s = True, None
         thief.queue.streak = 0
-        thief.idlers.pop(peer, None)
+        thief.idle_thieves.pop(peer, None)
         self._requeue(thief, [thief.leased[seq] for seq, attempt in message.tasks if seq in thief.leased], now)
         if thief.closing and not thief.leased:
             self._victim.thief_gone(thief, now)  # our Work and its Unsteal crossed in flight

@@ -12,7 +12,7 @@ from zmesh._core.roles.blocking import Blocking
 from zmesh._core.roles.client import ClientCore, Input, routes
 from zmesh._core.roles.worker_exit import WorkerExit
 from zmesh._core.tasks.execution import Running
-from zmesh._core.tasks.thief import ThiefHalf
+from zmesh._core.tasks.thief import Attachment
 from zmesh._core.timers import Timers
 from zmesh._core.waiting.running import RunningReasons
 from zmesh._wire.ids import PeerID
@@ -48,16 +48,16 @@ class WorkerCore(ClientCore):
         self._record: Callable[[Running, int, Any, float], None] = lambda running, status, value, now: None
         self._current: TaskID | None = None  # (owner, seq) of the task or call that runs
         self._current_here: Callable[[], TaskID | None] | None = None  # see `serve`
-        self.thief = ThiefHalf(
+        self.thief = Attachment(
             self.node, effects, keeps=self._keeps, watched=lambda: self.borrowed.watched, pulls=self.pulls
         )
         self.server = ActorServer(self.node, effects, keeps=self._keeps, pulls=self.pulls)
         self.last_state = LastState(self.server, effects)
         self.dead_callers = DeadCallers(self.server, self.borrowed)
-        self.looks.add_calls(lambda: list(self.server.running.values()))
+        self.monitoring.add_calls(lambda: list(self.server.running.values()))
         self.blocking = Blocking(timers, self.thief, self.server, self.victim, self.actors)
         self.running_reasons = RunningReasons(self.reasons, self.tasks, self.thief, self.server)
-        self.end = WorkerExit(
+        self.shutdown = WorkerExit(
             self.node,
             effects,
             thief=self.thief,
@@ -88,8 +88,8 @@ class WorkerCore(ClientCore):
 
     def next(self, now: float) -> Running | None:
         """Return the task to run now, or None if there is none yet."""
-        if self.end.begun:
-            self.end.look(now)  # a background thread may have dropped the last reference that delays the exit
+        if self.shutdown.begun:
+            self.shutdown.poll(now)  # a background thread may have dropped the last reference that delays the exit
             return None
         running = self.thief.next(now)
         if running is not None:
@@ -97,7 +97,7 @@ class WorkerCore(ClientCore):
         return running
 
     def finished(self, status: int, value: Any, inside: list[bytes], size: int, now: float) -> None:
-        """The running task ended; see ThiefHalf.finished."""
+        """The running task ended; see Attachment.finished."""
         running = self.thief.running
         assert running is not None
         self._current = None
@@ -113,7 +113,7 @@ class WorkerCore(ClientCore):
         calls_max = running.spec.options.get("max_calls", 0)
         if calls_max and running.spec.calls >= calls_max:
             self.thief.block()
-            self.end.begin(now)
+            self.shutdown.begin(now)
 
     def item(self, running: Running, status: int, value: Any, inside: list[bytes], now: float) -> None:
         """Send an item that a streaming task or call has yielded."""
@@ -152,7 +152,7 @@ class WorkerCore(ClientCore):
         self.blocking.end()
         self.server.open(limits)
         self.thief.item(INLINE, ready, [], now)
-        self.thief.keep_less(lent)
+        self.thief.release_creation_resources(lent)
 
     def next_call(self, now: float) -> Running | None:
         """Return a call to start now, or None if there is none yet."""
@@ -199,8 +199,8 @@ class WorkerCore(ClientCore):
     def receive(self, peer: PeerID, message: Any, now: float) -> None:
         """Dispatch one message; see ClientCore.receive."""
         super().receive(peer, message, now)
-        if self.end.begun:
-            self.end.look(now)
+        if self.shutdown.begun:
+            self.shutdown.poll(now)
 
     def _attach(self, peer: PeerID, message: Attach, now: float) -> None:
         del peer, now
@@ -250,10 +250,10 @@ class WorkerCore(ClientCore):
     _routes: ClassVar[dict[type[Any], tuple[str, Input]]] = (
         ClientCore._routes
         | routes(
-            end=WorkerExit.handles,
+            shutdown=WorkerExit.handles,
             running_reasons=RunningReasons.handles,
             server=ActorServer.handles,
-            thief=ThiefHalf.handles,
+            thief=Attachment.handles,
         )
         | {
             HostLeaves: ("", _host_leaves),

@@ -9,7 +9,7 @@ from zmesh._core.objects.nested_references import NestedReferences
 from zmesh._core.records import Handles
 from zmesh._core.roles.unresolved import Unresolved
 from zmesh._core.tasks.lifecycle import OwnedTasks
-from zmesh._core.tasks.thief import CLOSING, FREE, ThiefHalf
+from zmesh._core.tasks.thief import CLOSING, FREE, Attachment
 from zmesh._wire.ids import NODE_ID_BYTES, PeerID, node_peer
 from zmesh._wire.messages import Stop, WorkerFree
 
@@ -19,7 +19,7 @@ class WorkerExit:
 
     Attributes:
         begun: it takes no further tasks.
-        job_over: the program that it works for has ended.
+        job_ended: the program that it works for has ended.
     """
 
     def __init__(
@@ -27,7 +27,7 @@ class WorkerExit:
         node: PeerID,
         effects: list[Effect],
         *,
-        thief: ThiefHalf,
+        thief: Attachment,
         server: ActorServer,
         tasks: OwnedTasks,
         nested: NestedReferences,
@@ -43,23 +43,23 @@ class WorkerExit:
         self._actors = actors
         self._unresolved = unresolved
         self.begun = False
-        self.job_over = False
+        self.job_ended = False
         self._exit_requested = False  # the Exit effect has been emitted
 
     def begin(self, now: float) -> None:
         """Stop taking tasks, and exit as soon as possible."""
         self.begun = True
-        self.look(now)
+        self.poll(now)
 
-    def look(self, now: float) -> None:
+    def poll(self, now: float) -> None:
         """Exit if shutdown has begun and nothing needs what this process owns."""
         if not self.begun:
             return
-        if self.job_over:
+        if self.job_ended:
             self._unresolved.retire_actors(now)
         elif self._server.groups:
             self._actors.dismiss(now)  # handles left in the dead actor's variables no longer keep other actors alive
-        if not (self._exit_requested or self._tasks.open) and (self.job_over or self._nested.idle):
+        if not (self._exit_requested or self._tasks.open) and (self.job_ended or self._nested.idle):
             self._exit_requested = True
             self._effects.append(Exit())
 
@@ -76,14 +76,14 @@ class WorkerExit:
     def _job_ends(self, now: float) -> None:
         """Handle the program's exit: an actor first finishes its pending calls, but a task is interrupted."""
         running = self._thief.running
-        again, self.job_over = self.job_over, True
+        again, self.job_ended = self.job_ended, True
         if running is None or "actor" not in running.spec.options:
             self._server.retire()
             self.begun = True
             if running is not None:
                 self._effects.append(Interrupt(running.victim, running.seq, running.attempt))
             self._unresolved.drop_tasks(now)
-            self.look(now)
+            self.poll(now)
         elif again or running.victim == running.spec.job or node_peer(running.victim[:NODE_ID_BYTES]) != self._node:
             self._server.retire()
         # Otherwise the actor's owner is a local worker that is also exiting, and will retire the actor after sending

@@ -94,18 +94,18 @@ class Matchmaking:
         self._limits = limits
         self._resources = resources
         self.workers: dict[PeerID, Worker] = {}
-        self._takers: dict[PeerID, Worker] = {}  # all workers except actors, which may be numerous
+        self._task_workers: dict[PeerID, Worker] = {}  # all workers except actors, which may be numerous
         self._oversubscription = Oversubscription(
             timers,
             available=resources.available,
-            takers=self._takers.values(),
+            task_workers=self._task_workers.values(),
             detach=self.recall,
             is_working=lambda worker: worker.state is ATTACHED and self.executes(worker),
         )
         self._starting, self._idle = WorkerIndex(), WorkerIndex()
         self.demands: dict[tuple[PeerID, ShapeKey], ClientDemand] = {}
         self._preemption = Preemption(
-            limits, resources, self._takers.values(), executes=self.executes, match_at=self.match_at
+            limits, resources, self._task_workers.values(), executes=self.executes, match_at=self.match_at
         )
         self.fair_shares = FairShares(
             node, limits, self.workers.values(), self.demands.values(), executes=self.executes, match_at=self.match_at
@@ -135,8 +135,8 @@ class Matchmaking:
             self._orders += 1
             demand = self.demands[client, key] = ClientDemand(client, request.job, dict(shape), key, self._orders)
         if not demand.workers:  # a demand that starts from zero forgets earlier refusals
-            demand.refused = demand.no_room_told = False
-        demand.far, demand.number = bool(lease), lease
+            demand.refused = demand.no_room_sent = False
+        demand.is_remote, demand.number = bool(lease), lease
         demand.workers, demand.depth, demand.priority = workers, request.depth, request.priority
         demand.tasks, demand.seconds, demand.modules = request.tasks, request.seconds, request.modules
         demand.stalled_s, demand.actors, demand.avoid = request.stalled_s, request.actors, request.avoid
@@ -180,7 +180,7 @@ class Matchmaking:
         self.match(now)
 
     def _forget_empty(self, demand: ClientDemand) -> None:
-        if not (demand.workers or demand.attached or demand.lent or demand.suspended_workers):
+        if not (demand.workers or demand.attached or demand.leased or demand.suspended_workers):
             self.demands.pop((demand.client, demand.key), None)
             if demand.surplus_timer:
                 self._timers.cancel(demand.surplus_timer)
@@ -189,7 +189,7 @@ class Matchmaking:
     def _watch_surplus(self, demand: ClientDemand, now: float) -> None:
         # Includes blocked workers, because they will resume.
         staying = sum(worker.state is ATTACHED for worker in demand.attached.values())
-        if staying > max(0, demand.workers - demand.lent) and not demand.surplus_timer:
+        if staying > max(0, demand.workers - demand.leased) and not demand.surplus_timer:
             until = now + self._limits.surplus_s
             demand.surplus_timer = self._timers.set(until, lambda then: self._detach_surplus(demand, then))
 
@@ -197,7 +197,7 @@ class Matchmaking:
         """Detach the parked workers that exceed a client's demand."""
         demand.surplus_timer = 0
         for worker in list(demand.attached.values()):
-            if demand.lacks >= 0:
+            if demand.deficit >= 0:
                 break
             if worker.state is ATTACHED and not self.executes(worker):
                 self._detach(worker, None)
@@ -205,7 +205,7 @@ class Matchmaking:
 
     # Workers.
 
-    def said_hello(self, worker: Worker, now: float) -> None:
+    def worker_registered(self, worker: Worker, now: float) -> None:
         """Make a newly forked worker available, now that it has registered."""
         self._start_failures, self.start_problem = 0, ""
         self._make_idle(worker, now)
@@ -218,7 +218,7 @@ class Matchmaking:
             return
         # A process holds GPU memory until it exits, so its GPUs stay booked until then.
         must_exit, successor = detached and bool(worker.gpus), worker.detached_for
-        if must_exit and not (successor is not None and successor.lacks > 0 and _is_compatible(worker, successor)):
+        if must_exit and not (successor is not None and successor.deficit > 0 and _is_compatible(worker, successor)):
             self._leave_demand(worker)
             self.stop(worker)
         else:
@@ -283,7 +283,7 @@ class Matchmaking:
         Args:
             error: the last line of its stderr, or why it could not be forked.
         """
-        if worker.state is STARTING and not self._memory_monitor.short:
+        if worker.state is STARTING and not self._memory_monitor.shortage:
             self._start_failures += 1
             if self._start_failures >= self._limits.start_failures_max:
                 self._paused_until = now + self._limits.start_pause_s
@@ -292,21 +292,21 @@ class Matchmaking:
                     text = f"{self._start_failures} workers exited before they were ready: {error or 'see the log'}"
                     self._effects.append(Warn(text))
                 self.start_problem = f"workers fail to start: {error or SEE_LOG}"
-        if worker.state is STOPPING and self._memory_monitor.short:
+        if worker.state is STOPPING and self._memory_monitor.shortage:
             self.replacements += 1
         self._unbook(worker)
         _set_successor(worker, None)
         self._starting.discard(worker)
         self._idle.discard(worker)
         del self.workers[worker.peer]
-        self._takers.pop(worker.peer, None)
+        self._task_workers.pop(worker.peer, None)
         self._slots.append(worker.slot)
         self._slots.sort(reverse=True)
 
     def client_gone(self, client: PeerID) -> list[Worker]:
         """Forget a client's demands; returns the workers attached to it, for the caller to kill or detach."""
         for demand in [demand for demand in self.demands.values() if demand.client == client]:
-            demand.workers = demand.suspended_workers = demand.lent = demand.pending = 0
+            demand.workers = demand.suspended_workers = demand.leased = demand.pending = 0
             self._forget_empty(demand)
         return [worker for worker in self.workers.values() if worker.victim == client]
 
@@ -350,7 +350,7 @@ class Matchmaking:
     def _rebook(self, worker: Worker, now: float) -> None:
         if worker.booking is not None and not (worker.is_waiting or worker.is_stalled):
             self._resources.unblock(worker.booking)
-            self._oversubscription.look(now)
+            self._oversubscription.poll(now)
 
     def became_actor(self, worker: Worker, shape: Shape, now: float) -> None:
         """Dedicate a worker to its actor for life, and release the part `shape` of its booking."""
@@ -359,7 +359,7 @@ class Matchmaking:
         self.set_stalled(worker, False, now)
         self._resources.reduce(worker.booking, shape)
         self._set_state(worker, SERVING)
-        self._takers.pop(worker.peer, None)
+        self._task_workers.pop(worker.peer, None)
         _set_successor(worker, None)
         demand, worker.demand = worker.demand, None
         if demand is not None:
@@ -404,7 +404,7 @@ class Matchmaking:
 
     def drain(self) -> None:
         """Detach every worker that serves a remote client, as soon as its current task finishes."""
-        for demand in [demand for demand in self.demands.values() if demand.far]:
+        for demand in [demand for demand in self.demands.values() if demand.is_remote]:
             demand.overflow = demand.workers
             for worker in list(demand.attached.values()):
                 self.recall(worker)
@@ -431,7 +431,7 @@ class Matchmaking:
 
     def own(self) -> list[ClientDemand]:
         """Return the demands of this host's clients."""
-        return [demand for demand in self.demands.values() if not demand.far and demand.grant is None]
+        return [demand for demand in self.demands.values() if not demand.is_remote and demand.grant is None]
 
     def is_paused(self, now: float) -> bool:
         """Whether no worker is started for the moment, because the latest ones have failed."""
@@ -447,7 +447,7 @@ class Matchmaking:
         unmet = []
         for demand in self.demands.values():
             demand.overflow = demand.delayed = 0
-            if demand.lacks > 0:
+            if demand.deficit > 0:
                 unmet.append(demand)
             else:
                 demand.promised = 0
@@ -463,9 +463,9 @@ class Matchmaking:
                 continue
             # A guest has no workers, not even for a task that needs no resources.
             is_infeasible = self._resources.missing(demand.needs) or not self._limits.workers_max
-            elsewhere = demand.lacks if is_infeasible or self._node in demand.avoid else 0
-            lacks = demand.lacks - elsewhere
-            if capacity := self._resources.room_for(demand.needs, reserved, lacks):
+            elsewhere = demand.deficit if is_infeasible or self._node in demand.avoid else 0
+            deficit = demand.deficit - elsewhere
+            if capacity := self._resources.capacity_for(demand.needs, reserved, deficit):
                 if demand.grant is not None:
                     demand.workers, demand.claiming = 0, False
                     demand.grant(now)
@@ -477,20 +477,20 @@ class Matchmaking:
                 incoming = self._provide(demand, capacity, expected, now)
                 add_to(reserved, demand.needs, incoming)
                 # Other nodes are asked for a worker that cannot start here, unless none of them may provide it.
-                lacks -= incoming + (incoming < capacity and bool(demand.host))
-            demand.overflow = lacks + elsewhere
-            demand.promised = demand.lacks - demand.overflow
-            if is_infeasible and not demand.far and (pool := self._context.pool_for_shape(demand.needs)):
+                deficit -= incoming + (incoming < capacity and bool(demand.host))
+            demand.overflow = deficit + elsewhere
+            demand.promised = demand.deficit - demand.overflow
+            if is_infeasible and not demand.is_remote and (pool := self._context.pool_for_shape(demand.needs)):
                 demand.waits_for = f"no node has these resources: pool {pool} can start a host for it"
-            if lacks > 0 and not demand.waits_for:
+            if deficit > 0 and not demand.waits_for:
                 demand.waits_for = IN_USE
-                if (not demand.far or demand.host == self._node) and self._preempt_for(demand, now):
+                if (not demand.is_remote or demand.host == self._node) and self._preempt_for(demand, now):
                     add_to(reserved, demand.needs)
                     demand.promised += 1
-                    if demand.far:
+                    if demand.is_remote:
                         demand.overflow = 0  # only this node can serve it, so keep the whole lease
-                elif demand.far:
-                    self._claim(demand, lacks, now)
+                elif demand.is_remote:
+                    self._claim(demand, deficit, now)
         return False
 
     def _provide(self, demand: ClientDemand, wanted: int, expected: dict[Kind, int], now: float) -> int:
@@ -531,7 +531,7 @@ class Matchmaking:
     def _shares(self) -> dict[PeerID, int]:
         """Count the workers of each job that currently use resources."""
         shares: dict[PeerID, int] = {}
-        for worker in self._takers.values():
+        for worker in self._task_workers.values():
             if worker.booking is not None and not worker.booking.blocked:
                 shares[worker.job] = shares.get(worker.job, 0) + 1
         return shares
@@ -561,7 +561,7 @@ class Matchmaking:
         worker.attached_s = now
         worker.demand = demand
         demand.promised = max(0, demand.promised - 1)
-        demand.claiming = demand.far and demand.claiming and demand.promised > 0
+        demand.claiming = demand.is_remote and demand.claiming and demand.promised > 0
         demand.attached[worker.peer] = worker
         self._effects.append(
             Send(
@@ -582,7 +582,7 @@ class Matchmaking:
         if self.is_paused(now):
             demand.waits_for = self.start_problem
             return False
-        if self.workers and (why := self._memory_monitor.short):
+        if self.workers and (why := self._memory_monitor.shortage):
             if not self.replacements:
                 demand.waits_for = why
                 return False
@@ -593,7 +593,7 @@ class Matchmaking:
                 self.stop(idle)
             return False
         peer = local_peer(self._node, self._rng.randbytes(TOKEN_BYTES))
-        worker = self.workers[peer] = self._takers[peer] = Worker(peer, self._slots.pop())
+        worker = self.workers[peer] = self._task_workers[peer] = Worker(peer, self._slots.pop())
         config = self._context.job_config(demand.job)
         template = None if demand.environment else template_of(demand.job, config, self._limits.preload, demand)
         if template is not None or needs_own_start(demand):
@@ -606,7 +606,7 @@ class Matchmaking:
         """Return a compatible worker that is parked at another demand of the same job and is not needed there."""
         for other in self.demands.values():
             for worker in other.attached.values() if other is not demand and other.job == demand.job else ():
-                needless = other.lacks < 0 or now - worker.attached_s >= self._limits.fresh_s
+                needless = other.deficit < 0 or now - worker.attached_s >= self._limits.fresh_s
                 if (
                     worker.state is ATTACHED
                     and _is_compatible(worker, demand)
@@ -641,7 +641,7 @@ class Matchmaking:
         for worker in self.workers.values():
             booked = worker.state in (ATTACHED, DETACHING, SERVING)
             assert booked == (worker.booking is not None) or (worker.state is STOPPING and worker.gpus), worker
-            assert (worker.peer in self._takers) == (worker.state is not SERVING)
+            assert (worker.peer in self._task_workers) == (worker.state is not SERVING)
             if worker.demand is not None:
                 assert worker.demand.attached[worker.peer] is worker
                 assert _is_compatible(worker, worker.demand), worker
@@ -649,7 +649,7 @@ class Matchmaking:
             assert all(worker.demand is demand for worker in demand.attached.values())
             assert demand.blocked == {peer: True for peer, worker in demand.attached.items() if worker.is_waiting}
             assert all(worker.detached_for is demand for worker in demand.incoming.values())
-            assert demand.lent >= demand.pending >= 0
+            assert demand.leased >= demand.pending >= 0
         for index, state in ((self._starting, STARTING), (self._idle, IDLE)):
             assert sorted(w.peer for w in index) == sorted(w.peer for w in self.workers.values() if w.state == state)
         assert len(self._slots) + len(self.workers) == self._limits.workers_max

@@ -65,7 +65,7 @@ class MemoryMonitor:
         self._killed_s = -KILL_PAUSE_S
 
     @property
-    def short(self) -> str:
+    def shortage(self) -> str:
         """Why the node takes no new work, or ""."""
         return f"memory is low: {self.used:.0%} of it is in use" if self.used >= self.steady_at else self.files
 
@@ -76,8 +76,8 @@ class MemoryMonitor:
 
     def sample(self, used: float) -> bool:
         """Record the fraction of memory in use. Return whether a shortage has begun or ended."""
-        before, self.used = self.short, used
-        return bool(before) != bool(self.short)
+        before, self.used = self.shortage, used
+        return bool(before) != bool(self.shortage)
 
     def victim(
         self,

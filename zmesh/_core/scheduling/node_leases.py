@@ -87,10 +87,10 @@ class NodeLeases:
         If there are several offers, each lease on free resources covers at most half of the remaining overflow.
         """
         for demand in self._by_need():
-            if demand.pending > max(0, demand.lacks):
-                self._reduce(demand, demand.pending - max(0, demand.lacks), pending=True)
-            if demand.lent and demand.lacks < 0:
-                self._reduce(demand, -demand.lacks, pending=False)
+            if demand.pending > max(0, demand.deficit):
+                self._reduce(demand, demand.pending - max(0, demand.deficit), pending=True)
+            if demand.leased and demand.deficit < 0:
+                self._reduce(demand, -demand.deficit, pending=False)
             if demand.overflow > 0 and demand.host:
                 self._lease_to_required_node(demand)
             if demand.overflow > 0 and self._offers:
@@ -105,8 +105,8 @@ class NodeLeases:
                 self._send_lease(demand, thief, lease)
 
     def _by_need(self) -> list[ClientDemand]:
-        demands = [demand for demand in self._demands() if demand.lent or demand.overflow > 0]
-        return sorted(demands, key=lambda demand: demand.lent)
+        demands = [demand for demand in self._demands() if demand.leased or demand.overflow > 0]
+        return sorted(demands, key=lambda demand: demand.leased)
 
     def _use_offers(self, demand: ClientDemand, thieves: list[NodeID]) -> None:
         if demand.avoid:
@@ -131,10 +131,10 @@ class NodeLeases:
         """Lease the whole overflow to the only node that can serve it, without an offer. That node may refuse."""
         if demand.host in self._members and not (demand.refused or self._congested(demand.host)):
             self._lease(demand, demand.host, demand.overflow)
-        elif SPREAD in demand.shape and not (demand.attached or demand.lent > demand.pending or demand.no_room_told):
-            if demand.claiming or demand.overflow < demand.lacks:
+        elif SPREAD in demand.shape and not (demand.attached or demand.leased > demand.pending or demand.no_room_sent):
+            if demand.claiming or demand.overflow < demand.deficit:
                 return  # workers are already detaching or starting for it
-            demand.no_room_told = True
+            demand.no_room_sent = True
             self._effects.append(Send(demand.client, NoRoom(dict(demand.shape))))
 
     def _lease(self, demand: ClientDemand, thief: NodeID, workers: int) -> None:
@@ -149,7 +149,7 @@ class NodeLeases:
     def _resize(self, demand: ClientDemand, thief: NodeID, lease: Lease, workers: int, pending: int) -> None:
         """Change a lease together with the sums in its demand."""
         pending = min(pending, workers)
-        demand.lent += workers - lease.workers
+        demand.leased += workers - lease.workers
         demand.pending += pending - lease.pending
         lease.workers, lease.pending = workers, pending
         if not workers:
@@ -226,7 +226,7 @@ class NodeLeases:
         """Verify the tables; for tests and the simulator."""
         for demand in demands:
             leases = self._leases.get((demand.client, demand.key), {}).values()
-            assert demand.lent == sum(lease.workers for lease in leases), (demand, leases)
+            assert demand.leased == sum(lease.workers for lease in leases), (demand, leases)
             assert demand.pending == sum(lease.pending for lease in leases), (demand, leases)
             assert all(lease.workers > 0 for lease in leases)
 

@@ -160,8 +160,8 @@ class Offers:
             demand.overflow -= workers
             back = ReduceNodeLease(demand.client, dict(demand.shape), demand.workers, demand.number)
             self._effects.append(Send(victim, back))
-        if demand.delayed != demand.delayed_told:
-            demand.delayed_told = demand.delayed
+        if demand.delayed != demand.delayed_reported:
+            demand.delayed_reported = demand.delayed
             self._effects.append(Send(victim, LeasePending(demand.client, dict(demand.shape), demand.delayed)))
 
     def node_gone(self, node: NodeID) -> None:

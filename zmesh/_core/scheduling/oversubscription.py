@@ -20,7 +20,7 @@ class Oversubscription:
 
     Args:
         available: The free amount of each resource; negative if it is oversubscribed.
-        takers: A live view of all workers except actors.
+        task_workers: A live view of all workers except actors.
         is_working: Returns whether a worker is attached and running user code.
         detach: Detaches a worker.
     """
@@ -30,18 +30,18 @@ class Oversubscription:
         timers: Timers,
         *,
         available: Shape,
-        takers: Collection[Worker],
+        task_workers: Collection[Worker],
         is_working: Callable[[Worker], bool],
         detach: Callable[[Worker], None],
     ) -> None:
         self._timers = timers
         self._available = available
-        self._takers = takers
+        self._task_workers = task_workers
         self._is_working = is_working
         self._detach = detach
         self._timer = 0
 
-    def look(self, now: float) -> None:
+    def poll(self, now: float) -> None:
         """Start the timer if the node is oversubscribed. Called when a blocked task resumes."""
         if not self._timer and any(amount < 0 for amount in self._available.values()):
             self._timer = self._timers.set(now + OVERBOOKED_S, self._shed)
@@ -49,7 +49,7 @@ class Oversubscription:
     def _shed(self, now: float) -> None:
         self._timer = 0
         excess = {name: -amount for name, amount in self._available.items() if amount < 0}
-        booked = [worker for worker in self._takers if worker.booking is not None and not worker.booking.blocked]
+        booked = [worker for worker in self._task_workers if worker.booking is not None and not worker.booking.blocked]
         working = [worker for worker in booked if self._is_working(worker)]
         for worker in booked:
             if worker not in working:  # it is idle, or already detaching
@@ -58,7 +58,7 @@ class Oversubscription:
             if any(excess.get(name, 0) > 0 for name in worker.booked.shape):
                 self._detach(worker)
                 _subtract(excess, worker.booked.shape)
-        self.look(now)
+        self.poll(now)
 
 
 def _subtract(excess: Shape, shape: Shape) -> None:

@@ -29,7 +29,7 @@ class Preemption:
     """Chooses the workers to preempt on one node.
 
     Args:
-        takers: A live view of all workers except actors.
+        task_workers: A live view of all workers except actors.
         executes: Returns whether a worker is running user code.
         match_at: Schedules a round of matching for a given time.
     """
@@ -38,14 +38,14 @@ class Preemption:
         self,
         limits: Limits,
         resources: Resources,
-        takers: Collection[Worker],
+        task_workers: Collection[Worker],
         *,
         executes: Callable[[Worker], bool],
         match_at: Callable[[float], None],
     ) -> None:
         self._limits = limits
         self._resources = resources
-        self._takers = takers
+        self._task_workers = task_workers
         self._executes = executes
         self._match_at = match_at
         self._survey: Survey | None = None
@@ -58,7 +58,7 @@ class Preemption:
         """Return the survey of the workers, which is computed once per round."""
         if self._survey is None:
             self._survey = survey = Survey({}, [], {}, {})
-            for worker in self._takers:
+            for worker in self._task_workers:
                 if worker.demand is None or worker.booked.blocked:
                     continue  # detaching it would free nothing
                 survey.groups.setdefault((worker.job, worker.demand.key), []).append(worker)
@@ -82,7 +82,7 @@ class Preemption:
         chosen: list[Worker] = []
         for worker in [
             *self._parked_candidates(demand, now),
-            *(() if demand.far else self._over_share_candidates(demand, now)),
+            *(() if demand.is_remote else self._over_share_candidates(demand, now)),
         ]:
             if self._fits_with(demand.needs, coming):
                 break
@@ -110,7 +110,7 @@ class Preemption:
         for worker in survey.parked:
             if worker.state is not ATTACHED or worker.demand is None or worker.demand is demand:
                 continue
-            if worker.demand.lacks < 0:
+            if worker.demand.deficit < 0:
                 surplus.append(worker)
             elif worker.job == demand.job and now >= worker.attached_s + self._limits.fresh_s:
                 of_same_job.append(worker)

@@ -37,7 +37,7 @@ class RemoteNodes:
             self.foreign[node] = foreign
         return has_changed
 
-    def hears(self, link: bytes) -> bool:
+    def accepts_from(self, link: bytes) -> bool:
         """Whether to accept messages from a link: it leads to a known member, or is a driver's direct link."""
         return len(link) != NODE_ID_BYTES or link in self.totals
 

@@ -114,7 +114,7 @@ def describe(needs: Shape, totals: list[Shape], replies: list[Row], job: PeerID)
     return f"{taken / scale:.4g} of {total / scale:.4g} {what} held by {names}. {_advice(holding[0], job, base)}"
 
 
-def moves(needs: Shape, totals: list[Shape], replies: list[Row]) -> bool:
+def is_progressing(needs: Shape, totals: list[Shape], replies: list[Row]) -> bool:
     """Whether recently started tasks hold the scarcest resource, so that it is likely to be released soon."""
     users = [ResourceUser(*row) for row in replies]
     name = _scarcest(needs, totals, users)

@@ -135,7 +135,7 @@ class Resources:
                 return False
         return self._choose(shape) is not None
 
-    def room_for(self, shape: Shape, reserved: Shape, limit: int) -> int:
+    def capacity_for(self, shape: Shape, reserved: Shape, limit: int) -> int:
         """Return how many bookings of a shape the free amounts allow, up to `limit`, with `reserved` set aside."""
         counts = [(self.free(name) - reserved.get(name, 0)) // amount for name, amount in shape.items() if amount]
         count = min([limit, *counts])

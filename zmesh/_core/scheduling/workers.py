@@ -92,13 +92,13 @@ class ClientDemand:
     waits_for: str = ""
     claiming: bool = False  # workers were detached for it, so it is first in line for the resources that they free
     surplus_timer: int = 0
-    far: bool = False  # the client is remote, and the demand comes from a node lease
+    is_remote: bool = False  # the client is remote, and the demand comes from a node lease
     number: int = 0  # the number of that lease
-    lent: int = 0  # remote workers for which this node has granted leases
-    pending: int = 0  # how many of `lent` are waiting for other programs' tasks to finish
+    leased: int = 0  # remote workers for which this node has granted leases
+    pending: int = 0  # how many of `leased` are waiting for other programs' tasks to finish
     promised: int = 0  # workers it lacks for which this node has set resources aside
     delayed: int = 0  # for a remote client: how many of `promised` are waiting for other programs' tasks to finish
-    delayed_told: int = 0  # the value of `delayed` last reported to the client's node
+    delayed_reported: int = 0  # the value of `delayed` last reported to the client's node
     overflow: int = 0  # workers it lacks and this node cannot give now
     actor_s: float = -AHEAD_S  # when one of its workers last became an actor
     modules: Sequence[str] = ()  # the modules that its functions refer to
@@ -113,7 +113,7 @@ class ClientDemand:
     needs: Shape = field(init=False)  # `shape` without the runtime environment
     host: NodeID = field(init=False)  # the node that it is pinned to, if any
     refused: bool = False  # that node had no capacity for the last lease
-    no_room_told: bool = False  # NoRoom has been sent to the client
+    no_room_sent: bool = False  # NoRoom has been sent to the client
 
     def __post_init__(self) -> None:
         self.environment = environment_of(self.shape)
@@ -123,9 +123,9 @@ class ClientDemand:
         self.host = host_of(self.needs)
 
     @property
-    def lacks(self) -> int:
+    def deficit(self) -> int:
         """How many more workers it could use. Blocked ones do not count: they may await tasks in this same queue."""
-        return self.workers - self.lent + self.pending - len(self.attached) + len(self.blocked)
+        return self.workers - self.leased + self.pending - len(self.attached) + len(self.blocked)
 
     @property
     def serving(self) -> int:

@@ -135,7 +135,7 @@ class Copies:
         if self._copies.get(oid) is copy:
             self._effects.append(FetchCopy(oid, copy.segment, copy.nbytes, copy.producer))
 
-    def let_go(self, peer: PeerID, objects: list[Any], now: float) -> None:
+    def release(self, peer: PeerID, objects: list[Any], now: float) -> None:
         """Release a client's use of these copies."""
         for oid, clean in objects:
             copy = self._copies.get(oid)
@@ -152,7 +152,7 @@ class Copies:
             copy.unused_s = now
             self._schedule_expiry(now)
 
-    def place_of(self, oid: ObjectID) -> Location | None:
+    def location_of(self, oid: ObjectID) -> Location | None:
         """Return the (segment, nbytes, producer) of the local copy, or None."""
         copy = self._copies.get(oid)
         return copy.value if copy is not None and copy.status == STORED else None
@@ -176,7 +176,7 @@ class Copies:
         """Return the objects of which there is a copy."""
         return [oid for oid, copy in self._copies.items() if copy.status == STORED]
 
-    def make_room(self) -> None:
+    def free_space(self) -> None:
         """The store is full: drop every copy without users."""
         self._drop([oid for oid, copy in self._copies.items() if not copy.users and copy.status != PENDING])
 

@@ -72,7 +72,7 @@ class Evacuation:
         self._directly = directly
         self._leavers: dict[NodeID, bool] = {}  # {member that said it leaves: True}, until it is gone
         self._rounds: dict[NodeID, EvacuationRound] = {}  # the evacuations in progress
-        self._rescued: dict[ObjectID, bool] = {}  # {shared object being kept here: whether its copy has arrived}
+        self._evacuated: dict[ObjectID, bool] = {}  # {shared object being kept here: whether its copy has arrived}
         self._asked: dict[NodeID, bool] | None = None  # {member that has not answered: True}; None: this node stays
         self._report = LeaveReport()
 
@@ -115,41 +115,41 @@ class Evacuation:
         self._leavers[node] = True
         progress = self._rounds[node] = EvacuationRound(dict.fromkeys(self._clients, True))
         self._effects += [Send(client, Leaving(node)) for client in self._clients]
-        progress.objects = {oid: True for oid, _ in objects if oid not in self._rescued}
+        progress.objects = {oid: True for oid, _ in objects if oid not in self._evacuated}
         for oid, location in objects:
-            self._rescue(oid, location)
+            self._evacuate(oid, location)
         self._finish(node, progress)
 
-    def _rescue(self, oid: ObjectID, location: Location) -> None:
-        if oid not in self._rescued:
-            self._rescued[oid] = False
+    def _evacuate(self, oid: ObjectID, location: Location) -> None:
+        if oid not in self._evacuated:
+            self._evacuated[oid] = False
             self._copies.keep(oid, *location)
 
     def stored(self, oid: ObjectID, location: Location) -> None:
         """Handle a shared object stored on another node: copy it at once if that node is leaving or has left."""
         node = node_of(location)
-        if node in self._rounds and oid not in self._rescued:
+        if node in self._rounds and oid not in self._evacuated:
             self._rounds[node].objects[oid] = True  # a result that arrived shortly before the message
         if node in self._leavers or node not in self._members:
-            self._rescue(oid, location)
+            self._evacuate(oid, location)
 
     def has(self, oid: ObjectID) -> bool:
         """Return whether a shared object has been evacuated to this node."""
-        return self._rescued.get(oid, False)
+        return self._evacuated.get(oid, False)
 
     def freed(self, oid: ObjectID) -> None:
         """Drop the evacuated copy of a freed object."""
-        if self._rescued.pop(oid, None) is not None:
+        if self._evacuated.pop(oid, None) is not None:
             self._copies.drop(oid)
             self._object_done(oid)
 
     def copied(self, oid: ObjectID, error: str) -> None:
         """Handle a finished evacuation transfer. `error` is empty on success."""
         if error:
-            del self._rescued[oid]
+            del self._evacuated[oid]
             self._copies.drop(oid)
         else:
-            self._rescued[oid] = True
+            self._evacuated[oid] = True
         self._object_done(oid, int(not error), error)
 
     def _object_done(self, oid: ObjectID, moved: int = 0, error: str = "") -> None:
@@ -204,7 +204,7 @@ class Evacuation:
         assert all(node in self._leavers for node in self._rounds)
         for progress in self._rounds.values():
             assert progress.clients or progress.objects, "a finished round was not reported"
-            assert all(self._rescued.get(oid) is False for oid in progress.objects)
+            assert all(self._evacuated.get(oid) is False for oid in progress.objects)
 
 
 def _objects(count: int) -> str:

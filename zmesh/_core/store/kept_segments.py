@@ -14,7 +14,7 @@ class KeptSegments:
     def __init__(self, effects: list[Effect]) -> None:
         self._effects = effects
         self._homes: dict[int, NodeID] = {}  # {segment: the home node of the object in it}
-        self.of_nodes: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
+        self.node_handlers: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
             KeepSegments: lambda node, m, now: self._homes.update(dict.fromkeys(m.segments, node))
         }
 

@@ -27,7 +27,7 @@ ORIGIN_WINDOW_BYTES = 64 * CHUNK_BYTES  # in flight from one origin; further tra
 TRANSFER_BYTES_MIN = CHUNK_BYTES // 2  # a transfer counts as at least this much, which limits their number to 128
 FANOUT = 2
 GONE = "the node that stores it is gone"
-PATIENCE_S = 5.0  # a source that delivers no chunk for this long has timed out
+CHUNK_TIMEOUT_S = 5.0  # a source that delivers no chunk for this long has timed out
 SILENT_S = 15.0  # the further silence after which the user is warned
 FORGET_S = 60.0  # a served object without requests is forgotten
 
@@ -69,10 +69,10 @@ class Transfer:
     source: NodeID
     wanted: deque[int]  # offsets not yet requested
     asked: dict[int, float] = field(default_factory=dict)  # {outstanding offset: when it was requested}
-    heard_s: float = 0.0  # when the last chunk came
+    received_s: float = 0.0  # when the last chunk came
     insist: bool = False
     full: bool = False  # a source has the object on disk, but no space to restore it
-    here: int = 0  # bytes received
+    received_bytes: int = 0  # bytes received
     chunks: dict[int, bool] = field(default_factory=dict)  # the offsets received
     why: str = ""  # why the producer's node could not serve it
     has_stalled: bool = False
@@ -117,7 +117,7 @@ class Receiver:
     def start(self, oid: ObjectID, segment: int, nbytes: int, origin: NodeID, now: float) -> None:
         """Start fetching an object from `origin`, the node that produced it."""
         offsets = deque(range(0, nbytes, CHUNK_BYTES))
-        transfer = Transfer(oid, segment, nbytes, origin, origin, offsets, heard_s=now)
+        transfer = Transfer(oid, segment, nbytes, origin, origin, offsets, received_s=now)
         self.transfers[oid] = transfer
         self._enqueue(transfer, now)
         if not self._reachable(origin):
@@ -146,13 +146,13 @@ class Receiver:
             _, transfer = origin.queue.popitem(last=False)
             origin.running_bytes += transfer.window_bytes
             transfer.queued = False
-            transfer.heard_s = now
+            transfer.received_s = now
             self._ask(transfer, now)
 
     def _ask(self, transfer: Transfer, now: float) -> None:
         # Request the first chunk alone, because the reply may be a referral to another node.
         fast = transfer.source in self._rates and now < self._rates[transfer.source].fast_until_s
-        window = (FAST_WINDOW_CHUNKS if fast else WINDOW_CHUNKS) if transfer.here or transfer.insist else 1
+        window = (FAST_WINDOW_CHUNKS if fast else WINDOW_CHUNKS) if transfer.received_bytes or transfer.insist else 1
         while not transfer.queued and transfer.wanted and len(transfer.asked) < window:
             offset = transfer.wanted.popleft()
             transfer.asked[offset] = now
@@ -191,11 +191,11 @@ class Receiver:
         transfer.chunks[offset] = True
         self._silent_s.pop(node, None)
         length = min(CHUNK_BYTES, transfer.nbytes - offset)
-        transfer.here += length
+        transfer.received_bytes += length
         self._count(node, length, now)
         if node == transfer.source:
-            transfer.heard_s = now
-        if transfer.here == transfer.nbytes:
+            transfer.received_s = now
+        if transfer.received_bytes == transfer.nbytes:
             self._finish(transfer, "", now)
         else:
             self._ask(transfer, now)
@@ -224,7 +224,7 @@ class Receiver:
     def _switch_source(self, transfer: Transfer, node: NodeID, now: float) -> None:
         """Request all missing chunks from `node`, including those already requested."""
         transfer.source = node
-        transfer.heard_s = now
+        transfer.received_s = now
         transfer.wanted.extendleft(sorted(transfer.asked, reverse=True))
         transfer.asked.clear()
         self._ask(transfer, now)
@@ -272,7 +272,7 @@ class Receiver:
         self._silent_s = {node: self._silent_s.get(node, now) for node in stalled}
         return [node for node, since_s in self._silent_s.items() if now - since_s >= SILENT_S]
 
-    def look(self, now: float) -> None:
+    def poll(self, now: float) -> None:
         """Retry stalled transfers at their origin. Called every second while there are transfers."""
         for transfer in [transfer for transfer in self.transfers.values() if self._stalled(transfer, now)]:
             if transfer.source == transfer.origin:
@@ -282,11 +282,11 @@ class Receiver:
                 self._fall_back_to_origin(transfer, now)
 
     def _stalled(self, transfer: Transfer, now: float) -> bool:
-        if not transfer.asked or now - transfer.heard_s <= PATIENCE_S:
+        if not transfer.asked or now - transfer.received_s <= CHUNK_TIMEOUT_S:
             return False
         # On a slow link the source may still be sending earlier requests. Repeating this one would only add to them.
         requested_s, arrived_s = self._last_chunk.get(transfer.source, (0.0, -inf))
-        return now - arrived_s > PATIENCE_S or requested_s > min(transfer.asked.values())
+        return now - arrived_s > CHUNK_TIMEOUT_S or requested_s > min(transfer.asked.values())
 
     def stop(self, oid: ObjectID, now: float, why: str = "it is no longer needed") -> None:
         """The object is not wanted any longer, or cannot be stored."""
@@ -329,7 +329,7 @@ class Server:
             if node in served.order:
                 served.order.remove(node)
 
-    def look(self, now: float) -> None:
+    def poll(self, now: float) -> None:
         """Forget objects that have not been requested for FORGET_S."""
         for oid in [oid for oid, served in self._served.items() if now - served.asked_s > FORGET_S]:
             del self._served[oid]

@@ -25,7 +25,7 @@ class Pulls:
         self._copies: dict[ObjectID, Copy] = {}
         self.lost: Failure | None = None  # the failure of every pull, once the node is gone
 
-    def is_far(self, location: Location) -> bool:
+    def is_remote(self, location: Location) -> bool:
         """Return whether the data at a location must be pulled before it is read.
 
         That applies to remote data, and to the local node's own segments: those are copies, which are pinned only while

@@ -27,11 +27,11 @@ PLENTY_BELOW = 0.7  # the fraction of the store up to which clients get segments
 FULL_WAIT_S = 1.0  # a request that does not fit is refused after this time without progress
 NEW_WAIT_S = 10.0  # the same for a new segment while the disk has space: an overcommitted one is about to be spilled
 REFUSE_S = 0.1  # the interval between consecutive refusals
-ASK_S = 0.3  # the timeout for a reply to AskUnmap; a late reply still counts
+UNMAP_TIMEOUT_S = 0.3  # the timeout for a reply to AskUnmap; a late reply still counts
 BUSY_S = 0.25  # the delay before retrying a busy segment; it backs off unless a request is waiting for space
 BUSY_MAX_S = 60.0
-TROUBLE_S = 0.5  # the pause in writing after a disk error
-LOOK_S = 0.05
+DISK_RETRY_S = 0.5  # the pause in writing after a disk error
+POLL_INTERVAL_S = 0.05
 DISK_HANGS_S, SLOW_DISK_BYTES_PER_S = 25.0, 2e6  # a write may take this time, plus that of its bytes at this rate
 WANTED_MAX = 256  # segments on their way to disk at once
 # The pause between two passes over the busy segments, per segment beyond WANTED_MAX. A pass takes less than this.
@@ -107,7 +107,7 @@ class SegmentState:
     writing: bool = False
     dropped: bool = False  # freed while it was being written or read
     on_disk: int = 0  # bytes reserved for its file
-    filed: bool = False  # the file is complete
+    has_file: bool = False  # the file is complete
     busy_until: float = 0.0
     busy_s: float = BUSY_S
     opens: list[tuple[PeerID, Then]] = field(default_factory=list)  # processes waiting for it to be restored
@@ -201,7 +201,7 @@ class Spilling:
         assert nbytes <= self.used_bytes, "more released than reserved"
         self._freed(nbytes, now)
 
-    def room(self, nbytes: int, peer: PeerID, now: float, then: Then, *, copies: bool = False) -> int:
+    def request_space(self, nbytes: int, peer: PeerID, now: float, then: Then, *, copies: bool = False) -> int:
         """Request space for `nbytes`. `then` is called, now or later, when that is granted or refused.
 
         Returns the request's number for `withdraw`, or 0 if `then` was already called. `peer` is b"" when a segment is
@@ -318,7 +318,7 @@ class Spilling:
             cell.opens.append((peer, then))
             if cell.state is SPILLED:
                 cell.state = READING
-                cell.request = self.room(
+                cell.request = self.request_space(
                     cell.size, b"", now, lambda why, text: self._read(segment, cell, why, text), copies=copies
                 )
             elif cell.request and not copies:
@@ -330,13 +330,13 @@ class Spilling:
         self._nominate(segment, cell)
         if not cell.writing:
             self._wanted.pop(segment, None)
-            if not cell.filed:
+            if not cell.has_file:
                 self.disk_bytes -= cell.on_disk
                 cell.on_disk = 0
 
     def _nominate(self, segment: int, cell: SegmentState) -> None:
         if segment in self._resident:
-            if cell.filed:
+            if cell.has_file:
                 self._redundant[segment] = cell
             self._busy.pop(segment, None)
             self._candidates[segment] = cell
@@ -349,13 +349,13 @@ class Spilling:
         cell.request = 0
         if why:
             cell.state = SPILLED
-            self._answer(cell, why, text)
+            self._complete_opens(cell, why, text)
         else:
             self.used_bytes += cell.size
             self._orders.append(ReadBack(segment, cell.nbytes))
 
     @staticmethod
-    def _answer(cell: SegmentState, why: str, text: str) -> None:
+    def _complete_opens(cell: SegmentState, why: str, text: str) -> None:
         opens, cell.opens = cell.opens, []
         for peer, then in opens:
             if peer and not why:
@@ -383,16 +383,16 @@ class Spilling:
                 self._drop_file(segment, cell)
             self._resident[segment] = cell
             self._nominate(segment, cell)
-            self._answer(cell, "", "")
+            self._complete_opens(cell, "", "")
             self._spill_as_needed(now)
         elif damaged:
             cell.state, cell.why_lost = LOST, error
             self._drop_file(segment, cell)
-            self._answer(cell, GONE, error)
+            self._complete_opens(cell, GONE, error)
             self._freed(cell.size, now)
         else:
             cell.state = SPILLED
-            self._answer(cell, FULL, error)
+            self._complete_opens(cell, FULL, error)
             self._freed(cell.size, now)
 
     def closed(self, peer: PeerID, segment: int, nbytes: int, now: float) -> None:
@@ -439,7 +439,7 @@ class Spilling:
         if cell.request:
             self.withdraw(cell.request)
             cell.request, cell.state = 0, SPILLED
-        self._answer(cell, GONE, "the node released it")
+        self._complete_opens(cell, GONE, "the node released it")
         if cell.writing or cell.state is READING:
             cell.dropped, cell.wanted = True, False
             self._leave_memory(segment)
@@ -457,7 +457,7 @@ class Spilling:
 
     def _drop_file(self, segment: int, cell: SegmentState) -> None:
         self.disk_bytes -= cell.on_disk
-        cell.on_disk, cell.filed = 0, False
+        cell.on_disk, cell.has_file = 0, False
         self._orders.append(DropFile(segment))
 
     # Choosing segments to spill.
@@ -531,7 +531,7 @@ class Spilling:
         """Reserve disk space for a segment, deleting the files of restored segments if necessary."""
         while self._redundant and self.disk_bytes + cell.nbytes > self.disk_bytes_max:
             segment, other = self._redundant.popitem(last=False)
-            if other.filed and not other.wanted:
+            if other.has_file and not other.wanted:
                 self._drop_file(segment, other)
         if self.disk_bytes + cell.nbytes > self.disk_bytes_max:
             self._quota_error = f"{self.disk_bytes:,} of {self.disk_bytes_max:,} bytes of spill_bytes_max are in use"
@@ -544,7 +544,7 @@ class Spilling:
         """Write a selected segment once no process maps it, or evict it at once if its file exists."""
         if not cell.wanted or cell.mappers or cell.writing or cell.held:
             return
-        if cell.filed:
+        if cell.has_file:
             cell.wanted, cell.state = False, SPILLED
             del self._wanted[segment]
             self._leave_memory(segment)
@@ -563,15 +563,15 @@ class Spilling:
             self._freed(cell.size, now)
             return
         if error:
-            self._disk_error, self._disk_retry_s = error, now + TROUBLE_S
+            self._disk_error, self._disk_retry_s = error, now + DISK_RETRY_S
             for other, warm in self._resident.items():
-                if warm.filed and not warm.wanted:
+                if warm.has_file and not warm.wanted:
                     self._drop_file(other, warm)
             self._back_off(segment, cell, now)
             self._spill_as_needed(now)
             return
         self._disk_error = ""
-        cell.filed = True
+        cell.has_file = True
         self.disk_bytes += file_bytes - cell.on_disk
         cell.on_disk = file_bytes
         if cell.wanted and not cell.mappers:
@@ -584,15 +584,15 @@ class Spilling:
     # Time.
 
     def due(self, now: float) -> float | None:
-        """Return when to call `look`, if nothing happens before."""
+        """Return when to call `poll`, if nothing happens before."""
         if self._waiters or self._wanted:
-            return now + LOOK_S
+            return now + POLL_INTERVAL_S
         return self._again_s
 
-    def look(self, now: float) -> None:
+    def poll(self, now: float) -> None:
         """Time out unmap requests, retry busy segments, and refuse one overdue request for space."""
         for segment, cell in list(self._wanted.items()):
-            if cell.wanted and cell.mappers and now - cell.asked_s >= ASK_S:
+            if cell.wanted and cell.mappers and now - cell.asked_s >= UNMAP_TIMEOUT_S:
                 self._back_off(segment, cell, now)
         self._spill_as_needed(now)
         self._grant(now)
@@ -640,10 +640,12 @@ class Spilling:
         """Verify the tables; for tests and the simulator."""
         assert self.disk_bytes == sum(cell.on_disk for cell in self._cells.values()) >= 0
         for segment, cell in self._cells.items():
-            here = cell.state is RESIDENT and not cell.dropped
-            assert here == (segment in self._resident)
-            assert not here or cell.wanted or cell.held or (segment in self._candidates) != (segment in self._busy)
+            is_resident = cell.state is RESIDENT and not cell.dropped
+            assert is_resident == (segment in self._resident)
+            assert (
+                not is_resident or cell.wanted or cell.held or (segment in self._candidates) != (segment in self._busy)
+            )
             assert (segment in self._wanted) == (cell.wanted or cell.writing)
             assert cell.state is RESIDENT or not (cell.mappers or cell.wanted)
             assert not cell.opens or cell.state is READING
-            assert cell.filed or cell.state in (RESIDENT, LOST)
+            assert cell.has_file or cell.state in (RESIDENT, LOST)

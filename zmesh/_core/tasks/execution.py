@@ -139,7 +139,7 @@ class Arguments:
             location, args_seq = split_arguments(args)
             stored.append((location, (args_seq, 0)))
         for location, key in stored:
-            if self._pulls.is_far(location):
+            if self._pulls.is_remote(location):
                 copies = self.awaited.setdefault((sender, seq), {})
                 if key not in copies:
                     oid = key if isinstance(key, bytes) else object_id(sender, *key)

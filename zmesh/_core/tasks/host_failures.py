@@ -146,7 +146,7 @@ class HostFailures:
         Args:
             blames_host: False for an actor that had started. That it starts elsewhere says nothing about this host.
         """
-        spec = task.spec if task.spec.turns is None else task.spec.turns.base
+        spec = task.spec if task.spec.round_robin is None else task.spec.round_robin.base
         if len(self._suitable(spec)) < 2:
             return
         task.spec = spec
@@ -164,9 +164,9 @@ class HostFailures:
             self._wait_for_another_host(retry, streak, retries_left == 1, now)
         elif len(retry.hosts) == 1:
             streak.has_lost_tasks = True
-        if history.avoided and not any(self._is_sound(history, other, now) for other in self._suitable(spec)):
+        if history.avoided and not any(self._is_healthy(history, other, now) for other in self._suitable(spec)):
             for other in list(history.avoided):  # it fails everywhere
-                self._acquit(history, other)
+                self._clear_host(history, other)
         elif streak.is_confirmed or (streak.has_lost_tasks and self._runs_elsewhere(spec, history, now)):
             self._avoid(spec, history, host, now)
 
@@ -178,8 +178,8 @@ class HostFailures:
         history.succeeded[host] = True
         history.occupied.pop(host, None)
         if host in history.streaks:
-            self._acquit(history, host)
-        if self._is_sound(history, host, now):
+            self._clear_host(history, host)
+        if self._is_healthy(history, host, now):
             for other, streak in history.streaks.items():
                 if not streak.is_confirmed and (streak.has_lost_tasks or (retry is not None and other in retry.hosts)):
                     streak.is_confirmed = True
@@ -192,7 +192,7 @@ class HostFailures:
         return retry
 
     @staticmethod
-    def _is_sound(history: History, host: NodeID, now: float) -> bool:
+    def _is_healthy(history: History, host: NodeID, now: float) -> bool:
         return now - history.failed_s.get(host, -inf) >= MEMORY_S and host not in history.streaks
 
     def _is_broken(self, host: NodeID) -> bool:
@@ -207,7 +207,7 @@ class HostFailures:
         return queue is not None and any(
             any(task.spec.function_name == spec.function_name for task in thief.leased.values())
             for peer, thief in queue.thieves.items()
-            if peer not in queue.blocked and self._is_sound(history, peer[:NODE_ID_BYTES], now)
+            if peer not in queue.blocked and self._is_healthy(history, peer[:NODE_ID_BYTES], now)
         )
 
     # Expiry.
@@ -254,7 +254,7 @@ class HostFailures:
                 text = f"{spec.name} keeps failing on node {host.hex()} but succeeds elsewhere: {streak.reason}"
                 self._effects.append(Warn(f"{text}. That node is avoided, and will be tried again later"))
 
-    def _acquit(self, history: History, host: NodeID) -> None:
+    def _clear_host(self, history: History, host: NodeID) -> None:
         history.avoided.pop(host, None)
         streak = history.streaks.pop(host)
         streak.tasks = 0  # retries that wait because of it may return

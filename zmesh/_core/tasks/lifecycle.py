@@ -82,7 +82,7 @@ class OwnedTasks:
         timers: Timers,
         references: References,
         nested: NestedReferences,
-        places: Locations,
+        locations: Locations,
         owner: TaskOwner,
     ) -> None:
         self._effects = effects
@@ -90,7 +90,7 @@ class OwnedTasks:
         self._references = references
         self._nested = nested
         self._owner = owner
-        self.streams = OwnedStreams(effects, timers, references, nested, places)
+        self.streams = OwnedStreams(effects, timers, references, nested, locations)
         # {id() of a pending entry: the tasks and callbacks that wait for it}
         self.dependents: dict[int, list[Task | Callable[[float], None]]] = {}
         self._propagating: deque[Entry] = deque()  # resolved entries whose dependents are being notified
@@ -100,10 +100,10 @@ class OwnedTasks:
         self._moves: dict[int, int] = {}  # {seq of a retried task: how often its host left while it ran}
         self.many: dict[int, Task] = {}  # {seq: unresolved task with other than one result}
         self.open = 0  # unresolved tasks
-        self.unseen = UnhandledErrors(effects, timers)
+        self.unhandled = UnhandledErrors(effects, timers)
         self._failure_callback: Callable[[Task], None] = lambda task: None
 
-    def tell_failures(self, callback: Callable[[Task], None]) -> None:
+    def set_failure_callback(self, callback: Callable[[Task], None]) -> None:
         """Set the callback for each task that fails with a system error, as opposed to one raised by user code."""
         self._failure_callback = callback
 
@@ -235,7 +235,7 @@ class OwnedTasks:
 
     def _fail_dependent(self, task: Task, entry: Entry) -> None:
         """An input failed, so the task fails with the same error."""
-        self.unseen.looked(entry)
+        self.unhandled.mark_retrieved(entry)
         self.resolve(task, entry.status, entry.value)
 
     # Outcomes.
@@ -326,7 +326,7 @@ class OwnedTasks:
         if task.waiter is not None:
             Resolved.add(self._effects, task)
         if status in FAILURE_STATUSES:
-            self.unseen.failed(task)  # must come first: an unreferenced value is freed below
+            self.unhandled.failed(task)  # must come first: an unreferenced value is freed below
             if status == ERROR:
                 self._failure_callback(task)
         if task.share is not None or status == STORED:
@@ -489,7 +489,7 @@ class OwnedTasks:
     def cancel(self, task: Task, now: float, *, force: bool, recursive: bool) -> None:
         """Cancel a task. A resolved task keeps its outcome, but its error is no longer reported as unhandled."""
         if task.state is RESOLVED:
-            self.unseen.looked(task)
+            self.unhandled.mark_retrieved(task)
             return
         if task.state is LEASED:
             assert task.thief is not None
@@ -514,7 +514,7 @@ class OwnedTasks:
 
     # Queries.
 
-    def maker_of(self, entry: Entry) -> Task | None:
+    def producer_of(self, entry: Entry) -> Task | None:
         """Return the unresolved task of this process that produces the entry, if any."""
         if isinstance(entry, Task):
             return entry

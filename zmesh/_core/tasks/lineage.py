@@ -44,7 +44,7 @@ LINEAGE_BYTES_MAX = 64 * 1024 * 1024  # per owner
 RECIPE_BYTES = 512  # the estimated size of a recipe without its arguments
 EVICT_AMONG = 16  # eviction picks the largest among this many of the oldest recipes
 _GONE_FROM = "its data is no longer on the node that stored it"
-NOT_MADE_BY_A_TASK = "it was put, came from an actor, or is an item of a stream that cannot be replayed"
+NO_LINEAGE = "it was put, came from an actor, or is an item of a stream that cannot be replayed"
 
 Then = Callable[[Failure | None, float], None]  # called with the error (None on success) and the time
 
@@ -97,14 +97,14 @@ class Lineage:
         timers: Timers,
         *,
         references: References,
-        places: Locations,
+        locations: Locations,
         tasks: OwnedTasks,
         needed: Callable[[], bool],
     ) -> None:
         self._effects = effects
         self._timers = timers
         self._references = references
-        self._places = places
+        self._locations = locations
         self._tasks = tasks
         self._needed = needed
         self._recipes: dict[int, LineageRecord] = {}  # {seq of the task: recipe}
@@ -183,7 +183,7 @@ class Lineage:
         )
         self._drop_unused(self._empty(recipe))
 
-    def make_room(self) -> None:
+    def free_space(self) -> None:
         """Evict the recipes whose arguments are in the object store, because it is full."""
         for recipe in [recipe for recipe in self._runnable.values() if recipe.large is not None]:
             self._evict(recipe)
@@ -231,7 +231,7 @@ class Lineage:
 
     # Lost objects.
 
-    def remake(self, entry: Entry, location: Location, why: str, then: Then) -> None:
+    def reconstruct(self, entry: Entry, location: Location, why: str, then: Then) -> None:
         """Reconstruct a stored entry whose data is no longer at `location`, and call `then` with the outcome.
 
         By then, the entry has its new location or value. Nothing happens before the next tick.
@@ -245,9 +245,9 @@ class Lineage:
         if _is_borrowed(entry):
             self._seek(entry, location, on_done)
         else:
-            self._timers.set(0.0, lambda now: self._remake(entry, location, why, on_done, now))
+            self._timers.set(0.0, lambda now: self._reconstruct(entry, location, why, on_done, now))
 
-    def _remake(self, entry: Entry, location: Location, why: str, then: Then, now: float) -> None:
+    def _reconstruct(self, entry: Entry, location: Location, why: str, then: Then, now: float) -> None:
         recipe = self._recipes.get(entry.seq)
         if entry.status != STORED or segment_key(entry.value) != segment_key(location):
             then(None, now)  # it has already been reconstructed
@@ -265,25 +265,25 @@ class Lineage:
     def _why_no_lineage(entry: Entry) -> str:
         if type(entry) is Task:
             return f"{entry.spec.name} created it when the mesh had one host, so no lineage was kept"
-        return NOT_MADE_BY_A_TASK
+        return NO_LINEAGE
 
     def recover(self, entry: Entry, then: Then) -> None:
         """Recover an entry that another process could not fetch: try to copy it here, and otherwise reconstruct it."""
         location = entry.value
-        if _is_borrowed(entry) or not self._places.is_away(entry):
-            self.remake(entry, location, _GONE_FROM, then)
+        if _is_borrowed(entry) or not self._locations.needs_transfer(entry):
+            self.reconstruct(entry, location, _GONE_FROM, then)
             return
         entry.refs += 1
 
         def on_copied() -> None:
-            status, value = self._places.location(entry)
+            status, value = self._locations.location(entry)
             if is_lost(status, value):
-                self.remake(entry, location, error_text(value), then)
+                self.reconstruct(entry, location, error_text(value), then)
             else:
                 self._timers.set(0.0, lambda now: then(value if status == ERROR else None, now))
             self._references.drop(entry)
 
-        self._places.when_local([entry], on_copied)
+        self._locations.when_local([entry], on_copied)
 
     def _want(self, recipe: LineageRecord, index: int, stored_on: NodeID, why: str, then: Then, now: float) -> None:
         """Run the task of a recipe for one of its results, and for all results that were lost with it."""
@@ -373,7 +373,7 @@ class Lineage:
             if index in parent.entries:
                 deps.append(parent.entries[index])
             elif index in parent.remembered:
-                entry = self._places.reclaim(self._references.own_id(parent.seq, index))
+                entry = self._locations.reclaim(self._references.own_id(parent.seq, index))
                 deps.append(entry)
                 borrowed.append(entry)
             else:
@@ -423,7 +423,7 @@ class Lineage:
                 self._adopt(recipe, index, results[index])
             for then in waiters:
                 then(failure, now)
-        self._tasks.unseen.looked(task)  # callers that wanted the value get its error
+        self._tasks.unhandled.mark_retrieved(task)  # callers that wanted the value get its error
         for entry in [results[index] for index in recipe.kept_items] if recipe.items else results:
             self._references.drop(entry)
         self._drop_unused([recipe])
@@ -431,7 +431,7 @@ class Lineage:
     def _also_lost(self, recipe: LineageRecord, wanted: dict[int, list[Then]]) -> list[int]:
         """Return the other results that were stored on the same nodes. Restoring them in this run saves retries."""
         entries = {index: entry for index, entry in recipe.entries.items() if entry.status == STORED}
-        remote = [index for index, entry in entries.items() if self._places.is_away(entry)]
+        remote = [index for index, entry in entries.items() if self._locations.needs_transfer(entry)]
         nodes = {index: node_of(entries[index].value) for index in remote} | recipe.remembered
         return [index for index, node in nodes.items() if node in recipe.gone and index not in wanted]
 
@@ -451,13 +451,13 @@ class Lineage:
             self._drop_unused([rerun_recipe])
         entry = recipe.entries.get(index)
         if entry is not None:
-            self._places.replace(entry, recomputed)
+            self._locations.replace(entry, recomputed)
             if entry.status != STORED:
                 recipe.entries.pop(index, None)
         else:
             if index in recipe.remembered:
                 recipe.remembered[index] = node_of(recomputed.value) if recomputed.status == STORED else b""
-            self._places.hand_over(self._references.own_id(recipe.seq, index), recomputed)
+            self._locations.hand_over(self._references.own_id(recipe.seq, index), recomputed)
 
     # Requests.
 
@@ -498,7 +498,7 @@ class Lineage:
                 if recipe.remembered[index] == producer[:NODE_ID_BYTES]:  # otherwise the new location was sent
                     self._want(recipe, index, producer[:NODE_ID_BYTES], _GONE_FROM, answer, now)
             else:
-                answer(self._lost(oid, _GONE_FROM, NOT_MADE_BY_A_TASK), now)
+                answer(self._lost(oid, _GONE_FROM, NO_LINEAGE), now)
 
     def _answer(self, oid: ObjectID, entry: Entry | None) -> Then:
         def answer(failure: Failure | None, now: float) -> None:
@@ -506,7 +506,7 @@ class Lineage:
             if failure is not None:
                 self._effects.append(Send(self._references.node, Resolve([(oid, ERROR, failure, [])])))
             elif entry is not None:
-                self._references.tell(entry)
+                self._references.report(entry)
 
         return answer
 
@@ -529,7 +529,7 @@ class Lineage:
         for oid, status, value in objects:
             entry, waiters = self._sought.pop(oid, (None, []))
             if entry is not None:
-                self._places.moved_to(entry, status, value)
+                self._locations.moved_to(entry, status, value)
             for then in waiters:
                 then(value if status == ERROR else None, now)
 

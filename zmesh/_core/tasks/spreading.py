@@ -10,7 +10,7 @@ from bisect import bisect_right
 from collections.abc import Callable
 from typing import Any, ClassVar
 
-from zmesh._core.records import Creation, Handles, Spec, Specs, Task, TaskQueue, Turns
+from zmesh._core.records import Creation, Handles, RoundRobin, Spec, Specs, Task, TaskQueue
 from zmesh._core.scheduling.labels import amount_of
 from zmesh._core.shapes import ShapeKey, shape_key, without_environment
 from zmesh._core.tasks.victim import Victim
@@ -19,9 +19,9 @@ from zmesh._wire.constraints import NODE
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages.waiting import NoRoom
 
-NO_ROOM_S = 0.05  # the grace period for a host without capacity, before its tasks are reassigned
+REASSIGN_AFTER_S = 0.05  # the grace period for a host without capacity, before its tasks are reassigned
 FULL_S = 5.0  # how long that host is then skipped
-LOOK_S = 1.0  # tasks that wait longer than this are reassigned if other hosts are idle
+REBALANCE_INTERVAL_S = 1.0  # tasks that wait longer than this are reassigned if other hosts are idle
 
 
 class Spreading:
@@ -49,38 +49,38 @@ class Spreading:
 
     def place(self, task: Task, now: float) -> None:
         """Assign a host to a task that is about to be queued, unless it already has a live one."""
-        turns = task.spec.turns
-        assert turns is not None
-        if task.spec.host not in self._hosts(turns):
-            task.spec = self._next(turns, now)
+        round_robin = task.spec.round_robin
+        assert round_robin is not None
+        if task.spec.host not in self._hosts(round_robin):
+            task.spec = self._next(round_robin, now)
         if task.spec.host and not self._timer:
-            self._timer = self._timers.set(now + LOOK_S, self._rebalance)
+            self._timer = self._timers.set(now + REBALANCE_INTERVAL_S, self._rebalance)
 
-    def _hosts(self, turns: Turns) -> list[str]:
+    def _hosts(self, round_robin: RoundRobin) -> list[str]:
         """Return the members that could run a function, as constraints, sorted."""
         totals = self._victim.totals
-        if turns.totals is not totals:
-            turns.totals = totals
-            needs = without_environment(turns.base.shape)
+        if round_robin.totals is not totals:
+            round_robin.totals = totals
+            needs = without_environment(round_robin.base.shape)
             fit = [total for total in totals if all(amount_of(name, total) >= needs[name] for name in needs)]
-            turns.hosts = sorted(name for total in fit for name in total if name.startswith(NODE))
-        return turns.hosts
+            round_robin.hosts = sorted(name for total in fit for name in total if name.startswith(NODE))
+        return round_robin.hosts
 
-    def _next(self, turns: Turns, now: float) -> Spec:
+    def _next(self, round_robin: RoundRobin, now: float) -> Spec:
         """Return the spec bound to the next host, or the unbound spec if there is only one host or all are full."""
-        hosts = self._hosts(turns)
+        hosts = self._hosts(round_robin)
         free = [host for host in hosts if self._full.get(host, now) <= now] if self._full else hosts
         if len(hosts) < 2 or not free:
-            return turns.base
-        last = turns.last or self._last
+            return round_robin.base
+        last = round_robin.last or self._last
         at = bisect_right(free, last) if last else int.from_bytes(self.me[-4:])
-        turns.last = self._last = free[at % len(free)]
-        return self._spec(turns, turns.last)
+        round_robin.last = self._last = free[at % len(free)]
+        return self._spec(round_robin, round_robin.last)
 
-    def _spec(self, turns: Turns, host: str) -> Spec:
-        spec = turns.specs.get(host)
+    def _spec(self, round_robin: RoundRobin, host: str) -> Spec:
+        spec = round_robin.specs.get(host)
         if spec is None:
-            spec = turns.specs[host] = turns.base.placed(self._specs.made, host)
+            spec = round_robin.specs[host] = round_robin.base.placed(self._specs.next_index, host)
             self._specs.add(spec)
         return spec
 
@@ -88,7 +88,7 @@ class Spreading:
         """Handle a host's report that it has no capacity for the tasks queued for it."""
         del peer
         key = shape_key(message.shape)
-        self._timers.set(now + NO_ROOM_S, lambda then: self._leave(key, then))
+        self._timers.set(now + REASSIGN_AFTER_S, lambda then: self._leave(key, then))
 
     def _leave(self, key: ShapeKey, now: float) -> None:
         queue = self._victim.queues.get(key)
@@ -97,8 +97,8 @@ class Spreading:
         self._full[queue.spec.host] = now + FULL_S
         self._timers.set(now + FULL_S, self._forget_full)
         for task in self._victim.take_all(queue):
-            assert task.spec.turns is not None
-            task.spec = self._next(task.spec.turns, now)
+            assert task.spec.round_robin is not None
+            task.spec = self._next(task.spec.round_robin, now)
             self._push(task, now, False)
         self._victim.serve(now)
 
@@ -109,7 +109,12 @@ class Spreading:
         """Reassign the tasks that have no host, or whose host is gone, after a membership change."""
         for queue in list(self._victim.queues.values()):
             spec = queue.spec
-            if queue.count and spec is not None and spec.turns is not None and spec.host not in self._hosts(spec.turns):
+            if (
+                queue.count
+                and spec is not None
+                and spec.round_robin is not None
+                and spec.host not in self._hosts(spec.round_robin)
+            ):
                 for task in self._victim.take_all(queue):
                     self._push(task, now, False)
 
@@ -124,28 +129,30 @@ class Spreading:
         for queue in self._queues():
             self._seen[queue.key] = max(level[-1].seq for level in queue.levels.values() if level)
             since = seen.get(queue.key, 0)
-            idle = [host for host in self._hosts(queue.spec.turns) if self._is_idle(queue.spec.turns, host, now)]
+            idle = [
+                host for host in self._hosts(queue.spec.round_robin) if self._is_idle(queue.spec.round_robin, host, now)
+            ]
             if since and idle:
                 self._reassign(queue, idle, since, now)
         if self._seen:
-            self._timer = self._timers.set(now + LOOK_S, self._rebalance)
+            self._timer = self._timers.set(now + REBALANCE_INTERVAL_S, self._rebalance)
 
     def _reassign(self, queue: TaskQueue, hosts: list[str], since: int, now: float) -> None:
         moved = 0
         for task in self._victim.take_all(queue):
             if task.seq <= since and not (type(task) is Creation and queue.thieves):
-                assert task.spec.turns is not None
-                task.spec = self._spec(task.spec.turns, hosts[moved % len(hosts)])
+                assert task.spec.round_robin is not None
+                task.spec = self._spec(task.spec.round_robin, hosts[moved % len(hosts)])
                 moved += 1
             self._push(task, now, False)
         self._victim.serve(now)
 
-    def _is_idle(self, turns: Turns, host: str, now: float) -> bool:
+    def _is_idle(self, round_robin: RoundRobin, host: str, now: float) -> bool:
         """Return whether a host is not known to be full, and has no spread tasks of this shape from this client."""
-        spec = turns.specs.get(host)
+        spec = round_robin.specs.get(host)
         queue = None if spec is None else self._victim.queues.get(spec.shape_key)
         if self._full.get(host, now) > now:
             return False
-        return queue is None or (not queue.count and len(queue.idle) + len(queue.far) == len(queue.thieves))
+        return queue is None or (not queue.count and len(queue.idle) + len(queue.idle_remote) == len(queue.thieves))
 
     handles: ClassVar[Handles] = {NoRoom: no_room}

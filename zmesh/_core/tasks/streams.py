@@ -29,13 +29,18 @@ class OwnedStreams:
     """Streaming tasks and calls of one client."""
 
     def __init__(
-        self, effects: list[Effect], timers: Timers, references: References, nested: NestedReferences, places: Locations
+        self,
+        effects: list[Effect],
+        timers: Timers,
+        references: References,
+        nested: NestedReferences,
+        locations: Locations,
     ) -> None:
         self._effects = effects
         self._timers = timers
         self._references = references
         self._nested = nested
-        self._places = places
+        self._locations = locations
         self._open: dict[int, Task] = {}  # {seq: unresolved stream}
         self._replays: dict[int, bool] = {}  # {seq of an unresolved stream that repeats a finished one: True}
         self._taken: dict[int, int] = {}  # {seq of an unresolved stream with back-pressure: items its reader took}
@@ -94,7 +99,7 @@ class OwnedStreams:
             replacement = Entry(task.seq, index, status, value)
             if inside:
                 self._nested.inside(replacement, inside)
-            self._places.replace(output, replacement)
+            self._locations.replace(output, replacement)
         elif status == STORED:
             self._references.free_segment(value)
         self._notify_waiters(task.seq, index, replayed=True)

@@ -44,8 +44,8 @@ from zmesh._wire.messages import (
 from zmesh._wire.messages.actors import BecomeActor
 
 CREDIT_S = 0.005  # seconds of work to prefetch: two round trips on a busy host, yet cheap to give back
-FAR_CREDIT_S = 0.05  # the same for a remote victim; covers the round trips of a LAN and a busy relay
-FAR_STALL_MAX_S = 5.0  # the longest that a remote victim's tasks wait behind a task that takes its usual time
+REMOTE_CREDIT_S = 0.05  # the same for a remote victim; covers the round trips of a LAN and a busy relay
+REMOTE_STALL_MAX_S = 5.0  # the longest that a remote victim's tasks wait behind a task that takes its usual time
 RUN_FIRST_S = 0.5  # after a Detach; any later, the node may have lent the resources of this worker to another
 LINKS_MAX = 64  # open links to victims; a worker meets few in its life
 
@@ -61,7 +61,7 @@ class AttachmentState(Enum):
 FREE, ATTACHED, CLOSING = AttachmentState
 
 
-class ThiefHalf:
+class Attachment:
     """The attachment of one worker.
 
     Args:
@@ -113,10 +113,10 @@ class ThiefHalf:
         self.victim, self.epoch, self.shape, self.job = message.victim, message.epoch, message.shape, message.job
         self._withdrawn = self.victim_dead = self._has_run = False
         self._specs, self._digests, self._ran = {}, {}, {}
-        far = message.victim[:NODE_ID_BYTES] != self._node[:NODE_ID_BYTES]
-        if not far and message.victim not in self._links:
+        is_remote = message.victim[:NODE_ID_BYTES] != self._node[:NODE_ID_BYTES]
+        if not is_remote and message.victim not in self._links:
             self._link(message.victim)
-        credit_s = FAR_CREDIT_S if far else CREDIT_S
+        credit_s = REMOTE_CREDIT_S if is_remote else CREDIT_S
         self._effects.append(Send(message.victim, Steal(message.epoch, message.shape, credit_s)))
 
     def _link(self, victim: PeerID) -> None:
@@ -343,7 +343,7 @@ class ThiefHalf:
         if self.running is not None and "actor" not in self.running.spec.options and not self.victim_dead:
             self._effects.append(Send(self.victim, message))
 
-    def keep_less(self, lent: Shape) -> None:
+    def release_creation_resources(self, lent: Shape) -> None:
         """Return to the node the resources that an actor needed only for its creation."""
         shape = {name: amount - lent.get(name, 0) for name, amount in self.shape.items()}
         self.shape = {name: amount for name, amount in shape.items() if amount > 0}
@@ -358,7 +358,7 @@ class ThiefHalf:
             return None
         timeout_s = STALL_S
         if self.victim[:NODE_ID_BYTES] != self._node[:NODE_ID_BYTES]:  # it sends tasks ahead on purpose
-            timeout_s = min(max(STALL_S, 2 * (self.running.spec.peak_s or 0.0)), FAR_STALL_MAX_S)
+            timeout_s = min(max(STALL_S, 2 * (self.running.spec.peak_s or 0.0)), REMOTE_STALL_MAX_S)
         due = self.running.started + timeout_s
         if now < due:
             return due

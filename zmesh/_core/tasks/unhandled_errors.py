@@ -27,12 +27,12 @@ class UnhandledErrors:
     def __init__(self, effects: list[Effect], timers: Timers) -> None:
         self._effects = effects
         self._timers = timers
-        self._at_once = False
+        self._reports_immediately = False
         self._tasks: dict[int | str, Task] = {}  # {seq, or ID of an actor with a failed `__init__`: failed task}
 
-    def tell_at_once(self) -> None:
+    def report_immediately(self) -> None:
         """Report failed actor creations immediately. For processes that create actors on behalf of others."""
-        self._at_once = True
+        self._reports_immediately = True
 
     def failed(self, task: Task) -> None:
         """A task has an error."""
@@ -42,7 +42,7 @@ class UnhandledErrors:
                 self._report(actor)
         elif actor:
             self._tasks[actor] = task
-            if self._at_once or not task.actor.own.refs:  # type: ignore[attr-defined]  # a Creation
+            if self._reports_immediately or not task.actor.own.refs:  # type: ignore[attr-defined]  # a Creation
                 self._report(actor)
         elif task.waiter is WAITED or error_class(task.status, task.value) in EXPECTED:
             return
@@ -64,13 +64,13 @@ class UnhandledErrors:
         if actor in self._tasks:
             self._timers.set(now + ACTOR_S, lambda then: self._report(actor))
 
-    def looked(self, entry: Entry) -> None:
+    def mark_retrieved(self, entry: Entry) -> None:
         """Mark an error as retrieved, by the program or by a dependent task. Thread-safe."""
         task = self._task_of(entry)
         if task is not None:
             self._tasks.pop(_dead_actor(task) or task.seq, None)
 
-    def tell_all(self) -> None:
+    def report_all(self) -> None:
         """Report the remaining errors when the program exits."""
         for key, task in list(self._tasks.items()):
             if task.share is None or not task.share.promoted:

@@ -103,7 +103,7 @@ class Unschedulable:
             self.shapes[key] = failure
             self._fail(key, now)
         elif queue is not None and queue.count:
-            self._victim.ask(queue, now)  # only now is it known how many workers could be of use
+            self._victim.request_workers(queue, now)  # only now is it known how many workers could be of use
 
     def _fail(self, key: ShapeKey, now: float) -> None:
         """Fail the queued tasks of a shape that is still infeasible."""
@@ -149,6 +149,6 @@ def _has_fallback(spec: Spec, key: ShapeKey) -> bool:
     if spec.fallbacks and spec.shape_key == key:
         spec.shape = spec.fallbacks.pop(0)
         spec.shape_key = shape_key(spec.shape)
-        if spec.turns is not None:
-            spec.turns.begin_anew()
+        if spec.round_robin is not None:
+            spec.round_robin.invalidate()
     return spec.shape_key != key

@@ -35,7 +35,7 @@ from zmesh._wire.schema import COUNT_MAX, SECONDS_MAX
 LEASED_TASKS_MAX = 512  # a batch running and a batch waiting: the thief never runs dry between two messages
 LOOK_AHEAD_MAX = 16  # queued tasks that are searched for one that suits the thief's host
 DEMAND_WINDOW_S = 0.1  # a lower demand is sent after this time, so that a loop of single calls sends none
-WORK_LOOK_S = 1.0  # the interval between reports of a non-empty queue's length to the node
+QUEUE_REPORT_INTERVAL_S = 1.0  # the interval between reports of a non-empty queue's length to the node
 RUN_EXPECTED_S = 60.0  # a queue is not stalled while its own running tasks are younger than this, or than their peak
 ACTORS_COUNTED_MAX = 1000  # queued tasks that are searched for actors
 BURST_S = 0.01  # a queue that wants its workers back within this time does not release them early again
@@ -91,7 +91,7 @@ class Victim:
 
     # Inputs from the owner.
 
-    def know(self, totals: Iterable[Shape]) -> None:
+    def set_totals(self, totals: Iterable[Shape]) -> None:
         """Update the total resources of each member of the mesh."""
         self.totals = [dict(total) for total in totals]
         self._waiting.resize(sum(total.get("CPU", 0) for total in self.totals) // UNIT)
@@ -114,23 +114,25 @@ class Victim:
             level.append(task)
         queue.count += 1
         queue.spec = spec
-        idlers = queue.idle or queue.far
+        idle_thieves = queue.idle or queue.idle_remote
         if self.host_filter is not None and (front or queue.count <= LOOK_AHEAD_MAX):
             self._serve(queue, now)
-        elif idlers and not self._defer_for_batch(queue, spec, now):
-            self.fill(next(reversed(idlers.values())), now)
+        elif idle_thieves and not self._defer_for_batch(queue, spec, now):
+            self.fill(next(reversed(idle_thieves.values())), now)
             if queue.count:
                 self._serve(queue, now)
         if queue.count and (
-            queue.told < queue.most or task.depth > queue.told_depth or spec.priority > queue.told_priority
+            queue.reported_workers < queue.workers_max
+            or task.depth > queue.reported_depth
+            or spec.priority > queue.reported_priority
         ):
-            self.ask(queue, now)
+            self.request_workers(queue, now)
         if queue.count and not (queue.work_timer or queue.is_hidden):  # a pool may be able to start more workers
             self._schedule_queue_report(queue, now)
 
     def _defer_for_batch(self, queue: TaskQueue, spec: Spec, now: float) -> bool:
         """Return whether the task just queued is held until the next timer tick, to be sent in a batch."""
-        if queue.count == 1 and len(queue.idle) + len(queue.far) == len(queue.thieves):
+        if queue.count == 1 and len(queue.idle) + len(queue.idle_remote) == len(queue.thieves):
             queue.streak = 0
         if queue.count >= _batch_min(queue, spec):
             return False
@@ -180,7 +182,7 @@ class Victim:
 
     def steal(self, peer: PeerID, epoch: int, queue: TaskQueue, credit_s: float) -> Thief:
         """A worker attached itself. It gets work, or is parked, with the first `refill`."""
-        thief = Thief(peer, epoch, queue, credit_s, far=peer[:NODE_ID_BYTES] != self._node[:NODE_ID_BYTES])
+        thief = Thief(peer, epoch, queue, credit_s, is_remote=peer[:NODE_ID_BYTES] != self._node[:NODE_ID_BYTES])
         self.thieves[peer] = queue.thieves[peer] = thief
         self._waiting.remove(queue)
         return thief
@@ -188,7 +190,7 @@ class Victim:
     def became_actor(self, thief: Thief, now: float) -> None:
         """The thief runs an actor: it takes no tasks any longer."""
         queue = thief.queue
-        thief.idlers.pop(thief.peer, None)
+        thief.idle_thieves.pop(thief.peer, None)
         queue.blocked.pop(thief.peer, None)
         if queue.thieves.get(thief.peer) is thief:
             del queue.thieves[thief.peer]
@@ -246,19 +248,19 @@ class Victim:
         thief.paused = False
         queue = thief.queue
         if not thief.leased and not thief.closing:
-            thief.idlers[thief.peer] = thief
+            thief.idle_thieves[thief.peer] = thief
         if queue.count:
             self.fill(thief, now)
             if self.host_filter is not None:  # other tasks are at the front now
                 self._serve(queue, now)
-            elif queue.count and not queue.told:  # it was hidden while this thief was on its way
-                self.ask(queue, now)
+            elif queue.count and not queue.reported_workers:  # it was hidden while this thief was on its way
+                self.request_workers(queue, now)
         elif not thief.leased:
             if (self._waiting.ranks or queue.blocked or queue.is_nested) and not queue.is_bursty:
                 self._release(queue, now)
-            elif queue.told:
+            elif queue.reported_workers:
                 self._lingering[queue.key] = queue
-        if queue.told:
+        if queue.reported_workers:
             self._schedule_review(queue, now)
 
     def release_idle(self, now: float) -> None:
@@ -271,7 +273,7 @@ class Victim:
     def _release(self, queue: TaskQueue, now: float) -> None:
         """Lower a demand without the usual delay. The node cannot see by itself when a worker becomes idle."""
         wanted = self._wanted(queue)
-        if wanted < queue.told:
+        if wanted < queue.reported_workers:
             queue.peak, queue.released_s = wanted, now
             self._send_demand(queue, wanted, now)
 
@@ -279,7 +281,7 @@ class Victim:
         """The thief has left and leases nothing: forget it."""
         assert not thief.leased
         queue = thief.queue
-        thief.idlers.pop(thief.peer, None)
+        thief.idle_thieves.pop(thief.peer, None)
         if queue.thieves.get(thief.peer) is thief:
             del queue.thieves[thief.peer]
         if self.thieves.get(thief.peer) is thief:
@@ -289,14 +291,14 @@ class Victim:
     def _renew(self, queue: TaskQueue, now: float) -> None:
         """Ask for more workers if tasks are queued, else lower the demand soon."""
         if queue.count:
-            self.ask(queue, now)
-        elif queue.told:
+            self.request_workers(queue, now)
+        elif queue.reported_workers:
             self._schedule_review(queue, now)
         else:
             self._discard_unused(queue)
 
     def _discard_unused(self, queue: TaskQueue) -> None:
-        if not (queue.count or queue.thieves or queue.told) and self.queues.get(queue.key) is queue:
+        if not (queue.count or queue.thieves or queue.reported_workers) and self.queues.get(queue.key) is queue:
             del self.queues[queue.key]
             self._lingering.pop(queue.key, None)
             self._timers.cancel(queue.timer)
@@ -305,7 +307,7 @@ class Victim:
     def close(self, thief: Thief) -> None:
         """The thief withdrew its steal or is dying: it gets nothing more."""
         thief.closing = True
-        thief.idlers.pop(thief.peer, None)
+        thief.idle_thieves.pop(thief.peer, None)
 
     # Outputs.
 
@@ -319,15 +321,17 @@ class Victim:
         load_s, credit_s = thief.load_s, thief.credit_s
         # Limit the thief to its share of the queue: the last call may have been short by chance, and more workers may
         # attach.
-        share = -(-queue.count // max(1, queue.told, len(queue.thieves)))
+        share = -(-queue.count // max(1, queue.reported_workers, len(queue.thieves)))
         was_idle = not leased
         if queue.count:
             head = self._head(queue)
-            first, least = head.spec, _batch_min(queue, head.spec)
-            if least > share and (queue.count < least or not _is_rapid_stream(queue, head)):
-                least = min(least, _quickest_batch(queue.count, first))
-            share = max(share, least)
-            if thief.round_trip_s and queue.count > queue.told - len(queue.thieves):  # else others will take them
+            first, batch_min = head.spec, _batch_min(queue, head.spec)
+            if batch_min > share and (queue.count < batch_min or not _is_rapid_stream(queue, head)):
+                batch_min = min(batch_min, _quickest_batch(queue.count, first))
+            share = max(share, batch_min)
+            if thief.round_trip_s and queue.count > queue.reported_workers - len(
+                queue.thieves
+            ):  # else others will take them
                 credit_s = max(credit_s, _credit_for_round_trip(thief.round_trip_s, first))
         tasks_max = min(share, BATCH_TASKS_MAX, LEASED_TASKS_MAX - len(leased))
         level = queue.levels[queue.order[0]] if queue.count else ()
@@ -370,13 +374,13 @@ class Victim:
                 break
         thief.load_s = load_s
         if tasks:
-            thief.idlers.pop(thief.peer, None)
+            thief.idle_thieves.pop(thief.peer, None)
             if len(tasks) > 1:
                 queue.last_batch = thief.peer
-            if was_idle and thief.far:
+            if was_idle and thief.is_remote:
                 thief.sent_s = now
             self._effects.append(Send(thief.peer, Work(batch.specs, tasks)))
-            useful = len(queue.thieves) - len(queue.idle) - len(queue.far) - len(queue.blocked)
+            useful = len(queue.thieves) - len(queue.idle) - len(queue.idle_remote) - len(queue.blocked)
             if useful > queue.peak:
                 queue.peak = useful
 
@@ -409,7 +413,7 @@ class Victim:
     @staticmethod
     def _may_prefetch(thief: Thief) -> bool:
         """Return whether a remote thief may exceed its credit by one task, to prefetch that task's arguments."""
-        if not thief.far or len(thief.leased) > 1:
+        if not thief.is_remote or len(thief.leased) > 1:
             return False
         task = next(iter(thief.leased.values()))
         return not (task.spec.alone or task.attempt) and _bytes_on(task, None) > 0
@@ -420,11 +424,11 @@ class Victim:
             self._serve(queue, now)
 
     def _serve(self, queue: TaskQueue, now: float) -> None:
-        for idlers in (queue.idle, queue.far):
-            while queue.count and idlers:
-                thief = next(reversed(idlers.values()))
+        for idle_thieves in (queue.idle, queue.idle_remote):
+            while queue.count and idle_thieves:
+                thief = next(reversed(idle_thieves.values()))
                 self.fill(thief, now)
-                if thief.peer in idlers:
+                if thief.peer in idle_thieves:
                     break
         if self.host_filter is not None or queue.avoid:
             self._serve_filtered(queue, now)
@@ -438,34 +442,37 @@ class Victim:
             avoid = dict.fromkeys(next(exclusions), True)
             for excluded in exclusions if avoid else ():
                 avoid = {host: True for host in excluded if host in avoid}
-            idlers, count = chain(queue.idle.values(), queue.far.values()), queue.count
-            thief = next((idler for idler in idlers if idler.peer[:NODE_ID_BYTES] not in avoid), None)
+            idle_thieves, count = chain(queue.idle.values(), queue.idle_remote.values()), queue.count
+            thief = next((idler for idler in idle_thieves if idler.peer[:NODE_ID_BYTES] not in avoid), None)
             if thief is not None:
                 self.fill(thief, now)
             if queue.count == count:
                 break
         if queue.avoid != sorted(avoid) and (queue.count or self.host_filter is None):
             queue.avoid = sorted(avoid)
-            if queue.told:
-                self._send_demand(queue, queue.told, now)
+            if queue.reported_workers:
+                self._send_demand(queue, queue.reported_workers, now)
 
     # Demand.
 
-    def ask(self, queue: TaskQueue, now: float) -> None:
+    def request_workers(self, queue: TaskQueue, now: float) -> None:
         """Tell the node how many workers could be busy now, if that is more than the last demand."""
         head = self._head(queue)
         if not (queue.thieves or queue.is_infeasible):
             self._waiting.add(queue, head)
             if queue.is_hidden:
                 return
-        queue.most = self._workers_max(queue)
+        queue.workers_max = self._workers_max(queue)
         wanted = self._wanted(queue)
         if wanted > queue.peak:
             queue.peak = wanted
         # In a long submission loop, report at 1, 2, ... 8, 12, 18, ... workers. The review after DEMAND_WINDOW_S
         # reports the exact number.
-        more = wanted > queue.told and (queue.told < 8 or wanted >= min(queue.told + queue.told // 2, queue.most))
-        if more or head.depth > queue.told_depth or head.spec.priority > queue.told_priority:
+        more = wanted > queue.reported_workers and (
+            queue.reported_workers < 8
+            or wanted >= min(queue.reported_workers + queue.reported_workers // 2, queue.workers_max)
+        )
+        if more or head.depth > queue.reported_depth or head.spec.priority > queue.reported_priority:
             queue.is_bursty, queue.is_nested = now - queue.released_s < BURST_S, head.depth > 0
             self._send_demand(queue, wanted, now)
         self._schedule_review(queue, now)
@@ -475,44 +482,46 @@ class Victim:
             queue.peak = 0
             self._send_demand(queue, 0, now)
         else:
-            self.ask(queue, now)
+            self.request_workers(queue, now)
 
-    def ask_anew(self, now: float) -> None:
+    def resend_demands(self, now: float) -> None:
         """Resend all demands after a membership change, so that the node searches for workers again."""
         for queue in self.queues.values():
             if queue.is_hidden:
                 continue
             queue.is_infeasible = False
-            queue.most = self._workers_max(queue)  # also of an empty queue: else its next tasks would not ask for more
+            queue.workers_max = self._workers_max(
+                queue
+            )  # also of an empty queue: else its next tasks would not ask for more
             if queue.count:
-                queue.told = 0
-                self.ask(queue, now)
+                queue.reported_workers = 0
+                self.request_workers(queue, now)
                 if queue.is_hidden:
                     self._visibility_changed(queue, now)
-            elif queue.told:
+            elif queue.reported_workers:
                 self._send_demand(queue, self._wanted(queue), now)
 
     def _head(self, queue: TaskQueue) -> Task:
         return self._level(queue)[0]
 
     def _wanted(self, queue: TaskQueue) -> int:
-        busy = len(queue.thieves) - len(queue.idle) - len(queue.far) - len(queue.blocked)
-        return 0 if queue.is_hidden else min(busy + queue.count, max(queue.most, busy))
+        busy = len(queue.thieves) - len(queue.idle) - len(queue.idle_remote) - len(queue.blocked)
+        return 0 if queue.is_hidden else min(busy + queue.count, max(queue.workers_max, busy))
 
     def _workers_max(self, queue: TaskQueue) -> int:
         """How many workers of this shape the mesh can have at once: no use in asking for more."""
-        if queue.most_of is self.totals:
-            return queue.most
+        if queue.workers_max_totals is self.totals:
+            return queue.workers_max
         needs, group = without_environment(queue.shape), group_of(queue.shape)
         if not self.totals or not needs:
             return 64
         totals = [self.groups.get(group, {})] if group else self.totals
-        queue.most_of = None if group else self.totals
+        queue.workers_max_totals = None if group else self.totals
         return max(1, sum(min(amount_of(name, total) // amount for name, amount in needs.items()) for total in totals))
 
     def _send_demand(self, queue: TaskQueue, workers: int, now: float) -> None:
-        queue.told = workers
-        queue.told_tasks = tasks = (
+        queue.reported_workers = workers
+        queue.reported_tasks = tasks = (
             0 if queue.is_hidden else min(queue.count + self._waiting.hidden_behind(queue), COUNT_MAX)
         )
         if tasks and not queue.work_timer:
@@ -523,8 +532,8 @@ class Victim:
             depth, priority = head.depth, head.spec.priority
             if head.seq == queue.head:
                 stalled_s = _stalled_s(queue, head, now)
-        queue.told_depth = depth
-        queue.told_priority = priority
+        queue.reported_depth = depth
+        queue.reported_priority = priority
         spec = queue.spec
         assert spec is not None
         each_s = spec.siblings.peak_s if spec.peak_s is None and spec.siblings else spec.peak_s
@@ -538,7 +547,7 @@ class Victim:
         self._effects.append(Send(self._node, demand))
 
     def _schedule_queue_report(self, queue: TaskQueue, now: float) -> None:
-        queue.work_timer = self._timers.set(now + WORK_LOOK_S, lambda then: self._report_queue(queue, then))
+        queue.work_timer = self._timers.set(now + QUEUE_REPORT_INTERVAL_S, lambda then: self._report_queue(queue, then))
 
     def _report_queue(self, queue: TaskQueue, now: float) -> None:
         """Report the amount of queued work even if the demand is unchanged, because autoscaling uses it."""
@@ -546,8 +555,8 @@ class Victim:
         head = self._head(queue).seq if queue.count else 0
         if head != queue.head:
             queue.head, queue.head_s = head, now
-        if queue.told and (queue.count or queue.told_tasks):
-            self._send_demand(queue, queue.told, now)
+        if queue.reported_workers and (queue.count or queue.reported_tasks):
+            self._send_demand(queue, queue.reported_workers, now)
 
     def _schedule_review(self, queue: TaskQueue, now: float) -> None:
         if not queue.timer:
@@ -559,9 +568,9 @@ class Victim:
         wanted = self._wanted(queue)
         useful = max(queue.peak, wanted)
         queue.peak = wanted
-        if useful != queue.told:
+        if useful != queue.reported_workers:
             self._send_demand(queue, useful, now)
-        if queue.told > wanted:
+        if queue.reported_workers > wanted:
             self._schedule_review(queue, now)
         self._discard_unused(queue)
 
@@ -571,8 +580,8 @@ class Victim:
             queued = [task for level in queue.levels.values() for task in level if task.state is QUEUED]
             assert queue.key not in self._waiting.ranks or (queue.count and not queue.thieves)
             assert len(queued) == queue.count, (len(queued), queue.count)
-            for peer, thief in (*queue.idle.items(), *queue.far.items()):
-                assert thief.idlers[peer] is thief
+            for peer, thief in (*queue.idle.items(), *queue.idle_remote.items()):
+                assert thief.idle_thieves[peer] is thief
                 assert not thief.leased
                 assert not thief.closing
                 assert queue.thieves[peer] is thief
@@ -599,7 +608,7 @@ def _front(level: deque[Task]) -> Iterator[tuple[int, Task]]:
 
 def _stalled_s(queue: TaskQueue, head: Task, now: float) -> float:
     """Return how much longer the first task has waited than the queue's own running tasks explain."""
-    is_running = len(queue.thieves) > len(queue.idle) + len(queue.far) + len(queue.blocked)
+    is_running = len(queue.thieves) > len(queue.idle) + len(queue.idle_remote) + len(queue.blocked)
     expected_s = max(RUN_EXPECTED_S, head.spec.peak_s or 0.0) if is_running else 0.0
     return min(max(0.0, now - queue.head_s - expected_s), SECONDS_MAX)
 
@@ -615,8 +624,8 @@ def _batch_min(queue: TaskQueue, spec: Spec) -> int:
     """Return how many calls of a function should travel together."""
     if spec.alone or spec.least_s > BATCH_MIN_S:
         return 0
-    most = min(queue.streak // STREAK_SHARE, BATCH_TASKS_MAX)
-    return most if most * spec.least_s <= BATCH_MIN_S else int(BATCH_MIN_S / spec.least_s)
+    size_max = min(queue.streak // STREAK_SHARE, BATCH_TASKS_MAX)
+    return size_max if size_max * spec.least_s <= BATCH_MIN_S else int(BATCH_MIN_S / spec.least_s)
 
 
 def _quickest_batch(count: int, spec: Spec) -> int:

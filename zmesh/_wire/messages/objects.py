@@ -20,12 +20,12 @@ from zmesh._wire.schema import (
     Size,
     are_ids,
     by_status,
-    check_of,
     is_resolved,
     message,
+    validator_for,
 )
 
-_is_oid = check_of(ObjectID)
+_is_oid = validator_for(ObjectID)
 _is_value = by_status({PENDING: None} | RESOLVED)
 
 

@@ -6,7 +6,7 @@ from operator import itemgetter
 from typing import Annotated, Any, Final
 
 from zmesh._wire.ids import ObjectID, PeerID
-from zmesh._wire.schema import RESOLVED, Count, Segment, Shape, are_ids, by_status, check_of, is_resolved, message
+from zmesh._wire.schema import RESOLVED, Count, Segment, Shape, are_ids, by_status, is_resolved, message, validator_for
 
 # Statuses that occur only in Done.results, in addition to those in schema.py.
 CANCELLED = 5  # the task was interrupted; the value is None
@@ -67,8 +67,8 @@ def _is_item(record: Any) -> bool:
     return _is_count(index) and _is_return_value((status, value, inside))
 
 
-_is_count = check_of(Count)
-_is_attempt = check_of(Attempt)
+_is_count = validator_for(Count)
+_is_attempt = validator_for(Attempt)
 _is_outcome = by_status(
     RESOLVED
     | {

@@ -5,9 +5,11 @@ from typing import Annotated, Any
 from zmesh._wire.ids import ObjectID, PeerID
 from zmesh._wire.schema import Count, Empty, Shape, message
 
-# The kinds of waits. RUNS: the work is in progress. STUCK: it cannot finish soon. CIRCLE: a deadlock, which the process
-# that started the query reports to the user. TOLD: a deadlock that another process in the cycle reports.
-RUNS, STUCK, CIRCLE, TOLD = 0, 1, 2, 3
+# The kinds of waits, as in Because.how.
+RUNS = 0  # the work is in progress
+STUCK = 1  # it cannot finish soon
+DEADLOCK = 2  # the process that started the query reports it to the user
+DEADLOCK_REPORTED_ELSEWHERE = 3  # another process in the cycle reports it
 
 
 @message(4)

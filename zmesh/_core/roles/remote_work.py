@@ -21,7 +21,7 @@ from zmesh._wire.messages import FreeResources, LeasePending, NodeLease, ReduceN
 from zmesh._wire.messages.nodes import Demand, StateSaved
 
 
-class ForeignWork:
+class RemoteWork:
     """Coordinates one node's offers, node leases and backlog announcements.
 
     Attributes:
@@ -59,13 +59,13 @@ class ForeignWork:
         ] = {}  # each (job, shape) of the backlog that was announced last
         self.draining = False
         self._saving: dict[PeerID, bool] = {}  # the set of local actors that have not yet sent StateSaved
-        self.of_nodes: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
+        self.node_handlers: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
             FreeResources: self._free_resources,
             NodeLease: self._lease,
             ReduceNodeLease: self._reduce_lease,
             LeasePending: self._lease_pending,
         }
-        self.of_clients: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
+        self.client_handlers: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
             StateSaved: self._state_saved,
         }
 
@@ -116,7 +116,7 @@ class ForeignWork:
             return
         self._node_leases.lend()
         for demand in self._matchmaking.demands.values():
-            if demand.far:
+            if demand.is_remote:
                 self._offers.reply_to_lease(demand)
         self._offer(now)
         backlog = {(demand.job, demand.key): True for demand in self._matchmaking.own() if demand.overflow > 0}
@@ -127,7 +127,7 @@ class ForeignWork:
 
     def accepts_work(self, now: float) -> bool:
         """Return whether this node currently takes work from other hosts."""
-        return not (self.draining or self._memory_monitor.short or self._matchmaking.is_paused(now))
+        return not (self.draining or self._memory_monitor.shortage or self._matchmaking.is_paused(now))
 
     def _offer(self, now: float) -> None:
         if self.accepts_work(now):
@@ -152,4 +152,6 @@ class ForeignWork:
     def drained(self) -> bool:
         """Whether no worker serves a remote client any more, and all actors have saved their state."""
         saving = self.busy_actors
-        return not saving and not any(demand.far and demand.attached for demand in self._matchmaking.demands.values())
+        return not saving and not any(
+            demand.is_remote and demand.attached for demand in self._matchmaking.demands.values()
+        )

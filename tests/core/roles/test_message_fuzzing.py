@@ -23,7 +23,7 @@ CPU = {"CPU": m.UNIT}
 LEAVES = (0, 1, -1, 2**31, 2**63, -(2**63), 2**64 - 1, 0.5, float("nan"), None, True, b"", b"x" * 16, "", "CPU", [], {})
 
 
-class Talk:
+class MessageGenerator:
     """Generates random well-formed messages that refer to plausible IDs."""
 
     def __init__(self, rng: random.Random, host: "Host") -> None:
@@ -32,10 +32,10 @@ class Talk:
 
     def peer(self) -> bytes:
         far = [FAR + bytes([7]) * 8, node_peer(FAR), node_peer(NODE), NODE + b"nobody.."]
-        return self.rng.choice([*self.host.core.clients.here, *self.host.core.clients.here, *far])
+        return self.rng.choice([*self.host.core.clients.local, *self.host.core.clients.local, *far])
 
     def oid(self) -> bytes:
-        owner = self.rng.choice([self.peer(), *self.host.core.clients.here])
+        owner = self.rng.choice([self.peer(), *self.host.core.clients.local])
         return object_id(owner, self.rng.randrange(1, 4), self.rng.randrange(2))
 
     def group(self) -> bytes:
@@ -177,7 +177,7 @@ class Talk:
         }  # fmt: skip
 
 
-def bent(rng: random.Random, value: Any) -> Any:
+def mutated(rng: random.Random, value: Any) -> Any:
     """Return a value with one random mutation at any depth."""
     if isinstance(value, list) and value and rng.random() < 0.8:
         at = rng.randrange(len(value))
@@ -186,10 +186,10 @@ def bent(rng: random.Random, value: Any) -> Any:
             return value[:at] + value[at + 1 :]
         if how == 1:
             return [*value, rng.choice(LEAVES)]
-        return [*value[:at], bent(rng, value[at]), *value[at + 1 :]]
+        return [*value[:at], mutated(rng, value[at]), *value[at + 1 :]]
     if isinstance(value, dict) and value and rng.random() < 0.8:
         key = rng.choice(list(value))
-        return value | rng.choice([{key: rng.choice(LEAVES)}, {7: 1}, {b"x": 1}, {key: bent(rng, value[key])}])
+        return value | rng.choice([{key: rng.choice(LEAVES)}, {7: 1}, {b"x": 1}, {key: mutated(rng, value[key])}])
     if isinstance(value, bytes) and value and rng.random() < 0.5:
         return rng.choice([value[:-1], value + b"x", value.hex(), bytes(len(value))])
     return rng.choice(LEAVES)
@@ -237,7 +237,7 @@ class Host:
             self.dead.append(effect.peer)
             self.core.worker_ended(effect.peer, 9, self.now, "tail", "")
 
-    def say(self, peer: bytes, frame: bytes) -> str:
+    def send(self, peer: bytes, frame: bytes) -> str:
         """Validate and deliver a frame as the runtime does. Return "taken", "refused" or "unknown"."""
         try:
             message = checked(frame)
@@ -258,14 +258,14 @@ class Host:
 
     def serves(self) -> None:
         """Check that the well-behaved client is still served."""
-        assert RIVAL in self.core.clients.here
+        assert RIVAL in self.core.clients.local
         self.told.clear()
         oid = object_id(RIVAL, 99)
         for request in (
             m.Promote(7, [(oid, m.INLINE, b"v", [])]), m.Fetch([oid]), m.Release([(oid, 1, True)]),
             m.StatusRequest(8),
         ):  # fmt: skip
-            assert self.say(RIVAL, encode(request)) == "taken"
+            assert self.send(RIVAL, encode(request)) == "taken"
         replies = [message for peer, message in self.told if peer == RIVAL]
         assert m.Ack(7) in replies
         assert m.Fetched([(oid, m.INLINE, b"v")]) in replies
@@ -281,11 +281,11 @@ def senders(host: Host) -> list[bytes]:
 def test_node_survives_arbitrary_messages_and_serves_other_clients(seed: int, worse: bool) -> None:
     host = Host(seed)
     rng = host.rng
-    words = Talk(rng, host).words()
+    words = MessageGenerator(rng, host).words()
     outcomes: dict[str, int] = {}
     for index in range(1000):
         for driver in host.drivers:
-            if driver not in host.core.clients.here:
+            if driver not in host.core.clients.local:
                 host.hello(driver)
         peer = rng.choice(senders(host))
         kinds = list(words)
@@ -293,11 +293,11 @@ def test_node_survives_arbitrary_messages_and_serves_other_clients(seed: int, wo
         fields = msgpack.unpackb(encode(words[kind]()), strict_map_key=False)
         at = rng.randrange(1, len(fields)) if worse and len(fields) > 1 and rng.random() < 0.7 else 0
         if at:
-            fields[at] = bent(rng, fields[at])
+            fields[at] = mutated(rng, fields[at])
         frame = msgpack.packb(fields)
         if worse and rng.random() < 0.05:
             frame = rng.choice([frame[:-1], b"", rng.randbytes(rng.randrange(40))])
-        outcome = host.say(peer, frame)
+        outcome = host.send(peer, frame)
         outcomes[outcome] = outcomes.get(outcome, 0) + 1
         if host.core.matchmaking.workers and rng.random() < 0.05:
             worker = rng.choice(list(host.core.matchmaking.workers.values()))
