@@ -132,7 +132,7 @@ class Spec:
         self.held = held  # entries of the refs that the function captured; each call holds them like arguments
         self.defined: dict[str, Any] = {}
         self.modules: list[str] = []  # the slow-to-import modules that the function refers to
-        self.round_robin = RoundRobin(self) if SPREAD in shape else None  # round-robin state for SPREAD scheduling
+        self.round_robin = RoundRobin(self) if SPREAD in shape else None
         self.plain = num_returns == 1 and self.round_robin is None  # a call without inputs only needs to be queued
         self.host = ""  # the node constraint, if SPREAD has bound this spec to a host
 
@@ -183,7 +183,7 @@ class Specs(WeakValueDictionary[int, Spec]):
 
     def __init__(self) -> None:
         super().__init__()
-        self.next_index = 0  # the next index
+        self.next_index = 0
 
     def add(self, spec: Spec) -> None:
         """Register a spec that was created with the next index."""
@@ -485,9 +485,7 @@ class TaskQueue:
         self.idle: dict[PeerID, Thief] = {}  # idle local workers, served last in, first out
         self.idle_remote: dict[PeerID, Thief] = {}  # idle remote workers, served after the local ones
         self.blocked: dict[PeerID, bool] = {}  # {thief whose task waits for others: True}; nodes do not count these
-        self.workers_max = (
-            1 << 30
-        )  # the most workers of this shape that can run at once; effectively unlimited until known
+        self.workers_max = 1 << 30  # how many workers of this shape can run at once; unlimited until known
         self.workers_max_totals: list[Shape] | None = None  # the member resources from which `workers_max` was computed
         self.streak = 0  # results since it was last empty with all thieves idle, or since tasks were given back
         self.gathering = False  # a timer is about to send what is queued

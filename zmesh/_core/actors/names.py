@@ -84,13 +84,12 @@ class Names:
         self._alive = alive
         self._lost = lost
         self._entries: dict[Key, Registration] = {}  # of the names that this node is the home of
-        self._ours: dict[
-            ObjectID, tuple[Registration, NodeID]
-        ] = {}  # {actor of this node: (its entry, the home that knows)}
+        # {actor of this node: (its name, the home at which that is registered)}
+        self._ours: dict[ObjectID, tuple[Registration, NodeID]] = {}
         self._asked: dict[int, PendingRequest] = {}
         self._waiting: list[tuple[PeerID, NameRequest]] = []  # requests for names that may not be reported yet
         self._left: dict[NodeID, int] = {}  # {recently departed member: timer}; this node may inherit its names
-        self._settle_timer = 0  # a timer, set while this node may be the home of names not yet reported to it
+        self._settle_timer = 0  # set while this node may be the home of names not yet reported to it
         self._requests = 0
         self._known_homes: dict[NodeID, None] = {node: None}  # as of the last change of members
         self._callbacks: dict[int, Callable[[Registration], None]] = {}  # {this node's own request: callback}

@@ -215,7 +215,7 @@ class ClientCore:
             timers,
             self.reasons,
             self.unresolved.all,
-            lambda: [*references.awaited(), *self.locations.coming, *self.groups.awaited()],
+            lambda: [*references.awaited(), *self.locations.pending, *self.groups.awaited()],
         )
 
     def rename(self, me: PeerID) -> None:

@@ -54,9 +54,7 @@ class RemoteWork:
         self._offered_links = offered_links
         self._groups = groups
         self._status = status
-        self._announced: dict[
-            tuple[PeerID, ShapeKey], bool
-        ] = {}  # each (job, shape) of the backlog that was announced last
+        self._announced: dict[tuple[PeerID, ShapeKey], bool] = {}  # each (job, shape) of the last announced backlog
         self.draining = False
         self._saving: dict[PeerID, bool] = {}  # the set of local actors that have not yet sent StateSaved
         self.node_handlers: dict[type[Any], Callable[[NodeID, Any, float], None]] = {

@@ -263,9 +263,7 @@ class WorkerCore(ClientCore):
             Cancel: ("", _cancel),
             Consumed: ("", _consumed),
             CallerGone: ("", _caller_gone),
-            OfferDirectLink: (
-                "",
-                lambda self, peer, message, now: None,
-            ),  # offered to owners of detached actors, which make too few calls to need one
+            # Offered to owners of detached actors, which make too few calls to need one.
+            OfferDirectLink: ("", lambda self, peer, message, now: None),
         }
     )

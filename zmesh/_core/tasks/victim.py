@@ -329,9 +329,8 @@ class Victim:
             if batch_min > share and (queue.count < batch_min or not _is_rapid_stream(queue, head)):
                 batch_min = min(batch_min, _quickest_batch(queue.count, first))
             share = max(share, batch_min)
-            if thief.round_trip_s and queue.count > queue.reported_workers - len(
-                queue.thieves
-            ):  # else others will take them
+            expected_thieves = queue.reported_workers - len(queue.thieves)
+            if thief.round_trip_s and queue.count > expected_thieves:  # otherwise those will take the tasks
                 credit_s = max(credit_s, _credit_for_round_trip(thief.round_trip_s, first))
         tasks_max = min(share, BATCH_TASKS_MAX, LEASED_TASKS_MAX - len(leased))
         level = queue.levels[queue.order[0]] if queue.count else ()
@@ -468,10 +467,8 @@ class Victim:
             queue.peak = wanted
         # In a long submission loop, report at 1, 2, ... 8, 12, 18, ... workers. The review after DEMAND_WINDOW_S
         # reports the exact number.
-        more = wanted > queue.reported_workers and (
-            queue.reported_workers < 8
-            or wanted >= min(queue.reported_workers + queue.reported_workers // 2, queue.workers_max)
-        )
+        reported = queue.reported_workers
+        more = wanted > reported and (reported < 8 or wanted >= min(reported + reported // 2, queue.workers_max))
         if more or head.depth > queue.reported_depth or head.spec.priority > queue.reported_priority:
             queue.is_bursty, queue.is_nested = now - queue.released_s < BURST_S, head.depth > 0
             self._send_demand(queue, wanted, now)
@@ -490,9 +487,8 @@ class Victim:
             if queue.is_hidden:
                 continue
             queue.is_infeasible = False
-            queue.workers_max = self._workers_max(
-                queue
-            )  # also of an empty queue: else its next tasks would not ask for more
+            # Update empty queues too, or their next tasks would not request more workers.
+            queue.workers_max = self._workers_max(queue)
             if queue.count:
                 queue.reported_workers = 0
                 self.request_workers(queue, now)

@@ -69,7 +69,7 @@ class WaitingShapes:
         if known is None:
             family.queues[queue.key] = queue
             bisect.insort(family.by_size, queue.key)
-            queue.is_hidden = len(family.queues) > self._window and not queue.told
+            queue.is_hidden = len(family.queues) > self._window and not queue.reported_workers
             if not queue.is_hidden:
                 family.shown[queue.key] = None
         else:
