@@ -139,7 +139,7 @@ class ActorCode:
         core = process.core
 
         def stay(entry: Entry) -> None:
-            failure = core.locations.stay(entry)
+            failure = core.locations.adopt_copy(entry)
             if failure is not None:
                 core.effects.append(fx.Warn(f"an argument is not on this host: {failure[1]}"))
             core.references.drop(entry)

@@ -21,7 +21,7 @@ from zmesh._wire import messages as m
 
 # The tables that may have grown at the end: {table: reason}.
 KEPT = {
-    "remote_work._announced": "what was told urgently last",
+    "remote_work._announced": "the backlog that was last announced",
     "submission._times._seqs": "a time for every few tasks, and a few thousand at most",
     "submission._times._times": "the same",
     "monitoring._failures._kept": "the latest failures",
@@ -35,7 +35,7 @@ KEPT = {
     "offers._used": "the same",
     "matchmaking.fair_shares._ranks": "a bounded cache",
     "actors.names._known_homes": "one for each member",
-    "matchmaking._slots": "places for workers: actors of programs that live may take some",
+    "matchmaking._slots": "free worker slots; the actors of live programs may occupy some",
     "remote_nodes.totals": "one for each member",
     "remote_nodes._watched": "living clients of others that we dealt with",
     "remote_nodes._watchers": "the same, seen from there",
@@ -43,17 +43,17 @@ KEPT = {
     "direct_links.links._links": "one for each",
     "direct_links._links_by_peer": "the same",
     "direct_links.open": "the same",
-    "dead_holders._sent_to": "one for each living client that speaks to others",
+    "dead_holders._sent_to": "one for each live client that sends to other nodes",
     "offered_links._clients": "the same, seen from there",
     "offered_links._links_by_peer": "the same",
     "offered_links.names": "the same",
-    "hold_reporter._gone": "forgotten after some looks",
+    "hold_reporter._gone": "expires after a few report intervals",
     "clients._remote_configs": "living programs of other hosts",
-    "job_workers._ended": "workers of a program that lives, which made what may still be needed",
+    "job_workers._ended": "exited workers of a live program, whose results may still be needed",
     "clients.local": "drivers may have died",
     "resources.total": "resources of groups come and go",
     "timers._heap": "cancelled ones stay until they come up",
-    "timers._live": "links and looks have some",
+    "timers._live": "links and periodic checks keep timers",
 }
 
 

@@ -5,8 +5,9 @@ from typing import Any
 
 import pytest
 
+from tests.sim.helpers import check_actors_cleaned_up
 from tests.sim.programs import program
-from tests.sim.simulator import NODE, Process, Simulation, value_of
+from tests.sim.simulator import NODE, Simulation, value_of
 from zmesh._core.actors.caller import RETIRE_S
 from zmesh._core.records import Inputs, Task
 from zmesh._wire import messages as m
@@ -17,25 +18,6 @@ ACTOR = program("actor")
 
 def finish(sim: Simulation, tasks: list[Task], limit: float = 120.0) -> None:
     sim.run_until(lambda: all(task.status != m.PENDING for task in tasks), limit)
-
-
-def rest(sim: Simulation, driver: Process, entries: list[Any]) -> None:
-    """Drop all refs and handles, wait until the hosts are idle, and check that nothing has leaked."""
-    for entry in entries:
-        if entry.refs and driver.alive:
-            sim.drop(driver, entry)
-    sim.run(sim.now + 120.0)
-    sim.check_order()
-    for host in sim.hosts.values():
-        if host.process.alive:
-            assert len(host.core.directory) == 0, sim.tail()
-            assert not host.core.actors.directory._records, sim.tail()
-            assert host.core.resources.available == host.core.resources.total, sim.tail()
-    if driver.alive:
-        assert driver.core.tasks.open == 0
-        assert not driver.core.actors.known
-        assert not driver.core.actors.serving
-    assert not sim.live_workers(), sim.tail()
 
 
 def values(tasks: list[Task]) -> list[Any]:
@@ -51,7 +33,7 @@ def test_calls_run_in_order_and_the_actor_exits_when_its_last_handle_is_dropped(
     finish(sim, calls)
     assert values(calls) == list(range(600))
     assert [seq for _, _, seq, _ in sim.call_starts] == sorted(seq for _, _, seq, _ in sim.call_starts)
-    rest(sim, driver, [handle, *calls])
+    check_actors_cleaned_up(sim, driver, [handle, *calls])
 
 
 def test_a_warm_call_is_two_messages_and_none_to_the_node() -> None:
@@ -77,7 +59,7 @@ def test_default_actors_need_no_cpu_after_creation() -> None:
     spec = sim.spec(driver)
     tasks = [sim.submit(driver, spec, program("work", value=i)) for i in range(20)]
     finish(sim, tasks, 5.0)
-    rest(sim, driver, [*handles, *calls, *tasks])
+    check_actors_cleaned_up(sim, driver, [*handles, *calls, *tasks])
 
 
 def test_actor_that_requests_cpus_keeps_them() -> None:
@@ -89,7 +71,7 @@ def test_actor_that_requests_cpus_keeps_them() -> None:
     assert [call.status for call in calls] == [m.INLINE, m.INLINE, m.PENDING]
     sim.drop(driver, handles[0])
     finish(sim, calls, 5.0)
-    rest(sim, driver, [*handles[1:], *calls])
+    check_actors_cleaned_up(sim, driver, [*handles[1:], *calls])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -104,7 +86,7 @@ def test_restarts_preserve_call_order_and_resend_retryable_calls(seed: int, loss
         calls.append(sim.call(driver, handle, code, retries=-1))
     finish(sim, calls)
     assert values(calls) == list(range(100))
-    rest(sim, driver, [handle, *calls])
+    check_actors_cleaned_up(sim, driver, [handle, *calls])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -125,7 +107,7 @@ def test_without_retries_no_call_starts_twice_whatever_dies(seed: int) -> None:
     assert len(starts) == len(dict.fromkeys(starts)), f"seed {seed}"
     for call in calls:
         assert call.status == m.INLINE or call.value[0] in ("ActorUnavailableError", "ActorDiedError")
-    rest(sim, driver, [handle, *calls])
+    check_actors_cleaned_up(sim, driver, [handle, *calls])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -143,7 +125,7 @@ def test_call_reported_as_not_run_never_started(seed: int) -> None:
     begun = [seq for _, _, seq, _ in sim.call_starts]
     assert all(call.seq not in begun for call in died if not call.value[2].get("may_have_run"))
     assert len([call for call in died if call.value[2].get("may_have_run")]) < 10
-    rest(sim, driver, [handle, first, *calls])
+    check_actors_cleaned_up(sim, driver, [handle, first, *calls])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -166,7 +148,7 @@ def test_borrowed_handles_call_and_keep_the_actor_alive(seed: int, hosts: int) -
     sim.drop(driver, handle)  # the tasks hold it from here on
     finish(sim, users)
     assert [value_of(user) for user in users] == [[10 * i + k for k in range(5)] for i in range(8)]
-    rest(sim, driver, users)
+    check_actors_cleaned_up(sim, driver, users)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -198,7 +180,7 @@ def test_random_kills_and_suspensions_with_borrowers_lose_and_duplicate_no_resul
     finish(sim, [*calls, *users])
     assert [value_of(call)[0] for call in calls] == [step for step in range(12) for _ in range(9)]
     assert [value_of(user) for user in users] == [[step] * 3 for step in range(12) for _ in range(3)]
-    rest(sim, driver, [*handles, *calls, *users])
+    check_actors_cleaned_up(sim, driver, [*handles, *calls, *users])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -213,7 +195,7 @@ def test_killed_actor_fails_pending_and_later_calls(seed: int) -> None:
     after = sim.call(driver, handle, program("work"))
     finish(sim, [*before, after], 5.0)
     assert all(call.value[0] == "ActorDiedError" for call in [*before, after])
-    rest(sim, driver, [handle, *before, after])
+    check_actors_cleaned_up(sim, driver, [handle, *before, after])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -229,7 +211,7 @@ def test_killed_actor_restarts_if_allowed(seed: int) -> None:
     second = sim.call(driver, handle, program("work"))
     finish(sim, [second])
     assert value_of(second)[1] == 1, "the second incarnation answers"
-    rest(sim, driver, [handle, first, second])
+    check_actors_cleaned_up(sim, driver, [handle, first, second])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -241,7 +223,7 @@ def test_constructor_failure_is_reported_by_every_call(seed: int) -> None:
     finish(sim, calls)
     late = sim.call(driver, handle, program("work"))
     assert [call.value[1] for call in [*calls, late]] == ["its __init__ raised"] * 4
-    rest(sim, driver, [handle, *calls, late])
+    check_actors_cleaned_up(sim, driver, [handle, *calls, late])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -254,7 +236,7 @@ def test_actor_exit_fails_the_queued_calls(seed: int) -> None:
     finish(sim, calls)
     assert calls[0].status == m.INLINE
     assert [call.value[0] for call in calls[1:]] == ["ActorDiedError"] * 2
-    rest(sim, driver, [handle, *calls])
+    check_actors_cleaned_up(sim, driver, [handle, *calls])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -272,7 +254,7 @@ def test_call_waiting_for_its_argument_blocks_later_calls(seed: int) -> None:
     finish(sim, calls)
     assert values(calls) == [0, 1, 2]
     assert [seq for _, _, seq, _ in sim.call_starts] == [call.seq for call in calls]
-    rest(sim, driver, [handle, slow, *calls])
+    check_actors_cleaned_up(sim, driver, [handle, slow, *calls])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -287,7 +269,7 @@ def test_streams_of_calls_survive_restarts(seed: int) -> None:
     finish(sim, [stream])
     assert stream.outputs is not None
     assert [value_of(item) for item in stream.outputs] == list(range(20))
-    rest(sim, driver, [handle, stream, *stream.outputs])
+    check_actors_cleaned_up(sim, driver, [handle, stream, *stream.outputs])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -318,7 +300,7 @@ def test_refs_passed_by_several_callers_stay_valid_while_the_actor_holds_them(se
                 sim.kill(worker)
     finish(sim, passing)
     assert [value_of(one)[0] for one in passing] == [True] * 18
-    rest(sim, driver, [handle, *passing])
+    check_actors_cleaned_up(sim, driver, [handle, *passing])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -338,7 +320,7 @@ def test_refs_that_an_actor_returns_outlive_it(seed: int, hosts: int) -> None:
     sim.carry_out_all(driver)
     sim.run_until(lambda: all(entry.status != m.PENDING for entry in entries), 10.0)
     assert all(entry.status == m.STORED for entry in entries)
-    rest(sim, driver, [handle, *giving, *entries])
+    check_actors_cleaned_up(sim, driver, [handle, *giving, *entries])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -349,7 +331,7 @@ def test_actors_die_with_their_driver(seed: int) -> None:
     calls = [sim.call(driver, handle, program("hang")) for handle in handles]
     sim.run(sim.now + random.Random(seed).uniform(0.0, 0.05))
     sim.kill(driver)
-    rest(sim, driver, calls)
+    check_actors_cleaned_up(sim, driver, calls)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -367,7 +349,7 @@ def test_cancelled_call_is_either_skipped_or_completed(seed: int) -> None:
         assert call.status == m.INLINE
     for call in calls[10:20]:
         assert call.status == m.INLINE or call.value[0] == "TaskCancelledError"
-    rest(sim, driver, [handle, *calls])
+    check_actors_cleaned_up(sim, driver, [handle, *calls])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -385,7 +367,7 @@ def test_actors_of_a_dead_host_restart_elsewhere(seed: int) -> None:
     second = [sim.call(driver, handle, program("work", value=i), retries=-1) for i, handle in enumerate(handles[1:])]
     finish(sim, second)
     assert values(second) == [0, 1]
-    rest(sim, driver, [*handles[1:], *first, *second])
+    check_actors_cleaned_up(sim, driver, [*handles[1:], *first, *second])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -402,7 +384,7 @@ def test_all_calls_succeed_over_a_lossy_network(seed: int) -> None:
             sim.kill(sim.rng.choice(sim.live_workers()))
     finish(sim, calls)
     assert values(calls) == [i for i in range(40) for _ in handles]
-    rest(sim, driver, [*handles, *calls])
+    check_actors_cleaned_up(sim, driver, [*handles, *calls])
 
 
 def test_an_actor_that_does_not_retire_in_time_is_killed() -> None:
@@ -416,7 +398,7 @@ def test_an_actor_that_does_not_retire_in_time_is_killed() -> None:
     sim.drop(driver, handle)
     sim.run(sim.now + RETIRE_S + 1.0)
     assert not worker.alive
-    rest(sim, driver, [first])
+    check_actors_cleaned_up(sim, driver, [first])
 
 
 @pytest.mark.parametrize("noticed", [(True, True), (True, False), (False, True)])
@@ -445,4 +427,4 @@ def test_caller_partitioned_from_an_actor_but_not_from_its_owner_reconnects(
     assert values(calls) == [1, 2, 3, 4]
     for entry in (*calls, borrowed):
         sim.drop(caller, entry)
-    rest(sim, creator, [handle])
+    check_actors_cleaned_up(sim, creator, [handle])

@@ -63,7 +63,7 @@ def end(sim: Simulation, process: Process, handle: Entry) -> None:
     sim.carry_out_all(process)
 
 
-def rest(sim: Simulation, process: Process, entries: list[Any]) -> None:
+def check_actors_cleaned_up(sim: Simulation, process: Process, entries: list[Any]) -> None:
     """Drop all references, and check that nothing has leaked and that the owner processes have exited."""
     for entry in entries:
         if entry.refs:
@@ -115,7 +115,7 @@ def test_an_actor_outlives_its_program_and_is_called_from_every_host(seed: int) 
     for process in list(sim.processes.values()):
         if process.name.startswith("user") and process is not user:
             sim.kill(process)
-    rest(sim, user, [handle])
+    check_actors_cleaned_up(sim, user, [handle])
 
 
 @pytest.mark.parametrize("seed", range(60))
@@ -136,7 +136,7 @@ def test_creator_killed_at_any_time_leaves_a_working_actor_or_none(seed: int) ->
         assert value_of(call(sim, user, handle)) == [7, 0]
         assert len(sim.node.directory) == 3, "the actor and what it was made with"
         end(sim, user, handle)
-    rest(sim, user, [handle] if handle is not None else [])
+    check_actors_cleaned_up(sim, user, [handle] if handle is not None else [])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -152,7 +152,7 @@ def test_actor_fails_if_its_argument_is_never_produced(seed: int) -> None:
     sim.kill(creator)
     task = call(sim, user, handle)
     assert task.value[0] in ("ActorDiedError", "OwnerDiedError"), task.value
-    rest(sim, user, [handle, task])
+    check_actors_cleaned_up(sim, user, [handle, task])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -171,7 +171,7 @@ def test_exactly_one_concurrent_creation_of_a_name_succeeds(seed: int) -> None:
     end(sim, creator, handle)
     for one, theirs in zip(creators, handles, strict=True):
         sim.drop(one, theirs)
-    rest(sim, creator, [])
+    check_actors_cleaned_up(sim, creator, [])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -194,12 +194,12 @@ def test_constructor_arguments_must_be_available_at_creation(seed: int) -> None:
         task = call(sim, creator, created)
         assert task.status == m.ERROR
         assert "no host has a replica" in task.value[1]
-        rest(sim, creator, [handle, created, task])
+        check_actors_cleaned_up(sim, creator, [handle, created, task])
     else:
         sim.kill(other)
         assert value_of(call(sim, creator, created)) == [7, 0]
         end(sim, creator, created)
-        rest(sim, creator, [handle, created])
+        check_actors_cleaned_up(sim, creator, [handle, created])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -223,7 +223,7 @@ def test_actor_survives_the_death_of_any_node_but_its_own(seed: int) -> None:
     assert value_of(again)[0], "the name is free"
     created = take(sim, user, again)
     end(sim, user, created)
-    rest(sim, user, [handle, task, created])
+    check_actors_cleaned_up(sim, user, [handle, task, created])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -246,7 +246,7 @@ def test_actor_with_unlimited_restarts_survives_random_kills(seed: int) -> None:
     resolved(sim, calls)
     assert all(value_of(one)[0] == 1 for one in calls)
     end(sim, user, handle)
-    rest(sim, user, [handle, *calls])
+    check_actors_cleaned_up(sim, user, [handle, *calls])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -264,7 +264,7 @@ def test_actor_that_exits_or_fails_releases_its_name(seed: int) -> None:
         sim.run(sim.now + 0.2)
         sim.drop(creator, handle)
         sim.drop(creator, task)
-    rest(sim, creator, [])
+    check_actors_cleaned_up(sim, creator, [])
 
 
 def other(index: int) -> bytes:
@@ -312,7 +312,7 @@ def test_actor_restarts_after_the_host_that_stored_its_argument_dies(seed: int, 
     resolved(sim, [again])
     assert value_of(again) == [2, before + 1]
     end(sim, user, handle)
-    rest(sim, user, [handle, first, again])
+    check_actors_cleaned_up(sim, user, [handle, first, again])
     assert not sim.node.copies.stored_objects(), "the copy went with the actor"
 
 
@@ -336,7 +336,7 @@ def test_argument_that_is_pending_at_creation_is_copied_once_ready(seed: int) ->
     resolved(sim, [again])
     assert value_of(again) == [2, 1]
     end(sim, user, handle)
-    rest(sim, user, [handle, first, again])
+    check_actors_cleaned_up(sim, user, [handle, first, again])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -354,7 +354,7 @@ def test_creation_fails_if_an_argument_does_not_fit_in_the_store(seed: int) -> N
     for process in sim.processes.values():
         if process.name == "putter":
             sim.kill(process)
-    rest(sim, creator, [argument])
+    check_actors_cleaned_up(sim, creator, [argument])
 
 
 @pytest.mark.parametrize("seed", range(1, 8, 2))

@@ -5,9 +5,9 @@ from collections.abc import Callable
 import pytest
 
 from tests.sim.groups import Group, balance, idle
+from tests.sim.helpers import other, started_on
 from tests.sim.programs import program
 from tests.sim.simulator import NODE, Simulation, value_of
-from tests.sim.test_hosts import other, started_on
 from zmesh._wire import messages as m
 
 SEEDS = range(12)

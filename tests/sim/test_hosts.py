@@ -3,6 +3,7 @@
 import msgpack
 import pytest
 
+from tests.sim.helpers import other, started_on
 from tests.sim.programs import program
 from tests.sim.simulator import NODE, Process, Simulation, value_of
 from zmesh._core.effects import Send
@@ -11,18 +12,6 @@ from zmesh._core.store import copies
 from zmesh._wire import messages as m
 
 SEEDS = range(12)
-
-
-def other(index: int) -> bytes:
-    return NODE[:7] + bytes([NODE[7] + index])
-
-
-def started_on(sim: Simulation) -> dict[bytes, int]:
-    """How many tasks each host started."""
-    counts: dict[bytes, int] = {}
-    for _, _, _, _, worker in sim.starts:
-        counts[worker[:8]] = counts.get(worker[:8], 0) + 1
-    return counts
 
 
 def quiet(sim: Simulation, seconds: float = 5.0) -> None:

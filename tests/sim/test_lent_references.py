@@ -54,7 +54,7 @@ def actor_of(sim: Simulation) -> Process:
     return next(worker for worker in sim.ready_workers() if worker.core.server.groups)
 
 
-def rest(sim: Simulation, held: list[tuple[Process, Any]]) -> None:
+def check_actors_cleaned_up(sim: Simulation, held: list[tuple[Process, Any]]) -> None:
     for process, entry in held:
         if process.alive:
             sim.drop(process, entry)
@@ -106,7 +106,7 @@ def test_ref_passed_to_an_actor_outlives_the_caller(seed: int, fresh: bool, host
         sim.stop(actor_of(sim), 8.0)
     sim.kill(caller)
     kept_by_the_actor(sim, oid)
-    rest(sim, [made_by])
+    check_actors_cleaned_up(sim, [made_by])
 
 
 def kept_by_the_actor(sim: Simulation, oid: bytes) -> None:
@@ -140,7 +140,7 @@ def test_reference_passed_to_an_actor_outlives_the_host_of_the_caller(seed: int)
     sim.run(sim.now + sim.rng.choice([0.0, 0.0001, 0.001, 0.005]))
     sim.kill_host(sim.hosts[other(2)], seconds=sim.rng.choice([0.01, 0.5]))
     kept_by_the_actor(sim, oid)
-    rest(sim, [(owner, handle)])
+    check_actors_cleaned_up(sim, [(owner, handle)])
 
 
 @pytest.mark.parametrize("hosts", [1, 3])
@@ -167,7 +167,7 @@ def test_ref_passed_by_a_task_to_an_actor_of_another_program_outlives_its_own_pr
     for one in rng.sample([caller, user], 2) if seed % 2 else [caller]:
         sim.kill(one)
     kept_by_the_actor(sim, oid)
-    rest(sim, [(owner, handle)])
+    check_actors_cleaned_up(sim, [(owner, handle)])
 
 
 @pytest.mark.parametrize("seed", range(40))
@@ -197,7 +197,7 @@ def test_nested_ref_outlives_the_process_that_passed_on_the_containing_value(see
     reader.core.nested.claim_inside(found, [inner])
     sim.drop(reader, found)
     read(sim, reader, inner)
-    rest(sim, [(reader, inner)])
+    check_actors_cleaned_up(sim, [(reader, inner)])
 
 
 class Givers:
@@ -275,4 +275,4 @@ def test_actors_keep_the_refs_of_dead_callers_and_nothing_leaks(seed: int) -> No
     for driver in givers.programs:
         if driver.alive:
             givers.die(driver)
-    rest(sim, [(givers.owner, handle) for handle in givers.handles])
+    check_actors_cleaned_up(sim, [(givers.owner, handle) for handle in givers.handles])

@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 
+from tests.sim.helpers import borrow, check_objects_freed, get, resolve
 from tests.sim.programs import program
 from tests.sim.simulator import NODE, Process, Simulation, value_of
-from zmesh._core.effects import Send
 from zmesh._core.records import Entry, Inputs, Spec, Task
 from zmesh._core.store import copies
 from zmesh._wire import messages as m
@@ -27,53 +27,6 @@ def on(driver: Process, node: bytes, **options: Any) -> Spec:
 
 def big(sim: Simulation, driver: Process, spec: Spec, *inputs: Entry, seconds: float = 0.02) -> Task:
     return sim.submit(driver, spec, program("big", seconds=seconds), Inputs(list(inputs)) if inputs else None)
-
-
-def resolve(sim: Simulation, entries: list[Any], seconds: float = 60.0) -> None:
-    sim.run_until(lambda: all(entry.status != m.PENDING for entry in entries), seconds)
-
-
-def get(sim: Simulation, process: Process, entries: list[Any]) -> list[Any]:
-    """Fetch entries as get() does, and return (status, location or failure) for each."""
-    for entry in entries:
-        process.core.fetch(entry)
-    sim.carry_out_all(process)
-    resolve(sim, entries)
-    ticket = process.core.locations.localize(entries)
-    sim.carry_out_all(process)
-    if ticket is not None:
-        sim.run_until(lambda: ticket.status != m.PENDING, 60.0)
-    return [process.core.locations.location(entry) for entry in entries]
-
-
-def borrow(sim: Simulation, owner: Process, entry: Entry, borrower: Process) -> Entry:
-    ticket = owner.core.nested.promote([entry])
-    sim.carry_out_all(owner)
-    if ticket is not None:
-        sim.run_until(lambda: ticket.status != m.PENDING, 5.0)
-    oid = owner.core.references.oid(entry)
-    owner.core.effects.append(Send(sim.host_of(owner).process.peer, m.Hold(0, [(oid, borrower.peer)])))
-    sim.carry_out_all(owner)
-    return borrower.core.references.borrow(oid, counted=True)
-
-
-def ends_clean(sim: Simulation, held: list[tuple[Process, Entry]]) -> None:
-    """Drop all refs, and check that nothing has leaked on any host."""
-    for process, entry in held:
-        sim.drop(process, entry)
-    sim.run(sim.now + 2 * copies.UNUSED_S + 5)
-    for process in sim.processes.values():
-        if process.alive and hasattr(process.core, "lineage"):
-            assert not process.core.lineage, process.name
-    for host in sim.hosts.values():
-        if host.process.alive:
-            assert len(host.core.directory) == 0
-            assert not host.core.copies
-            assert not host.copies
-    free = [segment for process in sim.processes.values() for segment in process.free]
-    # The segments of a killed worker are freed only when its job exits.
-    kept = [segment for segment, maker in sim.makers.items() if segment in sim.written and sim.processes[maker].alive]
-    assert not [segment for segment in kept if segment not in free]
 
 
 @pytest.mark.parametrize("cuts", [0.0, 0.2])
@@ -97,7 +50,7 @@ def test_chain_of_results_is_reconstructed_from_its_start(seed: int, cuts: float
     kept = [task for task in chain if task not in dropped]
     assert [status for status, _ in get(sim, driver, kept[::-1])] == [m.STORED] * len(kept)
     assert len(sim.started) <= 10
-    ends_clean(sim, [(driver, task) for task in kept])
+    check_objects_freed(sim, [(driver, task) for task in kept])
 
 
 @pytest.mark.parametrize("cuts", [0.0, 0.2])
@@ -118,7 +71,7 @@ def test_tasks_with_lost_arguments_wait_for_reconstruction(seed: int, cuts: floa
     resolve(sim, [*later, *more])
     assert [task.status for task in more] == [m.INLINE] * 3, [task.value for task in more]
     assert [task.status for task in later] == [m.STORED] * 12, [task.value for task in later]
-    ends_clean(sim, [(driver, task) for task in [tasks[0], *tasks[3:], *later, *more]])
+    check_objects_freed(sim, [(driver, task) for task in [tasks[0], *tasks[3:], *later, *more]])
 
 
 @pytest.mark.parametrize("places", [1, 2])
@@ -154,7 +107,7 @@ def test_calls_with_lost_arguments_wait_for_reconstruction_and_keep_their_order(
     for caller in (driver, second):
         for entry in (handles[caller.name], *arguments[caller.name], *calls[caller.name]):
             sim.drop(caller, entry)
-    ends_clean(sim, [])
+    check_objects_freed(sim, [])
 
 
 def test_call_with_an_unrecoverable_argument_fails_and_later_calls_proceed() -> None:
@@ -171,7 +124,7 @@ def test_call_with_an_unrecoverable_argument_fails_and_later_calls_proceed() -> 
     resolve(sim, calls)
     assert [call.status for call in calls] == [m.INLINE, m.ERROR, m.INLINE, m.INLINE]
     assert "max_retries=0" in calls[1].value[1]
-    ends_clean(sim, [(driver, entry) for entry in (handle, lost, *calls)])
+    check_objects_freed(sim, [(driver, entry) for entry in (handle, lost, *calls)])
 
 
 @pytest.mark.parametrize("cuts", [0.0, 0.2])
@@ -206,7 +159,7 @@ def test_borrowers_on_any_host_get_the_reconstructed_object(seed: int, cuts: flo
     use = sim.submit(readers[1], borrowing, program("work"), Inputs([entries[1]]))
     resolve(sim, [use])
     assert use.status == m.INLINE
-    ends_clean(sim, [*held, (readers[1], use)])
+    check_objects_freed(sim, [*held, (readers[1], use)])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -225,7 +178,7 @@ def test_results_survive_the_successive_death_of_all_hosts_but_one(seed: int) ->
         sim.run(sim.now + sim.rng.uniform(0.0, 0.5))
         sim.kill_host(sim.hosts[other(index)], seconds=sim.rng.uniform(0.1, 1.0))
     assert [status for status, _ in get(sim, driver, ends)] == [m.STORED] * 10
-    ends_clean(sim, [(driver, task) for task in ends])
+    check_objects_freed(sim, [(driver, task) for task in ends])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -251,7 +204,7 @@ def test_reconstruction_error_names_the_cause_and_the_affected_objects(seed: int
     assert all(oid in failure[1] for oid in oids), failure[1]
     resolve(sim, [user])
     assert user.value[0] == "ObjectLostError"
-    ends_clean(sim, [(driver, task) for task in ([] if seed % 2 else [parent, child]) + [grandchild, user]])
+    check_objects_freed(sim, [(driver, task) for task in ([] if seed % 2 else [parent, child]) + [grandchild, user]])
 
 
 @pytest.mark.parametrize("seed", range(40))
@@ -297,7 +250,7 @@ def test_every_ref_resolves_to_a_value_or_an_error_under_random_deaths(seed: int
         assert status in (m.STORED, m.INLINE, m.ERROR)
         if status == m.ERROR:
             assert value[0] in ("ObjectLostError", "NodeDiedError", "WorkerDiedError"), value
-    ends_clean(sim, held)
+    check_objects_freed(sim, held)
 
 
 def replicate(sim: Simulation, owner: Process, copies_wanted: int) -> tuple[Entry, Any]:
@@ -361,7 +314,7 @@ def test_lost_replicas_are_recreated_and_all_are_freed_with_the_object(seed: int
         assert left
     second, (count, why) = replicate(sim, owner, 5)
     assert (count, why) == (2, "the mesh has no more nodes")
-    ends_clean(sim, [(owner, entry), (owner, second)])
+    check_objects_freed(sim, [(owner, entry), (owner, second)])
 
 
 def entry_id(process: Process, entry: Entry) -> bytes:
@@ -387,4 +340,4 @@ def test_items_of_a_finished_stream_and_their_dependents_are_recomputed(seed):
     sim.rng.shuffle(kept)
     assert [get(sim, driver, [entry])[0][0] for entry in kept] == [m.STORED] * len(kept)
     assert len(sim.started) <= 5, "one replay restores all items that are still referenced"
-    ends_clean(sim, [(driver, entry) for entry in kept])
+    check_objects_freed(sim, [(driver, entry) for entry in kept])

@@ -4,6 +4,7 @@ import pytest
 
 from tests.sim.cloud import Cloud
 from tests.sim.faults import Faulty, at_rest
+from tests.sim.helpers import POOL
 from tests.sim.programs import program
 from tests.sim.simulator import NODE, Simulation, value_of
 from zmesh._core.autoscaling.policy import Member, Stall, review
@@ -12,11 +13,6 @@ from zmesh._wire import messages as m
 from zmesh._wire.gossip import parse_load
 from zmesh._wire.messages import UNIT
 from zmesh._wire.messages.pools import Pool
-
-POOL = {
-    "name": "spot", "start": "start {id} {up}", "stop": "stop {id}", "resources": {"CPU": 4 * UNIT}, "most": 10,
-    "boot_s": 20.0, "idle_s": 30.0,
-}  # fmt: skip
 
 
 def all_is_well(cloud: Cloud, most: int = 10) -> None:

@@ -4,10 +4,10 @@ import random
 
 import pytest
 
+from tests.sim.failing_hosts import Mesh
 from tests.sim.faults import REST_S, at_rest
 from tests.sim.programs import program
 from tests.sim.simulator import NODE
-from tests.sim.test_failing_hosts import Mesh
 from zmesh._core.records import Inputs, Spec, Task, TaskQueue
 from zmesh._core.tasks import waiting_shapes
 from zmesh._core.timers import Timers

@@ -2,11 +2,10 @@
 
 import pytest
 
+from tests.sim.helpers import borrow, check_actors_cleaned_up, check_objects_freed, get
 from tests.sim.programs import Reader, program
 from tests.sim.scenarios import on, other
 from tests.sim.simulator import Simulation, value_of
-from tests.sim.test_actors import rest
-from tests.sim.test_lineage import borrow, ends_clean, get
 from zmesh._wire import messages as m
 
 SEEDS = range(15)
@@ -30,7 +29,7 @@ def test_a_reader_gets_each_item_once_though_workers_and_hosts_die(seed: int, cu
     sim.run_until(lambda: reader.ended, 60.0)
     assert reader.seen == list(range(40))
     sim.drop(driver, task)
-    rest(sim, driver, [])
+    check_actors_cleaned_up(sim, driver, [])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -51,7 +50,7 @@ def test_consumer_on_a_third_host_reads_items_that_the_owner_passes_on(seed: int
     reader = Reader(sim, driver, task)
     sim.run_until(lambda: reader.ended and use.status != m.PENDING, 60.0)
     assert reader.seen == list(range(12))
-    rest(sim, driver, [task, use])
+    check_actors_cleaned_up(sim, driver, [task, use])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -72,7 +71,7 @@ def test_the_death_of_a_consumer_ends_its_stream_and_frees_the_actor_for_others(
     after = sim.call(driver, handle, program("work", value=1))
     sim.run_until(lambda: after.status != m.PENDING, 10.0)
     assert value_of(after)[0] == 1
-    rest(sim, driver, [handle, after])
+    check_actors_cleaned_up(sim, driver, [handle, after])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -105,7 +104,7 @@ def test_a_stream_that_is_dropped_or_cancelled_half_read_stops(seed: int, how: s
     if handle is not None:
         entries = [handle, sim.call(driver, handle, program("work", value=1))]
         sim.run_until(lambda: entries[1].status != m.PENDING, 5.0)
-    rest(sim, driver, entries)
+    check_actors_cleaned_up(sim, driver, entries)
 
 
 @pytest.mark.parametrize("cuts", [0.0, 0.2])
@@ -127,7 +126,7 @@ def test_items_lost_with_their_host_are_restored_by_the_retry(seed: int, cuts: f
         return  # all items were reported late, in one batch: the stream had finished, so there is no retry to test
     assert (reader.seen, reader.failure) == (["stored"] * 20, None)
     assert get(sim, borrower, [lent])[0][0] == m.STORED
-    ends_clean(sim, [(driver, task), (borrower, lent)])
+    check_objects_freed(sim, [(driver, task), (borrower, lent)])
 
 
 def test_lost_items_of_a_stream_without_retries_fail() -> None:
@@ -141,4 +140,4 @@ def test_lost_items_of_a_stream_without_retries_fail() -> None:
     assert [status for status, _ in get(sim, driver, items)] == [m.ERROR] * 2
     assert sim.now < 10.0
     assert task.value[0] == "NodeDiedError"
-    ends_clean(sim, [(driver, entry) for entry in (task, *(task.outputs or ()))])
+    check_objects_freed(sim, [(driver, entry) for entry in (task, *(task.outputs or ()))])

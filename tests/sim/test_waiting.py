@@ -167,7 +167,7 @@ def test_warning_names_the_unresponsive_host_of_a_pending_transfer(sim: Simulati
     spec = sim.spec(driver)
     tasks = [sim.submit(driver, spec, program("big", seconds=0.2)) for _ in range(8)]
     sim.run_until(lambda: all(task.status != m.PENDING for task in tasks), 10.0)
-    (remote, *_) = (task for task in tasks if driver.core.locations.is_away(task))
+    (remote, *_) = (task for task in tasks if driver.core.locations.needs_transfer(task))
     ticket = driver.core.locations.localize([remote])
     assert ticket is not None
     driver.core.effects.clear()  # the transfer never finishes

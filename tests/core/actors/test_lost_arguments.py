@@ -4,13 +4,18 @@ from typing import Any
 
 import pytest
 
-from tests.core.actors.test_caller import FAR, FAR_WORKER, NODE, W2, D, Driver, Server, W, driver  # noqa: F401  # a fixture
+from tests.core.actors.harness import FAR, FAR_WORKER, NODE, W2, D, Driver, Server, W
 from zmesh._core.effects import Send
 from zmesh._core.records import Entry, Inputs, Task
 from zmesh._wire import messages as m
 from zmesh._wire.messages import actors as a
 
 PLACE = (3, 1000, FAR_WORKER)
+
+
+@pytest.fixture
+def driver() -> Driver:
+    return Driver()
 
 
 def lose(server: Server, *copies: int) -> None:
@@ -80,7 +85,7 @@ def test_concurrent_actor_returns_only_the_call_with_the_lost_argument() -> None
 
 
 @pytest.fixture
-def stored(driver: Driver) -> Entry:  # noqa: F811
+def stored(driver: Driver) -> Entry:
     """A result that is stored on another host and has lineage."""
     driver.receive(NODE, m.MembersChanged([{"CPU": m.UNIT}, {"CPU": m.UNIT}]))
     task = driver.core.submission.submit(driver.core.new_spec(D, "f", {"CPU": m.UNIT}), b"x", None, 0, 0.0)
@@ -91,22 +96,22 @@ def stored(driver: Driver) -> Entry:  # noqa: F811
     return task
 
 
-def starve(driver: Driver, call: Task, entry: Entry) -> None:  # noqa: F811
+def starve(driver: Driver, call: Task, entry: Entry) -> None:
     driver.answer(call, m.LOST, [((entry.seq, 0), 3, FAR_WORKER)])
 
 
-def sent(driver: Driver) -> list[Any]:  # noqa: F811
+def sent(driver: Driver) -> list[Any]:
     return [(c.lost, [call[0] for call in c.calls]) for c in driver.take_sent(a.Call, W)]
 
 
-def gone(driver: Driver) -> None:  # noqa: F811
+def gone(driver: Driver) -> None:
     """Kill the result's host, and fail the attempt to copy it."""
     driver.receive(NODE, m.NodeGone(FAR, "killed"))
     pull = driver.take_sent(m.Pull, NODE)[-1]
     driver.receive(NODE, m.Pulled([(pull.objects[0][0], m.ERROR, ("ObjectLostError", "gone", {}))]))
 
 
-def test_later_calls_wait_for_reconstruction_and_are_resent_in_order(driver: Driver, stored: Entry) -> None:  # noqa: F811
+def test_later_calls_wait_for_reconstruction_and_are_resent_in_order(driver: Driver, stored: Entry) -> None:
     handle = driver.actor()
     calls = [driver.call(handle, inputs=Inputs(deps=[stored]) if i == 1 else None) for i in range(4)]
     assert [seqs for _, seqs in sent(driver)] == [[call.seq] for call in calls]
@@ -126,7 +131,7 @@ def test_later_calls_wait_for_reconstruction_and_are_resent_in_order(driver: Dri
     assert [call.status for call in calls] == [m.INLINE, m.PENDING, m.PENDING, m.ERROR]
 
 
-def test_call_is_resent_at_once_if_its_argument_has_a_new_location(driver: Driver, stored: Entry) -> None:  # noqa: F811
+def test_call_is_resent_at_once_if_its_argument_has_a_new_location(driver: Driver, stored: Entry) -> None:
     handle = driver.actor(ordered=False)
     call, behind = driver.call(handle, inputs=Inputs(deps=[stored])), driver.call(handle)
     sent(driver)
@@ -137,7 +142,7 @@ def test_call_is_resent_at_once_if_its_argument_has_a_new_location(driver: Drive
     assert behind.status == m.INLINE
 
 
-def test_unrecoverable_argument_fails_the_call_and_unblocks_later_ones(driver: Driver, stored: Entry) -> None:  # noqa: F811
+def test_unrecoverable_argument_fails_the_call_and_unblocks_later_ones(driver: Driver, stored: Entry) -> None:
     handle = driver.actor()
     call, behind = driver.call(handle, inputs=Inputs(deps=[stored])), driver.call(handle)
     driver.core.lineage._recipes[stored.seq].attempt = 3
@@ -149,7 +154,7 @@ def test_unrecoverable_argument_fails_the_call_and_unblocks_later_ones(driver: D
     assert sent(driver) == [(1, [behind.seq])]
 
 
-def test_lost_argument_counter_is_dropped_with_the_worker(driver: Driver, stored: Entry) -> None:  # noqa: F811
+def test_lost_argument_counter_is_dropped_with_the_worker(driver: Driver, stored: Entry) -> None:
     handle = driver.actor(restarts=1)
     call = driver.call(handle, inputs=Inputs(deps=[stored]))
     sent(driver)

@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from tests.core.roles.test_client import CPU, NODE, D, Driver, W
-from tests.core.roles.test_node import DRIVER, OTHER, Host
+from tests.core.roles.client_harness import CPU, NODE, D, Driver, W
+from tests.core.roles.node_harness import DRIVER, OTHER, Host
 from zmesh._core.objects.catalog import ROWS_MAX
 from zmesh._core.objects.listing import REPLY_TIMEOUT_S
 from zmesh._wire import messages as m

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.core.roles.test_client import NODE, D, Driver, N, W, Worker
+from tests.core.roles.client_harness import NODE, D, Driver, N, W, Worker
 from zmesh._core.objects.holds import REPORT_INTERVAL_S
 from zmesh._core.records import Entry, Inputs
 from zmesh._wire import messages as m

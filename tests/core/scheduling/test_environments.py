@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from tests.core.roles.test_node import CPU, DRIVER, Host
+from tests.core.roles.node_harness import CPU, DRIVER, Host
 from zmesh._core.roles.client import ClientCore
 from zmesh._core.shapes import environment_of, without_environment
 from zmesh._core.timers import Timers

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.core.roles.test_node import CPU, DRIVER, OTHER, Host
+from tests.core.roles.node_harness import CPU, DRIVER, OTHER, Host
 from zmesh._wire import messages as m
 
 ONE, TWO = CPU | {"GPU": m.UNIT}, CPU | {"GPU": 2 * m.UNIT}

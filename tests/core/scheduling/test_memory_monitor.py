@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from tests.core.roles.test_client import CPU, NODE, D, Driver, W, died
-from tests.core.roles.test_node import DRIVER, Host
+from tests.core.roles.client_harness import CPU, NODE, D, Driver, W, died
+from tests.core.roles.node_harness import DRIVER, Host
 from zmesh._core.effects import KillProcess
 from zmesh._core.records import Executing
 from zmesh._core.roles.task_leases import DRAIN_S

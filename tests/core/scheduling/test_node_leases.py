@@ -1,6 +1,6 @@
 """A node offers its resources to only a few nodes at once, but always to those that need its bundles."""
 
-from tests.core.roles.test_node import CPU, Host
+from tests.core.roles.node_harness import CPU, Host
 from zmesh._core.effects import Send
 from zmesh._core.roles.status import NAMES_MAX, ending, labels
 from zmesh._core.scheduling.offers import PARKED_AT_MAX

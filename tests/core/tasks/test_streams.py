@@ -2,29 +2,44 @@
 
 from typing import Any
 
-from tests.core.actors.test_caller import Driver as Caller
-from tests.core.actors.test_caller import Server
-from tests.core.roles.test_client import CPU, NODE, D, Driver, W, Worker, died, driver, worker  # noqa: F401  # fixtures
+import pytest
+
+from tests.core.actors.harness import Driver as Caller
+from tests.core.actors.harness import Server
+from tests.core.roles.client_harness import CPU, NODE, D, Driver, W, Worker, died
 from zmesh._core.records import Task
 from zmesh._core.tasks.streams import REPLAY_WAIT_S
 from zmesh._wire import messages as m
 from zmesh._wire.ids import object_id
 
 
-def begin(driver: Driver, **options: Any) -> Task:  # noqa: F811
+@pytest.fixture
+def driver() -> Driver:
+    return Driver()
+
+
+@pytest.fixture
+def worker() -> Worker:
+    worker = Worker()
+    worker.attach()
+    worker.take_sent()
+    return worker
+
+
+def begin(driver: Driver, **options: Any) -> Task:
     task = driver.submit(driver.core.new_spec(D, "g", CPU, num_returns=-1, **options))
     driver.steal()
     driver.take_sent()
     return task
 
 
-def item(driver: Driver, task: Task, index: int, peer: bytes = W) -> list[Any]:  # noqa: F811
+def item(driver: Driver, task: Task, index: int, peer: bytes = W) -> list[Any]:
     """Deliver an item, and return the messages sent to the worker."""
     driver.receive(peer, m.Done([(task.seq, task.attempt, m.ITEM, (index, m.INLINE, b"i", []))], [], []))
     return driver.take_sent(peer)
 
 
-def again(driver: Driver, task: Task, peer: bytes) -> None:  # noqa: F811
+def again(driver: Driver, task: Task, peer: bytes) -> None:
     """The worker dies, another takes the task."""
     driver.receive(NODE, died(task=task))
     driver.pass_time(1.0)
@@ -32,7 +47,7 @@ def again(driver: Driver, task: Task, peer: bytes) -> None:  # noqa: F811
     driver.take_sent()
 
 
-def test_retry_receives_the_readers_position(driver: Driver) -> None:  # noqa: F811
+def test_retry_receives_the_readers_position(driver: Driver) -> None:
     task = begin(driver, options={"backpressure": 1})
     for index in range(3):
         assert item(driver, task, index) == []
@@ -52,7 +67,7 @@ def test_retry_receives_the_readers_position(driver: Driver) -> None:  # noqa: F
     assert driver.core.tasks.streams._taken == {}
 
 
-def test_stream_without_backpressure_sends_no_acknowledgements(driver: Driver) -> None:  # noqa: F811
+def test_stream_without_backpressure_sends_no_acknowledgements(driver: Driver) -> None:
     task = begin(driver)
     driver.core.tasks.streams.consumed(task, 0)
     assert item(driver, task, 0) == []
@@ -60,7 +75,7 @@ def test_stream_without_backpressure_sends_no_acknowledgements(driver: Driver) -
     assert driver.take_sent(W) == []
 
 
-def test_abandoned_generator_is_stopped_without_an_item_count_check(driver: Driver) -> None:  # noqa: F811
+def test_abandoned_generator_is_stopped_without_an_item_count_check(driver: Driver) -> None:
     task = begin(driver)
     item(driver, task, 0)
     driver.core.tasks.streams.abandon(task, 0)
@@ -70,7 +85,7 @@ def test_abandoned_generator_is_stopped_without_an_item_count_check(driver: Driv
     assert task.status == m.INLINE
 
 
-def test_stream_abandoned_before_it_starts_stops_at_its_first_item(driver: Driver) -> None:  # noqa: F811
+def test_stream_abandoned_before_it_starts_stops_at_its_first_item(driver: Driver) -> None:
     task = driver.submit(driver.core.new_spec(D, "g", CPU, num_returns=-1))
     driver.core.tasks.streams.abandon(task, 0)
     assert driver.take_sent(W) == []
@@ -79,7 +94,7 @@ def test_stream_abandoned_before_it_starts_stops_at_its_first_item(driver: Drive
     assert item(driver, task, 0) == [m.Consumed(task.seq, m.ABANDONED)]
 
 
-def test_an_abandoned_stream_is_not_retried(driver: Driver) -> None:  # noqa: F811
+def test_an_abandoned_stream_is_not_retried(driver: Driver) -> None:
     for reason in ("", "oom"):
         task = begin(driver, max_retries=-1)
         driver.core.tasks.streams.abandon(task, 0)
@@ -95,7 +110,7 @@ FAR = b"f" * 8
 THERE = FAR + b"worker.."
 
 
-def far_stream(driver: Driver, **options: Any) -> Task:  # noqa: F811
+def far_stream(driver: Driver, **options: Any) -> Task:
     """Return a stream that runs on another host and has stored two items there."""
     task = driver.submit(driver.core.new_spec(D, "g", CPU, num_returns=-1, **options))
     driver.steal(THERE)
@@ -105,12 +120,12 @@ def far_stream(driver: Driver, **options: Any) -> Task:  # noqa: F811
     return task
 
 
-def stored(driver: Driver, task: Task, index: int, peer: bytes, *inside: bytes) -> None:  # noqa: F811
+def stored(driver: Driver, task: Task, index: int, peer: bytes, *inside: bytes) -> None:
     place = (10 * task.attempt + index, 1000, peer)
     driver.receive(peer, m.Done([(task.seq, task.attempt, m.ITEM, (index, m.STORED, place, inside))], [], []))
 
 
-def await_items(driver: Driver, task: Task) -> list[tuple[int, bool]]:  # noqa: F811
+def await_items(driver: Driver, task: Task) -> list[tuple[int, bool]]:
     """Wait for both lost items. Return a list that receives (index, whether it was replayed) for each."""
     heard: list[tuple[int, bool]] = []
     assert task.outputs is not None
@@ -123,7 +138,7 @@ def await_items(driver: Driver, task: Task) -> list[tuple[int, bool]]:  # noqa: 
     return heard
 
 
-def test_items_lost_with_their_node_are_recovered_from_the_retry(driver: Driver) -> None:  # noqa: F811
+def test_items_lost_with_their_node_are_recovered_from_the_retry(driver: Driver) -> None:
     task = far_stream(driver, max_retries=1)
     heard = await_items(driver, task)
     driver.receive(NODE, m.NodeGone(FAR, "killed"))
@@ -145,7 +160,7 @@ def test_items_lost_with_their_node_are_recovered_from_the_retry(driver: Driver)
     assert await_items(driver, task) == [(0, False), (1, False)]
 
 
-def test_unavailable_item_on_a_live_node_times_out(driver: Driver) -> None:  # noqa: F811
+def test_unavailable_item_on_a_live_node_times_out(driver: Driver) -> None:
     task = far_stream(driver)
     heard = await_items(driver, task)
     assert heard == []
@@ -155,7 +170,7 @@ def test_unavailable_item_on_a_live_node_times_out(driver: Driver) -> None:  # n
     assert driver.core.tasks.streams._missed == {}
 
 
-def test_result_of_an_ordinary_task_is_not_awaited_as_a_stream_item(driver: Driver) -> None:  # noqa: F811
+def test_result_of_an_ordinary_task_is_not_awaited_as_a_stream_item(driver: Driver) -> None:
     assert not driver.core.tasks.streams.await_item(driver.submit(), (1, 1, THERE), 0.0, lambda made, now: None)
 
 
@@ -168,7 +183,7 @@ def test_actor_creation_is_not_treated_as_an_abandoned_stream() -> None:
     assert handle.actor.failure is None, "it is made again"
 
 
-def test_a_worker_ends_a_stream_without_a_reader(worker: Worker) -> None:  # noqa: F811
+def test_a_worker_ends_a_stream_without_a_reader(worker: Worker) -> None:
     worker.work(1, options={"backpressure": 1}, returns=-1)
     running = worker.core.next(0.0)
     worker.core.item(running, m.INLINE, b"i", [], 0.0)
@@ -177,7 +192,7 @@ def test_a_worker_ends_a_stream_without_a_reader(worker: Worker) -> None:  # noq
     assert (running.stopped, running.may_yield()) == (m.END, True)
 
 
-def test_worker_stops_a_stream_whose_owner_is_dead(worker: Worker) -> None:  # noqa: F811
+def test_worker_stops_a_stream_whose_owner_is_dead(worker: Worker) -> None:
     worker.work(1, options={"backpressure": 1}, returns=-1)
     running = worker.core.next(0.0)
     worker.core.item(running, m.INLINE, b"i", [], 0.0)
