@@ -49,7 +49,7 @@ _SUBMIT_OPTIONS = (
         envvar="ZMESH_NODE",
         metavar="NAME",
         show_default=True,
-        help="Node on this host to submit the job through.",
+        help="Node to submit the job through: a name on this host, or HOST:PORT of a member.",
     ),
     click.argument("words", metavar="COMMAND...", nargs=-1, type=click.UNPROCESSED, required=True),
 )

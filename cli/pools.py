@@ -28,7 +28,7 @@ def pool() -> None:
 def apply_command(name: str, file: BinaryIO) -> None:
     """Create or update the pool described by the TOML file FILE.
 
-    See docs/autoscaling.md for examples.
+    See docs/operations/autoscaling.md for examples.
     """
     import tomllib
 

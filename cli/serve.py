@@ -33,7 +33,7 @@ _PREFIX = click.option(
 def serve() -> None:
     """Serve models and web applications from several processes.
 
-    See docs/serve.md for an introduction.
+    See docs/libraries/serve.md for an introduction.
     """
 
 

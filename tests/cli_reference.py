@@ -1,4 +1,4 @@
-"""Generates docs/cli.md from the `--help` texts, like the manual page. `python -m tests.test_docs` writes it."""
+"""Generates docs/reference/cli.md from the `--help` texts. `python -m tests.test_docs` writes it."""
 
 import inspect
 import re

@@ -1,4 +1,4 @@
-"""Generates docs/ray-api.md from the compatibility table. `python -m tests.test_docs` writes the page."""
+"""Generates docs/reference/ray-api.md from the compatibility table. `python -m tests.test_docs` writes the page."""
 
 import itertools
 import tomllib
@@ -13,10 +13,10 @@ INTRODUCTION = """\
 
 # Ray API compatibility
 
-This appendix to the [migration guide](coming-from-ray.md) has one row for each name or behavior of Ray. `ray.x` is
-`zmesh.x`, and Ray's exceptions are in `zmesh.exceptions`. A test checks the Python names, and the arguments and
-defaults shown, against zmesh's code. Another compares the decisions of Tune's schedulers and stoppers, and the
-distributions of its samplers, with those of Ray 2.61. See also the [ignored options](ignored-options.md).
+This appendix to the [migration guide](../start/coming-from-ray.md) has one row for each name or behavior of Ray.
+`ray.x` is `zmesh.x`, and Ray's exceptions are in `zmesh.exceptions`. A test checks the Python names, and the arguments
+and defaults shown, against zmesh's code. Another compares the decisions of Tune's schedulers and stoppers, and the
+distributions of its samplers, with those of Ray 2.61. See also the [ignored options](../reference/ignored-options.md).
 
 - **Same**: it works as in Ray, with the arguments and defaults shown. A note gives any limits or additions.
 - **Different**: the note says how.
@@ -24,8 +24,8 @@ distributions of its samplers, with those of Ray 2.61. See also the [ignored opt
 - **Extra**: only zmesh has it."""
 
 STAND_IN = """\
-[`zmesh as-ray`](as-ray.md) also provides the private and legacy names that libraries import. They do only what those
-libraries need, and some do nothing. It adds or replaces these names:"""
+[`zmesh as-ray`](../start/as-ray.md) also provides the private and legacy names that libraries import. They do only
+what those libraries need, and some do nothing. It adds or replaces these names:"""
 
 # {Ray's module or class: the names that the stand-in adds to it}
 ADDED = {

@@ -19,24 +19,42 @@ ROOT = Path(__file__).resolve().parent.parent
 
 # {library: how the paths of its code, guide, examples and tests begin}
 LIBRARIES = {
-    "data": ("zmesh/data/", "docs/data.md", "docs/data-files.md", "docs/examples/data_", "tests/data/"),
-    "serve": ("zmesh/serve/", "cli/serve.py", "docs/serve.md", "docs/examples/serve_", "tests/serve/"),
-    "tune": ("zmesh/tune/", "zmesh/_runs/", "docs/tune.md", "docs/examples/tune_", "tests/tune/"),
-    "train": ("zmesh/train/", "zmesh/air/", "zmesh/_runs/", "docs/train.md", "docs/examples/train_", "tests/train/"),
-    "rl": ("zmesh/rl/", "docs/rl.md", "docs/examples/rl_", "tests/rl/"),
+    "data": (
+        "zmesh/data/",
+        "docs/libraries/data.md",
+        "docs/libraries/data-files.md",
+        "docs/examples/data_",
+        "tests/data/",
+    ),
+    "serve": ("zmesh/serve/", "cli/serve.py", "docs/libraries/serve.md", "docs/examples/serve_", "tests/serve/"),
+    "tune": ("zmesh/tune/", "zmesh/_runs/", "docs/libraries/tune.md", "docs/examples/tune_", "tests/tune/"),
+    "train": (
+        "zmesh/train/",
+        "zmesh/air/",
+        "zmesh/_runs/",
+        "docs/libraries/train.md",
+        "docs/examples/train_",
+        "tests/train/",
+    ),
+    "rl": ("zmesh/rl/", "docs/libraries/rl.md", "docs/examples/rl_", "tests/rl/"),
     "jobs": ("zmesh/_jobs/", "zmesh/_detached/", "zmesh/job_submission.py", "tests/jobs/"),
-    "memo": ("zmesh/_memo/", "zmesh/util/checkpoint.py", "docs/caching.md", "tests/memo/"),
+    "memo": ("zmesh/_memo/", "zmesh/util/checkpoint.py", "docs/guides/caching.md", "tests/memo/"),
     "storage": ("tests/storage/",),
     "access": ("tests/access/",),
-    "as_ray": ("zmesh/as_ray/", "cli/as_ray.py", "cli/ray/", "docs/as-ray.md", "tests/as_ray/"),
+    "as_ray": ("zmesh/as_ray/", "cli/as_ray.py", "cli/ray/", "docs/start/as-ray.md", "tests/as_ray/"),
     "dashboard": ("zmesh/_dashboard/", "tests/web/"),
     "shell": (
         "cli/map/",
-        "docs/shell.md",
+        "docs/guides/shell.md",
         *(f"tests/cli/test_{one}" for one in ("map", "like_parallel", "shell_guide")),
     ),
     "integrations": (
-        *("zmesh/util/dask.py", "zmesh/util/joblib.py", "docs/integrations.md", "tests/hosts/test_integrations.py"),
+        *(
+            "zmesh/util/dask.py",
+            "zmesh/util/joblib.py",
+            "docs/guides/integrations.md",
+            "tests/hosts/test_integrations.py",
+        ),
         "tests/mesh/integrations/",
     ),
 }
@@ -67,11 +85,19 @@ SAMPLES = {
         "tests/mesh/integrations/test_joblib.py::test_results_are_returned_as_a_list_or_a_generator",
         "tests/rl/test_training.py::test_actions_may_be_numbers",
         "tests/train/test_trainer.py::test_a_result_has_what_rank_0_reported",
-        "tests/web/test_server.py::test_each_question_has_an_answer",
+        "tests/web/test_server.py::test_every_endpoint_responds",
         "tests/releases/test_stored.py::test_what_a_release_stored_opens[8ba8d941-actor]",
         *(
             f"{GUIDE}[docs/{page}.md]"
-            for page in ("quickstart", "actors", "placement", "data", "serve", "tune", "caching")
+            for page in (
+                "start/quickstart",
+                "guides/actors",
+                "guides/placement",
+                "guides/caching",
+                "libraries/data",
+                "libraries/serve",
+                "libraries/tune",
+            )
         ),
     ),
     # What plain `.ci/run` runs of the libraries: their quick tests, their guides, and some slow tests of each.
@@ -106,7 +132,7 @@ SAMPLES = {
         "tests/tune/test_study_file.py::",
         "tests/web/test_server.py",
         "tests/test_private_names.py::",
-        f"{GUIDE}[docs/integrations.md]",
+        f"{GUIDE}[docs/guides/integrations.md]",
     ),
     # What depends on the version of Python or of a core dependency: pickling, fork, asyncio, sockets, shared memory.
     "core": (
@@ -131,7 +157,7 @@ SAMPLES = {
         "tests/mesh/user_code/test_script.py",
         "tests/mesh/cluster/test_hosts.py::test_a_backlog_is_spread_over_all_nodes",
         "tests/cli/test_cli.py::test_map_runs_a_command_for_each_line",
-        f"{GUIDE}[docs/quickstart.md]",
+        f"{GUIDE}[docs/start/quickstart.md]",
     ),
     # What assumes no particular system. It runs in the emulation of macOS, in gVisor, and on a Mac.
     "posix": ("tests/portable/test_laptop.py", "tests/portable/test_system.py"),
@@ -165,7 +191,7 @@ def suite_of_item(item):
     path = item.nodeid.partition("::")[0]
     if path in SHARED:
         examples = re.findall(r'"(\w+\.py)"', inspect.getsource(item.function))
-        for subject in (*re.findall(r"docs/[\w-]+\.md", item.name), *(f"docs/examples/{one}" for one in examples)):
+        for subject in (*re.findall(r"docs/[\w/-]+\.md", item.name), *(f"docs/examples/{one}" for one in examples)):
             for name, prefixes in LIBRARIES.items():
                 if subject.startswith(prefixes):
                     return name

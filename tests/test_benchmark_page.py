@@ -1,7 +1,7 @@
 """The benchmark tables compute the lead correctly, and the README repeats figures of the benchmark page."""
 
 from perf import report
-from perf.table import print_table
+from perf.support.table import print_table
 
 
 def test_the_lead_is_over_the_best_peer_and_follows_the_unit(capsys):

@@ -50,7 +50,6 @@ RANKS = (
     "zmesh._runtime.network",
     "zmesh._runtime.output",
     "zmesh._runtime.reactor",
-    "zmesh._runtime.session.object_ref",
     "zmesh._runtime.session",
     "zmesh._runtime.monitoring",
     "zmesh._runtime.connect",
@@ -93,10 +92,10 @@ RANKS = (
     "cli",
 )
 UPWARDS = {  # {(importer, what it imports from above): why}
-    (
-        "zmesh._runtime.session.object_ref",
-        "zmesh._runtime.session.session",
-    ): "a ref that arrives in a value belongs to the session there",
+    **{
+        ("zmesh._runtime.node.start", f"cli.map.jobs.{name}"): "preloaded for all workers"
+        for name in ("lines", "shell", "worker")
+    },
     ("zmesh._runtime.session.detached", "zmesh._detached.records"): "actors hold the records of detached actors",
     ("zmesh.util", "zmesh.util.collective"): "types only",
     ("zmesh.actor", "zmesh._types"): "types only",
@@ -124,7 +123,7 @@ MAY_IMPORT = {  # {package: the only packages it may import}
     "zmesh._jobs": (*PUBLIC, "zmesh._jobs"),
     "zmesh.job_submission": (*PUBLIC, "zmesh._jobs"),
     "zmesh._runs": (*PUBLIC, "zmesh._runs"),
-    "zmesh.watch": (*PUBLIC, "zmesh.watch", "zmesh._wire.runs"),
+    "zmesh.watch": (*PUBLIC, "zmesh.watch", "zmesh._wire.rows", "zmesh._wire.runs"),
     "zmesh.serve": (*PUBLIC, "zmesh.serve"),
     "zmesh.tune": (*PUBLIC, "zmesh._runs", "zmesh.tune"),
     "zmesh.train": (*PUBLIC, "zmesh._runs", "zmesh.tune", "zmesh.train"),
@@ -191,7 +190,7 @@ def imported_by(module, nodes):
 
 def imports(module):
     """Return every module imported at any depth: a lazy or TYPE_CHECKING import is still a dependency."""
-    return imported_by(module, ast.walk(tree_of(module)))
+    return [name.replace("zmesh_cli", "cli") for name in imported_by(module, ast.walk(tree_of(module)))]
 
 
 def rank_of(module):
@@ -237,6 +236,25 @@ def test_there_are_no_import_cycles_at_load():
         for module in FILES
     }
     assert sorted(graphlib.TopologicalSorter(graph).static_order()) == sorted(FILES)
+
+
+def test_values_and_session_have_no_import_cycles_of_any_kind():
+    """Lazy and TYPE_CHECKING imports count too."""
+    for package in ("zmesh._runtime.values", "zmesh._runtime.session"):
+        graph = {module: imports(module) for module in FILES if within(module, package)}
+        graphlib.TopologicalSorter(graph).prepare()  # raises CycleError
+
+
+def test_values_rebinds_no_module_globals():
+    """Its state belongs in state.py."""
+    modules = [module for module in FILES if within(module, "zmesh._runtime.values")]
+    assert [module for module in modules for node in ast.walk(tree_of(module)) if isinstance(node, ast.Global)] == []
+
+
+def test_only_register_serializer_adds_to_copyreg():
+    assert [module for module, path in FILES.items() if "copyreg.pickle(" in path.read_text()] == [
+        "zmesh.util.serialization"
+    ]
 
 
 def test_core_does_no_io_and_is_deterministic():

@@ -142,11 +142,11 @@ def test_no_name_has_two_rows() -> None:
 
 
 def test_the_appendix_is_current() -> None:
-    assert (DOCS / "ray-api.md").read_text() == ray_table.page(), "run python -m tests.test_docs"
+    assert (DOCS / "reference/ray-api.md").read_text() == ray_table.page(), "run python -m tests.test_docs"
 
 
 def test_errors_that_the_pages_name_exist() -> None:
     absent = {row.name for row in ROWS if row.status == "absent"}
-    for page in ("coming-from-ray.md", "ray-api.md", "fault-tolerance.md"):
+    for page in ("start/coming-from-ray.md", "reference/ray-api.md", "operations/fault-tolerance.md"):
         for name in re.findall(r"\b[A-Z]\w+Error\b", (DOCS / page).read_text()):
             assert hasattr(exceptions, name) or hasattr(builtins, name) or name in absent, name

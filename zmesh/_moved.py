@@ -19,6 +19,7 @@ MOVED = {
     "zmesh.core.growth.decision": "zmesh._core.autoscaling.policy",
     "zmesh.core.growth.pools": "zmesh._core.autoscaling.autoscaler",
     "zmesh.core.objects.places": "zmesh._core.objects.locations",
+    "zmesh.core.roles.foreign_work": "zmesh._core.roles.remote_work",
     "zmesh.core.roles.worker_end": "zmesh._core.roles.worker_exit",
     "zmesh.core.store.spare_segments": "zmesh._core.store.recycled_segments",
     "zmesh.core.store.transfer": "zmesh._core.store.object_transfer",

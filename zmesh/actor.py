@@ -186,7 +186,7 @@ class ActorClass(Generic[C]):
                 "non_detached", it exits when its last handle is deleted or the program ends.
             checkpoint: A `zmesh.util.checkpoint.Store` in which the actor's state is saved, and from which a restarted
                 actor resumes. The class must define `__zmesh_save__()`, which returns the state, and
-                `__zmesh_restore__(state)`. See docs/caching.md.
+                `__zmesh_restore__(state)`. See docs/guides/caching.md.
             checkpoint_s: Seconds between checkpoints, greater than 0. Default: 60.
             scheduling_strategy: Where the actor runs, as for tasks; see `zmesh.remote`.
             label_selector: As for tasks.

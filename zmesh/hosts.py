@@ -137,8 +137,8 @@ def start(
         words = [*options, "--name", name, "--host", "auto", *(word for seed in seeds for word in ("--join", seed))]
         for reply in _run(some, f'{_ENABLE_LINGER}"$zmesh" up {shlex.join(words)}', "", START_TIMEOUT_S):
             match = re.search(r"address (\S+)\.$", reply.output, re.MULTILINE)
-            if reply.why or match is None:
-                note(HostResult(reply.host, reply.why or "the node did not report its address", failed=True))
+            if reply.error or match is None:
+                note(HostResult(reply.host, reply.error or "the node did not report its address", failed=True))
             else:
                 lines = [line for line in reply.output.splitlines() if line.startswith(("node ", "zmesh: "))]
                 note(HostResult(reply.host, " ".join(reversed(lines)), match[1]))
@@ -147,8 +147,8 @@ def start(
     ready: list[str] = []
     look = f'{take_key}"$zmesh" status --json --node {shlex.quote(name)} 2>/dev/null || true'
     for reply in _run(hosts, look, line, LOOK_TIMEOUT_S):
-        if reply.why:
-            note(HostResult(reply.host, reply.why, failed=True))
+        if reply.error:
+            note(HostResult(reply.host, reply.error, failed=True))
         elif not (address := _address_in(reply.output)):
             ready.append(reply.host)
         elif address.startswith(("127.", "[::1]")):
@@ -184,6 +184,6 @@ def stop(hosts: list[str], options: list[str], tell: Tell) -> list[HostResult]:
     results: list[HostResult] = []
     for reply in _run(hosts, f'"$zmesh" down {shlex.join(options)}', "", START_TIMEOUT_S):
         said = ", ".join(reply.output.splitlines())
-        results.append(HostResult(reply.host, reply.why or said, failed=bool(reply.why)))
+        results.append(HostResult(reply.host, reply.error or said, failed=bool(reply.error)))
         tell(results[-1])
     return results

@@ -1,4 +1,4 @@
-"""Ray's job submission API, implemented with zmesh jobs. See docs/jobs.md."""
+"""Ray's job submission API, implemented with zmesh jobs. See docs/operations/jobs.md."""
 
 import asyncio
 import enum
@@ -158,7 +158,7 @@ class JobSubmissionClient:
         Args:
             entrypoint: The shell command.
             submission_id: The ID to use. Defaults to a random one.
-            runtime_env: The files, variables and packages of the job. See docs/jobs.md.
+            runtime_env: The files, variables and packages of the job. See docs/operations/jobs.md.
             metadata: Strings to store with the job, which `get_job_info` returns.
             entrypoint_num_cpus: CPUs to reserve.
             entrypoint_num_gpus: GPUs to reserve.

@@ -198,9 +198,9 @@ def stop(
     if record is None and rundir.is_address(name):
         raise ConfigError(f"{name!r} is an address: log in to that host and stop the node there by its name")
     if record is None:
-        raise NotRunningError(rundir.absence(name))
+        raise NotRunningError(rundir.describe_missing(name))
     if within_s is not None:
-        rundir.limit_leaving(record["path"], within_s)
+        rundir.set_leave_timeout(record["path"], within_s)
     _record_stop(record)
     last = ""
 
@@ -278,7 +278,7 @@ def stacks(name: str | None = None) -> list[tuple[str, str]]:
 
     records = [rundir.find(name)] if name is not None else rundir.list_running()
     if records == [None]:
-        raise NotRunningError(rundir.absence(str(name)))
+        raise NotRunningError(rundir.describe_missing(str(name)))
     found = []
     for record in filter(None, records):
         run_dir = rundir.RunDir(record["path"])
@@ -369,6 +369,6 @@ def run(name: str, settings: dict[str, Any], announce: Callable[[RunningNode], N
             except KeyboardInterrupt:
                 return stop(name)  # sends a second SIGTERM, which makes the node exit without waiting
     if rundir.was_killed(name, node.id):
-        words = rundir.RunDir(os.path.join(rundir.base(), name)).last_words()
+        words = rundir.RunDir(os.path.join(rundir.base(), name)).log_tail()
         raise NodeDiedError(f"node {name!r} (pid {node.pid}) was killed, or crashed{words}")
     return StoppedNode(name, **(rundir.read_leave_report(leave_report) if leave_report is not None else {}))

@@ -236,7 +236,7 @@ def remote(*args: Any, **given: Any) -> Any:
     - `.function` is the undecorated function.
 
     A function defined in the program's script is sent to the workers together with the global variables that it uses,
-    and each task sees the values that they had when it was submitted. See docs/script-variables.md.
+    and each task sees the values that they had when it was submitted. See docs/guides/script-variables.md.
 
     Type checkers infer the result of a call and check its arguments, of which the first three may also be refs. To type
     an actor, decorate its methods with `@zmesh.method` and annotate the handle: `adder: zmesh.actor.ActorProxy[Adder] =
@@ -284,9 +284,9 @@ def remote(*args: Any, **given: Any) -> Any:
         generator_backpressure: Maximum number of values, at least 1, by which a generator may run ahead of its
             consumer. None (the default) and -1 mean no limit. Ray's `_generator_backpressure_num_objects` is an alias.
         runtime_env: Environment variables, files and packages for the task, in addition to the program's. See
-            docs/runtime-env.md.
+            docs/guides/runtime-env.md.
         memo: A folder or URL in which results are cached, so that an equal call returns the cached result, even in a
-            later run of the program. True selects the folder passed to `init(memo=...)`. See docs/caching.md.
+            later run of the program. True selects the folder passed to `init(memo=...)`. See docs/guides/caching.md.
         memo_version: A string or integer that is part of the cache key. Change it to recompute the function's results.
 
     Raises:

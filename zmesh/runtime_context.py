@@ -84,7 +84,7 @@ class RuntimeContext:
     def get_actor_name(self) -> str | None:
         """Return the current actor's name, "" if it is unnamed, or None outside an actor."""
         actor = self._session.in_actor()
-        return None if actor is None else actor.called
+        return None if actor is None else actor.registered_name
 
     @property
     def namespace(self) -> str:

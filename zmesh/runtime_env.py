@@ -1,4 +1,4 @@
-"""`RuntimeEnv`, a validated form of the dict that `runtime_env=` takes. See docs/runtime-env.md."""
+"""`RuntimeEnv`, a validated form of the dict that `runtime_env=` takes. See docs/guides/runtime-env.md."""
 
 from typing import Any
 

@@ -55,7 +55,7 @@ def _labels(text: str) -> dict[str, str]:
 @ignored("nodes authenticate each other with the key of `zmesh key path`", "--redis-username --redis-password")
 @ignored("XDG_RUNTIME_DIR sets where a node keeps its sockets and log", "--temp-dir")
 @ignored(
-    "see docs/hosts.md for the ports that a node uses",
+    "see docs/operations/clusters.md for the ports that a node uses",
     "--redis-shard-ports --object-manager-port --node-manager-port --gcs-server-port --min-worker-port "
     "--max-worker-port --worker-port-list --dashboard-agent-listen-port --dashboard-agent-grpc-port "
     "--dashboard-grpc-port --runtime-env-agent-port",

@@ -20,12 +20,12 @@ from tests.hosts.namespaces import why_not
 
 KEYS = """
 import sys, time, numpy as np, zmq
-from zmesh._runtime.network.curve import Gate, curve_keys, secure_client, secure_server
+from zmesh._runtime.network.curve import ZapAuthenticator, curve_keys, secure_client, secure_server
 keys = curve_keys("k", b"s" * 32, b"c" * 32)
 context = zmq.Context()
 """
 ECHO = """
-gate = Gate(context, [keys])
+authenticator = ZapAuthenticator(context, [keys])
 router = context.socket(zmq.ROUTER)
 router.sndhwm = 64
 secure_server(router, keys)
@@ -33,11 +33,11 @@ router.bind(f"tcp://{sys.argv[1]}:27800")
 data = memoryview(np.ones(1 << 30, dtype=np.uint8))
 poller = zmq.Poller()
 poller.register(router, 1)
-poller.register(gate.fileno(), 1)
+poller.register(authenticator.fileno(), 1)
 print("ready", flush=True)
 while True:
     poller.poll()
-    gate.serve()
+    authenticator.serve()
     while router.poll(0):
         who, word = router.recv_multipart()
         if word == b"ping":

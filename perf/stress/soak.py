@@ -39,11 +39,11 @@ ROOMS = ("zmesh._core.", "zmesh._runtime.")
 NAMESPACE = "soak"
 # Tables that may be larger at the end, and why; those that begin with one of these names.
 MAY_GROW = {
-    "core.foreign_work._announced": "what was last told to other nodes",
+    "core.remote_work._announced": "what was last told to other nodes",
     "core.job_workers._ended": "workers whose program lives, as long as what they made does",
-    "core.clients.here": "idle workers stay for a while",
+    "core.clients.local": "idle workers stay for a while",
     "core.matchmaking.workers": "the same",
-    "core.matchmaking._takers": "the same",
+    "core.matchmaking._task_workers": "the same",
     "core.matchmaking._idle.": "the same",
     "core.matchmaking._slots": "places that are free: a node that replaced another may have begun with workers",
     "_segments.": "what idle workers keep to write it again",
@@ -61,7 +61,7 @@ MAY_GROW = {
     "core.offers.": "other members have nothing to do",
     "core.node_leases._offers": "the same",
     "core.offered_links.": "programs on other nodes, and the last ways to them",
-    "core.clients._far_configs": "programs",
+    "core.clients._remote_configs": "programs",
     "core.dead_holders._sent_to": "programs",
     "core.matchmaking.fair_shares._ranks": "programs, in a bounded cache",
     "core.remote_nodes.": "programs",
@@ -76,13 +76,13 @@ AT_THE_END = (
         "core.groups.coordinator._ended",
         "core.hold_reporter._gone",
     ),
-    *("core.offers._parked", "core.offers._used", "core.node_leases._offers", "core.foreign_work._announced"),
+    *("core.offers._parked", "core.offers._used", "core.node_leases._offers", "core.remote_work._announced"),
     *("core.matchmaking._slots", "core.matchmaking.fair_shares._ranks"),
 )
 # Tables with an entry for each other member (or for the node itself), and some for each that died not long ago.
 OF_MEMBERS = (
     *("core.links._links", "core.remote_nodes.totals", "core.remote_nodes._watched", "core.remote_nodes._watchers"),
-    "core.groups.coordinator._heard",
+    "core.groups.coordinator._loads",
     "core.groups.coordinator.waiting_elsewhere",
     "core.remote_nodes.hosts",
     "core.actors.names._known_homes",
@@ -92,7 +92,7 @@ OF_DEAD = ("core.links._links", "core.links._closed", "core.links._early")
 OF_PROGRAMS = (
     "core.specs.data",
     "core.submission._times.",
-    "core.looks._failures.",
+    "core.monitoring._failures.",
     "core.groups._groups",
     "core.unschedulable.shapes",
     "core.victim",

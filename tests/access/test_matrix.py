@@ -1,4 +1,4 @@
-"""Compares the sockets and routes of every feature with docs/security.md, and searches for leaked secrets.
+"""Compares the sockets and routes of every feature with docs/operations/security.md, and searches for leaked secrets.
 
 Each feature runs on a host of its own, in namespaces, so all sockets and files there are its own.
 """
@@ -50,7 +50,9 @@ WEBSOCKET = {
 
 def documented(heading):
     """Return the rows of the table whose first column has this heading."""
-    table = re.search(rf"(?m)^\| {heading} \|.*\n.*\n((?:\|.*\n)+)", (ROOT / "docs/security.md").read_text())[1]
+    table = re.search(
+        rf"(?m)^\| {heading} \|.*\n.*\n((?:\|.*\n)+)", (ROOT / "docs/operations/security.md").read_text()
+    )[1]
     return [line.strip("| ").replace("`", "").split(" | ") for line in table.splitlines()]
 
 

@@ -62,9 +62,9 @@ print(*{{version for pair in found for version in pair}})
 def test_a_worker_on_another_host_uses_its_own_stand_in():
     program = """
 import zmesh
-from zmesh._runtime.program.files import ProgramFiles, program_place
+from zmesh._runtime.program.files import ProgramFiles, program_context
 zmesh.as_ray.enable()
-place = program_place() | {"files": "another host", "sys_path": ["/elsewhere/zmesh/as_ray/site"]}
+place = program_context() | {"files": "another host", "sys_path": ["/elsewhere/zmesh/as_ray/site"]}
 import os, sys
 del sys.path[0], os.environ["PYTHONPATH"]
 ProgramFiles().take_over(place)

@@ -129,7 +129,9 @@ def test_a_missing_home_directory_gives_advice(tmp_path, monkeypatch):
     assert not pathlib.Path("~").exists()
     for home, refused in (("/", "/.config"), ("/nonexistent", "/nonexistent")):
         monkeypatch.setenv("HOME", home)
-        assert "set HOME or XDG_CONFIG_HOME" in start._trouble(OSError(errno.EACCES, "Permission denied", refused))
+        assert "set HOME or XDG_CONFIG_HOME" in start._describe_os_error(
+            OSError(errno.EACCES, "Permission denied", refused)
+        )
 
 
 def test_members_with_another_minor_version_of_python_are_a_warning(monkeypatch):

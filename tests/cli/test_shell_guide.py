@@ -1,4 +1,4 @@
-"""Each pipeline of docs/shell.md prints what the page says."""
+"""Each pipeline of docs/guides/shell.md prints what the page says."""
 
 import gzip
 import itertools
@@ -15,7 +15,7 @@ import pytest
 
 pytestmark = pytest.mark.slow
 
-GUIDE = (Path(__file__).parents[2] / "docs" / "shell.md").read_text()
+GUIDE = (Path(__file__).parents[2] / "docs/guides/shell.md").read_text()
 COMMANDS = [
     (match["command"], match["output"])
     for block in re.findall(r"```console\n(.*?)```", GUIDE, re.DOTALL)

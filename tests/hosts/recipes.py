@@ -15,7 +15,9 @@ def block(page, language, containing):
 
 
 def pool(name):
-    """Return the settings of a pool with shell commands in docs/autoscaling.md."""
-    blocks = re.findall(r"^```toml\n(.*?)^```", (DOCS / "autoscaling.md").read_text(), re.MULTILINE | re.DOTALL)
+    """Return the settings of a pool with shell commands in docs/operations/autoscaling.md."""
+    blocks = re.findall(
+        r"^```toml\n(.*?)^```", (DOCS / "operations/autoscaling.md").read_text(), re.MULTILINE | re.DOTALL
+    )
     (match,) = [settings for settings in map(tomllib.loads, blocks) if settings["name"] == name and "start" in settings]
     return match

@@ -2,7 +2,7 @@
 
 import pytest
 
-from perf.chaos import chaos
+from perf.stress.chaos import chaos
 from tests.hosts.namespaces import why_not
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_not()), reason=why_not() or "namespaces are permitted")]

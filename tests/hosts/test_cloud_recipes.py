@@ -68,7 +68,9 @@ def mock(respond):
 @pytest.mark.parametrize("state", ["quiet", "others", "notice", "broken"])
 def test_a_notice_script_succeeds_only_when_this_host_is_reclaimed(title, service, state):
     with mock(lambda request: (500, "TRUE") if state == "broken" else service(request, state)) as address:
-        script, count = re.subn(r"http://[^/]+", f"http://{address}", recipes.block("hosts.md", "sh", title))
+        script, count = re.subn(
+            r"http://[^/]+", f"http://{address}", recipes.block("operations/clusters.md", "sh", title)
+        )
         assert count == 1
         assert re.findall(r"://([^/]+)", script) == [address]
         assert not re.search(r"169\.254|\.internal", script), "nothing may reach a real metadata service"

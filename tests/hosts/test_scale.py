@@ -1,8 +1,8 @@
-"""Real nodes with partial views: the counts of perf/scale.py, without its times; placement groups; key rotation."""
+"""Real nodes with partial views: the counts of perf/benchmarks/scale.py; placement groups; key rotation."""
 
 import pytest
 
-from perf.scale import ROWS, Mesh, measure
+from perf.benchmarks.scale import ROWS, Mesh, measure
 from tests.hosts.cluster import ZMESH
 from tests.hosts.namespaces import why_not
 from tests.until import until

@@ -79,7 +79,7 @@ def site():
 
 def test_the_batch_script_runs_its_program_once_on_a_mesh_of_all_hosts(site):
     _, folder, run = site
-    (folder / "job.sh").write_text(recipes.block("hosts.md", "bash", "#SBATCH"))
+    (folder / "job.sh").write_text(recipes.block("operations/clusters.md", "bash", "#SBATCH"))
     (folder / "program.py").write_text(PROGRAM)
     run("sbatch", "--nodes=2", "--output=job.out", "job.sh")
     until(lambda: not run("squeue", "-h"), 120)
@@ -107,7 +107,7 @@ def test_a_batch_script_for_ray_runs_on_all_hosts_and_ends_by_itself(site, scrip
 
 def test_the_pool_gets_the_cpus_that_it_promises_and_cancels_its_job(site):
     hosts, folder, run = site
-    (folder / "pool.toml").write_text(recipes.block("autoscaling.md", "toml", "sbatch") + "min = 1\n")
+    (folder / "pool.toml").write_text(recipes.block("operations/autoscaling.md", "toml", "sbatch") + "min = 1\n")
     run(ZMESH, "up", "--host", hosts.address(0), "--num-cpus", "0", "--store-memory", "100M")
     run(ZMESH, "pool", "apply", "pool.toml")
     until(lambda: [host["state"] for host in json.loads(run(ZMESH, "pool", "list", "--json"))[0]["members"]] == ["up"])

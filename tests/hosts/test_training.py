@@ -11,7 +11,7 @@ from tests.hosts.slurm_hosts import set_names
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_not()), reason=why_not() or "namespaces are permitted")]
 
-GUIDE = Path(__file__).parents[2] / "docs/hosts.md"
+GUIDE = Path(__file__).parents[2] / "docs/operations/clusters.md"
 PROGRAM = """
 import psutil
 from zmesh import train

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import zmesh
-from tests.mesh.test_hosts import ZMESH, Nodes, nodes  # noqa: F401  # a fixture
+from tests.mesh.nodes import ZMESH, Nodes, nodes  # noqa: F401  # a fixture
 from tests.processes import gone
 from tests.until import until
 from zmesh import lifecycle

@@ -7,7 +7,7 @@ import signal
 import pytest
 
 import zmesh
-from tests.mesh.test_hosts import nodes_in
+from tests.mesh.nodes import nodes_in
 from tests.until import until
 from zmesh._jobs import environment, outdated_scripts
 from zmesh._jobs.client import Jobs

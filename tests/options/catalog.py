@@ -51,7 +51,7 @@ class Option(NamedTuple):
 
 def documented():
     """Yield (name, object) for the API reference. RL has its own enumeration, in tests/rl/test_options.py."""
-    for page in sorted(ROOT.glob("docs/reference*.md")):
+    for page in sorted(ROOT.glob("docs/reference/api/*.md")):
         for kind, path in re.findall(r"\.\. auto(module|class|function):: (\S+)", page.read_text()):
             if path.startswith("zmesh.rl") or path.endswith(".keras"):  # CI has no Keras
                 continue

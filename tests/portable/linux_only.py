@@ -8,7 +8,7 @@ LINUX_ONLY = {
         "tests/cli/test_doctor.py::test_old_versions_are_problems",
         "tests/cli/test_doctor.py::test_a_named_node_is_mentioned_and_its_own_limit_is_checked",
     ),
-    "they need the listener to hold a duplicate of each connection; see docs/platforms.md": (
+    "they need the listener to hold a duplicate of each connection; see docs/start/platforms.md": (
         "tests/serve/test_http.py::test_connections_outlive_their_replica",
         "tests/serve/test_http.py::test_a_request_that_may_have_run_is_not_repeated",
         "tests/serve/test_http.py::test_connections_wait_while_the_only_replica_makes_room_for_the_next",

@@ -218,7 +218,11 @@ def command_change(old, new):
 
 
 def user_documentation(root):
-    pages = [page for page in root.glob("docs/*.md") if page.stem not in INTERNAL_PAGES]
+    pages = [
+        page
+        for page in root.glob("docs/**/*.md")
+        if page.parent.name != "internals" and page.stem not in INTERNAL_PAGES
+    ]
     text = "\n".join(path.read_text() for path in [root / "README.md", *pages, *root.glob("docs/examples/*.py")])
     return "\n".join(line for line in text.splitlines() if "| absent |" not in line)
 

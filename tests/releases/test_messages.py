@@ -15,6 +15,7 @@ from zmesh._wire.messages import MESSAGES
 
 FILE = Path(__file__).with_name("messages.json")
 RETIRED = "retired"  # a code that an earlier release used
+RECORDED_NAMES = {"Query": "Look", "QueryReply": "Seen"}  # the names of classes are not on the wire
 
 
 def declared():
@@ -22,7 +23,7 @@ def declared():
     return {
         f"{family} {code}": " ".join(
             [
-                cls.__name__,
+                RECORDED_NAMES.get(cls.__name__, cls.__name__),
                 *(f"{name}:{plain_type(kind).__name__}{'=' * default}" for name, kind, default in fields_of(cls)),
             ]
         )

@@ -61,10 +61,13 @@ def test_every_loader_of_values_has_a_stable_name():
         "arguments",
         "code_names",
         "definitions",
+        "importability",
         "pool_globals",
         "serialization",
         "slices",
         "snapshots",
+        "spawn",
+        "state",
         "tensors",
     )
     package = zmesh._runtime.values

@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 import zmesh
-from tests.mesh.test_hosts import nodes_in, on
+from tests.mesh.nodes import nodes_in, on
 from tests.ports import free_ports
 from tests.until import until
 from zmesh import lifecycle, serve

@@ -19,7 +19,7 @@ from urllib.parse import urlsplit
 import pytest
 
 import zmesh
-from tests.mesh.test_hosts import Nodes, nodes_in
+from tests.mesh.nodes import Nodes, nodes_in
 from tests.processes import family
 from tests.serve.http_client import ask
 from tests.until import HANGS_S, until

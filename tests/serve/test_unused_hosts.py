@@ -11,7 +11,7 @@ import urllib.request
 import pytest
 
 import zmesh
-from tests.mesh.test_hosts import nodes_in
+from tests.mesh.nodes import nodes_in
 from tests.until import until
 from zmesh import serve
 from zmesh.serve._controller.app_state import SUCCESSORS

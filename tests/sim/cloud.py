@@ -10,6 +10,7 @@ from typing import Any
 
 from zmesh._base.dataclass import dataclass
 from zmesh._core.autoscaling.autoscaler import Autoscaler
+from zmesh._core.autoscaling.member_status import parse_members
 from zmesh._core.effects import Effect, LeaveNow, RunCommand, Send
 from zmesh._core.timers import Timers
 from zmesh._wire.codec import checked, encode
@@ -67,7 +68,7 @@ class Cloud:
         """Start a node, and introduce it to all reachable nodes."""
         node, effects, timers = self.rng.randbytes(8), [], Timers()  # type: ignore[var-annotated]
         core = Autoscaler(
-            node, effects, timers, members=lambda: self._rows(node), clock=lambda: WALL_S,
+            node, effects, timers, members=lambda: parse_members(self._rows(node)), clock=lambda: WALL_S,
             others=lambda: [one for (viewer, one), state in self.views.items() if viewer == node and state == "alive"],
         )  # fmt: skip
         self.nodes[node] = Node(node, name, core, effects, timers, slots)
@@ -204,7 +205,9 @@ class Cloud:
 
         def ended() -> None:
             if node.alive:
-                node.core.ran(effect.pool, effect.number, effect.state, int(failed), "no room" * failed, self.now)
+                node.core.command_finished(
+                    effect.pool, effect.number, effect.state, int(failed), "no room" * failed, self.now
+                )
                 self._carry_out(node)
 
         self.at(self.rng.uniform(0.1, 3.0), ended)

@@ -8,12 +8,12 @@ from tests.sim.programs import program
 from tests.sim.simulator import Process, Simulation
 from zmesh._core.effects import Send
 from zmesh._core.records import Entry, Inputs
-from zmesh._core.waiting.stalls import LOOK_S, LOOKS
+from zmesh._core.waiting.stalls import CHECK_INTERVAL_S, CHECKS_BEFORE_INSPECTION
 from zmesh._wire import messages as m
 from zmesh._wire.messages.waiting import AskWhy
 
 SEEDS = range(4)
-LONG_S = (LOOKS + 1) * LOOK_S
+LONG_S = (CHECKS_BEFORE_INSPECTION + 1) * CHECK_INTERVAL_S
 
 
 @pytest.fixture(params=SEEDS)

@@ -11,7 +11,7 @@ from zmesh._core.monitoring import client_reports
 from zmesh._core.records import Inputs
 from zmesh._wire.codec import decode, encode
 from zmesh._wire.ids import node_peer, object_id
-from zmesh._wire.messages.monitoring import Look, Seen
+from zmesh._wire.messages.monitoring import Query, QueryReply
 
 DAY_S = 86_400.0
 
@@ -20,19 +20,21 @@ class Watched(Simulation):
     """Collects monitoring replies instead of delivering them to the node, which sent no query."""
 
     def __init__(self, seed: int) -> None:
-        self.seen: list[Seen] = []
+        self.seen: list[QueryReply] = []
         super().__init__(seed, hosts=2, cpus=1)
 
     def _send(self, process: Process, to: bytes, message: Any) -> None:
-        if isinstance(message, Seen):
+        if isinstance(message, QueryReply):
             self.seen.append(decode(encode(message)))
         else:
             super()._send(process, to, message)
 
-    def look(self, process: Process, *what: str, limit: int = 100, **filters: Any) -> Seen:
+    def look(self, process: Process, *what: str, limit: int = 100, **filters: Any) -> QueryReply:
         """Query a process, and wait for its reply."""
         self.seen.clear()
-        process.core.monitoring.looked(node_peer(NODE), Look(1, list(what), filters, 0.0, limit, 0.0, []), self.now)
+        process.core.monitoring.handle_query(
+            node_peer(NODE), Query(1, list(what), filters, 0.0, limit, 0.0, []), self.now
+        )
         self.carry_out_all(process)
         self.run_until(lambda: bool(self.seen), 5.0)
         return self.seen[0]
@@ -43,7 +45,7 @@ def sim(request: pytest.FixtureRequest) -> Watched:
     return Watched(request.param)
 
 
-def states(seen: Seen, function: str) -> Counter[str]:
+def states(seen: QueryReply, function: str) -> Counter[str]:
     """Return {state: tasks} of a function in rows of the kind "open"."""
     counts: Counter[str] = Counter()
     for _, name, state, count, *_ in (row for row in seen.rows if row[0] == "open"):

@@ -99,7 +99,7 @@ class ActorState(Workload):
 
     def start(self):
         self.version = 0
-        checkpoints = Checkpoints(self, Store(self.path, keep=1), "actor", 0.0, lasts=True, quiet=True)
+        checkpoints = Checkpoints(self, Store(self.path, keep=1), "actor", 0.0, is_persistent=True, is_sequential=True)
         checkpoints.restore()
         return checkpoints
 

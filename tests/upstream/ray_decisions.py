@@ -2,7 +2,7 @@
 
     pytest -m '' tests/upstream/ray_decisions.py
 
-Each difference that a test allows for is noted in docs/ray-api.md.
+Each difference that a test allows for is noted in docs/reference/ray-api.md.
 """
 
 import collections

@@ -11,7 +11,7 @@ import sys
 import pytest
 
 import zmesh
-from tests.mesh.test_hosts import nodes_in
+from tests.mesh.nodes import nodes_in
 from tests.until import until
 from tests.watch.members import MEMBERS, NODE
 from zmesh._core.monitoring.rows import merge

@@ -119,7 +119,7 @@ def init(
         log_to_driver: Print the output of tasks and actors in this program, with each line prefixed by `(function
             pid=N)`.
         local: Run each task inside `.remote()`, in the calling thread, without other processes or sockets, so that
-            breakpoints and profilers work. See docs/testing.md for the differences.
+            breakpoints and profilers work. See docs/guides/testing.md for the differences.
         key_file: Path of the keyring used with "HOST:PORT". Default: the path that `zmesh key path` prints.
         spill_directory: Directory to which objects are spilled when the object store is full. Default: a directory in
             the user's cache.
@@ -127,7 +127,8 @@ def init(
         spill_compression: Compression of spilled objects, "none" or "lz4".
         namespace: The namespace in which this program looks up named actors. Default: "default", which all programs
             share.
-        runtime_env: Environment variables, files and packages for all tasks of this program. See docs/runtime-env.md.
+        runtime_env: Environment variables, files and packages for all tasks of this program. See
+            docs/guides/runtime-env.md.
         labels: Node labels by which tasks can select the node, as `{label: value}` with string values.
         logging_level: Level of the `zmesh` logger in this process. None leaves it unchanged.
         preload: Modules to import once on each host, for all its workers, before tasks need them.
@@ -163,11 +164,9 @@ def init(
             _start_session(arguments, logging_level, ignore_reinit_error)
             return Context(_information(), connected=True)
         imported = not _has_own_session() and is_called_at_module_level()  # a task imports a module with init()
-        if not _is_pinned and _replace_job_session(given, logging_level):
+        if not _is_pinned and _replace_job_session(arguments, logging_level):
             return Context(_information(), connected=True)
         if not (ignore_reinit_error or _is_pinned or imported):
-            if _replace_job_session(arguments, logging_level):
-                return Context(_information(), connected=True)
             init_settings.check_reinit(arguments, *((_init_site, _init_arguments) if _has_own_session() else ("", {})))
         return Context(_information(), connected=False)
 
@@ -177,11 +176,10 @@ def _replace_job_session(arguments: dict[str, Any], logging_level: int | str | N
     global _session
     if not (_is_for_jobs and _has_own_session()) or arguments.items() <= _init_arguments.items():
         return False
-    address = _init_arguments["address"]
-    is_same_node = arguments.get("address", "auto") == "auto" or find_ray_node(arguments["address"]) == find_ray_node(
-        address
-    )
-    if arguments.get("local") or not is_same_node:
+    address, requested = _init_arguments["address"], arguments.get("address", "auto")
+    if arguments.get("local") or require_running().tasks.has_user_code:
+        return False
+    if requested != "auto" and find_ray_node(requested) != find_ray_node(address):
         return False
     require_running().shutdown()
     _session = None
@@ -269,6 +267,14 @@ def _within_job(environment: dict[str, Any]) -> dict[str, Any]:
     from zmesh._options import archives, environments
 
     job_environment = environments.check(json.loads(os.environ[JOB_CONFIG_VARIABLE]).get("runtime_env"))
+    if "working_dir" in job_environment:
+        excludes = job_environment.get("excludes", ())
+        try:
+            archives.files_of(job_environment["working_dir"], module=False, excludes=excludes)
+        except ConfigError as error:  # the job itself has written or downloaded large files
+            logging.getLogger("zmesh").warning("%s. Only the program's modules are sent to other hosts", error)
+            del job_environment["working_dir"]
+            job_environment.pop("excludes", None)
     return job_environment | environment | environments.merge(job_environment, environment)
 
 

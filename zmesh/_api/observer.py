@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from zmesh._api import functions as api
 
 if TYPE_CHECKING:
-    from zmesh._runtime.monitoring.collector import Seen
+    from zmesh._runtime.monitoring.collector import QueryResult
     from zmesh._runtime.session.session import Session
     from zmesh._wire.messages.pools import Pool
     from zmesh._wire.series import SeriesTable
@@ -73,7 +73,7 @@ class Observer:
 
         return pools.all_known(self._session)
 
-    def look(
+    def query(
         self,
         members: list[str],
         what: list[str],
@@ -81,17 +81,23 @@ class Observer:
         filters: Mapping[str, Any] | None = None,
         since: float = 0.0,
         limit: int = 100,
-    ) -> "Seen":
+    ) -> "QueryResult":
         """Query members for monitoring rows, and merge them. See _runtime/monitoring/collector.py."""
         from zmesh._runtime.monitoring import collector
 
-        return collector.look(self._session, members, what, filters=filters, since=since, limit=limit)
+        return collector.query(self._session, members, what, filters=filters, since=since, limit=limit)
 
-    def look_at_each(self, members: list[str], what: list[str], *, limit: int = 100) -> dict[str, "Seen"]:
+    def query_each(self, members: list[str], what: list[str], *, limit: int = 100) -> dict[str, "QueryResult"]:
         """Query members for monitoring rows, and return them separately as {NodeID: rows}."""
         from zmesh._runtime.monitoring import collector
 
-        return collector.look_at_each(self._session, members, what, limit=limit)
+        return collector.query_each(self._session, members, what, limit=limit)
+
+    def driver_pids(self, node: str) -> list[int]:
+        """Return the pids of the programs that are connected to the member with this ID."""
+        from zmesh._wire.rows import DriverInfo, of_type
+
+        return [row.process.pid for row in of_type(DriverInfo, self.query([node], [DriverInfo.KIND]).rows)]
 
     def close(self) -> None:
         """Disconnect, unless the connection is the program's own."""

@@ -7,7 +7,7 @@ from zmesh._base.dataclass import dataclass
 from zmesh._core.effects import Address
 from zmesh._core.records import Executing
 from zmesh._wire.ids import NodeID, PeerID
-from zmesh._wire.messages.monitoring import Look
+from zmesh._wire.messages.monitoring import Query
 
 
 @dataclass(slots=True)
@@ -52,7 +52,7 @@ class HostCalls:
     stacks: Callable[[int, Callable[[list[Any]], None]], None] = lambda pid, then: then([])
     is_stopped: Callable[[int], bool] = lambda pid: False
     is_output_blocked: Callable[[PeerID], bool] = lambda worker: False
-    recorded: Callable[[Look, float, float], tuple[list[Any], int]] = lambda poll, clock, now: ([], 0)
+    recorded: Callable[[Query, float, float], tuple[list[Any], int]] = lambda poll, clock, now: ([], 0)
     keep_metrics: Callable[[list[Any]], None] = lambda rows: None
 
     def executing(self, slot: int) -> Executing | None:

@@ -12,7 +12,7 @@ from zmesh._core.records import Entry, Handles
 from zmesh._wire.ids import NodeID, PeerID
 from zmesh._wire.messages import ERROR, INLINE, Failure, StatusReply
 from zmesh._wire.messages.actors import ActorShared, NameReply
-from zmesh._wire.messages.monitoring import Seen
+from zmesh._wire.messages.monitoring import QueryReply
 from zmesh._wire.messages.objects import Objects, ReplicaCount
 from zmesh._wire.messages.output import Flushed
 from zmesh._wire.messages.pools import PoolReply
@@ -112,7 +112,7 @@ class Tickets:
         Objects: lambda self, _, m, now: self.answered(m.request, INLINE, m.objects),
         NameReply: lambda self, _, m, now: self.answered(m.request, INLINE, m.found),
         ReplicaCount: lambda self, _, m, now: self.answered(m.request, INLINE, (m.copies, m.why)),
-        Seen: lambda self, _, m, now: self.answered(m.request, INLINE, m),
+        QueryReply: lambda self, _, m, now: self.answered(m.request, INLINE, m),
         Flushed: lambda self, _, m, now: self.answered(m.request, INLINE, m.nodes),
         PoolReply: lambda self, _, m, now: self.answered(m.request, INLINE, m),
         ActorShared: lambda self, _, m, now: self.answered(

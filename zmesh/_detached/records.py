@@ -89,7 +89,7 @@ class Records:
                 return
             node = self.locate_group(lost)
             with session.reactor.turn() as now:
-                session.actors.detached.sought.discard(lost)
+                session.actors.detached.relocating.discard(lost)
                 if node:
                     session.core.groups.relocated(lost, node)
                 else:
@@ -115,7 +115,7 @@ class Records:
                     session.core.actors.give_up(actor, "", now)
                 else:
                     continue
-                session.actors.detached.sought.discard(actor)
+                session.actors.detached.relocating.discard(actor)
                 return
 
     def locate_group(self, group: bytes) -> NodeID:

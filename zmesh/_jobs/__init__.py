@@ -1,1 +1,1 @@
-"""Jobs: commands that outlive their submitter and their host. See docs/jobs.md and docs/internals/jobs.md."""
+"""Jobs: commands that outlive their submitter and host. See docs/operations/jobs.md and docs/internals/jobs.md."""

@@ -203,8 +203,8 @@ class JobManager:
         booking = {run[0]: one for run, one in self._runs.items() if one.ended is not None and not one.lends}
         if not booking:
             return
-        for row in Observer().look([self._me], ["job"]).rows:
-            one = booking.get(_job_of(row[1][1]))
+        for pid in Observer().driver_pids(self._me):
+            one = booking.get(_job_of(pid))
             if one is not None and not one.lends:
                 one.lends = True
                 one.runner.lend.remote([one.ended])

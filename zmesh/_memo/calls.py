@@ -19,7 +19,7 @@ from zmesh._memo.folder import Folder
 from zmesh._memo.keys import join_digests, keys_of
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import serialization
-from zmesh._runtime.values.change_detection import Excerpt
+from zmesh._runtime.values.change_detection import CapturedGlobals
 from zmesh._wire.messages import PENDING
 from zmesh.exceptions import ConfigError, LocalProtocolError, MeshError, SerializationError
 
@@ -90,7 +90,7 @@ class Memo:
         self._checked = False
         self._failed = False  # a write has failed in this process; the warning is logged once
         self._code = ""
-        self._excerpt: Excerpt | None = None  # detects changes in the globals that the function uses
+        self._excerpt: CapturedGlobals | None = None  # detects changes in the globals that the function uses
         self._signature: inspect.Signature | None = None
 
     def __getstate__(self) -> dict[str, Any]:
@@ -119,8 +119,8 @@ class Memo:
     def function_digest(self) -> dict[str, str]:
         """Return the digest of the function and everything it refers to, which may change between calls."""
         if self._excerpt is None or self._excerpt.outdated():
-            self._excerpt = Excerpt()
-            serialization.dumps_function(self._function, excerpt=self._excerpt)
+            self._excerpt = CapturedGlobals()
+            serialization.dumps_function(self._function, captured=self._excerpt)
             self._code = _digest((self._function, self._version), _ref_digest)
         return {_FUNCTION: self._code}
 

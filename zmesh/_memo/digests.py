@@ -28,7 +28,7 @@ from zmesh._memo.keys import Scheme, join_digests, split_digests
 from zmesh._runtime.program import ray_mode
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import serialization
-from zmesh._runtime.values.change_detection import Excerpt
+from zmesh._runtime.values.change_detection import CapturedGlobals
 from zmesh._runtime.values.code_names import resolve_lazy_imports
 from zmesh._runtime.values.reducers import is_global_generator
 from zmesh.exceptions import LocalProtocolError, MeshError
@@ -40,7 +40,7 @@ _ROOTS_MAX = 1_000  # a call with an instance of a large class would take 20 ms 
 _METHODS = (types.FunctionType, staticmethod, classmethod, property)
 
 # {(id(), scheme): (function or class, what notices its changes, digest, the schemes that hash it differently)}
-_roots: dict[tuple[int, Scheme], tuple[Any, Excerpt, str, set[Scheme]]] = {}
+_roots: dict[tuple[int, Scheme], tuple[Any, CapturedGlobals, str, set[Scheme]]] = {}
 
 
 @dataclass(slots=True)
@@ -159,15 +159,15 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
             self._pass.differing |= known[3]
             return known[2]
         own = _Pass(self._pass.of_ref, self._pass.scheme)
-        excerpt, inner = Excerpt(), _Hasher(own, [thing])
+        captured, inner = CapturedGlobals(), _Hasher(own, [thing])
         if held:
-            serialization.dumps_function(thing, excerpt=excerpt)
+            serialization.dumps_function(thing, captured=captured)
         found: str = inner.hash(inner._code_of(thing))
         self._pass.differing |= own.differing
         if held:
             while len(_roots) >= _ROOTS_MAX:
                 _roots.pop(next(iter(_roots)), None)
-            _roots[key] = thing, excerpt, found, own.differing
+            _roots[key] = thing, captured, found, own.differing
         return found
 
     def _code_of(self, thing: Any) -> Any:

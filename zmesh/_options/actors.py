@@ -128,7 +128,7 @@ def checkpoint_plan(options: ActorOptions, cls: type[Any], namespace: str) -> tu
         return None
     for needed in ("__zmesh_save__", "__zmesh_restore__"):
         if not callable(getattr(cls, needed, None)):
-            raise ConfigError(f"checkpoint= requires {cls.__qualname__} to define {needed}; see docs/caching.md")
+            raise ConfigError(f"checkpoint= requires {cls.__qualname__} to define {needed}; see docs/guides/caching.md")
     name = f"{options.namespace or namespace}/{options.name}" if options.name else ""
     return options.checkpoint, name, options.checkpoint_s
 

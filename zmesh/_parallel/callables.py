@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from zmesh._runtime.session.session import get_current
 from zmesh._runtime.values import by_value, serialization
-from zmesh._runtime.values.change_detection import Excerpt, edited_modules
+from zmesh._runtime.values.change_detection import CapturedGlobals, edited_modules
 from zmesh._runtime.values.snapshots import is_constant
 
 CODES_MAX = 32  # maximum number of code pickles that an executor caches
@@ -47,7 +47,7 @@ class Captured:
 
 class _Code(NamedTuple):
     parts: list[Any]
-    excerpt: Excerpt
+    captured_globals: CapturedGlobals
     alone: Captured  # of a callable that is the only part
 
 
@@ -63,7 +63,7 @@ class Capturer:
     def capture(self, function: Callable[..., Any] | Captured) -> Captured:
         """Return a snapshot of a callable: the previous object if nothing has changed. Runs user code."""
         code = self._codes.get((id(function),))
-        if code is not None and not (code.excerpt.since.over and code.excerpt.outdated()):
+        if code is not None and not (code.captured_globals.since.over and code.captured_globals.outdated()):
             return code.alone
         if isinstance(function, Captured):
             return function
@@ -100,15 +100,15 @@ class Capturer:
     def _code_of(self, parts: list[Any], name: str) -> _Code:
         key = tuple(map(id, parts)) or (0, *edited_modules().values())
         before = self._codes.get(key)
-        if before is not None and not before.excerpt.outdated():
+        if before is not None and not before.captured_globals.outdated():
             return before
-        excerpt = Excerpt(before and before.excerpt)
+        captured_globals = CapturedGlobals(before and before.captured_globals)
         with by_value.for_pool(self._pool):
-            pickled = Pickled(*serialization.dumps_function(tuple(parts), name, excerpt))
+            pickled = Pickled(*serialization.dumps_function(tuple(parts), name, captured_globals))
         for other, code in list(self._codes.items()):
             if len(self._codes) >= CODES_MAX or any(map(_is_local, code.parts)):
                 self._codes.pop(other, None)
-        code = self._codes[key] = _Code(parts, excerpt, Captured(pickled, None))
+        code = self._codes[key] = _Code(parts, captured_globals, Captured(pickled, None))
         return code
 
 

@@ -43,7 +43,7 @@ class Executor(futures.Executor):
 
     It is a replacement for `ProcessPoolExecutor`, and works with asyncio, dask and tqdm. If a worker dies, only its own
     calls raise BrokenProcessPool, and the worker is replaced. Functions may be lambdas. Arguments may be ObjectRefs,
-    which are replaced by their values. See docs/integrations.md for the remaining differences.
+    which are replaced by their values. See docs/guides/integrations.md for the remaining differences.
 
     Args:
         max_workers: Maximum number of worker processes. Default: the number of CPUs in the mesh. Workers reserve no

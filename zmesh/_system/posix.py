@@ -1,7 +1,7 @@
 """The portable implementation of `zmesh._system`, for macOS: POSIX, kqueue, and psutil for other processes.
 
 `linux.py` says what each name is for; the docstrings here say only what differs. docs/internals/system.md lists the
-manual page or source file behind each choice, and docs/platforms.md the differences for users.
+manual page or source file behind each choice, and docs/start/platforms.md the differences for users.
 """
 
 import contextlib

@@ -15,7 +15,7 @@ from zmesh._base.dataclass import dataclass, fields_of
 from zmesh._wire.ids import NodeID, ObjectID, PeerID
 from zmesh._wire.messages.monitoring import Time
 from zmesh._wire.runs import RUN, RUN_BYTES
-from zmesh._wire.schema import Check, Count, Empty, Size, check_of
+from zmesh._wire.schema import Check, Count, Empty, Size, validator_for
 
 
 class ProcessIdentity(NamedTuple):
@@ -433,4 +433,4 @@ def _packer(kind: str) -> Callable[[Row], tuple[Any, ...]]:
 
 @cache
 def _validator(kind: str) -> Check:
-    return check_of(GenericAlias(tuple, tuple(annotation for _, annotation, _ in fields_of(ROW_CLASSES[kind]))))
+    return validator_for(GenericAlias(tuple, tuple(annotation for _, annotation, _ in fields_of(ROW_CLASSES[kind]))))

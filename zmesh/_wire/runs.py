@@ -1,4 +1,4 @@
-"""The 64-byte record of one run of a task, used both in a worker's recorder and in `Seen` messages.
+"""The 64-byte record of one run of a task, used both in a worker's recorder and in `QueryReply` messages.
 
     owner (16), seq, start, end, seconds in user code, count, position of its error, function, attempt, outcome, spare
 

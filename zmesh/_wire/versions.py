@@ -1,4 +1,4 @@
-"""Protocol compatibility between releases, and the error messages for mismatches. See docs/upgrading.md."""
+"""Protocol compatibility between releases, and the error messages for mismatches. See docs/operations/upgrading.md."""
 
 from zmesh._version import __version__
 

@@ -1,4 +1,4 @@
-"""Makes `import ray` give zmesh, so that programs and libraries written for Ray run unchanged. See docs/as-ray.md."""
+"""Makes `import ray` give zmesh, for programs and libraries that were written for Ray. See docs/start/as-ray.md."""
 
 import os
 import sys

@@ -25,7 +25,7 @@ TABLE = Path(__file__).with_name("compatibility.toml")
 LIMITS = """\
 This check cannot see: methods and attributes of values such as datasets and handles; names and options built at
 run time; whether a line is ever reached; installed libraries, notebooks, shell scripts and config files; or differences
-in behaviour that have no name, which docs/coming-from-ray.md lists."""
+in behaviour that have no name, which docs/start/coming-from-ray.md lists."""
 _SKIPPED_DIRECTORIES = ("__pycache__", "node_modules", "site-packages")
 _OPTION_SECTIONS = {  # {function: the sections of the table that list its keywords}
     "ray.remote": ("Task options", "Actor options"),
@@ -137,7 +137,7 @@ def _table() -> dict[tuple[str, str], Finding]:
     rows = {}
     for section, entries in tomllib.loads(TABLE.read_text(encoding="utf-8")).items():
         for entry in entries:
-            note = re.sub(r"\[([^]]+)\]\(([\w-]+\.md[^)]*)\)", r"\1 (docs/\2)", entry.get("note", ""))
+            note = re.sub(r"\[([^]]+)\]\(\.\./([\w/-]+\.md[^)]*)\)", r"\1 (docs/\2)", entry.get("note", ""))
             for text in entry.get("names", ()) if entry["status"] in ("absent", "different") else ():
                 name = ("ray.exceptions." if section == "Exceptions" else "") + re.split("[(=]", text)[0]
                 rows["" if name.startswith("ray.") else section, name] = Finding(name, entry["status"], note)

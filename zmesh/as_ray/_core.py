@@ -193,7 +193,7 @@ def task_function_name(context: Any) -> str | None:
     if (method := running.spec.options.get("method")) is not None:
         cls = type(worker.actor.instance)
         return f"{cls.__module__}.{cls.__name__}.{method}"
-    loaded = worker._functions.of(running.spec)[0]
+    loaded = worker._functions.of(running.spec).function
     if worker.actor is not None:
         return f"{loaded[0].__module__}.{loaded[0].__name__}.__init__"
     return f"{loaded.__module__}.{loaded.__name__}"

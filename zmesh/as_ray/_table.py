@@ -286,7 +286,7 @@ _PRIVATE = "it is one of Ray's internals; use the public API"
 
 # {how an absent name begins: what to use instead}. The longest match counts.
 ADVICE = {
-    "ray": "docs/ray-api.md lists what to use instead; or run this program on Ray, without `zmesh as-ray`",
+    "ray": "docs/reference/ray-api.md lists what to use instead; or run this program on Ray, without `zmesh as-ray`",
     "ray._": _PRIVATE,
     "ray.LoggingConfig": "configure the logger named zmesh",
     "ray.air.integrations": "log the results in a tune.Callback, or call the service's own client in the trainable",
@@ -300,7 +300,7 @@ ADVICE = {
     "ray.data.read_": "write a Datasource for read_datasource()",
     "ray.experimental.internal_kv": "keep the values in a named actor",
     "ray.java_": "zmesh supports only Python",
-    "ray.rllib": "zmesh.rl provides PPO, APPO, IMPALA, DQN and SAC; see docs/rl.md",
+    "ray.rllib": "zmesh.rl provides PPO, APPO, IMPALA, DQN and SAC; see docs/libraries/rl.md",
     "ray.serve.llm": "serve the model in a deployment of your own",
     "ray.tune.schedulers.": "use ASHAScheduler, HyperBandScheduler, MedianStoppingRule or PopulationBasedTraining",
     "ray.tune.search.": "use OptunaSearch, or subclass Searcher",

@@ -227,7 +227,7 @@ class Algorithm:
         """Run one training iteration: sample a batch and learn from it.
 
         Returns:
-            The iteration's metrics under RLlib's names. See docs/rl.md for a list.
+            The iteration's metrics under RLlib's names. See docs/libraries/rl.md for a list.
 
         Raises:
             EnvError: An environment violates its spaces or returns a non-finite number.

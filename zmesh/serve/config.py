@@ -236,7 +236,7 @@ class LoggingConfig:
 
 @dataclass(slots=True)
 class DeploymentOptions:
-    """The options of a deployment. Their names and meanings are those of Ray Serve; see docs/serve.md.
+    """The options of a deployment. Their names and meanings are those of Ray Serve; see docs/libraries/serve.md.
 
     `placement_group_bundles` cannot be combined with a `label_selector`. A deployment also accepts `version`, any
     string: when it changes, an update replaces the replicas.

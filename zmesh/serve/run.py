@@ -126,7 +126,7 @@ def run(
     """Deploy an application, wait until all its replicas are healthy, and return a handle to its ingress.
 
     Calling it again with the same name updates the application. The replicas are replaced unless only options such as
-    `num_replicas` or `user_config` have changed; see docs/serve.md. The new replicas start first,
+    `num_replicas` or `user_config` have changed; see docs/libraries/serve.md. The new replicas start first,
     and the old ones stop when the new ones are healthy. If the new replicas fail to start, the old version keeps
     running and the error is raised. If there are not enough resources for both versions, old replicas are stopped
     first, one at a time.

@@ -2,7 +2,7 @@
 
 The functions query the nodes, which know what their workers have run, and the programs, which know what is pending.
 They wait up to 1.5 s for busy processes. `filters` is a list of `(key, "=" or "!=", value)`. For the keys, see
-docs/monitoring.md.
+docs/operations/monitoring.md.
 """
 
 from collections.abc import Iterable, Sequence

@@ -17,6 +17,7 @@ from zmesh._wire.rows import (
     Row,
     WorkerInfo,
     of_type,
+    unpack_rows,
 )
 from zmesh.watch._counters import Counters
 from zmesh.watch._overview import function_rows
@@ -40,7 +41,7 @@ class _Families:
 
 
 def families(
-    seen: Mapping[str, Sequence[Row]],
+    seen: Mapping[str, Sequence[Any]],
     members: Sequence[dict[str, Any]],
     version: str,
     python: str,
@@ -51,7 +52,8 @@ def families(
     """Return the metric families of a mesh.
 
     Args:
-        seen: {NodeID: its rows of the kinds function, duration, open, host, worker, actor, job and metric}.
+        seen: {NodeID: its rows of the kinds function, duration, open, host, worker, actor, job and metric}, as
+            records or in their wire form.
         members: The members, as listed by `zmesh.status()`.
         version: The zmesh version, for `zmesh_build_info`.
         python: The Python version, for `zmesh_build_info`.
@@ -59,6 +61,7 @@ def families(
         incomplete: The nodes on which a process did not respond.
         truncated: The nodes that have more series than they can report.
     """
+    seen = {node: rows if of_type(Row, rows[:1]) else unpack_rows(rows) for node, rows in seen.items()}
     registry = _Families()
     names = {member["node"]: member["name"] or member["node"] for member in members}
     for node in truncated:

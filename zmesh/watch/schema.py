@@ -1,4 +1,4 @@
-"""The result types of monitoring queries: plain, JSON-serializable dicts, described in docs/monitoring.md.
+"""The result types of monitoring queries: plain, JSON-serializable dicts, described in docs/operations/monitoring.md.
 
 Times are Unix timestamps, durations are in seconds, and sizes are in bytes. Keys may be added, but are never removed.
 The command line, the dashboard and `zmesh.util.state` all use these dicts, so they agree with each other.

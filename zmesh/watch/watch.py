@@ -41,7 +41,7 @@ from zmesh._wire.rows import (
     iter_runs,
     of_type,
 )
-from zmesh._wire.runs import is_of
+from zmesh._wire.runs import matches_function
 from zmesh.exceptions import ConfigError, GetTimeoutError
 from zmesh.pools import shown
 from zmesh.watch import _overview
@@ -219,7 +219,7 @@ class Watch:
         rows = [
             row
             for row in rows
-            if state in ("", row["state"]) and is_of(row["function"], function) and job in ("", row["job"])
+            if state in ("", row["state"]) and matches_function(row["function"], function) and job in ("", row["job"])
         ]
         more += max(0, len(rows) - limit)
         return {"rows": rows[:limit], "more": more, "cursor": f"{now:.6f}", "silent": silent}

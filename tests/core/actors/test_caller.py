@@ -755,7 +755,7 @@ def test_large_remote_arguments_are_copied_or_lost() -> None:
         copy.status, copy.value = m.ERROR, ("ObjectLostError", "gone", {})
     first = server.next()
     assert first.seq == 2, "with more than one place, calls do not wait for each other"
-    assert first.args == (m.ERROR, ("ObjectLostError", "gone", {}))
+    assert first.args is copies[3]
     server.core.cancel(D, m.Cancel(1, 0, False), 0.0)
     assert copies[0] in server.pulls.dropped
     server.core.caller_gone(D)

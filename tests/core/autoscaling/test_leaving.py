@@ -3,7 +3,7 @@
 import pytest
 
 from tests.sim.cloud import Cloud
-from tests.sim.test_pools import POOL
+from tests.sim.helpers import POOL
 
 
 @pytest.mark.parametrize("still_fails", [False, True])

@@ -528,7 +528,7 @@ def test_an_actor_that_crashes_in_init_is_restarted(mesh: None, tmp_path: pathli
     path = str(tmp_path / "tries")
     shaky = Shaky.options(max_restarts=2).remote(path)
     assert zmesh.get(shaky.tries.remote(path)) == 3
-    with pytest.raises(ActorDiedError, match="started 1 time"):
+    with pytest.raises(ActorDiedError, match="started once"):
         zmesh.get(Shaky.remote(str(tmp_path / "others")).tries.remote(path))
 
 

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 import zmesh
-from zmesh._runtime.reactor.reactor import LOOK_S
+from zmesh._runtime.reactor.reactor import POLL_INTERVAL_S
 from zmesh._runtime.session import session
 from zmesh.exceptions import ActorDiedError, TaskCancelledError, TaskError
 
@@ -326,7 +326,7 @@ def test_a_keyboard_interrupt_raised_by_user_code_does_not_kill_the_actor(actor:
 
 
 def test_a_busy_loop_polls_for_calls_regularly(actor: Any) -> None:
-    assert get(actor.polls_while_spinning.remote(100 * LOOK_S)) >= 50
+    assert get(actor.polls_while_spinning.remote(100 * POLL_INTERVAL_S)) >= 50
 
 
 def test_a_ref_that_was_awaited_leaves_no_garbage(actor: Any) -> None:

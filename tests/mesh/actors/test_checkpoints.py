@@ -106,6 +106,8 @@ def test_a_restart_gives_up_on_storage_that_stays_down(tmp_path, monkeypatch, ca
     monkeypatch.setattr(checkpoints, "sleep", lambda seconds: (waits.append(seconds), store.outage.touch()))
     monkeypatch.setattr(checkpoints, "monotonic", lambda: sum(waits))
     with pytest.raises(OSError, match="unreachable"):
-        checkpoints.Checkpoints(Counter(), store, "counter", 1.0, lasts=True, quiet=True).restore(is_restart=True)
+        checkpoints.Checkpoints(Counter(), store, "counter", 1.0, is_persistent=True, is_sequential=True).restore(
+            is_restart=True
+        )
     assert sum(waits) == checkpoints.RESTORE_TIMEOUT_S
     assert capsys.readouterr().err.count("retrying") == 1

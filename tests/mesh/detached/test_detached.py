@@ -261,8 +261,8 @@ def test_zmesh_down_stops_detached_actors_and_leaves_no_process(
     shown = subprocess.run([*ZMESH, "status", "--node", node.name], capture_output=True, text=True, check=True).stdout
     assert "2 placement group(s)\n    places  PACK  CREATED" in shown
     actors, groups = lifecycle.stop(node.name).notes
-    assert actors == "1 detached actor(s) will stop with this node: kept"
-    assert groups.startswith("2 detached placement group(s) will stop with this node: places, ")
+    assert actors == "1 detached actor will stop with this node: kept"
+    assert groups.startswith("2 detached placement groups will stop with this node: places, ")
     until(lambda: not [pid for pid in processes if os.path.exists(f"/proc/{pid}")])
 
 

@@ -14,7 +14,7 @@ import pytest
 
 import zmesh
 import zmesh.testing
-from zmesh._runtime.connect.connect import far_address
+from zmesh._runtime.connect.connect import parse_remote_address
 from zmesh.exceptions import ConfigError, LocalProtocolError, NotRunningError, TaskError
 
 
@@ -183,7 +183,7 @@ def test_daemon_threads_print_nothing_at_exit() -> None:
 def test_the_port_is_optional_and_a_bare_name_is_not_an_address(
     text: str | None, address: tuple[str, int] | None
 ) -> None:
-    assert far_address(text) == address
+    assert parse_remote_address(text) == address
 
 
 def test_confusing_a_node_name_with_an_address_gives_a_hint(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,7 +17,7 @@ LINE = "short waits for CPU 1: 1 of 1 CPUs are held by actors Holder (1)"
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """A driver with a very short stall check interval, on a node with one CPU."""
-    monkeypatch.setattr(stalls, "LOOK_S", 0.02)
+    monkeypatch.setattr(stalls, "CHECK_INTERVAL_S", 0.02)
     zmesh.init(num_cpus=1)
     yield
     zmesh.shutdown()
@@ -66,7 +66,7 @@ def test_every_kind_of_wait_reports_what_holds_the_cpus(caplog: pytest.LogCaptur
         lambda: asyncio.run(gather()),
     ]
     for way in ways:
-        zmesh_stalls()._told.clear()
+        zmesh_stalls()._reported.clear()
         caplog.clear()
         wait_until_warned(caplog, way)
         (warning,) = caplog.messages

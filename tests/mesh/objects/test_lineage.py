@@ -273,7 +273,7 @@ def test_missing_replicas_warn_and_replicas_are_freed_with_the_object(
     nodes.await_members(hosts[0], 2)
     zmesh.init(hosts[0].name)
     ref = zmesh.put(numpy.arange(SIZE), replicas=3)
-    assert "put(replicas=3): only 2 host(s) keep object" in caplog.text
+    assert "put(replicas=3): only 2 hosts keep object" in caplog.text
     assert lifecycle.status(hosts[1].name)["copies"] == 1
     zmesh.put("another", replicas=3)
     assert caplog.text.count("put(replicas=3)") == 1, "the warning is logged once"

@@ -12,7 +12,7 @@ import numpy
 import pytest
 
 import zmesh
-from perf import soak
+from perf.stress import soak
 from tests.mesh.nodes import Nodes
 from tests.until import HANGS_S
 from zmesh import lifecycle

@@ -1,4 +1,4 @@
-"""The rule for the script's variables (docs/script-variables.md), on every route from a script to a worker."""
+"""The rule for the script's variables (docs/guides/script-variables.md), on every route from a script to a worker."""
 
 import pathlib
 import subprocess

@@ -8,7 +8,7 @@ import pytest
 from zmesh._runtime.autoscaling.commands import Commands
 from zmesh._runtime.autoscaling.termination_notice import TerminationNotice
 from zmesh._runtime.host import processes
-from zmesh._runtime.node.log import say
+from zmesh._runtime.node.log import log_line
 
 
 @pytest.mark.parametrize(
@@ -18,7 +18,7 @@ def test_a_failure_is_logged_once_and_the_node_keeps_polling(capfd, code, output
     results, left = iter([(code, output)] * 3 + [(0, "")]), []
     commands = types.SimpleNamespace(run=lambda text, seconds, then: then(*next(results)))
     timers = types.SimpleNamespace(set=lambda at, call: call(at))
-    TerminationNotice("ask", commands, timers, lambda: left.append(True), say).ask(0.0)
+    TerminationNotice("ask", commands, timers, lambda: left.append(True), log_line).poll(0.0)
     assert left == [True]
     assert len(capfd.readouterr().err.splitlines()) == lines
 

@@ -11,7 +11,7 @@ import msgpack
 import pytest
 
 from cli import status as report
-from tests.core.roles.test_any_words import Talk, bent
+from tests.core.roles.fuzzing import MessageGenerator, mutated
 from tests.ports import free_ports
 from zmesh._core import effects as fx
 from zmesh._core.host_calls import HostCalls
@@ -197,17 +197,17 @@ def random_gossip(node: Node, rng: Any, number: int) -> tuple[bytes, Any]:
 @pytest.mark.parametrize("seed", range(4))
 def test_node_survives_random_messages_and_reports_its_status(node: Node, seed: int) -> None:
     rng = random.Random(seed)
-    talk = Talk(rng, node)  # type: ignore[arg-type]
-    node_messages = [factory for kind, factory in talk.words().items() if kind in node.core._of_nodes]
+    talk = MessageGenerator(rng, node)  # type: ignore[arg-type]
+    node_messages = [factory for kind, factory in talk.words().items() if kind in node.core._node_handlers]
     for number in range(1, 300):
         sender, fields = random_gossip(node, rng, number)
         if rng.random() < 0.5:
             index = rng.randrange(3, len(fields))
-            fields[index] = bent(rng, fields[index])
+            fields[index] = mutated(rng, fields[index])
         node.receive_frames(sender, GOSSIP, msgpack.packb(fields))
         fields = msgpack.unpackb(encode(rng.choice(node_messages)()), strict_map_key=False)
         header = parcel_header(0, number, 0, False, node_peer(OTHERS[0]) + node_peer(ME))
-        node.receive_frames(OTHERS[0], header, msgpack.packb(bent(rng, fields) if rng.random() < 0.5 else fields))
+        node.receive_frames(OTHERS[0], header, msgpack.packb(mutated(rng, fields) if rng.random() < 0.5 else fields))
         envelope_frame = envelope(OTHERS[1], rng.choice([ME, OTHERS[0], b"nobody.."]))
         rest = rng.choice([[], [GOSSIP, b"x"], [BULK], [BULK, b"R"], [BULK, rng.randbytes(38), b"chunk"], [b""]])
         node.mesh._sockets._received([GUEST_ID + OTHERS[1] + b"dial", envelope_frame, *rest])

@@ -89,12 +89,12 @@ class Autoscaler:
         self._unstopped: dict[str, bool] = {}  # hosts whose stop command has failed since this node began to leave
         self._timer = 0
         self._stoppable_s = 0.0  # when there was last a node that could stop this host, if a pool has started it
-        self.of_nodes: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
+        self.node_handlers: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
             Pool: self._on_pool,
             PoolKept: self._on_pool_ack,
             LeaveMesh: lambda node, message, now: effects.append(LeaveNow()),
         }
-        self.of_clients: dict[type[Any], Callable[[PeerID, Any, float], None]] = {PoolRequest: self._request}
+        self.client_handlers: dict[type[Any], Callable[[PeerID, Any, float], None]] = {PoolRequest: self._request}
 
     def could_serve(self, needs: Shape) -> str:
         """Return the name of a pool whose hosts could run a task with these needs, or ""."""

@@ -221,7 +221,7 @@ def hosts_for(group: Group, pool: Pool, members: Sequence[Member], coming: int, 
     def is_enough(count: int) -> bool:
         capacity = existing | {b"%d" % index: pool.resources for index in range(count)}
         totals = capacity | {member.node: member.total for member in members}
-        return plan(group.strategy, group.bundles, capacity, [], totals)[0] is not None
+        return plan(group.strategy, group.bundles, capacity, [], totals).nodes is not None
 
     most = min(pool.most, coming + len(group.bundles))
     least = max(coming, _hosts_at_least(group, pool, existing))

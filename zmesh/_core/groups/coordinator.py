@@ -512,7 +512,7 @@ class GroupCoordinator:
 
     @staticmethod
     def _state_of(group: Group) -> GroupState:
-        return GroupState(group.id, group.state.value, group.text, [dict(shape) for shape in group.bundles])
+        return GroupState(group.id, group.state.value, group.text, [without_labels(shape) for shape in group.bundles])
 
     def waiting(self) -> list[list[Any]]:
         """Return [group, strategy, [[bundle, count], ...]] for the incomplete groups, oldest first."""

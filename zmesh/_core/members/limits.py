@@ -1,6 +1,6 @@
 """The parameters of the membership protocol, with their sources.
 
-docs/internals/membership.md explains how they fit.
+docs/internals/gossip.md explains how they fit.
 """
 
 from zmesh._base.dataclass import dataclass

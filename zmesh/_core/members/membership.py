@@ -3,7 +3,7 @@
 Changes are flooded: each node republishes, once, whatever was new to it. Anti-entropy recovers what PUB/SUB drops. Join
 is a direct request, because a new node has no subscribers yet. A member is declared dead after silence, an unanswered
 ping and a suspicion timeout. It can refute this with a higher incarnation, even after it was declared dead. Every
-message is validated first, and dropped if it is malformed. docs/internals/membership.md explains the protocol.
+message is validated first, and dropped if it is malformed. docs/internals/gossip.md explains the protocol.
 
 Sources: SWIM, Das et al. 2002; Lifeguard, arXiv 1707.00788; memberlist and Serf of HashiCorp for constants and repair.
 """

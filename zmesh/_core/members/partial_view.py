@@ -4,7 +4,7 @@ Each node subscribes to its predecessor on the ring of IDs, which guarantees tha
 random subscriptions carry a rumour to all members in log N steps. _core/members/failure_detector.py monitors the
 members in the view.
 
-Source: HyParView, a partial view of log n + c; its size from simulation, perf/membership.py.
+Source: HyParView, a partial view of log n + c; its size from simulation, perf/benchmarks/membership.py.
 """
 
 import math

@@ -39,7 +39,7 @@ from zmesh._wire.rows import (
     pack_rows,
     unpack_rows,
 )
-from zmesh._wire.runs import is_of
+from zmesh._wire.runs import matches_function
 
 COUNTED_MAX = 10_000  # tasks counted per queue; counts for a longer queue are extrapolated from its two ends
 EXPLAINED_MAX = 8  # groups of tasks whose reason is handle_query up, per query
@@ -240,7 +240,7 @@ class ClientReports:
             if type(task) is Creation and task.actor.peer:
                 continue  # the actor is alive, and is listed with the actors
             id_matches = task_id is None or self.me + task.seq.to_bytes(8, "big") == task_id
-            if id_matches and is_of(task.spec.name, function) and task.state in states:
+            if id_matches and matches_function(task.spec.name, function) and task.state in states:
                 yield task
 
     def _pending_tasks(self) -> Iterator[Task]:
@@ -370,7 +370,7 @@ def _matches_filters(row: PendingTask | FailedTask, filters: dict[str, Any]) -> 
     """Return whether a task's row matches the "task" and "function" filters."""
     owner, seq = row.task
     id_matches = filters.get("task") in (None, owner + seq.to_bytes(8, "big"))
-    return id_matches and is_of(row.function, filters.get("function", ""))
+    return id_matches and matches_function(row.function, filters.get("function", ""))
 
 
 class _PendingReply:

@@ -26,7 +26,7 @@ class ClientMonitoring:
         self._running: Callable[[], Iterable[Running]] = tuple
         self._reports: ClientReports | None = None
         failures = OwnFailures(timers)
-        parts.tasks.tell_failures(failures.note)
+        parts.tasks.set_failure_callback(failures.note)
 
         def create_reports() -> "ClientReports":
             from zmesh._core.monitoring.client_reports import ClientReports

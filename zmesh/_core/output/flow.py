@@ -34,7 +34,7 @@ class OutputFlow:
         self._matchmaking = matchmaking
         self._alive = alive
         self._watchers = watchers
-        self.of_clients: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
+        self.client_handlers: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
             Shown: lambda peer, m, now: effects.append(ReadOutput(m.worker, m.stream)),
             Flush: self._flush,
         }

@@ -12,6 +12,7 @@ from zmesh._core.effects import Effect, Recycle, Send, UnmapSegments, Warn
 from zmesh._core.groups.client_side import ClientGroups
 from zmesh._core.links.direct_links import DirectLinks
 from zmesh._core.links.reliable_link import Links
+from zmesh._core.monitoring.client_parts import ClientParts
 from zmesh._core.monitoring.client_side import ClientMonitoring
 from zmesh._core.monitoring.submission_times import SubmissionTimes
 from zmesh._core.objects.holds import HoldReporter
@@ -203,12 +204,7 @@ class ClientCore:
             self.me,
             effects,
             timers,
-            tasks=tasks,
-            victim=victim,
-            actors=actors,
-            reasons=self.reasons,
-            times=times,
-            specs=self.specs,
+            ClientParts(tasks=tasks, victim=victim, actors=actors, reasons=self.reasons, times=times, specs=self.specs),
         )
         self.stalls = Stalls(
             effects,

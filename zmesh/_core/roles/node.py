@@ -10,6 +10,7 @@ from typing import Any
 
 from zmesh._core.actors.node_side import NodeActors
 from zmesh._core.autoscaling.autoscaler import Autoscaler
+from zmesh._core.autoscaling.member_status import parse_members
 from zmesh._core.effects import DropUnused, Effect, KillProcess, Send, Warn
 from zmesh._core.groups.node_side import NodeGroups
 from zmesh._core.host_calls import HostCalls
@@ -72,7 +73,7 @@ from zmesh._wire.messages import (
 )
 from zmesh._wire.messages.actors import GROUPS, KillActor, Outlive
 from zmesh._wire.messages.links import Carry, Switch
-from zmesh._wire.messages.monitoring import Look, Seen
+from zmesh._wire.messages.monitoring import Query, QueryReply
 from zmesh._wire.messages.nodes import Expelled, PeersDied
 from zmesh._wire.messages.objects import HoldAtLeast, ListObjects, Objects, Recount, Uncounted
 from zmesh._wire.messages.waiting import Notice
@@ -151,7 +152,7 @@ class NodeCore:
             node,
             effects,
             timers,
-            members=host.members,
+            members=lambda: parse_members(host.members()),
             others=lambda: self.remote_nodes.totals,
             clock=host.clock,
             guest=not total,
@@ -272,8 +273,8 @@ class NodeCore:
             CancelObject: self._cancel_object,
             ListObjects: self.listing.request,
             Objects: self.listing.answered,
-            Look: self.monitoring.request,
-            Seen: self.monitoring.answered,
+            Query: self.monitoring.handle_query,
+            QueryReply: self.monitoring.handle_reply,
             Promote: lambda peer, m, now: directory.promote(peer, m.request, m.objects),
             Resolve: lambda peer, m, now: directory.resolve(m.objects),
             Hold: lambda peer, m, now: directory.hold(peer, m.request, m.holders),
@@ -488,7 +489,7 @@ class NodeCore:
             self.actors.names.members_changed(now)
             self.clients.members_changed(now)
             self.groups.coordinator.retry_waiting(now)
-            self.pools.tell_others()  # immediately, or the member could fail tasks as infeasible that a pool can run
+            self.pools.publish_summaries()  # now, or the member could fail tasks as infeasible that a pool can run
 
     def member_down(self, node: NodeID, why: str, now: float) -> None:
         """Handle a member that has died or left: close its link, and treat its clients as dead."""

@@ -54,7 +54,7 @@ class WorkerCore(ClientCore):
         self.server = ActorServer(self.node, effects, keeps=self._keeps, pulls=self.pulls)
         self.last_state = LastState(self.server, effects)
         self.dead_callers = DeadCallers(self.server, self.borrowed)
-        self.monitoring.add_calls(lambda: list(self.server.running.values()))
+        self.monitoring.set_running_calls(lambda: list(self.server.running.values()))
         self.blocking = Blocking(timers, self.thief, self.server, self.victim, self.actors)
         self.running_reasons = RunningReasons(self.reasons, self.tasks, self.thief, self.server)
         self.shutdown = WorkerExit(

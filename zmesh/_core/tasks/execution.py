@@ -15,7 +15,6 @@ from zmesh._wire.ids import PeerID, object_id
 from zmesh._wire.messages import (
     ABANDONED,
     END,
-    ERROR,
     PENDING,
     STORED,
     TASK_FIELDS,
@@ -77,7 +76,7 @@ class Running:
     attempt: int
     depth: int
     # PackedArguments. `Arguments.localize` replaces remote ones with (segment, nbytes, producer, Copy) on this host, or
-    # with (ERROR, failure) if the transfer has failed.
+    # with the Copy alone if the transfer has failed.
     args: Any
     deps: Sequence[Dependency]  # a remote one is replaced likewise, with its Copy as the key
 
@@ -194,7 +193,7 @@ class Arguments:
         if type(running.args) is not bytes:
             _, args_seq = split_arguments(running.args)
             if (copy := copies.get((args_seq, 0))) is not None:
-                running.args = (*copy.value, copy) if copy.status == STORED else (ERROR, copy.value)
+                running.args = (*copy.value, copy) if copy.status == STORED else copy
 
     def drop(self, running: Running) -> None:
         """Release the argument copies of a finished call."""

@@ -8,7 +8,7 @@ one message for each task. A distant worker gets enough to stay busy for a round
 Knows nothing of results, retries or references (_core/tasks/lifecycle.py, _core/objects/references.py).
 
 Sources: lifelines, Saraswat et al., PPoPP 2011 (a steal that finds nothing stays parked).
-perf/throughput.py measures the gain from large batches.
+perf/benchmarks/throughput.py measures the gain from large batches.
 """
 
 from collections import deque

@@ -16,7 +16,7 @@ from zmesh._core.objects.locations import Locations
 from zmesh._core.objects.references import References
 from zmesh._core.records import LEASED, QUEUED, WAITING, Creation, Entry, Handles, MethodCall, Task
 from zmesh._core.scheduling.labels import amount_of
-from zmesh._core.scheduling.resource_users import Row, describe, moves
+from zmesh._core.scheduling.resource_users import Row, describe, is_progressing
 from zmesh._core.shapes import group_of, host_of, shape_key, without_environment
 from zmesh._core.tasks.lifecycle import OwnedTasks
 from zmesh._core.tasks.unschedulable import Unschedulable
@@ -25,7 +25,16 @@ from zmesh._core.timers import Timers
 from zmesh._wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, ObjectID, PeerID, node_peer, split_object_id
 from zmesh._wire.messages import PENDING, Shape
 from zmesh._wire.messages.groups import GAVE_UP, HELD_BY_GROUPS, NOT_FREE
-from zmesh._wire.messages.waiting import CIRCLE, RUNS, STUCK, TOLD, AskBooked, AskWhy, Because, Booked
+from zmesh._wire.messages.waiting import (
+    DEADLOCK,
+    DEADLOCK_REPORTED_ELSEWHERE,
+    RUNS,
+    STUCK,
+    AskBooked,
+    AskWhy,
+    Because,
+    Booked,
+)
 
 REPLY_TIMEOUT_S = 1.0  # the reply timeout; it also expires if user code in the peer never lets other threads run
 INPUTS_MAX = 1000  # dependencies searched for one whose task is running
@@ -53,7 +62,7 @@ class Reasons:
     """Determines what one client's pending objects are waiting for.
 
     Args:
-        tasks, victim, unschedulable, actors, groups, references, places: the client's other components.
+        tasks, victim, unschedulable, actors, groups, references, locations: the client's other components.
     """
 
     def __init__(
@@ -68,7 +77,7 @@ class Reasons:
         actors: ActorCalls,
         groups: ClientGroups,
         references: References,
-        places: Locations,
+        locations: Locations,
     ) -> None:
         self.me = me
         self._effects = effects
@@ -78,14 +87,14 @@ class Reasons:
         self._actors = actors
         self._groups = groups
         self._references = references
-        self._locations = places
+        self._locations = locations
         self._unschedulable = unschedulable
         self._callbacks: dict[int, Callable[[Any, float], None]] = {}  # {request: callback for its reply}
         self._requests = 0
 
     def of(self, entry: Entry) -> str:
         """Return why an entry has no value yet, using only local state."""
-        task = self._tasks.maker_of(entry)
+        task = self._tasks.producer_of(entry)
         if task is None:
             return (
                 self._groups.waits_for(entry) or "the object belongs to another process, which has not created it yet"
@@ -115,7 +124,7 @@ class Reasons:
         Args:
             path: the chain of waiting processes that leads to this one, beginning with the one that started the query.
         """
-        task, root = self._tasks.maker_of(entry), self._root(entry)
+        task, root = self._tasks.producer_of(entry), self._root(entry)
         if task is not None and root is not entry:
             name = task.spec.name
             self.explain(root, lambda one, at: then(one.behind(f"{name} waits for its arguments"), at), now, path)
@@ -135,7 +144,7 @@ class Reasons:
         """Whether a task or one of its dependencies is running. Ignores actor calls, as only the actor can tell."""
         todo: list[Entry] = [task]
         for entry in todo:  # the list grows during iteration
-            maker = self._tasks.maker_of(entry)
+            maker = self._tasks.producer_of(entry)
             if maker is not None and maker.state == LEASED and type(maker) is not MethodCall:
                 return True
             if maker is not None and maker.inputs is not None and len(todo) < INPUTS_MAX:
@@ -146,7 +155,7 @@ class Reasons:
         """Follow pending arguments, and return the first entry that is not itself waiting for an argument."""
         first = entry
         while True:
-            task = self._tasks.maker_of(entry)
+            task = self._tasks.producer_of(entry)
             if entry is not first and type(task) is MethodCall and task.state == QUEUED:
                 task = task.actor.creation  # the chain may continue through the arguments of the constructor
             if task is None or task.state != WAITING or task.inputs is None:
@@ -170,7 +179,7 @@ class Reasons:
         if impossible:
             _, problem = impossible
             then(Reason(f"{spec.name} cannot run: {problem}", STUCK, queue.key), now)
-        elif group and not self._groups.is_there(group):
+        elif group and not self._groups.is_ready(group):
             self._explain_group(group, f"{spec.name} waits for its placement group: ", spec.job, then, now)
         elif queue.avoid and not running:
             hosts = ", ".join(host.hex() for host in queue.avoid[:NODES_MAX])
@@ -221,8 +230,9 @@ class Reasons:
     def _deadlock(name: str, target: PeerID, path: tuple[PeerID, ...]) -> Reason:
         """Describe a call to an actor that runs one call at a time and is itself waiting for the caller.
 
-        Every process in the cycle may detect the deadlock. So that the user sees it only once, the result is CIRCLE
-        only if the query started at the process with the lowest PeerID in the cycle, and TOLD otherwise.
+        Every process in the cycle may detect the deadlock. So that the user sees it only once, the result is DEADLOCK
+        only if the query started at the process with the lowest PeerID in the cycle, and
+        DEADLOCK_REPORTED_ELSEWHERE otherwise.
         """
         cycle = path[path.index(target) :]
         if len(cycle) == 1:
@@ -235,7 +245,7 @@ class Reasons:
                 f"{name} is a call to an actor that waits for this one: they are deadlocked. Return the ref "
                 "instead of waiting for it, or create the actors with max_concurrency=2"
             )
-        return Reason(text, CIRCLE if target == path[0] == min(cycle) else TOLD, cycle)
+        return Reason(text, DEADLOCK if target == path[0] == min(cycle) else DEADLOCK_REPORTED_ELSEWHERE, cycle)
 
     # Objects that other processes own.
 
@@ -243,8 +253,8 @@ class Reasons:
         group = self._groups.awaited_by(entry)
         if group:
             self._explain_group(group, "", self.me, then, now)
-        elif entry in self._locations.coming:
-            self._explain_transfer(self._locations.coming[entry], then, now)
+        elif entry in self._locations.pending:
+            self._explain_transfer(self._locations.pending[entry], then, now)
         elif entry.share is not None and entry.share.oid is not None:
             self._ask_owner(entry.share.oid, "the object belongs to another process", then, now, path)
         else:
@@ -252,7 +262,7 @@ class Reasons:
 
     def _explain_transfer(self, entries: list[Entry], then: Then, now: float) -> None:
         """Explain a wait for a transfer from another host. It counts as stuck only if that node does not reply."""
-        remote = next((entry for entry in entries if self._locations.is_away(entry)), None)
+        remote = next((entry for entry in entries if self._locations.needs_transfer(entry)), None)
         if remote is None:
             then(Reason("the data has just arrived"), now)
             return
@@ -382,7 +392,7 @@ class _Survey:
         users = describe(self._needs, self._totals, self._rows, self._job)
         text = self._why or (users and self._sample + users) or self._busy
         if text:
-            soon = not self._why and moves(self._needs, self._totals, self._rows)
+            soon = not self._why and is_progressing(self._needs, self._totals, self._rows)
             self._then(Reason(f"{self._what}: {text}", RUNS if soon else STUCK, self._cause), now)
         else:
             self._then(Reason(f"{self._what}: {self._fallback}"), now)

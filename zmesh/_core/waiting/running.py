@@ -6,16 +6,16 @@ from zmesh._core.actors.server import ActorServer
 from zmesh._core.records import WAITED, Handles
 from zmesh._core.scheduling.resource_users import LONG_S
 from zmesh._core.tasks.lifecycle import OwnedTasks
-from zmesh._core.tasks.thief import ThiefHalf
+from zmesh._core.tasks.thief import Attachment
 from zmesh._core.waiting.reasons import Reason, Reasons
 from zmesh._wire.ids import PeerID
-from zmesh._wire.messages.waiting import CIRCLE, RUNS, STUCK, TOLD, AskWhy
+from zmesh._wire.messages.waiting import DEADLOCK, DEADLOCK_REPORTED_ELSEWHERE, RUNS, STUCK, AskWhy
 
 
 class RunningReasons:
     """Explains the state of the tasks and calls in one worker."""
 
-    def __init__(self, reasons: Reasons, tasks: OwnedTasks, thief: ThiefHalf, server: ActorServer) -> None:
+    def __init__(self, reasons: Reasons, tasks: OwnedTasks, thief: Attachment, server: ActorServer) -> None:
         self._reasons = reasons
         self._tasks = tasks
         self._thief = thief
@@ -41,7 +41,13 @@ class RunningReasons:
         def reply(reason: Reason, at: float) -> None:
             del at
             # This process itself reports what blocks its running call, so that counts as RUNS, unless it is a deadlock.
-            how = reason.how if reason.how in (CIRCLE, TOLD) else RUNS if own is not None else STUCK
+            how = (
+                reason.how
+                if reason.how in (DEADLOCK, DEADLOCK_REPORTED_ELSEWHERE)
+                else RUNS
+                if own is not None
+                else STUCK
+            )
             self._reasons.reply(peer, m, Reason(f"{what}, and waits: {reason.text}", how))
 
         if not call.may_yield():

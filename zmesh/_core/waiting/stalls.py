@@ -12,7 +12,7 @@ from zmesh._core.effects import Effect, Warn
 from zmesh._core.records import Entry, Handles, Task
 from zmesh._core.timers import Timers
 from zmesh._core.waiting.reasons import Reason, Reasons
-from zmesh._wire.messages.waiting import CIRCLE, STUCK, Notice
+from zmesh._wire.messages.waiting import DEADLOCK, STUCK, Notice
 
 CHECK_INTERVAL_S = 2.0
 CHECKS_BEFORE_INSPECTION = 3  # after the first inspection, another follows each time a wait's duration has doubled
@@ -89,7 +89,7 @@ class Stalls:
 
     def _warn_once(self, reason: Reason, now: float) -> None:
         del now
-        if reason.how in (STUCK, CIRCLE) and reason.cause not in self._reported:
+        if reason.how in (STUCK, DEADLOCK) and reason.cause not in self._reported:
             self._reported[reason.cause] = True
             self._effects.append(Warn(f"still waiting: {reason.text}"))
 

@@ -84,7 +84,7 @@ class DriverSession(Session):
         if self._pidfd is None:
             raise NotRunningError(f"the node (pid {record['pid']}) ended while this program connected to it: try again")
         core = trace.follow(ClientCore(me, trace.effects("program"), Timers(), describe_status), "program")
-        core.looks.process.metrics = _metrics
+        core.monitoring.process.metrics = _metrics
         time_slices.shorten()  # before ZeroMQ starts its thread
         sockets = ClientSockets(node_peer(node_id), run_dir.socket_of)
         sockets.open(me)
@@ -97,14 +97,14 @@ class DriverSession(Session):
             fx.DialNode: self._dial_node,
         }
         if kind == "driver":
-            change_detection.note_changes()
+            change_detection.wrap_os_functions()
             if node is None:
                 state.compare_with(record["pid"])
         super().__init__(
             core,
             Reactor(core, sockets, handlers, self._pidfd, lambda: NODE_DIED_MESSAGE + run_dir.log_tail()),
             # The store connects later: `greet` notices sooner that a node does not respond.
-            Store(run_dir.segments_socket(), me, late=True),
+            Store(run_dir.segments_socket(), me, lazy=True),
             me,
             {
                 "node": record["node"],
@@ -115,7 +115,7 @@ class DriverSession(Session):
             },
             namespace=namespace,
             began=job_config(),
-            far_workers=bool(relay) or not machine.is_loopback(record.get("host", "127.0.0.1")),
+            remote_workers=bool(relay) or not machine.is_loopback(record.get("host", "127.0.0.1")),
             log_to_driver=log_to_driver,
         )
 

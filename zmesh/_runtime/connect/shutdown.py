@@ -30,14 +30,14 @@ def end_work(session: Session) -> None:
     Waits ACTORS_END_S for actor calls, the same for actors to exit, and END_S for workers. Stragglers are killed.
     """
     try:
-        if session.core.welcome is not None and session.core.specs.made:
+        if session.core.welcome is not None and session.core.specs.next_index:
             with contextlib.suppress(MeshError):  # the node has died, and everything with it
                 session.end_calls()
                 _end_actors(session)
                 _drop_tasks(session)
                 _end_workers(session)
     finally:
-        session.output.show_rest()
+        session.output.flush_at_exit()
 
 
 def _end_actors(session: Session) -> None:
@@ -82,7 +82,7 @@ def _drop_tasks(session: Session) -> None:
     core = session.core
     with session.reactor.turn() as now:
         dropped = core.unresolved.drop_tasks(now)
-        core.tasks.unseen.tell_all()
+        core.tasks.unhandled.report_all()
     session.unseen.close()
     _warn_dropped(dropped, "unfinished tasks were")
 

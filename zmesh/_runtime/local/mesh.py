@@ -166,7 +166,7 @@ class LocalMesh:
                 black_box=self._black_box,
                 label=lambda slot: self._boxes.label(slot).function,
                 clock=WallClock(),
-                recorded=lambda *query: recordings.look(*query),
+                recorded=lambda *query: recordings.query(*query),
             ),
         )
         recordings = Recordings(NODE, self._boxes, lambda: list(self.node.matchmaking.workers.values()))
@@ -226,7 +226,7 @@ class LocalMesh:
         matchmaking, resources = self.node.matchmaking, self.node.resources
         can_start = False
         for demand in list(matchmaking.demands.values()):
-            if demand.lacks > 0 and not resources.fits(demand.needs):
+            if demand.deficit > 0 and not resources.fits(demand.needs):
                 resources.grow(demand.needs)
                 can_start = can_start or resources.fits(demand.needs)
         if can_start:

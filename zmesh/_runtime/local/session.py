@@ -120,10 +120,10 @@ class LocalSession(Session):
         reactor = LocalReactor(core, links, handlers, None)
         information = {"node": NODE.hex(), "pid": os.getpid(), "local": True}
         namespace = namespace or DEFAULT_NAMESPACE
-        super().__init__(core, reactor, Store("", me, late=True), me, information, namespace=namespace)
+        super().__init__(core, reactor, Store("", me, lazy=True), me, information, namespace=namespace)
         self.values = LocalValues(self)
         self.tasks = LocalTasks(self)
-        self.environments = LocalEnvironments(self, {}, far_workers=False)
+        self.environments = LocalEnvironments(self, {}, remote_workers=False)
         self.groups = LocalGroups(self)
         self.actors = Actors(self, namespace, LocalDetached)
         self.futures = LocalFutures(self)

@@ -38,7 +38,7 @@ from typing import Any
 from zmesh import _system
 from zmesh._base.dataclass import dataclass
 from zmesh._core.tasks.execution import Running
-from zmesh._runtime.values.task_errors import told_error
+from zmesh._runtime.values.task_errors import describe_error
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages import CANCELLED, ERROR, LOST, RETRYABLE
 from zmesh._wire.messages import FAILED as RAISED
@@ -222,7 +222,7 @@ class Recorder:
 
     def _record_error(self, running: Running, function: int, status: int, value: Any, now: float) -> int:
         """Record an error. Returns its position in the ring of texts plus one, since 0 means no error."""
-        error_type, traceback, arguments = (value[0], value[1], "") if status == ERROR else told_error(value)
+        error_type, traceback, arguments = (value[0], value[1], "") if status == ERROR else describe_error(value)
         location = last_line(traceback)
         text = _clip(f"{error_type}\0{location}\0{arguments}\0", TEXT_BYTES_MAX // 2)
         text += _elide_middle(traceback, TEXT_BYTES_MAX - len(text))

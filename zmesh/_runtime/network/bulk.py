@@ -75,7 +75,7 @@ class Bulk:
 
     def run_callbacks(self) -> None:
         """Make the calls that the bulk thread has queued for the loop thread."""
-        self._to_loop.empty()
+        self._to_loop.run_pending()
 
     def add_member(self, node: NodeID, address: Address, key_id: str, *, guest: bool = False) -> None:
         """Record the base address and server key of a node, or that it is a guest.
@@ -145,7 +145,7 @@ class Bulk:
                 has_timeouts = receiver.is_busy or self._segments.can_expire
                 self._authenticator.serve()
                 ready = poller.poll(int(CHECK_INTERVAL_S * 1000) if has_timeouts else None)
-                self._to_bulk.empty()
+                self._to_bulk.run_pending()
                 self._authenticator.serve()
                 server.read_requests()
                 for node, lane in {connections[socket] for socket, _ in ready if socket in connections}:

@@ -174,7 +174,7 @@ class BulkReceiver:
 
     def check_timeouts(self, now: float) -> None:
         """Retry overdue chunks, and report a source that has stopped sending."""
-        self._receiver.look(now)
+        self._receiver.poll(now)
         if silent := self._receiver.silent_sources(now):
             self._to_loop.put(lambda: self._owner.on_source_silent(silent[0]))
 

@@ -97,7 +97,7 @@ class BulkServer:
 
     def check_timeouts(self, now: float) -> None:
         """Expire the records of which nodes have fetched which objects."""
-        self._server.look(now)
+        self._server.poll(now)
 
     def close(self) -> None:
         """Close the socket immediately."""

@@ -29,7 +29,7 @@ from typing import Any
 from zmesh._base.dataclass import dataclass
 from zmesh._base.formats import check_format
 from zmesh._base.text import decode
-from zmesh._runtime.host.processes import from_here
+from zmesh._runtime.host.processes import absolute_path
 from zmesh.exceptions import ConfigError
 
 SECRET_BYTES = 32
@@ -124,13 +124,13 @@ def keyring_path(mesh: str = "default", key_file: str | None = None) -> str:
         ConfigError: There is no `key_file`, and the user has no home directory.
     """
     if key_file:
-        return from_here(os.path.expanduser(key_file))
+        return absolute_path(os.path.expanduser(key_file))
     config = os.environ.get("XDG_CONFIG_HOME") or os.path.join(os.path.expanduser("~"), ".config")
     if not os.environ.get("XDG_CONFIG_HOME") and config.startswith("~"):
         raise ConfigError(
             "this user has no home directory for the key: set HOME or XDG_CONFIG_HOME, or pass --key-file"
         )
-    return from_here(os.path.join(config, "zmesh", mesh, "keyring.json"))
+    return absolute_path(os.path.join(config, "zmesh", mesh, "keyring.json"))
 
 
 def _make_private(directory: str) -> None:

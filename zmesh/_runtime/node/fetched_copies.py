@@ -138,8 +138,8 @@ class FetchedCopies:
 
     def trim(self) -> None:
         """Free unused copies and segments, as the store is full."""
-        self._core.replicas.make_room(monotonic(), can_spill=self._segments.ledger.can_spill)
-        self._core.copies.make_room()
+        self._core.replicas.free_space(monotonic(), can_spill=self._segments.ledger.can_spill)
+        self._core.copies.free_space()
         self._spares.clear()
 
     def unmap(self, segments: list[int]) -> None:

@@ -16,8 +16,8 @@ from zmesh import _system
 from zmesh._base.dataclass import dataclass
 from zmesh._core.output.lines import Text
 from zmesh._wire.ids import PeerID
-from zmesh._wire.messages.monitoring import Look
-from zmesh._wire.runs import is_of
+from zmesh._wire.messages.monitoring import Query
+from zmesh._wire.runs import matches_function
 
 FILE_BYTES_MAX = 4 << 20  # a program has up to two files; starting a third drops the oldest
 JOBS_MAX = 32  # programs whose output is kept
@@ -106,7 +106,7 @@ class JobLogs:
                 header = _HEADER.pack(length, now, pid, stream, len(encoded_name))
                 files[-1].add(header + encoded_name + tail + _LENGTH.pack(length))
 
-    def query(self, query: Look, worker_of: Callable[[int, PeerID], object], clock: float) -> tuple[list[Any], int]:
+    def query(self, query: Query, worker_of: Callable[[int, PeerID], object], clock: float) -> tuple[list[Any], int]:
         """Return rows of the kind "line", newest first, and 1 if a limit was reached, otherwise 0.
 
         Args:
@@ -124,7 +124,11 @@ class JobLogs:
                 time = record.time + clock
                 if time <= query.since or scanned > SCAN_BYTES or len(rows) >= query.limit:
                     break
-                if (before and time >= before) or (pid and record.pid != pid) or not is_of(record.function, function):
+                if (
+                    (before and time >= before)
+                    or (pid and record.pid != pid)
+                    or not matches_function(record.function, function)
+                ):
                     continue
                 text = record.text.decode(errors="replace")
                 rows.append(["line", worker_of(record.pid, job), time, record.function, record.stream, text])

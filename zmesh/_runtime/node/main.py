@@ -157,7 +157,7 @@ class Node:
             pid=os.getpid(),
             python=self._python,
             black_box=self._black_box,
-            label=lambda slot: self._boxes.label(slot)[0],
+            label=lambda slot: self._boxes.label(slot).function,
             reserve=self._segments.reserve,
             release=self._segments.release,
             segment_state=self._segments.ledger.state,
@@ -170,7 +170,7 @@ class Node:
             stacks=lambda pid, then: self._stacks.read(pid, then),
             is_stopped=_system.is_stopped,
             is_output_blocked=lambda worker: self._workers.is_output_blocked(worker),
-            recorded=lambda *args: self._workers.recordings.look(*args),
+            recorded=lambda *args: self._workers.recordings.query(*args),
             keep_metrics=lambda rows: self._workers.recordings.keep_metrics(rows),
             tables=lambda: table_sizes(self, ("zmesh._core.", "zmesh._runtime.")),
         )
@@ -223,7 +223,7 @@ class Node:
             history,
             lambda: {
                 peer: client.pid
-                for peer, client in self.core.clients.here.items()
+                for peer, client in self.core.clients.local.items()
                 if client.kind in ("driver", "owner")
             },
             self._traffic,
@@ -240,7 +240,7 @@ class Node:
             fx.DropSegments: lambda effect: self._segments.drop(effect.segments),
             fx.DropUnused: self._drop_unused,
             fx.Warn: lambda effect: log_line(f"zmesh node: {effect.text}"),
-            fx.LeaveNow: lambda effect: None if self.core.foreign_work.draining else self._stop(),  # already leaving
+            fx.LeaveNow: lambda effect: None if self.core.remote_work.draining else self._stop(),  # already leaving
             fx.RunCommand: lambda effect: run_for_pool(effect, self._commands, self.core.pools, log_line),
             **self._workers.handlers,
         }
@@ -357,7 +357,7 @@ class Node:
         if self._dashboard is not None:
             self._dashboard.start(monotonic())
         if self._notice:
-            TerminationNotice(self._notice, self._commands, self._timers, self._stop, log_line).ask(monotonic())
+            TerminationNotice(self._notice, self._commands, self._timers, self._stop, log_line).poll(monotonic())
         while self._running and not self._fatal_error:
             self._work()
             self._sleep()
@@ -397,20 +397,20 @@ class Node:
         self._run_dir.write_leave_report({"doing": activity})
         self.core.leave(phase_s, monotonic())
         deadline, directory, replicas = monotonic() + phase_s, self.core.directory, self.core.replicas
-        self._serve_until(lambda: self.core.foreign_work.drained and not pools.stopping(), phase_s)
+        self._serve_until(lambda: self.core.remote_work.drained and not pools.stopping(), phase_s)
         self._finish_returned_tasks(deadline)
         pools.hurry(monotonic())
         if self.core.remote_nodes.totals:
             activity = f"other hosts copy the objects that only it stores, for up to {phase_s:g} s"
             self._run_dir.write_leave_report({"doing": activity})
-        directory.tell_small()
+        directory.push_inline_values()
         replicas.leave(self._held_objects())  # first, so that the replies to the next step also confirm small values
         self.core.evacuation.leave()
         self._serve_until(lambda: self.core.evacuation.done and replicas.complete and not pools.stopping(), phase_s)
         copied, lost = replicas.count_copied()
         leave_report = self.core.evacuation.report(lost)
         leave_report.moved += copied
-        if busy := self.core.foreign_work.busy_actors:
+        if busy := self.core.remote_work.busy_actors:
             actors, their = ("actor", "its") if busy == 1 else ("actors", "their")
             leave_report.notes.append(f"{busy} {actors} did not finish {their} calls or save {their} state in time")
         if hosts := pools.abandoned():
@@ -442,7 +442,7 @@ class Node:
         self._serve_until(lambda: mesh.connected, GOODBYE_S)
         self._serve_until(lambda: not held(), WORKERS_END_S)
         if held():
-            self.core.directory.tell_small()
+            self.core.directory.push_inline_values()
             self.core.replicas.leave(held())
             self._serve_until(lambda: False, DELIVERY_S)
             self._serve_until(lambda: self.core.replicas.complete, (LEAVE_S - END_S) / 2)
@@ -552,7 +552,7 @@ class Node:
         return Executing(box.owner, box.seq, box.attempt, box.job, box.over, box.start_s, box.caller, box.call)
 
     def _check_directory(self, now: float) -> None:
-        if self._run_dir.is_found():
+        if self._run_dir.is_discoverable():
             self._directory_timer = self._timers.set(now + DIRECTORY_CHECK_INTERVAL_S, self._check_directory)
             return
         text = f"its directory {self._run_dir.path} was deleted, so programs cannot find this node, and it is stopping"
@@ -625,7 +625,7 @@ class Node:
     def _close(self) -> None:
         self._commands.close()
         if self._dashboard is not None:
-            self._dashboard.end()
+            self._dashboard.stop()
         self._forks.close()
         if self._mesh is not None:
             self._mesh.close()

@@ -19,7 +19,7 @@ from zmesh._core.scheduling.workers import SERVING, Worker
 from zmesh._runtime.host.machine import memory_bytes
 from zmesh._runtime.host.processes import command_of
 from zmesh._runtime.monitoring.recorder import TEXT_BYTES_MAX, Failure, Recording
-from zmesh._runtime.node.history import STEPS, History
+from zmesh._runtime.node.history import SAMPLE_INTERVAL_S, History
 from zmesh._runtime.node.job_logs import JobLogs
 from zmesh._runtime.worker.blackbox import BlackBoxes
 from zmesh._wire.ids import NodeID, PeerID, actor_id
@@ -52,7 +52,7 @@ from zmesh._wire.runs import (
     RUN_BYTES,
     RUNS,
     error_parts,
-    is_of,
+    matches_function,
 )
 from zmesh._wire.series import NODE_SERIES_MAX
 
@@ -210,7 +210,7 @@ class Recordings:
             merged, omitted = self._runs(workers, query, clock, now)
             rows, more = rows + merged, more + omitted
         if LogChunk.KIND in query.what and self._logs is not None:
-            chunks, omitted = self._logs.look(query, lambda pid, job: (self._node, pid, bytes(16), job), clock)
+            chunks, omitted = self._logs.query(query, lambda pid, job: (self._node, pid, bytes(16), job), clock)
             rows, more = rows + unpack_rows(chunks), more + omitted
         if HostInfo.KIND in query.what and self._history is not None:
             rows.append(HostInfo(self._node, self._host(self._history, workers, clock, now)))
@@ -238,7 +238,7 @@ class Recordings:
 
     def _function_of(self, worker: Worker) -> str:
         """Return the name of a worker's current or most recent function."""
-        return self._boxes.label(worker.slot)[0]
+        return self._boxes.label(worker.slot).function
 
     def _current_task(self, worker: Worker) -> Executing | None:
         """Return the task that a worker is running, or None if it is idle or an actor."""
@@ -329,7 +329,7 @@ class Recordings:
         """Return the statistics of this host."""
         is_busy = any(self._current_task(worker) is not None or worker.state == SERVING for worker in workers)
         ends = [record.recording.last_s for record in [*self._ended, *map(self._record_of, workers)]]
-        step_s, _ = STEPS[0]
+        step_s = SAMPLE_INTERVAL_S
         return {
             "now": history.now(now),
             "memory": memory_bytes(),
@@ -376,6 +376,6 @@ def _select_runs(data: bytes, names: dict[int, str], query: Query) -> tuple[byte
     parts = [
         pick(data, query.limit, outcomes=outcomes, function=index, task=task)
         for index, name in names.items()
-        if is_of(name, function)
+        if matches_function(name, function)
     ]
     return b"".join(part for part, _ in parts), sum(omitted for _, omitted in parts)

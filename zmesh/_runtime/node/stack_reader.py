@@ -23,7 +23,7 @@ class StackReader:
         self._node = node
         self._run_dir = run_dir
         self._mail = Mailbox()
-        poller.add(self._mail.fileno(), lambda fd: self._mail.empty())
+        poller.add(self._mail.fileno(), lambda fd: self._mail.run_pending())
 
     def read(self, pid: int, callback: Callable[[list[Any]], None]) -> None:
         """Read the stacks of a process, or of all if `pid` is 0, and pass rows of the kind "text" to `callback`."""

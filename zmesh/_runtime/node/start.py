@@ -182,6 +182,6 @@ def _no_worker() -> Callable[[WorkerStart], None]:
 
 
 def _prepare(order: dict[str, Any]) -> bool:
-    from zmesh._runtime.program.preload import import_ahead
+    from zmesh._runtime.program.preload import preload_modules
 
-    return import_ahead(order)
+    return preload_modules(order)

@@ -77,7 +77,7 @@ class WorkerProcesses:
             fx.Spawn: self._spawn,
             fx.Prepare: lambda effect: self._templates.prepare(effect.template),
             fx.KillProcess: lambda effect: self._templates.kill(effect.peer),
-            fx.ReadOutput: self._outputs.read_on,
+            fx.ReadOutput: self._outputs.resume_reading,
             fx.FlushOutput: self._outputs.flush,
         }
 
@@ -125,7 +125,7 @@ class WorkerProcesses:
 
     def _function(self, peer: PeerID) -> str:
         """Return the name of the function that a worker runs or ran last."""
-        return self._boxes.label(self._slots[peer])[0]
+        return self._boxes.label(self._slots[peer]).function
 
     def _on_output(self, peer: PeerID, stream: int, texts: list[Text]) -> bool:
         """Store lines that a worker has printed, and send them to its program."""
@@ -144,7 +144,7 @@ class WorkerProcesses:
     def _on_exit(self, report: Ended) -> None:
         tail = self._outputs.close(report.peer)
         self._run_dir.remove_socket(report.peer)
-        if not report.pid and not self._core.memory_monitor.short:
+        if not report.pid and not self._core.memory_monitor.shortage:
             tail = _PROCESS_LIMIT if report.status >> 8 == errno.EAGAIN else os.strerror(report.status >> 8)
             log_line(f"zmesh node: no worker could be started: {tail}")
         kills = _system.oom_kills()
@@ -173,7 +173,7 @@ class WorkerProcesses:
         workers = self._core.matchmaking.workers.values()
         is_busy = any(map(self._core.matchmaking.executes, workers))
         wait_s = MEMORY_CHECK_INTERVAL_S if is_busy else IDLE_MEMORY_CHECK_INTERVAL_S
-        is_needed = self._slots or self._core.memory_monitor.short
+        is_needed = self._slots or self._core.memory_monitor.shortage
         self._memory_timer = self._timers.set(now + wait_s, self._check_memory) if is_needed else 0
 
     def _usage(self, pid: int, slot: int) -> tuple[int, str, bool]:
@@ -182,6 +182,6 @@ class WorkerProcesses:
     def _check_descriptors(self) -> str:
         """Report to the core whether the node is short of descriptors. Return the explanation, or "" if it is not."""
         starting = sum(worker.state == STARTING for worker in self._core.matchmaking.workers.values())
-        shortage = descriptors.short(starting * DESCRIPTORS_PER_WORKER)
+        shortage = descriptors.shortage(starting * DESCRIPTORS_PER_WORKER)
         self._core.job_workers.short_of_files(shortage, monotonic())
         return shortage

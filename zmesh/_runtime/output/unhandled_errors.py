@@ -6,7 +6,7 @@ from collections.abc import Callable
 from zmesh._base.escaping import escape_unprintable
 from zmesh._base.urls import redact
 from zmesh._core.effects import UnhandledError
-from zmesh._runtime.values.task_errors import told_error
+from zmesh._runtime.values.task_errors import describe_error
 from zmesh._wire.messages import FAILED
 
 
@@ -24,7 +24,7 @@ class UnhandledErrorReport:
     def note(self, effect: UnhandledError) -> None:
         """Report a failed task whose last ref was deleted without a `get`."""
         if effect.status == FAILED:
-            kind, details, _ = told_error(effect.value)
+            kind, details, _ = describe_error(effect.value)
         else:
             kind, text, _ = effect.value
             details = f"{kind}: {text}"

@@ -352,7 +352,7 @@ class Reactor:
         assert previous is not None, "set before this handler was installed"
         if self.holder == self._main_ident:
             self.note_signal(number, frame, previous)
-        elif not (calls.put_off(number, frame) or defer_if_entering(number, frame)):
+        elif not (calls.defer_signal(number, frame) or defer_if_entering(number, frame)):
             previous(number, frame)
 
     def note_signal(self, number: int, frame: Any, handler: Callable[[int, Any], None]) -> None:

@@ -4,7 +4,7 @@ Waking an idle CPU takes longer than delivering the message, so a short busy-pol
 machine it has the opposite effect: a polling thread uses up its time slice, waits behind the busy processes for the
 next one, and occupies the CPU that its peer needs.
 
-Source: perf/roundtrip.py, alone and with `--busy 2`. Precedents: adaptive mutexes, MPI's polling receives.
+Source: perf/benchmarks/roundtrip.py, alone and with `--busy 2`. Precedents: adaptive mutexes, MPI's polling receives.
 """
 
 from collections.abc import Callable

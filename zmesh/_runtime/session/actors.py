@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from zmesh._core.actors.outgoing import SENT_MAX
 from zmesh._core.records import Entry, Handle, Inputs, MethodCall, Spec
-from zmesh._runtime.reactor.reactor import LOOK_S
+from zmesh._runtime.reactor.reactor import POLL_INTERVAL_S
 from zmesh._runtime.session.detached import Detached, records_of
 from zmesh._runtime.session.names import NameHolder
 from zmesh._runtime.session.object_ref import ObjectRef, handles_of
@@ -252,11 +252,11 @@ class Actors:
             full = 0 < pending_max <= actor.open
             in_event_loop = reactor.holder == self._event_loop_thread
             if in_event_loop:
-                core.actors.outgoing.put_off(actor, now)
+                core.actors.outgoing.defer(actor, now)
             if not full:  # create refs under the lock, so that Ctrl-C cannot separate a call from its refs
                 task = core.submission.call(actor, handle, spec, payload, inputs, session.depth, now)
                 handles = ObjectRef(task, session) if spec.num_returns == 1 else handles_of(task, session)
-            if now - reactor.last_pump > LOOK_S and not in_event_loop:  # the event loop polls by itself
+            if now - reactor.last_pump > POLL_INTERVAL_S and not in_event_loop:  # the event loop polls by itself
                 reactor.pump(now)
             elif core.effects:
                 reactor.send_out(now)
@@ -284,9 +284,9 @@ class Actors:
         with session.reactor.turn() as now:
             core, depth = session.core, session.depth
             actor = core.actors.find(handle, name, ordered=ordered)
-            actor.together = True
+            actor.is_deferring = True
             calls = [core.submission.call(actor, handle, spec, *packed_call, depth, now) for packed_call in packed]
-            actor.together = False
+            actor.is_deferring = False
             core.actors.outgoing.send(actor, SENT_MAX)
             return [ObjectRef(call, session) for call in calls]
 

@@ -111,7 +111,7 @@ class Owner:
             session.join(core.me, None)
             with session.reactor.turn():
                 core.effects.append(Send(core.node, Outlive(order.get("config", {}))))
-                core.tasks.unseen.tell_at_once()
+                core.tasks.unhandled.report_immediately()
         key, is_restart = order.get("key", b""), "config" in order
         if is_restart:  # the only suitable host may be restarting
             core.unschedulable.stays_pending = core.groups.stays_pending = lambda: True
@@ -154,7 +154,9 @@ class Owner:
         session.wait(entries, len(entries), None)
         session.values.localize(entries)
         with session.reactor.lock:
-            failures = [failure for entry in entries if (failure := session.core.places.stay(entry)) is not None]
+            failures = [
+                failure for entry in entries if (failure := session.core.locations.adopt_copy(entry)) is not None
+            ]
         for kind, text, attributes in failures:
             raise build_error((kind, f"the detached actor {name!r} cannot be created: {text}", attributes))
 

@@ -32,7 +32,7 @@ from zmesh._runtime.session.tasks import Tasks
 from zmesh._runtime.session.values import Values
 from zmesh._runtime.session.wait_loops import rest_of
 from zmesh._runtime.store.client import Store
-from zmesh._runtime.store.wait_for_space import when_full
+from zmesh._runtime.store.wait_for_space import retry_while_full
 from zmesh._runtime.values.errors import build_error
 from zmesh._runtime.values.task_errors import describe_error
 from zmesh._wire.ids import PeerID, home_of
@@ -169,7 +169,7 @@ class Session:
         try:
             if len(entries) == 1 or not self._task_thread:
                 return [value(entry) for entry in entries]
-            return when_full(lambda: [value(entry) for entry in entries])
+            return retry_while_full(lambda: [value(entry) for entry in entries])
         except Exception as error:
             self._mark_retrieved(entries)
             numpy_versions.add_note(error, self)
@@ -178,7 +178,7 @@ class Session:
     def _mark_retrieved(self, entries: list[Entry]) -> None:
         """Keep these entries' errors from being reported as unhandled, because one of them is about to be raised."""
         for entry in entries:
-            self.core.tasks.unseen.looked(entry)
+            self.core.tasks.unhandled.mark_retrieved(entry)
 
     def _timeout_error(self, late: list[Entry], count: int, timeout: float | None) -> GetTimeoutError:
         """Return the error for a wait that timed out."""
@@ -288,7 +288,7 @@ class Session:
 
     def cancel(self, entry: Entry, *, force: bool, recursive: bool) -> None:
         """Cancel an entry's task if it is unfinished. For a borrowed entry, ask the owner to do so."""
-        task = self.core.tasks.maker_of(entry)
+        task = self.core.tasks.producer_of(entry)
         if task is not None:
             with self.reactor.turn() as now:
                 self.core.unresolved.cancel(task, now, force=force, recursive=recursive)
@@ -299,7 +299,7 @@ class Session:
     def abandon(self, entry: Entry) -> None:
         """An `await` was cancelled: cancel its task, if this process has submitted it and nothing else needs it."""
         tasks = self.core.tasks
-        task = tasks.maker_of(entry)
+        task = tasks.producer_of(entry)
         if task is None or self.closed or self.has_ray_semantics():
             return
         with self.reactor.turn() as now:
@@ -327,7 +327,7 @@ class Session:
 
     def describe(self, entry: Entry) -> str:
         """Return a short description of an entry: its task, if known, and its state."""
-        task = entry if isinstance(entry, Task) else self.core.tasks.maker_of(entry)
+        task = entry if isinstance(entry, Task) else self.core.tasks.producer_of(entry)
         name = f"{task.spec.name}, " if task is not None else ""
         if entry.status == PENDING:
             return f"{name}unfinished"

@@ -146,7 +146,7 @@ class Tasks:
             handles = ObjectRef(task, session) if spec.num_returns == 1 else handles_of(task, session)
             if task.spec.stores:
                 task.need_share().made_at = calls.call_site()
-            if now - reactor.last_pump > reactor.look_s:
+            if now - reactor.last_pump > reactor.poll_interval_s:
                 reactor.pump_between_calls(now)
             elif core.effects or (core.timers.soonest_s <= now and reactor.has_sleeper):  # it would miss a new timer
                 reactor.send_out(now)

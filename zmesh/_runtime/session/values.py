@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from zmesh._core import effects as fx
 from zmesh._core.records import Entry, Inputs, Spec
 from zmesh._runtime.program import ray_mode
+from zmesh._runtime.reactor.view_pin import ViewPin
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import arguments as calls
 from zmesh._runtime.values import serialization, task_errors
@@ -25,7 +26,9 @@ from zmesh.exceptions import ArgumentError, GetTimeoutError, LocalProtocolError,
 if TYPE_CHECKING:
     from zmesh._runtime.session.interface import SessionInterface
 
-INLINE_BYTES_MAX = 64 * 1024  # larger values go to shared memory. Source: the cost of a put in perf/arrays.py
+INLINE_BYTES_MAX = (
+    64 * 1024
+)  # larger values go to shared memory. Source: the cost of a put in perf/benchmarks/arrays.py
 
 
 class _Reading(threading.local):
@@ -97,7 +100,7 @@ class Values:
         session = self._session
         session.promote([entry])
         with self._reactor.lock:
-            ticket = self._core.places.replicate(entry, replicas)
+            ticket = self._core.locations.replicate(entry, replicas)
         copies, why = session.redeem(ticket)
         before, self._last_replication = self._last_replication, (replicas, copies)
         if copies < replicas and before != self._last_replication:  # do not repeat the warning for every checkpoint
@@ -190,7 +193,7 @@ class Values:
         """
         self.localize([entry])
         with self._reactor.lock:
-            status, value = self._core.places.location(entry)
+            status, value = self._core.locations.location(entry)
         if status == ERROR:
             raise build_error(value)
         if status != STORED:
@@ -234,7 +237,7 @@ class Values:
             if entry.share is None or entry.share.oid is None:
                 return self._open(entry)
             return self._borrowed(entry, lambda: self._open(entry))
-        self._core.tasks.unseen.looked(entry)
+        self._core.tasks.unhandled.mark_retrieved(entry)
         if status == FAILED:
             raise task_errors.unpack_error(entry.value)
         raise build_error(entry.value)
@@ -250,39 +253,28 @@ class Values:
     def _open(self, entry: Entry, *, read_only: bool = False, may_recover: bool = True) -> Any:
         if entry.status == INLINE:
             return serialization.unpack_inline(entry.value, read_only=read_only)
-        references, unpinned, nudge = self._core.references, self._reactor.unpinned, self._reactor.nudge
+        references = self._core.references
         self.localize([entry])
-        pinned = False
-
-        def unpin() -> None:  # after an interrupt, both the handler below and the view's finalizer may ask for it
-            nonlocal pinned
-            if pinned:
-                pinned = False
-                references.unpin(entry)
-
-        def on_unpin() -> None:
-            unpinned.append(unpin)
-            nudge()
-
+        pin = ViewPin(self._reactor)
         try:
             with self._reactor.lock:
-                status, location = self._core.places.location(entry)
+                status, location = self._core.locations.location(entry)
                 if status == STORED:
                     references.pin(entry)
-                    pinned = True
+                    pin.unpin = lambda: references.unpin(entry)
             if status == STORED:
                 segment, nbytes, *_ = location
-                view = self._store.view(segment, nbytes, on_unpin)
+                view = self._store.view(segment, nbytes, pin.release_later)
         except ObjectLostError as error:
-            on_unpin()
+            pin.release_later()
             if not may_recover or entry.share is None or entry.share.oid is None:
                 raise
             with self._reactor.lock:  # its home node may have left and handed the object over
-                ticket = self._core.places.recover(entry, str(error))
+                ticket = self._core.locations.recover(entry, str(error))
             self._session.redeem(ticket)
             return self._open(entry, read_only=read_only, may_recover=False)
         except BaseException:
-            on_unpin()
+            pin.release_later()
             raise
         if status == INLINE:  # it was reconstructed, and the new value is small
             return serialization.unpack_inline(location, read_only=read_only)
@@ -297,7 +289,7 @@ class Values:
             GetTimeoutError: the deadline (monotonic seconds) has passed. The transfer continues.
         """
         with self._reactor.lock:
-            ticket = self._core.places.localize(entries)
+            ticket = self._core.locations.localize(entries)
         if ticket is not None:
             self._session.wait([ticket], 1, None if deadline is None else max(0.0, deadline - monotonic()))
             if ticket.status == PENDING:

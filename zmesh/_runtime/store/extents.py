@@ -123,7 +123,7 @@ class Extents:
 
 
 def _create(size: int) -> int:
-    if shortage := descriptors.short(keep=descriptors.LAST):
+    if shortage := descriptors.shortage(keep=descriptors.CONNECTION_RESERVE):
         raise OSError(errno.EMFILE, shortage)
     fd = _system.memory_file("zmesh")
     try:

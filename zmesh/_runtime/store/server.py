@@ -161,7 +161,7 @@ class SegmentServer:
             self._add(segment, _Segment(extent, size, producer), [producer] if mapped else [], held=True)
             callback(segment, extent)
 
-        self.ledger.room(size, producer, monotonic(), granted)
+        self.ledger.request_space(size, producer, monotonic(), granted)
         self._run_orders()
 
     def _extent_of(self, segment: int) -> Extent:
@@ -313,7 +313,7 @@ class SegmentServer:
 
     def poll(self) -> None:
         """Check the time limits of the ledger and the leases, and free memory."""
-        self.ledger.look(monotonic())
+        self.ledger.poll(monotonic())
         self._run_orders()
         self._leases.poll(monotonic())
         self._extents.free_some()
@@ -447,7 +447,7 @@ class SegmentServer:
 
     def _register(self, connection: _Connection, number: int, segment: int, fds: list[int]) -> None:
         """Register a client's file as a segment."""
-        failure = descriptors.short(keep=descriptors.LAST)
+        failure = descriptors.shortage(keep=descriptors.CONNECTION_RESERVE)
         if failure or not fds:  # without `fds`, the node had no descriptor left for it
             self._reply(connection, number, self._no_space(failure or FULL))
             return
@@ -498,7 +498,7 @@ class SegmentServer:
             else:
                 add()
 
-        request = self.ledger.room(size, connection.peer, monotonic(), granted)
+        request = self.ledger.request_space(size, connection.peer, monotonic(), granted)
         if request:
             self._pending[segment] = _PendingSegment(request, connection.peer)
 

@@ -96,7 +96,7 @@ class SpillDisk:
 
     def run_callbacks(self) -> None:
         """Call the `done` functions of finished jobs."""
-        self._callbacks.empty()
+        self._callbacks.run_pending()
 
     def close(self) -> None:
         """Stop the helper thread, waiting up to 5 s for its current job. Queued jobs are dropped."""

@@ -61,7 +61,7 @@ Outcome = tuple[int, Any, list[bytes], int]
 ActorDefinition = tuple[type[Any], Any, tuple[Any, str, float] | None]
 
 READY, CALL, TERMINATE = "__zmesh_ready__", "__zmesh_call__", "__zmesh_terminate__"
-LEAVE = "__zmesh_leave__"  # a method that an actor with an event loop may have; see docs/hosts.md
+LEAVE = "__zmesh_leave__"  # a method that an actor with an event loop may have; see docs/operations/clusters.md
 SHUTDOWN = ("__zmesh_shutdown__", "__ray_shutdown__")  # names of the method that is called when an actor exits
 
 _running: contextvars.ContextVar[Running] = contextvars.ContextVar("_running")  # in threads and event loops
@@ -271,7 +271,7 @@ class ActorProcess:
                 reactor.holder = me
                 now = monotonic()
                 if reactor.unpinned:  # see Worker.work
-                    reactor.drop_noted()
+                    reactor.drop_finalized()
                 core.call_finished(call, *outcome, now)
                 self._next = self.next_call(now) if self.failure is None else None
                 if core.effects:

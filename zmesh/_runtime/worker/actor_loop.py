@@ -21,7 +21,7 @@ from types import CoroutineType, SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from zmesh._core.tasks.execution import Running
-from zmesh._runtime.reactor.reactor import LOOK_S
+from zmesh._runtime.reactor.reactor import POLL_INTERVAL_S
 from zmesh._runtime.reactor.waiter import IDLE_S, Waiter
 from zmesh._runtime.session.futures import settle
 from zmesh._runtime.session.object_ref import ObjectRef
@@ -138,7 +138,7 @@ class ActorLoop:
         """Run calls until the actor exits."""
         if self._actor.groups:
             self._start_groups()
-        self._worker.session.actors.send_by_rounds(yes=True)
+        self._worker.session.actors.batch_calls_per_iteration(enabled=True)
         self._serving = True
         self._schedule_checkpoint()
         try:
@@ -147,7 +147,7 @@ class ActorLoop:
             self._actor.exit(error)
         finally:
             self._serving = False
-            self._worker.session.actors.send_by_rounds(yes=False)
+            self._worker.session.actors.batch_calls_per_iteration(enabled=False)
         self._send_results()
 
     def _start_groups(self) -> None:
@@ -199,7 +199,7 @@ class ActorLoop:
             if not self._sleep(timeout, now):
                 wait_s = -1.0
             self._polled_s = now = monotonic()
-        elif now - self._polled_s >= LOOK_S:
+        elif now - self._polled_s >= POLL_INTERVAL_S:
             self._polled_s, reactor = now, self._reactor
             with reactor.lock:
                 reactor.holder = threading.get_ident()
@@ -241,7 +241,7 @@ class ActorLoop:
 
     def _sleep(self, timeout: float | None, now: float) -> bool:
         """Wait for the mesh, the loop's descriptors or the timeout. Return whether a descriptor may be ready."""
-        return self._reactor.rest(self._idle, self._fd, now + (IDLE_S if timeout is None else timeout))
+        return self._reactor.sleep_for_event_loop(self._idle, self._fd, now + (IDLE_S if timeout is None else timeout))
 
     @property
     def _ended(self) -> bool:
@@ -294,7 +294,7 @@ class ActorLoop:
     def give(self, ref: ObjectRef[Any], future: "asyncio.Future[Any]") -> None:
         """Complete a future of this loop with the value or error of a ref, once that is ready."""
         futures = self._worker.session.futures
-        futures.call_when_there(
+        futures.call_when_ready(
             ref._entry, lambda _: self._resolved.append((future, ref)), closely=False, future=future
         )
 

@@ -330,14 +330,14 @@ class Environment:
         self.program.take_over(self._config)
         _set_variables(self.variables)
         sys.path[:] = ray_mode.stand_in_first(list(dict.fromkeys([*self._path_prefix, *sys.path])))
-        self.return_home()
+        self.restore_directory()
 
-    def return_home(self) -> None:
+    def restore_directory(self) -> None:
         """Change to the directory in which tasks start, because the previous task may have left it."""
         if "working_dir" in self.here:
             os.chdir(self.here["working_dir"])
         elif self._config:
-            self.program.return_home()
+            self.program.restore_directory()
 
     def enter(self, description: dict[str, Any]) -> None:
         """Set up an environment, unless this process has done so. Waits for files, for pip and for other workers.
@@ -404,7 +404,7 @@ class Environment:
         digest, oid, root = package
         if self._program_digest != digest and self.program.lacks(root):
             try:
-                self.program.put_in_place(root, self._working_copy(self._unpacked(digest, oid)))
+                self.program.use_copy(root, self._working_copy(self._unpacked(digest, oid)))
             except RuntimeEnvError as error:  # the task may not need these files
                 print(f"zmesh: continuing without the files next to the script: {error}", file=sys.stderr)
         elif self._program_digest != digest and self.program.elsewhere and fingerprint is not None:
@@ -412,7 +412,7 @@ class Environment:
         self._program_digest = digest
 
     def _replace_outdated(self, digest: str, oid: bytes, root: str, fingerprint: outdated_files.Fingerprint) -> None:
-        doubtful = outdated_files.doubtful_files(root, fingerprint)
+        doubtful = outdated_files.files_to_compare(root, fingerprint)
         if not (doubtful or self.program.uses_copy):
             return
         try:
@@ -431,7 +431,7 @@ class Environment:
                 print(f"zmesh: {problem}, so tasks there run in a copy of the program's files, {path}", file=sys.stderr)
 
         if differing or self.program.uses_copy:  # the copy of an earlier package must not stay in use
-            self.program.put_in_place(root, self._cache.get(f"{_WORK}{digest}-{self._job_id.hex()}-linked", build))
+            self.program.use_copy(root, self._cache.get(f"{_WORK}{digest}-{self._job_id.hex()}-linked", build))
 
     def launch_directory(self, digest: str, oid: bytes) -> str:
         """Return the copy of a package in which a `py_executable` runs. Programs share what it installs there."""

@@ -28,7 +28,7 @@ from zmesh import _system
 from zmesh._base import dataclass as lazy_dataclass
 from zmesh._base.dataclass import dataclass
 from zmesh._runtime.host.processes import fork
-from zmesh._runtime.values import modules
+from zmesh._runtime.values import importability
 from zmesh._runtime.worker.blackbox import BlackBoxes
 from zmesh._wire import codec
 from zmesh._wire.ids import PeerID
@@ -470,7 +470,7 @@ def settle() -> None:
         return
     if "asyncio" in sys.modules:
         importlib.import_module("zmesh._runtime.worker.actor_loop")  # for async actors
-    modules.unimportable()
+    importability.unimportable()
     lazy_dataclass.finish_all()
     codec.learn_all()
     gc.freeze()

@@ -28,8 +28,8 @@ from zmesh._runtime.host.interrupts import defer_if_entering
 from zmesh._runtime.host.processes import describe_status
 from zmesh._runtime.host.rundir import RunDir
 from zmesh._runtime.monitoring import actor_reports, series
-from zmesh._runtime.monitoring.debugger import Debugger, as_bdb_quit, end_at_user
-from zmesh._runtime.monitoring.profiler import Profiles
+from zmesh._runtime.monitoring.debugger import Debugger, as_bdb_quit, trim_bdb_frames
+from zmesh._runtime.monitoring.profiler import Profiler
 from zmesh._runtime.network.local_sockets import ClientSockets
 from zmesh._runtime.output.detached_log import DetachedLog
 from zmesh._runtime.output.worker_streams import WorkerOutput
@@ -44,6 +44,7 @@ from zmesh._runtime.store.client import Store
 from zmesh._runtime.values import arguments as calls
 from zmesh._runtime.values import change_detection, definitions, main_module, pool_globals, serialization, task_errors
 from zmesh._runtime.values.errors import TaskInterrupt
+from zmesh._runtime.values.spawn import install_main
 from zmesh._runtime.worker import exit_handlers, host_errors
 from zmesh._runtime.worker.actor import ActorProcess, Outcome, stream_ended
 from zmesh._runtime.worker.environments import Environment
@@ -93,7 +94,7 @@ class Worker:
         self.directory = run_dir.path
         self._detached_log = DetachedLog(run_dir.path)
         self.sockets = sockets
-        self.store = Store(run_dir.segments_socket(), late=True)
+        self.store = Store(run_dir.segments_socket(), lazy=True)
 
         def show(effect: fx.Show) -> None:
             """Log output that is addressed to this worker, which comes from the detached actors that it owns."""
@@ -113,7 +114,7 @@ class Worker:
             ).note(effect),
         }
         self.reactor = Reactor(
-            self.core, self.sockets, handlers, None, blocking=self.core.blocking, look=self._check_stalled
+            self.core, self.sockets, handlers, None, blocking=self.core.blocking, on_background=self._check_stalled
         )
         self.session: Session = WorkerSession(self)
         self._functions = LoadedFunctions(self.core, self.reactor, self.session.values, lambda spec: self._load(spec))
@@ -131,12 +132,12 @@ class Worker:
         self.core.record_with(self.recorder.record)
         if not self.has_terminal:  # else it is the program's own process
             series.use(self.recorder.series)
-            self.debugger.begin(start.peer, self.current)
-            profiles = Profiles(
+            self.debugger.install(start.peer, self.current)
+            profiler = Profiler(
                 start.peer, self.reactor, lambda: self.running if self.actor is None else self.actor.in_main_thread
             )
-            self.core.looks.offer(
-                ProcessCalls(told=actor_reports.rows, debug=self.debugger.answer, profile=profiles.look)
+            self.core.monitoring.set_process_calls(
+                ProcessCalls(actor_reports=actor_reports.rows, debug=self.debugger.handle_query, profile=profiler.start)
             )
         self.core.rename(start.peer)
         self.store.begin(start.peer)
@@ -159,7 +160,7 @@ class Worker:
             self.reactor.pump(monotonic())
         self.work()
         exit_handlers.finish()
-        if not self.core.end.job_over:  # else no process waits for its last messages
+        if not self.core.shutdown.job_ended:  # else no process waits for its last messages
             self.session.close(linger_ms=1000)
         self.output.linger()
 
@@ -190,11 +191,11 @@ class Worker:
             nonlocal running
             if running is None:
                 running = core.next(monotonic())
-            return running is not None or self._exiting or (core.end.begun and bool(self.session.ending))
+            return running is not None or self._exiting or (core.shutdown.begun and bool(self.session.ending))
 
         while not self._exiting:
             if running is None:
-                if core.end.begun:
+                if core.shutdown.begun:
                     self.session.end_calls()
                 idle.satisfied = False
                 reactor.wait_until(idle, take)
@@ -207,7 +208,7 @@ class Worker:
             with reactor.lock:
                 reactor.holder = me
                 if reactor.unpinned:  # otherwise the result would list its arguments as kept, and an Unpin follow
-                    reactor.drop_noted()
+                    reactor.drop_finalized()
                 core.finished(*outcome, now)
                 running = core.next(now)
                 if core.effects:
@@ -342,7 +343,7 @@ class Worker:
         self.gpus.restore(self.environment.variables)
         self.session.environments.inherit(config, program, description, self.environment.here)
         if self._changes.over:
-            self.environment.return_home()
+            self.environment.restore_directory()
         self._entered_spec, self._changes = spec, change_detection.changes()
 
     def _fetch_package(self, oid: bytes) -> bytes:
@@ -380,7 +381,7 @@ class Worker:
         count = spec.num_returns
         if count == 0:
             return INLINE, calls.NONE, [], 8
-        values = calls.several(value, count, spec.name)
+        values = calls.split_results(value, count, spec.name)
         if isinstance(values, Exception):
             return self.failure(values, spec)
         results = []
@@ -429,7 +430,7 @@ class Worker:
         numpy_versions.add_note(error, self.session, self._numpy_of_program)
         error = as_bdb_quit(error)
         if type(error).__name__ == "BdbQuit":  # by name, to avoid importing bdb
-            end_at_user(error)
+            trim_bdb_frames(error)
             if not (self.has_terminal or error.args):
                 error.args = ("the debugger was quit, or had no terminal: then use breakpoint() and `zmesh debug`",)
         blob = task_errors.pack_error(error, spec.name, self.pid)
@@ -481,8 +482,8 @@ class Worker:
             self.session.environments.job_config = config
             self._numpy_of_program = config.get("numpy", "")
         self.session.join(message.job, config.get("namespace"))
-        self.recorder.belongs(message.job)
-        self.debugger.join(message.job)
+        self.recorder.set_job(message.job)
+        self.debugger.set_job(message.job)
         cpus = max(1, outside_group(message.shape).get("CPU", 0) // UNIT)
         if "ZMESH_KEEP_THREADS" not in os.environ:
             os.environ["OMP_NUM_THREADS"] = str(cpus)
@@ -585,6 +586,6 @@ def _from_async(values: Any) -> Iterator[Any]:
 
 def make_worker(node: PeerID, run_dir: RunDir) -> Worker:
     """Construct the Worker that all workers of a node inherit. Called once, in the forkserver."""
-    main_module.install()
-    change_detection.note_changes()
+    install_main()
+    change_detection.wrap_os_functions()
     return Worker(node, run_dir, ClientSockets(node, run_dir.socket_of))

@@ -18,7 +18,7 @@ from zmesh._core.tasks.execution import Running
 from zmesh._runtime.reactor.reactor import Reactor
 from zmesh._runtime.reactor.view_pin import ViewPin
 from zmesh._runtime.store.client import Store
-from zmesh._runtime.store.wait_for_space import when_full
+from zmesh._runtime.store.wait_for_space import retry_while_full
 from zmesh._runtime.values import arguments as calls
 from zmesh._runtime.values import serialization, task_errors
 from zmesh._runtime.values.errors import build_error
@@ -64,7 +64,7 @@ class TaskArguments:
                 raise build_error(value) if status == ERROR else task_errors.unpack_error(value)
         if isinstance(running.args, Copy):
             raise build_error(running.args.value)
-        return when_full(lambda: self._deserialize(running))
+        return retry_while_full(lambda: self._deserialize(running))
 
     def _deserialize(self, running: Running) -> Arguments:
         values = [self._read_dependency(running, status, value, key) for status, value, key in running.deps]

@@ -4,7 +4,7 @@ from dataclasses import field
 from typing import Annotated, Any
 
 from zmesh._wire.ids import NodeID, ObjectID
-from zmesh._wire.schema import Count, Size, check_of, message
+from zmesh._wire.schema import Count, Size, message, validator_for
 
 _TIME_MAX = 1e12  # seconds since 1970, and sums of seconds
 
@@ -42,7 +42,9 @@ _FILTER_TYPES: dict[str, Any] = {
 
 def invalid_filter(filters: dict[str, Any]) -> str | None:
     """Return the name of the first filter whose value has the wrong type, if any."""
-    return next((name for name, value in filters.items() if not check_of(_FILTER_TYPES.get(name, Any))(value)), None)
+    return next(
+        (name for name, value in filters.items() if not validator_for(_FILTER_TYPES.get(name, Any))(value)), None
+    )
 
 
 def _are_rows(value: Any) -> bool:

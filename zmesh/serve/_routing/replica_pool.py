@@ -4,7 +4,7 @@ import asyncio
 import functools
 import os
 from collections import defaultdict, deque
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from concurrent import futures
 from hashlib import blake2b
 from typing import Any
@@ -59,14 +59,14 @@ class ReplicaPool:
         self.loop = asyncio.get_running_loop()
         self.name, self._on_empty = name, on_empty
         self.replicas: dict[str, RunningReplica] = {}  # {tag: replica}
-        self.settings: dict[str, Any] = {}  # see Controller.entry
+        self.settings: Mapping[str, Any] = {}  # a DeploymentEntry, or empty if the deployment is gone
         self.unavailable_reason = ""  # "" while the deployment exists
         self.waiting: deque[tuple[asyncio.Future[RunningReplica], str]] = deque()  # (waiter, affinity key or "")
         self.hedging: defaultdict[str, HedgingPolicy] = defaultdict(HedgingPolicy)  # by method name
         self._turn = int.from_bytes(os.urandom(2))  # user code may seed `random` identically in every process
         self._reporter = LoadReporter(lambda: len(self.waiting), self._report)
 
-    def update(self, settings: dict[str, Any] | None, why: str) -> None:
+    def update(self, settings: Mapping[str, Any] | None, why: str) -> None:
         """Apply an update from the listener. If `settings` is None, the deployment is gone, for the reason `why`."""
         self.unavailable_reason = why if settings is None else ""
         self.settings = settings or {}

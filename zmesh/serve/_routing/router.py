@@ -20,6 +20,7 @@ from zmesh.exceptions import (
 )
 from zmesh.serve import context
 from zmesh.serve._routing import event_loop
+from zmesh.serve._routing.app_table import AppTable, DeploymentEntry
 from zmesh.serve._routing.replica_pool import (
     ReplicaPool,
 )
@@ -36,12 +37,12 @@ class Router:
         host: The listener's host. If that is another host and it dies, the router changes to another listener.
 
     Attributes:
-        table: {application: its entry}; see `Controller.entry`.
+        table: {application: its entry}.
         closed: The listener is gone, or this process has left the mesh.
     """
 
     def __init__(self, host: str, listener: Any) -> None:
-        self.table: dict[str, Any] = {}
+        self.table: AppTable = {}
         self.closed = False
         self._listener = listener
         self._host = host
@@ -49,7 +50,7 @@ class Router:
         self._id = f"{random.getrandbits(64):x}"
         self._known: dict[tuple[str, str], ReplicaPool] = {}  # {(application, deployment): its replicas}
         self._why = "is not running or was deleted"  # the reason for a missing deployment
-        self._own: dict[str, Any] = {}  # {application: latest entry of the version that this replica belongs to}
+        self._own: AppTable = {}  # {application: latest entry of the version that this replica belongs to}
         self._is_listed = False  # the listener has published that version
         self._first = asyncio.Event()
         self._table_changed = asyncio.Event()
@@ -93,11 +94,12 @@ class Router:
                         return True
         return False
 
-    def _apply_table(self, table: dict[str, Any]) -> None:
+    def _apply_table(self, table: AppTable) -> None:
         self.table = table
         if (me := context.current.replica) is not None and (entry := table.get(me.app_name)) is not None:
-            listed = entry["deployments"].get(me.deployment, {}).get("replicas", ())
-            if me.replica_tag in listed or entry["created_at"] == self._own.get(me.app_name, {}).get("created_at"):
+            settings, own = entry["deployments"].get(me.deployment), self._own.get(me.app_name)
+            is_listed = settings is not None and me.replica_tag in settings["replicas"]
+            if is_listed or (own is not None and entry["created_at"] == own["created_at"]):
                 self._own, self._is_listed = {me.app_name: entry}, True
         for (app, deployment), pool in self._known.items():
             pool.update(self._settings(app, deployment), self._why)
@@ -109,11 +111,11 @@ class Router:
         """Wait until `table` changes."""
         await self._table_changed.wait()
 
-    def _settings(self, app: str, deployment: str) -> dict[str, Any] | None:
+    def _settings(self, app: str, deployment: str) -> DeploymentEntry | None:
         """Return a deployment's settings. A replaced replica finishes its requests within its own version."""
-        own = None if self.closed else self._own.get(app, {}).get("deployments", {}).get(deployment)
-        found: dict[str, Any] | None = self.table.get(app, {}).get("deployments", {}).get(deployment)
-        return own if own and own["replicas"] else found
+        own = None if self.closed or app not in self._own else self._own[app]["deployments"].get(deployment)
+        current = self.table[app]["deployments"].get(deployment) if app in self.table else None
+        return own if own and own["replicas"] else current
 
     def _leave_version(self) -> None:
         """Switch to the current version, because a deployment of a replaced version has no replicas left."""
