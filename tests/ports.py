@@ -2,14 +2,14 @@
 
 import atexit
 
-from zmesh._runtime.host.machine import _claimed, _claims
+from zmesh._runtime.host.machine import _try_claim, _claims
 
 _ports = iter(range(21_000, 26_000, 10))  # nodes and the kernel give out others
 
 
 def free_ports() -> int:
     """Return the first of three free ports in a row, which no other test is given while this process lives."""
-    return next(port for port in _ports if _claimed("127.0.0.1", port))
+    return next(port for port in _ports if _try_claim("127.0.0.1", port))
 
 
 @atexit.register

@@ -37,9 +37,8 @@ def error_class(status: int, value: Any) -> str | None:
     """Return the name of the exception class if the value is a system error."""
     if status != ERROR:
         return None
-    name: str
     name, _, _ = value
-    return name
+    return str(name)
 
 
 def error_text(failure: Failure) -> str:

@@ -349,7 +349,7 @@ def _group_of(record: Record | None) -> bytes:
 
 def ensure_supervisor(node: str) -> Any:
     """Return the supervisor of a host, creating it if necessary."""
-    options = {
+    options: dict[str, Any] = {
         "lifetime": "detached",
         "get_if_exists": True,
         "scheduling_strategy": NodeAffinitySchedulingStrategy(node),

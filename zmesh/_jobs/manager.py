@@ -261,7 +261,7 @@ class JobManager:
         run, order = (record.job_id, record.attempt), record.order
         here = NodeAffinitySchedulingStrategy(self._me)
         others = dict(order.resources)
-        options = {
+        options: dict[str, Any] = {
             "num_cpus": order.num_cpus,
             "num_gpus": others.pop("GPU", 0),
             "memory": others.pop("memory", None),
@@ -310,7 +310,7 @@ def ensure_manager(node: str, timeout_s: float | None = None) -> Any:
 
 def _make(node: str) -> Any:
     """Return this host's job manager. Run it as a task there: a detached actor belongs to the creating host."""
-    options = {
+    options: dict[str, Any] = {
         "lifetime": "detached",
         "get_if_exists": True,
         "num_cpus": 0,

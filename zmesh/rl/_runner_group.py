@@ -47,7 +47,7 @@ class EnvRunnerGroup:
         width: int,
         runner_config: RunnerConfig,
         seed: np.random.SeedSequence,
-        resources: dict[str, float],
+        resources: dict[str, Any],
         timeout_s: float | None = None,
         replaces_failed: bool = False,
         is_portable: bool = False,

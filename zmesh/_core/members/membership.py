@@ -342,7 +342,8 @@ class Membership:
             elif kind == VOUCH:
                 self._suspicions.vouched_for([kind, *fields], now)
             else:
-                node, seq, load, urgent = [*fields, False][:4]  # `urgent` is optional
+                node, seq, load, *optional = fields
+                urgent = next(iter(optional), False)
                 self.loads.news(node, seq, load, urgent is True, now)
 
     def _row_of(self, node: NodeID) -> Row | None:

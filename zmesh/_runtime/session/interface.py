@@ -135,13 +135,14 @@ class SessionInterface(Protocol):
     """Sends requests and waits for entries. See session.py."""
 
     core: ClientCore
-    reactor: Reactor
     store: Store
     job: PeerID
     information: dict[str, Any]
     depth: int
     dropped: deque[Entry]
 
+    @property
+    def reactor(self) -> Reactor: ...
     @property
     def values(self) -> ValuesInterface: ...
     @property

@@ -85,7 +85,7 @@ class TrainController:
         self._gang, self._arguments, self._scaling, self._run = gang, arguments, scaling, run
         self._datasets, self._progress = datasets, progress
         bundle = dict(scaling.bundle)
-        options = {"num_cpus": bundle.pop("CPU", 0), "num_gpus": bundle.pop("GPU", 0)}
+        options: dict[str, Any] = {"num_cpus": bundle.pop("CPU", 0), "num_gpus": bundle.pop("GPU", 0)}
         if "memory" in bundle:
             options["memory"] = bundle.pop("memory")
         self._class = remote(worker).options(**options, resources=bundle)
