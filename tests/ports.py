@@ -2,7 +2,7 @@
 
 import atexit
 
-from zmesh._runtime.host.machine import _try_claim, _claims
+from zmesh._runtime.host.machine import _claims, _try_claim
 
 _ports = iter(range(21_000, 26_000, 10))  # nodes and the kernel give out others
 

@@ -57,6 +57,7 @@ class RemoteFunction(Generic[P, T]):
         self._captured_refs: list[ObjectRef[Any]] = []  # refs used by the function, kept alive while it can be called
         self._group: Any = None  # the placement group in which _spec was registered
         self._captured_globals: Any = None  # the program's globals that were pickled with _spec
+        self._base: RemoteFunction[P, T] | None = None  # has the same options, except for the name
         self._memoized: Any = None  # with memo=: (session, the function's Memo, the RemoteFunction that calls it)
 
     def __call__(self, *args: Any, **kwargs: Any) -> NoReturn:
@@ -84,6 +85,9 @@ class RemoteFunction(Generic[P, T]):
         copy: RemoteFunction[P, T] = RemoteFunction.__new__(RemoteFunction)
         vars(copy).update(vars(self), _call_signature=self._call_signature, _pickles=self._pickles)
         copy._set_options(opts.parse(given, self._options))
+        # Programs often name each task. Without a __qualname__, the base would be named by its repr, and reveal data.
+        if given.get("name") and hasattr(self._function, "__qualname__") and not copy._options.runtime_env:
+            copy._base = (self._base or self) if len(given) == 1 else copy.options(name="")
         return copy
 
     # Any argument may be a ref to a value of its type. The overloads express this for the first three.
@@ -180,13 +184,28 @@ class RemoteFunction(Generic[P, T]):
         return Memo(self._function, opts.memo_folder_of(self._options), self._options.memo_version)
 
     def _register(self, session: "Session") -> None:
-        group = session.group
-        self._spec, self._captured_globals = register_function(
-            session, self._function, self._options, self._returns, group, self._captured_globals, self._pickles
-        )
+        group, base = session.group, self._base
+        if base is None:
+            self._spec, self._captured_globals = register_function(
+                session, self._function, self._options, self._returns, group, self._captured_globals, self._pickles
+            )
+        else:
+            if not base._is_current(session):
+                base._register(session)
+            captured = base._captured_globals  # first: if another thread replaces both, this one is outdated
+            self._spec, self._captured_globals = session.tasks.renamed(base._spec, self._options.name), captured
         self._captured_refs = session.tasks.captured(self._spec)
         self._session = session
         self._group = group
+
+    def _is_current(self, session: "Session") -> bool:
+        """Return whether registering this function again would give the same spec."""
+        return (
+            self._session is session
+            and self._group is session.group
+            and self._pickles.is_current(self._captured_globals)
+            and session.tasks.has_current_context(self._spec)
+        )
 
     def __reduce__(self) -> tuple[Any, ...]:
         options = self._options

@@ -63,6 +63,7 @@ class Spec:
     __slots__ = (
         "__weakref__",
         "alone",
+        "base",
         "blob",
         "defined",
         "digest",
@@ -126,6 +127,7 @@ class Spec:
         self.peak_s: float | None = None
         self.least_s = inf  # the decayed minimum of what workers report, which is not inflated by a busy host
         self.siblings: Siblings | None = None
+        self.base: Spec | None = None  # the spec of which this one is a renamed copy
         self.fallbacks = list(fallbacks)  # shapes to try in order if no node can provide this one
         self.made_at = made_at  # file:line of its first call
         self.stores = False  # it has returned a large result, so its call sites are worth recording
@@ -147,16 +149,28 @@ class Spec:
             self.peak_s, self.least_s = self.siblings.peak_s, self.siblings.least_s
         return self.peak_s
 
+    def renamed(self, index: int, name: str, made_at: str) -> "Spec":
+        """Return a copy of this spec with a new index and name."""
+        spec = self._copy(index)
+        spec.base, spec.name, spec.made_at, spec.fallbacks = self, name, made_at, list(self.fallbacks)
+        spec.round_robin = self.round_robin and RoundRobin(spec)
+        spec.inherit_times()
+        return spec
+
     def placed(self, index: int, host: str) -> "Spec":
         """Return a copy of this spec with a new index, bound to the node constraint `host`."""
+        spec = self._copy(index)
+        spec.host = host
+        spec.shape = self.shape | {host: 1}
+        spec.shape_key = shape_key(spec.shape)
+        return spec
+
+    def _copy(self, index: int) -> "Spec":
         spec = Spec.__new__(Spec)
         for name in Spec.__slots__:
             if name != "__weakref__":
                 setattr(spec, name, getattr(self, name))
         spec.index = index
-        spec.host = host
-        spec.shape = self.shape | {host: 1}
-        spec.shape_key = shape_key(spec.shape)
         return spec
 
 
@@ -398,6 +412,7 @@ class Thief:
     """A worker attached to this client, for one shape."""
 
     __slots__ = (
+        "accepts_renamed",
         "alone",
         "closing",
         "credit_s",
@@ -419,6 +434,7 @@ class Thief:
     ) -> None:
         self.peer = peer
         self.is_remote = is_remote  # on another host
+        self.accepts_renamed = False  # see messages.Steal
         self.epoch = epoch
         self.queue = queue
         self.credit_s = credit_s

@@ -238,6 +238,12 @@ class ClientCore:
             self.unschedulable.add(spec.shape_key, failure)
         return spec
 
+    def rename_spec(self, base: Spec, name: str, made_at: str) -> Spec:
+        """Register a copy of a spec under another name."""
+        spec = base.renamed(self.specs.next_index, short_name(name), made_at)
+        self.specs.add(spec)
+        return spec
+
     def ask_status(self, node: NodeID | None = None, *, brief: bool = False) -> Entry:
         """Request the status of the local node or another member. The returned entry resolves to a dict."""
         ticket = self.tickets.ask()

@@ -17,9 +17,10 @@ Known = dict[int, ref[Spec]]  # {spec index: function} sent to a worker; weak, s
 class Batch:
     """A message being built. `specs` and `tasks` are the fields of Work and Call; `size` estimates their bytes."""
 
-    __slots__ = ("size", "specs", "tasks")
+    __slots__ = ("_accepts_renamed", "size", "specs", "tasks")
 
-    def __init__(self) -> None:
+    def __init__(self, accepts_renamed: bool = False) -> None:
+        self._accepts_renamed = accepts_renamed
         self.specs: list[Any] = []
         self.tasks: list[TaskRecord] = []
         self.size = 0
@@ -39,12 +40,19 @@ class Batch:
 
     def _add_spec(self, spec: Spec, known: Known) -> None:
         """Add a function, and make the worker drop those that this process no longer references."""
+        base = spec.base if self._accepts_renamed else None
+        if base is not None and base.index not in known:
+            self._add_spec(base, known)
+        size = len(spec.blob if base is None else spec.name)
         # Searching for them with each of thousands of small functions would take quadratic time.
-        is_due = len(spec.blob) > SMALL_BYTES_MAX or not spec.index % (len(known) // SEARCHED_PER_SPEC + 1)
+        is_due = size > SMALL_BYTES_MAX or not spec.index % (len(known) // SEARCHED_PER_SPEC + 1)
         unused = [index for index, spec_ref in known.items() if spec_ref() is None] if is_due else []
         for index in unused:
             del known[index]
             self.specs.append((index,))
         known[spec.index] = ref(spec)
-        self.specs.append((spec.index, spec.job, spec.name, spec.num_returns, spec.options, spec.digest, spec.blob))
-        self.size += len(spec.blob)
+        if base is None:
+            self.specs.append((spec.index, spec.job, spec.name, spec.num_returns, spec.options, spec.digest, spec.blob))
+        else:
+            self.specs.append((spec.index, base.index, spec.name))
+        self.size += size

@@ -43,6 +43,10 @@ class WorkSpec:
         self.longest_s = 0.0  # the longest run since the last Done
         self.calls = 0
 
+    def renamed(self, index: int, name: str) -> "WorkSpec":
+        """Return a copy with a new index and name, which has not run yet."""
+        return WorkSpec((index, self.job, name, self.num_returns, self.options, self.digest, self.blob))
+
     def ran(self, seconds: float) -> None:
         """Record the duration of one run."""
         self.calls += 1

@@ -117,7 +117,7 @@ class Attachment:
         if not is_remote and message.victim not in self._links:
             self._link(message.victim)
         credit_s = REMOTE_CREDIT_S if is_remote else CREDIT_S
-        self._effects.append(Send(message.victim, Steal(message.epoch, message.shape, credit_s)))
+        self._effects.append(Send(message.victim, Steal(message.epoch, message.shape, credit_s, accepts_renamed=True)))
 
     def _link(self, victim: PeerID) -> None:
         """Open a link, which then stays: a second one to the same victim could overtake the first."""
@@ -177,12 +177,13 @@ class Attachment:
         if peer != self.victim:
             return
         for record in message.specs:
-            index, *definition = record
-            if not definition:
-                self._forget(index)
-            else:
-                spec = self._specs[index] = WorkSpec(record)
-                self._digests[spec.digest] = self._digests.get(spec.digest, 0) + 1
+            match record:
+                case (index,):
+                    self._forget(index)
+                case (index, base_index, name):
+                    self._learn(self._specs[base_index].renamed(index, name))
+                case _:
+                    self._learn(WorkSpec(record))
         self._queue.extend(message.tasks)
         self._arguments.fetch(peer, message.tasks)
         if self.blocked or self.victim_dead:
@@ -192,9 +193,13 @@ class Attachment:
         elif self._stalled:
             self._give_back_stalled()
 
+    def _learn(self, spec: WorkSpec) -> None:
+        self._specs[spec.index] = spec
+        self._digests[spec.digest] = self._digests.get(spec.digest, 0) + 1
+
     def _forget(self, index: int) -> None:
         """Forget a function, unless a task is queued here that its victim has given up."""
-        if index in self._specs and all(spec_index_of(task) != index for task in self._queue):
+        if index in self._specs and index not in map(spec_index_of, self._queue):
             gone = self._specs.pop(index)
             self._digests[gone.digest] -= 1
             if not self._digests[gone.digest]:

@@ -316,7 +316,7 @@ class Victim:
         queue, leased, host_filter = thief.queue, thief.leased, self.host_filter
         if thief.closing or thief.paused or thief.alone:
             return
-        batch = Batch()
+        batch = Batch(thief.accepts_renamed)
         tasks = batch.tasks
         load_s, credit_s = thief.load_s, thief.credit_s
         # Limit the thief to its share of the queue: the last call may have been short by chance, and more workers may

@@ -21,6 +21,7 @@ class PickledFunction:
     digest: bytes
     captured: CapturedGlobals
     modules: list[str]  # the heavy packages that it refers to
+    retry_classes: Any
     context: tuple[Any, ...]  # what the pickle depends on besides the captured globals
     siblings: Siblings
 
@@ -32,20 +33,36 @@ class FunctionCache:
         self._latest: PickledFunction | None = None
         self._name = ""
 
+    def is_current(self, captured: CapturedGlobals | None) -> bool:
+        """Return whether `captured` belongs to the latest pickle, and nothing in that has changed."""
+        latest = self._latest
+        if latest is None or latest.captured is not captured:
+            return False
+        return latest.context == _context() and not latest.captured.outdated(exactly=True)
+
     def pickle(self, function: Any, retry_classes: Any, name: str, previous: CapturedGlobals | None) -> PickledFunction:
         """Return the function with the current values of its variables. Raises SerializationError."""
         latest = self._latest
-        by_value: set[str] = getattr(sys.modules.get("cloudpickle"), "list_registry_pickle_by_value", set)()
-        context = retry_classes, by_value, change_detection.edited_modules()
-        if latest is not None and latest.context == context and not latest.captured.outdated(exactly=True):
+        if latest is not None and latest.retry_classes == retry_classes and self.is_current(latest.captured):
             return latest
-        captured = CapturedGlobals(previous)
+        context, captured = _context(), CapturedGlobals(previous)
         blob, captured.refs = serialization.dumps_function((function, retry_classes), name, captured)
         parts = function if isinstance(function, tuple) else (function,)  # of an actor: its class, and a description
         modules = preload.heavy_modules((*parts, *captured.used.values()))
         self._name = self._name or name
         pickled = PickledFunction(
-            blob, blake2b(blob, digest_size=16).digest(), captured, modules, context, Siblings(self._name)
+            blob,
+            blake2b(blob, digest_size=16).digest(),
+            captured,
+            modules,
+            retry_classes,
+            context,
+            Siblings(self._name),
         )
         self._latest = None if captured.refs or len(blob) > CACHED_BYTES_MAX else pickled
         return pickled
+
+
+def _context() -> tuple[Any, ...]:
+    by_value: set[str] = getattr(sys.modules.get("cloudpickle"), "list_registry_pickle_by_value", set)()
+    return by_value, change_detection.edited_modules()

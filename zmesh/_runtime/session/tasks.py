@@ -100,6 +100,26 @@ class Tasks:
             self._mark_recent(spec)
         return spec, captured
 
+    def has_current_context(self, spec: Spec) -> bool:
+        """Return whether a spec has the job, directory and environment that a new one without a runtime_env gets."""
+        environments = self._session.environments
+        return (
+            spec.job == self._session.job
+            and spec.options.get("place") == environments.task_context()
+            and spec.options.get("env") == environments.of_task(None)
+        )
+
+    def renamed(self, base: Spec, name: str) -> Spec:
+        """Return a spec that differs from `base` only in its name. Workers receive the function once for all names."""
+        self._session.check_open()
+        with self._reactor.lock:
+            spec = self._specs.get((base.index, name))
+            if spec is None:
+                spec = self._specs[base.index, name] = self._core.rename_spec(base, name, calls.call_site())
+            spec.held, spec.defined = base.held, base.defined
+            self._mark_recent(spec)
+        return spec
+
     def _mark_recent(self, spec: Spec) -> None:
         """Make a spec the most recent one, and drop the oldest ones beyond the limits. Requires the lock."""
         recent = self._recent

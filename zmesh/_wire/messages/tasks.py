@@ -50,7 +50,7 @@ def unpack_result(result: Result) -> tuple[int, int, int, Any, list[ObjectID] | 
     if len(result) == RESULT_FIELDS:
         seq, attempt, status, value = result
         return seq, attempt, status, value, None
-    return result[:5]  # a newer release may append fields
+    return result
 
 
 def _is_return_value(record: Any) -> bool:
@@ -91,11 +91,15 @@ def _is_result(record: Any) -> bool:
 
 @message(26)
 class Steal:
-    """Thief to victim: request about `credit_s` seconds of work of this shape. Stays pending until there is work."""
+    """Thief to victim: request about `credit_s` seconds of work of this shape. Stays pending until there is work.
+
+    `accepts_renamed` says whether the thief understands the short form of a renamed spec; see Work.
+    """
 
     epoch: int
     shape: Shape
     credit_s: float
+    accepts_renamed: bool = False
 
 
 @message(27)
@@ -103,8 +107,9 @@ class Work:
     """Victim to thief: tasks to run.
 
     `specs` has `[index, job, name, num_returns, options, digest, function]`, each sent once per attachment.
-    `num_returns` is -1 for a stream, and `[index]` alone evicts a spec. `tasks` has `[seq, attempt, spec index, depth,
-    arguments, dependencies?]`. `arguments` is bytes, or `[segment, nbytes, producer, seq]` of an object of the victim.
+    `num_returns` is -1 for a stream. `[index, earlier index, name]` is a renamed copy of a spec, and `[index]` alone
+    evicts one. `tasks` has `[seq, attempt, spec index, depth, arguments, dependencies?]`.
+    `arguments` is bytes, or `[segment, nbytes, producer, seq]` of an object of the victim.
     A dependency is `[status, value, key]`. The key identifies it in `Done.kept`: an ObjectID if the node counts the
     object, `[seq, index]` if only the victim does, and nil if it is not in the store.
     """
