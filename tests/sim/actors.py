@@ -86,7 +86,7 @@ class ActorCode:
             self.when_here(process, late)
 
         def make() -> None:
-            failure = next(filter(None, map(core.locations.stay, there)), None)
+            failure = next(filter(None, map(core.locations.adopt_copy, there)), None)
             if failure is not None:
                 end(m.ERROR, (failure[0], f"the actor {code['name']!r} cannot be made: {failure[1]}", {}), [])
                 return

@@ -106,7 +106,7 @@ class ActorState(Workload):
     def write(self, version):
         checkpoints = self.start()
         self.version = version
-        checkpoints.called()
+        checkpoints.call_finished()
         if checkpoints.due == float("inf"):  # it will not try again
             assert self.read() == version, "an idle actor gave up saving its state"
 

@@ -171,7 +171,7 @@ def test_node_affinity_and_labels_select_the_node(three: list[lifecycle.RunningN
 
 @pytest.mark.slow
 def test_spread_scheduling_is_round_robin(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
-    for wait in ("LOOK_S", "NO_ROOM_S"):  # otherwise a slow host would be skipped
+    for wait in ("REBALANCE_INTERVAL_S", "REASSIGN_AFTER_S"):  # otherwise a slow host would be skipped
         monkeypatch.setattr(spreading, wait, HANGS_S)
     hosts = [nodes.start(num_cpus=2) for _ in range(3)]
     nodes.await_members(hosts[0], 3)

@@ -610,7 +610,7 @@ def test_node_death_raises_in_every_waiting_thread(tmp_path: pathlib.Path) -> No
 
 
 def test_shutdown_does_not_wait_for_a_dead_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shutdown, "ANSWER_S", 600.0)
+    monkeypatch.setattr(shutdown, "REPLY_TIMEOUT_S", 600.0)
     zmesh.shutdown()
     context = zmesh.init("local", num_cpus=1)
     ref = nap.remote(60)
