@@ -98,5 +98,5 @@ def test_help_imports_no_session() -> None:
     """--help must be fast, so it imports no heavy module."""
     code = "import sys; from zmesh_cli.main import main; main(['--help'], standalone_mode=False); print(*sys.modules)"
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
-    heavy = re.findall(r"\b(?:zmq|numpy|msgpack|cloudpickle|asyncio|zmesh\.core\S*|zmesh\.runtime\S*)\b", result.stdout)
+    heavy = re.findall(r"\b(?:zmq|numpy|msgpack|cloudpickle|asyncio|zmesh\._core|zmesh\._runtime)\b", result.stdout)
     assert heavy == []
