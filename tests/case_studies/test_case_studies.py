@@ -8,10 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.case_studies.settings import DOCS, TIMEOUT_S
 from zmesh.cluster_utils import Cluster
-
-DOCS = Path(__file__).resolve().parents[2] / "docs"
-TIMEOUT_S = 280
 
 pytestmark = pytest.mark.slow
 

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.case_studies.test_case_studies import DOCS, TIMEOUT_S
+from tests.case_studies.settings import DOCS, TIMEOUT_S
 
 pytestmark = pytest.mark.slow
 

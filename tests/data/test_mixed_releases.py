@@ -3,7 +3,7 @@
 import pytest
 
 from tests.releases.history import extract_release
-from tests.releases.test_upgrades import CURRENT, SHARE_A_MESH, host  # noqa: F401
+from tests.releases.host import CURRENT, SHARE_A_MESH, temporary_host
 
 pytestmark = pytest.mark.slow
 pytest.importorskip("pyarrow", reason="in the extra `data`")
@@ -38,8 +38,14 @@ assert [row["at"].hour for row in both.sort("at").take_all()] == [9, 9]
 """
 
 
+@pytest.fixture
+def host():
+    with temporary_host() as host:
+        yield host
+
+
 @pytest.mark.parametrize("commit", SHARE_A_MESH)
-def test_a_dataset_runs_during_a_rolling_upgrade(host, commit, tmp_path):  # noqa: F811
+def test_a_dataset_runs_during_a_rolling_upgrade(host, commit, tmp_path):
     released = extract_release(commit, tmp_path)
     host.up(released, "old", "--resources", '{"old": 1}')
     assert "this dataset needs a host with zmesh" in host.python(CURRENT, "-c", PROGRAM, "old").stderr

@@ -1,74 +1,28 @@
 """Real nodes and programs of earlier releases, taken from the history, beside those of this one."""
 
-import json
-import os
 import re
 import shutil
 import subprocess
 import sys
-import tempfile
 from pathlib import Path
 
 import pytest
 
 import zmesh
 from tests.releases.history import ROOT, extract_release
+from tests.releases.host import CURRENT, SHARE_A_MESH, temporary_host
 from tests.until import until
 
-SHARE_A_MESH = {"7d573ba2": "0.2.0"}  # {commit: version} of the releases that use the current protocol
-CURRENT = ""  # stands for the directory of this release, which is installed
 BOTH = re.compile(rf"(?s)(?=.*zmesh 0\.1\.0\.dev0)(?=.*zmesh {re.escape(zmesh.__version__)})")
 PROGRAM = "import sys, zmesh; zmesh.init(*sys.argv[1:]); print(zmesh.get(zmesh.remote(abs).remote(-1)))"
 
 pytestmark = pytest.mark.slow
 
 
-class Host:
-    """Runs commands and programs of any release, with one runtime directory and one key."""
-
-    def __init__(self, home):
-        self.home = home
-        Path(home, "run").mkdir(0o700)
-
-    def environment(self, release):
-        places = {"XDG_RUNTIME_DIR": f"{self.home}/run", "XDG_CONFIG_HOME": f"{self.home}/config"}
-        return os.environ | places | {"PYTHONPATH": str(release)}
-
-    def python(self, release, *arguments):
-        return subprocess.run(
-            [sys.executable, *arguments],
-            cwd=self.home,
-            env=self.environment(release),
-            capture_output=True,
-            text=True,
-            timeout=120,
-            check=False,
-        )
-
-    def zmesh(self, release, *arguments):
-        return self.python(release, "-c", "from zmesh_cli.main import main; main(prog_name='zmesh')", *arguments)
-
-    def up(self, release, name, *options):
-        """Start a node, and return its address."""
-        done = self.zmesh(release, "up", "--name", name, "--num-cpus", "1", *options)
-        assert done.returncode == 0, done.stderr
-        return re.search(r"address (\S+:\d+)", done.stdout)[1]
-
-    def status(self, name):
-        done = self.zmesh(CURRENT, "status", "--node", name, "--json")
-        assert done.returncode == 0, done.stderr
-        return json.loads(done.stdout)
-
-    def close(self):
-        assert self.zmesh(CURRENT, "down", "--all", "--now").returncode == 0
-
-
 @pytest.fixture
 def host():
-    with tempfile.TemporaryDirectory(prefix="zt-") as home:
-        host = Host(home)
+    with temporary_host() as host:
         yield host
-        host.close()
 
 
 @pytest.fixture(scope="module", params=["b710b078", "8ba8d941"])

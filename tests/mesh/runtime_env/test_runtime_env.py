@@ -13,8 +13,8 @@ import pytest
 
 import zmesh
 from tests.mesh.nodes import Nodes, on
-from tests.runtime.worker.test_environments import wheel
 from tests.until import until
+from tests.wheels import wheel
 from zmesh.exceptions import ConfigError, RuntimeEnvError, TaskCancelledError
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 

@@ -10,12 +10,12 @@ import sys
 import sysconfig
 import threading
 import time
-import zipfile
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from tests.wheels import wheel
 from zmesh._options import archives
 from zmesh._options import environments as envs
 from zmesh._runtime.worker import environments
@@ -57,20 +57,6 @@ def release(cache: Cache) -> None:
     for fd in cache._used.values():
         os.close(fd)
     cache._used.clear()
-
-
-def wheel(directory: pathlib.Path, name: str = "tiny", version: str = "1.0", body: str = "VALUE = 7\n") -> str:
-    """Write a wheel with one module, as any build tool would."""
-    path = directory / f"{name}-{version}-py3-none-any.whl"
-    about = f"{name}-{version}.dist-info"
-    with zipfile.ZipFile(path, "w") as archive:
-        archive.writestr(f"{name}.py", body)
-        archive.writestr(f"{about}/METADATA", f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n")
-        archive.writestr(
-            f"{about}/WHEEL", "Wheel-Version: 1.0\nGenerator: us\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
-        )
-        archive.writestr(f"{about}/RECORD", "")
-    return str(path)
 
 
 def packed(directory: pathlib.Path, *, module: bool = False) -> tuple[str, bytes]:
