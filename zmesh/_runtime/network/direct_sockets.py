@@ -13,13 +13,13 @@ import zmq
 
 from zmesh._core import effects as fx
 from zmesh._core.links.direct_links import DirectLinks
-from zmesh._runtime.network.curve import CurveKeys, curve_keys, secure_client
+from zmesh._runtime.network.curve import CurveKeys, curve_keys
 from zmesh._runtime.network.keyring import KEYS_MAX, Keyring
 from zmesh._runtime.network.link_frames import ack_header, parcel_header, read_ack, read_parcel
 from zmesh._runtime.network.local_sockets import ClientSockets
-from zmesh._runtime.network.mesh_sockets import CONTROL_BYTES_MAX, DIRECT_LINK_ID, Dialled
+from zmesh._runtime.network.mesh_sockets import CONTROL_BYTES_MAX, DIRECT_LINK_ID, Dialled, open_client
 from zmesh._runtime.network.monitors import read_event
-from zmesh._runtime.network.tcp import CONNECT_MS, endpoint, process_events, receive, send, tune
+from zmesh._runtime.network.tcp import CONNECT_MS, endpoint, process_events, receive, send
 from zmesh._wire.ids import NodeID
 from zmesh.exceptions import ConfigError
 
@@ -92,21 +92,15 @@ class DirectSockets:
 
     def _open(self, effect: fx.DialNode, key: CurveKeys) -> Dialled | None:
         """Return a new, unconnected socket with its monitor, or None if the process is out of descriptors."""
-        host, _ = effect.address
-        socket = None
-        try:
-            socket = tune(self._sockets.context.socket(zmq.DEALER), host, CONTROL_BYTES_MAX)
+        dialled = open_client(self._sockets.context, zmq.DEALER, effect.address, CONTROL_BYTES_MAX, key)
+        if dialled is not None:
+            socket = dialled.socket
             socket.routing_id = DIRECT_LINK_ID + effect.token
             socket.immediate = True
             socket.connect_timeout = CONNECT_MS
             socket.sndhwm = 0
             socket.rcvhwm = 0
-            secure_client(socket, key)
-            return Dialled(socket, effect.address)
-        except zmq.ZMQError:
-            if socket is not None:
-                socket.close(linger=0)
-            return None
+        return dialled
 
     def _close(self, node: NodeID) -> None:
         dialled = self._dialled.pop(node, None)

@@ -16,7 +16,7 @@ import zmq
 
 from zmesh._core.effects import Address
 from zmesh._core.timers import Timers
-from zmesh._runtime.network.curve import CurveKeys, secure_client
+from zmesh._runtime.network.curve import CurveKeys
 from zmesh._runtime.network.link_frames import (
     GOSSIP,
     LinkHandlers,
@@ -30,12 +30,14 @@ from zmesh._runtime.network.mesh_sockets import (
     CONTROL_BYTES_MAX,
     DIAL_BYTES,
     GUEST_ID,
+    NO_DESCRIPTORS,
     OTHER_KEY,
     REJECTIONS_MAX,
     Dialled,
+    open_client,
 )
 from zmesh._runtime.network.monitors import read_event
-from zmesh._runtime.network.tcp import CONNECT_MS, endpoint, process_events, receive, send, tune
+from zmesh._runtime.network.tcp import CONNECT_MS, endpoint, process_events, receive, send
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID
 
 RELAY_TIMEOUT_S = 3.0  # time for a member to respond before the next one is tried
@@ -107,13 +109,16 @@ class GuestSockets:
             self._timer = self._timers.set(now + PAUSE_S, self._dial_next)
             return
         (host, port), key = self._untried.pop(0)
-        socket = tune(self._context.socket(zmq.DEALER), host, CONTROL_BYTES_MAX)
+        self._uplink = open_client(self._context, zmq.DEALER, (host, port), CONTROL_BYTES_MAX, key)
+        if self._uplink is None:
+            self._lose_relay(NO_DESCRIPTORS)
+            self._timer = self._timers.set(now + PAUSE_S, self._dial_next)
+            return
+        socket = self._uplink.socket
         socket.routing_id = GUEST_ID + self._me + os.urandom(DIAL_BYTES)
         socket.immediate = True
         socket.connect_timeout = CONNECT_MS
         socket.sndhwm = socket.rcvhwm = 0
-        secure_client(socket, key)
-        self._uplink = Dialled(socket, (host, port))
         with contextlib.suppress(zmq.ZMQError):  # if the host name is unknown, it never connects
             socket.connect(endpoint(host, port))
         self.changed = self._touched = True

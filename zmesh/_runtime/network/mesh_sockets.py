@@ -60,6 +60,8 @@ OTHER_KEY = (
     "key with `zmesh key export` and `zmesh key import`"
 )
 NO_HANDSHAKE = "it accepted the connection, but did not complete the handshake: check the port"
+NO_DESCRIPTORS = "cannot connect to other hosts, because too many files are open: raise `ulimit -n`"
+RESUBSCRIBE_S = 1.0  # between attempts to open the subscriptions for which there was no descriptor
 REJECTIONS_MAX = 3  # after this many consecutive failed handshakes, the key is assumed wrong
 PENDING_GOSSIP_MAX = 4  # membership messages that wait for a connection; they are repeated anyway
 
@@ -125,6 +127,22 @@ class Dialled:
         self.socket.close(linger=0)
 
 
+def open_client(
+    context: Any, socket_type: int, address: Address, bytes_max: int, key: CurveKeys, more_events: int = 0
+) -> Dialled | None:
+    """Return a new, unconnected socket with its monitor, or None if the process is out of descriptors."""
+    host, _ = address
+    socket = None
+    try:
+        socket = tune(context.socket(socket_type), host, bytes_max)
+        secure_client(socket, key)
+        return Dialled(socket, address, more_events)
+    except zmq.ZMQError:
+        if socket is not None:
+            socket.close(linger=0)
+        return None
+
+
 class MeshSockets:
     """Control and gossip of one node.
 
@@ -155,6 +173,10 @@ class MeshSockets:
         self._key_ids: dict[NodeID, str] = {}  # {member: ID of its server key}
         self._handlers = handlers
         self.relay_for: Callable[[NodeID], NodeID] = lambda node: b""  # see _core/links/detours.py
+        self.warn: Callable[[str], None] = lambda text: None
+        self._lacks_descriptors = False
+        self._postponed: dict[NodeID, Address] = {}  # subscriptions for which there was no descriptor
+        self._resubscribe_s = 0.0
         self._addresses: dict[NodeID, Address] = {}  # {member: its address}; dialled with the first message
         self._nodes: dict[NodeID, Dialled] = {}  # control connections
         self._seeds: dict[Address, Dialled] = {}  # control connections to addresses with an unknown NodeID
@@ -229,19 +251,29 @@ class MeshSockets:
 
     # Dialling.
 
+    def _open(self, socket_type: int, address: Address, bytes_max: int, key: CurveKeys) -> Dialled | None:
+        dialled = open_client(self._context, socket_type, address, bytes_max, key, zmq.EVENT_CONNECTED)
+        if dialled is None and not self._lacks_descriptors:
+            self.warn(NO_DESCRIPTORS)
+        self._lacks_descriptors = dialled is None
+        return dialled
+
     def _dial(
         self, table: dict[Any, Dialled], key: Any, node: NodeID, address: Address, kind: bytes = ROUTING_ID
-    ) -> Dialled:
+    ) -> Dialled | None:
+        """Open a control connection. Return None if there is no descriptor; the next message then dials again."""
         host, port = address
-        socket = tune(self._context.socket(zmq.DEALER), host, CONTROL_BYTES_MAX)
+        attempt = table[key].attempt + 1 if key in table else 0
+        self._hang_up(table, key)
+        dialled = self._open(zmq.DEALER, address, CONTROL_BYTES_MAX, self._key_of(node, attempt))
+        if dialled is None:
+            return None
+        socket = dialled.socket
         socket.routing_id = kind + self._me + os.urandom(DIAL_BYTES)
         socket.immediate = True
         socket.connect_timeout = CONNECT_MS
         socket.sndhwm = 0  # the link limits the number of unacknowledged messages; a full pipe would drop some
-        attempt = table[key].attempt + 1 if key in table else 0
-        self._hang_up(table, key)
-        secure_client(socket, self._key_of(node, attempt))
-        dialled = table[key] = Dialled(socket, address, zmq.EVENT_CONNECTED)
+        table[key] = dialled
         dialled.attempt, dialled.kind = attempt, kind
         with contextlib.suppress(zmq.ZMQError):  # if the host name is unknown, it never connects
             socket.connect(endpoint(host, port))
@@ -249,7 +281,7 @@ class MeshSockets:
         self.changed = True
         return dialled
 
-    def _dial_seed(self, address: Address, kind: bytes) -> Dialled:
+    def _dial_seed(self, address: Address, kind: bytes) -> Dialled | None:
         if len(self._seeds) >= SEEDS_MAX:
             self._hang_up(self._seeds, next(iter(self._seeds)))
         return self._dial(self._seeds, address, b"", address, kind)
@@ -294,7 +326,7 @@ class MeshSockets:
         self._connection_to(node)
 
     def _connection_to(self, node: NodeID) -> Dialled | None:
-        """Return the connection to a node, and dial if there is none; None if its address is unknown."""
+        """Return the connection to a node, and dial if there is none; None if it cannot be dialled."""
         dialled = self._nodes.get(node)
         if dialled is None and node in self._addresses and node != self._me:
             dialled = self._dial(self._nodes, node, node, self._addresses[node])
@@ -305,13 +337,16 @@ class MeshSockets:
         known = self._publishers.get(node)
         if known is not None and known.address == address:
             return
-        self._hang_up(self._publishers, node)
+        self.unsubscribe(node)
         host, port = address
-        socket = tune(self._context.socket(zmq.SUB), host, GOSSIP_BYTES_MAX)
+        dialled = self._open(zmq.SUB, address, GOSSIP_BYTES_MAX, self._key_of(node))
+        if dialled is None:
+            self._postponed[node] = address
+            return
+        self._publishers[node] = dialled
+        socket = dialled.socket
         socket.rcvhwm = 1024
         socket.subscribe(b"")
-        secure_client(socket, self._key_of(node))
-        dialled = self._publishers[node] = Dialled(socket, address, zmq.EVENT_CONNECTED)
         with contextlib.suppress(zmq.ZMQError):
             socket.connect(endpoint(host, port + 1))
         self._subscriptions[socket.getsockopt(zmq.FD)] = dialled
@@ -320,6 +355,7 @@ class MeshSockets:
 
     def unsubscribe(self, node: NodeID) -> None:
         """Stop receiving what a node publishes."""
+        self._postponed.pop(node, None)
         self._hang_up(self._publishers, node)
 
     # Sending.
@@ -343,7 +379,7 @@ class MeshSockets:
             dialled = self._seeds.get(address)
             if dialled is None or dialled.kind != kind:  # a node of another release may have had this address
                 dialled = self._dial_seed(address, kind)
-        if not self._send(dialled, (GOSSIP, frame)):
+        if dialled is not None and not self._send(dialled, (GOSSIP, frame)):
             dialled.pending_gossip = [*dialled.pending_gossip[-PENDING_GOSSIP_MAX + 1 :], frame]
 
     def post(self, link: bytes, epoch: int, seq: int, ack: int, more: bool, ids: bytes, frame: bytes) -> bool:
@@ -430,6 +466,10 @@ class MeshSockets:
 
     def drain(self) -> bool:
         """Read the sockets that may have messages. Return whether more may be waiting."""
+        if self._postponed and monotonic() >= self._resubscribe_s:
+            self._resubscribe_s = monotonic() + RESUBSCRIBE_S
+            for node, address in list(self._postponed.items()):
+                self.subscribe(node, address)
         touched, self._touched = self._touched, {}
         for fd in touched:
             read = self._readers.get(fd)
@@ -569,7 +609,8 @@ class MeshSockets:
         """Dial a seed again with the next key, as it has refused the last one."""
         failures, pending_gossip = dialled.failures, dialled.pending_gossip
         replacement = self._dial(self._seeds, dialled.address, b"", dialled.address)
-        replacement.failures, replacement.pending_gossip = failures, pending_gossip
+        if replacement is not None:
+            replacement.failures, replacement.pending_gossip = failures, pending_gossip
 
     def seed_state(self, seeds: list[Address]) -> str:
         """Return the state of the connections to seeds. May take seconds."""
@@ -577,7 +618,7 @@ class MeshSockets:
         for seed in seeds:
             dialled = self._seeds.get(seed)
             if dialled is None:
-                states.append("not dialled")
+                states.append(NO_DESCRIPTORS if self._lacks_descriptors else "not dialled")
             elif dialled.connected:
                 states.append("connected, but received no response")
             elif dialled.failures:

@@ -149,6 +149,7 @@ class Mesh:
         if not self.guest:
             sockets = MeshSockets(self._context, self._authenticator, node, self._host, self._port, keys, handlers)
             sockets.relay_for = self._relay_for
+            sockets.warn = lambda text: log_line(f"zmesh node: {text}")
             return sockets
         return GuestSockets(
             self._context, node, self._seeds, keys, handlers, self._timers, settings["guest"], self._relay_found
