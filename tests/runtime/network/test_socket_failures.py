@@ -7,7 +7,9 @@ import pytest
 import zmq
 
 from tests.runtime.network.support import A, B, Peer, new_keys, until
-from zmesh._runtime.network import mesh_sockets
+from tests.runtime.network.test_bulk import Side, run_until
+from zmesh._runtime.network import bulk_server, mesh_sockets
+from zmesh.exceptions import ConfigError
 
 
 @pytest.fixture
@@ -35,3 +37,30 @@ def test_connections_are_made_once_there_are_descriptors_again(peers, monkeypatc
     a.sockets.warn.assert_called_once_with(mesh_sockets.NO_DESCRIPTORS)
     until(lambda: a.sockets.post_ack(B, 1, 1, False), a, b)
     until(lambda: b.sockets.publish(b"news") or a.events_of("gossip"), a, b)
+
+
+@pytest.fixture
+def sides():
+    keys = new_keys()
+    a, b = Side(b"a", keys), Side(b"b", keys)
+    a.tunnels[b.me], b.tunnels[a.me] = b, a
+    a.offer(b"data")
+    yield [a, b]
+    a.close()
+    b.close()
+
+
+def test_an_object_is_tunnelled_if_there_is_no_descriptor(sides, monkeypatch):
+    a, b = sides
+    exhaust_descriptors(monkeypatch)
+    b.add_member(a)
+    b.fetch(a, 4)
+    run_until(sides, lambda: b.finished)
+    assert b.bytes_of() == b"data"
+
+
+def test_a_failure_of_the_bulk_thread_is_reported(sides, monkeypatch):
+    a, _ = sides
+    monkeypatch.setattr(bulk_server, "rebind", Mock(side_effect=ConfigError("the port is in use")))
+    a.bulk.rekey(new_keys("k2"))
+    run_until(sides, lambda: "the port is in use" in a.bulk.failure)

@@ -8,6 +8,7 @@ an object that has arrived.
 Sources: "copy=False" and recv_into: pyzmq's documentation.
 """
 
+import sys
 import threading
 from collections.abc import Callable
 from time import monotonic
@@ -37,6 +38,9 @@ class Bulk:
     Args:
         port: The port to listen on, or None for a guest, which tunnels everything through its control connection.
 
+    Attributes:
+        failure: Why the thread has ended unexpectedly, or "". The node must then stop, or transfers would wait forever.
+
     Raises:
         ConfigError: The port is in use.
     """
@@ -55,6 +59,7 @@ class Bulk:
         self._bulk_receiver = BulkReceiver(
             self._context, me, keys, lanes, self._segments, self._bulk_server, owner, self._to_loop
         )
+        self.failure = ""
         self._running = True
         self._thread = threading.Thread(target=self._run, name="zmesh-bulk", daemon=True)
         self._thread.start()
@@ -134,6 +139,20 @@ class Bulk:
     # The bulk thread.
 
     def _run(self) -> None:
+        try:
+            self._serve()
+        except Exception as error:
+            self.failure = f"object transfer has failed ({type(error).__name__}: {error})"
+            self._to_loop.put(lambda: None)  # wakes the loop
+            sys.excepthook(type(error), error, error.__traceback__)
+        for oid in list(self._segments.objects):
+            self._segments.forget(oid)
+        self._bulk_receiver.close()
+        self._bulk_server.close()
+        self._authenticator.close()
+        self._context.term()
+
+    def _serve(self) -> None:
         server, receiver = self._bulk_server, self._bulk_receiver
         checked_s = 0.0
         while self._running:
@@ -158,12 +177,6 @@ class Bulk:
                     self._segments.expire(now)
                 receiver.run_effects()
                 self._to_loop.flush()
-        for oid in list(self._segments.objects):
-            self._segments.forget(oid)
-        receiver.close()
-        server.close()
-        self._authenticator.close()
-        self._context.term()
 
     def _stop(self) -> None:
         self._running = False

@@ -14,9 +14,9 @@ from zmesh._runtime.network import bulk_frames as wire
 from zmesh._runtime.network.bulk_owner import BulkOwner
 from zmesh._runtime.network.bulk_segments import Segments
 from zmesh._runtime.network.bulk_server import BulkServer
-from zmesh._runtime.network.curve import CurveKeys, secure_client
-from zmesh._runtime.network.mesh_sockets import ROUTING_ID, Dialled
-from zmesh._runtime.network.tcp import DONTWAIT, endpoint, tune
+from zmesh._runtime.network.curve import CurveKeys
+from zmesh._runtime.network.mesh_sockets import ROUTING_ID, Dialled, open_client
+from zmesh._runtime.network.tcp import DONTWAIT, endpoint
 from zmesh._runtime.store.extents import Extent
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID
 
@@ -131,13 +131,16 @@ class BulkReceiver:
         for link in self._links.values():
             link.close()
 
-    def _dial(self, node: NodeID, lane: int, address: Address) -> Dialled:
+    def _dial(self, node: NodeID, lane: int, address: Address) -> Dialled | None:
         host, port = address
-        socket = tune(self._context.socket(zmq.DEALER), host, wire.FRAME_BYTES_MAX)
+        key = self._keys.get(self._key_ids.get(node, ""), self.own_key)
+        link = open_client(self._context, zmq.DEALER, address, wire.FRAME_BYTES_MAX, key)
+        if link is None:
+            return None
+        socket = link.socket
         socket.routing_id = ROUTING_ID + self._me + bytes([lane])
         socket.sndhwm = socket.rcvhwm = 0
-        secure_client(socket, self._keys.get(self._key_ids.get(node, ""), self.own_key))
-        link = self._links[node, lane] = Dialled(socket, address)
+        self._links[node, lane] = link
         self.sockets_changed = True
         with contextlib.suppress(zmq.ZMQError):
             socket.connect(endpoint(host, port + 2))
@@ -200,9 +203,13 @@ class BulkReceiver:
                 self._receiver.node_gone(ask.node, monotonic())
                 return
             link = self._dial(ask.node, ask.lane, address)
+        if link is None:  # this process is out of descriptors
+            self._tunnel(ask.node, request)
+            return
         if not link.connected and ask.repeated and ask.node not in self._blocked:
             self._blocked[ask.node] = True
-            self._to_loop.stage(lambda: self._owner.on_port_blocked(link.address))
+            blocked_address = link.address
+            self._to_loop.stage(lambda: self._owner.on_port_blocked(blocked_address))
         if not link.connected and ask.node in self._blocked:
             self._tunnel(ask.node, request)
             return

@@ -214,7 +214,9 @@ class Mesh:
 
     @property
     def give_up_reason(self) -> str:
-        """Why this guest gives up, after it has found no relay for too long; otherwise ""."""
+        """Why this node must stop, or "": object transfer has failed, or a guest has found no relay for too long."""
+        if self._bulk.failure:
+            return self._bulk.failure
         return self._sockets.give_up_reason if isinstance(self._sockets, GuestSockets) else ""
 
     @property
