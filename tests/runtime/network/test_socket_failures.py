@@ -6,6 +6,7 @@ from unittest.mock import Mock
 import pytest
 import zmq
 
+from tests.ports import free_ports
 from tests.runtime.network.support import A, B, Peer, new_keys, until
 from tests.runtime.network.test_bulk import Side, run_until
 from zmesh._runtime.network import bulk_server, mesh_sockets
@@ -64,3 +65,26 @@ def test_a_failure_of_the_bulk_thread_is_reported(sides, monkeypatch):
     monkeypatch.setattr(bulk_server, "rebind", Mock(side_effect=ConfigError("the port is in use")))
     a.bulk.rekey(new_keys("k2"))
     run_until(sides, lambda: "the port is in use" in a.bulk.failure)
+
+
+def test_an_unreachable_gossip_port_is_reported(peers, monkeypatch):
+    a, b = peers
+    monkeypatch.setattr(mesh_sockets, "BLOCKED_S", 0.0)
+    port = free_ports()
+    a.sockets.add_member(B, b.address, b.key.id)
+    a.sockets.redial(B)
+    a.sockets.subscribe(B, ("127.0.0.1", port))
+    until(lambda: a.sockets.connected(B), a, b)
+    assert a.sockets.link_state(B) == f"its gossip port {port + 1} cannot be reached"
+    a.sockets.subscribe(B, b.address)
+    until(lambda: a.sockets.link_state(B) == "connected", a, b)
+
+
+def test_an_unreachable_bulk_port_is_reported(sides, monkeypatch):
+    a, b = sides
+    monkeypatch.setattr("zmesh._core.store.object_transfer.CHUNK_TIMEOUT_S", 0.5)
+    b.add_member(a, free_ports())
+    assert not b.bulk.is_blocked(a.me)
+    b.fetch(a, 4)
+    run_until(sides, lambda: b.finished)
+    assert b.bulk.is_blocked(a.me)

@@ -74,6 +74,10 @@ class Bulk:
         """The object data received from other hosts, after decompression."""
         return self._bulk_receiver.received_bytes
 
+    def is_blocked(self, node: NodeID) -> bool:
+        """Return whether a transfer has found a member's bulk port unreachable."""
+        return self._bulk_receiver.is_blocked(node)
+
     def fileno(self) -> int:
         """Return the descriptor that is readable when `run_callbacks` has work to do."""
         return self._to_loop.fileno()

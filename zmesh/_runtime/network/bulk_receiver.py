@@ -109,7 +109,6 @@ class BulkReceiver:
         self._addresses.pop(node, None)
         self._key_ids.pop(node, None)
         self._tunnelled.pop(node, None)
-        self._blocked.pop(node, None)
         self._receiver.node_gone(node, monotonic())
         self._hang_up(node)
 
@@ -120,6 +119,10 @@ class BulkReceiver:
             if key_id in self._keys and key_id not in old_keys:  # the member announced it before this node had it
                 self._hang_up(node)
                 self._receiver.reconnected(node, monotonic())
+
+    def is_blocked(self, node: NodeID) -> bool:
+        """Return whether a transfer has found a member's bulk port unreachable. Any thread may call this."""
+        return node in self._blocked
 
     def sockets(self) -> dict[Any, tuple[NodeID, int]]:
         """Return the sockets to poll, each with the (node, lane) to pass to `read` when it is readable."""
@@ -147,6 +150,7 @@ class BulkReceiver:
         return link
 
     def _hang_up(self, node: NodeID) -> None:
+        self._blocked.pop(node, None)
         for lane in range(self._lanes):
             if (link := self._links.pop((node, lane), None)) is not None:
                 link.close()

@@ -62,6 +62,7 @@ OTHER_KEY = (
 NO_HANDSHAKE = "it accepted the connection, but did not complete the handshake: check the port"
 NO_DESCRIPTORS = "cannot connect to other hosts, because too many files are open: raise `ulimit -n`"
 RESUBSCRIBE_S = 1.0  # between attempts to open the subscriptions for which there was no descriptor
+BLOCKED_S = 15.0  # a gossip port is reported if the subscription to it has been down for this long
 REJECTIONS_MAX = 3  # after this many consecutive failed handshakes, the key is assumed wrong
 PENDING_GOSSIP_MAX = 4  # membership messages that wait for a connection; they are repeated anyway
 
@@ -99,6 +100,7 @@ class Dialled:
             | zmq.EVENT_HANDSHAKE_FAILED_AUTH,
         )
         self.connected = False
+        self.down_since_s = monotonic()
         self.handshakes = 0  # successful handshakes that `read_events` has seen
         self.accepted_s: float | None = None  # when TCP last connected, unless the other end has refused since
         self.refused = False  # the node has refused connections since it was last connected
@@ -561,6 +563,7 @@ class MeshSockets:
                 dialled.accepted_s = monotonic()
             elif event == zmq.EVENT_DISCONNECTED:
                 if node and dialled.connected:
+                    dialled.down_since_s = monotonic()
                     self._handlers.down(node, False)
                 dialled.connected = False
             elif event == zmq.EVENT_CLOSED:  # the node refused a new connection
@@ -588,6 +591,10 @@ class MeshSockets:
         if dialled is None:
             return "unused"
         if dialled.connected:
+            subscription = self._publishers.get(node, dialled)
+            if not subscription.connected and monotonic() - subscription.down_since_s >= BLOCKED_S:
+                _, port = subscription.address
+                return f"its gossip port {port + 1} cannot be reached"
             return "connected"
         if dialled.failures:
             return "it has another key"

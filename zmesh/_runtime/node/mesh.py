@@ -433,10 +433,16 @@ class Mesh:
                 "numpy": row.meta.get("numpy", ""),
                 "pid": row.meta.get("pid"),
                 "key": row.meta.get("key", ""),
-                "link": "" if row.node == membership.me.node else self._sockets.link_state(row.node),
+                "link": "" if row.node == membership.me.node else self._link_state(row),
             }
             for row in rows
         ]
+
+    def _link_state(self, row: Row) -> str:
+        state = self._sockets.link_state(row.node)
+        if state == "connected" and self._bulk.is_blocked(row.node):
+            return f"its object transfer port {row.port + 2} cannot be reached"
+        return state
 
     def guests(self) -> dict[NodeID, dict[str, Any]]:
         """Return the guests whose messages this node relays, with their loads."""
