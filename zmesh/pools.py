@@ -195,6 +195,8 @@ def provide(provider: str, what: str, *words: str) -> None:
 
 def shown(pool: "Pool") -> dict[str, Any]:
     """Convert a pool message to the format of `list_pools`."""
+    from zmesh._core.autoscaling.policy import Host
+
     return {
         "name": pool.name,
         "start": pool.start,
@@ -209,7 +211,14 @@ def shown(pool: "Pool") -> dict[str, Any]:
         "decides": pool.keepers[0].hex() if pool.keepers else "",
         "why": pool.why,
         "members": [
-            dict(zip(("id", "state", "since_s", "node", "host", "said"), row, strict=True))
-            for row in ((f"{pool.name}-{one[0]}", *one[1:3], one[3].hex(), *one[4:6]) for one in pool.hosts)
+            {
+                "id": f"{pool.name}-{host.number}",
+                "state": host.state,
+                "since_s": host.since_s,
+                "node": host.node.hex(),
+                "host": host.machine,
+                "said": host.error,
+            }
+            for host in (Host(*row) for row in pool.hosts)
         ],
     }

@@ -7,6 +7,8 @@ import json
 import struct
 from typing import Any
 
+from zmesh._wire.rows import MetricSample
+
 SERIES_MAX, SERIES_BYTES = 1000, 512
 NODE_SERIES_MAX = 10_000  # the total for a node's workers and exited programs
 TABLE_BYTES = SERIES_MAX * SERIES_BYTES
@@ -59,8 +61,8 @@ class SeriesTable:
                 self._numbers[entry] = 0.0
 
 
-def read_series(table: bytes, clock: float) -> list[list[Any]]:
-    """Return ["metric", kind, name, help, part, tags, value, time] of each series that was set.
+def read_series(table: bytes, clock: float) -> list[MetricSample]:
+    """Return a sample of each series that was set.
 
     Args:
         table: the used part of the table's memory.
@@ -73,5 +75,5 @@ def read_series(table: bytes, clock: float) -> list[list[Any]]:
             break
         if when:
             kind, name, text, part, tags = json.loads(table[offset + _HEAD.size : offset + _HEAD.size + size])
-            rows.append(["metric", kind, name, text, part, tags, value, when + clock])
+            rows.append(MetricSample(kind, name, text, part, tags, value, when + clock))
     return rows

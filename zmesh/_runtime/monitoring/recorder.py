@@ -42,7 +42,7 @@ from zmesh._runtime.values.task_errors import describe_error
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages import CANCELLED, ERROR, LOST, RETRYABLE
 from zmesh._wire.messages import FAILED as RAISED
-from zmesh._wire.rows import FunctionStats, run_at
+from zmesh._wire.rows import FunctionStats, MetricSample, run_at
 from zmesh._wire.runs import CANCELLED as CANCELLED_RUN
 from zmesh._wire.runs import ENDED_AT, ENDED_OFFSET, FAILED, FINISHED, RUN, RUN_BYTES
 from zmesh._wire.series import SERIES_BYTES, TABLE_BYTES, read_series
@@ -399,7 +399,7 @@ class Recording:
                 failures.append(Failure(count, first, last, seq, owner, names[function], text))
         return failures
 
-    def series(self, clock: float) -> list[list[Any]]:
+    def series(self, clock: float) -> list[MetricSample]:
         """Return the user-defined metrics; see `read_series`."""
         return read_series(self._series(), clock)
 

@@ -3,7 +3,7 @@
 import os
 from typing import Any
 
-from zmesh._wire.rows import MetricSample, of_type, unpack_rows
+from zmesh._wire.rows import MetricSample
 from zmesh._wire.series import TABLE_BYTES, SeriesTable, read_series
 
 _table: SeriesTable | None = None
@@ -27,12 +27,16 @@ def of_process() -> SeriesTable:
 
 def rows() -> list[list[Any]]:
     """Return this process's metrics as rows in wire form, with monotonic timestamps."""
+    return [list(sample.pack()) for sample in _samples()]
+
+
+def _samples() -> list[MetricSample]:
     return read_series(bytes(_memory), 0.0) if _pid == os.getpid() else []
 
 
 def take_counts() -> list[list[Any]]:
     """Reset the counters and histograms, and return their last values in wire form, for the node to keep."""
-    counts = [list(row.pack()) for row in of_type(MetricSample, unpack_rows(rows())) if row.metric_type != "gauge"]
+    counts = [list(row.pack()) for row in _samples() if row.metric_type != "gauge"]
     if counts:
         of_process().reset_counts()
     return counts

@@ -10,13 +10,13 @@ import contextlib
 import os
 import struct
 from collections.abc import Callable, Iterator
-from typing import Any
 
 from zmesh import _system
 from zmesh._base.dataclass import dataclass
 from zmesh._core.output.lines import Text
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages.monitoring import Query
+from zmesh._wire.rows import LogChunk, ProcessIdentity
 from zmesh._wire.runs import matches_function
 
 FILE_BYTES_MAX = 4 << 20  # a program has up to two files; starting a third drops the oldest
@@ -106,14 +106,16 @@ class JobLogs:
                 header = _HEADER.pack(length, now, pid, stream, len(encoded_name))
                 files[-1].add(header + encoded_name + tail + _LENGTH.pack(length))
 
-    def query(self, query: Query, worker_of: Callable[[int, PeerID], object], clock: float) -> tuple[list[Any], int]:
-        """Return rows of the kind "line", newest first, and 1 if a limit was reached, otherwise 0.
+    def query(
+        self, query: Query, worker_of: Callable[[int, PeerID], ProcessIdentity], clock: float
+    ) -> tuple[list[LogChunk], int]:
+        """Return the matching output, newest first, and 1 if a limit was reached, otherwise 0.
 
         Args:
             worker_of: called with (pid, job); returns the value that identifies the worker in a row.
             clock: the offset from monotonic time to wall-clock time.
         """
-        rows: list[Any] = []
+        rows: list[LogChunk] = []
         filters, scanned = query.filters, 0
         pid, function, before = filters.get("pid", 0), filters.get("function", ""), filters.get("before", 0.0)
         wanted = filters.get("job")
@@ -131,5 +133,5 @@ class JobLogs:
                 ):
                     continue
                 text = record.text.decode(errors="replace")
-                rows.append(["line", worker_of(record.pid, job), time, record.function, record.stream, text])
+                rows.append(LogChunk(worker_of(record.pid, job), time, record.function, record.stream, text))
         return rows, int(scanned > SCAN_BYTES or len(rows) >= query.limit)

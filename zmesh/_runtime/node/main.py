@@ -426,7 +426,8 @@ class Node:
     def _held_objects(self) -> list[bytes]:
         """Return the objects of this node that other hosts hold, without the handles of live actors."""
         actors = self.core.actors.directory
-        return [oid for oid in self.core.directory.held_elsewhere() if actors.describe(oid)[0] == "dead"]
+        described = {oid: actors.describe(oid) for oid in self.core.directory.held_elsewhere()}
+        return [oid for oid, (state, _) in described.items() if state == "dead"]
 
     def _finish_returned_tasks(self, deadline: float) -> None:
         """Wait for the tasks that workers here have submitted, if other hosts hold their refs."""

@@ -6,7 +6,7 @@ were recorded, and the requester decodes them, because that would take too long 
 
 import os
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from time import monotonic
 from typing import Any
 
@@ -157,12 +157,15 @@ class Recordings:
 
     def keep_metrics(self, rows: list[Any]) -> None:
         """Add the metrics of a process that has exited. The rows are in wire form, with monotonic times."""
+        self._keep_samples(unpack_rows(rows))
+
+    def _keep_samples(self, rows: Sequence[Row]) -> None:
         if rows:
-            self._past_metrics, _ = merge([*self._past_metrics, *unpack_rows(rows)], NODE_SERIES_MAX)
+            self._past_metrics, _ = merge([*self._past_metrics, *rows], NODE_SERIES_MAX)
 
     def _evict(self, record: _WorkerRecord) -> None:
         self._past, _ = merge([*self._past, *self._counters(record), *self._failures(record, 0.0)], PAST_FAILURES_MAX)
-        self.keep_metrics(record.recording.series(0.0))
+        self._keep_samples(record.recording.series(0.0))
 
     @staticmethod
     def _run(box: Executing, now: float, outcome: int) -> Run:
@@ -203,15 +206,17 @@ class Recordings:
             rows, more = rows + merged, more + omitted
         if MetricSample.KIND in query.what:
             past = [row.shifted(clock) for row in self._past_metrics]
-            recent = unpack_rows(row for record in records for row in record.recording.series(clock))
+            recent = [row for record in records for row in record.recording.series(clock)]
             merged, omitted = merge([*past, *recent], NODE_SERIES_MAX)
             rows, more = rows + merged, more + omitted
         if WorkerRuns.KIND in query.what:
             merged, omitted = self._runs(workers, query, clock, now)
             rows, more = rows + merged, more + omitted
         if LogChunk.KIND in query.what and self._logs is not None:
-            chunks, omitted = self._logs.query(query, lambda pid, job: (self._node, pid, bytes(16), job), clock)
-            rows, more = rows + unpack_rows(chunks), more + omitted
+            chunks, omitted = self._logs.query(
+                query, lambda pid, job: ProcessIdentity(self._node, pid, bytes(16), job), clock
+            )
+            rows, more = [*rows, *chunks], more + omitted
         if HostInfo.KIND in query.what and self._history is not None:
             rows.append(HostInfo(self._node, self._host(self._history, workers, clock, now)))
         if DriverInfo.KIND in query.what:

@@ -10,6 +10,7 @@ from zmesh._runtime.host.mailbox import Mailbox
 from zmesh._runtime.host.poller import Poller
 from zmesh._runtime.host.rundir import RunDir
 from zmesh._wire.ids import NodeID
+from zmesh._wire.rows import StackDump, pack_rows
 
 
 class StackReader:
@@ -26,14 +27,14 @@ class StackReader:
         poller.add(self._mail.fileno(), lambda fd: self._mail.run_pending())
 
     def read(self, pid: int, callback: Callable[[list[Any]], None]) -> None:
-        """Read the stacks of a process, or of all if `pid` is 0, and pass rows of the kind "text" to `callback`."""
+        """Read the stacks of a process, or of all if `pid` is 0, and pass packed StackDump rows to `callback`."""
         name = "zmesh-stacks"
         threading.Thread(target=self._read, args=(pid, callback), name=name, daemon=True).start()
 
     def _read(self, pid: int, callback: Callable[[list[Any]], None]) -> None:
         rows = [
-            ["text", self._node, process_pid, description, stacks.read(self._run_dir, process_pid)]
+            StackDump(self._node, process_pid, description, stacks.read(self._run_dir, process_pid))
             for process_pid, description in stacks.processes_of(os.getpid())
             if pid in (0, process_pid)
         ]
-        self._mail.put(lambda: callback(rows))
+        self._mail.put(lambda: callback(pack_rows(rows)))
