@@ -49,7 +49,9 @@ class _File:
         self.size = 0
 
     def add(self, record: bytes) -> None:
-        self.size += os.pwrite(self._file.fileno(), record, self.size)
+        # After a short write to a full disk, the next record overwrites the incomplete one.
+        if os.pwrite(self._file.fileno(), record, self.size) == len(record):
+            self.size += len(record)
 
     def records(self) -> Iterator[_Record]:
         """Yield the records, newest first."""
@@ -87,8 +89,18 @@ class JobLogs:
         self._last = 0.0
 
     def add(self, job: PeerID, pid: int, stream: int, texts: list[Text], now: float) -> None:
-        """Store lines that a worker has printed to stream 1 or 2. They are lost if the disk is full."""
+        """Store lines that a worker has printed to stream 1 or 2. They are lost if they cannot be written."""
         self._last = now = max(now, self._last + 1e-6)  # strictly increasing, so that a time can serve as a cursor
+        with contextlib.suppress(OSError):
+            file = self._current_file(job)
+            for name, text in texts:
+                encoded_name, tail = name.encode(errors="replace")[:255], text[-TEXT_BYTES_MAX:]
+                length = _HEADER.size + len(encoded_name) + len(tail) + _LENGTH.size
+                header = _HEADER.pack(length, now, pid, stream, len(encoded_name))
+                file.add(header + encoded_name + tail + _LENGTH.pack(length))
+
+    def _current_file(self, job: PeerID) -> _File:
+        """Return the file for a program's next record, and drop the files that exceed the limits."""
         files = self._jobs.pop(job, None) or [_File(self._directory)]
         self._jobs[job] = files
         if files[-1].size > FILE_BYTES_MAX:
@@ -99,12 +111,7 @@ class JobLogs:
         if len(self._jobs) > JOBS_MAX:
             for file in self._jobs.pop(next(iter(self._jobs))):
                 file.close()
-        with contextlib.suppress(OSError):
-            for name, text in texts:
-                encoded_name, tail = name.encode(errors="replace")[:255], text[-TEXT_BYTES_MAX:]
-                length = _HEADER.size + len(encoded_name) + len(tail) + _LENGTH.size
-                header = _HEADER.pack(length, now, pid, stream, len(encoded_name))
-                files[-1].add(header + encoded_name + tail + _LENGTH.pack(length))
+        return files[-1]
 
     def query(
         self, query: Query, worker_of: Callable[[int, PeerID], ProcessIdentity], clock: float
