@@ -2,9 +2,13 @@
 
 import errno
 import os
+import time
 from unittest.mock import Mock
 
+from zmesh._core.timers import Timers
 from zmesh._runtime.node import job_logs
+from zmesh._runtime.node.main import Node
+from zmesh._runtime.store.server import SegmentServer
 from zmesh._wire.messages.monitoring import Query
 
 
@@ -25,3 +29,18 @@ def test_only_output_that_cannot_be_written_is_lost(tmp_path, monkeypatch):
     rows, _ = logs.query(Query(1, ["line"], {}, 0.0, 10, 0.0, []), Mock(), 0.0)
     logs._jobs[job][0].close()
     assert [row.text for row in rows] == ["last", "first"]
+
+
+def test_the_store_pauses_accepting_without_descriptors(tmp_path, monkeypatch, capfd):
+    monkeypatch.chdir(tmp_path)
+    server = SegmentServer("store", 1 << 20)
+    (listener,) = server.filenos()
+    node = Mock(_segments=server, _timers=Timers())
+    monkeypatch.setattr(type(server._listener), "accept", no_descriptor)
+    Node._on_segments(node, listener)
+    server.close()
+    node._watch.remove.assert_called_once_with(listener)
+    node._watch_segments.assert_not_called()
+    node._timers.tick(time.monotonic() + 10)
+    node._watch_segments.assert_called_once()
+    assert "Too many open files" in capfd.readouterr().err

@@ -64,6 +64,7 @@ GUEST_GOODBYE_S = 0.03  # time for a guest to announce its departure once, to it
 TRIM_INTERVAL_S = 0.1  # shortest time between two requests to free memory that is kept for reuse
 DIRECTORY_CHECK_INTERVAL_S = 2.0
 RESOLVE_INTERVAL_S = 2.0
+ACCEPT_RETRY_S = 1.0  # the pause after the store has failed to accept a connection
 UNKNOWN_MAX = 256  # distinct unknown message types that are logged
 LAG_S = 0.25  # after such a delay of its own loop, the node does not suspect others for their silence
 
@@ -589,7 +590,11 @@ class Node:
 
     def _on_segments(self, fd: int) -> None:
         self._segments.handle(fd)
-        if self._segments.listens(fd):
+        if self._segments.listens(fd) and self._segments.accept_error:
+            log_line(f"zmesh node: a process is waiting to connect to the store: {self._segments.accept_error}")
+            self._watch.remove(fd)
+            self._timers.set(monotonic() + ACCEPT_RETRY_S, lambda now: self._watch_segments())
+        elif self._segments.listens(fd):
             self._watch_segments()
         elif not self._segments.serves(fd):
             self._watch.remove(fd)

@@ -115,6 +115,7 @@ class SegmentServer:
         self._produced: dict[PeerID, dict[int, None]] = {}  # {producer: its segments}; no entry is empty
         self._pending: dict[int, _PendingSegment] = {}  # by segment
         self._connections: dict[int, _Connection] = {}  # {descriptor: client}
+        self.accept_error = ""  # why the last accept failed, if it left the listener readable
         self._listener = _system.message_socket()
         self._listener.setblocking(False)
         self._listener.bind(path)
@@ -386,10 +387,14 @@ class SegmentServer:
         self.ledger.withdraw(self._pending.pop(segment).request)
 
     def _accept(self) -> None:
+        self.accept_error = ""
         try:
             client, _ = self._listener.accept()
-        except OSError:
-            return  # the client has exited, or this process may not open more files
+        except (BlockingIOError, ConnectionError):  # the client has exited
+            return
+        except OSError as error:
+            self.accept_error = str(error)
+            return
         client.setblocking(False)
         if _system.peer_uid(client) != os.geteuid():
             client.close()
