@@ -5,9 +5,11 @@ import os
 import time
 from unittest.mock import Mock
 
+from tests.runtime.network.test_bulk import extent_of, file_with
 from zmesh._core.timers import Timers
 from zmesh._runtime.node import job_logs
 from zmesh._runtime.node.main import Node
+from zmesh._runtime.store import spill_files
 from zmesh._runtime.store.server import SegmentServer
 from zmesh._wire.messages.monitoring import Query
 
@@ -44,3 +46,21 @@ def test_the_store_pauses_accepting_without_descriptors(tmp_path, monkeypatch, c
     node._timers.tick(time.monotonic() + 10)
     node._watch_segments.assert_called_once()
     assert "Too many open files" in capfd.readouterr().err
+
+
+def test_spilling_starts_a_new_file_at_the_file_size_limit(tmp_path, monkeypatch):
+    copy = spill_files._copy
+
+    def limited_copy(to, source, start, nbytes):
+        if os.lseek(to, 0, os.SEEK_CUR) + nbytes > 6000:
+            raise OSError(errno.EFBIG, "File too large")
+        return copy(to, source, start, nbytes)
+
+    monkeypatch.setattr(spill_files, "_copy", limited_copy)
+    monkeypatch.setattr(spill_files, "FREE_SHARE", 0.0)
+    disk, extent, done = spill_files.SpillDisk(str(tmp_path)), extent_of(file_with(bytes(8192))), Mock()
+    for nbytes in (4096, 4096, 8192, 4096):
+        disk._write(extent, nbytes, done)
+    disk.run_callbacks()
+    disk.close()
+    assert [call.args[0] is not None for call in done.call_args_list] == [True, True, False, True]

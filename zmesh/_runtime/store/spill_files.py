@@ -140,6 +140,10 @@ class SpillDisk:
             if self._current_fd is not None:
                 with contextlib.suppress(OSError):
                     os.ftruncate(self._current_fd, self._end)
+            if problem.errno == errno.EFBIG and self._end:  # it may fit in a new file
+                self._current_fd, self._end = None, 0
+                self._write(extent, nbytes, done)
+                return
         self._callbacks.put(lambda: done(spilled, error))
 
     def _drop(self, spilled: Spilled) -> None:
