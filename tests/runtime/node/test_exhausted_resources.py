@@ -2,11 +2,16 @@
 
 import errno
 import os
+import socket
 import time
 from unittest.mock import Mock
 
 from tests.runtime.network.test_bulk import extent_of, file_with
+from zmesh import _system
 from zmesh._core.timers import Timers
+from zmesh._runtime.autoscaling.commands import Commands
+from zmesh._runtime.host import processes
+from zmesh._runtime.monitoring.dashboard import DashboardProcess
 from zmesh._runtime.node import job_logs
 from zmesh._runtime.node.main import Node
 from zmesh._runtime.store import spill_files
@@ -64,3 +69,23 @@ def test_spilling_starts_a_new_file_at_the_file_size_limit(tmp_path, monkeypatch
     disk.run_callbacks()
     disk.close()
     assert [call.args[0] is not None for call in done.call_args_list] == [True, True, False, True]
+
+
+def test_a_command_that_cannot_be_watched_fails(monkeypatch):
+    monkeypatch.setattr(_system, "watch_process", no_descriptor)
+    timers, then = Timers(), Mock()
+    Commands(Mock(), timers).run("sleep 60", 60, then)
+    timers.tick(time.monotonic() + 1)
+    then.assert_called_once_with(126, "[Errno 24] Too many open files")
+
+
+def test_a_dashboard_that_cannot_be_started_or_watched_is_retried(monkeypatch):
+    child, timers, log = Mock(), Mock(), Mock()
+    monkeypatch.setattr(socket, "create_server", Mock())
+    monkeypatch.setattr(processes, "start_dashboard", Mock(side_effect=[BlockingIOError(), child]))
+    monkeypatch.setattr(_system, "watch_process", no_descriptor)
+    dashboard = DashboardProcess("node", 0, Mock(), timers, log)
+    dashboard.start(0.0)
+    dashboard.start(0.0)
+    assert timers.set.call_count == log.call_count == 2
+    child.terminate.assert_called_once()

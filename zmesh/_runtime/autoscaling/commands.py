@@ -37,16 +37,20 @@ class Commands:
         A command that cannot be started has the exit code 126, as in a shell.
         """
         output = -1
+        process: processes.Child | None = None
         try:
             output = _system.memory_file("zmesh-command")  # its background processes would keep a pipe open
             process = processes.start_command(text, output)
+            pidfd = _system.watch_process(process.pid)
         except OSError as error:  # the system is out of processes, memory or descriptors
+            if process is not None:
+                processes.kill_session(process.pid)
+                process.wait()
             if output >= 0:
                 os.close(output)
             reason = str(error)
             self._timers.set(monotonic(), lambda now: then(126, reason))
             return
-        pidfd = _system.watch_process(process.pid)
         timer = self._timers.set(monotonic() + seconds, lambda now: self._kill(pidfd))
         self._running[pidfd] = _Command(process, output, timer, then)
         self._poller.add(pidfd, self._on_exit)

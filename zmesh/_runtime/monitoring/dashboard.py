@@ -55,11 +55,19 @@ class DashboardProcess:
     def start(self, now: float) -> None:
         """Start the process. The node must already be discoverable by its name."""
         del now
-        process = processes.start_dashboard(self._settings, 2, [self._listener.fileno()])
-        assert process.stdout is not None
-        process.stdout.close()  # the node does not wait for it to start; errors go to the log
-        self._process = process
-        pidfd = _system.watch_process(process.pid)
+        process: processes.Child | None = None
+        try:
+            process = processes.start_dashboard(self._settings, 2, [self._listener.fileno()])
+            assert process.stdout is not None
+            process.stdout.close()  # the node does not wait for it to start; errors go to the log
+            pidfd = _system.watch_process(process.pid)
+        except OSError as error:  # the system is out of processes, memory or descriptors
+            if process is not None:
+                process.terminate()
+                process.wait()
+            self._restart_later(f"could not be started ({error})")
+            return
+        self._process: processes.Child = process
         self._is_running = True
         self._poller.add(pidfd, self._on_exit)
 
@@ -68,7 +76,10 @@ class DashboardProcess:
         self._poller.remove(pidfd)
         os.close(pidfd)
         self._is_running = False
-        self._log(f"zmesh node: the dashboard exited with code {code}: it restarts in {self._delay_s:g} s")
+        self._restart_later(f"exited with code {code}")
+
+    def _restart_later(self, reason: str) -> None:
+        self._log(f"zmesh node: the dashboard {reason}: it restarts in {self._delay_s:g} s")
         self._timers.set(monotonic() + self._delay_s, self.start)
         self._delay_s = min(RESTART_DELAY_MAX_S, 2 * self._delay_s)
 
