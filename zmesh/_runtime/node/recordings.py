@@ -302,7 +302,7 @@ class Recordings:
             names = dict(enumerate(record.recording.names()))
             names[_UNRECORDED_FUNCTION] = record.interrupted_function
             data = record.recording.runs(query.since - clock)
-            if record.interrupted is not None:
+            if record.interrupted is not None and record.interrupted.ended_at > query.since - clock:
                 data += RUN.pack(*record.interrupted)
             if worker is not None and (running := self._current_task(worker)) is not None:
                 data += RUN.pack(*self._run(running, now, RUNS))

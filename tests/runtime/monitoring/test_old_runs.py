@@ -1,0 +1,28 @@
+"""The runs of workers that have died, or have been running for a long time."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from tests.runtime.monitoring.test_recorder import OWNER
+from zmesh._runtime.monitoring import recorder
+from zmesh._runtime.node.recordings import Recordings
+from zmesh._wire.messages.monitoring import Query
+
+
+@pytest.fixture
+def recorders():
+    recorders = recorder.Recorders()
+    recorders.begin(0)
+    return recorders
+
+
+@pytest.mark.parametrize(("since", "count"), [(104.0, 1), (106.0, 0)])
+def test_since_applies_to_an_interrupted_run(recorders, since, count):
+    boxes = Mock(recorders=recorders)
+    boxes.read.return_value = Mock(over=False, owner=OWNER, seq=1, attempt=0, job=OWNER, start_s=1.0)
+    boxes.label.return_value.function = "f"
+    recordings = Recordings(bytes(8), boxes, list)
+    recordings.ended(Mock(slot=0, pid=1, peer=OWNER, job=OWNER), "exit", "exited", "", 5.0)
+    rows, _ = recordings.query(Query(1, ["runs"], {}, since, 10, 0.0, []), 100.0, 9.0)
+    assert len(rows) == count
