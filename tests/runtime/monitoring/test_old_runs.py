@@ -4,9 +4,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.runtime.monitoring.test_recorder import OWNER
+from tests.runtime.monitoring.test_recorder import OWNER, run, spec, unpacked
 from zmesh._runtime.monitoring import recorder
 from zmesh._runtime.node.recordings import Recordings
+from zmesh._wire.messages import ERROR
 from zmesh._wire.messages.monitoring import Query
 
 
@@ -26,3 +27,11 @@ def test_since_applies_to_an_interrupted_run(recorders, since, count):
     recordings.ended(Mock(slot=0, pid=1, peer=OWNER, job=OWNER), "exit", "exited", "", 5.0)
     rows, _ = recordings.query(Query(1, ["runs"], {}, since, 10, 0.0, []), 100.0, 9.0)
     assert len(rows) == count
+
+
+def test_errors_are_readable_after_four_gibibytes_of_them(recorders):
+    writer, reader = recorders.writer(0), recorders.reader(0)
+    writer._numbers[recorder._TEXTS] = 2**32 - 50
+    for seq in range(5):
+        writer.record(run(spec("f"), seq, 1.0), ERROR, ("KeyError", f"row {seq}", {}), 2.0)
+    assert [reader.error_at(entry.error_position)[-1:] for entry in unpacked(reader)] == list("01234")

@@ -74,6 +74,7 @@ _SERIES_READ = 16  # series per read
 _LENGTH = struct.Struct("=I")
 _FIRST_READ_RUNS = 128  # usually enough for all runs since the previous query
 _READ_TRIES = 100
+_POSITION_MASK = 0xFFFFFFFF  # Run.error_position has 32 bits, and wraps around
 
 Record = Callable[[Running, int, Any, float], None]
 
@@ -234,7 +235,7 @@ class Recorder:
         at = _TEXTS_AT + written % TEXTS_BYTES
         self._numbers[_TEXTS] = written + size
         self._memory[at : at + size] = _LENGTH.pack(len(text)) + text
-        return (written + 1) & 0xFFFFFFFF
+        return (written + 1) & _POSITION_MASK
 
     def _count_failure(self, running: Running, key: tuple[int, str, str], text: bytes, now: float) -> None:
         number = self._failures.get(key)
@@ -415,7 +416,7 @@ class Recording:
     def error_at(self, position: int) -> str:
         """Return the error at a run's `error_position`, or "" if newer errors have overwritten it."""
         written, at = self._cell(_TEXTS), position - 1
-        if position and 0 <= written - at <= TEXTS_BYTES:
+        if position and (written - at) & _POSITION_MASK <= TEXTS_BYTES:
             data = self._read(_TEXTS_AT + at % TEXTS_BYTES, _LENGTH.size + TEXT_BYTES_MAX)
             size = _LENGTH.unpack_from(data)[0]
             return data[_LENGTH.size : _LENGTH.size + size].decode(errors="replace")
