@@ -237,9 +237,7 @@ class Autoscaler:
         for pool in led_pools:
             if pool.keepers[0] != self._node:  # the previous leader may already have run the start commands
                 self._begun |= {(pool.name, host.number): ORDERED for host in _hosts(pool) if host.state == ORDERED}
-            preferred = [
-                item for item in self.known.values() if item.name < pool.name and not item.stuck and not item.removed
-            ]
+            preferred = [item for item in self.known.values() if item.name < pool.name and self._can_grow(item)]
             unserved_work = [
                 item for item in work if not any(slots(other.resources, item.needs) for other in preferred)
             ]
@@ -262,6 +260,9 @@ class Autoscaler:
             if changed != pool or pool.keepers[0] != self._node or lacks_followers:
                 self._change(changed, statuses, now)
             self._run_commands(self.known[pool.name], now)
+
+    def _can_grow(self, pool: Pool) -> bool:
+        return bool(pool.most) and not pool.stuck and not pool.removed and any(map(self._lives, pool.keepers))
 
     def _note_groups(self, statuses: list[MemberStatus], now: float) -> list[Group]:
         """Return the pending placement groups of the whole mesh, and track how long each has waited."""
