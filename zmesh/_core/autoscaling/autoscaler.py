@@ -26,7 +26,7 @@ from zmesh._core.autoscaling.policy import (
     review,
     slots,
 )
-from zmesh._core.effects import Effect, LeaveNow, RunCommand, Send
+from zmesh._core.effects import Effect, LeaveNow, RunCommand, Send, Warn
 from zmesh._core.timers import Timers
 from zmesh._wire.ids import NodeID, PeerID, node_peer
 from zmesh._wire.messages import Shape
@@ -35,6 +35,7 @@ from zmesh._wire.messages.pools import LEAVING, ORDERED, STOPPING, UP, LeaveMesh
 REVIEW_INTERVAL_S = 1.0  # on leaders and followers
 BYSTANDER_INTERVAL_S = 10.0  # on all other nodes
 REPLICAS = 3
+ACK_TIMEOUT_S = 20.0  # a live follower that acknowledges nothing for this long is replaced
 STOP_RETRY_S = 60  # a failed stop command is retried until it succeeds; each failure adds this to the delay
 STOP_FAILURES_MAX = 10  # the delay stops growing after this many failures
 SEEDS = 3  # members that a new host is told to join
@@ -81,6 +82,7 @@ class Autoscaler:
         self._acked_versions: dict[tuple[str, NodeID], int] = {}  # {(pool, member): the version that it has}
         # {pool: (the summary sent to all members, the version at which it last changed)}
         self._summaries: dict[str, tuple[Pool, int]] = {}
+        self._unacked_s: dict[tuple[str, NodeID], float] = {}  # {(pool, member): since when its reply is missing}
         self._begun: dict[tuple[str, int], str] = {}  # {(pool, host): state for which this node has run a command}
         self._busy_s: dict[NodeID, float] = {}  # {member: when it was last seen to run something}
         self._seen_s: dict[NodeID, float] = {}  # {member: when it was last seen alive}
@@ -152,6 +154,7 @@ class Autoscaler:
 
     def _on_pool(self, node: NodeID, message: Pool, now: float) -> None:
         """Store and acknowledge a pool record from another node. If it is stale, reply with ours instead."""
+        self._unacked_s.pop((message.name, node), None)
         known = self.known.get(message.name)
         if known is not None and _rank(known) > _rank(message):
             self._effects.append(Send(node_peer(node), known))
@@ -165,12 +168,34 @@ class Autoscaler:
         self._wake(now)
 
     def _on_pool_ack(self, node: NodeID, message: PoolKept, now: float) -> None:
+        self._unacked_s.pop((message.name, node), None)
         self._acked_versions[message.name, node] = max(
             message.version, self._acked_versions.get((message.name, node), 0)
         )
         pool = self.known.get(message.name)
         if pool is not None and self._is_leader(pool):
             self._run_commands(pool, now)
+
+    def _unacked_followers(self, pool: Pool) -> list[NodeID]:
+        return [
+            node
+            for node in pool.keepers[1:]
+            if self._alive(node) and self._acked_versions.get((pool.name, node), 0) < pool.version
+        ]
+
+    def _is_silent(self, pool: Pool, node: NodeID, now: float) -> bool:
+        return now - self._unacked_s.get((pool.name, node), now) >= ACK_TIMEOUT_S
+
+    def _resend_record(self, pool: Pool, now: float) -> None:
+        """Send the record again to followers whose reply is overdue, because a link that is reset loses messages."""
+        for node in self._unacked_followers(pool):
+            if self._unacked_s.setdefault((pool.name, node), now) < now:
+                self._effects.append(Send(node_peer(node), pool))
+
+    def _needs_other_followers(self, pool: Pool, statuses: list[MemberStatus], now: float) -> bool:
+        living = [node for node in pool.keepers if self._lives(node)]
+        candidates = [node for node in self._eligible_leaders(pool, statuses) if not self._is_silent(pool, node, now)]
+        return len(living) < min(REPLICAS, len(candidates)) or any(self._is_silent(pool, node, now) for node in living)
 
     def _alive(self, node: NodeID) -> bool:
         return node in self._others()
@@ -197,7 +222,12 @@ class Autoscaler:
         others = [
             node
             for node in (*pool.keepers, *self._eligible_leaders(pool, statuses))
-            if node != self._node and self._alive(node)
+            if node != self._node and self._alive(node) and not self._is_silent(pool, node, now)
+        ]
+        self._effects += [
+            Warn(f"node {node.hex()} does not acknowledge changes to pool {pool.name}, so it is no longer a follower")
+            for node in pool.keepers
+            if self._is_silent(pool, node, now)
         ]
         keepers = [self._node, *list(dict.fromkeys(others))[: REPLICAS - 1]]
         version = (pool.version // TERM + 1) * TERM if took_over else pool.version + 1
@@ -255,10 +285,9 @@ class Autoscaler:
                 groups=unserved_groups,
                 closing=closing,
             )
-            living = sum(map(self._lives, pool.keepers))
-            lacks_followers = living < min(REPLICAS, len(self._eligible_leaders(pool, statuses)))
-            if changed != pool or pool.keepers[0] != self._node or lacks_followers:
+            if changed != pool or pool.keepers[0] != self._node or self._needs_other_followers(pool, statuses, now):
                 self._change(changed, statuses, now)
+            self._resend_record(self.known[pool.name], now)
             self._run_commands(self.known[pool.name], now)
 
     def _can_grow(self, pool: Pool) -> bool:
@@ -332,6 +361,7 @@ class Autoscaler:
         others = self._others()
         for key in [(name, node) for name, node in self._acked_versions if node not in others]:
             del self._acked_versions[key]
+        self._unacked_s = {(name, node): since_s for (name, node), since_s in self._unacked_s.items() if node in others}
         for pool in [known for known in self.known.values() if self._is_leader(known)]:
             summary, version = self._summaries.setdefault(pool.name, (_summary(pool), pool.version))
             for node in others:
@@ -343,12 +373,7 @@ class Autoscaler:
 
     def _run_commands(self, pool: Pool, now: float) -> None:
         """Start and stop hosts according to the record, once all live followers have acknowledged it."""
-        unacked = [
-            node
-            for node in pool.keepers[1:]
-            if self._alive(node) and self._acked_versions.get((pool.name, node), 0) < pool.version
-        ]
-        if unacked:
+        if self._unacked_followers(pool):
             return
         for host in _hosts(pool):
             key, waited_s = (pool.name, host.number), now + self._clock() - host.since_s
