@@ -42,3 +42,10 @@ def test_a_lost_record_is_sent_again(monkeypatch):
         patch.setitem(cloud.nodes[pool.keepers[1]].core.node_handlers, Pool, Mock())
         cloud.run(5.0)
     assert cloud.until(lambda: bool(cloud.started), 3.0)
+
+
+def test_extra_fields_of_a_gossiped_bundle_are_ignored():
+    cloud = Cloud(0)
+    cloud.ask("seed0", **POOL)
+    cloud.groups = [("group", "PACK", [({"CPU": UNIT}, 1, "extra")])]
+    assert cloud.until(lambda: bool(cloud.started), 5.0)

@@ -79,7 +79,10 @@ def _parse_member(row: Mapping[str, Any]) -> MemberStatus:
         is_busy=bool(row["busy"]),
         work=[Work(*item) for item in row["work"]],
         stalls=[Stall(*item) for item in row["stalled"]],
-        groups=row["groups"],
+        groups=[  # a later release may append fields to a bundle
+            (group, strategy, [(shape, count) for shape, count, *_ in bundles])
+            for group, strategy, bundles in row["groups"]
+        ],
     )
 
 

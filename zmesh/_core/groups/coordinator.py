@@ -400,7 +400,7 @@ class GroupCoordinator:
         """Return whether another group lacks resources of a kind that this one holds."""
         held = {name: True for shape, node in zip(group.bundles, group.nodes, strict=True) if node for name in shape}
         rows = [row for rows in (self.waiting(), *self.waiting_elsewhere.values()) for row in rows]
-        wanted = [shape for other, _, bundles in rows if other != group.id.hex() for shape, _ in bundles]
+        wanted = [shape for other, _, bundles in rows if other != group.id.hex() for shape, *_ in bundles]
         return any(name in held for shape in wanted for name in shape)
 
     def _timed_out(self, group: Group, now: float) -> None:
