@@ -1,6 +1,8 @@
 """The coordinator tolerates extended and repeated messages."""
 
 from tests.core.groups.test_coordinator import CPU, GROUP, NODES, Net
+from zmesh._wire.ids import node_peer
+from zmesh._wire.messages.groups import ReleaseBundles, Reserved
 
 
 def test_extra_fields_of_a_gossiped_bundle_are_ignored():
@@ -9,3 +11,13 @@ def test_extra_fields_of_a_gossiped_bundle_are_ignored():
     coordinator = net.cores[NODES[0]].groups.coordinator
     coordinator.waiting_elsewhere[NODES[1]] = [("other", "PACK", [(CPU, 1, "extra")])]
     assert coordinator._others_wait(coordinator._groups[GROUP])
+
+
+def test_a_repeated_reservation_does_not_release_committed_bundles():
+    net = Net(2)
+    net.create(CPU, CPU, strategy="STRICT_SPREAD")
+    net.run(0.1)
+    assert net.state() == "CREATED"
+    reserved = next(message for message in net.between_nodes if isinstance(message, Reserved))
+    net.send(node_peer(NODES[1]), reserved, to=NODES[0])
+    assert not any(isinstance(message, ReleaseBundles) for message in net.between_nodes)

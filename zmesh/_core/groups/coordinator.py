@@ -267,6 +267,8 @@ class GroupCoordinator:
     def reserved(self, node: NodeID, m: Reserved, now: float) -> None:
         """Record a node's reservation, and commit the attempt once all its nodes have reserved."""
         group = self._groups.get(m.group)
+        if group is not None and (node, m.epoch) in zip(group.nodes, group.epochs, strict=True):
+            return  # it is already committed
         if group is None or m.epoch != group.epoch or node not in group.asked:
             self._send(node, ReleaseBundles(m.group, m.epoch), now)
             return
