@@ -41,34 +41,44 @@ class Process:
         self.began = time.time()
         self._deadline = None if task.timeout is None else time.monotonic() + task.timeout
         self._code = self._signal = 0
+        self._has_finished = False
+        self._exit_fds: list[int] = []  # the job has finished when all of these are readable
         self._input = None if task.given is None else _Input(task.given)
+        with contextlib.ExitStack() as on_failure:
+            on_failure.callback(self._close)
+            with contextlib.ExitStack() as child_ends:
+                self._pid: int = self._spawn(task, job_env, out, err, child_ends)
+            on_failure.callback(_kill, self._pid)
+            self._process_fd = _system.watch_process(self._pid)
+            self._exit_fds.append(self._process_fd)
+            on_failure.pop_all()
+
+    def _spawn(self, task: Task, job_env: JobEnvironment, out: int, err: int, child_ends: contextlib.ExitStack) -> int:
+        """Start the command and return its process ID. `child_ends` will close the command's ends of the pipes."""
         if self._input is None:
             stdin: tuple[Any, ...] = (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0)
         else:
             stdin = (os.POSIX_SPAWN_DUP2, self._input.reader, 0)
+            child_ends.callback(os.close, self._input.reader)
         variables = {
             b"PARALLEL_SEQ": b"%d" % task.number,
             b"PARALLEL_JOBSLOT": b"%d" % task.slot,
             b"PARALLEL_TMP": os.fsencode(f"{job_env.scratch}/zmesh-job-{os.urandom(8).hex()}"),  # not created
         }
         reopen = job_env.inherited.reopen_actions(task.command) if job_env.on_origin else []
-        reader, writer = os.pipe() if ">(" in task.command else (None, None)
-        completion = [] if writer is None else [(os.POSIX_SPAWN_DUP2, writer, COMPLETION_FD)]
-        self._pid = job_env.shell_here.start(
+        completion = []
+        if ">(" in task.command:
+            reader, writer = os.pipe()
+            self._exit_fds.append(reader)
+            child_ends.callback(os.close, writer)
+            completion.append((os.POSIX_SPAWN_DUP2, writer, COMPLETION_FD))
+        return job_env.shell_here.start(
             task.command,
             variables | ({INSIDE: b"1"} if job_env.holds_cpu else {}),
             file_actions=[stdin, (os.POSIX_SPAWN_DUP2, out, 1), (os.POSIX_SPAWN_DUP2, err, 2), *completion, *reopen],
             setpgroup=0,
             setsigdef=[signal.SIGPIPE, signal.SIGINT, signal.SIGXFSZ],
         )
-        self._process_fd = _system.watch_process(self._pid)
-        self._exit_fds = [self._process_fd]  # the job has finished when all of these are readable
-        self._has_finished = False
-        if reader is not None and writer is not None:
-            self._exit_fds.append(reader)
-            os.close(writer)
-        if self._input is not None:
-            os.close(self._input.reader)
 
     def __enter__(self) -> "Process":
         return self
@@ -76,6 +86,9 @@ class Process:
     def __exit__(self, *error: object) -> None:
         if self._pid:
             self._terminate()
+        self._close()
+
+    def _close(self) -> None:
         if self._input is not None:
             self._input.close()
         for fd in self._exit_fds:
@@ -83,8 +96,7 @@ class Process:
 
     def wait(self, seconds: float) -> bool:
         """Wait up to `seconds`, and return whether the command has finished."""
-        readable, _, _ = select.select(self._exit_fds, [], [], seconds)
-        self._has_finished = len(readable) == len(self._exit_fds)
+        self._has_finished = _count_readable(self._exit_fds, seconds) == len(self._exit_fds)
         return self._has_finished
 
     def follow(self, readers: Mapping[int, int] = {}) -> Iterator[tuple[int, bytes]]:
@@ -147,9 +159,23 @@ class Process:
         pid, self._pid = self._pid, 0
         with contextlib.suppress(ProcessLookupError):
             _system.signal_group(pid, signal.SIGTERM)
-            select.select([self._process_fd], [], [], TERM_GRACE_S)
-            _system.signal_group(pid, signal.SIGKILL)  # also its descendants, and anything that ignores SIGTERM
-        os.waitpid(pid, 0)
+            _count_readable([self._process_fd], TERM_GRACE_S)
+        _kill(pid)  # also its descendants, and anything that ignores SIGTERM
+
+
+def _kill(pid: int) -> None:
+    """Kill a child's process group, and reap the child."""
+    with contextlib.suppress(ProcessLookupError):
+        _system.signal_group(pid, signal.SIGKILL)
+    os.waitpid(pid, 0)
+
+
+def _count_readable(fds: list[int], seconds: float) -> int:
+    """Wait up to `seconds` for any descriptor to become readable, and return how many are."""
+    poll = select.poll()  # `select.select` rejects descriptors above 1023
+    for fd in fds:
+        poll.register(fd, select.POLLIN)
+    return len(poll.poll(seconds * 1000))
 
 
 class _Input:
