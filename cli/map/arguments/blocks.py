@@ -129,6 +129,8 @@ def by_count(file: Any, count: int, records: RecordFormat) -> Iterator[bytes]:
 
 def parts(path: str, size: int, records: RecordFormat, *, begin: int = 0) -> Iterator[tuple[int, int]]:
     """Yield the (offset, length) of each block of a file, reading only near the boundaries."""
+    if not records.end:
+        size = max(size, 1)  # or the start of a block would also be found as its end
     with open(path, "rb", buffering=0) as file:
         total = os.fstat(file.fileno()).st_size
         while begin < total:
@@ -141,9 +143,9 @@ def parts(path: str, size: int, records: RecordFormat, *, begin: int = 0) -> Ite
                 if position >= 0:
                     end += position + len(records.end)
                     break
-                scan_bytes *= 2
-                if end + len(text) >= total:
+                if len(text) < scan_bytes or end + len(text) >= total:  # if the file has shrunk, the job reports it
                     end = total
+                scan_bytes *= 2
             end = min(end, total)
             yield begin, end - begin
             begin = end
