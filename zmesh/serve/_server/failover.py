@@ -32,12 +32,14 @@ MOVE = b"M"  # transfer a connection, with the bytes read of its next request
 CONNECTION = b"C"  # to a replica: a connection, with the bytes read of its next request
 RETRY = b"S"  # the same, but a replica died while running that request
 SEND_TIMEOUT_S = 0.5  # a socket queues only ten datagrams (net.unix.max_dgram_qlen)
+ORPHAN_TIMEOUT_S = 600.0  # how long a connection waits for a replacement replica, which may load a large model
 MESSAGE_BYTES_MAX = SLOT_DATA_BYTES + 1024  # a longer one is sent as a file
 
 _log = logging.getLogger("zmesh.serve")
 _IN_FILE = b"@"  # the message is in the file whose descriptor comes last
 _SLOT = struct.Struct("<I")
 _LOST = closing_response("502 Bad Gateway", "the replica died while handling this request, which may have run")
+_NO_REPLICA = closing_response("503 Service Unavailable", "the application has no replica to take over this request")
 
 
 def send_connection(path: str, connection: int, head: bytes, kind: bytes = CONNECTION) -> None:
@@ -95,6 +97,13 @@ def receive(inbox: socket.socket) -> tuple[bytes, list[int]]:
         return file.read(), descriptors
 
 
+def _close(connection: socket.socket, response: bytes) -> None:
+    with connection, contextlib.suppress(OSError):
+        if response:
+            connection.send(response)
+        connection.shutdown(socket.SHUT_RDWR)
+
+
 class _SlotKey(NamedTuple):
     """Identifies a connection by its slot in a replica's journal."""
 
@@ -136,15 +145,21 @@ class FailoverManager:
         # {inode of a connection: (receiving replica, the transfer)}, until the receiver confirms it. If several
         # replicas die together, one of them may be sent a connection that it never reads.
         self._in_flight: dict[int, tuple[str, _Transfer]] = {}
-        # {application: transfers that wait for a replica}
-        self._orphans: dict[str, list[_Transfer]] = {}
+        # {transfer that waits for a replica: its timeout}. These are only connections that replicas had accepted.
+        self._orphans: dict[_Transfer, asyncio.TimerHandle] = {}
 
     def set_replicas(self, app: str, sockets: list[str]) -> None:
         """Set the sockets of an application's replicas, and deliver the connections that were waiting for one."""
         self._sockets[app] = sockets
         if sockets:
-            for orphan in self._orphans.pop(app, []):
+            for orphan in self._orphans_of(app):
+                self._orphans.pop(orphan).cancel()
                 self._transfer(orphan)
+
+    def app_deleted(self, app: str) -> None:
+        """Close the connections that wait for a replica of an application."""
+        for orphan in self._orphans_of(app):
+            self._reject(orphan)
 
     def close(self) -> None:
         """Close all sockets and descriptors."""
@@ -158,6 +173,16 @@ class FailoverManager:
             connection.close()
         for _, transfer in self._in_flight.values():
             transfer.connection.close()
+        for orphan in list(self._orphans):
+            self._reject(orphan)
+
+    def _orphans_of(self, app: str) -> list[_Transfer]:
+        return [orphan for orphan in self._orphans if orphan.app == app]
+
+    def _reject(self, orphan: _Transfer) -> None:
+        """Close a connection that waits for a replica, with a 503 response if a request was being read."""
+        self._orphans.pop(orphan).cancel()
+        _close(orphan.connection, _NO_REPLICA if orphan.head else b"")
 
     def _receive(self) -> None:
         with contextlib.suppress(BlockingIOError):
@@ -261,11 +286,7 @@ class FailoverManager:
         """Close a connection, with a 502 response unless a response has already started."""
         line = request[:SLOT_DATA_BYTES].partition(b"\r\n")[0].decode("latin-1")
         _log.error("a replica of %s died while handling the request %r", app, line)
-        with contextlib.suppress(OSError):
-            if not begun:
-                connection.send(_LOST)
-            connection.shutdown(socket.SHUT_RDWR)
-        connection.close()
+        _close(connection, b"" if begun else _LOST)
 
     def _transfer(self, transfer: _Transfer, first: str | None = None) -> None:
         """Transfer a connection to a replica of an application, preferably to `first`."""
@@ -278,7 +299,7 @@ class FailoverManager:
                     paths.append(paths.pop(0))  # round robin
                 self._in_flight[os.fstat(connection.fileno()).st_ino] = path, transfer
                 return
-        self._orphans.setdefault(app, []).append(transfer)
+        self._orphans[transfer] = self._loop.call_later(ORPHAN_TIMEOUT_S, self._reject, transfer)
 
 
 class FailoverClient:

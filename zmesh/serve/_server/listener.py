@@ -257,6 +257,8 @@ class Listener:
             self._version += 1
             self._changed.notify_all()
         self._update_accepting()
+        if self._failover is not None:
+            self._failover.app_deleted(name)
         return entry["controller"] if entry else self._starting.get(name)
 
     async def members(self, known: list[str]) -> list[str]:
