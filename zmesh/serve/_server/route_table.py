@@ -88,16 +88,16 @@ class RouteTable:
         """Ask the application that owns a path for a replica.
 
         Returns:
-            The replica's socket. None after a timeout, or if the path no longer belongs to another application.
+            The socket of a replica of the application that owns the path by then, which may be this replica.
+            None after a timeout, or if no application owns the path any more.
         """
-        route = self.find(path)
-        if route is None:
-            return None
-        entry = self._router.table[route.app]
-        entry["controller"].report_load.remote(entry["ingress"], WAITING_CLIENT, 1)
+        route = self.find_other_app(path)
+        if route is not None:
+            entry = self._router.table[route.app]
+            entry["controller"].report_load.remote(entry["ingress"], WAITING_CLIENT, 1)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(REPLICA_START_TIMEOUT_S):
-                while (route := self.find_other_app(path)) is not None:
+                while (route := self.find(path)) is not None:
                     if route.sockets:
                         return self.next_socket(route)
                     await self._router.next_table()
