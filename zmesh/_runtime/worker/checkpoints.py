@@ -91,5 +91,8 @@ class Checkpoints:
         """At a graceful exit, save a final checkpoint if checkpoints are persistent, and otherwise delete them."""
         if self._is_persistent:
             self.save()
-        else:
+            return
+        try:
             self._store.delete(self._name)
+        except Exception as error:  # the actor must still shut down
+            print(f"zmesh worker: the saved state of {self._name} was not deleted: {error!r}", file=sys.stderr)
