@@ -147,7 +147,12 @@ class ForkServer:
     def spawn(self, peer: PeerID, slot: int, variables: dict[str, str] | None = None) -> tuple[int, int]:
         """Request a worker. Return the non-blocking read ends of its stdout and stderr."""
         out_read, out_write = os.pipe()
-        err_read, err_write = os.pipe()
+        try:
+            err_read, err_write = os.pipe()
+        except OSError:
+            os.close(out_read)
+            os.close(out_write)
+            raise
         self._send(("spawn", peer, slot, variables), [out_write, err_write])
         os.set_blocking(out_read, False)
         os.set_blocking(err_read, False)
@@ -195,6 +200,10 @@ class ForkServer:
     def drop(self) -> None:
         """Make a branch exit with all its workers, without waiting for it."""
         self._link.close()
+        while self._pending:
+            _, fds = self._pending.popleft()
+            for fd in fds:
+                os.close(fd)
 
     def close(self) -> None:
         """Stop the forkserver and all workers, including their process groups, and wait for it to exit."""
@@ -211,7 +220,7 @@ class ForkServer:
             os.kill(self.pid, signal.SIGKILL)
         with contextlib.suppress(ChildProcessError):
             os.waitpid(self.pid, 0)
-        self._link.close()
+        self.drop()
 
 
 _REPORTS: dict[str, Callable[..., Report]] = {"started": Started, "ended": Ended, "prepared": Prepared}
