@@ -150,6 +150,7 @@ class Templates:
         usable = [branch for branch in self._branches.values() if branch.serves(template)]
         for branch in usable:
             if branch.has(template.modules):
+                branch.kept |= kept
                 return branch
         if (template.job, template.cpus) in self._failed:
             return None
