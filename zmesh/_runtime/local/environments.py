@@ -51,18 +51,19 @@ class LocalEnvironments(Environments):
         """Set the variables, the directory and the import path of an environment while the `with` block runs."""
         variables = runtime_env.get("env_vars", {})
         before, outer = {name: os.environ.get(name) for name in variables}, self.here
-        directory = os.open(".", _system.DIRECTORY_HANDLE)  # not by its name: it may have been deleted
         paths = [os.path.dirname(module) for module in runtime_env.get("py_modules", ())]
-        os.environ.update(variables)
         if "working_dir" in runtime_env:
-            os.chdir(runtime_env["working_dir"])
             paths.insert(0, runtime_env["working_dir"])
-        paths += envs.python_path(variables)
-        sys.path[:0] = paths
-        if "TZ" in variables:
-            time.tzset()
-        self.here = {key: runtime_env[key] for key in runtime_env if key != "id"}
+        added_paths: list[str] = []
+        directory = os.open(".", _system.DIRECTORY_HANDLE)  # not by its name: it may have been deleted
         try:
+            os.environ.update(variables)
+            if "working_dir" in runtime_env:
+                os.chdir(runtime_env["working_dir"])
+            sys.path[:0] = added_paths = [*paths, *envs.python_path(variables)]
+            if "TZ" in variables:
+                time.tzset()
+            self.here = {key: runtime_env[key] for key in runtime_env if key != "id"}
             yield
         finally:
             self.here = outer
@@ -73,7 +74,7 @@ class LocalEnvironments(Environments):
                     os.environ[name] = text
             if "TZ" in variables:
                 time.tzset()
-            for path in paths:
+            for path in added_paths:
                 with contextlib.suppress(ValueError):  # the task has removed it
                     sys.path.remove(path)
             os.fchdir(directory)
