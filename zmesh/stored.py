@@ -103,18 +103,15 @@ def pack(value: Any, what: str) -> serialization.Packed:
     known = vars(sys.modules["__main__"])
     with tensors.native_format():
         packed = serialization.pack(value, what, known)
+        if not packed.refs and (b"zmesh." in packed.data or b"cloudpickle" in packed.data):  # the latter: bytecode
+            packed = serialization.pack_with_reducer(value, what, known, _reduce)
     if packed.refs:
         raise SerializationError(
             f"{what}: the value holds an ObjectRef or the handle of an actor, which end with the program, so it "
             "cannot be kept in a file: use the values of the refs",
             what,
         )
-    if b"zmesh." not in packed.data and b"cloudpickle" not in packed.data:  # the latter rebuilds bytecode
-        return packed
-    found: list[pickle.PickleBuffer] = []
-    data = by_value.dumps(value, found.append, known, reducer=_reduce)
-    buffers = [buffer.raw() for buffer in found]
-    return serialization.Packed(data, buffers, [], len(data) + sum(view.nbytes for view in buffers))
+    return packed
 
 
 @ray_mode.durable_pickle()

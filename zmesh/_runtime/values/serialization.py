@@ -18,7 +18,7 @@ import reprlib
 import struct
 import sys
 import types
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from zmesh._base.dataclass import dataclass
@@ -108,6 +108,21 @@ def pack(value: Any, what: str = "value", known: Mapping[str, Any] | None = None
     finally:
         stack.pop()
     return Packed(data, buffers, refs, len(data) + sum([view.nbytes for view in buffers]))
+
+
+def pack_with_reducer(value: Any, what: str, known: Mapping[str, Any], reducer: Callable[[Any], Any]) -> Packed:
+    """Like `pack`, but try `reducer` first on each object. See `by_value.dumps`."""
+    pickle_buffers: list[pickle.PickleBuffer] = []
+    refs: list[Any] = []
+    THREAD.ref_lists.append(refs)
+    try:
+        data = by_value.dumps(value, pickle_buffers.append, known, reducer=reducer)
+        buffers = [buffer.raw() for buffer in pickle_buffers]
+    except Exception as error:
+        raise _unpicklable(value, what, error) from error
+    finally:
+        THREAD.ref_lists.pop()
+    return Packed(data, buffers, refs, len(data) + sum(view.nbytes for view in buffers))
 
 
 def pack_split(value: Any, what: str) -> tuple[Packed, list[Any]]:
