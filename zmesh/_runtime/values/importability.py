@@ -18,12 +18,14 @@ def unimportable() -> tuple[bytes, ...]:
     are an example. The result is cached until the number of modules changes.
     """
     if len(sys.modules) != PROCESS.importable_module_count:
-        PROCESS.importable_module_count = len(sys.modules)
-        PROCESS.unimportable += tuple(
-            name.encode()
-            for name in list(sys.modules)
-            if name not in PROCESS.is_importable and not _is_importable(name)
-        )
+        # Threads may scan at the same time, so each uses a copy, and publishes its result before it marks the modules
+        # as scanned. A lock could deadlock with a finder that imports, or be held at a fork.
+        names, known = list(sys.modules), PROCESS.is_importable.copy()
+        found = [name.encode() for name in names if name not in known and not _is_importable(name, known)]
+        added = tuple(name for name in found if name not in PROCESS.unimportable)
+        PROCESS.unimportable += added
+        PROCESS.is_importable.update(known)
+        PROCESS.importable_module_count = len(names)
     return PROCESS.unimportable
 
 
@@ -38,10 +40,10 @@ def extensions() -> dict[str, str]:
     return dict(PROCESS.extensions)
 
 
-def _is_importable(name: str) -> bool:
-    """Return whether an import would find a module if it were not already loaded."""
-    if name not in PROCESS.is_importable:
-        PROCESS.is_importable[name] = True  # the default for non-modules, and for packages that import themselves
+def _is_importable(name: str, known: dict[str, bool]) -> bool:
+    """Return whether an import would find a module if it were not already loaded. `known` caches the results."""
+    if name not in known:
+        known[name] = True  # the default for non-modules, and for packages that import themselves
         module = sys.modules.get(name)
         if issubclass(type(module), types.ModuleType):  # the `lib` of cffi only claims to be one
             # Normal attribute access would load a lazy module.
@@ -51,13 +53,13 @@ def _is_importable(name: str) -> bool:
             # name, so aliases such as `sys.modules["ray"] = zmesh` need not be importable.
             is_alias = own_name != name and sys.modules.get(own_name) is module
             with contextlib.suppress(Exception):  # a faulty finder or an odd attribute must not fail the pickle
-                PROCESS.is_importable[name] = own_name == "__main__" or is_alias or _is_found(name, attributes)
-            if not PROCESS.is_importable[name] and str(attributes.get("__file__")).endswith(".so"):
-                PROCESS.is_importable[name], PROCESS.extensions[name] = True, attributes["__file__"]
-    return PROCESS.is_importable[name]
+                known[name] = own_name == "__main__" or is_alias or _is_found(name, attributes, known)
+            if not known[name] and str(attributes.get("__file__")).endswith(".so"):
+                known[name], PROCESS.extensions[name] = True, attributes["__file__"]
+    return known[name]
 
 
-def _is_found(name: str, attributes: dict[str, Any]) -> bool:
+def _is_found(name: str, attributes: dict[str, Any], known: dict[str, bool]) -> bool:
     path, spec = attributes.get("__file__"), attributes.get("__spec__")
     if path and path.startswith(_INSTALLED):
         return True
@@ -68,7 +70,7 @@ def _is_found(name: str, attributes: dict[str, Any]) -> bool:
     parent, _, _ = name.rpartition(".")
     search_path = None
     if parent:
-        if not _is_importable(parent):
+        if not _is_importable(parent, known):
             return False
         search_path = list(getattr(sys.modules.get(parent), "__path__", ()))
         folder = os.path.dirname(path or "")

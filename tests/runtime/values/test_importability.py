@@ -1,0 +1,25 @@
+"""The scan for modules that other processes cannot import."""
+
+import sys
+import threading
+import types
+from concurrent.futures import ThreadPoolExecutor
+
+from zmesh._runtime.values import importability
+from zmesh._runtime.values.state import ProcessState
+
+
+def test_a_thread_gets_the_full_result_while_another_is_scanning(monkeypatch):
+    scanner, concurrent_result = threading.current_thread(), []
+
+    def is_found(name, *_):
+        if name == "generated" and threading.current_thread() is scanner:
+            with ThreadPoolExecutor(1) as pool:
+                concurrent_result.extend(pool.submit(importability.unimportable).result())
+        return name != "generated"
+
+    monkeypatch.setattr(importability, "PROCESS", ProcessState())
+    monkeypatch.setattr(importability, "_is_found", is_found)
+    monkeypatch.setitem(sys.modules, "generated", types.ModuleType("generated"))
+    assert importability.unimportable() == (b"generated",)
+    assert concurrent_result == [b"generated"]
