@@ -246,21 +246,23 @@ class Actors:
         session.check_open()
         payload, inputs = self.pack(spec, args, kwargs)
         with reactor.lock:
-            reactor.holder = threading.get_ident()
-            now = monotonic()
-            actor = core.actors.find(handle, name, ordered=ordered)
-            full = 0 < pending_max <= actor.open
-            in_event_loop = reactor.holder == self._event_loop_thread
-            if in_event_loop:
-                core.actors.outgoing.defer(actor, now)
-            if not full:  # create refs under the lock, so that Ctrl-C cannot separate a call from its refs
-                task = core.submission.call(actor, handle, spec, payload, inputs, session.depth, now)
-                handles = ObjectRef(task, session) if spec.num_returns == 1 else handles_of(task, session)
-            if now - reactor.last_pump > POLL_INTERVAL_S and not in_event_loop:  # the event loop polls by itself
-                reactor.pump(now)
-            elif core.effects:
-                reactor.send_out(now)
-            reactor.holder = 0
+            try:
+                reactor.holder = threading.get_ident()
+                now = monotonic()
+                actor = core.actors.find(handle, name, ordered=ordered)
+                full = 0 < pending_max <= actor.open
+                in_event_loop = reactor.holder == self._event_loop_thread
+                if in_event_loop:
+                    core.actors.outgoing.defer(actor, now)
+                if not full:  # create refs under the lock, so that Ctrl-C cannot separate a call from its refs
+                    task = core.submission.call(actor, handle, spec, payload, inputs, session.depth, now)
+                    handles = ObjectRef(task, session) if spec.num_returns == 1 else handles_of(task, session)
+                if now - reactor.last_pump > POLL_INTERVAL_S and not in_event_loop:  # the event loop polls by itself
+                    reactor.pump(now)
+                elif core.effects:
+                    reactor.send_out(now)
+            finally:
+                reactor.holder = 0
         if reactor.signalled is not None:
             reactor.raise_signal()
         if full:

@@ -159,18 +159,22 @@ class Tasks:
         if spec.held:
             inputs = with_captured(spec, inputs)
         with reactor.lock:
-            reactor.holder = threading.get_ident()
-            now = monotonic()
-            task = core.submission.submit(spec, payload, inputs, session.depth, now)
-            # Refs are created under the lock, so that Ctrl-C cannot separate a task from its refs.
-            handles = ObjectRef(task, session) if spec.num_returns == 1 else handles_of(task, session)
-            if task.spec.stores:
-                task.need_share().made_at = calls.call_site()
-            if now - reactor.last_pump > reactor.poll_interval_s:
-                reactor.pump_between_calls(now)
-            elif core.effects or (core.timers.soonest_s <= now and reactor.has_sleeper):  # it would miss a new timer
-                reactor.send_out(now)
-            reactor.holder = 0
+            try:
+                reactor.holder = threading.get_ident()
+                now = monotonic()
+                task = core.submission.submit(spec, payload, inputs, session.depth, now)
+                # Refs are created under the lock, so that Ctrl-C cannot separate a task from its refs.
+                handles = ObjectRef(task, session) if spec.num_returns == 1 else handles_of(task, session)
+                if task.spec.stores:
+                    task.need_share().made_at = calls.call_site()
+                if now - reactor.last_pump > reactor.poll_interval_s:
+                    reactor.pump_between_calls(now)
+                elif core.effects or (
+                    core.timers.soonest_s <= now and reactor.has_sleeper
+                ):  # it would miss a new timer
+                    reactor.send_out(now)
+            finally:
+                reactor.holder = 0
         if reactor.signalled is not None:
             reactor.raise_signal()
         return handles
