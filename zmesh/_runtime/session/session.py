@@ -204,7 +204,11 @@ class Session:
             else:
                 waiter.satisfied = True
 
-        self.wait_for(waiter, None, register)
+        try:
+            self.wait_for(waiter, None, register)
+        except BaseException:
+            self._unlisten([entry], waiter)
+            raise
 
     def wait(self, entries: list[Entry], needed: int, timeout: float | None, *, first_error: bool = False) -> None:
         """Wait until `needed` of the entries have a value or an error, or the timeout."""
@@ -228,10 +232,13 @@ class Session:
             self.wait_for(waiter, deadline, register)
         finally:
             if needed - waiter.remaining < len(entries):  # some entries are still pending
-                with reactor.lock:
-                    for entry in listening:
-                        if entry.status == PENDING:
-                            unlisten(entry, waiter)
+                self._unlisten(listening, waiter)
+
+    def _unlisten(self, entries: list[Entry], waiter: Waiter) -> None:
+        with self.reactor.lock:
+            for entry in entries:
+                if entry.status == PENDING:
+                    unlisten(entry, waiter)
 
     def wait_for(self, waiter: Waiter, deadline: float | None, prepare: Callable[[], None] | None = None) -> bool:
         """Like `Reactor.wait`. In a driver, Ctrl-C also cancels all unfinished tasks."""
@@ -276,9 +283,13 @@ class Session:
             with reactor.lock:
                 waiter.remaining = 0 if waiter.ready else 1
                 waiter.satisfied = bool(waiter.ready)
-            if not self.wait_for(waiter, deadline):
-                late = [entry for entry in entries if entry.status == PENDING]
-                raise self._timeout_error(late, len(entries), timeout)
+            try:  # not around the `yield`: the garbage collector may close a generator while the lock is held
+                if not self.wait_for(waiter, deadline):
+                    late = [entry for entry in entries if entry.status == PENDING]
+                    raise self._timeout_error(late, len(entries), timeout)
+            except BaseException:
+                self._unlisten(entries, waiter)
+                raise
 
     def rest(self, waited_for: Any, rest: list[Any]) -> list[Any]:
         """Wrap the pending refs of a `wait`, so that waiting for them again is cheap. See wait_loops.py."""
