@@ -155,9 +155,11 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
         held = vars(sys.modules.get(thing.__module__, sys)).get(thing.__qualname__) is thing
         key = id(thing), self._pass.scheme
         known = _roots.get(key)
-        if held and known is not None and not known[1].outdated():
-            self._pass.differing |= known[3]
-            return known[2]
+        if held and known is not None:
+            _, known_globals, known_digest, differing = known
+            if not known_globals.outdated():
+                self._pass.differing |= differing
+                return known_digest
         own = _Pass(self._pass.of_ref, self._pass.scheme)
         captured, inner = CapturedGlobals(), _Hasher(own, [thing])
         if held:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from zmesh._base.extras import missing_package
 from zmesh._runs.metrics import MISSING, flat, lookup, score
 from zmesh.exceptions import ConfigError
+from zmesh.tune._execution.session import metrics_of
 from zmesh.tune.experiment import Trial
 from zmesh.tune.trainables import DEFAULT_METRIC
 
@@ -156,7 +157,9 @@ def _draw_curves(axes: "Axes", seen: list[_RankedTrial], metric: str) -> None:
     shown = [*seen[:-1][:: max(1, len(seen) // CURVES_MAX)], seen[-1]]
     for one, colour in zip(shown, _colours(shown), strict=True):
         points = [
-            (row[0], value) for row in one.trial.rows if isinstance(value := lookup(row[3], metric, None), int | float)
+            (row[0], value)
+            for row in one.trial.rows
+            if isinstance(value := lookup(metrics_of(row), metric, None), int | float)
         ]
         is_best = one is seen[-1]
         style: dict[str, Any] = {"color": BEST if is_best else colour, "linewidth": 2.2 if is_best else 0.9}

@@ -14,7 +14,7 @@ from typing import Any
 from zmesh._runs.metrics import FLOAT_MAX, MISSING, keys, lookup, score
 from zmesh._runs.settings import CheckpointConfig
 from zmesh.exceptions import ConfigError, TuneError
-from zmesh.tune._execution.session import Row
+from zmesh.tune._execution.session import Row, checkpoint_of, metrics_of
 from zmesh.tune.experiment import AUTO_RESULT_KEYS, ERROR, PAUSED, PENDING, RUNNING, TERMINATED, Trial
 from zmesh.tune.schedulers import FIFOScheduler, TrialScheduler
 from zmesh.tune.search._variants import draw, merged, parts
@@ -197,17 +197,18 @@ class Study:
             if trial.error is not None:
                 break
             trial.add(row)
-            if row[4] is not None:
+            _, _, _, metrics, checkpoint = row
+            if checkpoint is not None:
                 trial.keep_best(self.rules.checkpoints)
-            trial.error = self._report_error(row[3])
+            trial.error = self._report_error(metrics)
             if trial.error is not None:
                 break
             if (
                 not self.non_finite_report
                 and self.metric is not None
-                and score(row[3].get(self.metric, 0), "max") == -inf
+                and score(metrics.get(self.metric, 0), "max") == -inf
             ):
-                self.non_finite_report = f"{trial} reported {self.metric}={row[3][self.metric]}"
+                self.non_finite_report = f"{trial} reported {self.metric}={metrics[self.metric]}"
             if self._needs_results or self.rules.stopper is not None:
                 decision = stronger_decision(decision, self._decide(trial))
         return TrialScheduler.STOP if self.closing or trial.error is not None else decision
@@ -358,7 +359,7 @@ class Study:
             trial.keep_best(rules.checkpoints)  # the earlier program may not have removed the others yet
             rules.scheduler.on_trial_add(self, trial)
         rows = [(trial.number, at, row) for trial in trials for at, row in enumerate(trial.rows)]
-        reports = [(row[1], number, at) for number, at, row in rows if self._report_error(row[3]) is None]
+        reports = [(row[1], number, at) for number, at, row in rows if self._report_error(metrics_of(row)) is None]
         for _, number, at in sorted(reports) if self._needs_results else ():
             rules.scheduler.on_trial_restored(self, trials[number], trials[number].result(at))
         actions = [{ERROR: errored, TERMINATED: finished}.get(trial.status, unfinished) for trial in trials]
@@ -409,13 +410,13 @@ class Study:
 
     def _was_ending(self, trial: Trial) -> bool:
         """Return whether a restored trial had made its last report, so that resuming it would add another."""
-        if not trial.rows or self._report_error(trial.rows[-1][3]) is not None:
+        if not trial.rows or self._report_error(metrics_of(trial.rows[-1])) is not None:
             return False
-        if trial.pruned or trial.rows[-1][4] is None:
+        if trial.pruned or checkpoint_of(trial.rows[-1]) is None:
             return trial.pruned
         result = trial.last_result
         is_at_limit = any(lookup(result, key, -inf) >= limit for key, limit in self.rules.limits.items())
-        return is_at_limit or bool(trial.rows[-1][3].get("done")) or self.rules.scheduler.has_all(result)
+        return is_at_limit or bool(metrics_of(trial.rows[-1]).get("done")) or self.rules.scheduler.has_all(result)
 
     def _finish(self, trial: Trial, status: str) -> None:
         self.running.pop(trial.trial_id, None)  # a trial that was paused did not run
@@ -440,7 +441,7 @@ class Study:
         found = None
         top = -inf
         for trial in self.trials:
-            value = lookup(trial.rows[-1][3], self.metric, None) if trial.rows else None
+            value = lookup(metrics_of(trial.rows[-1]), self.metric, None) if trial.rows else None
             if score(value, self.rules.mode) > top:
                 found, top = trial, score(value, self.rules.mode)
         return None if found is None else (found, top if self.rules.mode == "max" else -top)

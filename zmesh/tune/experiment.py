@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 from zmesh._runs.checkpoints import Checkpoint, folder_name
 from zmesh._runs.metrics import flat, lookup, score
 from zmesh._runs.settings import CheckpointConfig
-from zmesh.tune._execution.session import Row
+from zmesh.tune._execution.session import Row, checkpoint_of, elapsed_of, metrics_of
 
 PENDING, RUNNING, PAUSED, TERMINATED, ERROR = "PENDING", "RUNNING", "PAUSED", "TERMINATED", "ERROR"
 
@@ -103,7 +103,7 @@ class Trial:
         """The "min", "max", "avg" and "last" value of each numeric metric over all reports."""
         found: dict[str, list[float]] = {}
         for row in self.rows:
-            for name, value in flat(row[3]).items():
+            for name, value in flat(metrics_of(row)).items():
                 if isinstance(value, int | float):
                     found.setdefault(name, []).append(value)
         return {
@@ -123,7 +123,7 @@ class Trial:
             metrics = metrics | flat(metrics)
         at = index % len(self.rows)
         began, before = next((one for one in reversed(self.begun) if one[0] < iteration), (0, 0.0))
-        last = self.rows[at - 1][2] if at and self.rows[at - 1][0] > began else before
+        last = elapsed_of(self.rows[at - 1]) if at and self.rows[at - 1][0] > began else before
         return {
             **metrics,
             "training_iteration": iteration,
@@ -162,7 +162,9 @@ class Trial:
 
     def checkpoints(self) -> list[tuple[Checkpoint, int]]:
         """Return (checkpoint, report index) for each retained checkpoint."""
-        return [(checkpoint, index) for index in self.kept if (checkpoint := self.rows[index][4]) is not None]
+        return [
+            (checkpoint, index) for index in self.kept if (checkpoint := checkpoint_of(self.rows[index])) is not None
+        ]
 
     def add(self, row: Row) -> None:
         """Append a report, first discarding any with the same or a later iteration number."""
@@ -175,9 +177,9 @@ class Trial:
                 self.rows.pop()
             self.kept = [index for index in self.kept if index < len(self.rows)]
         self.rows.append(row)
-        if row[4] is not None:
+        if (checkpoint := checkpoint_of(row)) is not None:
             self.kept.append(len(self.rows) - 1)
-            self.checkpoint = row[4]
+            self.checkpoint = checkpoint
 
     def keep_best(self, config: CheckpointConfig) -> None:
         """Release the checkpoints that `config` does not retain. The latest is always retained."""
@@ -187,10 +189,10 @@ class Trial:
         places = [index for _, index in kept[:-1]]
         key = config.checkpoint_score_attribute
         if key is not None:
-            values = {at: lookup(self.rows[at][3], key, None) for at in (*places, kept[-1][1])}
+            values = {at: lookup(metrics_of(self.rows[at]), key, None) for at in (*places, kept[-1][1])}
             places = sorted(values, key=lambda at: score(values[at], config.checkpoint_score_order))
         for at in places[: len(kept) - config.num_to_keep]:
-            if self.rows[at][4] is not self.checkpoint:
+            if checkpoint_of(self.rows[at]) is not self.checkpoint:
                 self.rows[at] = (*self.rows[at][:4], None)
                 self.kept.remove(at)
 
@@ -205,13 +207,13 @@ class Trial:
         """The (iteration, elapsed seconds) of the trial's checkpoint, or (0, 0.0) if it has none."""
         if self.start is not None:
             return self.start
-        return (self.rows[self.kept[-1]][0], self.rows[self.kept[-1]][2]) if self.kept else (0, 0.0)
+        return (self.rows[self.kept[-1]][0], elapsed_of(self.rows[self.kept[-1]])) if self.kept else (0, 0.0)
 
     def undo_copy(self) -> None:
         """Revert `copy_from` if the trial has not reported since."""
         while self.former and self.rows and self.former[-1][0] >= self.rows[-1][0]:
             _, self.config = self.former.pop()
-            self.checkpoint = self.rows[self.kept[-1]][4] if self.kept else None
+            self.checkpoint = checkpoint_of(self.rows[self.kept[-1]]) if self.kept else None
             self.start = None
 
     def _rewind(self) -> None:
@@ -220,7 +222,7 @@ class Trial:
         self.undo_copy()
         if self.former and not self.rows:
             self.config, self.former = self.former[0][1], []
-        self.checkpoint, self.start = self.rows[-1][4] if self.rows else None, None
+        self.checkpoint, self.start = checkpoint_of(self.rows[-1]) if self.rows else None, None
 
     def __str__(self) -> str:
         return self.name

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from zmesh._base.extras import missing_package
 from zmesh._base.spreadsheets import escape_formula
 from zmesh._runs.metrics import flat
+from zmesh.tune._execution.session import metrics_of
 from zmesh.tune.callback import Callback
 
 if TYPE_CHECKING:
@@ -148,7 +149,7 @@ class TBXLoggerCallback(LoggerCallback):
         config = {
             name: value for name, value in flat(trial.config).items() if isinstance(value, bool | int | float | str)
         }
-        metrics = trial.rows[-1][3] if trial.rows else {}
+        metrics = metrics_of(trial.rows[-1]) if trial.rows else {}
         numbers = {name: value for name, value in flat(metrics).items() if isinstance(value, int | float)}
         if config and numbers:
             writer.add_hparams(config, numbers, name=".")

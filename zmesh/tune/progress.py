@@ -9,6 +9,7 @@ from typing import Any
 from zmesh._base.status_line import StatusLine
 from zmesh._runs.metrics import flat, lookup, score
 from zmesh._runs.types import Mode, ProgressReporter
+from zmesh.tune._execution.session import metrics_of
 from zmesh.tune._study import Study
 from zmesh.tune.experiment import AUTO_RESULT_KEYS, ERROR, RUNNING, Trial
 from zmesh.tune.trainables import DEFAULT_METRIC
@@ -186,7 +187,9 @@ class CLIReporter:
         shown = sorted(trials, key=order)[: self._rows_max]
         configs = [flat(trial.config) for trial in shown]
         results = [trial.last_result for trial in shown]
-        found = [name for trial in shown if trial.rows for name in trial.rows[-1][3] if name not in AUTO_RESULT_KEYS]
+        found = [
+            name for trial in shown if trial.rows for name in metrics_of(trial.rows[-1]) if name not in AUTO_RESULT_KEYS
+        ]
         metrics = self._metrics or {name: name for name in ("training_iteration", *found)}
         parameters = self._parameters or {name: name for config in configs for name in config}
         lines = [["trial", "status", *parameters.values(), *metrics.values()]]

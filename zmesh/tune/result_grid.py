@@ -15,6 +15,7 @@ from zmesh._runs.settings import CheckpointConfig
 from zmesh._runs.storage import Storage, is_url, plain_path
 from zmesh._runs.types import FileSystem, Mode, Scope
 from zmesh.exceptions import ConfigError, TuneError
+from zmesh.tune._execution.session import metrics_of
 from zmesh.tune._plots import draw, draw_front
 from zmesh.tune._storage.optuna_views import load_study
 from zmesh.tune._storage.reader import open_experiment, read_checkpoint_config, read_trials
@@ -173,7 +174,9 @@ class ResultGrid:
             TuneError: There are no results.
         """
         failed = f"; {self.num_errors} trials failed, the first with {self.errors[0]!r}" if self.errors else ""
-        known = dict.fromkeys(name for trial in self.trials for name in flat(trial.rows[-1][3] if trial.rows else {}))
+        known = dict.fromkeys(
+            name for trial in self.trials for name in flat(metrics_of(trial.rows[-1]) if trial.rows else {})
+        )
         if not known:
             what = failed or ". The trainable must return a number or a dict, or call tune.report()"
             raise TuneError(f"no trial reported a result{what}")

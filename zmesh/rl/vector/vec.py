@@ -186,10 +186,11 @@ class VecEnv(gymnasium.vector.VectorEnv):  # type: ignore[misc]  # gymnasium may
         """Wait for the step, and return (observations, rewards, terminations, truncations, infos)."""
         found = api.get(self._asked)
         self._asked = []
-        self._seen = [one[0] for one in found]
-        self._warn_if_inefficient(sum(one[5] for one in found))
-        rewards, terminated, truncated = (np.concatenate([one[at] for one in found]) for at in (1, 2, 3))
-        return self._joined(self._seen), rewards, terminated, truncated, self._merged([one[4] for one in found])
+        observations, *columns, infos, seconds = zip(*found, strict=True)
+        self._seen = list(observations)
+        self._warn_if_inefficient(sum(seconds))
+        rewards, terminated, truncated = (np.concatenate(column) for column in columns)
+        return self._joined(self._seen), rewards, terminated, truncated, self._merged(list(infos))
 
     def step(self, actions: Any) -> tuple[Any, Array, Array, Array, dict[str, Any]]:
         """Step every environment, and return (observations, rewards, terminations, truncations, infos)."""

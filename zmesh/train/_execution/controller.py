@@ -46,6 +46,7 @@ from zmesh.train._execution.run import RunRecorder
 from zmesh.train._execution.worker import BUSY, COLLECTIVE, ORDER, RETURNED, RankWorker
 from zmesh.train.datasets import Datasets
 from zmesh.train.scaling import ScalingConfig
+from zmesh.tune._execution.session import checkpoint_of, metrics_of
 from zmesh.util.placement_group import PlacementGroup, create_owned_group, remove_placement_group
 from zmesh.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
@@ -339,7 +340,7 @@ class TrainController:
     def _list_checkpoints(self, rank: int, *, is_local: bool) -> None:
         """Send a rank the retained checkpoints and their metrics. `is_local` says that it can read the files."""
         trial = self._gang.trial
-        found = [(Checkpoint(checkpoint.path), trial.rows[at][3]) for checkpoint, at in trial.checkpoints()]
+        found = [(Checkpoint(checkpoint.path), metrics_of(trial.rows[at])) for checkpoint, at in trial.checkpoints()]
         answer = found if is_local else [(checkpoint.shared(), metrics) for checkpoint, metrics in found]
         self._calls[self._ranks[rank].advance.remote((answer,))] = rank
 
@@ -351,7 +352,7 @@ class TrainController:
         metrics: Sequence[dict[str, Any]] = ()
         answer = met[0] if call == BROADCAST else met if call == PREEMPTION else None
         if call == REPORT:
-            names = [report[2] for report in met if report[2:]]
+            names = [name for _, _, *optional in met for name in optional[:1]]
             met = [report[:2] for report in met]
             self._orders.check()
             for _, part in met:
@@ -361,7 +362,7 @@ class TrainController:
             if gang.report(metrics[0], [part for _, part in met], time.monotonic(), time.time()):
                 self._progress.hide()
                 _log.warning("more ranks now fit; restarting all ranks from the latest checkpoint")
-            answer = gang.trial.rows[-1][4]
+            answer = checkpoint_of(gang.trial.rows[-1])
         if gang.status == RUNNING:
             self._calls |= {actor.advance.remote((answer,)): one for one, actor in enumerate(self._ranks)}
         if call == REPORT:

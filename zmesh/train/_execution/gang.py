@@ -11,6 +11,7 @@ from typing import Any
 from zmesh._runs.checkpoints import Checkpoint
 from zmesh._runs.settings import CheckpointConfig
 from zmesh.exceptions import LocalProtocolError
+from zmesh.tune._execution.session import checkpoint_of, elapsed_of
 from zmesh.tune._study import MAX_HOST_LOSSES
 from zmesh.tune.experiment import Trial
 
@@ -92,7 +93,7 @@ class Gang:
         self.status, self.size, self._hosts, self._capacity = RUNNING, size, hosts, size
         self.errors, self.returned, self._waiting, self._has_warned = {}, {}, {}, False
         self._counts = dict.fromkeys(range(size), 0)
-        self._begun = now - (self.trial.rows[-1][2] if self.trial.rows else 0.0)
+        self._begun = now - (elapsed_of(self.trial.rows[-1]) if self.trial.rows else 0.0)
 
     def collective_call(self, rank: int, call: str, given: Any, now: float) -> list[Any] | None:
         """Record that a rank entered a collective call. Return all ranks' arguments once all have entered it."""
@@ -218,7 +219,7 @@ class Gang:
         """Discard the reports since the latest checkpoint, because the ranks will repeat them."""
         trial = self.trial
         del trial.rows[trial.kept[-1] + 1 if trial.kept else 0 :]
-        trial.checkpoint = trial.rows[-1][4] if trial.rows else self._first
+        trial.checkpoint = checkpoint_of(trial.rows[-1]) if trial.rows else self._first
         trial.repeats = True
 
     def lose_checkpoint(self) -> None:

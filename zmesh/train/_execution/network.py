@@ -42,7 +42,7 @@ def _resolve(host: str) -> list[str]:
         entries = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
     except socket.gaierror:
         return []
-    return sorted((str(entry[4][0]) for entry in entries), key=family_of)
+    return sorted((str(address[0]) for _, _, _, _, address in entries), key=family_of)
 
 
 def free_port(address: str) -> int:

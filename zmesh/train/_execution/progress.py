@@ -9,6 +9,7 @@ from zmesh._base.status_line import StatusLine
 from zmesh._runs.metrics import flat
 from zmesh.train._execution.gang import Gang
 from zmesh.tune import progress
+from zmesh.tune._execution.session import metrics_of
 
 MAX_METRICS = 6
 
@@ -53,7 +54,7 @@ class Progress:
         line = f"{plural(self._gang.size, 'rank')}, {plural(len(reports), 'report')}, {seconds:.0f} s"
         metrics = [
             f"{name} {value:.4g}" if isinstance(value, float) else f"{name} {value}"
-            for name, value in flat(reports[-1][3] if reports else {}).items()
+            for name, value in flat(metrics_of(reports[-1]) if reports else {}).items()
             if isinstance(value, Real)
         ]
         return f"{line}; {', '.join(metrics[:MAX_METRICS])}" if metrics else line

@@ -17,6 +17,7 @@ from zmesh._runs.types import FileSystem
 from zmesh.exceptions import ConfigError
 from zmesh.train._execution.checkpoint_names import CHECKPOINTS, named_checkpoints, update_links
 from zmesh.train.callback import TrainRunContext
+from zmesh.tune._execution.session import checkpoint_of, metrics_of
 from zmesh.tune._storage.reader import open_experiment, read_checkpoint_config, read_trials
 from zmesh.tune._storage.study_db import StudyDB, archive_finished_run
 from zmesh.tune.experiment import ERROR, RUNNING, TERMINATED, Trial
@@ -48,7 +49,7 @@ class Result(results.Result):
 
 
 def _result(trial: Trial, folder: str, checkpoints: CheckpointConfig, value: Any = None) -> Result:
-    reports = [row[3] for row in trial.rows]
+    reports = [metrics_of(row) for row in trial.rows]
     named = named_checkpoints(folder)
     latest = trial.checkpoint and named.get(trial.checkpoint.location, trial.checkpoint)
     kept = checkpoints.best(
@@ -138,7 +139,7 @@ class RunRecorder:
     def reported(self, metrics: list[dict[str, Any]], names: Sequence[str] = ()) -> None:
         """Save the latest report and its checkpoint, and pass every rank's metrics to the callbacks."""
         trial = self.trial
-        checkpoint = trial.rows[-1][4]
+        checkpoint = checkpoint_of(trial.rows[-1])
         self._db.save([trial])  # save first, so that the backups reference the objects before they are released
         if checkpoint is not None:
             self._db.persist_checkpoints(trial, last=True)

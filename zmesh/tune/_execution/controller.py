@@ -29,7 +29,7 @@ from zmesh.exceptions import (
 )
 from zmesh.remote_function import remote
 from zmesh.tune._execution import resources
-from zmesh.tune._execution.session import IDLE, PAUSED, RETIRED, Row, TrialRequest
+from zmesh.tune._execution.session import IDLE, PAUSED, RETIRED, Row, TrialRequest, checkpoint_of, elapsed_of
 from zmesh.tune._execution.slots import FAILED, STOPPED, Slot, last_started_trial
 from zmesh.tune._storage.study_db import StudyDB
 from zmesh.tune._study import Study, stronger_decision
@@ -355,13 +355,13 @@ class TuneController:
         for trial_id, rows, end in events:
             trial = slot.trials[trial_id]
             for row in rows:
-                if row[4] is not None:
-                    row[4].own(self._dropped.append)
+                if (checkpoint := checkpoint_of(row)) is not None:
+                    checkpoint.own(self._dropped.append)
             news = self._with_callbacks(trial, rows) if self._callbacks else rows
             decision, current = stronger_decision(slot.decision, study.on_reports(trial, news)), trial
             if end is not None:
                 del slot.trials[trial_id]
-                slot.worked_s += trial.rows[-1][2] if trial.rows else BATCH_TARGET_S
+                slot.worked_s += elapsed_of(trial.rows[-1]) if trial.rows else BATCH_TARGET_S
                 self._ended(slot, trial, end)
                 self._is_urgent = True
                 decision, current = TrialScheduler.CONTINUE, None
@@ -392,9 +392,9 @@ class TuneController:
             yield row
             if not is_amended:
                 self._notify("on_trial_result", trial, result=trial.last_result)
-            if row[4] is not None:
+            if (checkpoint := checkpoint_of(row)) is not None:
                 self._notify("on_trial_save", trial)
-                self._notify("on_checkpoint", trial, checkpoint=row[4])
+                self._notify("on_checkpoint", trial, checkpoint=checkpoint)
 
     def _write_checkpoints(self) -> None:
         """Persist finished trials' checkpoints and delete unused ones. This can be slow, so assign trials first."""

@@ -10,7 +10,7 @@ from zmesh._runs.checkpoints import Checkpoint
 from zmesh._runs.metrics import plain
 from zmesh._runs.settings import CheckpointConfig
 from zmesh.exceptions import TuneError
-from zmesh.tune._execution.session import TrialSession
+from zmesh.tune._execution.session import TrialSession, metrics_of
 from zmesh.tune.reporting import TrialStopped, amend, get_checkpoint, is_decision_due, report
 from zmesh.tune.trainables import DEFAULT_METRIC, Trainable
 
@@ -24,7 +24,7 @@ def run_function(trial: TrialSession, function: Callable[..., Any], parameters: 
     returned = function(trial.request.config, **parameters)
     if isinstance(returned, GeneratorType):
         returned = _drain(trial, returned)
-    before = {} if trial.last is None else trial.last[3]
+    before = {} if trial.last is None else metrics_of(trial.last)
     if returned is None or (before and not isinstance(returned, dict) and not _is_number(plain(returned))):
         return
     trial.report(before | _named(returned), last=True)

@@ -30,6 +30,24 @@ CAUGHT_MAX = 10  # reports allowed after a stop, as from `finally` blocks, befor
 Row = tuple[int, float, float, dict[str, Any], Checkpoint | None]  # (iteration, timestamp, elapsed seconds, ...)
 
 
+def elapsed_of(row: Row) -> float:
+    """Return the seconds for which the trial had run when it made a report."""
+    _, _, elapsed, _, _ = row
+    return elapsed
+
+
+def metrics_of(row: Row) -> dict[str, Any]:
+    """Return the metrics of a report."""
+    _, _, _, metrics, _ = row
+    return metrics
+
+
+def checkpoint_of(row: Row) -> Checkpoint | None:
+    """Return the checkpoint of a report, if it has one."""
+    _, _, _, _, checkpoint = row
+    return checkpoint
+
+
 class TrialRequest(NamedTuple):
     """A trial as the controller sends it to a slot.
 

@@ -47,7 +47,8 @@ def read(connection: sqlite3.Connection) -> dict[tuple[int, int, float], bytes]:
     """Return {(trial, iteration, timestamp): the result of `encode`}."""
     if connection.execute("select 1 from sqlite_master where name = 'exact_metrics'").fetchone() is None:
         return {}
-    return {row[:3]: row[3] for row in connection.execute("select * from exact_metrics")}
+    rows = connection.execute("select * from exact_metrics")
+    return {(trial, iteration, timestamp): encoded for trial, iteration, timestamp, encoded, *_ in rows}
 
 
 def decode(text: str, encoded: bytes | None, failures: dict[str, str]) -> Any:

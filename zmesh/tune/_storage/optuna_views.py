@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from zmesh._base.extras import missing_package
 from zmesh._runs.metrics import lookup, score
+from zmesh.tune._execution.session import elapsed_of, metrics_of
 from zmesh.tune.experiment import ERROR, PENDING, RUNNING, Trial
 from zmesh.tune.search._variants import is_grid, parts
 from zmesh.tune.search.sample import Categorical, Domain, Float, Function, Integer, Normal
@@ -180,11 +181,11 @@ def _joined(found: list[Any]) -> Domain | None:
 def outcome(trial: Trial, goals: tuple[tuple[str, str], ...]) -> tuple[Any, ...]:
     """Return Optuna's view of a trial: (state, start time, end time, results as JSON or None, last iteration)."""
     rows = trial.rows
-    begun = rows[0][1] - rows[0][2] if rows else None
+    begun = rows[0][1] - elapsed_of(rows[0]) if rows else None
     last = rows[-1][0] if rows else None
     if trial.status in (PENDING, RUNNING):
         return ("RUNNING" if trial.status == RUNNING else "WAITING"), begun, None, None, last
-    values = [lookup(rows[-1][3], metric, None) if rows else None for metric, _ in goals]
+    values = [lookup(metrics_of(rows[-1]), metric, None) if rows else None for metric, _ in goals]
     is_whole = bool(values) and all(score(value, "max") > -inf for value in values)
     failed = trial.status == ERROR or not is_whole
     state = "FAIL" if failed else "PRUNED" if trial.pruned else "COMPLETE"

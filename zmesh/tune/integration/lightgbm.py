@@ -24,5 +24,6 @@ class TuneReportCheckpointCallback(RoundCallback):
             if len(values) == 2:
                 found[f"{data}-{name}"] = values[0]
             else:  # of `lightgbm.cv`: mean, and deviation at the end
-                found |= {f"{data}-{name}-mean": values[0], f"{data}-{name}-stdv": values[2]}
+                mean, _, deviation, *_ = values
+                found |= {f"{data}-{name}-mean": mean, f"{data}-{name}-stdv": deviation}
         self._report_round(env.iteration, found, env.model.save_model, is_last=env.iteration == env.end_iteration - 1)
