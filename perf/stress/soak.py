@@ -92,7 +92,7 @@ OF_DEAD = ("core.links._links", "core.links._closed", "core.links._early")
 OF_PROGRAMS = (
     "core.specs.data",
     "core.submission._times.",
-    "core.monitoring._reports._failures.",
+    "core.monitoring._failures.",
     "core.groups._groups",
     "core.unschedulable.shapes",
     "core.victim",

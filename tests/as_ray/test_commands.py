@@ -185,6 +185,7 @@ import pytest, ray
 client = ray.job_submission.JobSubmissionClient()
 client.submit_job(entrypoint="true")
 ray.init(namespace="later", ignore_reinit_error=True)
+ray.init(namespace="later")
 assert ray.get_runtime_context().namespace == "later"
 ray.shutdown()
 client.list_jobs()
@@ -193,7 +194,7 @@ with pytest.raises(RuntimeError):
     ray.init(namespace="too late")
 assert ray.get(actor.get.remote("key")) == 1
 """)
-    sh(f"{HEAD}; python program.py")
+    assert "init() ignores namespace," in sh(f"{HEAD}; python program.py")
 
 
 def test_a_url_that_may_be_a_tunnel_gives_a_warning(sh):

@@ -24,7 +24,7 @@ KEPT = {
     "remote_work._announced": "the backlog that was last announced",
     "submission._times._seqs": "a time for every few tasks, and a few thousand at most",
     "submission._times._times": "the same",
-    "monitoring._reports._failures._kept": "the latest failures",
+    "monitoring._failures._kept": "the latest failures",
     "specs.data": "functions live as long as the program",
     "victim.queues": "one for each shape",
     "victim.totals": "grows with the mesh",

@@ -8,6 +8,7 @@ import threading
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from zmesh._base.log import Log
 from zmesh._base.tracebacks import (
     call_site,
     hide_frames_at_prompt,
@@ -164,10 +165,12 @@ def init(
             _start_session(arguments, logging_level, ignore_reinit_error)
             return Context(_information(), connected=True)
         imported = not _has_own_session() and is_called_at_module_level()  # a task imports a module with init()
-        if not _is_pinned and _replace_job_session(arguments, logging_level):
-            return Context(_information(), connected=True)
         if not (ignore_reinit_error or _is_pinned or imported):
+            if _replace_job_session(arguments, logging_level):
+                return Context(_information(), connected=True)
             init_settings.check_reinit(arguments, *((_init_site, _init_arguments) if _has_own_session() else ("", {})))
+        elif _is_for_jobs and (ignored := ", ".join(sorted(arguments.keys() - {"address"}))):
+            Log("zmesh").warning("init() ignores %s, because a job client has connected. Call init() first", ignored)
         return Context(_information(), connected=False)
 
 
@@ -262,7 +265,6 @@ def _environment(runtime_env: Any) -> dict[str, Any]:
 def _within_job(environment: dict[str, Any]) -> dict[str, Any]:
     """Return the runtime environment of the job that runs this program, overridden by that of `init`."""
     import json
-    import logging
 
     from zmesh._options import archives, environments
 
@@ -272,7 +274,7 @@ def _within_job(environment: dict[str, Any]) -> dict[str, Any]:
         try:
             archives.files_of(job_environment["working_dir"], module=False, excludes=excludes)
         except ConfigError as error:  # the job itself has written or downloaded large files
-            logging.getLogger("zmesh").warning("%s. Only the program's modules are sent to other hosts", error)
+            Log("zmesh").warning("%s. Only the program's modules are sent to other hosts", error)
             del job_environment["working_dir"]
             job_environment.pop("excludes", None)
     return job_environment | environment | environments.merge(job_environment, environment)

@@ -52,7 +52,7 @@ class HostCalls:
     stacks: Callable[[int, Callable[[list[Any]], None]], None] = lambda pid, then: then([])
     is_stopped: Callable[[int], bool] = lambda pid: False
     is_output_blocked: Callable[[PeerID], bool] = lambda worker: False
-    recorded: Callable[[Query, float, float], tuple[list[Any], int]] = lambda poll, clock, now: ([], 0)
+    recorded: Callable[[Query, float, float], tuple[list[Any], int]] = lambda query, clock, now: ([], 0)
     keep_metrics: Callable[[list[Any]], None] = lambda rows: None
 
     def executing(self, slot: int) -> Executing | None:

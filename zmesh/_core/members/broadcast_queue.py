@@ -8,7 +8,6 @@ from enum import IntEnum
 from typing import Any
 
 from zmesh._core.members.limits import GossipLimits
-from zmesh._wire.schema import Outcome
 
 _FRAME_OVERHEAD = 64  # upper bound for the message code, cluster, node, seq and array header
 
@@ -28,7 +27,7 @@ class BroadcastQueue:
 
     def __init__(self, limits: GossipLimits) -> None:
         self._limits = limits
-        self._queues: list[dict[Any, Outcome]] = [{} for _ in Urgency]  # [urgency] {key: (bytes, rumour)}
+        self._queues: list[dict[Any, tuple[int, Any]]] = [{} for _ in Urgency]  # [urgency] {key: (bytes, rumour)}
         self._count = 0
         self._tokens = limits.rumours_per_s
         self._refilled_s = 0.0

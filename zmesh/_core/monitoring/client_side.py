@@ -25,7 +25,7 @@ class ClientMonitoring:
         self.process = ProcessCalls()
         self._running: Callable[[], Iterable[Running]] = tuple
         self._reports: ClientReports | None = None
-        failures = OwnFailures(timers)
+        failures = self._failures = OwnFailures(timers)
         parts.tasks.set_failure_callback(failures.note)
 
         def create_reports() -> "ClientReports":

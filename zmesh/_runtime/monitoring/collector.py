@@ -56,7 +56,8 @@ def query(
         limit: The maximum number of rows of each kind.
     """
     subtrees = split_into_subtrees([bytes.fromhex(node) for node in members])
-    replies = _send_queries(session, subtrees, what, dict(filters or {}), since, limit)
+    filters = {name: value for name, value in (filters or {}).items() if value is not None}
+    replies = _send_queries(session, subtrees, what, filters, since, limit)
     return _merge_replies([(root, reply) for (root, *_), reply in zip(subtrees, replies, strict=True)], limit)
 
 

@@ -169,10 +169,8 @@ class Tasks:
                     task.need_share().made_at = calls.call_site()
                 if now - reactor.last_pump > reactor.poll_interval_s:
                     reactor.pump_between_calls(now)
-                elif core.effects or (
-                    core.timers.soonest_s <= now and reactor.has_sleeper
-                ):  # it would miss a new timer
-                    reactor.send_out(now)
+                elif core.effects or (core.timers.soonest_s <= now and reactor.has_sleeper):
+                    reactor.send_out(now)  # also wakes a sleeping thread, which would miss a new timer
             finally:
                 reactor.holder = 0
         if reactor.signalled is not None:

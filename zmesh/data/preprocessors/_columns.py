@@ -9,7 +9,6 @@ import pandas as pd
 import pyarrow as pa
 
 from zmesh import cloudpickle
-from zmesh._base import pickling
 from zmesh.data.aggregate import Aggregate
 from zmesh.data.dataset import Dataset
 from zmesh.data.preprocessor import Preprocessor
@@ -86,7 +85,7 @@ def value_counts(ds: Dataset, columns: list[str], *, split_lists: bool = False) 
 
     def count(df: pd.DataFrame) -> dict[str, list[bytes]]:  # the values must be those that the transformation sees
         counts = {name: Counter(_keys(df[name].tolist(), split_lists)) for name in columns}
-        return {"counts": [pickling.cloud_dumps(counts)]}
+        return {"counts": [cloudpickle.dumps(counts)]}
 
     totals: dict[str, Counter[Any]] = {name: Counter() for name in columns}
     for row in ds.select_columns(columns).map_batches(count, batch_format="pandas").iter_rows():
