@@ -11,7 +11,8 @@ BATCH_TASKS_MAX = 256
 BATCH_BYTES_MAX = 256 * 1024
 SEARCHED_PER_SPEC, SMALL_BYTES_MAX = 32, 16 * 1024
 
-Known = dict[int, ref[Spec]]  # {spec index: function} sent to a worker; weak, so unused ones can be dropped
+# The specs sent to a worker, by index. The references are weak, so that unused functions can be dropped.
+Known = dict[int, ref[Spec]]
 
 
 class Batch:
@@ -26,7 +27,7 @@ class Batch:
         self.size = 0
 
     def add(self, task: Task, known: Known, references: References) -> None:
-        """Add a task. Its worker has the functions in `known`."""
+        """Add a task, and also its function unless `known` shows that the worker already has it."""
         spec, args = task.spec, task.args
         if spec.index not in known:
             self._add_spec(spec, known)
@@ -44,7 +45,8 @@ class Batch:
         if base is not None and base.index not in known:
             self._add_spec(base, known)
         size = len(spec.blob if base is None else spec.name)
-        # Searching for them with each of thousands of small functions would take quadratic time.
+        # Search for unused specs only occasionally. A search for each of thousands of small functions would take
+        # quadratic time.
         is_due = size > SMALL_BYTES_MAX or not spec.index % (len(known) // SEARCHED_PER_SPEC + 1)
         unused = [index for index, spec_ref in known.items() if spec_ref() is None] if is_due else []
         for index in unused:

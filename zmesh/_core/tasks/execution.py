@@ -33,7 +33,7 @@ NOT_STARTED: Failure = ("TaskCancelledError", "it was cancelled before it starte
 
 
 class WorkSpec:
-    """A function with its options, as the victim sent it."""
+    """A function with its options, as the task's owner sent it."""
 
     __slots__ = ("blob", "calls", "digest", "index", "job", "longest_s", "name", "num_returns", "options", "peak_s")
 
@@ -82,7 +82,7 @@ class Running:
     # PackedArguments. `Arguments.localize` replaces remote ones with (segment, nbytes, producer, Copy) on this host, or
     # with the Copy alone if the transfer has failed.
     args: Any
-    deps: Sequence[Dependency]  # a remote one is replaced likewise, with its Copy as the key
+    deps: Sequence[Dependency]  # remote dependencies are replaced in the same way, with the Copy as their key
 
     def __init__(self, victim: PeerID, specs: dict[int, WorkSpec], record: TaskRecord, started: float) -> None:
         if len(record) == TASK_FIELDS:
@@ -122,7 +122,7 @@ class Arguments:
 
     def __init__(self, pulls: Pulls) -> None:
         self._pulls = pulls
-        # {(sender, seq) of a queued call: {key of a remote argument: its local copy}}
+        # Local copies of each queued call's remote arguments, by the call's (sender, seq) and then by argument key.
         self.awaited: dict[TaskID, dict[Key, Copy]] = {}
 
     def fetch(self, sender: PeerID, records: Iterable[TaskRecord]) -> None:
@@ -205,6 +205,6 @@ class Arguments:
             self._pulls.drop(copy)
 
     def check(self, sender: PeerID, queue: Iterable[TaskRecord]) -> None:
-        """Verify that only calls in `queue` await something; for tests and the simulator."""
+        """Verify that only calls in `queue` have argument transfers; for tests and the simulator."""
         waiting = [seq_of(record) for record in queue]
         assert all(seq in waiting for owner, seq in self.awaited if owner == sender)

@@ -22,13 +22,16 @@ from zmesh._wire.ids import NODE_ID_BYTES, NodeID, node_peer
 from zmesh._wire.messages import Shape
 from zmesh._wire.messages.nodes import HostAvoided
 
-FAILURES_TO_AVOID = 3  # different tasks in a row
-AVOID_S, AVOID_MAX_S = 5.0, 300.0  # doubles each time that the host fails again
+FAILURES_TO_AVOID = 3  # a host is avoided after this many different tasks have failed on it in a row
+AVOID_S, AVOID_MAX_S = 5.0, 300.0  # how long a host is avoided; doubles each time that the host fails again
 MEMORY_S = 60.0  # failures are forgotten this long after the last one, or after the end of the avoidance
-BLIND_HOSTS_MAX = 3  # after failing on this many, a task goes only to this host or to one that has run the function
-TRIED_HOSTS_MAX = 5  # after failing on this many, it is not the fault of the hosts
-# How long a task waits for a worker of another host: for a retry, for its last chance, and for its last chance while
-# its host keeps failing and other hosts are running the same function, or have run one that fails there.
+# After failing on this many hosts, a task is sent only to the local host or to a host on which its function has
+# succeeded.
+BLIND_HOSTS_MAX = 3
+TRIED_HOSTS_MAX = 5  # a task that has failed on this many hosts is assumed to be at fault itself
+# How long a failed task waits for a worker on another host: RETRY_WAIT_S normally, and LAST_WAIT_S before its last
+# retry. The last wait extends up to LAST_WAIT_MAX_S while the original host keeps failing and other hosts are running
+# the same function, or have succeeded with a function that fails on the original host.
 RETRY_WAIT_S, LAST_WAIT_S, LAST_WAIT_MAX_S = 2.0, 10.0, 600.0
 
 
@@ -38,9 +41,10 @@ class Streak:
 
     tasks: int = 0
     reason: str = ""
-    has_lost_tasks: bool = False  # some could not be retried, so no other host can show that they would succeed
+    # Whether some tasks failed with no retries left, so that they cannot be tried on another host for comparison.
+    has_lost_tasks: bool = False
     is_confirmed: bool = False  # another host has succeeded where this one failed
-    avoid_s: float = 0.0  # the length of the latest avoidance
+    avoid_s: float = 0.0  # how long the host was avoided the last time
     is_reported: bool = False
 
 
@@ -52,7 +56,8 @@ class History:
     avoided: dict[NodeID, bool] = field(default_factory=dict)
     failed_s: dict[NodeID, float] = field(default_factory=dict)  # when it last failed on each host
     succeeded: dict[NodeID, bool] = field(default_factory=dict)
-    occupied: dict[NodeID, bool] = field(default_factory=dict)  # hosts for which a last retry has waited in vain
+    # Hosts that did not provide a worker in time for a task's last retry.
+    occupied: dict[NodeID, bool] = field(default_factory=dict)
     expiry_s: float = 0.0
 
 
@@ -61,12 +66,12 @@ class Retry:
     """An unresolved task that has failed."""
 
     task: Task
-    hosts: dict[NodeID, bool] = field(default_factory=dict)  # on which it has failed
-    timer: int = 0  # set while it waits for another host
+    hosts: dict[NodeID, bool] = field(default_factory=dict)  # the hosts on which the task has failed
+    timer: int = 0  # set while the task waits for another host
 
 
 class HostFailures:
-    """The failures of one client's tasks. While there are any, it is the `host_filter` of the client's queues."""
+    """Tracks one client's task failures by host, and acts as its queues' `host_filter` while any are recorded."""
 
     def __init__(self, node: NodeID, effects: list[Effect], timers: Timers, victim: Victim) -> None:
         self._node = node
@@ -78,7 +83,7 @@ class HostFailures:
         self._suitable_hosts: dict[ShapeKey, list[NodeID]] = {}  # a cache, valid for `_totals`
         self._totals: list[Shape] | None = None
 
-    # The filter.
+    # The HostFilter interface.
 
     def excluded(self, task: Task) -> Collection[NodeID]:
         """Return the hosts to which a task must not be sent now."""
@@ -92,7 +97,7 @@ class HostFailures:
         return ()
 
     def is_failing(self, spec: Spec, host: NodeID) -> bool:
-        """Return whether the latest call of a function on a host has failed. It then gets no batches."""
+        """Return whether a function's latest call on a host failed. If so, the host gets its calls one at a time."""
         history = self._histories.get(spec.function_name)
         return history is not None and host in history.streaks
 
@@ -116,12 +121,12 @@ class HostFailures:
         if hosts is None:
             needs = without_environment(spec.shape)
             hosts = [host_of(total) for total in self._totals if total and provides(total, needs)]
-            if self._histories:  # the cache is emptied with them
+            if self._histories:  # cache only while failures are recorded, since their expiry clears the cache
                 self._suitable_hosts[spec.shape_key] = hosts
         return hosts
 
     def overrides_spreading(self, task: Task) -> bool:
-        """Return whether a SPREAD task must use the queue for any host, where the filter has a choice."""
+        """Return whether a SPREAD task must not be bound to one host, so that failing hosts can be avoided."""
         history = self._histories.get(task.spec.function_name)
         return history is not None and (task.seq in self._retries or bool(history.avoided))
 
@@ -144,7 +149,8 @@ class HostFailures:
         """Record a failure that the host may have caused. Call this before the task is queued again.
 
         Args:
-            blames_host: False for an actor that had started. That it starts elsewhere says nothing about this host.
+            blames_host: False for an actor that had started. A successful restart elsewhere does not show that this
+                host is faulty.
         """
         spec = task.spec if task.spec.round_robin is None else task.spec.round_robin.base
         if len(self._suitable(spec)) < 2:
@@ -165,13 +171,13 @@ class HostFailures:
         elif len(retry.hosts) == 1:
             streak.has_lost_tasks = True
         if history.avoided and not any(self._is_healthy(history, other, now) for other in self._suitable(spec)):
-            for other in list(history.avoided):  # it fails everywhere
+            for other in list(history.avoided):  # the function fails everywhere, so avoiding hosts is pointless
                 self._clear_host(history, other)
         elif streak.is_confirmed or (streak.has_lost_tasks and self._runs_elsewhere(spec, history, now)):
             self._avoid(spec, history, host, now)
 
     def succeeded(self, task: Task, host: NodeID, now: float) -> None:
-        """Record a success. It clears the host, and counts against those that have failed."""
+        """Record a success, which clears this host's failures and is evidence that the failing hosts are faulty."""
         history, retry = self._histories.get(task.spec.function_name), self._take_retry(task)
         if history is None:
             return
@@ -223,7 +229,8 @@ class HostFailures:
                 history.expiry_s = max(history.expiry_s, now + MEMORY_S)
                 retry.timer = self._timers.set(now + LAST_WAIT_S, expire)
                 return
-            if is_last:  # or every task of a long queue would wait in turn
+            # Stop waiting for these hosts. Otherwise each task of a long queue would repeat the same wait.
+            if is_last:
                 history.occupied |= self._untried(retry, history)
             self._victim.serve(now)
 
@@ -257,7 +264,7 @@ class HostFailures:
     def _clear_host(self, history: History, host: NodeID) -> None:
         history.avoided.pop(host, None)
         streak = history.streaks.pop(host)
-        streak.tasks = 0  # retries that wait because of it may return
+        streak.tasks = 0  # lets the retries that were waiting for another host run on this one again
         if streak.is_reported:
             self._effects.append(Send(node_peer(host), HostAvoided("", 0.0)))
 

@@ -4,7 +4,7 @@
                                  ^------------- given back, retried ----'
 
 A success of any attempt resolves an unresolved task, but a failure counts only if it comes from the current attempt. A
-task that a worker gives back unstarted has not used an attempt. _core/tasks/victim.py assigns tasks to workers, and
+task that a worker returns unstarted has not used an attempt. _core/tasks/victim.py assigns tasks to workers, and
 _core/objects/references.py decides how long results are kept.
 """
 
@@ -42,7 +42,8 @@ from zmesh._wire.messages import (
 )
 from zmesh._wire.messages.nodes import IT_LEFT, KILL_CANCELLED, KILL_GROUP_REMOVED, KILL_OOM, KILL_TIMEOUT
 
-STARVED_MAX = 16  # a task fails after losing its inputs this many times before starting: its hosts are faulty
+# A task fails once its inputs have been lost this many times before it could start, which indicates faulty hosts.
+STARVED_MAX = 16
 
 
 class TaskOwner(Protocol):
@@ -91,14 +92,14 @@ class OwnedTasks:
         self._nested = nested
         self._owner = owner
         self.streams = OwnedStreams(effects, timers, references, nested, locations)
-        # {id() of a pending entry: the tasks and callbacks that wait for it}
+        # The tasks and callbacks that wait for each pending entry, by the entry's id().
         self.dependents: dict[int, list[Task | Callable[[float], None]]] = {}
         self._propagating: deque[Entry] = deque()  # resolved entries whose dependents are being notified
         self.retried: dict[int, Task] = {}  # unresolved tasks that have been retried, by seq
-        self.parents: dict[TaskID, list[Task]] = {}  # {parent task: its unresolved children}, in a worker
-        self._oom_kills: dict[int, int] = {}  # {seq of a retried task: its number of out-of-memory kills}
-        self._moves: dict[int, int] = {}  # {seq of a retried task: how often its host left while it ran}
-        self.many: dict[int, Task] = {}  # {seq: unresolved task with other than one result}
+        self.parents: dict[TaskID, list[Task]] = {}  # in a worker, the unresolved children of each task
+        self._oom_kills: dict[int, int] = {}  # the number of out-of-memory kills of each retried task, by seq
+        self._moves: dict[int, int] = {}  # how often each task was retried because its host left, by seq
+        self.many: dict[int, Task] = {}  # unresolved tasks whose num_returns is not 1, by seq
         self.open = 0  # unresolved tasks
         self.unhandled = UnhandledErrors(effects, timers)
         self._failure_callback: Callable[[Task], None] = lambda task: None
@@ -201,7 +202,7 @@ class OwnedTasks:
         """Make a task wait for its inputs again, because its worker could not fetch them and did not start it.
 
         Args:
-            tickets: One for each lost input. It resolves when the input is available again, or with an error.
+            tickets: A future for each lost input. It resolves when the input is available again, or with an error.
         """
         inputs = task.inputs
         if task.timer:
@@ -265,10 +266,11 @@ class OwnedTasks:
         self.announce(task, now)
 
     def late(self, peer: PeerID, result: Result, now: float) -> None:
-        """Handle a result without a matching lease. Only the success of an earlier attempt is accepted."""
+        """Handle a result for a task no longer assigned to `peer`. Only an earlier attempt's success is accepted."""
         seq, _, status, value, _ = unpack_result(result)
         task = self.retried.get(seq)
-        if task is not None and task.state is not LEASED and status in (INLINE, STORED):  # else its retry resolves it
+        # If the retry has already been sent to a worker, its result is used instead.
+        if task is not None and task.state is not LEASED and status in (INLINE, STORED):
             if task.state is QUEUED:
                 self._owner.dequeue_task(task)
             self.outcome(task, result, now)
@@ -300,7 +302,7 @@ class OwnedTasks:
             self.resolve(task, INLINE, None)
 
     def resolve(self, task: Task, status: int, value: Any) -> None:
-        """Give the task its one outcome; an error also goes to each of its outputs that has none."""
+        """Set the task's final outcome. An error is also assigned to all of its outputs that are still pending."""
         assert task.state is not RESOLVED, "a task is resolved once"
         task.state = RESOLVED
         self.open -= 1
@@ -375,7 +377,7 @@ class OwnedTasks:
         return True
 
     def _may_move(self, task: Task) -> bool:
-        """Return whether a task whose host has left may run elsewhere. If so, the retry is not charged."""
+        """Return whether a task whose host has left may run elsewhere. If so, no retry is used up."""
         if is_abandoned(task) or not task.spec.max_retries:
             return False
         self._moves[task.seq] = self._moves.get(task.seq, 0) + 1
@@ -508,7 +510,7 @@ class OwnedTasks:
         self.resolve(task, ERROR, ("TaskCancelledError", f"{task.spec.name} was cancelled", attributes))
 
     def cancel_children(self, parent: TaskID, now: float) -> None:
-        """Cancel all that the task `parent` submitted from this process."""
+        """Cancel all tasks that the task `parent` submitted from this process."""
         for task in list(self.parents.get(parent, ())):
             self.cancel(task, now, force=False, recursive=True)
 

@@ -3,11 +3,11 @@
     bytes lost --Missing--> home --Missing--> owner: runs the task again, and what it needs first
                 <--Fetched--     <--Resolve--
 
-Reconstruction starts only when a process requests the object, because a copy may still exist. The owner keeps a
-*recipe* (the function and its arguments) as long as the result, or any result derived from it, is needed. A recipe does
-not keep its inputs alive: a freed input is recomputed too, under a new ID. An input that cannot be recomputed, because
-it was put or is borrowed, must still be held. Reruns and ordinary retries share the limit max_retries.
-_core/objects/locations.py requests the reconstruction.
+Reconstruction starts only when a process requests the object, because a copy may still exist. The owner keeps a lineage
+record (the function and its arguments; `recipe` in the code) as long as the result, or any result derived from it, is
+needed. A record does not keep its inputs alive: a freed input is recomputed too, under a new ID. An input that cannot
+be recomputed, because it was put or is borrowed, must still be held. Reruns and ordinary retries share the limit
+max_retries. _core/objects/locations.py requests the reconstruction.
 
 Source: ownership and lineage reconstruction, Wang et al., NSDI 2021.
 """
@@ -41,8 +41,8 @@ from zmesh._wire.messages import (
 from zmesh._wire.messages.objects import Forget, Missing, Remember, Seek
 
 LINEAGE_BYTES_MAX = 64 * 1024 * 1024  # per owner
-RECIPE_BYTES = 512  # the estimated size of a recipe without its arguments
-EVICT_AMONG = 16  # eviction picks the largest among this many of the oldest recipes
+RECIPE_BYTES = 512  # the estimated size of a lineage record without its arguments
+EVICT_AMONG = 16  # eviction picks the largest among this many of the oldest lineage records
 _GONE_FROM = "its data is no longer on the node that stored it"
 NO_LINEAGE = "it was put, came from an actor, or is an item of a stream that cannot be replayed"
 
@@ -51,18 +51,18 @@ Then = Callable[[Failure | None, float], None]  # called with the error (None on
 
 @dataclass(slots=True)
 class RecipeResult:
-    """An input that is a result of another recipe, and so can be recomputed after it was freed."""
+    """A task input that has its own lineage record, and so can be recomputed after it was freed."""
 
     seq: int
     index: int
 
 
-Source = Entry | RecipeResult  # an input of a recipe
+Source = Entry | RecipeResult  # a task input, as kept in a lineage record
 
 
 @dataclass(slots=True)
 class LineageRecord:
-    """The recipe for rerunning a task. If it can never rerun, `why` gives the reason and no arguments are kept."""
+    """The data needed to rerun a task. If a rerun is impossible, `why` gives the reason and no arguments are kept."""
 
     seq: int
     spec: Spec
@@ -71,16 +71,17 @@ class LineageRecord:
     why: str = ""
     args: Any = None
     deps: list[Source] = field(default_factory=list)
-    nested: list[Entry] = field(default_factory=list)  # refs inside arguments: others must hold them
+    nested: list[Entry] = field(default_factory=list)  # refs inside the arguments; the record does not keep them alive
     large: Entry | None = None  # holds the serialized arguments, if they are in the object store
     nbytes: int = 0
-    entries: dict[int, Entry] = field(default_factory=dict)  # {index: stored result that this process needs}
-    remembered: dict[int, NodeID] = field(default_factory=dict)  # {index: node} of results that only borrowers hold
-    items: int = 0  # of a stream: how many it yielded
+    entries: dict[int, Entry] = field(default_factory=dict)  # stored results still referenced here, by index
+    # The node that stores each result that only borrowers still hold, by result index.
+    remembered: dict[int, NodeID] = field(default_factory=dict)
+    items: int = 0  # the number of items yielded, if the task is a stream
     kept_items: Sequence[int] = ()  # the indexes that a replay must keep; it frees the others as they arrive
-    children: int = 0  # the number of inputs of other recipes that refer to this one
+    children: int = 0  # how many inputs of other lineage records are results of this task
     rerun: Task | None = None  # the rerun in progress
-    wanted: dict[int, list[Then]] = field(default_factory=dict)  # {index: callbacks that wait for it}
+    wanted: dict[int, list[Then]] = field(default_factory=dict)  # callbacks that wait for lost results, by index
     gone: dict[NodeID, bool] = field(default_factory=dict)  # the nodes that stored the results in `wanted`
 
 
@@ -88,7 +89,7 @@ class Lineage:
     """The lineage of one client's results, and the reconstructions in progress.
 
     Args:
-        needed: whether results may be lost while this process lives: there are other hosts.
+        needed: Returns whether the mesh has other hosts. Only then can results be lost while this process lives.
     """
 
     def __init__(
@@ -107,9 +108,9 @@ class Lineage:
         self._locations = locations
         self._tasks = tasks
         self._needed = needed
-        self._recipes: dict[int, LineageRecord] = {}  # {seq of the task: recipe}
-        self._runnable: dict[int, LineageRecord] = {}  # the recipes that can be rerun, oldest first
-        self._nbytes = 0  # their total size
+        self._recipes: dict[int, LineageRecord] = {}  # lineage records, by task seq
+        self._runnable: dict[int, LineageRecord] = {}  # records of tasks that can be rerun, oldest first
+        self._nbytes = 0  # the total size of the records in `_runnable`
         self._finished_runs: list[tuple[LineageRecord, float]] = []  # finished reruns that await `_finish`
         self._is_finishing = False  # guards `_ended` against recursion
         self._sought: dict[ObjectID, tuple[Entry, list[Then]]] = {}  # lost borrowed objects, requested from their homes
@@ -139,7 +140,7 @@ class Lineage:
         else:
             self._keep(recipe, task)
             if recipe.nbytes > LINEAGE_BYTES_MAX:
-                self._evict(recipe)  # otherwise `_trim` would evict the older recipes before it reached this one
+                self._evict(recipe)  # otherwise `_trim` would evict the older records before it reached this one
             self._trim()
 
     def _keep(self, recipe: LineageRecord, task: Task) -> None:
@@ -184,12 +185,12 @@ class Lineage:
         self._drop_unused(self._empty(recipe))
 
     def free_space(self) -> None:
-        """Evict the recipes whose arguments are in the object store, because it is full."""
+        """Evict the lineage records whose arguments occupy the object store. Called when the store is full."""
         for recipe in [recipe for recipe in self._runnable.values() if recipe.large is not None]:
             self._evict(recipe)
 
     def _empty(self, recipe: LineageRecord) -> list[LineageRecord]:
-        """Release a recipe's arguments, and return the recipes that it depended on."""
+        """Release a lineage record's arguments, and return the records that it depended on."""
         if self._runnable.pop(recipe.seq, None) is None:
             return []
         self._nbytes -= recipe.nbytes
@@ -211,7 +212,10 @@ class Lineage:
                 del self._recipes[recipe.seq]
 
     def freed(self, entry: Entry, location: Location) -> None:
-        """Handle the local release of a stored result. If it is shared, keep the recipe until its home sends Forget."""
+        """Handle the local release of a stored result.
+
+        If the result is shared, its lineage record is kept until the local node sends Forget.
+        """
         recipe = self._recipes.get(entry.seq)
         if recipe is None or recipe.entries.get(entry.index) is not entry:
             return
@@ -222,7 +226,7 @@ class Lineage:
         self._drop_unused([recipe])
 
     def forget(self, oids: list[ObjectID]) -> None:
-        """The homes count no holder of these results any longer."""
+        """Stop keeping lineage for these results, which no process holds any longer."""
         for oid in oids:
             _, seq, index = split_object_id(oid)
             recipe = self._recipes.get(seq)
@@ -286,7 +290,7 @@ class Lineage:
         self._locations.when_local([entry], on_copied)
 
     def _want(self, recipe: LineageRecord, index: int, stored_on: NodeID, why: str, then: Then, now: float) -> None:
-        """Run the task of a recipe for one of its results, and for all results that were lost with it."""
+        """Rerun a task to recover one of its results, along with the other results that were lost on the same node."""
         if recipe.rerun is None:
             chain = self._find_obstacle(recipe)
             if chain:
@@ -304,7 +308,7 @@ class Lineage:
     # Running tasks again.
 
     def _freed_inputs(self, recipe: LineageRecord) -> list[tuple[LineageRecord, int]]:
-        """Return what must run first: (recipe, index) of inputs that were freed."""
+        """Return (lineage record, result index) for each input that was freed and must be recomputed first."""
         freed = []
         for source in recipe.deps:
             if isinstance(source, RecipeResult):
@@ -401,7 +405,7 @@ class Lineage:
         if self._is_finishing:
             return
         self._is_finishing = True
-        for run in self._finished_runs:  # which grows meanwhile
+        for run in self._finished_runs:  # `_finish` may append to this list during the loop
             self._finish(*run)
         self._finished_runs.clear()
         self._is_finishing = False
@@ -495,7 +499,7 @@ class Lineage:
             elif entry is not None:
                 answer(None, now)
             elif recipe is not None and index in recipe.remembered:
-                if recipe.remembered[index] == producer[:NODE_ID_BYTES]:  # otherwise the new location was sent
+                if recipe.remembered[index] == producer[:NODE_ID_BYTES]:  # if not, the new location was already sent
                     self._want(recipe, index, producer[:NODE_ID_BYTES], _GONE_FROM, answer, now)
             else:
                 answer(self._lost(oid, _GONE_FROM, NO_LINEAGE), now)

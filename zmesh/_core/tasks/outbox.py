@@ -7,7 +7,7 @@ from zmesh._wire.ids import PeerID
 from zmesh._wire.messages import Done, Key, Result
 
 FLUSH_AGE_S = 0.002  # the longest that a result is buffered
-FLUSH_RESULTS_MAX = 128  # half a batch: the next one is on its way while the other half runs
+FLUSH_RESULTS_MAX = 128  # half a batch, so that the next batch is in flight while the other half runs
 FLUSH_BYTES_MAX = 256 * 1024
 STALL_S = 0.02  # a task that runs longer than this no longer holds back buffered results
 
@@ -16,17 +16,17 @@ class Outbox:
     """The results of one worker that were not sent yet.
 
     Args:
-        keeps: returns what Done.kept must list for a receiver.
+        keeps: Returns the keys of a receiver's arguments that this worker still uses, for Done.kept.
 
     Attributes:
-        due: {receiver: its results}, in the order in which they were made.
+        due: The buffered results for each receiver, oldest first.
     """
 
     def __init__(self, effects: list[Effect], keeps: Callable[[PeerID], list[Key]]) -> None:
         self._effects = effects
         self._keeps = keeps
         self.due: dict[PeerID, list[Result]] = {}
-        self._oldest_s = 0.0  # when the first of them was added
+        self._oldest_s = 0.0  # when the oldest buffered result was added
         self._count = 0
         self._bytes = 0
 

@@ -20,7 +20,7 @@ from zmesh._wire.ids import PeerID
 from zmesh._wire.messages.waiting import NoRoom
 
 REASSIGN_AFTER_S = 0.05  # the grace period for a host without capacity, before its tasks are reassigned
-FULL_S = 5.0  # how long that host is then skipped
+FULL_S = 5.0  # how long a host without capacity is skipped
 REBALANCE_INTERVAL_S = 1.0  # tasks that wait longer than this are reassigned if other hosts are idle
 
 
@@ -43,8 +43,8 @@ class Spreading:
         self._victim = victim
         self._push = push
         self._last = ""  # the host chosen most recently, for any function
-        self._full: dict[str, float] = {}  # {host without capacity: the time until which it is skipped}
-        self._seen: dict[ShapeKey, int] = {}  # {per-host queue: seq of its newest task at the last check}
+        self._full: dict[str, float] = {}  # the time until which each host without capacity is skipped
+        self._seen: dict[ShapeKey, int] = {}  # the seq of the newest task in each per-host queue at the last check
         self._timer = 0
 
     def place(self, task: Task, now: float) -> None:
@@ -57,7 +57,7 @@ class Spreading:
             self._timer = self._timers.set(now + REBALANCE_INTERVAL_S, self._rebalance)
 
     def _hosts(self, round_robin: RoundRobin) -> list[str]:
-        """Return the members that could run a function, as constraints, sorted."""
+        """Return the sorted node constraints of the nodes that have the resources to run a function."""
         totals = self._victim.totals
         if round_robin.totals is not totals:
             round_robin.totals = totals
@@ -119,7 +119,7 @@ class Spreading:
                     self._push(task, now, False)
 
     def _queues(self) -> list[Any]:
-        """Return those queues of single hosts that hold tasks."""
+        """Return the non-empty queues that are bound to a single host."""
         return [queue for queue in self._victim.queues.values() if queue.count and queue.spec and queue.spec.host]
 
     def _rebalance(self, now: float) -> None:
@@ -148,7 +148,7 @@ class Spreading:
         self._victim.serve(now)
 
     def _is_idle(self, round_robin: RoundRobin, host: str, now: float) -> bool:
-        """Return whether a host is not known to be full, and has no spread tasks of this shape from this client."""
+        """Return whether a host is not known to be full, and has none of our SPREAD tasks of this resource shape."""
         spec = round_robin.specs.get(host)
         queue = None if spec is None else self._victim.queues.get(spec.shape_key)
         if self._full.get(host, now) > now:

@@ -20,7 +20,9 @@ from zmesh._core.timers import Timers
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID
 from zmesh._wire.messages import ABANDONED, COUNT_MAX, PENDING, STORED, Consumed, Location, StreamItem
 
-REPLAY_WAIT_S = 10.0  # the wait for a node to be declared dead after a failed fetch; exceeds the suspicion timeout
+# How long to wait after a failed fetch for the node to be declared dead. Longer than the failure detector's suspicion
+# timeout.
+REPLAY_WAIT_S = 10.0
 
 ReplayCallback = Callable[[bool, float], None]  # called with whether the item was yielded again, and the time
 
@@ -42,12 +44,13 @@ class OwnedStreams:
         self._nested = nested
         self._locations = locations
         self._open: dict[int, Task] = {}  # {seq: unresolved stream}
-        self._replays: dict[int, bool] = {}  # {seq of an unresolved stream that repeats a finished one: True}
-        self._taken: dict[int, int] = {}  # {seq of an unresolved stream with back-pressure: items its reader took}
-        self._seen: dict[int, int] = {}  # {seq of an unresolved stream that was retried: items of this attempt}
-        # {seq of an unresolved stream: the lost nodes that stored some of its items}
+        self._replays: dict[int, bool] = {}  # seqs of the running streams that are reruns of finished streams
+        self._taken: dict[int, int] = {}  # items consumed from each running stream with back-pressure, by seq
+        self._seen: dict[int, int] = {}  # items yielded by the current attempt of each retried stream, by seq
+        # The lost nodes that stored items of each unresolved stream, by the stream's seq.
         self._gone: dict[int, dict[NodeID, bool]] = {}
-        self._missed: dict[tuple[int, int], list[ReplayCallback]] = {}  # {(seq, index) of a lost item: callbacks}
+        # Callbacks that wait for a lost item to be yielded again, by (seq, index).
+        self._missed: dict[tuple[int, int], list[ReplayCallback]] = {}
 
     def begin(self, task: Task) -> None:
         """A streaming task was submitted."""
@@ -62,7 +65,7 @@ class OwnedStreams:
         self.consumed(task, COUNT_MAX)
 
     def retried(self, task: Task) -> None:
-        """A new attempt of a task, which may be a stream, will begin with item 0."""
+        """Reset a stream's item count, because its retry starts at item 0. Does nothing for other tasks."""
         self._seen.pop(task.seq, None)
 
     def item(self, task: Task, item: StreamItem) -> None:
@@ -78,11 +81,12 @@ class OwnedStreams:
             if output.status != PENDING:
                 self._replayed(task, item)
                 return
-        elif task.seq in self._replays:  # it has more items than the first time, and fails at its end
+        elif task.seq in self._replays:  # the rerun yields more items than the original, so it will fail at its end
             output = Entry(task.seq, index, refs=0)
         else:
             assert index == len(task.outputs), "the items of a stream arrive in order"
-            output = Entry(task.seq, index, refs=1 if task.refs else 0)  # without the generator, nothing will take it
+            # If the reader has dropped the generator, nothing will consume the item, so it gets no reference.
+            output = Entry(task.seq, index, refs=1 if task.refs else 0)
             task.outputs.append(output)
         if inside:
             self._nested.inside(output, inside)
@@ -152,12 +156,12 @@ class OwnedStreams:
             self._send_consumed(task, self._taken[task.seq])
 
     def _send_consumed(self, task: Task, count: int) -> None:
-        # An actor has no peer between its death and the news of it.
+        # `peer` is empty if the actor's worker has died and the actor's new state has not been reported yet.
         if task.state is LEASED and task.thief is not None and task.thief.peer:
             self._effects.append(Send(task.thief.peer, Consumed(task.seq, count)))
 
     def consumed(self, task: Task, count: int) -> None:
-        """The reader took `count` items of a stream in all; the generator may run ahead of that again."""
+        """Record that the reader has consumed `count` items in total, so that a paused generator can continue."""
         if task.status == PENDING and task.spec.options.get("backpressure"):
             self._taken[task.seq] = count
             self._send_consumed(task, count)
@@ -177,5 +181,5 @@ def _stored_on(output: Entry) -> NodeID | None:
 
 
 def is_abandoned(task: Task) -> bool:
-    """Whether a stream has no reader any longer. An actor's creation never had one."""
+    """Return whether a stream has lost its reader. Always False for an actor creation task, which has no reader."""
     return not task.refs and task.spec.num_returns < 0 and type(task) is not Creation

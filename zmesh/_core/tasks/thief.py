@@ -1,8 +1,8 @@
-"""The thief's side of work stealing: what this worker runs next, and when it sends its results.
+"""The worker's side of work stealing: what this worker runs next, and when it sends its results.
 
 A worker is attached to one task owner, its *victim*, at a time: FREE -> ATTACHED -> CLOSING -> FREE. Tasks that cannot
-start soon are given back, so that none waits behind a long one. This module handles task records in their wire format,
-and never runs or unpickles them.
+start soon are returned to the owner, so that none waits behind a long one. This module handles task records in their
+wire format, and never runs or unpickles them.
 """
 
 from collections import deque
@@ -43,15 +43,19 @@ from zmesh._wire.messages import (
 )
 from zmesh._wire.messages.actors import BecomeActor
 
-CREDIT_S = 0.005  # seconds of work to prefetch: two round trips on a busy host, yet cheap to give back
-REMOTE_CREDIT_S = 0.05  # the same for a remote victim; covers the round trips of a LAN and a busy relay
-REMOTE_STALL_MAX_S = 5.0  # the longest that a remote victim's tasks wait behind a task that takes its usual time
-RUN_FIRST_S = 0.5  # after a Detach; any later, the node may have lent the resources of this worker to another
-LINKS_MAX = 64  # open links to victims; a worker meets few in its life
+# Seconds of work to prefetch. This covers two round trips on a busy host, yet few tasks have to be returned if one runs
+# long.
+CREDIT_S = 0.005
+REMOTE_CREDIT_S = 0.05  # the same for a remote task owner; covers the round trips of a LAN and a busy relay
+REMOTE_STALL_MAX_S = 5.0  # the longest that a remote owner's tasks wait behind a task that takes its usual time
+# How long after a Detach the worker may still start its first task. Any later, the node may have assigned this worker's
+# resources to another.
+RUN_FIRST_S = 0.5
+LINKS_MAX = 64  # the limit on open connections to task owners; a worker usually serves only a few
 
 
 class AttachmentState(Enum):
-    """A worker's relation to its victim."""
+    """The state of a worker's assignment to a task owner."""
 
     FREE = auto()
     ATTACHED = auto()
@@ -62,13 +66,13 @@ FREE, ATTACHED, CLOSING = AttachmentState
 
 
 class Attachment:
-    """The attachment of one worker.
+    """A worker's assignment to one task owner, with the tasks received from that owner.
 
     Args:
         node: PeerID of this host's node.
-        keeps: returns what Done.kept must list for a victim.
+        keeps: Returns the keys of an owner's arguments that this worker still uses, for Done.kept.
         pulls: Manages local copies of remote objects.
-        watched: returns victims to which the link must stay open.
+        watched: Returns the task owners to which the link must stay open.
     """
 
     def __init__(
@@ -90,24 +94,24 @@ class Attachment:
         self.job: PeerID = b""
         self.running: Running | None = None
         self.blocked = False
-        self._has_run = False  # a task has started in this attachment
+        self._has_run = False  # whether a task has started since the worker was assigned to this owner
         self._keep_first_until = -inf
-        self._stalled = False  # the running task is slow, so new tasks are given back at once
-        self._withdrawn = False  # the victim confirmed that no work will follow
-        self.victim_dead = False  # its results are not needed
+        self._stalled = False  # the running task is slow, so new tasks are returned to their owner at once
+        self._withdrawn = False  # the task owner confirmed that no work will follow
+        self.victim_dead = False  # the task owner has died, so results are discarded
         self._specs: dict[int, WorkSpec] = {}
         self._digests: dict[bytes, int] = {}  # {function digest: the number of specs that use it}
         self._ran: dict[int, WorkSpec] = {}  # the specs that have run since the last Done
-        self._forgotten: list[WorkSpec] = []  # functions that the victim does not have any more
+        self._forgotten: list[WorkSpec] = []  # functions that the task owner no longer references
         self._queue: deque[TaskRecord] = deque()  # task records not started, in the order they came
         self._outbox = Outbox(effects, keeps)
-        self._links: dict[PeerID, bool] = {}  # {victim: True} with an open link
+        self._links: dict[PeerID, bool] = {}  # the task owners to which a connection is open
         self._arguments = Arguments(pulls)
 
-    # From the node.
+    # Messages from the node.
 
     def attach(self, message: Attach) -> None:
-        """Start to steal from a victim."""
+        """Start requesting tasks from the owner to which the node has assigned this worker."""
         assert self.state is FREE
         self.state = ATTACHED
         self.victim, self.epoch, self.shape, self.job = message.victim, message.epoch, message.shape, message.job
@@ -120,7 +124,7 @@ class Attachment:
         self._effects.append(Send(message.victim, Steal(message.epoch, message.shape, credit_s, accepts_renamed=True)))
 
     def _link(self, victim: PeerID) -> None:
-        """Open a link, which then stays: a second one to the same victim could overtake the first."""
+        """Connect to a task owner and stay connected, since messages on a new connection could overtake older ones."""
         if len(self._links) >= LINKS_MAX:
             watched = self._watched()
             idle = [peer for peer in self._links if peer not in watched]
@@ -134,11 +138,11 @@ class Attachment:
             self._effects.append(Disconnect(victim))
 
     def detach(self, message: Detach, now: float) -> None:
-        """Detach from the victim as soon as none of its tasks is running here."""
+        """Detach from the task owner as soon as none of its tasks is running here."""
         if message.dead:
             self._unlink(message.victim)
         if self.state is FREE or message.epoch != self.epoch:
-            return  # a Detach that crossed our WorkerFree
+            return  # the node sent this Detach before it received our WorkerFree
         if message.dead:
             self._arguments.forget(self.victim, self._queue)
             self._queue.clear()
@@ -156,7 +160,11 @@ class Attachment:
         self._leave()
 
     def _give_back_closing(self, now: float) -> None:
-        """Give back all tasks, except for the first of this attachment if it is allowed and able to start now."""
+        """Return the queued tasks to their owner.
+
+        If none of the owner's tasks has run here yet, keep the first, provided that it is allowed and able to start
+        now.
+        """
         records = list(self._queue)
         may_keep = records and not self._has_run and now < self._keep_first_until
         self._return(records[1:] if may_keep and not self._arguments.awaits(self.victim, records[0]) else records)
@@ -170,10 +178,10 @@ class Attachment:
         self._specs, self._digests, self._ran = {}, {}, {}
         self._effects.append(Send(self._node, WorkerFree(self.epoch)))
 
-    # From the victim.
+    # Messages from the task owner.
 
     def work(self, peer: PeerID, message: Work, now: float) -> None:
-        """Queue the tasks that the victim sent, or give them back if they cannot start soon."""
+        """Queue the tasks that the owner sent, or return them if they cannot start soon."""
         if peer != self.victim:
             return
         for record in message.specs:
@@ -198,7 +206,7 @@ class Attachment:
         self._digests[spec.digest] = self._digests.get(spec.digest, 0) + 1
 
     def _forget(self, index: int) -> None:
-        """Forget a function, unless a task is queued here that its victim has given up."""
+        """Drop a function, unless a queued task that its owner has abandoned still refers to it."""
         if index in self._specs and index not in map(spec_index_of, self._queue):
             gone = self._specs.pop(index)
             self._digests[gone.digest] -= 1
@@ -207,16 +215,16 @@ class Attachment:
                 self._forgotten.append(gone)
 
     def digests(self) -> dict[bytes, None]:
-        """Return the digests of the functions that the current victim has sent and not forgotten."""
+        """Return the digests of the functions that the current task owner has sent and still uses."""
         return dict.fromkeys(self._digests)
 
     def take_forgotten(self) -> list[WorkSpec]:
-        """Return the functions that the victim has forgotten since the last call."""
+        """Return the functions that the task owner has dropped since the last call."""
         gone, self._forgotten = self._forgotten, []
         return gone
 
     def unstolen(self, peer: PeerID, message: Unstolen) -> None:
-        """No work will follow: the worker is free once its task is over."""
+        """Handle the owner's confirmation that no more work will follow. The worker is free once its task ends."""
         if peer == self.victim and message.epoch == self.epoch:
             self._withdrawn = True
             self._leave()
@@ -291,12 +299,12 @@ class Attachment:
             self._leave()
 
     def report_failure(self, reason: str, *, started: bool) -> None:
-        """The running task is about to fail, possibly because of this host."""
+        """Tell the owner that the running task is about to fail, possibly because of this host."""
         if self.running is not None and not self.victim_dead:
             self._effects.append(Send(self.victim, HostFailure(self.running.seq, started, reason)))
 
     def item(self, status: int, value: Any, inside: list[bytes], now: float) -> None:
-        """The running stream yielded an item: it goes out at once."""
+        """Send an item that the running stream has yielded, without buffering it."""
         running = self.running
         assert running is not None
         item = (running.items, status, value, inside)
@@ -316,7 +324,7 @@ class Attachment:
         self._outbox.flush(timings)
 
     def give_back(self) -> None:
-        """Return everything not started, newest first."""
+        """Send all unstarted tasks back to their owner, newest first."""
         self._return(list(self._queue))
 
     def _return(self, records: list[TaskRecord]) -> None:
@@ -331,10 +339,10 @@ class Attachment:
         self._effects.append(Send(self.victim, GiveBack([attempt_of(record) for record in reversed(records)])))
 
     def block(self) -> None:
-        """Release the resources of a task that waits for other tasks, and give back those queued behind it."""
+        """Release the resources of a task that waits for other tasks, and return the tasks queued behind it."""
         self.flush()
         self.give_back()
-        self.blocked = True  # tasks that arrive from now on are given back at once
+        self.blocked = True  # tasks that arrive from now on are returned to their owner at once
         self._notify_node_and_victim(Blocked())
 
     def unblock(self) -> None:
@@ -355,14 +363,15 @@ class Attachment:
         self._effects.append(Send(self._node, BecomeActor(lent)))
 
     def stalled(self, now: float) -> float | None:
-        """If the running task is slow, flush the buffered results and give back the tasks queued behind it.
+        """If the running task is slow, flush the buffered results and send back the tasks queued behind it.
 
         Returns the time of the next check if the task has not yet run long enough to count as slow.
         """
         if self.running is None:
             return None
         timeout_s = STALL_S
-        if self.victim[:NODE_ID_BYTES] != self._node[:NODE_ID_BYTES]:  # it sends tasks ahead on purpose
+        # A remote owner deliberately sends tasks early to hide latency, so allow them to wait longer.
+        if self.victim[:NODE_ID_BYTES] != self._node[:NODE_ID_BYTES]:
             timeout_s = min(max(STALL_S, 2 * (self.running.spec.peak_s or 0.0)), REMOTE_STALL_MAX_S)
         due = self.running.started + timeout_s
         if now < due:

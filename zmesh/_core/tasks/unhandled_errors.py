@@ -1,4 +1,4 @@
-"""Task errors that the program never retrieved. They are shown once it no longer can, or when it exits.
+"""Reports task errors that user code never retrieved, when their last reference is dropped or the process exits.
 
 This is the equivalent of asyncio's "exception was never retrieved". Successful tasks cost nothing here.
 """
@@ -28,14 +28,15 @@ class UnhandledErrors:
         self._effects = effects
         self._timers = timers
         self._reports_immediately = False
-        self._tasks: dict[int | str, Task] = {}  # {seq, or ID of an actor with a failed `__init__`: failed task}
+        # Failed tasks by seq, or by actor ID if the actor's `__init__` failed.
+        self._tasks: dict[int | str, Task] = {}
 
     def report_immediately(self) -> None:
         """Report failed actor creations immediately. For processes that create actors on behalf of others."""
         self._reports_immediately = True
 
     def failed(self, task: Task) -> None:
-        """A task has an error."""
+        """Track a failed task, and report its error at once if nothing can retrieve it."""
         actor = _dead_actor(task)
         if actor and type(task) is not Creation:
             if not held(task):
@@ -52,7 +53,7 @@ class UnhandledErrors:
                 self._report(task.seq)
 
     def dropped(self, entry: Entry) -> None:
-        """The last reference of a failed entry is gone."""
+        """Handle the release of a failed entry's last reference, reporting the error if it was never retrieved."""
         task = self._task_of(entry)
         if task is not None and not held(task):
             if task.share is not None and task.share.promoted:  # a borrower may have retrieved the error
@@ -65,13 +66,13 @@ class UnhandledErrors:
             self._timers.set(now + ACTOR_S, lambda then: self._report(actor))
 
     def mark_retrieved(self, entry: Entry) -> None:
-        """Mark an error as retrieved, by the program or by a dependent task. Thread-safe."""
+        """Mark an error as retrieved, by user code or by a dependent task. Thread-safe."""
         task = self._task_of(entry)
         if task is not None:
             self._tasks.pop(_dead_actor(task) or task.seq, None)
 
     def report_all(self) -> None:
-        """Report the remaining errors when the program exits."""
+        """Report the remaining errors when the process exits."""
         for key, task in list(self._tasks.items()):
             if task.share is None or not task.share.promoted:
                 self._report(key)
@@ -97,7 +98,8 @@ def held(task: Task) -> bool:
 def _dead_actor(task: Task) -> str | None:
     """Return the ID of the actor if the error is that it has died, else None.
 
-    The creation task and all calls have this error, so it is shown once, and not if the program retrieved any of them.
+    The creation task and all calls have this error, so it is shown only once, and not at all if user code retrieved it
+    from any of them.
     """
     name = error_class(task.status, task.value)
     attributes: dict[str, Any] = {}

@@ -1,8 +1,8 @@
 """Fails tasks that cannot run anywhere, because no node has their resources or their placement group is gone.
 
-A node may still join, so tasks that no node could run fail a moment later. The fate of a group does not change.
-Tasks that a former member could run stay queued, since it may be restarting, and the user is told why. Under Ray's
-semantics, so do all tasks that only lack a suitable node.
+A node may still join, so tasks that no node could run fail a moment later. Tasks of a removed or infeasible placement
+group fail immediately. Tasks that a former member could run stay queued, since it may be restarting, and the user is
+told why. Under Ray's semantics, so do all tasks that only lack a suitable node.
 """
 
 from collections.abc import Callable, Iterable
@@ -20,18 +20,18 @@ from zmesh._wire.ids import PeerID
 from zmesh._wire.messages import ERROR, Shape
 from zmesh._wire.messages.waiting import Infeasible
 
-INFEASIBLE_GRACE_S = 1.0  # work that no node can run fails after this time, so that one may still join
-DEPARTED_MAX = 1024  # former members that are remembered
+INFEASIBLE_GRACE_S = 1.0  # tasks that no node can run fail after this delay, in which a suitable node may join
+DEPARTED_MAX = 1024  # the maximum number of departed nodes whose resources are remembered
 
 
 class Unschedulable:
-    """The shapes of one client's tasks that can run nowhere.
+    """Tracks the resource shapes that one client's tasks request but no node can provide.
 
     Args:
         push: queues a task: (task, now, front).
 
     Attributes:
-        shapes: {shape: (class, text) of the error of its tasks}.
+        shapes: The error, as (class name, message), for the tasks of each infeasible resource shape.
         stays_pending: returns whether tasks wait for a suitable node instead of failing.
     """
 
@@ -51,25 +51,25 @@ class Unschedulable:
         self.shapes: dict[ShapeKey, tuple[str, str]] = {}
         self.stays_pending: Callable[[], bool] = lambda: False
         self._departed: list[Shape] = []  # the resources of former members that no other member has
-        self._explained: dict[ShapeKey, bool] = {}  # shapes whose tasks stay pending, once the user has been told
+        self._explained: dict[ShapeKey, bool] = {}  # infeasible resource shapes that the user was warned about
 
     def add(self, key: ShapeKey, failure: tuple[str, str]) -> None:
-        """Record the error with which tasks of this shape will fail."""
+        """Record the error with which tasks of this resource shape will fail."""
         self.shapes[key] = failure
 
     def queued(self, task: Task, now: float) -> None:
-        """A task was queued: it fails soon if it can run nowhere."""
+        """Schedule the failure of a newly queued task if its resource shape is known to be infeasible."""
         key = task.spec.shape_key
         if key in self._explained:
             if not (task.spec.host or task.spec.fallbacks):
-                return  # it stays pending like those before it
+                return  # the task stays pending, like earlier tasks of this resource shape
             del self._explained[key]
         if key in self.shapes:
             grace_s = 0.0 if group_of(task.spec.shape) else INFEASIBLE_GRACE_S
             self._timers.set(now + grace_s, lambda then: self._fail(key, then))
 
     def infeasible(self, peer: PeerID, message: Infeasible, now: float) -> None:
-        """Our node says that no node has what these tasks need."""
+        """Handle the local node's report that no node can provide a resource shape."""
         del peer
         key = shape_key(message.shape)
         if key in self._victim.queues:
@@ -80,7 +80,7 @@ class Unschedulable:
         self._timers.set(now + INFEASIBLE_GRACE_S, lambda then: self._fail(key, then))
 
     def members_changed(self, before: list[Shape]) -> None:
-        """Reconsider infeasible shapes after a membership change, except those of placement groups.
+        """Reconsider infeasible resource shapes after a membership change, except those of placement groups.
 
         Args:
             before: the resources of each member before the change.
@@ -96,17 +96,17 @@ class Unschedulable:
             self._explained.pop(key, None)
 
     def group_changed(self, key: ShapeKey, failure: tuple[str, str] | None, now: float) -> None:
-        """Fail the tasks of a placement group's shape, or request workers for them if `failure` is None."""
+        """Fail the tasks in one of a placement group's queues, or request workers for them if `failure` is None."""
         self.shapes.pop(key, None)
         queue = self._victim.queues.get(key)
         if failure is not None:
             self.shapes[key] = failure
             self._fail(key, now)
         elif queue is not None and queue.count:
-            self._victim.request_workers(queue, now)  # only now is it known how many workers could be of use
+            self._victim.request_workers(queue, now)  # the bundles are now known, and they limit the workers
 
     def _fail(self, key: ShapeKey, now: float) -> None:
-        """Fail the queued tasks of a shape that is still infeasible."""
+        """Fail the queued tasks of a resource shape that is still infeasible."""
         failure, queue = self.shapes.get(key), self._victim.queues.get(key)
         if failure is None or queue is None:
             return
@@ -129,7 +129,7 @@ class Unschedulable:
         self._victim.serve(now, queue)
 
     def _keep_pending(self, task: Task, reason: str, now: float) -> None:
-        """Queue a task again without setting another timer, and say once for its shape why it does not start."""
+        """Requeue a task without scheduling its failure, and warn once per resource shape that it is pending."""
         self._victim.push(task, now)
         if task.spec.shape_key not in self._explained:
             self._explained[task.spec.shape_key] = True
@@ -139,13 +139,13 @@ class Unschedulable:
 
 
 def _is_replaced(total: Shape, others: Iterable[Shape]) -> bool:
-    """Return whether another member can run everything that one with these resources could."""
+    """Return whether one of the `others` can run every task that a node with the resources `total` could run."""
     needs = {name: amount for name, amount in total.items() if not name.startswith(NODE)}
     return any(provides(other, needs) for other in others)
 
 
 def _has_fallback(spec: Spec, key: ShapeKey) -> bool:
-    """Switch to the next fallback shape, if any. Return whether the function's shape now differs from `key`."""
+    """Switch to the next fallback resource shape, if any. Return whether the spec's shape now differs from `key`."""
     if spec.fallbacks and spec.shape_key == key:
         spec.shape = spec.fallbacks.pop(0)
         spec.shape_key = shape_key(spec.shape)

@@ -1,13 +1,14 @@
-"""The victim's half of stealing: the queue of tasks, which worker gets which task, how many workers to ask for.
+"""The owner's side of work stealing: the task queues, which worker gets which task, and how many workers to request.
 
-Credit is time, not a number of tasks: a worker gets as many as should take `credit_s`, by the decayed maximum of each
-function's run time. So short tasks travel in large batches, and few wait behind a long one. A function that has never
-run travels alone. In a long run of very short tasks, batches also have a minimum size, or every idle worker would cost
-one message for each task. A distant worker gets enough to stay busy for a round trip.
+The code calls the task owner the *victim*, and each of its workers a *thief*. Batches are sized by time: a worker gets
+as many tasks as should take `credit_s` seconds, judging by the decayed maximum of each function's run time. So short
+tasks travel in large batches, and few wait behind a long one. A function that has never run travels alone. In a long
+run of very short tasks, batches also have a minimum size, or every idle worker would cost one message for each task. A
+distant worker gets enough to stay busy for a round trip.
 
-Knows nothing of results, retries or references (_core/tasks/lifecycle.py, _core/objects/references.py).
+This module knows nothing of results, retries or references (_core/tasks/lifecycle.py, _core/objects/references.py).
 
-Sources: lifelines, Saraswat et al., PPoPP 2011 (a steal that finds nothing stays parked).
+Sources: lifelines, Saraswat et al., PPoPP 2011 (a request for work stays pending until there is some).
 perf/benchmarks/throughput.py measures the gain from large batches.
 """
 
@@ -32,20 +33,26 @@ from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
 from zmesh._wire.messages import STORED, Demand, Done, Shape, Work
 from zmesh._wire.schema import COUNT_MAX, SECONDS_MAX
 
-LEASED_TASKS_MAX = 512  # a batch running and a batch waiting: the thief never runs dry between two messages
-LOOK_AHEAD_MAX = 16  # queued tasks that are searched for one that suits the thief's host
-DEMAND_WINDOW_S = 0.1  # a lower demand is sent after this time, so that a loop of single calls sends none
+LEASED_TASKS_MAX = 512  # per worker: one batch running and one waiting, so that it is never idle between messages
+LOOK_AHEAD_MAX = 16  # how many queued tasks are searched for one that suits the worker's host
+# The delay before the node is told that fewer workers are needed, so that a loop of single calls sends no such updates.
+DEMAND_WINDOW_S = 0.1
 QUEUE_REPORT_INTERVAL_S = 1.0  # the interval between reports of a non-empty queue's length to the node
-RUN_EXPECTED_S = 60.0  # a queue is not stalled while its own running tasks are younger than this, or than their peak
-ACTORS_COUNTED_MAX = 1000  # queued tasks that are searched for actors
+# A queue with running tasks counts as stalled only after its first task has waited this long, or for the function's
+# peak run time if that is longer.
+RUN_EXPECTED_S = 60.0
+ACTORS_COUNTED_MAX = 1000  # how many queued tasks are examined when counting pending actors
 BURST_S = 0.01  # a queue that wants its workers back within this time does not release them early again
 MESSAGE_S = 0.0001  # about what it costs this process to send a batch and to receive its results
 BATCH_MIN_S = 0.005  # a batch with less work than this is not worth its own message
-HOLD_S = 0.005  # the longest that a smaller batch waits while a worker is idle
-STREAK_SHARE = 4  # a minimum batch is at most this fraction of the results so far: the next tasks may be long ones
-ROUND_TRIP_MAX_S = 0.25  # a longer one is more likely a stalled process than a network
-ROUND_TRIPS_PER_TASK = 10  # a longer task is not worth sending ahead: it might wait while another worker is idle
-LEAST_GROWTH, RUN_MIN_S = 1.1, 1e-6  # growth per Done, and floor, of a function's estimated shortest run
+HOLD_S = 0.005  # the longest that an undersized batch is delayed while a worker is idle
+# The minimum batch size is at most the number of results so far divided by this, because the next tasks may be long.
+STREAK_SHARE = 4
+ROUND_TRIP_MAX_S = 0.25  # a longer round trip is more likely due to a stalled process than to the network
+# A task that runs for more round trips than this is not sent early, because it might wait while another worker is idle.
+ROUND_TRIPS_PER_TASK = 10
+# The factor by which a function's estimated minimum run time may grow per Done message, and the floor of that estimate.
+LEAST_GROWTH, RUN_MIN_S = 1.1, 1e-6
 PEAK_DECAY = 0.7  # applied to a function's peak run time per Done, so an outlier fades after a dozen messages
 
 
@@ -87,7 +94,8 @@ class Victim:
         self.thieves: dict[PeerID, Thief] = {}
         self.host_filter: HostFilter | None = None
         self._waiting = WaitingShapes(timers, self._visibility_changed)
-        self._lingering: dict[ShapeKey, TaskQueue] = {}  # queues whose demand may be too high until their next review
+        # Queues that may have requested more workers than they need, until `_review` next runs for them.
+        self._lingering: dict[ShapeKey, TaskQueue] = {}
 
     # Inputs from the owner.
 
@@ -127,7 +135,8 @@ class Victim:
             or spec.priority > queue.reported_priority
         ):
             self.request_workers(queue, now)
-        if queue.count and not (queue.work_timer or queue.is_hidden):  # a pool may be able to start more workers
+        # Report the queue's length, because the autoscaler may be able to add hosts.
+        if queue.count and not (queue.work_timer or queue.is_hidden):
             self._schedule_queue_report(queue, now)
 
     def _defer_for_batch(self, queue: TaskQueue, spec: Spec, now: float) -> bool:
@@ -142,7 +151,7 @@ class Victim:
         return True
 
     def _hold(self, queue: TaskQueue, now: float) -> None:
-        """Keep gathered tasks while the last batch runs, as in Nagle's algorithm: its worker will take them."""
+        """Delay the queued tasks while the last batch runs, as in Nagle's algorithm. That batch's worker takes them."""
         thief = queue.thieves.get(queue.last_batch)
         if thief is not None and len(thief.leased) > 1 and queue.count and _is_rapid_stream(queue, self._head(queue)):
             self._timers.set(now + HOLD_S, lambda then: self._send_gathered(queue, then))
@@ -154,7 +163,7 @@ class Victim:
         self._serve(queue, now)
 
     def take_all(self, queue: TaskQueue) -> list[Task]:
-        """Take all tasks out of a queue, to be queued elsewhere or to fail; returns them in its order."""
+        """Remove and return all tasks of a queue, in order, so that the caller can requeue or fail them."""
         tasks = [task for priority in queue.order for task in queue.levels[priority] if task.state is QUEUED]
         for level in queue.levels.values():
             level.clear()
@@ -163,7 +172,7 @@ class Victim:
         return tasks
 
     def forget(self, task: Task) -> None:
-        """A queued task was cancelled: its place in the queue is skipped when it comes up."""
+        """Stop counting a cancelled task. It stays in the queue, and is skipped when it reaches the front."""
         queue = self.queues[task.spec.shape_key]
         queue.count -= 1
         if not queue.count:
@@ -174,21 +183,21 @@ class Victim:
         self._timers.set(0.0, lambda now: self._renew(queue, now))
 
     def refused(self, queue: TaskQueue) -> None:
-        """No node has the resources of a queue, so others must not wait behind it."""
+        """Mark a queue as infeasible, so that it does not keep other queues from being reported to the node."""
         queue.is_infeasible = True
         self._waiting.remove(queue)
 
-    # Inputs from thieves.
+    # Inputs from workers.
 
     def steal(self, peer: PeerID, epoch: int, queue: TaskQueue, credit_s: float) -> Thief:
-        """A worker attached itself. It gets work, or is parked, with the first `refill`."""
+        """Register a worker that has asked for tasks. The first `refill` sends it work or marks it as idle."""
         thief = Thief(peer, epoch, queue, credit_s, is_remote=peer[:NODE_ID_BYTES] != self._node[:NODE_ID_BYTES])
         self.thieves[peer] = queue.thieves[peer] = thief
         self._waiting.remove(queue)
         return thief
 
     def became_actor(self, thief: Thief, now: float) -> None:
-        """The thief runs an actor: it takes no tasks any longer."""
+        """Remove a worker from its queue, because it now runs an actor and takes no more tasks."""
         queue = thief.queue
         thief.idle_thieves.pop(thief.peer, None)
         queue.blocked.pop(thief.peer, None)
@@ -196,12 +205,13 @@ class Victim:
             del queue.thieves[thief.peer]
         thief.queue = TaskQueue(queue.key, queue.shape)
         thief.queue.thieves[thief.peer] = thief
-        queue.peak = self._wanted(queue)  # else the next review asks for a worker in its place
-        self._send_demand(queue, queue.peak, now)  # at once: the node is about to look for another worker
+        queue.peak = self._wanted(queue)  # otherwise `_review` would request a replacement for this worker
+        # Report the lower demand immediately, because the node is about to look for another worker.
+        self._send_demand(queue, queue.peak, now)
         self._schedule_review(queue, now)
 
     def returned(self, thief: Thief, task: Task) -> None:
-        """A lease ended: by a result, a give-back or death. The caller decides what becomes of the task."""
+        """Unassign a task after its worker has finished it, returned it or died. The caller sets the task's state."""
         del thief.leased[task.seq]
         task.thief = None
         thief.alone = False
@@ -212,7 +222,11 @@ class Victim:
             thief.queue.blocked.pop(thief.peer, None)
 
     def blocked(self, peer: PeerID, waits: bool, now: float) -> None:
-        """Mark a worker as blocked or resumed. It is left out of the demand, or an idle worker would take its CPU."""
+        """Mark a worker as blocked or resumed.
+
+        Blocked workers are not counted in the number of workers requested. Otherwise an idle worker would take the CPU
+        that the blocked worker has released.
+        """
         thief = self.thieves.get(peer)
         if thief is None or not thief.leased or self.queues.get(thief.queue.key) is not thief.queue:
             return
@@ -226,7 +240,7 @@ class Victim:
         """Update the run time estimates from [(spec index, longest run in seconds), ...]."""
         for index, longest_s in timings:
             spec = specs.get(index)
-            if spec is not None:  # else it will not be called again
+            if spec is not None:  # the spec is gone if the function can no longer be called
                 peak_s = spec.peak_s
                 spec.peak_s = longest_s if peak_s is None else max(longest_s, peak_s * PEAK_DECAY)
                 spec.least_s = min(longest_s, max(spec.least_s, RUN_MIN_S) * LEAST_GROWTH)
@@ -235,7 +249,7 @@ class Victim:
 
     @staticmethod
     def answered(thief: Thief, done: Done, now: float) -> None:
-        """Count results, and measure the round trip if the thief was idle before."""
+        """Count results, and measure the round trip if the worker was idle before."""
         thief.queue.streak += len(done.results)
         if thief.sent_s is not None:
             ran_s = len(done.results) * max((longest_s for _, longest_s in done.timings), default=now - thief.sent_s)
@@ -244,16 +258,16 @@ class Victim:
             thief.sent_s = None
 
     def refill(self, thief: Thief, now: float) -> None:
-        """After a Done: give the thief more, or note that it is idle."""
+        """Send more tasks to a worker that has reported results, or mark it as idle."""
         thief.paused = False
         queue = thief.queue
         if not thief.leased and not thief.closing:
             thief.idle_thieves[thief.peer] = thief
         if queue.count:
             self.fill(thief, now)
-            if self.host_filter is not None:  # other tasks are at the front now
+            if self.host_filter is not None:  # the tasks now at the front may suit other idle workers
                 self._serve(queue, now)
-            elif queue.count and not queue.reported_workers:  # it was hidden while this thief was on its way
+            elif queue.count and not queue.reported_workers:  # the request was withdrawn as this worker attached
                 self.request_workers(queue, now)
         elif not thief.leased:
             if (self._waiting.ranks or queue.blocked or queue.is_nested) and not queue.is_bursty:
@@ -271,14 +285,14 @@ class Victim:
         self._lingering.clear()
 
     def _release(self, queue: TaskQueue, now: float) -> None:
-        """Lower a demand without the usual delay. The node cannot see by itself when a worker becomes idle."""
+        """Request fewer workers without the usual delay. The node cannot see by itself when a worker becomes idle."""
         wanted = self._wanted(queue)
         if wanted < queue.reported_workers:
             queue.peak, queue.released_s = wanted, now
             self._send_demand(queue, wanted, now)
 
     def thief_gone(self, thief: Thief, now: float) -> None:
-        """The thief has left and leases nothing: forget it."""
+        """Remove a worker that has detached and has no outstanding tasks."""
         assert not thief.leased
         queue = thief.queue
         thief.idle_thieves.pop(thief.peer, None)
@@ -289,7 +303,7 @@ class Victim:
         self._renew(queue, now)
 
     def _renew(self, queue: TaskQueue, now: float) -> None:
-        """Ask for more workers if tasks are queued, else lower the demand soon."""
+        """Request more workers if tasks are queued. Otherwise schedule the release of the unneeded workers."""
         if queue.count:
             self.request_workers(queue, now)
         elif queue.reported_workers:
@@ -305,21 +319,21 @@ class Victim:
             self._timers.cancel(queue.work_timer)
 
     def close(self, thief: Thief) -> None:
-        """The thief withdrew its steal or is dying: it gets nothing more."""
+        """Stop sending tasks to a worker that has withdrawn its request for work or is dying."""
         thief.closing = True
         thief.idle_thieves.pop(thief.peer, None)
 
     # Outputs.
 
     def fill(self, thief: Thief, now: float) -> None:
-        """Send one batch to the thief, as far as its credit goes."""
+        """Send one batch of tasks to a worker, up to the seconds of work that it has asked for."""
         queue, leased, host_filter = thief.queue, thief.leased, self.host_filter
         if thief.closing or thief.paused or thief.alone:
             return
         batch = Batch(thief.accepts_renamed)
         tasks = batch.tasks
         load_s, credit_s = thief.load_s, thief.credit_s
-        # Limit the thief to its share of the queue: the last call may have been short by chance, and more workers may
+        # Limit the worker to its share of the queue: the last call may have been short by chance, and more workers may
         # attach.
         share = -(-queue.count // max(1, queue.reported_workers, len(queue.thieves)))
         was_idle = not leased
@@ -330,7 +344,8 @@ class Victim:
                 batch_min = min(batch_min, _quickest_batch(queue.count, first))
             share = max(share, batch_min)
             expected_thieves = queue.reported_workers - len(queue.thieves)
-            if thief.round_trip_s and queue.count > expected_thieves:  # otherwise those will take the tasks
+            # Send extra tasks to cover the round trip, unless the workers that are about to attach can take them all.
+            if thief.round_trip_s and queue.count > expected_thieves:
                 credit_s = max(credit_s, _credit_for_round_trip(thief.round_trip_s, first))
         tasks_max = min(share, BATCH_TASKS_MAX, LEASED_TASKS_MAX - len(leased))
         level = queue.levels[queue.order[0]] if queue.count else ()
@@ -396,13 +411,13 @@ class Victim:
 
     @staticmethod
     def _nearest(level: deque[Task], thief: Thief) -> int:
-        """Return the position of the task near the front with the most argument bytes on the thief's host, or 0."""
+        """Return the index of the task near the front with the most argument bytes on the worker's host, or 0."""
         best, most_bytes = 0, 0
         for position in range(min(len(level), LOOK_AHEAD_MAX)):
             task = level[position]
             if task.state is not QUEUED or (task.inputs is None and type(task.args) is bytes):
                 if not position:
-                    return 0  # tasks of one queue are mostly alike
+                    return 0  # the first task has no stored arguments, so the others probably have none either
                 continue
             local_bytes = _bytes_on(task, thief.peer[:NODE_ID_BYTES])
             if local_bytes > most_bytes:
@@ -411,14 +426,14 @@ class Victim:
 
     @staticmethod
     def _may_prefetch(thief: Thief) -> bool:
-        """Return whether a remote thief may exceed its credit by one task, to prefetch that task's arguments."""
+        """Return whether a remote worker may get one extra task, so that it can prefetch that task's arguments."""
         if not thief.is_remote or len(thief.leased) > 1:
             return False
         task = next(iter(thief.leased.values()))
         return not (task.spec.alone or task.attempt) and _bytes_on(task, None) > 0
 
     def serve(self, now: float, only: TaskQueue | None = None) -> None:
-        """Give queued tasks to idle thieves: after a give-back, a death or a new spec time."""
+        """Send queued tasks to idle workers, after tasks were returned, a worker died or a time estimate changed."""
         for queue in [queue for queue in self.queues.values() if not queue.is_hidden] if only is None else [only]:
             self._serve(queue, now)
 
@@ -434,7 +449,7 @@ class Victim:
         self._renew(queue, now)
 
     def _serve_filtered(self, queue: TaskQueue, now: float) -> None:
-        """Serve the idle thieves of hosts that may run one of the next tasks, and tell the node which hosts may not."""
+        """Send tasks to idle workers on hosts that the filter allows, and tell the node which hosts to avoid."""
         avoid: dict[NodeID, bool] = {}
         while queue.count and self.host_filter is not None:
             exclusions = (self.host_filter.excluded(task) for _, task in _front(self._level(queue)))
@@ -452,10 +467,10 @@ class Victim:
             if queue.reported_workers:
                 self._send_demand(queue, queue.reported_workers, now)
 
-    # Demand.
+    # Requesting workers from the node.
 
     def request_workers(self, queue: TaskQueue, now: float) -> None:
-        """Tell the node how many workers could be busy now, if that is more than the last demand."""
+        """Tell the node how many workers could be busy now, if that is more than was last requested."""
         head = self._head(queue)
         if not (queue.thieves or queue.is_infeasible):
             self._waiting.add(queue, head)
@@ -482,7 +497,7 @@ class Victim:
             self.request_workers(queue, now)
 
     def resend_demands(self, now: float) -> None:
-        """Resend all demands after a membership change, so that the node searches for workers again."""
+        """Resend all worker requests after a membership change, so that the node searches again."""
         for queue in self.queues.values():
             if queue.is_hidden:
                 continue
@@ -505,7 +520,7 @@ class Victim:
         return 0 if queue.is_hidden else min(busy + queue.count, max(queue.workers_max, busy))
 
     def _workers_max(self, queue: TaskQueue) -> int:
-        """How many workers of this shape the mesh can have at once: no use in asking for more."""
+        """Return how many workers of this resource shape the mesh can run at once, which caps the number requested."""
         if queue.workers_max_totals is self.totals:
             return queue.workers_max
         needs, group = without_environment(queue.shape), group_of(queue.shape)
@@ -559,7 +574,7 @@ class Victim:
             queue.timer = self._timers.set(now + DEMAND_WINDOW_S, lambda then: self._review(queue, then))
 
     def _review(self, queue: TaskQueue, now: float) -> None:
-        """Adjust the demand to the peak number of workers that were useful since the last review."""
+        """Request as many workers as were needed at the peak since this method last ran."""
         queue.timer = 0
         wanted = self._wanted(queue)
         useful = max(queue.peak, wanted)
@@ -588,7 +603,7 @@ class Victim:
 
     @staticmethod
     def describe(shape: Shape) -> str:
-        """Return a shape as users write it: `CPU 0.5, GPU 1`."""
+        """Return a resource shape as users write it: `CPU 0.5, GPU 1`."""
         plain = outside_group(without_environment(shape))
         marks = [label_text(name) or name for name in plain if is_constraint(name)]
         amounts = [amount_text(name, amount) for name, amount in plain.items() if amount and not is_constraint(name)]
@@ -603,7 +618,7 @@ def _front(level: deque[Task]) -> Iterator[tuple[int, Task]]:
 
 
 def _stalled_s(queue: TaskQueue, head: Task, now: float) -> float:
-    """Return how much longer the first task has waited than the queue's own running tasks explain."""
+    """Return how long the first queued task has waited beyond the expected duration of the queue's running tasks."""
     is_running = len(queue.thieves) > len(queue.idle) + len(queue.idle_remote) + len(queue.blocked)
     expected_s = max(RUN_EXPECTED_S, head.spec.peak_s or 0.0) if is_running else 0.0
     return min(max(0.0, now - queue.head_s - expected_s), SECONDS_MAX)
@@ -617,7 +632,7 @@ def _actors_in(queue: TaskQueue) -> int:
 
 
 def _batch_min(queue: TaskQueue, spec: Spec) -> int:
-    """Return how many calls of a function should travel together."""
+    """Return the minimum batch size for the calls of a function."""
     if spec.alone or spec.least_s > BATCH_MIN_S:
         return 0
     size_max = min(queue.streak // STREAK_SHARE, BATCH_TASKS_MAX)
@@ -630,13 +645,13 @@ def _quickest_batch(count: int, spec: Spec) -> int:
 
 
 def _is_rapid_stream(queue: TaskQueue, task: Task) -> bool:
-    """Return whether more calls like this one are likely to follow, and too short to keep all workers busy singly."""
+    """Return whether similar calls are likely to follow, and are too short to keep all workers busy unless batched."""
     is_dependent = task.inputs is not None and any(isinstance(dep, Task) or dep.index for dep in task.inputs.deps)
     return task.spec.least_s <= len(queue.thieves) * MESSAGE_S and not is_dependent
 
 
 def _credit_for_round_trip(round_trip_s: float, spec: Spec) -> float:
-    """Return the credit that keeps a distant worker busy: the running task, the next one, and two round trips."""
+    """Return the seconds of work that keep a remote worker busy: the running task, the next, and two round trips."""
     if spec.peak_s is None or spec.peak_s > ROUND_TRIPS_PER_TASK * round_trip_s:
         return 0.0
     return 2 * (spec.peak_s + round_trip_s)

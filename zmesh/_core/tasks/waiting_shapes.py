@@ -16,7 +16,8 @@ from zmesh._core.records import Task, TaskQueue
 from zmesh._core.shapes import ShapeKey
 from zmesh._core.timers import Timers
 
-WINDOW_MIN, WINDOW_MAX = 4, 64  # bounds on a family's visible urgent queues, which is otherwise one per CPU of the mesh
+# The node sees one urgent queue per CPU of the mesh from each family of resource shapes, within these bounds.
+WINDOW_MIN, WINDOW_MAX = 4, 64
 TURN_S = 1.0
 
 
@@ -38,12 +39,12 @@ class Family:
     by_size: list[ShapeKey] = field(default_factory=list)
     shown: dict[ShapeKey, None] = field(default_factory=dict)
     in_turn: list[ShapeKey] = field(default_factory=list)
-    is_changed: bool = False  # a timer is about to choose again
+    is_changed: bool = False  # a timer is about to reselect the queues that the node sees
     turn_timer: int = 0
 
 
 class WaitingShapes:
-    """The waiting queues of one client. It sets their `is_hidden`.
+    """Selects which of a client's queues without workers are reported to the node, and sets `is_hidden` on the rest.
 
     Args:
         changed: Called with (queue, now) when a queue has been hidden or revealed by a timer.
@@ -53,15 +54,15 @@ class WaitingShapes:
         self._timers = timers
         self._changed = changed
         self._families: dict[tuple[str, ...], Family] = {}
-        self.ranks: dict[ShapeKey, Rank] = {}  # of all waiting queues
+        self.ranks: dict[ShapeKey, Rank] = {}  # the urgency of each waiting queue
         self._window = WINDOW_MIN
 
     def resize(self, cpus: int) -> None:
-        """Adapt to the size of the mesh."""
+        """Scale the number of queues reported to the node with the number of CPUs in the mesh."""
         self._window = min(max(WINDOW_MIN, cpus), WINDOW_MAX)
 
     def add(self, queue: TaskQueue, head: Task) -> None:
-        """Note a queue that waits for its first worker, or that it has another first task."""
+        """Register a queue that waits for its first worker, or update its rank if its first task has changed."""
         rank, known = Rank(-head.spec.priority, -head.depth, head.seq, queue.key), self.ranks.get(queue.key)
         if rank == known:
             return
@@ -79,7 +80,7 @@ class WaitingShapes:
         self._choose_soon(family)
 
     def remove(self, queue: TaskQueue) -> None:
-        """Note that a queue does not wait, or no longer."""
+        """Unregister a queue that is no longer waiting for a worker. Unknown queues are ignored."""
         rank = self.ranks.pop(queue.key, None)
         if rank is None:
             return
@@ -94,7 +95,10 @@ class WaitingShapes:
             del self._families[_names(queue)]
 
     def hidden_behind(self, queue: TaskQueue) -> int:
-        """Return a visible queue's share of the hidden ones, which pools and `zmesh status` count as its tasks."""
+        """Return the number of hidden queues per visible queue in this queue's family.
+
+        The autoscaler and `zmesh status` count this number as additional tasks of the visible queue.
+        """
         family = self._families[_names(queue)] if queue.key in self.ranks else None
         return (len(family.queues) - len(family.shown)) // len(family.shown) if family and family.shown else 0
 
