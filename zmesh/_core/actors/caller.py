@@ -3,8 +3,9 @@
     unknown, starting --alive--> serving --worker dies--> restarting --alive--> serving ... --> dead
 
 An actor that this process owns is represented by a creation task (_core/tasks/lifecycle.py), so its restarts are that
-task's retries. The state of a borrowed actor comes from its home node. A call is a task that is sent directly to the
-actor. The link is FIFO and each restart is a new process, so calls arrive in submission order without sequence numbers.
+task's retries. The state of a borrowed actor comes from its *home*, the node of its owner. A call is a task that is
+sent directly to the actor. The link is FIFO and each restart is a new process, so calls arrive in submission order
+without sequence numbers.
 
 A detached actor whose home is gone is *homeless*. Its calls wait while the runtime looks for its current ID.
 """
@@ -79,7 +80,7 @@ from zmesh._wire.messages.actors import (
 from zmesh._wire.messages.nodes import IT_LEFT, KILL_CANCELLED, Followed, HostLeaves, StateSaved
 
 KILLED = "it was killed by zmesh.kill()"
-MOVED_MAX = 1000  # detached actors whose current ID is remembered
+MOVED_MAX = 1000  # the maximum number of detached actors whose current ID is cached
 RETIRE_S = 30.0  # an actor without handles is killed if it has not exited within this time
 
 
@@ -112,13 +113,13 @@ class ActorCalls:
         self.outgoing = OutgoingCalls(effects, timers, references)
         self.known: dict[bytes, Actor] = {}  # owned actors by ID, borrowed ones by `actor_identity`
         self.relocate: Callable[[Actor], None] | None = None  # starts a search that ends in `relocated` or `give_up`
-        self.draining: dict[PeerID, bool] = {}  # {worker that has not replied to `drain`: True}
-        self._moved: dict[bytes, ObjectID] = {}  # {key of a detached actor: its last known ID}
-        self.serving: dict[PeerID, Actor] = {}  # {worker: the actor that lives in it}
+        self.draining: dict[PeerID, bool] = {}  # workers that have not yet replied to `drain`
+        self._moved: dict[bytes, ObjectID] = {}  # the last known ID of each detached actor, by its key
+        self.serving: dict[PeerID, Actor] = {}  # actors, by the worker that runs them
         # The workers that this process connected to. A link stays open until the worker exits, since the actor may use
         # it too.
         self._links: dict[PeerID, bool] = {}
-        # {worker: (its actor, the actor's version)} for each Follow that has not been acknowledged
+        # The actor and its state version for each unacknowledged Follow message, by worker.
         self._following: dict[PeerID, tuple[Actor, int]] = {}
 
     # Inputs from the session.
@@ -146,13 +147,13 @@ class ActorCalls:
         return self.known.get(oid) or self.known.get(detached_key(oid))
 
     def found(self, oid: ObjectID) -> None:
-        """Record an actor's current ID. An actor that was presumed dead with its home node may still be alive."""
+        """Record an actor's current ID. An actor that was presumed dead with its owner's node may still be alive."""
         self._moved.pop(detached_key(oid), None)
         actor = self._get(oid)
         if actor is None or actor.creation is not None:
             return
         if actor.failure is not None:
-            del self.known[actor_identity(oid)]  # the next call asks its home, which knows
+            del self.known[actor_identity(oid)]  # the next call will ask the owner's node for the current state
         elif actor.homeless or actor.oid != oid:
             self.relocated(actor, oid)
 
@@ -181,7 +182,7 @@ class ActorCalls:
             creation.cancelled = creation.cancelled or no_restart
             self._kill_worker(creation)
             if no_restart:
-                self._die(actor, _died(actor, KILLED, {}), now)  # nothing more is sent to it
+                self._die(actor, _died(actor, KILLED, {}), now)  # stop sending calls without waiting for the exit
         elif no_restart and self._unstarted(creation):
             self._die(actor, _died(actor, KILLED, {}), now)
         elif no_restart:  # not created yet; a worker may have received the task without starting it
@@ -212,7 +213,7 @@ class ActorCalls:
                 self._references.free_if_unused(entry)
 
     def ask_name(self, kind: int, namespace: str, name: str, actor: ObjectID = b"", description: bytes = b"") -> Entry:
-        """Register or look up a name. The returned ticket resolves with the name's holder; see NameReply."""
+        """Register or look up a name. The returned future resolves with the name's holder; see NameReply."""
         ticket = self._tickets.ask()
         question = NameRequest(ticket.seq, kind, namespace, name, actor, description)
         self._effects.append(Send(self._references.node, question))
@@ -222,7 +223,7 @@ class ActorCalls:
         """Obtain a counted handle to the actor that runs in this process.
 
         The request goes to the owner, because the home node does not know an actor until a handle has left the owner's
-        process. Returns the entry, with one more reference, and a ticket for the owner's reply.
+        process. Returns the entry, with one more reference, and a future for the owner's reply.
         """
         entry, ticket = self._references.borrow(actor, counted=True), self._tickets.ask()
         self._effects.append(Send(actor[:PEER_ID_BYTES], ShareActor(ticket.seq, actor)))
@@ -237,7 +238,7 @@ class ActorCalls:
             self._nested.count_for(peer, actor.own, ActorShared(message.request))
 
     def keep(self, handle: Handle) -> None:
-        """Keep an owned actor from retiring, even if no other handle remains."""
+        """Keep an owned actor alive even if no other handle to it remains."""
         if handle.actor.failure is None:
             handle.actor.kept = handle
             handle.refs += 1
@@ -245,7 +246,7 @@ class ActorCalls:
     # Handles.
 
     def shared(self, handle: Handle) -> None:
-        """A handle is about to leave this process: its home must know where the actor is."""
+        """Start reporting an actor's location to the local node, because a handle is about to leave this process."""
         handle.actor.shared = True
         self._report_state(handle.actor, first=True)
 
@@ -261,7 +262,7 @@ class ActorCalls:
     def _unheld(self, oid: ObjectID, now: float) -> None:
         actor = self._get(oid)
         if actor is None or actor.open:
-            return  # a handle came back meanwhile
+            return  # the actor was forgotten, or was called again, before this timer fired
         actor.retiring, creation = True, actor.creation
         if creation is None or actor.failure is not None:
             self._tasks.unhandled.actor_dropped(oid.hex(), now)
@@ -276,7 +277,7 @@ class ActorCalls:
         return creation.state is not RESOLVED and creation.seq not in self._tasks.many
 
     def dismiss(self, now: float) -> None:
-        """Retire the owned actors whose handles were never shared, because this process has finished its own work."""
+        """Stop the owned actors whose handles were never shared, because this process has finished its own work."""
         for actor in list(self.known.values()):
             if actor.creation is not None and not (actor.shared or actor.retiring):
                 self._unheld(actor.oid, now)
@@ -318,7 +319,7 @@ class ActorCalls:
             self.retire(actor, now)
 
     def starting(self, creation: Creation, now: float) -> None:
-        """The creation task is queued. If that is for another attempt, the actor's process is gone."""
+        """Handle the queueing of an actor's creation task. If this is a retry, mark the actor as restarting."""
         actor = creation.actor
         if 2 * creation.attempt > actor.version:
             actor.version = 2 * creation.attempt
@@ -329,7 +330,7 @@ class ActorCalls:
     def ended(self, task: Task) -> None:
         """Handle the resolution of a method call or a creation task."""
         if type(task) is Creation:
-            # Nothing starts because of a failure, so the time does not matter.
+            # Passing 0.0 as the current time is safe, because a failure starts no new work.
             self._die(task.actor, _failure_of(task, task.actor), 0.0)
             return
         assert type(task) is MethodCall
@@ -345,7 +346,7 @@ class ActorCalls:
     # Events of borrowed actors.
 
     def state_changed(self, message: ActorState, now: float) -> None:
-        """The home of an actor reports its new state."""
+        """Apply a borrowed actor's new state, as reported by its owner's node."""
         actor = self._get(message.actor)
         if (
             actor is None
@@ -374,7 +375,10 @@ class ActorCalls:
             self._query_state(actor)
 
     def followed(self, message: Followed) -> None:
-        """Start sending calls, which may lend references: the actor will now be notified if this process dies."""
+        """Start sending calls, now that the actor will be notified if this process dies.
+
+        The actor needs that notification because it may borrow references from the calls.
+        """
         actor, version = self._following.pop(message.worker, (None, 0))
         if actor is not None and actor.version == version and self._get(actor.oid) is actor:
             self._serve(actor, version, message.worker)
@@ -394,7 +398,7 @@ class ActorCalls:
             self._query_state(actor)
 
     def members_changed(self, totals: list[Shape]) -> None:
-        """Look for lost actors again. One may still be running if only the local node declared its node dead."""
+        """Look up lost actors again. An actor may still be running if only the local node declared its node dead."""
         for identity, actor in list(self.known.items()):
             is_missing, home = actor.failure and actor.homeless, actor.oid[:NODE_ID_BYTES]
             if is_missing and (is_durable(actor.oid) or home in map(host_of, totals)):
@@ -412,10 +416,10 @@ class ActorCalls:
         for actor in [a for a in self.known.values() if a.creation is None and a.oid.startswith(node)]:
             if not detached_key(actor.oid) or (why == IT_LEFT and not is_durable(actor.oid)):
                 self._die(actor, _died(actor, text, {}), now)
-            elif not actor.peer and actor.failure is None:  # otherwise its home is not needed until its worker ends
+            elif not actor.peer and actor.failure is None:  # a running actor can be called without its owner's node
                 self._lose_home(actor, _died(actor, text, {}), now)
 
-    # Detached actors that change their home.
+    # Detached actors that another node takes over.
 
     def _lose_home(self, actor: Actor, failure: Outcome, now: float) -> None:
         self._reset(actor)
@@ -433,7 +437,7 @@ class ActorCalls:
         actor.version, actor.missed, actor.homeless = -1, False, None
 
     def relocated(self, actor: Actor, oid: ObjectID) -> None:
-        """A detached actor has this ID now. Calls that were sent before are treated as after a restart."""
+        """Record a detached actor's new ID. Calls that were already sent are handled as if the actor had restarted."""
         self._reset(actor)
         actor.oid = self._moved[detached_key(oid)] = oid
         if len(self._moved) > MOVED_MAX:
@@ -441,14 +445,17 @@ class ActorCalls:
         self._query_state(actor)
 
     def give_up(self, actor: Actor, why: str, now: float) -> None:
-        """Declare a homeless actor dead. If `why` is empty, it is looked up again after a membership change."""
+        """Declare a detached actor dead, because no node that manages it was found.
+
+        If `why` is empty, the actor is looked up again after a membership change.
+        """
         failure = actor.homeless
         if why:
             failure, actor.homeless = _died(actor, why, {}), None
         self._die(actor, failure, now)
 
     def drain(self, actor: Actor, seconds: float) -> None:
-        """Ask a remote actor to finish its calls and save its state, because its home (the local node) is leaving."""
+        """Ask a remote actor to finish its calls and save its state, because its owner's node (ours) is leaving."""
         if actor.peer and home_of(actor.peer) != self._references.node:
             self.draining[actor.peer] = True
             self._effects.append(Send(actor.peer, HostLeaves(seconds)))
@@ -492,7 +499,7 @@ class ActorCalls:
     def _die(self, actor: Actor, failure: Outcome, now: float) -> None:
         """Mark an actor as permanently dead, and fail all its pending calls."""
         if actor.failure is not None:
-            return  # it was killed, and is now reported dead
+            return  # already marked as dead, for example by `kill`
         actor.version = ACTOR_DEAD
         actor.failure = failure
         if actor.timer:
@@ -560,7 +567,7 @@ class ActorCalls:
                 self._tasks.interrupted(call, None, now, final=True)
 
     def unresolved(self) -> list[Task]:
-        """Return the calls without an outcome that do not wait for arguments."""
+        """Return the pending calls, except those that are waiting for their arguments."""
         calls: list[Task] = []
         for actor in self.known.values():
             calls += actor.sent.values()

@@ -1,4 +1,4 @@
-"""The home node's record of each actor's location, for callers that hold a handle but did not create the actor.
+"""Tracks each actor's location at its owner's node, for callers that hold a handle but did not create the actor.
 
 The owner reports each change. Callers ask for a newer state than they know. Handles are counted like any other object,
 by _core/objects/directory.py, which reports when there is none left.
@@ -22,11 +22,12 @@ class ActorRecord:
     """The latest state of an actor, as reported by its owner."""
 
     state: ActorState
-    waiters: dict[PeerID, int] = field(default_factory=dict)  # {caller: the version it knows, which is the latest}
+    # Callers that wait for the next state change, each with the (current) version that it knows.
+    waiters: dict[PeerID, int] = field(default_factory=dict)
 
 
 class ActorDirectory:
-    """The actors whose home is this node.
+    """The actors whose owners run on this node.
 
     Args:
         gone: Called with each actor that has died or has no handles left.
@@ -75,7 +76,7 @@ class ActorDirectory:
         self._effects.append(Send(message.actor[:PEER_ID_BYTES], message))
 
     def freed(self, oid: ObjectID) -> None:
-        """An object has no holder left; if it is an actor, its owner is told."""
+        """Handle an object that has no holders left. If it is an actor, tell the owner that no handles remain."""
         actor_record = self._records.pop(oid, None)
         if actor_record is not None:
             self._gone(oid)
@@ -89,7 +90,7 @@ class ActorDirectory:
                 why = _failure(oid, OWNER_EXITED)
                 self._change(actor_record, ActorState(oid, ACTOR_DEAD, b"", why))
             if oid[:PEER_ID_BYTES] == peer and not self._held(oid):
-                del self._records[oid]  # it died before its handle was counted, so no Release will follow
+                del self._records[oid]  # the owner died before the handle was counted, so no Release will follow
 
     def node_gone(self, node: NodeID) -> None:
         """Remove the waiters on a node that is gone."""
@@ -98,7 +99,7 @@ class ActorDirectory:
                 del actor_record.waiters[peer]
 
     def describe(self, oid: ObjectID) -> tuple[str, NodeID]:
-        """Return ("pending", "alive", "restarting" or "dead", the node it lives on or b"") of an actor."""
+        """Return an actor's state ("pending", "alive", "restarting" or "dead") and its node, or b"" if it has none."""
         actor_record = self._records.get(oid)
         if actor_record is None or actor_record.state.version == ACTOR_DEAD:
             return "dead", b""

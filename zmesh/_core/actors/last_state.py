@@ -13,7 +13,8 @@ from zmesh._wire.messages.nodes import StateSaved
 if TYPE_CHECKING:
     from zmesh._core.actors.server import ActorServer
 
-FINISH, MOVE = "finish", "move"  # an actor finishes its running calls; with MOVE, it also gives back the others
+# In both modes the actor finishes its running calls. With MOVE, it also returns unstarted calls to their callers.
+FINISH, MOVE = "finish", "move"
 
 
 class LastState:
@@ -31,7 +32,7 @@ class LastState:
         self._drain = ""
         self._is_saving = False
         self._calls: list[TaskID] = []  # (caller, seq) of the calls that must finish first
-        self._waiting: list[PeerID] = []  # for StateSaved
+        self._waiting: list[PeerID] = []  # the peers that wait for a StateSaved message
         self.leaver: PeerID | None = None
         self.due = False
 
@@ -46,7 +47,7 @@ class LastState:
             self.host_leaves(self.leaver)
 
     def host_leaves(self, peer: PeerID) -> None:
-        """The host of `peer` is about to leave, and this actor's process ends with it."""
+        """Prepare the actor to exit, because the host of `peer` is about to leave and the actor cannot outlive it."""
         self.leaver, host = peer, peer[:NODE_ID_BYTES]
         self._waiting.append(peer)
         if self._drain == MOVE:
@@ -69,7 +70,7 @@ class LastState:
         self.due, self._is_saving = False, True
 
     def saved(self) -> None:
-        """The state as of the last `begin` is saved."""
+        """Record that the save started by the last `begin` has completed."""
         self._is_saving = False
         self._report()
 

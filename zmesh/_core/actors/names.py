@@ -46,7 +46,7 @@ class Registration(NamedTuple):
 
 @dataclass(slots=True)
 class PendingRequest:
-    """A request that was forwarded to the home of its name."""
+    """A request that was forwarded to the node responsible for the name."""
 
     requester: PeerID
     message: NameRequest
@@ -54,15 +54,15 @@ class PendingRequest:
 
 
 class Names:
-    """The names whose home is this node, the names of its own actors, and its clients' pending requests.
+    """The names for which this node is responsible, the names of its own actors, and its clients' pending requests.
 
     Args:
-        node: its ID.
+        node: This node's ID.
         members: the other living members.
         alive: whether a client of this node lives.
         lost: Called with (namespace, name, actor) when a local actor has lost its name to another while this node was
             considered dead.
-        homes: Returns the live nodes that can be homes, including this one. Guests cannot.
+        homes: Returns the live nodes that can be homes, including this one. Remote clients' nodes cannot.
     """
 
     def __init__(
@@ -83,16 +83,20 @@ class Names:
         self._homes = homes or (lambda: [node, *members()])
         self._alive = alive
         self._lost = lost
-        self._entries: dict[Key, Registration] = {}  # of the names that this node is the home of
-        # {actor of this node: (its name, the home at which that is registered)}
+        self._entries: dict[Key, Registration] = {}  # the names for which this node is responsible
+        # The name of each of this node's actors, and the node at which that name is registered, by actor ID.
         self._ours: dict[ObjectID, tuple[Registration, NodeID]] = {}
         self._asked: dict[int, PendingRequest] = {}
-        self._waiting: list[tuple[PeerID, NameRequest]] = []  # requests for names that may not be reported yet
-        self._left: dict[NodeID, int] = {}  # {recently departed member: timer}; this node may inherit its names
-        self._settle_timer = 0  # set while this node may be the home of names not yet reported to it
+        # Requests deferred because the name may exist but not have been reported to this node yet.
+        self._waiting: list[tuple[PeerID, NameRequest]] = []
+        # An expiry timer for each recently departed member, whose names this node may become responsible for.
+        self._left: dict[NodeID, int] = {}
+        self._settle_timer = 0  # set while this node may be responsible for names not yet reported to it
         self._requests = 0
-        self._known_homes: dict[NodeID, None] = {node: None}  # as of the last change of members
-        self._callbacks: dict[int, Callable[[Registration], None]] = {}  # {this node's own request: callback}
+        # The nodes that could be responsible for names at the last membership change.
+        self._known_homes: dict[NodeID, None] = {node: None}
+        # Callbacks for this node's own requests, by request number.
+        self._callbacks: dict[int, Callable[[Registration], None]] = {}
 
     def home(self, key: Key) -> NodeID:
         """Return the node that decides which actor has a name."""
@@ -124,7 +128,7 @@ class Names:
         self.ask(node_peer(self._node), NameRequest(self._requests, kind, *entry))
 
     def ask(self, peer: PeerID, message: NameRequest) -> None:
-        """Handle a request from a local client, or from a node that considers this one the name's home."""
+        """Handle a request from a local client, or from a node that considers this node responsible for the name."""
         key = (message.namespace, message.name)
         home = self.home(key)
         if home != self._node:  # forwarding cannot loop, because each hop goes to a node that ranks higher
@@ -143,10 +147,10 @@ class Names:
         self._effects.append(Send(node_peer(home), NameRequest(request, *fields)))
 
     def _decide(self, peer: PeerID, message: NameRequest, key: Key) -> None:
-        """Look up or assign a name whose home is this node. Defer the request if the name may be unreported."""
+        """Look up or assign a name that this node manages. Defer the request if the name may not be reported yet."""
         held, registers = self._entries.get(key), message.kind != NAME_FIND
         if registers and message.actor[:NODE_ID_BYTES] not in (self._node, *self._members()):
-            return  # its node is gone, or asks again once both know each other
+            return  # the actor's node is dead, or will ask again once the two nodes know each other
         is_settled = not self._settle_timer and self._first(key, [self._node, *self._left]) == self._node
         if held is None and registers and (is_settled or message.kind == NAME_KEEP):
             held = self._entries[key] = Registration(*key, message.actor, message.description)
@@ -164,7 +168,7 @@ class Names:
             self.ask(peer, message)
 
     def _reply(self, peer: PeerID, message: NameRequest, entry: Registration | None, home: NodeID) -> None:
-        """Deliver the home's decision to the requester."""
+        """Deliver the outcome of a name lookup or registration to the requester."""
         if peer == node_peer(self._node):
             callback = self._callbacks.pop(message.request)
             if entry is not None:
@@ -178,23 +182,23 @@ class Names:
         self._effects.append(Send(peer, NameReply(message.request, (*entry,) if entry is not None else ())))
 
     def answered(self, message: NameReply) -> None:
-        """Handle the home's reply to a forwarded request."""
+        """Handle the reply to a request that was forwarded to the node responsible for the name."""
         asked = self._asked.pop(message.request, None)
         current = Registration._make(message.found) if message.found else None
         if asked is not None:
             self._reply(asked.requester, asked.message, current, asked.home)
         elif current and current.holder[:NODE_ID_BYTES] == self._node and not self._has_name(current.holder):
-            self._drop(current)  # the request was resent to another home, and its actor has since exited
+            self._drop(current)  # the request was resent to another node, and its actor has since exited
 
     def _has_name(self, actor: ObjectID) -> bool:
         """Whether an actor of this node has a name, or is about to."""
         requests = [*(asked.message for asked in self._asked.values()), *(message for _, message in self._waiting)]
         return actor in self._ours or any(message.actor == actor for message in requests)
 
-    # What happens to actors and members.
+    # Actor deaths and membership changes.
 
     def actor_gone(self, actor: ObjectID) -> None:
-        """An actor of this node is dead: its name is free."""
+        """Release the name of a dead actor of this node."""
         entry, _ = self._ours.pop(actor, (None, b""))
         if entry is not None:
             self._drop(entry)
@@ -203,7 +207,7 @@ class Names:
         self.ask(node_peer(self._node), NameRequest(0, NAME_DROP, entry.namespace, entry.name, entry.holder))
 
     def members_changed(self, now: float, gone: NodeID | None = None) -> None:
-        """Handle a new member, or the death of `gone`, and report local names whose home has changed."""
+        """Handle a new member, or the death of `gone`, and re-register names that now hash to another node."""
         members = self._members()
         if gone:
             self._timers.cancel(self._left.pop(gone, 0))
@@ -237,9 +241,9 @@ class Names:
         self._ask_home(kind, entry, lambda current: self._confirm_ownership(entry, current))
 
     def _confirm_ownership(self, entry: Registration, current: Registration) -> None:
-        """The home says whether an actor of this node still has its name."""
+        """Handle the reply to a re-registration, which says whether a local actor has kept its name."""
         if current.holder == entry.holder and entry.holder not in self._ours:
-            self._drop(entry)  # it has ended meanwhile
+            self._drop(entry)  # the actor died while the request was pending
         elif current.holder != entry.holder and self._ours.pop(entry.holder, None) is not None:
             self._lost(entry.namespace, entry.name, entry.holder)
 
@@ -259,7 +263,10 @@ class Names:
         self._settle_timer = self._timers.set(now + SETTLE_S, settled)
 
     def declared_dead(self, now: float) -> None:
-        """Register local names again after this node was declared dead. An actor that took one meanwhile keeps it."""
+        """Register local names again after this node was declared dead.
+
+        If another actor has taken one of the names in the meantime, that actor keeps it.
+        """
         self.met(now)
         for entry, _ in list(self._ours.values()):
             if self._entries.get(entry.key) == entry:
@@ -268,7 +275,7 @@ class Names:
             self._register(NAME_TAKE, entry)
 
     def listed(self) -> list[Key]:
-        """Return the names of actors this node is the home of."""
+        """Return the actor names for which this node is responsible."""
         return sorted(key for key, entry in self._entries.items() if entry.namespace not in (GROUPS, SUPERVISORS))
 
     def of_actors(self) -> list[Registration]:

@@ -25,11 +25,11 @@ from zmesh._wire.messages.nodes import Followed
 
 
 class NodeActors:
-    """What one node knows of actors.
+    """A node's actor directory and name registry, with their message handlers.
 
     Args:
-        node: its ID.
-        matchmaking: its workers.
+        node: This node's ID.
+        matchmaking: The scheduler that manages this node's workers.
         alive: whether a client lives, here or elsewhere.
         members: the other living members.
         held: whether an object that this node counts has a holder.
@@ -95,7 +95,7 @@ class NodeActors:
         return called
 
     def node_gone(self, node: NodeID, now: float) -> None:
-        """A member is gone."""
+        """Remove a lost node from the actor directory and the name registry."""
         self.directory.node_gone(node)
         self.names.members_changed(now, node)
 

@@ -14,7 +14,7 @@ from zmesh._wire.ids import PeerID
 from zmesh._wire.messages.actors import Call
 
 SENT_MAX = 512  # calls in flight to a serial actor: one batch running and one waiting
-SENT_SINGLY_MAX = 16  # calls in flight up to which each is sent immediately; further ones wait for results
+SENT_SINGLY_MAX = 16  # calls are sent immediately until this many are in flight; further calls wait for results
 SINGLY_PER_S = 8000  # calls to a concurrent actor beyond this rate are batched until the next timer tick
 
 
@@ -25,8 +25,8 @@ class OutgoingCalls:
         self._effects = effects
         self._timers = timers
         self._references = references
-        # {worker: how often it gave calls back}. Kept for the worker's lifetime, because the actor's record may be
-        # dropped and created again.
+        # How often each worker has returned calls because of lost arguments. Kept for the worker's lifetime, because
+        # the actor's record may be dropped and created again.
         self._losses: dict[PeerID, int] = {}
         self.in_round: list[Actor] = []  # the actors called in this iteration of the event loop
         self._round_timer = 0
@@ -115,12 +115,12 @@ class OutgoingCalls:
             del actor.sent[returned.seq]
             returned.thief = None
             returned.state = QUEUED
-        call.state = WAITING  # it blocks the queue until its arguments are recovered or have failed
+        call.state = WAITING  # the call blocks the queue until its arguments are recovered or have failed
         return behind
 
     @staticmethod
     def pause(actor: Actor, running: list[int]) -> list[MethodCall]:
-        """Send no more to the actor's process. Queue again, and return, the sent calls that are not `running`."""
+        """Stop sending calls to the actor's process. Requeue and return the sent calls that are not in `running`."""
         actor.paused, started = True, dict.fromkeys(running)
         unstarted = [actor.sent.pop(seq) for seq in list(actor.sent) if seq not in started]
         for call in unstarted:

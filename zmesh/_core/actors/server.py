@@ -32,7 +32,7 @@ from zmesh._wire.messages import (
 )
 from zmesh._wire.messages.actors import Call, CallsPaused, Retire
 
-GONE_MAX = 1024  # dead callers that are remembered, because their calls may still be in flight
+GONE_MAX = 1024  # how many dead callers are remembered, so that their calls still in flight can be ignored
 
 
 QueuedCall = tuple[PeerID, TaskRecord]  # (caller, call)
@@ -63,8 +63,8 @@ class ActorServer:
     """The incoming calls of one actor. Unused in a worker that is not an actor.
 
     Args:
-        node: of this host.
-        keeps: returns what Done.kept must list for a caller.
+        node: PeerID of this host's node.
+        keeps: Returns the keys of a caller's arguments that the actor still uses, for Done.kept.
         pulls: Manages local copies of remote objects.
     """
 
@@ -77,19 +77,19 @@ class ActorServer:
         self._arguments = Arguments(pulls)
         self.groups: dict[str, ConcurrencyGroup] = {}  # empty until the actor has been created
         self.running: dict[TaskID, Running] = {}  # {(caller, seq): call}
-        self.may_have_calls = False  # False: no call is queued
+        self.may_have_calls = False  # False only if no call is queued
         self.retired = False  # no handle remains, so the actor exits once it is idle
         self.failure: Outcome | None = None  # the result of every call, once the actor has ended
         self._callers: dict[PeerID, Caller] = {}
-        self._gone: dict[PeerID, bool] = {}  # {dead caller of this host: True}, the oldest first
+        self._gone: dict[PeerID, bool] = {}  # dead callers on this host, oldest first
         self._flush_timer = 0
         self._only_from: NodeID | None = None  # see `pause`
 
     def open(self, limits: dict[str, int]) -> None:
-        """Serve from now on. `limits` is {group: calls at once}, with the default group ""."""
+        """Start accepting calls. `limits` maps each concurrency group to its limit; the default group is ""."""
         self.groups = {name: ConcurrencyGroup(count) for name, count in limits.items()}
 
-    # From the network.
+    # Messages from callers.
 
     def called(self, peer: PeerID, message: Call, now: float) -> None:
         """Queue the calls of a caller."""
@@ -127,7 +127,7 @@ class ActorServer:
                 group.queue.append((peer, record))
 
     def pause(self, host: NodeID) -> None:
-        """Give back all calls that have not started, now and in future, except those of callers on this host."""
+        """Return all unstarted and future calls to their callers, except for callers on `host`."""
         self._only_from = host
         for peer in self._callers:
             if not peer.startswith(host):
@@ -139,7 +139,7 @@ class ActorServer:
         self._effects.append(Send(peer, CallsPaused([seq for caller, seq in self.running if caller == peer])))
 
     def _forget(self, peer: PeerID, caller: Caller, index: int) -> None:
-        """Forget a method with its options, unless a call is queued here that its caller has given up."""
+        """Drop a method's spec, unless a queued call that its caller has abandoned still refers to it."""
         queued = [record for group in self.groups.values() for sender, record in group.queue if sender == peer]
         if all(spec_index_of(record) != index for record in queued):
             caller.specs.pop(index, None)
@@ -221,13 +221,13 @@ class ActorServer:
         return any(running.victim == peer and not running.unpacked for running in self.running.values())
 
     def retire(self) -> None:
-        """No call will follow. Calls that were cancelled are interrupted now, as that can harm no other call."""
+        """Record that no more calls will arrive. Interrupt the cancelled calls, since no other call can be harmed."""
         if not self.retired:
             self.retired = True
             cancelled = [running for running in self.running.values() if running.cancelled]
             self._effects += [Interrupt(running.victim, running.seq, running.attempt) for running in cancelled]
 
-    # From the process.
+    # Methods called by the worker's own loop.
 
     def next(self, now: float) -> Running | None:
         """Return the next call to start, or None. Flush the buffered results first if they cannot wait for it."""
@@ -270,7 +270,7 @@ class ActorServer:
         return running
 
     def item(self, running: Running, status: int, value: Any, inside: list[bytes], now: float) -> None:
-        """A stream yielded: the item goes out at once."""
+        """Send an item that a streaming call has yielded, without buffering it."""
         if self.failure is not None:
             return  # `end` has already failed the stream
         item = (running.items, status, value, inside)
@@ -285,13 +285,13 @@ class ActorServer:
         if running.copies:
             self._arguments.drop(running)
         if self.failure is not None:
-            return  # `end` answered it
+            return  # `end` has already failed this call
         running.spec.ran(now - running.started)
         result = (running.seq, running.attempt, status, value)
         self._add(running.victim, (*result, inside) if inside else result, size, now)
 
     def _add(self, peer: PeerID, result: Result, size: int, now: float) -> None:
-        if peer in self._callers:  # else it died meanwhile
+        if peer in self._callers:  # otherwise the caller has died in the meantime
             self._outbox.add(peer, result, size, now)
 
     def flush(self) -> None:
@@ -300,9 +300,10 @@ class ActorServer:
             self._outbox.flush([])
 
     def hold_results(self, following: Running, timers: Timers, now: float) -> bool:
-        """In an actor with threads, return whether results may wait for that of the call that starts next.
+        """In a threaded actor, return whether the buffered results may be delayed until the next call finishes.
 
-        They may if such calls were short so far. A timer sends them in case this one is not.
+        This is allowed if calls of that method have been short so far. A timer sends the results if this call runs
+        long.
         """
         if not self._outbox.due or self._outbox.cannot_wait(following.spec.peak_s, now):
             return False
@@ -341,12 +342,12 @@ class ActorServer:
 
     @property
     def idle(self) -> bool:
-        """Whether nothing runs and nothing waits."""
+        """Whether no call is running or queued."""
         return not self.running and not any(group.queue for group in self.groups.values())
 
     @property
     def over(self) -> bool:
-        """Whether the actor is retired and idle, and so can exit."""
+        """Whether the actor has no handles left and is idle, and so can exit."""
         return self.retired and self.idle
 
     def end(self, failure: Outcome, now: float) -> None:
