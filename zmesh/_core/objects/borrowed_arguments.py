@@ -1,4 +1,4 @@
-"""References and views that came with tasks and calls of other processes, and are still in use here.
+"""Tracks the references and array views that arrived as task or call arguments and are still in use in this process.
 
 The *sender* of a task or call holds its arguments until it finishes. The worker lists those that it still uses in
 Done.kept, and the sender then registers the worker as their holder. If the sender dies first, or that registration is
@@ -19,7 +19,7 @@ from zmesh._wire.messages import DeathHandled, Release, Unpin
 from zmesh._wire.messages.objects import HoldAtLeast
 
 Key = Any  # identifies a mapped argument: the ObjectID of a shared object, (sender, seq, index), or a Copy
-OF_TASK: PeerID = b""  # stands for the sender of the running task, or of the last
+OF_TASK: PeerID = b""  # a placeholder for the sender of the running or most recent task
 
 
 class BorrowedArguments:
@@ -38,9 +38,11 @@ class BorrowedArguments:
         self._hold_reporter = hold_reporter
         self._pulls = pulls
         self._views: dict[Key, ViewedArgument] = {}
-        # {object: (entry, {sender: True})} of references that their senders hold for this process
+        # References for which this process is not yet a registered holder, by object ID. Each maps to its entry and the
+        # senders that keep the object alive meanwhile.
         self._uncounted: dict[ObjectID, tuple[Entry, dict[PeerID, bool]]] = {}
-        # {object: (entry, sender)} of references listed in Done.kept, which that sender must register
+        # References reported in Done.kept, by object ID. Each maps to its entry and the sender that must register this
+        # process as a holder.
         self._reported: dict[ObjectID, tuple[Entry, PeerID]] = {}
 
     # References.
@@ -54,7 +56,7 @@ class BorrowedArguments:
             senders[sender] = True
 
     def counted(self, oid: ObjectID) -> None:
-        """Record that the object's home node counts this process as a holder."""
+        """Record that the node of the object's owner counts this process as a holder."""
         self._uncounted.pop(oid, None)
 
     def freed(self, oid: ObjectID) -> None:
@@ -65,7 +67,7 @@ class BorrowedArguments:
     # Views of arguments.
 
     def view_opened(self, sender: PeerID, key: Any) -> Key:
-        """A view of a dependency was made; returns the key to hand to `view_closed`."""
+        """Record a new array view of an argument, and return the key to pass to `view_closed`."""
         if isinstance(key, Copy):
             self._pulls.use(key)
             return key
@@ -77,7 +79,7 @@ class BorrowedArguments:
         return view_key
 
     def view_closed(self, view_key: Key) -> None:
-        """Close a view. If it was the last and was listed in Done.kept, notify the owner or the home node."""
+        """Close an array view. After the last view of an object listed in Done.kept, notify the owner or its node."""
         if isinstance(view_key, Copy):
             self._pulls.drop(view_key)
             return
@@ -96,22 +98,22 @@ class BorrowedArguments:
 
     @property
     def watched(self) -> list[PeerID]:
-        """Senders to which an Unpin is due: the link to them must stay open."""
+        """The senders that still expect an Unpin message, and whose connections must therefore stay open."""
         return list(dict.fromkeys(view.victim for key, view in self._views.items() if not isinstance(key, bytes)))
 
-    # Reports to senders and home nodes.
+    # Reports to senders and to the owners' nodes.
 
     @property
     def nothing(self) -> bool:
-        """Whether `keys_for` would return nothing: asked once per task, so it is cheap."""
+        """Whether no borrowed arguments are in use. This cheap check lets most tasks skip `keys_for`."""
         return not self._views and not self._uncounted
 
     def keys_for(self, sender: PeerID) -> list[Any]:
-        """Return what Done.kept must list, as a task or call of `sender` ends."""
+        """Return the keys of `sender`'s arguments that are still in use when its task or call ends, for Done.kept."""
         keys: list[Any] = []
         for view_key, view in self._views.items():
             if view.victim != sender:
-                continue  # it is reported to its own sender
+                continue  # this view is reported with the results for its own sender
             if isinstance(view_key, bytes):
                 if not view.kept:
                     self._hold_reporter.wake()
@@ -131,13 +133,13 @@ class BorrowedArguments:
         return keys
 
     def held(self) -> Iterator[tuple[ObjectID, int]]:
-        """Yield (object, number of holds) of the views that homes should count for this process."""
+        """Yield (object ID, reference count) for the array views that the owners' nodes should be counting."""
         for key, view in self._views.items():
             if view.kept and isinstance(key, bytes):
                 yield key, view.kept
 
     def uncounted(self, oid: ObjectID) -> None:
-        """Record that the home node has freed an object, so closing its views needs no Release."""
+        """Record that the owner's node has freed an object, so closing its views needs no Release."""
         view = self._views.get(oid)
         if view is not None:
             view.kept = 0
@@ -154,7 +156,7 @@ class BorrowedArguments:
         """Register as a holder of the references received from a dead sender, then send DeathHandled.
 
         Args:
-            of_task: Whether it sent the running or most recent task.
+            of_task: Whether the dead process sent the running or most recent task.
         """
         by_home: dict[PeerID, list[Any]] = {}
         for oid, entry in self._left_by(dead, of_task).items():

@@ -10,7 +10,7 @@ from zmesh._core.object_values import size_and_segment
 from zmesh._core.records import Entry, Handle, Spec
 from zmesh._wire.ids import ObjectID
 
-ROWS_MAX = 1000  # per process, largest first; the reply must fit in one message
+ROWS_MAX = 1000  # the maximum rows per process, largest objects first, so that the reply fits in one message
 
 
 class Catalog:
@@ -46,7 +46,7 @@ class Catalog:
         """
         listed = dict(self._stored)
         for entry in lent:
-            # A handle of an actor is counted as an object is, but there are no bytes behind it.
+            # Skip actor handles, which are reference-counted like objects but have no data.
             if entry.share is not None and entry.share.promoted and not isinstance(entry, Handle):
                 listed.setdefault((entry.seq, entry.index), (entry, getattr(entry, "spec", None)))
         largest = sorted(listed.values(), key=_nbytes, reverse=True)[:ROWS_MAX]

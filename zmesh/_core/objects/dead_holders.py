@@ -1,8 +1,9 @@
 """Dead clients whose references are still counted, as other processes may have borrowed from them.
 
-A process may pass on a reference and die right after it. The home must count the borrower before it releases what the
-dead process held, or the object would be freed too early. So each process that may have borrowed something registers
-what it keeps, and answers DeathHandled. When all have answered, the node releases what the dead client held.
+A process may pass on a reference and die immediately afterwards. The object's *home*, the node of its owner, must count
+the borrower before it releases what the dead process held, or the object would be freed too early. So each process that
+may have borrowed something registers what it keeps, and answers DeathHandled. When all have answered, the node releases
+what the dead client held.
 
     clients that a dead worker served    take in its last messages         WorkerDied --> DeathHandled
     workers and actors that it used      are counted for what they keep    Detach, CallerGone --> DeathHandled
@@ -29,16 +30,17 @@ from zmesh._wire.messages.actors import Call, Follow
 from zmesh._wire.messages.nodes import PeersDied
 from zmesh.exceptions import RemoteProtocolError
 
-CYCLE_WAIT_S = 1.0  # a dead client waits no longer than this for one that died before it
+# The longest that a dead client's references are kept while an earlier client's death is still being handled.
+CYCLE_WAIT_S = 1.0
 REMOTE_CYCLE_WAIT_S = (
-    30.0  # ... or than this for a dead borrower on another node; longer than a live node can be silent
+    30.0  # the same limit for a dead borrower on another node; longer than a live node can stay silent
 )
 
 
 def lends(frame: bytes) -> bool:
     """Whether a message may pass on references. Such a message must not arrive after the news of its sender's death.
 
-    Results, and messages about counts, may.
+    Results and reference count updates may safely arrive later.
     """
     try:
         return type(decode(frame)) in (Call, Follow, Work)
@@ -48,20 +50,21 @@ def lends(frame: bytes) -> bool:
 
 @dataclass(slots=True)
 class DeadHolder:
-    """One dead client that is still counted."""
+    """A dead client whose references have not been released yet."""
 
-    borrowers: dict[PeerID, int]  # {possible borrower, or its node: the number of outstanding replies}
-    final: bool  # whether this node decides when to release its references; otherwise its own node does
-    requesters: dict[NodeID, bool] = field(default_factory=dict)  # {node that waits for our answer: True}
+    # The number of replies outstanding from each possible borrower, or from the borrower's node.
+    borrowers: dict[PeerID, int]
+    final: bool  # whether this node, rather than the client's node, decides when to release the references
+    requesters: dict[NodeID, bool] = field(default_factory=dict)  # nodes that wait for our DeathHandled reply
 
 
 class DeadHolders:
-    """The dead clients that one node still counts.
+    """The dead clients whose references one node has not released yet.
 
     Args:
-        node: its ID.
+        node: This node's ID.
         members: the other living members.
-        release: called with each client after all answers: it releases what that client held.
+        release: Releases a dead client's references. Called once all possible borrowers have replied.
     """
 
     def __init__(
@@ -79,8 +82,9 @@ class DeadHolders:
         self._members = members
         self._release = release
         self._dead: dict[PeerID, DeadHolder] = {}
-        self._sent_to: dict[PeerID, dict[NodeID, bool]] = {}  # {own client: {node it sent something to: True}}
-        # Requests that arrived early: {client of a member still considered alive: nodes that have declared it dead}
+        self._sent_to: dict[PeerID, dict[NodeID, bool]] = {}  # the nodes to which each local client has sent messages
+        # Requests about clients whose node this node still considers alive. Maps each such client to the nodes that
+        # have already declared it dead.
         self._early: dict[PeerID, dict[NodeID, bool]] = {}
 
     def __len__(self) -> int:
@@ -90,11 +94,15 @@ class DeadHolders:
         return peer in self._dead
 
     def sent_to(self, client: PeerID, node: NodeID) -> None:
-        """A client of this node sends something to another node, or to a process there."""
+        """Record that a local client has sent a message to another node or to one of that node's processes."""
         self._sent_to.setdefault(client, {})[node] = True
 
     def client_died(self, client: PeerID, borrowers: dict[PeerID, int], watchers: Iterable[NodeID] = ()) -> None:
-        """A client of this node is dead. The nodes that it sent to, and those that watch it, ask their own clients."""
+        """Start handling the death of a local client.
+
+        The nodes that it contacted, and those that watch it, are told to check whether their own clients borrowed from
+        it.
+        """
         contacted = self._sent_to.pop(client, {}) | dict.fromkeys(watchers, True)
         nodes = [node for node in contacted if node in self._members]
         self._effects += [Send(node_peer(node), PeersDied([client])) for node in nodes]
@@ -105,7 +113,7 @@ class DeadHolders:
         self._begin(client, DeadHolder(borrowers, final=True))
 
     def _limit_wait(self, client: PeerID, others: list[PeerID], seconds: float) -> None:
-        """Limit how long a client waits for other dead ones: they may wait for it by way of other nodes."""
+        """Limit a dead client's wait for other dead clients, since such waits may form a cycle across nodes."""
 
         def stop_waiting(_: float) -> None:
             for dead in others:
@@ -119,7 +127,8 @@ class DeadHolders:
     def remote_client_died(self, client: PeerID, borrowers: dict[PeerID, int]) -> None:
         """Handle a remote client's death. Its node waits until the clients of this node have acknowledged it."""
         for dead, holder in self._dead.items():
-            if client in holder.borrowers:  # its node may not have known of that death when this client died
+            # The client's node may not have known that `dead` had died, so the two could wait for each other.
+            if client in holder.borrowers:
                 self._limit_wait(dead, [client], REMOTE_CYCLE_WAIT_S)
         self._begin(client, DeadHolder(borrowers, final=False, requesters={client[:NODE_ID_BYTES]: True}))
 
@@ -140,7 +149,7 @@ class DeadHolders:
         """A member is dead, with all its clients.
 
         Args:
-            borrowers: {dead client of that member: {client here that may have borrowed from it: answers due}}.
+            borrowers: For each dead client, its possible local borrowers and the number of replies due from each.
             holders: those of its clients for which references are counted here.
         """
         for dead, holder in list(self._dead.items()):
@@ -180,7 +189,7 @@ class DeadHolders:
             self._early.pop(client, None)
 
     def handled(self, borrower: PeerID, client: PeerID) -> None:
-        """A client of this node, or another node, has handled the death of that client."""
+        """Record that `borrower`, a local client or another node, has handled the death of `client`."""
         holder = self._dead.get(client)
         if holder is not None and borrower in holder.borrowers:
             holder.borrowers[borrower] -= 1
@@ -188,7 +197,7 @@ class DeadHolders:
                 self._confirmed(client, borrower)
 
     def released(self, client: PeerID) -> None:
-        """The node of a dead client has released it, and so does this one. Other dead clients do not wait for it."""
+        """Stop tracking and waiting for a dead client, because its own node has released its references."""
         self._dead.pop(client, None)
         for node in self._early.pop(client, ()):
             self._reply(client, node)
@@ -205,7 +214,10 @@ class DeadHolders:
             self._advance(client, holder)
 
     def _advance(self, client: PeerID, holder: DeadHolder) -> None:
-        """Answer the nodes that wait once all clients here have answered; release the client after all answers."""
+        """Reply to waiting nodes once all local borrowers have confirmed a client's death.
+
+        Once the remote borrowers have confirmed it too, release the client's references.
+        """
         if not any(borrower[:NODE_ID_BYTES] == self._node for borrower in holder.borrowers):
             requesters, holder.requesters = holder.requesters, {}
             for node in requesters:
@@ -220,7 +232,7 @@ class DeadHolders:
             self._remove_borrower(dead)
 
     def _cycle_of(self, client: PeerID, holder: DeadHolder) -> list[PeerID]:
-        """Return a client and the dead clients that it waits for, if these wait only for each other; else nothing."""
+        """Return a dead client and those it waits for, if all are dead and wait only for each other; otherwise []."""
         visited = {client: True}
         todo = [holder]
         while todo:

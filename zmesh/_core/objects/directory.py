@@ -3,7 +3,7 @@
 A node is the *home* of the objects owned by processes on its host, wherever their data is stored. It keeps one
 reference count per holder. Messages from different clients are not ordered, so a Release may arrive before the Hold
 that it cancels; the count is then negative, and keeps the object alive until that Hold arrives. A segment is *clean*,
-and may be reused, only if every hold on it ended with a Release. The death of a holder prevents reuse.
+and may be reused, only if every reference to it ended with a Release. The death of a holder prevents reuse.
 """
 
 from collections.abc import Callable
@@ -37,28 +37,28 @@ Holder = bytes  # a PeerID, or the ObjectID of a value that contains the object
 
 @dataclass(slots=True)
 class Record:
-    """One object."""
+    """The directory's record of one shared object."""
 
     status: int
     value: Any
     inside: list[ObjectID]
-    holders: dict[Holder, int] = field(default_factory=dict)  # {holder: holds}; never 0
+    holders: dict[Holder, int] = field(default_factory=dict)  # the reference count of each holder; never 0
     waiters: dict[PeerID, bool] = field(default_factory=dict)
     clean: bool = True
-    booked: bool = False  # its inline bytes count against the store
+    booked: bool = False  # whether store capacity is reserved for the inline value
 
 
 class Directory:
     """The objects of one node.
 
     Args:
-        node: its ID.
+        node: This node's ID.
         evacuation: Tracks objects copied here from departing nodes (_core/store/evacuation.py).
         reconciliation: told of each change of a count (_core/objects/reconciliation.py).
-        remote_references: Holds nested references to objects of other homes (_core/objects/remote_references.py).
+        remote_references: Holds nested references to objects owned elsewhere (_core/objects/remote_references.py).
         alive: whether a peer is a living client, of this node or, as far as is known, of another.
         reserve: Reserves bytes in the store; returns False if it is full.
-        release: gives them back.
+        release: Frees bytes that were reserved.
         freed: called with each object that has no holder left.
     """
 
@@ -85,7 +85,7 @@ class Directory:
         self._remote_references = remote_references
         self._freed = freed
         self._records: dict[ObjectID, Record] = {}
-        self._remembered: dict[ObjectID, bool] = {}  # {object: True}: its owner is told when no holder is left
+        self._remembered: dict[ObjectID, bool] = {}  # objects whose owner is sent Forget when no holder is left
         self.client_handlers: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
             Missing: lambda peer, m, now: self.missing(peer, m.objects),
             Remember: lambda peer, m, now: self.remember(peer, m.objects),
@@ -98,7 +98,7 @@ class Directory:
         return oid in self._records
 
     def promote(self, peer: PeerID, request: int, objects: list[Any]) -> None:
-        """Register objects and add one hold on each for their owner. If the store is full, register none."""
+        """Register objects and count their owner as a holder of each. If the store is full, register none."""
         counted: list[tuple[ObjectID, Record]] = []
         for oid, status, value, inside in objects:
             record = self._records.get(oid)
@@ -147,12 +147,12 @@ class Directory:
                     self._free_segment(value, clean=True)
                 continue
             if record.value is not None and not (status == STORED and segment_key(value) == segment_key(record.value)):
-                # The bytes may not be lost after all, and a process may still read them there.
+                # Do not reuse the old segment: its data may not be lost after all, and may still have readers.
                 self._free_segment(record.value, clean=False)
             before, record.inside = record.inside, list(inside)
             record.status, record.value = status, value
             if status == INLINE:
-                # The work is done, and its result is kept even if there is no room for it.
+                # Keep the result even if the store is full, since the task has already run.
                 record.booked = self._reserve(len(value))
             self._keep(oid, record)
             self._hold_inside(oid, record)
@@ -215,7 +215,10 @@ class Directory:
             self._effects.append(Send(peer, Ack(request, error)))
 
     def vouch(self, peer: PeerID, request: int, objects: list[Any]) -> None:
-        """Raise a holder's counts to those that it reports, because the process that owed the Hold may have died."""
+        """Raise a holder's reference counts to the values that it reports.
+
+        This is needed because the process that should have registered those references may have died.
+        """
         error = ""
         for oid, holds in objects:
             record = self._records.get(oid)
@@ -227,7 +230,7 @@ class Directory:
             self._effects.append(Send(peer, Ack(request, error)))
 
     def release(self, peer: PeerID, objects: list[Any]) -> None:
-        """A client drops holds; see messages.Release."""
+        """Decrement a client's reference counts; see messages.Release."""
         for oid, holds, clean in objects:
             record = self._records.get(oid)
             if record is not None:
@@ -296,7 +299,7 @@ class Directory:
         self.free_segments([(producer, segment, clean)])
 
     def free_segments(self, segments: list[tuple[PeerID, int, bool]]) -> None:
-        """Return segments to their producers for reuse. Drop those that are unclean or whose producer is dead."""
+        """Return segments to their writers for reuse. Free those that are unsafe to reuse or whose writer died."""
         by_producer: dict[PeerID, list[int]] = {}
         remote: dict[NodeID, list[tuple[PeerID, int, bool]]] = {}
         dropped = []
@@ -342,7 +345,7 @@ class Directory:
         return [holder for holder in holders if len(holder) == PEER_ID_BYTES and holder[:NODE_ID_BYTES] == node]
 
     def contained_in(self, owner: PeerID) -> dict[ObjectID, bool]:
-        """Return what the values of an owner contain: {object: True}."""
+        """Return the IDs of the objects nested in an owner's shared values, as an ordered set."""
         return {
             inner: True
             for oid, record in self._records.items()
@@ -355,22 +358,22 @@ class Directory:
         self._reconciliation.holder_gone(peer)
         for oid, record in list(self._records.items()):
             if oid not in self._records:
-                continue  # freed with its container
+                continue  # already freed along with the object that contained it
             if peer in record.holders:
                 record.clean = False
                 del record.holders[peer]
-            # A count below zero waits for a Hold that the dead client may have owed.
+            # Discard negative counts. Each awaits a Hold message that the dead client may never have sent.
             for holder in [holder for holder, holds in record.holders.items() if holds < 0]:
                 self._reconciliation.changed(oid, holder, -record.holders.pop(holder))
             if not record.holders:
                 self._free(oid)
 
     def counts_of(self, holder: PeerID) -> dict[ObjectID, int]:
-        """Return {object: holds} that are counted for one holder."""
+        """Return one holder's reference counts, by object ID."""
         return {oid: record.holders[holder] for oid, record in self._records.items() if holder in record.holders}
 
     def recount(self, oid: ObjectID, holder: PeerID, holds: int) -> bool:
-        """Set a count that was wrong; False if there is no such object."""
+        """Overwrite a wrong reference count. Return False if the object is unknown and the new count is not zero."""
         record = self._records.get(oid)
         if record is not None:
             record.clean = False  # its use in the meantime is unknown, so the segment must not be reused

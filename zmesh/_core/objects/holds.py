@@ -1,10 +1,11 @@
-"""Periodically reports this process's references to their home nodes, so that a lost count is detected.
+"""Periodically reports this process's references to the owners' nodes, so that a lost count is detected.
 
     holder --HoldsChecksum--> home    a checksum of all its holds at that home
            <-Recount---------         the home's checksum differs, or there was no report
            --AllHolds------->         each object with its holds
            <-Uncounted-------         these objects are gone, or the holder cannot be counted
 
+An object's *home* is the node of its owner, and a *hold* is one reference counted there.
 _core/objects/reconciliation.py decides which counts to repair. Its safety depends on two facts: a holder records a hold
 before any process reports it to the home, and one holder's messages reach a home in order. Clients report their own
 references, and nodes report those nested in the values that they keep.
@@ -21,14 +22,14 @@ from zmesh._wire.messages import Hold
 from zmesh._wire.messages.objects import AllHolds, HoldsChecksum, Recount
 
 REPORT_INTERVAL_S = 10.0
-SKIPPED_REPORTS = 6  # the number of reports skipped for a home that is gone; they then resume, since it may return
+SKIPPED_REPORTS = 6  # the number of reports skipped for a node that is gone; they then resume, since it may return
 
 _PRIME = (1 << 61) - 1
 _MASK = (1 << 64) - 1
 
 
 def weight(oid: ObjectID) -> int:
-    """Return what one hold of an object adds to a HoldsChecksum.
+    """Return the amount that one reference to an object adds to the checksum in HoldsChecksum.
 
     This is the square of the ID modulo a prime. IDs are sequential, so with a linear weight two errors could easily
     cancel out.
@@ -43,7 +44,10 @@ def added(total: int, oid: ObjectID, holds: int) -> int:
 
 
 def hold(effects: list[Effect], holders: Iterable[tuple[ObjectID, PeerID]], request: int = 0) -> list[PeerID]:
-    """Send a Hold for each (object, holder) to its home. Return the homes, which acknowledge a nonzero `request`."""
+    """Send a Hold message, which adds a reference, to the owner's node for each (object, holder).
+
+    Returns those nodes. Each of them replies if `request` is nonzero.
+    """
     by_home: dict[PeerID, list[Any]] = {}
     for oid, holder in holders:
         by_home.setdefault(home_of(oid), []).append((oid, holder))
@@ -55,7 +59,7 @@ class HoldReporter:
     """The holder's side of reference count reconciliation.
 
     Args:
-        held: Returns (object, number of holds) for everything that home nodes should count.
+        held: Returns (object ID, reference count) for everything that the owners' nodes should count.
     """
 
     def __init__(
@@ -64,8 +68,8 @@ class HoldReporter:
         self._effects = effects
         self._timers = timers
         self._held = held
-        self._gone: dict[NodeID, int] = {}  # {lost home: the number of reports still to skip}
-        self._timer = 0  # 0 if, at the last report, nothing was held and no home was being skipped
+        self._gone: dict[NodeID, int] = {}  # the number of reports still to skip for each lost node
+        self._timer = 0  # 0 if, at the last report, nothing was held and no node was being skipped
 
     def wake(self) -> None:
         """Start the periodic reports, unless they are already running."""
@@ -87,12 +91,12 @@ class HoldReporter:
             self._schedule_report(now)
 
     def recount(self, home: PeerID) -> None:
-        """Send the full list of holds to a home that could not confirm the checksum."""
+        """Send the full list of reference counts to a node that could not confirm the checksum."""
         theirs = [(oid, holds) for oid, holds in self._held() if oid[:NODE_ID_BYTES] == home[:NODE_ID_BYTES]]
         self._effects.append(Send(home, AllHolds(theirs)))
 
     def home_gone(self, node: NodeID) -> None:
-        """Pause the reports to a home node that is gone."""
+        """Pause the reports to a node that is gone."""
         self._gone[node] = SKIPPED_REPORTS
         self.wake()
 

@@ -37,7 +37,7 @@ class Locations:
         self._references = references
         self._pulls = pulls
         self._reconstruct = reconstruct
-        self.pending: dict[Entry, list[Entry]] = {}  # {ticket of localize: entries whose bytes it waits for}
+        self.pending: dict[Entry, list[Entry]] = {}  # the entries that each future from `localize` is waiting for
 
     # Copying data to this host.
 
@@ -55,7 +55,7 @@ class Locations:
     def localize(self, entries: list[Entry]) -> Entry | None:
         """Start copying stored entries to this host. Return None if there is nothing to wait for.
 
-        Otherwise return a ticket that resolves when every copy has arrived or failed; `location` says which.
+        Otherwise return a future that resolves when every copy has arrived or failed; `location` says which.
         """
         remote = [entry for entry in entries if self.needs_transfer(entry)]
         if not remote:
@@ -108,7 +108,7 @@ class Locations:
         then()
 
     def recover(self, entry: Entry, why: str) -> Entry:
-        """Recover an entry whose local segment is gone. Return a ticket that resolves with the outcome."""
+        """Recover an entry whose local segment is gone. Return a future that resolves with the outcome."""
         ticket = self._tickets.ask()
 
         def on_done(failure: Failure | None, now: float) -> None:
@@ -150,7 +150,7 @@ class Locations:
     # Replication and relocation.
 
     def replicate(self, entry: Entry, copies: int) -> Entry:
-        """Replicate a shared entry on `copies` hosts in total. The ticket gives (count, reason for any shortfall)."""
+        """Replicate a shared entry on `copies` hosts in total. The future gives (count, reason for any shortfall)."""
         ticket = self._tickets.ask()
         home, oid = self._references.node, self._references.oid(entry)
         self._effects.append(Send(home, Replicate(ticket.seq, oid, copies)))
@@ -163,7 +163,7 @@ class Locations:
         inside = self._take_from(recomputed)
         references.catalog.remove(entry)
         if entry.status == STORED and (share is None or not share.promoted):
-            # The bytes may not be lost after all, and a process may still read them there.
+            # Do not reuse the old segment: its data may not be lost after all, and may still have readers.
             references.free_segment(entry.value, clean=False)
         before = share.inside if share is not None else []
         if share is not None or inside:
@@ -174,7 +174,7 @@ class Locations:
             references.drop(inner)
 
     def hand_over(self, oid: ObjectID, recomputed: Entry) -> None:
-        """Send a recomputed value to the home of an object that only borrowers still hold."""
+        """Report a recomputed value to the local node, for an owned object that only borrowers still hold."""
         inside = self._take_from(recomputed)
         self._references.report_value(oid, *_taken(recomputed), [self._references.oid(inner) for inner in inside])
         for inner in inside:
@@ -221,13 +221,14 @@ class ClientEvacuation:
         self._references = references
         self._locations = locations
         self._direct_links = direct_links
-        self._first_notice: dict[NodeID, bool] = {}  # {departing node: whether its first Leaving came directly}
+        # For each departing node, whether the first of its two Leaving messages arrived over a direct link.
+        self._first_notice: dict[NodeID, bool] = {}
 
     def leaving(self, peer: PeerID, node: NodeID) -> None:
         """Evacuate results from a departing node, and send Evacuated when all have arrived or failed.
 
-        With a direct link there are two messages: that of our own node, and the leaving node's, which is its last one.
-        Results may come between them.
+        A client with a direct link receives Leaving twice: from its own node, and from the departing node as the last
+        message on that link. Results may arrive in between, so evacuation starts with the second.
         """
         direct = peer == node_peer(node)
         if (direct or self._direct_links.sends_directly(node)) and self._first_notice.pop(node, direct) == direct:
@@ -235,7 +236,7 @@ class ClientEvacuation:
             return
         entries = self._references.start_evacuation(node)
         for entry in entries:
-            entry.refs += 1  # so that its transfer is reported even if the program drops it meanwhile
+            entry.refs += 1  # so that the transfer is reported even if user code drops the ref meanwhile
         self._locations.when_local(entries, lambda: self._reply(node, entries))
 
     def node_gone(self, node: NodeID) -> None:
@@ -258,7 +259,7 @@ class ClientEvacuation:
 
 
 def _taken(recomputed: Entry) -> Outcome:
-    """Take the value out of an entry, so that it frees nothing when it goes."""
+    """Move the value out of an entry, so that freeing the entry does not free the data."""
     status, value = recomputed.status, recomputed.value
     recomputed.status, recomputed.value = INLINE, None
     return status, value

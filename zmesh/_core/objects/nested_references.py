@@ -1,9 +1,9 @@
-"""Tracks which process is counted for the references inside a value while the value is sent between processes.
+"""Keeps the references nested in a value alive while that value is sent between processes.
 
-The invariant is that a new holder is registered at the home node before the previous holder releases the object. A
-process that extracts a reference from a borrowed value registers before it releases that value. A worker that keeps a
-reference from a task's arguments is registered before the caller releases the arguments. The owner of a result
-registers for the references inside it before the worker releases them.
+The invariant is that a new holder is registered at the object's home node (the node of its owner) before the previous
+holder releases the object. A process that extracts a reference from a borrowed value registers before it releases that
+value. A worker that keeps a reference from a task's arguments is registered before the caller releases the arguments.
+The owner of a result registers for the references inside it before the worker releases them.
 
 A shared value itself holds the objects nested in it. If such an object has a different home, that home counts the
 value's home node as the holder (_core/objects/references.py).
@@ -49,12 +49,13 @@ class NestedReferences:
         self._tickets = tickets
         self._references = references
         self._shared = shared
-        self._promoting: dict[int, list[Entry]] = {}  # {request: entries whose Promote is not yet acknowledged}
-        self._finding: dict[int, ObjectID] = {}  # {request: object} of unacknowledged `claim_found` calls
+        self._promoting: dict[int, list[Entry]] = {}  # entries being registered with the node, by request number
+        self._finding: dict[int, ObjectID] = {}  # the object of each pending `claim_found`, by request number
         self._arrived: list[ObjectID] = []  # the references nested in the result being processed
-        self._owed: dict[PeerID, int] = {}  # {peer: the number of replies to it that await a home's Ack}
+        self._owed: dict[PeerID, int] = {}  # the number of replies to each peer that are waiting for a node's Ack
         self._dying: dict[PeerID, bool] = {}  # the workers in `_owed` that have died
-        # {(victim, seq): the references in each result or item not yet taken, in the order sent}
+        # The references inside each sent result or stream item that the task's owner has not acknowledged yet, by
+        # (owner, seq), in the order sent.
         self._given: dict[TaskID, deque[list[Entry]]] = {}
 
     # References that leave this process inside a value.
@@ -62,8 +63,8 @@ class NestedReferences:
     def promote(self, entries: list[Entry]) -> Entry | None:
         """Register entries with the node, unless they already are. Return None if there is nothing to wait for.
 
-        Otherwise return a ticket for the node's reply. A value that contains the references must not be sent before the
-        ticket resolves.
+        Otherwise return a future for the node's reply. A value that contains the references must not be sent before the
+        future resolves.
         """
         references = self._references
         objects = []
@@ -90,7 +91,7 @@ class NestedReferences:
         return ticket
 
     def _pending_promotion(self, entries: list[Entry]) -> Entry | None:
-        """Return the ticket of the last promotion under way of any of these: another thread began it."""
+        """Return the future of the latest pending registration of any of these entries, started by another thread."""
         for request in reversed(self._promoting):
             if any(pending is entry for pending in self._promoting[request] for entry in entries):
                 return self._tickets.of(request)
@@ -112,7 +113,7 @@ class NestedReferences:
 
     def _release_given(self, victim: PeerID, seq: int, *, last: bool) -> None:
         groups = self._given.get((victim, seq))
-        if groups:  # else the victim died
+        if groups:  # otherwise the task's owner has died, and these were already released
             for entry in groups.pop() if last else groups.popleft():
                 self._references.drop(entry)
             if not groups:
@@ -127,7 +128,7 @@ class NestedReferences:
     # References that arrive inside a result.
 
     def inside(self, entry: Entry, oids: list[ObjectID]) -> None:
-        """The value of `entry`, just arrived, contains these references, which its sender holds until `claim`."""
+        """Record the references nested in a newly arrived value. The sender keeps them alive until `claim`."""
         self._arrived += oids
         entry.need_share().inside += [self._references.borrow(oid, counted=True) for oid in oids]
 
@@ -168,7 +169,7 @@ class NestedReferences:
         self._tickets.await_all(request, homes, lambda: self._reply(peer, reply))
 
     def _reply(self, peer: PeerID, reply: Taken | ActorShared) -> None:
-        """Reply to the peer, now that every home has acknowledged the Hold or is gone."""
+        """Reply to the peer, now that every node has acknowledged the new references or is gone."""
         left = self._owed.pop(peer, 0) - 1
         if left < 0:
             return  # the node is gone
@@ -191,7 +192,7 @@ class NestedReferences:
     def claim_found(self, oid: ObjectID) -> tuple[Entry, Entry]:
         """Register this process as a holder of an object of which it knows only the ID.
 
-        Returns (the entry, with one reference more; a ticket that resolves with the home's answer).
+        Returns the entry, with its reference count incremented, and a future for the reply of the owner's node.
         """
         entry = self._references.borrow(oid, counted=True)
         ticket = self._tickets.ask()
@@ -200,15 +201,15 @@ class NestedReferences:
         return entry, ticket
 
     def unclaim(self, entry: Entry) -> None:
-        """Undo `claim_found` after the home has replied that the object is gone."""
+        """Undo `claim_found` after the owner's node has replied that the object is gone."""
         assert entry.share is not None
         entry.share.holds -= 1
         self._references.drop(entry)
 
     def borrow_inside(self, oid: ObjectID) -> tuple[Entry, bool]:
-        """Return the entry of a reference found inside a borrowed value, with one reference more.
+        """Return the entry of a reference found inside a borrowed value, with its reference count incremented.
 
-        Returns also whether `claim_inside` must have it counted: nothing here held it before.
+        Also returns whether the object is new to this process, in which case `claim_inside` must register it.
         """
         # An owned object that this process has already released is borrowed like any other.
         new = self._references.find(oid) is None
@@ -223,7 +224,7 @@ class NestedReferences:
 
         Args:
             needed: The inputs of those tasks. They keep alive the nested objects that the worker extracted, which may
-                have other homes.
+                be owned on other nodes.
         """
         holders: list[tuple[ObjectID, PeerID]] = []
         extracted: list[tuple[ObjectID, PeerID]] = []
@@ -239,16 +240,16 @@ class NestedReferences:
             self._hold_until_counted(needed, extracted)
 
     def _counts_us(self, oid: ObjectID) -> bool:
-        """Whether a home counts this process, or will before it gets any message that is sent now."""
+        """Return whether the owner's node counts this process as a holder, or will before our next message arrives."""
         entry = self._references.find(oid)
         return entry is not None and entry.share is not None and entry.share.holds > 0
 
     def _hold_until_counted(self, values: list[Entry], holders: list[tuple[ObjectID, PeerID]]) -> None:
-        """Register holders of objects nested in `values`, and hold the values until all homes have replied."""
+        """Register holders of objects nested in `values`, and hold the values until all nodes have replied."""
         for value in values:
             value.refs += 1
 
-        def counted() -> None:  # an object that is gone by then fails where it is fetched
+        def counted() -> None:  # errors are ignored: fetching an object that was already freed fails later
             for value in values:
                 self._references.drop(value)
 
@@ -258,9 +259,9 @@ class NestedReferences:
     # Replies.
 
     def acknowledged(self, home: PeerID, request: int, error: str) -> None:
-        """A node carried out a Promote or Hold, or says why not."""
+        """Handle a node's reply to a request to register objects or holders. `error` is empty on success."""
         self._finding.pop(request, None)
-        for entry in self._promoting.pop(request, ()):  # the node counts these, or none of them
+        for entry in self._promoting.pop(request, ()):  # the node registers either all of these or none
             if error and entry.share is not None:
                 entry.share.promoted, entry.share.holds = False, 0
         if self._tickets.node_answered(request, home):
@@ -271,14 +272,14 @@ class NestedReferences:
             self._tickets.answered(request, INLINE, None)
 
     def node_gone(self, node: NodeID) -> None:
-        """Fail the pending `claim_found` requests to a home node that is gone."""
+        """Fail the pending `claim_found` requests to a node that is gone."""
         for request, oid in [(request, oid) for request, oid in self._finding.items() if oid.startswith(node)]:
             del self._finding[request]
             text = f"object {oid.hex()} was counted by node {node.hex()}, which is gone"
             self._tickets.answered(request, ERROR, ("OwnerDiedError", text, {}))
 
     def lose(self) -> None:
-        """Our own node is gone: no answer will come."""
+        """Discard all pending requests, because the local node is gone and no replies will arrive."""
         self._promoting.clear()
         self._finding.clear()
         self._owed.clear()

@@ -1,7 +1,8 @@
-"""Compares what a home counts for each holder with what that holder reports, and repairs lost or doubled counts.
+"""Compares a node's reference counts with those that each holder reports, and repairs lost or doubled counts.
 
-Links lose nothing while both ends live, so most counts cannot differ. Two things can make them differ: a process dies
-before it sends a Hold, or two nodes take each other for dead and forget what they agreed.
+An object's *home* is the node of its owner, and a *hold* is one reference counted there. Links lose nothing while both
+ends live, so most counts cannot differ. Two things can make them differ: a process dies before it sends a Hold, or two
+nodes take each other for dead and forget what they agreed.
 
     HoldsChecksum --matches--> nothing
                   --differs--> Recount --AllHolds--> mismatches --seen again--> repaired
@@ -29,25 +30,25 @@ from zmesh._wire.ids import PEER_ID_BYTES, ObjectID, PeerID
 from zmesh._wire.messages.objects import AllHolds, HoldsChecksum, Recount, Uncounted
 
 POLL_INTERVAL_S = 10.0
-CONFIRM_AFTER_S = 5.0  # reports closer than this count as one, since homes and holders have independent timers
+CONFIRM_AFTER_S = 5.0  # reports closer than this count as one, since nodes and holders have independent timers
 
 
 @dataclass(slots=True)
 class Mismatch:
-    """A reference count on which a holder and the home node disagree."""
+    """A reference count on which a holder and the owner's node disagree."""
 
     reported: int  # by the holder
-    counted: int  # by the home node
+    counted: int  # by the owner's node
     since_s: float  # when this pair of counts was first seen
 
 
 class Reconciliation:
-    """The home node's side of reference count reconciliation.
+    """The node's side of reference count reconciliation.
 
     Args:
         alive: whether a peer is known to live.
-        counts: returns {object: holds} that are counted for a holder.
-        recount: sets a count: (object, holder, holds); False if there is no such object.
+        counts: Returns a holder's reference counts, by object ID.
+        recount: Called with (object, holder, count) to set a reference count. Returns False if there is no such object.
     """
 
     def __init__(
@@ -64,7 +65,7 @@ class Reconciliation:
         self._alive = alive
         self._counts = counts
         self._recount = recount
-        self._totals: dict[PeerID, int] = {}  # {holder: its checksum as counted here}; never 0
+        self._totals: dict[PeerID, int] = {}  # the checksum of this node's counts for each holder; never 0
         self._has_reported: dict[PeerID, bool] = {}  # the holders that have sent a checksum since the last poll
         self._mismatches: dict[PeerID, dict[ObjectID, Mismatch]] = {}
         self._timer = 0
@@ -75,7 +76,7 @@ class Reconciliation:
         }
 
     def changed(self, oid: ObjectID, holder: bytes, change: int) -> None:
-        """Update a holder's checksum after its count has changed. Holders that are containing values are ignored."""
+        """Update a process's checksum after its reference count has changed. Ignore holders that are objects."""
         if len(holder) != PEER_ID_BYTES:
             return
         total = added(self._totals.get(holder, 0), oid, change)
@@ -118,7 +119,7 @@ class Reconciliation:
         self._effects += [Send(holder, Recount()) for holder in silent]
         for holder in [holder for holder in self._mismatches if holder not in self._has_reported]:
             if holder not in self._totals:
-                del self._mismatches[holder]  # it holds nothing any more, and nothing is counted for it
+                del self._mismatches[holder]  # both sides now agree that the holder has no references
         self._has_reported.clear()
         if self._totals or self._mismatches:
             self._schedule_poll(now)

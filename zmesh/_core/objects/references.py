@@ -2,7 +2,7 @@
 
 An owned entry is freed when no ObjectRef, task, containing value, array view or reader needs it. The node is notified
 only if the entry was *promoted*, that is, registered there for sharing. A borrowed entry is counted by its *home*, the
-node of its owner, and this process must release as many holds as were registered for it.
+node of its owner, and this process must release as many references as were registered for it.
 
 See _core/tasks/lifecycle.py for tasks, _core/objects/locations.py for fetching data, and
 _core/objects/nested_references.py for references inside values.
@@ -44,7 +44,7 @@ class ReleaseListener(Protocol):
     """Is notified when this process releases its last reference to an object."""
 
     def entry_freed(self, entry: Entry, value: Any) -> None:
-        """Handle the release of an owned entry that was stored or promoted, and had this value."""
+        """Handle the release of an owned entry that was in the object store or registered with the node."""
 
     def handle_released(self, oid: ObjectID, *, own: bool) -> None:
         """Handle the release of any borrowed object or, with `own`, of an owned actor that the node does not count."""
@@ -64,7 +64,7 @@ class References:
     Attributes:
         seqs: Sequence numbers for this process's tasks and `put` values.
         catalog: stored objects of this process.
-        hold_reporter: tells homes what this process holds.
+        hold_reporter: Periodically reports this process's reference counts to the owners' nodes.
         borrowed: The references that arrived with other processes' tasks and calls.
     """
 
@@ -88,9 +88,9 @@ class References:
         self.catalog = Catalog()
         self.hold_reporter = HoldReporter(effects, timers, self.held)
         self.borrowed = BorrowedArguments(node, effects, tickets, self.hold_reporter, pulls)
-        self._lent: dict[tuple[int, int], Entry] = {}  # {(seq, index): owned entry that others may refer to}
+        self._lent: dict[tuple[int, int], Entry] = {}  # owned entries that others may refer to, by (seq, index)
         self._borrowed: dict[ObjectID, Entry] = {}
-        self._leavers: dict[NodeID, bool] = {}  # {member that is about to leave: True}
+        self._leavers: dict[NodeID, bool] = {}  # the nodes that are about to leave
 
     # References and views in this process.
 
@@ -102,7 +102,7 @@ class References:
             self.free_if_unused(entry)
 
     def pin(self, entry: Entry) -> None:
-        """A view of the entry's segment was made in this process."""
+        """Record a new array view of the entry's data, which keeps the entry from being freed."""
         entry.need_share().pins += 1
 
     def unpin(self, entry: Entry) -> None:
@@ -161,7 +161,7 @@ class References:
             share.holds = 0
 
     def free_segment(self, location: Location, *, clean: bool = True) -> None:
-        """Return an unused (segment, nbytes, producer) to its producer, which may reuse it if it is `clean`."""
+        """Return an unused segment to the process that wrote it, which may reuse it if `clean` is set."""
         segment, _, producer = location
         if producer == self.me and clean:
             self._effects.append(Recycle([segment]))
@@ -171,7 +171,7 @@ class References:
     # Owned objects and their IDs.
 
     def put(self, status: int, value: Any, inside: list[Entry], made_at: str = "") -> Entry:
-        """Create the entry for a `put` value. `inside` lists its nested references, which must be promoted."""
+        """Create the entry for a `put` value. Its nested references, `inside`, must be registered with the node."""
         entry = Entry(next(self.seqs), 0, status, value)
         if status == STORED:
             entry.need_share().made_at = made_at
@@ -183,21 +183,21 @@ class References:
         return entry
 
     def oid(self, entry: Entry) -> ObjectID:
-        """Return the ObjectID of an own or borrowed entry."""
+        """Return the ObjectID of an owned or borrowed entry."""
         if entry.share is not None and entry.share.oid is not None:
             return entry.share.oid
         return object_id(self.me, entry.seq, entry.index)
 
     def own_id(self, seq: int, index: int) -> ObjectID:
-        """Return the ID of a result of this process's."""
+        """Return the ObjectID of a result that this process owns."""
         return object_id(self.me, seq, index)
 
     def own(self, seq: int, index: int) -> Entry | None:
-        """Return an owned entry that was lent or shared, unless it has been freed."""
+        """Return an owned entry that was passed to another process, unless it has been freed."""
         return self._lent.get((seq, index))
 
     def find(self, oid: ObjectID) -> Entry | None:
-        """Return the entry of a borrowed object or of a lent owned one, or None."""
+        """Return the entry of a borrowed object, or of an owned object passed to another process; otherwise None."""
         entry = self._borrowed.get(oid)
         if entry is None and oid.startswith(self.me):
             _, seq, index = split_object_id(oid)
@@ -225,17 +225,17 @@ class References:
             self.free_if_unused(entry)
 
     def report(self, entry: Entry) -> None:
-        """Send the current value of a promoted entry to its home node."""
+        """Send the current value of a shared, owned entry to the local node."""
         inside = [self.oid(inner) for inner in entry.share.inside] if entry.share is not None else []
         self.report_value(self.oid(entry), entry.status, entry.value, inside)
 
     def report_value(self, oid: ObjectID, status: int, value: Any, inside: list[ObjectID]) -> None:
-        """Send the value of an owned object to its home node."""
+        """Send the value of an owned object to the local node."""
         self._effects.append(Send(self.node, Resolve([(oid, status, value, inside)])))
         self.hold_for_home(inside)
 
     def hold_for_home(self, inside: list[ObjectID]) -> None:
-        """Register the local node as a holder of the objects of other homes that are nested in a shared value.
+        """Register the local node as a holder of the remotely owned objects that are nested in a shared value.
 
         This process sends the Hold, rather than the node, so that its own later Release cannot overtake it.
         """
@@ -244,7 +244,7 @@ class References:
     # Owned objects that workers read.
 
     def lend(self, entry: Entry) -> ObjectID | tuple[int, int]:
-        """Return the key under which a thief names this dependency in Done.kept."""
+        """Record that an entry is passed to a worker, and return the key by which the worker refers to it."""
         if entry.share is not None and entry.share.oid is not None:
             return entry.share.oid
         self._lent[entry.seq, entry.index] = entry
@@ -291,11 +291,11 @@ class References:
     # Borrowed objects.
 
     def borrow(self, oid: ObjectID, *, counted: bool = False, caller: PeerID = b"") -> Entry:
-        """Return the entry of a reference that arrived inside a value, with one reference more.
+        """Return the entry of a reference that arrived inside a value, with its reference count incremented.
 
         Args:
             counted: the node was told to count this process as a holder.
-            caller: the process that sent the call of an actor with which it arrived; empty for a task.
+            caller: The sender of the actor call that carried the reference; empty for a task.
         """
         owner, seq, index = split_object_id(oid)
         entry = self._lent.get((seq, index)) if owner == self.me else None
@@ -316,7 +316,7 @@ class References:
         return entry
 
     def borrow_again(self, oid: ObjectID) -> Entry | None:
-        """Add a reference to another process's object if its home already counts this process; otherwise return None.
+        """Add a reference to a borrowed object if this process is already a registered holder; otherwise return None.
 
         This is the common case of `borrow` for a value with thousands of refs, and needs no bookkeeping.
         """
@@ -327,7 +327,7 @@ class References:
         return entry
 
     def fetch(self, entry: Entry) -> None:
-        """Ask its home for the value of a borrowed entry, once."""
+        """Request a borrowed entry's value from the owner's node, unless it has already been requested."""
         share = entry.share
         if share is not None and share.oid is not None and entry.status == PENDING and not share.sent:
             share.sent = True
@@ -347,17 +347,17 @@ class References:
         """Return the borrowed entries that have no value yet."""
         return [entry for entry in self._borrowed.values() if entry.status == PENDING]
 
-    # Reconciliation with home nodes.
+    # Reconciliation of reference counts with the owners' nodes.
 
     def held(self) -> Iterator[tuple[ObjectID, int]]:
-        """Yield (object, number of holds) that homes should count for this process. Objects may repeat."""
+        """Yield each (object ID, reference count) that nodes should have recorded for this process. IDs may repeat."""
         for entry in chain(self._lent.values(), self._borrowed.values()):
             if entry.share is not None and entry.share.holds:
                 yield self.oid(entry), entry.share.holds
         yield from self.borrowed.held()
 
     def uncounted(self, oids: list[ObjectID]) -> list[Entry]:
-        """Handle objects that their home has freed although this process holds them. Return the failed entries."""
+        """Handle objects that a node has freed although this process holds them. Return the failed entries."""
         failed = []
         for oid in oids:
             self.borrowed.uncounted(oid)
@@ -366,7 +366,7 @@ class References:
                 continue
             entry.share.holds = 0
             if entry.share.oid is None:
-                entry.share.promoted = False  # it must be promoted again before it is next sent
+                entry.share.promoted = False  # it must be registered with the node again before it is next sent
             elif entry.status == PENDING:
                 text = f"object {oid.hex()} was freed: its home node lost contact with this process"
                 self._tickets.resolve(entry, ERROR, ("ObjectLostError", text, {}))
@@ -389,7 +389,7 @@ class References:
         return share.copy
 
     def start_evacuation(self, node: NodeID) -> list[Entry]:
-        """Return the owned entries to evacuate from a departing node, except promoted ones, which their home copies.
+        """Return the owned entries to evacuate from a departing node, except shared ones, which our node copies.
 
         Results that arrive from that node later are copied here immediately.
         """
@@ -398,7 +398,7 @@ class References:
         return [entry for entry in stored if entry.share is None or not entry.share.promoted]
 
     def node_gone(self, node: NodeID) -> None:
-        """Drop a lost node's readers, and search for replicas of the pending objects whose home it was."""
+        """Drop a lost node's readers, and search for replicas of the pending objects that were owned there."""
         self._leavers.pop(node, None)
         self.readers_died(node)
         sought = [oid for oid, entry in self._borrowed.items() if oid.startswith(node) and entry.status == PENDING]
@@ -407,7 +407,7 @@ class References:
         self.hold_reporter.home_gone(node)
 
     def lose(self, failure: Failure) -> list[Entry]:
-        """Our own node is gone: nothing borrowed will ever have a value. Returns the entries that failed."""
+        """Fail and return all pending borrowed entries, because the local node is gone."""
         pending = self.awaited()
         for entry in pending:
             self._tickets.resolve(entry, ERROR, failure)

@@ -1,4 +1,4 @@
-"""Holds the remote objects that are nested inside values counted on this node, at their home nodes.
+"""Keeps remotely owned objects alive while references to them are nested in values registered on this node.
 
 The owner of such a value sends the Hold on this node's behalf, so that the owner's own Release, which uses the same
 links, cannot overtake it (_core/objects/nested_references.py). This node sends the matching Release.
@@ -13,23 +13,23 @@ from zmesh._wire.messages.objects import HoldAtLeast
 
 
 class RemoteReferences:
-    """The references to other homes' objects that are nested in one node's values.
+    """The references to remotely owned objects that are nested in one node's values.
 
     Args:
-        wake: called when something is held.
+        wake: Called when a reference is added, to start the periodic reference count reports.
     """
 
     def __init__(self, node: NodeID, effects: list[Effect], wake: Callable[[], None] = lambda: None) -> None:
         self._node = node
         self._effects = effects
         self._wake = wake
-        self._held: dict[ObjectID, int] = {}  # {object of another home: how often values here contain it}
+        self._held: dict[ObjectID, int] = {}  # how many times local values refer to each remote object
 
     def _remote(self, inside: list[ObjectID]) -> list[ObjectID]:
         return [oid for oid in inside if oid[:NODE_ID_BYTES] != self._node]
 
     def added(self, inside: list[ObjectID]) -> None:
-        """Record the references in a newly registered value. Its owner sends the Hold for them."""
+        """Record the references in a newly registered value. Its owner increments their counts for this node."""
         for oid in self._remote(inside):
             self._held[oid] = self._held.get(oid, 0) + 1
             self._wake()
@@ -49,7 +49,7 @@ class RemoteReferences:
             self._release(oid, clean=True)
 
     def vouch(self, inside: Iterable[ObjectID]) -> None:
-        """Send HoldAtLeast for these references, because the owner that owed the Hold has died."""
+        """Report our counts for these references, because the process that should have registered them has died."""
         by_home: dict[NodeID, dict[ObjectID, int]] = {}
         for oid in inside:
             if oid in self._held:
@@ -60,10 +60,10 @@ class RemoteReferences:
         self._effects.append(Send(node_peer(oid[:NODE_ID_BYTES]), Release([(oid, 1, clean)])))
 
     def held(self) -> Iterable[tuple[ObjectID, int]]:
-        """Return (object, number of holds) for every held object."""
+        """Return (object ID, reference count) for every held object."""
         return self._held.items()
 
     def lost(self, oids: list[ObjectID]) -> None:
-        """Forget objects that their home node has already freed."""
+        """Forget objects that their owner's node has already freed."""
         for oid in oids:
             self._held.pop(oid, None)

@@ -1,11 +1,11 @@
-"""Replicated objects: which nodes keep a copy, and how one is found when the home node is gone.
+"""Replicated objects: which nodes keep a copy, and how one is found when the owner's node is gone.
 
     home --KeepReplica--> node --Replicated--> home        until DropReplica
     client --Seek--> its node --AskReplica--> members --ReplicaAt--> its node --Fetched--> client
 
-The home node chooses the members that score highest for the object's ID, so any node can later compute which members to
-ask. A replica whose home is gone has no reference count. When its space is needed, it is spilled like any object and
-deleted ORPHAN_S later, or deleted at once if spilling is impossible.
+The *home* node, which is the node of the object's owner, chooses the members that score highest for the object's ID, so
+any node can later compute which members to ask. A replica whose home is gone has no reference count. When its space is
+needed, it is spilled like any object and deleted ORPHAN_S later, or deleted at once if spilling is impossible.
 
 A node that leaves passes on the objects that other hosts hold, and its replicas that have no home.
 
@@ -35,37 +35,42 @@ from zmesh._wire.messages.objects import (
     SmallReplica,
 )
 
-ORPHAN_S = 3600.0  # how long orphans outlast a full store: a job that has lost a host needs them just when it fills
-SMALL_BYTES_MAX = 64 << 20  # of inline values that have no home; beyond this, the oldest are dropped
-ASK_MAX = 8  # members queried for a replica; some may have joined since it was placed, and score higher
+# How long replicas whose owner's node is gone are kept after the store fills up. A job that has lost a host needs them
+# at just that time.
+ORPHAN_S = 3600.0
+# The size limit for inline values inherited from departed nodes. Beyond it, the oldest are dropped.
+SMALL_BYTES_MAX = 64 << 20
+# How many members are asked for a replica. Members that joined after the replica was placed may rank above the one that
+# has it.
+ASK_MAX = 8
 
 
 @dataclass(slots=True)
 class ReplicatedObject:
-    """The home node's record of an object's replicas."""
+    """The record of an object's replicas, kept by the owner's node."""
 
     location: Location | None  # None if the object is not stored
     wanted: int
-    nodes: dict[NodeID, bool] = field(default_factory=dict)  # {node: whether it has said that the replica is there}
-    failed: dict[NodeID, str] = field(default_factory=dict)  # {node that failed to copy it: reason}
-    requester: tuple[PeerID, int] | None = None  # (client, request) that waits
+    nodes: dict[NodeID, bool] = field(default_factory=dict)  # whether each chosen node has confirmed its replica
+    failed: dict[NodeID, str] = field(default_factory=dict)  # the error of each node that failed to make a replica
+    requester: tuple[PeerID, int] | None = None  # the (client, request number) that waits for the outcome
 
 
 @dataclass(slots=True)
 class Search:
-    """One object with a home that is gone, and the clients here that look for it."""
+    """A search for a replica of an object whose owner's node is gone, with the local clients that wait for it."""
 
     peers: dict[PeerID, bool] = field(default_factory=dict)
-    asked: dict[NodeID, bool] = field(default_factory=dict)  # those that have not answered
+    asked: dict[NodeID, bool] = field(default_factory=dict)  # the nodes that have not replied yet
 
 
 class Replicas:
-    """One node's part in replication: as a home, as a store of replicas, and as a seeker of them.
+    """One node's part in replication: it places replicas of its own objects, stores others', and searches for them.
 
     Args:
         copies: This host's copies of remote objects.
         members: The other members of the mesh.
-        directory: Provides the locations of the objects whose home is this node.
+        directory: Provides the locations of the objects owned on this node.
     """
 
     def __init__(
@@ -81,11 +86,13 @@ class Replicas:
         self._members = members
         self._directory = directory
         self._replicated: dict[ObjectID, ReplicatedObject] = {}
-        self._kept: dict[ObjectID, NodeID] = {}  # {replica here: the node that asked for it, or b"" if that is gone}
-        self._small: dict[ObjectID, Outcome] = {}  # {object without a home: (status, value)}, oldest first
+        # The node that requested each local replica, or b"" if that node is gone.
+        self._kept: dict[ObjectID, NodeID] = {}
+        self._small: dict[ObjectID, Outcome] = {}  # inline values and errors from departed nodes, oldest first
         self._small_bytes = 0
-        self._fetching: dict[ObjectID, bool] = {}  # {own object that is copied here in order to be passed on: True}
-        self._crowded_s: dict[ObjectID, float] = {}  # {orphaned replica: when its space was first needed}
+        # Locally owned objects that are being copied to this node, so that it can hand them over before it leaves.
+        self._fetching: dict[ObjectID, bool] = {}
+        self._crowded_s: dict[ObjectID, float] = {}  # when the store first needed each orphaned replica's space
         self._searches: dict[ObjectID, Search] = {}
         self.client_handlers: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
             Replicate: lambda peer, m, now: self.replicate(peer, m.request, m.oid, m.copies),
@@ -100,7 +107,7 @@ class Replicas:
             ReplicaAt: lambda node, m, now: self.found(node, m.oid, m.place),
         }
 
-    # The home.
+    # Replicating the objects owned on this node.
 
     def replicate(self, peer: PeerID, request: int, oid: ObjectID, copies: int) -> None:
         """Replicate an object on `copies` hosts, including this one. The reply is ReplicaCount."""
@@ -125,22 +132,22 @@ class Replicas:
             replicated.wanted = max(1, replicated.wanted)
             if location is None or oid in self._kept or node_of(location) not in self._members:
                 self._fill(oid, replicated)
-            else:  # the host that stores it cannot copy it from itself, and drops the original with its home
+            else:  # copy it here first: the storing host cannot copy from itself, and frees the data when we leave
                 self._fetching[oid] = True
                 self._copies.keep(oid, *location)
 
     @property
     def complete(self) -> bool:
-        """Whether all replicas that were asked for are there."""
+        """Whether all requested replicas have been confirmed."""
         return not self._fetching and all(all(replicated.nodes.values()) for replicated in self._replicated.values())
 
     def count_copied(self) -> tuple[int, int]:
-        """After `leave`, return how many large or unfinished objects another host keeps, and how many none does."""
+        """After `leave`, return how many large or unfinished objects were and were not copied to another host."""
         copied = sum(any(replicated.nodes.values()) for replicated in self._replicated.values())
         return copied, len(self._replicated) - copied
 
     def _fill(self, oid: ObjectID, replicated: ReplicatedObject) -> None:
-        """Ask for as many replicas as are missing; report the count when no answer is due."""
+        """Request the missing replicas. Once no replies are outstanding, report the count to the waiting client."""
         free = [node for node in self._members if node not in replicated.nodes and node not in replicated.failed]
         if replicated.location is not None:
             for node in _best(oid, free, max(0, replicated.wanted - len(replicated.nodes))):
@@ -172,7 +179,7 @@ class Replicas:
     # Storing replicas.
 
     def keep(self, oid: ObjectID, location: Location, requester: NodeID | None = None) -> None:
-        """Keep a replica until DropReplica arrives. `requester` defaults to the object's home."""
+        """Keep a replica until DropReplica arrives. `requester` defaults to the node of the object's owner."""
         known, self._kept[oid] = oid in self._kept, requester or oid[:NODE_ID_BYTES]
         if not known:
             self._copies.keep(oid, *location)
@@ -203,7 +210,7 @@ class Replicas:
         return True
 
     def drop(self, oid: ObjectID) -> None:
-        """The home does not need this replica any longer."""
+        """Delete a local replica that is no longer needed."""
         self._crowded_s.pop(oid, None)
         if self._kept.pop(oid, None) is not None:
             self._copies.drop(oid)
@@ -217,7 +224,7 @@ class Replicas:
     # Finding replicas.
 
     def seek(self, peer: PeerID, oids: list[ObjectID]) -> None:
-        """The home of these is gone: find a copy on any host. Each is answered by Fetched."""
+        """Search for replicas of objects whose owner's node is gone, and send `peer` a Fetched message for each."""
         for oid in oids:
             if oid in self._small:
                 self._effects.append(Send(peer, Fetched([(oid, *self._small[oid])])))
@@ -234,8 +241,8 @@ class Replicas:
             self._give_up(oid, search)
 
     def asked(self, node: NodeID, oid: ObjectID) -> None:
-        """Another node looks for a copy."""
-        if oid in self._small:  # ReplicaAt follows for earlier releases, which ignore this
+        """Tell another node whether, and where, this node has a copy of an object."""
+        if oid in self._small:  # older zmesh versions ignore SmallReplica, so ReplicaAt is sent as well
             self._effects.append(Send(node_peer(node), SmallReplica(oid, self._small[oid])))
         self._effects.append(Send(node_peer(node), ReplicaAt(oid, self._copies.location_of(oid) or ())))
 
@@ -288,7 +295,7 @@ def _size(outcome: Outcome) -> int:
 
 
 def _best(oid: ObjectID, nodes: Collection[NodeID], count: int) -> list[NodeID]:
-    """Return the nodes that should keep an object, the best first: the same on all nodes with the same members."""
+    """Return the nodes that should store an object's replicas, best first. The ranking is the same on every node."""
     return sorted(nodes, key=lambda node: _score(oid, node), reverse=True)[:count]
 
 
