@@ -31,15 +31,15 @@ class HostCopy:
     producer: PeerID
     status: int = PENDING
     value: Any = None
-    users: dict[PeerID, int] = field(default_factory=dict)  # {client: how often it asked}; never 0
+    users: dict[PeerID, int] = field(default_factory=dict)  # the number of unreleased requests per client; never 0
     waiting: dict[PeerID, bool] = field(default_factory=dict)
-    clean: bool = True  # no reader of it died
+    clean: bool = True  # False once a reader has died, after which the segment must not be reused
     unused_s: float = 0.0  # when it became unused
     tries: int = 1
 
 
 class Copies:
-    """The copies of one node. Effects: FetchCopy, DropCopies, and Pulled to the clients that asked.
+    """One node's cache of remote objects. It emits FetchCopy and DropCopies, and replies to clients with Pulled.
 
     Args:
         node: PeerID of the node itself, which may be a user like any client.
@@ -83,7 +83,7 @@ class Copies:
             # Retry a failed copy, since the object may have moved. Its earlier users must still release it.
             users = copy.users if copy is not None else {}
             copy = self._copies[oid] = HostCopy(segment, nbytes, producer, users=users)
-            # The source is the producer's node or, if that has left, the object's home.
+            # Fetch from the node that wrote the object or, if that node has left, from the owner's node.
             if self._reachable(producer[:NODE_ID_BYTES]) or self._reachable(oid[:NODE_ID_BYTES]):
                 self._effects.append(FetchCopy(oid, segment, nbytes, producer))
             else:

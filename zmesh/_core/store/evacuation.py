@@ -1,13 +1,13 @@
-"""Copies objects that are stored only on a departing node to their owner's host or their home node.
+"""Copies objects that are stored only on a departing node to the hosts of their owners.
 
     leaving node --Leaving--> members --Leaving--> their clients
                  <-Evacuated-         <-Evacuated-
                  --Leaving--> clients that have a direct link to it: its last message there (links/direct_links.py)
 
 Each client copies its results to its own host and keeps the copies. Each node does the same for the shared objects
-whose home it is. A reader that fails at the old location then asks the home node (_core/store/object_transfer.py).
-Objects whose home is the departing node become replicas (_core/objects/replicas.py). The runtime decides how long to
-wait.
+whose *home* it is, meaning that their owners run on it. A reader that fails at the old location then asks the home node
+(_core/store/object_transfer.py). Objects whose home is the departing node become replicas (_core/objects/replicas.py).
+The runtime decides how long to wait.
 """
 
 from collections.abc import Collection
@@ -25,8 +25,8 @@ from zmesh._wire.messages import Evacuated, Leaving, Location
 class EvacuationRound:
     """This node's progress in copying objects from one departing node."""
 
-    clients: dict[PeerID, bool]  # {client: True} that have not answered
-    objects: dict[ObjectID, bool] = field(default_factory=dict)  # {shared object: True} that are not here yet
+    clients: dict[PeerID, bool]  # the clients that have not replied yet
+    objects: dict[ObjectID, bool] = field(default_factory=dict)  # shared objects that are still being copied
     moved: int = 0
     lost: int = 0
     why: str = ""  # the reason for the first loss
@@ -70,10 +70,11 @@ class Evacuation:
         self._members = members
         self._clients = clients
         self._directly = directly
-        self._leavers: dict[NodeID, bool] = {}  # {member that said it leaves: True}, until it is gone
+        self._leavers: dict[NodeID, bool] = {}  # nodes that have announced their departure but are not gone yet
         self._rounds: dict[NodeID, EvacuationRound] = {}  # the evacuations in progress
-        self._evacuated: dict[ObjectID, bool] = {}  # {shared object being kept here: whether its copy has arrived}
-        self._asked: dict[NodeID, bool] | None = None  # {member that has not answered: True}; None: this node stays
+        self._evacuated: dict[ObjectID, bool] = {}  # whether the copy of each evacuated shared object has arrived
+        # The members that have not replied to this node's Leaving message, or None if this node is not leaving.
+        self._asked: dict[NodeID, bool] | None = None
         self._report = LeaveReport()
 
     # The node that leaves.
@@ -86,7 +87,7 @@ class Evacuation:
 
     @property
     def done(self) -> bool:
-        """Whether every member that is still there has what it needs of this node, or failed to get it."""
+        """Whether every remaining member has finished copying objects from this node, successfully or not."""
         return self._asked is not None and not self._asked
 
     def report(self, ours: int) -> LeaveReport:
@@ -108,7 +109,7 @@ class Evacuation:
         """A member is about to leave.
 
         Args:
-            objects: (object, location) of the objects stored there whose home is this node.
+            objects: (object, location) of the objects that are stored on that member and owned on this node.
         """
         if node in self._leavers:
             return
@@ -129,7 +130,7 @@ class Evacuation:
         """Handle a shared object stored on another node: copy it at once if that node is leaving or has left."""
         node = node_of(location)
         if node in self._rounds and oid not in self._evacuated:
-            self._rounds[node].objects[oid] = True  # a result that arrived shortly before the message
+            self._rounds[node].objects[oid] = True  # a result that arrived shortly before the Leaving message
         if node in self._leavers or node not in self._members:
             self._evacuate(oid, location)
 
@@ -169,7 +170,7 @@ class Evacuation:
             self._effects.append(Send(node_peer(node), Evacuated(node, progress.moved, progress.lost, progress.why)))
 
     def evacuated(self, peer: PeerID, message: Evacuated) -> None:
-        """A client has copied what it could."""
+        """Record a local client's report of how many objects it copied from the departing node."""
         progress = self._rounds.get(message.node)
         if progress is not None and progress.clients.pop(peer, False):
             self._count(progress, message.moved, message.lost, message.why)

@@ -9,11 +9,11 @@ from zmesh._wire.messages import KeepSegments
 
 
 class KeptSegments:
-    """The segments that one node keeps for other home nodes."""
+    """The segments that one node keeps for objects owned on other nodes."""
 
     def __init__(self, effects: list[Effect]) -> None:
         self._effects = effects
-        self._homes: dict[int, NodeID] = {}  # {segment: the home node of the object in it}
+        self._homes: dict[int, NodeID] = {}  # the node that owns the object in each segment
         self.node_handlers: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
             KeepSegments: lambda node, m, now: self._homes.update(dict.fromkeys(m.segments, node))
         }
@@ -29,7 +29,7 @@ class KeptSegments:
         self._homes.pop(segment, None)
 
     def node_gone(self, node: NodeID) -> None:
-        """A member is gone, and with it all references to its objects."""
+        """Free the segments kept for a lost node, since the reference counts of its objects were lost with it."""
         lost = [segment for segment, home in self._homes.items() if home == node]
         for segment in lost:
             del self._homes[segment]

@@ -23,13 +23,13 @@ CHUNK_BYTES = 1024 * 1024  # a large frame would delay all those behind it, beca
 WINDOW_CHUNKS = 16  # outstanding chunk requests per transfer
 FAST_WINDOW_CHUNKS = 64  # the same from a fast source: 800 MB/s at a round trip of 80 ms
 FAST_BYTES, FAST_S = 8 * CHUNK_BYTES, 0.25  # a source is fast if it delivers this many bytes within this time
-ORIGIN_WINDOW_BYTES = 64 * CHUNK_BYTES  # in flight from one origin; further transfers are queued
+ORIGIN_WINDOW_BYTES = 64 * CHUNK_BYTES  # the bytes in flight from one node; further transfers are queued
 TRANSFER_BYTES_MIN = CHUNK_BYTES // 2  # a transfer counts as at least this much, which limits their number to 128
 FANOUT = 2
 GONE = "the node that stores it is gone"
 CHUNK_TIMEOUT_S = 5.0  # a source that delivers no chunk for this long has timed out
-SILENT_S = 15.0  # the further silence after which the user is warned
-FORGET_S = 60.0  # a served object without requests is forgotten
+SILENT_S = 15.0  # the user is warned if a source that has timed out stays silent for this much longer
+FORGET_S = 60.0  # an object's list of receivers is dropped after this long without a request
 
 
 @dataclass(slots=True)
@@ -42,7 +42,7 @@ class Ask:
     offset: int
     length: int
     insist: bool
-    lane: int = 0  # which of the connections to that node
+    lane: int = 0  # the index of the connection to use, out of several to the same node
     repeated: bool = False  # an earlier request of this transfer got no reply
 
 
@@ -60,7 +60,7 @@ class Finished:
 
 @dataclass(slots=True)
 class Transfer:
-    """One object on its way here."""
+    """The state of one object's transfer to this host."""
 
     oid: ObjectID
     segment: int
@@ -76,7 +76,7 @@ class Transfer:
     chunks: dict[int, bool] = field(default_factory=dict)  # the offsets received
     why: str = ""  # why the producer's node could not serve it
     has_stalled: bool = False
-    queued: bool = True  # waiting for room in the window of its origin
+    queued: bool = True  # waiting until fewer bytes are in flight from the origin node
 
     @property
     def window_bytes(self) -> int:
@@ -107,12 +107,13 @@ class Receiver:
     def __init__(self, effects: list[Any], *, reachable: Callable[[NodeID], bool], lanes: int = 1) -> None:
         self._lanes = cycle(range(lanes))
         self._rates: dict[NodeID, Rate] = {}
-        self._silent_s: dict[NodeID, float] = {}  # {source of a stalled transfer: since when}
+        self._silent_s: dict[NodeID, float] = {}  # since when the source of each stalled transfer has been silent
         self._effects = effects
         self._reachable = reachable
         self.transfers: dict[ObjectID, Transfer] = {}
-        self._origins: dict[NodeID, Origin] = {}  # only those with transfers
-        self._last_chunk: dict[NodeID, tuple[float, float]] = {}  # {source: (when it was requested, when it arrived)}
+        self._origins: dict[NodeID, Origin] = {}  # only nodes with queued or running transfers
+        # When the latest chunk from each source was requested, and when it arrived.
+        self._last_chunk: dict[NodeID, tuple[float, float]] = {}
 
     def start(self, oid: ObjectID, segment: int, nbytes: int, origin: NodeID, now: float) -> None:
         """Start fetching an object from `origin`, the node that produced it."""
@@ -180,7 +181,7 @@ class Receiver:
             rate.fast_until_s = now + FAST_S
 
     def arrived(self, node: NodeID, oid: ObjectID, offset: int, now: float) -> None:
-        """A chunk was written in place."""
+        """Record that a chunk has been written to its segment, then request more chunks or finish the transfer."""
         transfer = self.transfers.get(oid)
         if transfer is None or offset in transfer.chunks:
             return
@@ -201,7 +202,7 @@ class Receiver:
             self._ask(transfer, now)
 
     def referred(self, node: NodeID, oid: ObjectID, to: NodeID, now: float) -> None:
-        """Follow the origin's referral to another receiver, or insist on the origin if that one is unreachable."""
+        """Switch to the node to which the origin has redirected us. If that is unreachable, ask the origin again."""
         transfer = self.transfers.get(oid)
         if transfer is None or node != transfer.source or node != transfer.origin:
             return
@@ -230,7 +231,7 @@ class Receiver:
         self._ask(transfer, now)
 
     def _fall_back_to_origin(self, transfer: Transfer, now: float) -> None:
-        """The node that the origin referred to cannot serve: back to the origin."""
+        """Fetch from the origin again, because the node to which it redirected us cannot serve the object."""
         if self._reachable(transfer.origin):
             transfer.insist = True
             self._switch_source(transfer, transfer.origin, now)
@@ -238,7 +239,7 @@ class Receiver:
             self._give_up(transfer, GONE, now)
 
     def _give_up(self, transfer: Transfer, why: str, now: float) -> None:
-        """Try the object's home node, which may have a copy, after the origin has failed. Otherwise fail."""
+        """Try the owner's node, which may have a copy, after the origin has failed. Otherwise fail."""
         home = transfer.oid[:NODE_ID_BYTES]
         if transfer.origin != home and self._reachable(home):
             transfer.why = why
@@ -267,7 +268,7 @@ class Receiver:
                 self._switch_source(transfer, node, now)
 
     def silent_sources(self, now: float) -> list[NodeID]:
-        """Return the nodes from which nothing has come for SILENT_S, although it was requested again."""
+        """Return the nodes that have sent no data for SILENT_S, despite repeated requests."""
         stalled = dict.fromkeys(transfer.source for transfer in self.transfers.values() if transfer.has_stalled)
         self._silent_s = {node: self._silent_s.get(node, now) for node in stalled}
         return [node for node, since_s in self._silent_s.items() if now - since_s >= SILENT_S]
@@ -289,7 +290,7 @@ class Receiver:
         return now - arrived_s > CHUNK_TIMEOUT_S or requested_s > min(transfer.asked.values())
 
     def stop(self, oid: ObjectID, now: float, why: str = "it is no longer needed") -> None:
-        """The object is not wanted any longer, or cannot be stored."""
+        """Abort the transfer of an object that is no longer needed or cannot be stored."""
         transfer = self.transfers.get(oid)
         if transfer is not None:
             self._finish(transfer, why, now)
@@ -309,13 +310,13 @@ class Served:
 
 
 class Server:
-    """Which receivers this node serves, and to which nodes it refers the others."""
+    """Decides which receivers this node serves itself, and to which nodes it redirects the others."""
 
     def __init__(self) -> None:
         self._served: dict[ObjectID, Served] = {}
 
     def parent(self, receiver: NodeID, oid: ObjectID, now: float) -> NodeID | None:
-        """Return the node that should serve a receiver; None: this one."""
+        """Return the node that should serve a receiver, or None if this node should."""
         served = self._served.setdefault(oid, Served())
         served.asked_s = now
         if receiver not in served.order:
@@ -324,7 +325,7 @@ class Server:
         return None if position < FANOUT else served.order[position // FANOUT - 1]
 
     def node_gone(self, node: NodeID) -> None:
-        """A member is gone: no receiver is referred to it."""
+        """Stop redirecting receivers to a node that is gone."""
         for served in self._served.values():
             if node in served.order:
                 served.order.remove(node)

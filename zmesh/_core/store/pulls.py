@@ -1,7 +1,7 @@
 """The copies of remote objects that this process reads. Each is requested once and released when unused.
 
 The node keeps the copies of its host and fetches each only once (_core/store/copies.py). An ObjectID never gets another
-value, so a copy is never stale. Knows nothing of tasks or entries.
+value, so a copy is never stale. This module knows nothing of tasks or entries.
 """
 
 from typing import Any, ClassVar
@@ -13,7 +13,7 @@ from zmesh._wire.messages import ERROR, PENDING, STORED, Failure, Location, Pull
 
 
 class Pulls:
-    """The copies of one process.
+    """The local copies of remote objects that one process is using.
 
     Args:
         node: PeerID of this host's node.
@@ -75,7 +75,7 @@ class Pulls:
             waiter(copy)
 
     def lose_node(self, error: Failure) -> None:
-        """The node is gone: no pull will be answered."""
+        """Fail all pending and future pulls, because the local node is gone."""
         self.lost = error
         for copy in list(self._copies.values()):
             if copy.status == PENDING:

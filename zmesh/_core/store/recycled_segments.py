@@ -1,4 +1,4 @@
-"""Segments of dropped copies, kept for the next copies of their size: mapped pages cost less than fresh ones."""
+"""Keeps the segments of deleted object copies for reuse, because mapped pages cost less than newly allocated ones."""
 
 from collections.abc import Callable
 
@@ -19,7 +19,7 @@ class RecycledSegments:
         self._timers = timers
         self._bytes_max = bytes_max
         self._give_back = drop
-        self._spare: dict[int, tuple[int, float]] = {}  # {segment: (its bytes, since when)}, the oldest first
+        self._spare: dict[int, tuple[int, float]] = {}  # (size, time added) by segment ID, oldest first
         self._bytes = 0
         self._timer = 0
 

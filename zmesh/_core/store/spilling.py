@@ -25,15 +25,18 @@ from zmesh._wire.messages.store import FULL, GONE, SPILL
 SPILL_ABOVE = 0.8  # the fraction of the store above which cold segments are spilled, so that the next request fits
 PLENTY_BELOW = 0.7  # the fraction of the store up to which clients get segments in advance
 FULL_WAIT_S = 1.0  # a request that does not fit is refused after this time without progress
-NEW_WAIT_S = 10.0  # the same for a new segment while the disk has space: an overcommitted one is about to be spilled
+# The same timeout for a new segment while the disk has space. It is longer because a segment that was granted beyond
+# the capacity is about to be spilled.
+NEW_WAIT_S = 10.0
 REFUSE_S = 0.1  # the interval between consecutive refusals
 UNMAP_TIMEOUT_S = 0.3  # the timeout for a reply to AskUnmap; a late reply still counts
 BUSY_S = 0.25  # the delay before retrying a busy segment; it backs off unless a request is waiting for space
 BUSY_MAX_S = 60.0
 DISK_RETRY_S = 0.5  # the pause in writing after a disk error
 POLL_INTERVAL_S = 0.05
-DISK_HANGS_S, SLOW_DISK_BYTES_PER_S = 25.0, 2e6  # a write may take this time, plus that of its bytes at this rate
-WANTED_MAX = 256  # segments on their way to disk at once
+# The disk counts as hung if a write takes longer than DISK_HANGS_S plus the time for its bytes at the slow rate.
+DISK_HANGS_S, SLOW_DISK_BYTES_PER_S = 25.0, 2e6
+WANTED_MAX = 256  # the maximum number of segments being spilled at once
 # The pause between two passes over the busy segments, per segment beyond WANTED_MAX. A pass takes less than this.
 ROUND_S = 1e-4
 
@@ -125,7 +128,7 @@ class _Waiter:
     since: float
     peer: PeerID
     then: Then
-    copies: bool = False  # a private copy is acceptable, so it need not wait for segments that are in use
+    copies: bool = False  # the requester accepts a private copy instead of waiting for busy segments
 
 
 class Spilling:
@@ -137,7 +140,7 @@ class Spilling:
         orders: The list to which actions for the runtime are appended, in order.
 
     Attributes:
-        wants_trim: a request waits for room, or was refused, since `trimmed` was called.
+        wants_trim: Whether a request has had to wait for space, or been refused, since `trimmed` was called.
     """
 
     def __init__(self, capacity_bytes: int, disk_bytes_max: int, orders: list[Order]) -> None:
@@ -150,7 +153,8 @@ class Spilling:
         self._cells: dict[int, SegmentState] = {}  # all segments, by ID
         self._resident: dict[int, SegmentState] = {}  # the segments in memory
         self._candidates: OrderedDict[int, SegmentState] = OrderedDict()  # eligible for spilling, coldest first
-        self._redundant: OrderedDict[int, SegmentState] = OrderedDict()  # in memory, and possibly also on disk
+        # Segments in memory that may also have a spill file, which can be deleted to free disk space.
+        self._redundant: OrderedDict[int, SegmentState] = OrderedDict()
         self._busy: dict[int, SegmentState] = {}  # segments that were in use at the last AskUnmap
         self._busy_due_s = self._busy_due_if_waiting_s = inf  # when the first busy segment may be retried
         self._round_s = 0.0  # the earliest start of the next pass over the busy segments
@@ -282,13 +286,13 @@ class Spilling:
         return cell is not None and cell.state is RESIDENT and peer in cell.mappers and not cell.wanted
 
     def hold(self, segment: int) -> None:
-        """Keep a segment in memory until `unhold`."""
+        """Pin a segment in memory until `unhold` is called."""
         cell = self._cells[segment]
         cell.held += 1
         self._keep(segment, cell)
 
     def unhold(self, segment: int, now: float) -> None:
-        """Undo a `hold`. A segment that is gone is no error."""
+        """Unpin a segment that `hold` has pinned. A segment that no longer exists is ignored."""
         cell = self._cells.get(segment)
         if cell is not None and cell.held:
             cell.held -= 1
@@ -296,7 +300,9 @@ class Spilling:
             self._spill_as_needed(now)
 
     def open(self, segment: int, peer: PeerID, now: float, then: Then, *, copies: bool = False) -> None:
-        """Call `then` once a segment is in memory, or with an error. `peer` will map it; b"" only reads it.
+        """Call `then` once a segment is in memory, or with an error.
+
+        `peer` is the process that will map the segment, or b"" if the segment will be read without being mapped.
 
         With `copies`, the process also accepts a private copy. It then gets FULL at once if the store is over its
         capacity, because another mapping would keep the segment from being spilled.
@@ -495,7 +501,8 @@ class Spilling:
                 chosen.append((segment, cell))
                 need -= cell.size
             del self._candidates[segment]
-        if need > 0 and len(self._wanted) >= WANTED_MAX:  # those with files may all be evicted immediately
+        # Run again at once: selected segments that already have spill files may all be evicted immediately.
+        if need > 0 and len(self._wanted) >= WANTED_MAX:
             self._again_s = now
         elif need > 0 and self._busy:
             self._again_s = self._next_round_s(is_waiting=is_waiting)
@@ -514,7 +521,7 @@ class Spilling:
         return max(due_s, self._round_s) if self._busy else inf
 
     def _review_busy(self, now: float, *, is_waiting: bool) -> None:
-        """Make the busy segments that are due candidates again."""
+        """Make busy segments eligible for spilling again once their retry delay has passed."""
         if now < self._next_round_s(is_waiting=is_waiting):
             return
         busy, self._busy = self._busy, {}
@@ -523,7 +530,8 @@ class Spilling:
         for segment, cell in busy.items():
             if cell.due_s(is_waiting=is_waiting) <= now:
                 self._candidates[segment] = cell
-                self._candidates.move_to_end(segment, last=bool(cell.mappers))  # the others are probably still in use
+                # Try unmapped segments first, because mapped ones are probably still in use.
+                self._candidates.move_to_end(segment, last=bool(cell.mappers))
             else:
                 self._note_busy(segment, cell)
 
@@ -581,7 +589,7 @@ class Spilling:
         if len(self._wanted) == WANTED_MAX // 2:
             self._spill_as_needed(now)
 
-    # Time.
+    # Timeouts and polling.
 
     def due(self, now: float) -> float | None:
         """Return when to call `poll`, if nothing happens before."""
