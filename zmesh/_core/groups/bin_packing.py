@@ -3,9 +3,9 @@
     PACK            as few nodes as capacity allows         STRICT_PACK     exactly one node
     SPREAD          as many nodes as capacity allows        STRICT_SPREAD   a different node for each bundle
 
-Counting rules out most groups that do not fit. Bin packing is hard, so the search for the others gives up after a
-number of steps, and reports that: then it is not known whether a placement exists. This module only plans;
-_core/groups/coordinator.py reserves the resources.
+A comparison of total amounts rules out most groups that do not fit. Bin packing is hard, so the search for the others
+gives up after a number of steps, and reports that: then it is not known whether a placement exists. This module only
+plans; _core/groups/coordinator.py reserves the resources.
 """
 
 from collections import Counter
@@ -46,7 +46,8 @@ def plan(
         placed: The nodes of the group's other bundles.
         totals: The total resources of each node. Defaults to `free`.
     """
-    # Without the resources that no bundle needs, such as the name of each node, more nodes are equivalent.
+    # Ignore resources that no bundle needs, such as each node's ID. More nodes are then equivalent, which shortens the
+    # search.
     names = dict.fromkeys(name for shape in bundles.values() for name in shape)
     usable = {node: {name: amount for name, amount in shape.items() if name in names} for node, shape in free.items()}
     for name in filter(is_label, names):
@@ -60,7 +61,7 @@ def plan(
 
 
 def _may_fit(strategy: str, bundles: list[Shape], free: dict[NodeID, Shape], placed: list[NodeID]) -> bool:
-    """Return False if the bundles need more than is free in total, or if too few of some shape fit on the nodes."""
+    """Return False if the bundles need more than is free in total, or if those of any one size cannot all fit."""
     needed: Shape = {}
     for shape in bundles:
         add_to(needed, shape)
@@ -96,7 +97,8 @@ class _Search:
         self._counts = {node: placed.count(node) for node in free}
         self._shares_gpus = any(shape.get("GPU", 0) % UNIT for shape in bundles.values())
         self._gpus = {node: totals[node].get("GPU", 0) // UNIT for node in free}
-        self._on_gpus: dict[NodeID, Counter[int]] = {node: Counter() for node in free}  # {amount of GPU: bundles}
+        # For each node, the number of bundles placed there, by the amount of GPU that they need.
+        self._on_gpus: dict[NodeID, Counter[int]] = {node: Counter() for node in free}
         self._checked: dict[tuple[object, ...], bool] = {}  # results of `_fits_gpus`
         self._has_unusable_node = any(node not in free for node in placed)
         largest: Shape = {}
@@ -198,7 +200,7 @@ def explain_infeasible(strategy: str, bundles: list[Shape], totals: dict[NodeID,
 
 
 def _fits_gpus(amounts: Counter[int], count: int) -> bool:
-    """Return False if it is certain that `count` GPUs cannot hold these {amount of GPU: number of bundles}."""
+    """Return False if the bundles certainly do not fit on `count` GPUs. `amounts` counts them by GPU amount."""
     count -= sum(amount // UNIT * bundles for amount, bundles in amounts.items())
     fractions = Counter({amount: bundles for amount, bundles in amounts.items() if 0 < amount < UNIT})
     larger = 0

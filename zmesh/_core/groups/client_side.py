@@ -30,7 +30,7 @@ FAILURES: dict[str, str] = {
 class Watched:
     """This client's view of one group. `keys` identifies the queues of the group's tasks."""
 
-    state: str = GroupStatus.PENDING  # as received, so it is compared with ==
+    state: str = GroupStatus.PENDING  # may be a plain string from a message, so compare with == rather than `is`
     text: str = ""
     waiters: list[tuple[Entry, bytes]] = field(default_factory=list)  # (entry, its value once the group is ready)
     keys: dict[ShapeKey, bool] = field(default_factory=dict)
@@ -44,7 +44,8 @@ class ClientGroups:
         tickets: tracks the client's requests to nodes.
         totals: filled with the total resources of each group's bundles, {group: {name: amount}}.
         resolve: gives an entry its value or error: (entry, status, value, now).
-        fail: sets the error with which tasks of a shape fail, (key, (class, message), now). None clears the error.
+        fail: sets the error with which tasks of a resource shape fail, (key, (class, message), now). None clears the
+            error.
     """
 
     def __init__(
@@ -64,8 +65,8 @@ class ClientGroups:
         self._resolve = resolve
         self._fail = fail
         self._groups: dict[bytes, Watched] = {}
-        self._requests: dict[int, bytes] = {}  # {request: group being created or removed}
-        self._moved: dict[bytes, NodeID] = {}  # {detached group: its coordinator, if not the node in its ID}
+        self._requests: dict[int, bytes] = {}  # the group that each pending request creates or removes
+        self._moved: dict[bytes, NodeID] = {}  # the new coordinator of each detached group that has failed over
         self.relocate: Callable[[bytes], None] | None = None  # starts a search that ends in `relocated` or REMOVED
         self._lost: Failure | None = None  # the error for all waits, once the client's own node is gone
         self.stays_pending: Callable[[], bool] = lambda: False  # whether an infeasible group waits for more nodes
@@ -78,7 +79,7 @@ class ClientGroups:
         """Record that `node` is the new coordinator of a detached group."""
         self._moved[group] = node
         if group in self._groups:
-            if self._groups[group].state == GroupStatus.REMOVED:  # it was only unreachable
+            if self._groups[group].state == GroupStatus.REMOVED:  # not removed, only unreachable
                 self._groups[group].state = GroupStatus.RESCHEDULING
             self._effects.append(Send(node_peer(node), WatchGroup(group)))
 
@@ -134,7 +135,7 @@ class ClientGroups:
         return watched
 
     def need(self, shape: Shape, key: ShapeKey) -> tuple[str, str] | None:
-        """Subscribe to the group that a shape targets, if any. Returns (class, message) if its tasks must fail."""
+        """Subscribe to the group named in `shape`, if any. Return (error class, message) if its tasks must fail."""
         group = group_of(shape)
         if not group:
             return None

@@ -9,8 +9,8 @@ needs no lookup. It asks each node of its plan to reserve that node's bundles. I
 reservations, and the coordinator plans again after a random delay, so that two groups that collided do not collide
 again. Each attempt lets the nodes wait longer for running tasks. _core/groups/participant.py is the other side.
 
-A group is removed when its coordinator or its program exits, unless it is detached: then zmesh/_detached/ has another
-node take it over.
+A group is removed when its coordinator or its job exits, unless it is detached: then zmesh/_detached/ has another node
+take it over.
 """
 
 import random
@@ -55,11 +55,12 @@ RESERVE_WAIT_MAX_S = 30.0
 RETRY_S = 0.05  # the base of the exponential backoff after a refusal; jitter shortens each delay by up to half
 RETRY_MAX_S = 1.0
 REPLY_TIMEOUT_S = 10.0  # an attempt fails if a node has not replied this long after its wait should have ended
-GRACE_S = 1.0  # a group that no members can hold becomes infeasible after this time, so that a node may still join
+# The delay before a group that does not fit on the current nodes is marked infeasible, in which another node may join.
+GRACE_S = 1.0
 STUCK_S = 5.0  # a group that is incomplete for this long reports why, and yields its unused bundles to waiting groups
-WAITING_MAX = 4  # incomplete groups that are gossiped, so that the autoscaler can start hosts for them
+WAITING_MAX = 4  # how many incomplete groups are gossiped, so that the autoscaler can start hosts for them
 SEARCHES_KEPT = 5  # cached searches per group: as many as one attempt runs
-ENDED_MAX = 100  # removed groups that remain in the placement group table
+ENDED_MAX = 100  # how many removed groups remain in the placement group table
 
 PENDING, CREATED, RESCHEDULING, INFEASIBLE, REMOVED = GroupStatus
 
@@ -80,7 +81,7 @@ class GroupContext(Protocol):
         """Release a group's name, if it has one."""
 
     def pool_for_bundles(self, strategy: str, bundles: list[Shape]) -> str | None:
-        """Return the name of a pool whose hosts could hold these bundles."""
+        """Return the name of an autoscaling pool whose hosts could hold these bundles."""
 
 
 @dataclass(slots=True)
@@ -88,7 +89,7 @@ class MemberLoad:
     """The resources of another member, as last reported and then adjusted for this coordinator's own requests."""
 
     available: Shape = field(default_factory=dict)
-    held: Shape = field(default_factory=dict)  # by bundles
+    held: Shape = field(default_factory=dict)  # the resources reserved by placement group bundles
 
 
 @dataclass(slots=True)
@@ -96,21 +97,22 @@ class Group:
     """One placement group."""
 
     id: bytes
-    job: PeerID  # the program whose exit removes it; b"" if it is detached
+    job: PeerID  # the job whose exit removes the group; b"" if the group is detached
     name: str
     strategy: str
     bundles: list[Shape]
     nodes: list[NodeID]  # the node of each bundle; b"" if it is not placed
-    epochs: list[int]  # the epoch of each bundle's reservation; 0 if it is not placed
+    epochs: list[int]  # the number of the attempt that reserved each bundle; 0 if the bundle is not placed
     state: GroupStatus = PENDING
     text: str = ""
-    epoch: int = 0  # of the last attempt
-    plan: dict[int, NodeID] = field(default_factory=dict)  # of the attempt in progress
-    asked: dict[NodeID, bool] = field(default_factory=dict)  # {node: whether it has reserved}; empty between attempts
+    epoch: int = 0  # the number of the latest reservation attempt
+    plan: dict[int, NodeID] = field(default_factory=dict)  # the node of each bundle in the current attempt
+    # Whether each node of the current attempt has reserved its bundles. Empty between attempts.
+    asked: dict[NodeID, bool] = field(default_factory=dict)
     refused: dict[NodeID, bool] = field(default_factory=dict)  # nodes that failed an attempt since the last success
     failures: int = 0
     stuck_s: float | None = None  # since when its attempts have failed
-    created: bool = False  # it has been complete at some point
+    created: bool = False  # whether all bundles have been placed at some point
     timer: int = 0  # for the next attempt, or for the timeout of the current one
     grace_timer: int = 0
     watchers: dict[PeerID, bool] = field(default_factory=dict)  # the clients that subscribe to its state
@@ -145,13 +147,14 @@ class GroupCoordinator:
         self._context = context
         self._send = send
         self._groups: dict[bytes, Group] = {}
-        self._incomplete: dict[bytes, Group] = {}  # those that lack bundles, the oldest first
+        self._incomplete: dict[bytes, Group] = {}  # groups with unplaced bundles, oldest first
         self._ended: deque[bytes] = deque()  # the removed groups, oldest first
-        # {group that waits for its name: the deferred requests of clients, each called with the time}
+        # Client requests that are deferred until a group's name is registered, by group ID. Each is a callback that
+        # takes the current time.
         self._naming: dict[bytes, list[Callable[[float], None]]] = {}
         self._loads: dict[NodeID, MemberLoad] = {}
         self._epochs = 0
-        self.waiting_elsewhere: dict[NodeID, Any] = {}  # {other member: its `waiting()`, as gossip reports it}
+        self.waiting_elsewhere: dict[NodeID, Any] = {}  # each other member's incomplete groups; see `waiting()`
 
     def _totals(self) -> dict[NodeID, Shape]:
         """Return the total resources of each member that can run our tasks, this node first."""
@@ -167,7 +170,7 @@ class GroupCoordinator:
 
     def create(self, peer: PeerID, m: CreateGroup, now: float) -> None:
         """Create a group once its name is registered. The reply does not wait for its bundles."""
-        if m.nodes and m.group in self._ended:  # it returns to this node
+        if m.nodes and m.group in self._ended:  # a group that was removed here is failing over to this node again
             self._ended.remove(m.group)
             del self._groups[m.group]
         error = self._refusal(m)
@@ -236,7 +239,7 @@ class GroupCoordinator:
             self._remove(group, SUPERSEDED if m.superseded else "it was removed", now)
 
     def name_lost(self, group: bytes, now: float) -> None:
-        """A group has lost its name to another. A detached one could never be found again, so it is removed."""
+        """Remove a detached group that has lost its name to another group, since it could never be found again."""
         loser = next((known for known in self._groups.values() if self.name_holder(known.id) == group), None)
         if loser is not None and not loser.job:
             text = "another group took its name while this node was considered dead"
@@ -406,7 +409,10 @@ class GroupCoordinator:
         return any(name in held for shape in wanted for name in shape)
 
     def _timed_out(self, group: Group, now: float) -> None:
-        """Prefer other nodes to those that did not reply. Earlier releases ignore a group that was taken over."""
+        """Abort an attempt that has timed out, and from now on prefer other nodes to those that did not reply.
+
+        Nodes that run older zmesh versions never reply for a group that has a new coordinator.
+        """
         group.refused |= {node: True for node, has_reserved in group.asked.items() if not has_reserved}
         self._abort_attempt(group, now)
 
@@ -489,7 +495,7 @@ class GroupCoordinator:
             self._send(node, ReleaseBundles(group.id, 0), now)
         totals = self._totals()
         for node, shape in zip(group.nodes, group.bundles, strict=True):
-            # Gossip takes seconds to report that the bundle is free.
+            # Count the bundle as free now, because gossip would take seconds to report it.
             available, total = self._loads.get(node, MemberLoad()).available, totals.get(node, {})
             available |= {name: min(available.get(name, 0) + shape[name], total.get(name, 0)) for name in shape}
         group.asked, group.plan = {}, {}
@@ -528,7 +534,7 @@ class GroupCoordinator:
         return rows
 
     def detached(self, *, durable: bool = True) -> list[str]:
-        """Return the names, else the IDs, of the detached groups, optionally without durable ones."""
+        """Return the name, or else the ID, of each detached group. `durable=False` omits groups that can fail over."""
         groups = [group for group in self._groups.values() if not group.job and group.state != REMOVED]
         return [group.name or group.id.hex() for group in groups if durable or not is_durable(group.id)]
 

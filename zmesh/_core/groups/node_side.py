@@ -61,7 +61,7 @@ class NodeGroups:
         self._matchmaking = matchmaking
         self._timer = 0
         self._context = context
-        # {worker in a removed bundle: when its eviction began, or None once it has been killed}
+        # When the eviction of each worker in a removed bundle began, or None once that worker has been killed.
         self._leaving: dict[PeerID, float | None] = {}
         self.coordinator = GroupCoordinator(node, rng, effects, timers, resources, remote_nodes, context, self.send)
         self.participant = GroupParticipant(timers, resources, self)
@@ -90,7 +90,7 @@ class NodeGroups:
             self._effects.append(Send(node_peer(node), message))
 
     def request_resources(self, group: bytes, shape: Shape, grant: Callable[[float], None], now: float) -> None:
-        """Call `grant` once the resources of a shape are free."""
+        """Call `grant` once the resources in `shape` are free."""
         self._matchmaking.reserve(group, shape, grant, now)
 
     def cancel_request(self, group: bytes) -> None:
@@ -125,7 +125,7 @@ class NodeGroups:
         self.coordinator.client_gone(peer, now)
 
     def node_gone(self, node: NodeID, now: float) -> None:
-        """A member is gone."""
+        """Release the reservations that a lost node coordinated, and reschedule the bundles that it held."""
         self.participant.node_gone(node, now)
         self.coordinator.node_gone(node, now)
 
@@ -140,7 +140,7 @@ class NodeGroups:
                 self._recall_idle_workers(group, now)
 
     def _recall_idle_workers(self, group: bytes, now: float) -> None:
-        """Recall the idle workers in a group's local bundles, which would keep out another member's queued tasks."""
+        """Detach the idle workers in a group's local bundles, to make room for another node's queued tasks."""
         for worker in list(self._matchmaking.workers.values()):
             bundle = worker.booking.bundle if worker.booking is not None else None
             parked = now - worker.attached_s >= FRESH_S and not self._matchmaking.executes(worker)
@@ -148,7 +148,7 @@ class NodeGroups:
                 self._matchmaking.recall(worker)
 
     def evict(self, now: float) -> None:
-        """Recall or kill the workers in removed bundles, and repeat until none is left."""
+        """Detach or kill the workers in removed bundles, and repeat until none is left."""
         self._timers.cancel(self._timer)
         self._timer = 0
         before, self._leaving = self._leaving, {}

@@ -8,7 +8,8 @@ A node commits only its own resources. If another group holds them, the node ref
 keeps one reservation while it waits for another group's, which could deadlock. If tasks hold the resources, the node
 waits until they finish or release them. _core/groups/coordinator.py decides which node reserves which bundles.
 
-The committed bundles of a detached group outlive its coordinator by ORPHAN_S, so that the next one can take them over.
+The committed bundles of a detached group outlive its coordinator by ORPHAN_S, so that a new coordinator can take them
+over.
 """
 
 from collections.abc import Callable
@@ -58,7 +59,7 @@ class ParticipantContext(Protocol):
         """Send a message to a node, which may be this one."""
 
     def request_resources(self, group: bytes, shape: Shape, grant: Callable[[float], None], now: float) -> None:
-        """Call `grant` once the resources of a shape are free."""
+        """Call `grant` once the resources in `shape` are free."""
 
     def cancel_request(self, group: bytes) -> None:
         """Undo `request_resources`."""
@@ -118,7 +119,8 @@ class GroupParticipant:
         return True
 
     def _granted(self, part: Reservation, now: float) -> None:
-        if not self._resources.hold(part.group, part.shapes):  # halves of two GPUs do not make a whole one
+        # This can fail even though enough is free in total, because free halves of two GPUs do not make a whole GPU.
+        if not self._resources.hold(part.group, part.shapes):
             self._give_up(part, now)
             return
         self._timers.cancel(part.timer)
