@@ -37,7 +37,7 @@ from zmesh._wire.messages.waiting import (
 )
 
 REPLY_TIMEOUT_S = 1.0  # the reply timeout; it also expires if user code in the peer never lets other threads run
-INPUTS_MAX = 1000  # dependencies searched for one whose task is running
+INPUTS_MAX = 1000  # how many dependencies are searched for a running task
 NODES_MAX = 8  # nodes queried at once
 CHAIN_MAX = 16  # the longest chain of forwarded queries
 
@@ -51,7 +51,7 @@ class Reason:
     cause: Any = None
 
     def behind(self, what: str) -> "Reason":
-        """Return this reason prefixed with `what`, which describes something that it blocks."""
+        """Return this reason prefixed with `what`, a description of the work that is blocked as a result."""
         return Reason(f"{what}: {self.text}", self.how, self.cause)
 
 
@@ -347,13 +347,13 @@ class Reasons:
 
 
 def _timeout_s(question: AskWhy | AskBooked) -> float:
-    """A forwarded query must time out first, or the process that has forwarded it would be blamed."""
+    """Return a query's timeout. It shrinks with each hop, so that a forwarding process is not blamed for a delay."""
     hops = len(question.path) - 1 if isinstance(question, AskWhy) else 0
     return REPLY_TIMEOUT_S * 0.8 ** max(0, hops)
 
 
 class _Survey:
-    """Asks the nodes that could run a shape which tasks hold those resources. `busy` is the reason if no task does."""
+    """Asks suitable nodes which tasks hold the resources in `shape`. If no task does, `busy` is given as the reason."""
 
     def __init__(
         self, reasons: Reasons, what: str, shape: Shape, job: PeerID, then: Then, now: float, *, busy: str = ""

@@ -40,7 +40,8 @@ class RunningReasons:
 
         def reply(reason: Reason, at: float) -> None:
             del at
-            # This process itself reports what blocks its running call, so that counts as RUNS, unless it is a deadlock.
+            # Report a running call as RUNS unless it is deadlocked, because this process issues its own warning about
+            # whatever blocks the call.
             how = (
                 reason.how
                 if reason.how in (DEADLOCK, DEADLOCK_REPORTED_ELSEWHERE)

@@ -1,4 +1,4 @@
-"""Reports why a program has been waiting for a long time: one line per cause, and none while there is progress.
+"""Reports why a process has been waiting for a long time: one line per cause, and none while there is progress.
 
 Each waiting thread or future registers itself in a table. A timer timestamps those that are still there after
 CHECK_INTERVAL_S. The awaited tasks are inspected only once a wait has become long.
@@ -16,7 +16,7 @@ from zmesh._wire.messages.waiting import DEADLOCK, STUCK, Notice
 
 CHECK_INTERVAL_S = 2.0
 CHECKS_BEFORE_INSPECTION = 3  # after the first inspection, another follows each time a wait's duration has doubled
-ENTRIES_MAX = 1000  # entries searched per wait for one that is running
+ENTRIES_MAX = 1000  # how many of a waiter's tasks are checked for progress
 
 
 class Stalls:
@@ -40,12 +40,12 @@ class Stalls:
         self._reasons = reasons
         self._unresolved = unresolved
         self._others = others
-        # {waiting thread or future: [] at first, then [start time, time of the next inspection]}. Threads add and
-        # remove themselves without holding the lock.
+        # Maps each waiting thread or future to [start time, time of the next inspection], or to [] until the timer
+        # first sees it. Threads add and remove themselves without holding the lock.
         self.waits: dict[Any, list[float]] = {}
         self.watching = False  # whether a timer is set that will pick up new waits
         self._timer = 0
-        self._reported: dict[Any, bool] = {}  # {cause: True}
+        self._reported: dict[Any, bool] = {}  # the causes that the user has already been warned about
 
     def watch(self, now: float) -> None:
         """A thread or future has begun to wait."""
