@@ -1,4 +1,4 @@
-"""Effects: the actions that a core requests. They are plain data, which the runtime carries out in order.
+"""Effects: the actions that a state machine requests. The runtime carries out these plain records in order.
 
 An effect is made per message or per process, never per task: a batch of 256 tasks is one Send.
 """
@@ -20,7 +20,10 @@ class Send:
 
     @staticmethod
     def merge(effects: list[Any], to: PeerID, message: Any, field: str = "objects") -> None:
-        """Send a message whose only field is a list, as part of the previous effect if that is of the same kind."""
+        """Send a message whose only field is a list.
+
+        If the previous effect sends the same type of message to the same peer, its list is extended instead.
+        """
         last = effects[-1] if effects else None
         alike = type(last) is Send and last.to == to and type(last.message) is type(message)
         if last is not None and alike and len(getattr(last.message, field)) < MERGED_OBJECTS_MAX:
@@ -31,7 +34,7 @@ class Send:
 
 @dataclass(slots=True)
 class Connect:
-    """Open a link to the client `peer` (a worker to its victim)."""
+    """Open a connection from this worker to the client `peer`, for example to take that client's tasks."""
 
     peer: PeerID
 
@@ -60,14 +63,14 @@ class Resolved:
 
 @dataclass(slots=True)
 class Recycle:
-    """Segments of this process have no reader left: they may be written again."""
+    """Allow this process to reuse these shared-memory segments, which no longer have any readers."""
 
     segments: list[int]
 
 
 @dataclass(slots=True)
 class UnmapSegments:
-    """The node wants to write these to disk: unmap those that this process does not use, and report which."""
+    """Unmap the listed segments that this process is not using, and report them so that the node can spill them."""
 
     segments: list[int]
 
@@ -88,24 +91,24 @@ class Template:
     job: PeerID
     cpus: int  # per worker; libraries choose their thread count when they are imported
     modules: list[str]
-    config: dict[str, Any]  # of the job, as in Attach
+    config: dict[str, Any]  # the job's configuration, as in the Attach message
 
 
 @dataclass(slots=True)
 class Prepare:
-    """Have a template ready before a worker needs it."""
+    """Start the process from which a job's workers are forked, before the first worker is needed."""
 
     template: Template
 
 
 @dataclass(slots=True)
 class Spawn:
-    """Fork a worker under this PeerID, with the black box `slot`."""
+    """Fork a worker with this PeerID. `slot` is the index of the worker's shared-memory status record."""
 
     peer: PeerID
     slot: int
     template: Template | None = None
-    environment: str = ""  # the constraint of the runtime environment that it is for
+    environment: str = ""  # the scheduling constraint that names the worker's runtime environment
 
 
 @dataclass(slots=True)
@@ -117,28 +120,28 @@ class KillProcess:
 
 @dataclass(slots=True)
 class DropSegments:
-    """Close the node's descriptors of these segments; their pages go with the last mapping."""
+    """Close the node's file descriptors for these segments. The memory is freed once no process maps it."""
 
     segments: list[int]
 
 
 @dataclass(slots=True)
 class DropUnused:
-    """Drop the segments of these dead producers, whose program has exited, except those that hold shared objects."""
+    """Free the segments written by these dead processes of a finished job, except those that hold shared objects."""
 
     producers: list[PeerID]
 
 
 @dataclass(slots=True)
 class Exit:
-    """Leave the loop: this process has nothing left to do."""
+    """Exit the event loop, because this process has nothing left to do."""
 
 
 @dataclass(slots=True)
 class Show:
-    """Print a worker's output for the user, then call OutputInputs.shown with this: `node` waits for that.
+    """Print a worker's output, then pass this effect to OutputInputs.shown, because `node` awaits a confirmation.
 
-    `stream` is 1 (stdout) or 2 (stderr); `texts`: (label, text), see _core/output/screen.py.
+    `stream` is 1 (stdout) or 2 (stderr). `texts` contains (label, text) pairs; see _core/output/screen.py.
     """
 
     stream: int
@@ -149,7 +152,7 @@ class Show:
 
 @dataclass(slots=True)
 class ReadOutput:
-    """Resume reading a worker's `stream`, whose output has been shown. 0 means that no program will show it."""
+    """Resume reading a worker's `stream`, whose output has been shown. 0 means that no driver will show it."""
 
     worker: PeerID
     stream: int
@@ -157,7 +160,7 @@ class ReadOutput:
 
 @dataclass(slots=True)
 class FlushOutput:
-    """Read what these workers have written by now, send it, and then do `then`."""
+    """Forward all output that these workers have written so far, and afterwards send the message in `then`."""
 
     workers: list[PeerID]
     then: Send
@@ -165,21 +168,22 @@ class FlushOutput:
 
 @dataclass(slots=True)
 class Warn:
-    """Log a line for the user to act on: there is no caller to raise it to."""
+    """Log a warning about a problem that cannot be raised as an exception, because there is no caller."""
 
     text: str
 
 
 @dataclass(slots=True)
 class UnhandledError:
-    """A task of this process failed, and the program never retrieved the error: report it to the user."""
+    """Report a task error that user code in this process never retrieved."""
 
     function: str
     status: int
     value: Any
 
 
-Address = tuple[str, int]  # (numeric IP or host name, base port P): P control, P + 1 gossip, P + 2 bulk
+# (numeric IP or host name, base port P). Control messages use port P, gossip P + 1, and object data P + 2.
+Address = tuple[str, int]
 
 
 @dataclass(slots=True)
@@ -208,7 +212,7 @@ class Unsubscribe:
 class SendGossip:
     """Send one gossip message straight to a node's control socket; it may be lost.
 
-    `node` is b"" if only the address is known yet: a seed to join through.
+    `node` is b"" if only the address is known, as when this node joins through a seed address.
     """
 
     node: NodeID
@@ -271,7 +275,7 @@ class Redial:
 
 @dataclass(slots=True)
 class Relay:
-    """A frame from `source` on another node arrived for `to`, this node or a client of it."""
+    """Deliver a frame from `source` on another node to `to`, which is this node or one of its clients."""
 
     source: PeerID
     to: PeerID
@@ -280,7 +284,7 @@ class Relay:
 
 @dataclass(slots=True)
 class LinkEnded:
-    """The other side ended the link and began a new one. It took this node for dead, so this node does the same."""
+    """Treat `node` as dead, because it has declared this node dead and replaced their link with a new one."""
 
     node: NodeID
 
@@ -303,7 +307,7 @@ class HangUp:
 
 @dataclass(slots=True)
 class SendByNode:
-    """Driver: send `message` to a peer on another host by way of our own node, though there is a direct link."""
+    """In a driver, send `message` to a remote peer through the local node, even though a direct link exists."""
 
     to: PeerID
     message: Any
@@ -321,7 +325,7 @@ class FetchCopy:
 
 @dataclass(slots=True)
 class DropCopies:
-    """These copies are not needed any more; if `clean`, their pages may be written again at once."""
+    """Delete the local copies of these remote objects. If `clean`, their memory may be reused immediately."""
 
     oids: list[ObjectID]
     clean: bool

@@ -15,9 +15,10 @@ class HostCalls:
     """Callbacks into the runtime. The defaults describe an idle host without other members.
 
     Args:
-        pid: of the node's process.
+        pid: The PID of the node's process.
         python: The minor version that local workers run, such as "3.11". Code pickled by another is rejected.
-        black_box: reads the black box in a slot; None if no user code ever ran there.
+        black_box: Reads the shared-memory status record of the worker in a slot. Returns None if that worker has never
+            run user code.
         label: the name of the function that the worker in a slot runs or ran last.
         reserve, release: Reserve and free bytes of the store for inline values.
         segment_state: Returns a segment's Residency, or None if it is unknown; see _core/store/spilling.py.
@@ -25,14 +26,15 @@ class HostCalls:
         address: The address at which remote drivers can connect to this node, or None.
         announce: Gossips this node's load to all members: (load, now, urgent).
         members: describes all members for the status.
-        tables: how much is kept in each table of the process, for the status.
-        guests: {guest node that this node relays for: its load}. No other member receives that load.
+        tables: Returns the size of each internal table, for the node's status report.
+        guests: Returns the load of each remote client's node whose traffic this node relays, by node ID. No other
+            member receives those load reports.
         clock: The offset from the core's clock to Unix time.
         stacks: Reads the stacks of a local process, or of all for pid 0, and passes the rows to a callback.
         is_stopped: whether a process here is suspended, by its pid.
-        is_output_blocked: whether a worker cannot print, because its program has not been reading its output.
+        is_output_blocked: whether a worker cannot print, because its driver has not been reading its output.
         recorded: Returns the rows that workers have recorded, and the number omitted: (query, clock, now).
-        keep_metrics: Stores the metrics of a program that is exiting.
+        keep_metrics: Stores the metrics of a driver that is exiting.
     """
 
     pid: int = 0
@@ -56,7 +58,7 @@ class HostCalls:
     keep_metrics: Callable[[list[Any]], None] = lambda rows: None
 
     def executing(self, slot: int) -> Executing | None:
-        """Return what runs in a slot now."""
+        """Return the task that the worker in this slot is running, or None if the worker is idle."""
         box = self.black_box(slot)
         return None if box is None or box.over else box
 

@@ -20,7 +20,7 @@ def segment_key(location: Location) -> tuple[int, PeerID]:
 
 
 def split_arguments(args: StoredArguments) -> tuple[Location, int]:
-    """Return the location of a task's stored arguments, and the seq of their entry at the task's owner."""
+    """Return the location of a task's stored arguments, and their sequence number at the task's owner."""
     segment, nbytes, producer, seq = args
     return (segment, nbytes, producer), seq
 

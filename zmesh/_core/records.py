@@ -1,7 +1,7 @@
-"""The records that a client's state machines share: specs, entries, tasks and thieves. Plain data without logic.
+"""The plain data records that a client's state machines share: function specs, object entries, tasks and workers.
 
-A million queued tasks must fit in 700 MB, so a task with one result *is* that result's entry, and everything rare
-(dependencies, outputs, sharing) hangs on one slot that is None in the common case.
+A million queued tasks must fit in 700 MB. A task with one result therefore doubles as that result's entry, and each
+kind of rarely used state (dependencies, outputs, sharing) takes a single attribute that is usually None.
 """
 
 from collections import deque
@@ -46,7 +46,7 @@ BUNDLE_TASKS_MAX = 1000  # concurrent tasks in one placement group bundle
 
 @dataclass(slots=True)
 class Siblings:
-    """What the specs of one function with different options share: the latest run times of any of them."""
+    """The latest run time estimates of a function, shared by all specs that differ only in their options."""
 
     name: str  # the name of the first spec
     peak_s: float | None = None
@@ -54,7 +54,7 @@ class Siblings:
 
 
 class Spec:
-    """One function with one set of options, as a client calls it; sent to each thief once.
+    """A remote function together with one set of options. It is sent to each worker only once.
 
     `peak_s` is the decayed maximum of its run time in seconds, None before the first result. `defined` has the
     functions and classes of the script that travel with the function, by name.
@@ -130,12 +130,14 @@ class Spec:
         self.base: Spec | None = None  # the spec of which this one is a renamed copy
         self.fallbacks = list(fallbacks)  # shapes to try in order if no node can provide this one
         self.made_at = made_at  # file:line of its first call
-        self.stores = False  # it has returned a large result, so its call sites are worth recording
+        # Whether the function has returned a large result, which makes its call sites worth recording.
+        self.stores = False
         self.held = held  # entries of the refs that the function captured; each call holds them like arguments
         self.defined: dict[str, Any] = {}
         self.modules: list[str] = []  # the slow-to-import modules that the function refers to
         self.round_robin = RoundRobin(self) if SPREAD in shape else None
-        self.plain = num_returns == 1 and self.round_robin is None  # a call without inputs only needs to be queued
+        # If true, a call without dependencies takes the fast path, which only queues the task.
+        self.plain = num_returns == 1 and self.round_robin is None
         self.host = ""  # the node constraint, if SPREAD has bound this spec to a host
 
     @property
@@ -144,7 +146,7 @@ class Spec:
         return self.name if self.siblings is None else self.siblings.name
 
     def inherit_times(self) -> float | None:
-        """Assume the run times of its siblings until it has its own. Return `peak_s`."""
+        """Copy the run time estimates measured for the same function with other options, and return `peak_s`."""
         if self.siblings is not None:
             self.peak_s, self.least_s = self.siblings.peak_s, self.siblings.least_s
         return self.peak_s
@@ -181,7 +183,7 @@ class RoundRobin:
 
     def __init__(self, base: Spec) -> None:
         self.base = base
-        self.last = ""  # the constraint of the host that had the last call
+        self.last = ""  # the node constraint of the host that received the last call
         self.hosts: list[str] = []  # the sorted node constraints of the hosts that can run it
         self.totals: list[Shape] | None = None  # the member resources from which `hosts` was computed
         self.specs: dict[str, Spec] = {}  # {node constraint: the spec bound to that host}
@@ -193,7 +195,7 @@ class RoundRobin:
 
 
 class Specs(WeakValueDictionary[int, Spec]):
-    """The functions of a client that it may still call, or that a task has: {index: spec}."""
+    """A client's function specs by index. Each is kept while it can still be called or a task refers to it."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -206,7 +208,7 @@ class Specs(WeakValueDictionary[int, Spec]):
 
 
 class Copy:
-    """A local copy of a remote object. `source` is remote; `value` is the local location or the error."""
+    """A local copy of the remote object at `source`. `value` is the copy's location, or the transfer error."""
 
     __slots__ = ("oid", "source", "status", "users", "value", "waiters")
 
@@ -215,7 +217,7 @@ class Copy:
         self.source = source
         self.status = PENDING
         self.value: Any = None
-        self.users = 0  # tasks, entries and views
+        self.users = 0  # the number of tasks, entries and array views that use this copy
         self.waiters: list[Callable[[Copy], None]] = []
 
 
@@ -226,19 +228,19 @@ class Share:
 
     def __init__(self, oid: ObjectID | None = None) -> None:
         self.oid = oid  # set only if borrowed; an owned entry is identified by its seq and index
-        self.promoted = oid is not None  # whether it is registered with its home node
+        self.promoted = oid is not None  # whether the object is registered with its owner's node
         self.holds = 0  # this process's reference count at the home node
-        self.pins = 0  # live views in this process
-        self.readers: dict[PeerID, bool] = {}  # {thief: True} that kept the object after its task
+        self.pins = 0  # the number of live array views of the object in this process
+        self.readers: dict[PeerID, bool] = {}  # workers that still use the object after their task has finished
         self.inside: list[Entry] = []  # entries of refs inside the value, held until this one is freed
         self.copy: Copy | None = None  # the local copy, if the data is remote
-        self.clean = True  # no reader ever died: its segment may be written again
-        self.made_at = ""  # file:line of the call that made it, if it is large
-        self.sent = False  # a Fetch for it is under way
+        self.clean = True  # False once a reader has died, after which the object's segment must not be reused
+        self.made_at = ""  # file:line of the call that created the object; recorded only for large objects
+        self.sent = False  # whether the value has been requested with a Fetch message
 
 
 class Entry:
-    """One object this process holds a reference to: its own or a borrowed one."""
+    """This process's record of one object that it owns or has borrowed."""
 
     __slots__ = ("__weakref__", "index", "refs", "seq", "share", "status", "value", "waiter")
 
@@ -247,12 +249,13 @@ class Entry:
         self.index = index
         self.status = status
         self.value = value
-        self.refs = refs  # ObjectRefs in this process, tasks that need it, values that contain it
-        self.waiter: Any = None  # set while something waits for it; WAITED if something used to
+        # Counts the local ObjectRefs to the object, the tasks that need it, and the values that contain it.
+        self.refs = refs
+        self.waiter: Any = None  # the thread or future that waits for the value; WAITED after it has stopped waiting
         self.share: Share | None = None
 
     def need_share(self) -> Share:
-        """Return the entry's share, creating it if necessary."""
+        """Return the entry's Share record, creating it if necessary."""
         if self.share is None:
             self.share = Share()
         return self.share
@@ -277,7 +280,7 @@ class Inputs:
     deps: list[Entry] = field(default_factory=list)  # top-level refs, in the order of their placeholders
     held: list[Entry] = field(default_factory=list)  # nested refs, and the entry of large arguments
     missing: int = 0  # deps that are still PENDING
-    starved: int = 0  # how often a worker has failed to fetch them
+    starved: int = 0  # how often a worker has failed to fetch these inputs
     refs: Sequence[Any] = ()  # ObjectRefs that keep these entries alive until the task is submitted and counts them
 
 
@@ -312,7 +315,7 @@ class Task(Entry):
         self.attempt = 0
         self.state = QUEUED
         self.cancelled = False
-        self.thief: Thief | Actor | None = None  # the worker or actor that has it while it is LEASED
+        self.thief: Thief | Actor | None = None  # the worker or actor to which the task was sent, while LEASED
         self.inputs: Inputs | None = None
         self.outputs: list[Entry] | None = None  # set unless num_returns is 1; grows while a stream runs
         self.parent: TaskID | None = None  # the task that submitted it, in a worker
@@ -330,7 +333,10 @@ class Handle(Entry):
 
 
 class Creation(Task):
-    """The streaming task that runs an owned actor. It is leased while the actor lives; its one item means ready."""
+    """The streaming task that runs an owned actor.
+
+    The task stays LEASED while the actor lives. It yields a single item, which signals that the actor is ready.
+    """
 
     __slots__ = ("actor",)
 
@@ -382,26 +388,29 @@ class Actor:
         self.oid = oid
         self.name = name  # the class name
         self.called = ""  # the name given by the user; known only to the owner
-        self.ordered = ordered  # it runs one call at a time, so those of one caller start in order
+        self.ordered = ordered  # whether the actor runs one call at a time, in each caller's submission order
         self.creation = creation  # set only in the owner
         self.own: Handle | None = None  # the entry that counts its handles; set only in the owner
         self.version = 0 if creation is not None else -1  # see messages.ActorState
         self.peer: PeerID = b""  # its worker; empty unless it is known to be alive
         self.paused = False  # `peer` takes no more calls, because the actor is about to move
-        self.homeless: Any = None  # while a detached actor has no known home: the error to use if none is found
-        self.missed = False  # the local node has declared its worker's node dead, though its home may not have
-        self.failure: Any = None  # (status, value) that every call gets, once it is dead
-        self.queue: deque[MethodCall] = deque()  # to be sent, in order; resolved ones are skipped
-        self.sent: dict[int, MethodCall] = {}  # {seq: call} sent to `peer` and not answered, in order
+        # Set while the node that manages a detached actor is unknown. Calls fail with this error if no such node is
+        # found.
+        self.homeless: Any = None
+        # Whether the local node has declared the actor's node dead. The owner's node may still consider it alive.
+        self.missed = False
+        self.failure: Any = None  # the (status, value) with which all calls fail once the actor is dead
+        self.queue: deque[MethodCall] = deque()  # calls to send, in order; resolved calls are skipped
+        self.sent: dict[int, MethodCall] = {}  # unanswered calls sent to `peer`, by seq, in the order sent
         self.specs: dict[int, ref[Spec]] = {}  # the specs sent to `peer`, by index
-        self.how = ""  # how its most recent dead worker died, for error messages
+        self.how = ""  # how the actor's previous worker died, for error messages
         self.last = 0  # seq of this process's last call that started in that worker; 0 if unknown
         self.burst = 0.0  # level of the leaky bucket of recent calls, as of burst_s
         self.burst_s = 0.0
         self.gathering = False  # a timer is about to send what is queued
         self.is_deferring = False  # calls are being deferred, to be sent in one message
         self.open = 0  # calls without a result
-        self.handle: Entry | None = None  # held while there are open calls
+        self.handle: Entry | None = None  # keeps the actor alive while calls are pending
         self.shared = False  # state changes are reported to the home node
         self.retiring = False  # no handle is left
         self.kept: Handle | None = None  # an extra handle, held until the actor dies
@@ -409,7 +418,7 @@ class Actor:
 
 
 class Thief:
-    """A worker attached to this client, for one shape."""
+    """A client's record of a worker that takes its tasks of one resource shape."""
 
     __slots__ = (
         "accepts_renamed",
@@ -438,24 +447,26 @@ class Thief:
         self.epoch = epoch
         self.queue = queue
         self.credit_s = credit_s
-        self.leased: dict[int, Task] = {}  # {seq: task} sent and not answered, in the order sent
-        self.failures: dict[int, HostFailure] = {}  # {seq: the HostFailure sent ahead of that task's error}
-        self.load_s = 0.0  # expected seconds of work leased
+        self.leased: dict[int, Task] = {}  # unanswered tasks sent to the worker, by seq, in the order sent
+        # HostFailure messages by task seq. The worker sends each just before the task's error.
+        self.failures: dict[int, HostFailure] = {}
+        self.load_s = 0.0  # the estimated total run time of the tasks in `leased`
         self.round_trip_s: float | None = None  # the shortest measured; only for remote workers
-        self.sent_s: float | None = None  # when it was sent work while idle, until its first result
+        # When work was sent to this worker while it was idle. Cleared by the first result.
+        self.sent_s: float | None = None
         self.alone = False  # its current task must not be batched with others
-        self.paused = False  # gave work back: it gets nothing before its next Done
-        self.closing = False  # withdrew its steal, or died
+        self.paused = False  # the worker returned unstarted tasks, so it gets no more until its next Done message
+        self.closing = False  # the worker has withdrawn its request for work, or has died
         self.specs: dict[int, ref[Spec]] = {}  # the specs sent to this worker, by index
 
     @property
     def idle_thieves(self) -> "dict[PeerID, Thief]":
-        """The queue's table of idle workers, local or remote, in which this one belongs when idle."""
+        """The queue's table of idle local or idle remote workers, whichever applies to this worker."""
         return self.queue.idle_remote if self.is_remote else self.queue.idle
 
 
 class TaskQueue:
-    """Tasks of one shape that may start now, by priority, and the thieves attached for them."""
+    """The runnable tasks of one resource shape, by priority, and the workers assigned to run them."""
 
     __slots__ = (
         "avoid",
@@ -494,24 +505,28 @@ class TaskQueue:
     def __init__(self, key: ShapeKey, shape: Shape) -> None:
         self.key = key
         self.shape = shape
-        self.levels: dict[int, deque[Task]] = {}  # {priority: tasks}; cancelled ones stay until they come up
+        # Tasks by priority. A cancelled task is removed only when it reaches the front.
+        self.levels: dict[int, deque[Task]] = {}
         self.order: list[int] = []  # priorities, highest first
         self.count = 0  # tasks in state QUEUED in all levels
         self.thieves: dict[PeerID, Thief] = {}
         self.idle: dict[PeerID, Thief] = {}  # idle local workers, served last in, first out
         self.idle_remote: dict[PeerID, Thief] = {}  # idle remote workers, served after the local ones
-        self.blocked: dict[PeerID, bool] = {}  # {thief whose task waits for others: True}; nodes do not count these
+        # Workers whose task is waiting for other tasks. Nodes do not count them against the requested number of
+        # workers.
+        self.blocked: dict[PeerID, bool] = {}
         self.workers_max = 1 << 30  # how many workers of this shape can run at once; unlimited until known
         self.workers_max_totals: list[Shape] | None = None  # the member resources from which `workers_max` was computed
-        self.streak = 0  # results since it was last empty with all thieves idle, or since tasks were given back
+        # The number of results since the queue was last empty with all workers idle, or since a worker returned tasks.
+        self.streak = 0
         self.gathering = False  # a timer is about to send what is queued
-        self.last_batch: PeerID = b""  # the thief that was last sent several tasks at once
+        self.last_batch: PeerID = b""  # the worker that was last sent several tasks at once
         self.reported_workers = 0  # the number of workers requested in the last Demand
-        self.is_hidden = False  # the node is not told of it yet; see waiting_shapes.py
-        self.is_infeasible = False  # the node has refused its demand
+        self.is_hidden = False  # the queue is not reported to the node yet; see waiting_shapes.py
+        self.is_infeasible = False  # the node has replied that no node can provide these resources
         self.is_nested = False  # its tasks were submitted by tasks, so other tasks may compete for its workers
-        self.released_s = -inf  # when its demand was last lowered without the usual delay
-        self.is_bursty = False  # it needed its workers again right after that
+        self.released_s = -inf  # when idle workers were last released without the usual delay
+        self.is_bursty = False  # the queue needed workers again right after such an early release
         self.avoid: list[NodeID] = []  # hosts that may run none of the next tasks, as of the last Demand
         self.reported_depth = 0
         self.reported_priority = 0
@@ -525,13 +540,13 @@ class TaskQueue:
         self.spec: Spec | None = None  # the spec of the last task pushed, which identifies the job
 
 
-# Grace periods for a finished program's workers to exit: for those that are running a task, and for the others.
+# Grace periods for a finished job's workers to exit: for those that are running a task, and for the others.
 TASKS_END_S, END_S = 0.5, 5.0
 
 
 @dataclass(slots=True)
 class Executing:
-    """The task in a worker's black box (memory shared with its node): the running one, or the last if `over`."""
+    """The task in a worker's shared-memory status record. It is still running unless `over` is set."""
 
     owner: PeerID
     seq: int
@@ -549,7 +564,7 @@ class ClientKind(StrEnum):
     DRIVER = "driver"
     WORKER = "worker"
     OBSERVER = "observer"  # only reads the status
-    OWNER = "owner"  # a worker that owns detached actors, and counts as a program of its own
+    OWNER = "owner"  # a worker that owns detached actors, and counts as a job of its own
 
 
 @dataclass(slots=True)
@@ -579,10 +594,11 @@ class Limits:
     worker_idle_s: float = 30.0  # an idle worker ends after this time
     surplus_s: float = 2.0  # how long a client keeps idle workers, so that its next call costs only two messages
     slice_s: float = 0.05  # the minimum time that a worker stays with a client before another job may take it
-    fresh_s: float = 0.005  # the same for an idle worker, so that its client has time to send it work
+    fresh_s: float = 0.005  # like slice_s, but for an idle worker, so that its client has time to send it work
     workers_max: int = 512
-    zero_cpu_workers_max: int = 64  # attached for shapes without resources
-    starting_extra: int = 8  # workers of one kind that start at once, beyond one per CPU; more would starve the node
+    zero_cpu_workers_max: int = 64  # the limit on workers for tasks that request no resources
+    # How many workers of one kind may start at once, in addition to one per CPU. More would starve the node process.
+    starting_extra: int = 8
     start_failures_max: int = 3
     start_pause_s: float = 1.0
     preload: Sequence[str] = ()  # modules that all workers have imported when they start

@@ -1,6 +1,6 @@
 """Rendezvous hashing: each key gives its own order of the candidates, and every process computes the same one.
 
-Source: Thaler and Ravishankar, IEEE/ACM ToN 1998. Of n candidates, one that comes or goes moves 1/n of the keys.
+Source: Thaler and Ravishankar, IEEE/ACM ToN 1998. Adding or removing one of n candidates moves 1/n of the keys.
 """
 
 _MASK = (1 << 64) - 1

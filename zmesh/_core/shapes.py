@@ -7,17 +7,19 @@ from zmesh._wire.ids import NodeID
 from zmesh._wire.messages import Shape
 
 # "CPU@<group>:<index>" names the CPUs of one bundle, and "CPU@<group>" those of all the group's bundles on a node.
-BUNDLE = "bundle"  # a pseudo-resource that every task of a group requests, so that even one without resources is placed
+# A pseudo-resource that every task of a placement group requests, so that even a task that needs no resources is placed
+# in a bundle.
+BUNDLE = "bundle"
 GROUP_ID_BYTES = 16  # the NodeID of the coordinator, followed by 8 random bytes
 
 
 def environment_of(shape: Shape) -> str:
-    """Return a shape's runtime environment constraint, or "" if it has none."""
+    """Return a resource shape's runtime environment constraint, or "" if it has none."""
     return next((name for name in shape if name.startswith(ENVIRONMENT)), "")
 
 
 def host_of(shape: Shape) -> NodeID:
-    """Return the node to which a shape is pinned, or b"" if there is none."""
+    """Return the node to which a resource shape is pinned, or b"" if there is none."""
     for name in shape:
         if name.startswith(NODE):
             try:
@@ -28,13 +30,13 @@ def host_of(shape: Shape) -> NodeID:
 
 
 def add_to(target: Shape, shape: Shape, times: int = 1) -> None:
-    """Add the amounts of `shape` to `target`, any number of times."""
+    """Add the resource amounts in `shape`, multiplied by `times`, to `target`."""
     for name, amount in shape.items():
         target[name] = target.get(name, 0) + times * amount
 
 
 def without_environment(shape: Shape) -> Shape:
-    """Return what a node must provide for a shape: its nonzero amounts, except the runtime environment."""
+    """Return the resources that a node must provide: the nonzero amounts, without the runtime environment."""
     return {name: amount for name, amount in shape.items() if amount and not name.startswith(ENVIRONMENT)}
 
 
@@ -44,7 +46,7 @@ def in_group(name: str) -> bool:
 
 
 def group_of(shape: Shape) -> bytes:
-    """Return the ID of the placement group that a shape targets, or b"" if there is none."""
+    """Return the ID of the placement group that a resource shape targets, or b"" if there is none."""
     for name in shape:
         if in_group(name):
             try:
@@ -58,7 +60,7 @@ def group_of(shape: Shape) -> bytes:
 
 
 def without_labels(shape: Shape) -> Shape:
-    """Return what a bundle reserves. Its constraints on labels only guide the coordinator's choice of a node."""
+    """Return the resources that a bundle reserves, without its label constraints, which only guide placement."""
     return {name: amount for name, amount in shape.items() if not (amount == 1 and is_label(str(name)))}
 
 
@@ -79,7 +81,7 @@ def is_bundle(shape: Any) -> bool:
 
 
 def outside_group(shape: Shape) -> Shape:
-    """Return a shape with plain resource names instead of those of its placement group."""
+    """Return a resource shape with plain resource names instead of those of its placement group."""
     bases = {name.partition("@")[0] if in_group(name) else name: amount for name, amount in shape.items()}
     return {base: amount for base, amount in bases.items() if base != BUNDLE}
 
@@ -93,5 +95,5 @@ ShapeKey = tuple[tuple[str, int], ...]
 
 
 def shape_key(shape: Shape) -> ShapeKey:
-    """Return the shape as a key: sorted, without zeros."""
+    """Return a resource shape as a hashable key, sorted and without zero amounts."""
     return tuple(sorted((name, amount) for name, amount in shape.items() if amount))

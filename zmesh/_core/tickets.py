@@ -25,8 +25,8 @@ class Tickets:
         self._effects = effects
         self._requests = 0
         self._failure: Failure | None = None  # the error for all requests once the local node is gone
-        self._tickets: dict[int, Entry] = {}  # {request: entry that resolves with the answer}
-        # {request: (nodes that have not answered, what to do when they have)}
+        self._tickets: dict[int, Entry] = {}  # futures for the pending replies, by request number
+        # For each request to several nodes: the nodes that have yet to reply, and the callback to run when all have.
         self._rounds: dict[int, tuple[dict[PeerID, bool], Callable[[], None]]] = {}
 
     def number(self) -> int:
@@ -37,7 +37,7 @@ class Tickets:
     # Requests to one node.
 
     def ask(self) -> Entry:
-        """Return a ticket for a request that the caller sends; its seq is the number of the request."""
+        """Return a future for the reply to a request that the caller will send. Its `seq` is the request number."""
         request = self.number()
         ticket = self._tickets[request] = Entry(request)
         if self._failure is not None:
@@ -45,11 +45,11 @@ class Tickets:
         return ticket
 
     def of(self, request: int) -> Entry:
-        """Return the ticket of a pending request, or a failed ticket if the local node is gone."""
+        """Return the future of a pending request, or a failed future if the local node is gone."""
         return self._tickets[request] if self._failure is None else self.ask()
 
     def answered(self, request: int, status: int, value: Any) -> None:
-        """A node answered. Nothing happens if the answer is not awaited any longer."""
+        """Resolve a request's future with a node's reply, unless the request is no longer pending."""
         ticket = self._tickets.pop(request, None)
         if ticket is not None:
             self.resolve(ticket, status, value)
@@ -88,7 +88,7 @@ class Tickets:
                 self.node_answered(request, peer)
 
     def lose(self, failure: Failure) -> list[Entry]:
-        """Fail all pending and future requests, because the local node is gone. Return the failed tickets."""
+        """Fail all pending and later requests, because the local node is gone. Return the futures that failed."""
         self._failure = failure
         tickets, self._tickets = list(self._tickets.values()), {}
         rounds, self._rounds = list(self._rounds.values()), {}
@@ -100,7 +100,7 @@ class Tickets:
 
     @property
     def idle(self) -> bool:
-        """Whether no answer is awaited."""
+        """Whether no request is waiting for a reply."""
         return not self._tickets and not self._rounds
 
     def check(self) -> None:

@@ -16,8 +16,9 @@ class Timers:
 
     def __init__(self) -> None:
         self.soonest_s = inf
-        self._heap: list[tuple[float, int]] = []  # (deadline, token); cancelled ones stay until they come up
-        self._live: dict[int, Callable[[float], None]] = {}  # {token: what to call}
+        # A heap of (deadline, token). A cancelled timer is removed only when it reaches the top.
+        self._heap: list[tuple[float, int]] = []
+        self._live: dict[int, Callable[[float], None]] = {}  # callbacks of the active timers, by token
         self._tokens = count(1)
 
     def set(self, deadline_s: float, fire: Callable[[float], None]) -> int:
@@ -48,7 +49,7 @@ class Timers:
         return None
 
     def tick(self, now: float) -> None:
-        """Fire every timer due at `now`, including those that firing sets."""
+        """Fire every timer that is due at `now`, including timers set by the callbacks themselves."""
         while (deadline := self.next_deadline()) is not None and deadline <= now:
             _, token = heapq.heappop(self._heap)
             self._live.pop(token)(now)
