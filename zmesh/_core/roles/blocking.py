@@ -7,9 +7,10 @@ from zmesh._core.tasks.victim import Victim
 from zmesh._core.timers import Timers
 
 BLOCK_AFTER_S = 0.002  # a longer wait releases the CPU; a shorter one is not worth the Blocked and Unblocked messages
-# The same for a task that only calls actors. More workers would slow the calls down, and so make more tasks wait.
+# The delay before releasing the CPU of a task that only calls actors. It is longer because more workers would slow the
+# calls down, and so make more tasks wait.
 CALL_WAIT_S = 0.01
-POLLING_S = 0.05  # after a wait has timed out, the next one may follow within this time
+POLLING_S = 0.05  # the CPU stays released this long after a wait times out, in case the task is polling
 
 
 class Blocking:
@@ -52,7 +53,10 @@ class Blocking:
         self._thief.block()
 
     def timed_out(self, now: float) -> None:
-        """A wait has timed out. The task may be polling for others that need its CPU, so it stays blocked briefly."""
+        """Handle a wait that has timed out.
+
+        The task may be polling for child tasks that need its CPU, so the CPU stays released briefly.
+        """
         if self._lacks_workers():
             self.polling_timer = self._timers.set(now + POLLING_S, lambda then: self.end())
         else:

@@ -1,4 +1,4 @@
-"""The core of a client, a process that submits tasks. Connects the components that drivers and workers share.
+"""The state machine of a client, a process that submits tasks. Connects the components that drivers and workers share.
 
 The runtime calls the core under one lock, and performs the effects before it releases the lock. It calls a component
 directly if an operation involves only that one. This module only dispatches messages and events to the components.
@@ -239,7 +239,7 @@ class ClientCore:
         return spec
 
     def rename_spec(self, base: Spec, name: str, made_at: str) -> Spec:
-        """Register a copy of a spec under another name."""
+        """Register a copy of a function's spec under another name."""
         spec = base.renamed(self.specs.next_index, short_name(name), made_at)
         self.specs.add(spec)
         return spec
@@ -251,7 +251,7 @@ class ClientCore:
         return ticket
 
     def fetch(self, entry: Entry) -> None:
-        """Request the value of an entry that a thread is waiting for, if it is borrowed."""
+        """Request the value of an object that a thread is waiting for, if another process owns it."""
         self.references.fetch(entry)
         if self.lost is not None:
             self._fail_pending_requests(self.lost)
@@ -268,7 +268,7 @@ class ClientCore:
         handle(getattr(self, part) if part else self, peer, message, now)
 
     def node_lost(self, text: str, now: float) -> None:
-        """The node is gone: everything unresolved fails, as its workers died with it."""
+        """Fail all unfinished work after the local node has died, because its workers died with it."""
         if self.lost is not None:
             return
         self.lost = ("NodeDiedError", text, {})
@@ -343,7 +343,10 @@ class ClientCore:
             self.tasks.entry_resolved(entry, now)
 
     def _cancel_object(self, peer: PeerID, message: CancelObject, now: float) -> None:
-        """Another process cancels a task or call of ours. `force` never kills an actor."""
+        """Cancel one of this client's tasks or actor calls at another process's request.
+
+        `force` never kills an actor.
+        """
         del peer
         entry = self.references.find(message.object)
         task = None if entry is None else self.tasks.producer_of(entry)
@@ -389,15 +392,15 @@ class ClientCore:
         self.lineage.record(task, results)
 
     def entry_freed(self, entry: Entry, value: Any) -> None:
-        """Drop the lineage that only a released entry needed."""
+        """Drop the lineage records that were kept only for an object that has now been released."""
         self.lineage.freed(entry, value)
 
     def handle_released(self, oid: ObjectID, *, own: bool) -> None:
-        """Retire or forget an actor, if that is what the ID refers to."""
+        """If the released ID is an actor handle, stop the actor or drop this client's record of it."""
         self.actors.no_handles(oid, own=own)
 
     def failure_dropped(self, entry: Entry) -> None:
-        """Report a task's error if the program has not retrieved it."""
+        """Report a task's error if user code has not retrieved it."""
         self.tasks.unhandled.dropped(entry)
 
     def check(self) -> None:

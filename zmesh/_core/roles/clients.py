@@ -36,7 +36,7 @@ class Clients:
     ) -> None:
         self.local: dict[PeerID, Client] = {}
         self.dead_elsewhere: dict[PeerID, bool] = {}
-        self._remote_configs: dict[PeerID, dict[str, Any]] = {}  # {remote job: the configuration of its workers here}
+        self._remote_configs: dict[PeerID, dict[str, Any]] = {}  # worker configuration of each remote job
         self.others_lack_files = False  # see MembersChanged
         self._node = node
         self._host = host
@@ -64,17 +64,17 @@ class Clients:
         return self.local[peer].pid if peer in self.local else 0
 
     def config_of(self, job: PeerID) -> dict[str, Any]:
-        """Return the configuration that a program's workers inherit."""
+        """Return the configuration that a job's workers inherit."""
         return self.local[job].config if job in self.local else self._remote_configs.get(job, {})
 
     # Changes.
 
     def set_config(self, job: PeerID, config: dict[str, Any]) -> None:
-        """Store the configuration of a remote program that has workers here."""
+        """Store the configuration of a remote job that has workers here."""
         self._remote_configs[job] = config
 
     def job_ended(self, job: PeerID) -> None:
-        """Drop the stored configuration of a program that has exited."""
+        """Drop the stored configuration of a job that has ended."""
         self._remote_configs.pop(job, None)
 
     def greet(self, peer: PeerID, message: Hello, worker: Worker | None, now: float) -> bool:
@@ -84,7 +84,7 @@ class Clients:
             self._effects.append(Send(peer, self._members()))
         if self._leaves_s is not None and not refused:
             self._effects.append(Send(peer, HostLeaves(max(0.0, self._leaves_s - now))))
-        # Welcome comes last, because the program proceeds as soon as it arrives.
+        # Welcome comes last, because the client proceeds as soon as it arrives.
         welcome = Welcome(self._node, self._host.pid, dict(self._resources.total), refused)
         self._effects.append(Send(peer, welcome))
         if refused:
@@ -113,10 +113,10 @@ class Clients:
         return ""
 
     def become_owner(self, worker: Worker, config: dict[str, Any]) -> None:
-        """Make a worker a job of its own, so that the detached actors that it owns outlive the original program."""
+        """Make a worker a job of its own, so that the detached actors that it owns outlive the original job."""
         self.local[worker.peer] = Client(ClientKind.OWNER, worker.pid, dict(config or self.config_of(worker.job)))
         worker.job = worker.victim = worker.peer
-        # Stop waiting for the original program to print its output, because that program may exit.
+        # Stop waiting for the original driver to print this worker's output, because that driver may exit.
         self._effects.append(ReadOutput(worker.peer, 0))
 
     def host_leaves(self, seconds: float, now: float) -> None:

@@ -1,4 +1,4 @@
-"""A node's control of worker processes: which are killed, and how they exit with their program."""
+"""Kills a node's worker processes when needed, and stops them when their job ends."""
 
 from collections.abc import Callable
 from typing import Any
@@ -34,9 +34,9 @@ class JobWorkers:
         self._clients = clients
         self._matchmaking = matchmaking
         self._memory_monitor = memory_monitor
-        # {live job: its exited workers, whose segments may still hold objects}
+        # The exited workers of each live job. Their shared-memory segments may still hold objects.
         self._ended: dict[PeerID, list[PeerID]] = {}
-        self._ending: dict[PeerID, int] = {}  # {job that is waiting for its workers to exit: ID of its EndJob request}
+        self._ending: dict[PeerID, int] = {}  # EndJob request ID of each job that is waiting for its workers to exit
         self.client_handlers: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
             WorkerFree: self._free,
             Blocked: self._blocked,
@@ -52,8 +52,8 @@ class JobWorkers:
         if worker is not None:
             self._matchmaking.free(worker, message.epoch, now)
             job_ended = worker.job in self._ending or (worker.job and not self._clients.alive(worker.job))
-            if worker.state is IDLE and job_ended:  # it may have been detaching when its program ended
-                self._matchmaking.stop(worker, over=True)  # the node keeps the objects that it shared
+            if worker.state is IDLE and job_ended:  # the worker may have been detaching when its job ended
+                self._matchmaking.stop(worker, over=True)  # the node keeps the objects that the worker shared
 
     def _blocked(self, peer: PeerID, message: Blocked, now: float) -> None:
         del message
@@ -74,7 +74,7 @@ class JobWorkers:
         box = self._host.executing(worker.slot) if worker is not None else None
         if worker is None or box is None or (box.owner, box.seq, box.attempt) != (peer, message.seq, message.attempt):
             return
-        if worker.victim == peer:  # otherwise it owns detached actors, and outlives its creator
+        if worker.victim == peer:  # otherwise the worker owns detached actors, and outlives its creator
             worker.reason = message.reason
             self._effects.append(KillProcess(worker.peer))
 
@@ -119,21 +119,21 @@ class JobWorkers:
             if is_idle and (others_wait or _holds_memory(worker, inspect)):
                 matchmaking.stop(worker)
 
-    # Program shutdown.
+    # Job shutdown.
 
     def _end_job(self, peer: PeerID, message: EndJob, now: float) -> None:
-        """Stop the workers of a program that is shutting down. It waits for an Ack, sent once they have exited."""
+        """Stop the workers of a job that is shutting down. The driver waits for an Ack, sent once they have exited."""
         self._ending[peer] = message.request
         workers = self._workers_of(peer)
         for client in (peer, *(worker.peer for worker in workers if worker.state is not SERVING)):
-            self._matchmaking.client_gone(client)  # it gets no further workers
+            self._matchmaking.client_gone(client)  # assign no further workers to this client
         self._effects += [Send(worker.peer, Stop(over=True)) for worker in workers]
         self._timers.set(now + TASKS_END_S, lambda then: self._kill_late(peer, actors=False))
         self._timers.set(now + END_S, lambda then: self._kill_late(peer, actors=True))
         self._ack_if_done(peer)
 
     def _kill_late(self, job: PeerID, *, actors: bool) -> None:
-        """Kill an exiting program's workers that still run tasks or, with `actors`, all of its remaining workers."""
+        """Kill an ending job's workers that still run tasks or, with `actors`, all of its remaining workers."""
         if job in self._ending:
             late = [worker for worker in self._workers_of(job) if actors or self._runs_task(worker)]
             for worker in late:
@@ -147,20 +147,20 @@ class JobWorkers:
         return worker.state is not SERVING and self._host.executing(worker.slot) is not None
 
     def _workers_of(self, job: PeerID) -> list[Worker]:
-        """Return the workers that have run something for a program."""
+        """Return the workers that have run tasks or actors for a job."""
         return [worker for worker in self._matchmaking.workers.values() if worker.job == job and worker.epoch]
 
     def _ack_if_done(self, job: PeerID) -> None:
-        """Acknowledge a program's EndJob if all of its workers have exited."""
+        """Acknowledge a driver's EndJob if all of its workers have exited."""
         if job in self._ending and not self._workers_of(job):
             self._effects.append(Send(job, Ack(self._ending.pop(job))))
 
     def is_ending(self, job: PeerID) -> bool:
-        """Whether a program is shutting down and waiting for its workers to exit."""
+        """Whether a job is shutting down and waiting for its workers to exit."""
         return job in self._ending
 
     def worker_ended(self, worker: Worker) -> None:
-        """Handle a worker's exit. Its segments are kept as long as its program is alive."""
+        """Handle a worker's exit. Its shared-memory segments are kept as long as its job is alive."""
         if worker.job and self._clients.alive(worker.job):
             ended = self._ended.setdefault(worker.job, [])
             ended[:] = [*filter(self._host.has_segments, ended), worker.peer]
@@ -169,7 +169,7 @@ class JobWorkers:
         self._ack_if_done(worker.job)
 
     def job_ended(self, job: PeerID) -> None:
-        """Stop the workers of an exited local or remote program, and free their objects unless they are shared."""
+        """Stop the workers of a finished local or remote job, and free their objects unless they are shared."""
         self._clients.job_ended(job)
         self._ending.pop(job, None)
         ended = self._ended.pop(job, [])

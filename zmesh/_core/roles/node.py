@@ -1,4 +1,7 @@
-"""The core of a node. Connects resources, scheduling, objects, copies and leases, and notifies them of deaths.
+"""The state machine of a node.
+
+It connects the components for resources, scheduling, objects, copies and leases, and notifies them when a process or
+member dies.
 
 Every input carries the current time, and the outputs are effects: messages to send, processes to fork or kill, segments
 to drop. The runtime calls a component directly if an operation involves only that one.
@@ -84,7 +87,8 @@ class NodeCore:
 
     Args:
         node: This node's ID.
-        total: Its resources, in units of 1/10,000. Empty for a guest, which runs and stores nothing for others.
+        total: Its resources, in units of 1/10,000. Empty for a remote client's node, which runs and stores nothing for
+            others.
         rng: The only source of randomness.
         host: The queries that the core can make to the runtime.
     """
@@ -365,7 +369,7 @@ class NodeCore:
     # Client exits.
 
     def worker_ended(self, peer: PeerID, status: int, now: float, tail: str, reason: str) -> None:
-        """Handle a reaped worker. Its black box must not have been reused or cleared yet.
+        """Handle a reaped worker. Its shared-memory status record must not have been reused or cleared yet.
 
         Args:
             status: The status from waitpid.
@@ -435,7 +439,8 @@ class NodeCore:
             lent.append(worker.peer)
         for worker in self.matchmaking.workers.values():
             if worker.state is not SERVING and worker.victim != peer and worker.victims.pop(peer, False):
-                # It served that client earlier, and may be holding the references in a result until it gets Taken.
+                # The worker served the dead client earlier. It may still hold the references inside a result, waiting
+                # for a Taken message that will never come.
                 self._effects.append(Send(worker.peer, Detach(peer, 0, dead=True)))
                 lent.append(worker.peer)
         self.directory.owner_died(peer)
@@ -448,8 +453,8 @@ class NodeCore:
         """Release the references that a dead client held.
 
         The client's values may contain references to remote objects, and its messages to their home nodes may have been
-        lost with it. So this node first takes holds on those objects itself. The home nodes learn of the release from
-        this node, over the same FIFO link, so the holds arrive before it.
+        lost with it. So this node first takes references to those objects itself. The home nodes learn of the release
+        from this node, over the same FIFO link, so the new references are counted before the release arrives.
         """
         if peer[:NODE_ID_BYTES] == self.node:
             self.remote_references.vouch(self.directory.contained_in(peer))
@@ -481,7 +486,7 @@ class NodeCore:
         foreign = python if self.host.is_foreign(python) else ""
         if node != self.node and self.remote_nodes.up(node, total, foreign=foreign):
             if self.links.came_back(node):
-                # It may not know that we declared it dead. Any message reveals the link's new epoch.
+                # The member may not know that we declared it dead. Any message reveals the link's new epoch.
                 self._effects.append(Send(node_peer(node), WatchPeers([])))
                 self.actors.names.met(now)
             self.dead_holders.node_came_back(node)
@@ -489,7 +494,9 @@ class NodeCore:
             self.actors.names.members_changed(now)
             self.clients.members_changed(now)
             self.groups.coordinator.retry_waiting(now)
-            self.pools.publish_summaries()  # now, or the member could fail tasks as infeasible that a pool can run
+            # Announce the pools immediately. Otherwise the new member could fail tasks as infeasible even though a pool
+            # could start a host for them.
+            self.pools.publish_summaries()
 
     def member_down(self, node: NodeID, why: str, now: float) -> None:
         """Handle a member that has died or left: close its link, and treat its clients as dead."""
@@ -505,7 +512,10 @@ class NodeCore:
         self._restart_link(node, f"this host {why}", now)
 
     def _restart_link(self, node: NodeID, why: str, now: float) -> None:
-        """Treat a member as dead and back again, so that its work moves or fails and a new link keeps trying."""
+        """Treat a member as if it had died and rejoined.
+
+        Its work is then retried elsewhere or fails, and a new link keeps trying to connect.
+        """
         total, python = self.remote_nodes.totals[node], self.remote_nodes.foreign.get(node, "")
         text = f"node {node.hex()} is alive, but {why}: check the firewall"
         self._effects.append(Warn(text))
@@ -514,7 +524,7 @@ class NodeCore:
         self.member_up(node, total, now, python)
 
     def traffic_stalled(self, node: NodeID, now: float) -> None:
-        """Messages or objects do not get through to or from a member, although it is alive and connected."""
+        """Warn that messages or objects are not getting through to or from a live, connected member."""
         why = f"{NO_TRAFFIC} {self._address_of(node)}: check the MTU, firewall and load"
         if self.status.note_stall(why, now):
             self._effects.append(Warn(why))
@@ -532,7 +542,8 @@ class NodeCore:
         """Handle a member's gossiped load, including the connectivity problems that it reports."""
         if self.node in load.get("unreachable", ()) and self.detours.is_new_complaint(node, now):
             self._restart_link(node, f"it cannot connect to {self._address_of(self.node)}", now)
-        if load.get("problem", "").startswith(NO_TRAFFIC):  # a program prints equal notices once
+        # Repeating is harmless: a driver prints identical notices only once.
+        if load.get("problem", "").startswith(NO_TRAFFIC):
             self._notify_programs(f"on node {node.hex()}, {load['problem']}")
         self.remote_work.load_changed(node, load, now)
 
@@ -554,7 +565,8 @@ class NodeCore:
         self.groups.node_gone(node, now)
         self.directory.node_died(node)
         holders = self.directory.holders_on(node)
-        if node_peer(node) in holders:  # the node's own holds, for references inside values that died with it
+        # The dead node itself held references, on behalf of values that were lost with it.
+        if node_peer(node) in holders:
             holders.remove(node_peer(node))
             self.directory.holder_died(node_peer(node))
         self.dead_holders.node_died(node, borrowers, holders)
@@ -581,7 +593,7 @@ class NodeCore:
         self.matchmaking.match(now)
 
     def _peers_gone(self, node: NodeID, message: PeersGone, now: float) -> None:
-        """Clients of that member are dead, and every process that borrowed from them has handled that."""
+        """Release the references of a member's dead clients, now that all their borrowers have handled the deaths."""
         del node
         for peer in self.remote_nodes.forget(message.peers):
             if not self.clients.dead_elsewhere.pop(peer, False):
@@ -593,15 +605,15 @@ class NodeCore:
     # The interface SchedulingContext.
 
     def job_config(self, job: PeerID) -> dict[str, Any]:
-        """Return the configuration that a program's workers inherit."""
+        """Return the configuration that a job's workers inherit."""
         return self.clients.config_of(job)
 
     def pool_for_shape(self, shape: Shape) -> str | None:
-        """Return the name of a pool that could start a host for a shape that no other member can run."""
+        """Return the name of a pool that could start a host for resources that no other member has."""
         return None if self.remote_nodes.can_run(shape) else self.pools.could_serve(shape) or None
 
     def round_finished(self, now: float) -> None:
-        """Watch the clients that have demands, and exchange work with other nodes."""
+        """After a scheduling round, monitor the clients that want workers, and exchange work with other nodes."""
         self.stalled_programs.watch(now)
         self.remote_work.matched(now)
 
@@ -636,7 +648,7 @@ class NodeCore:
     def _name_lost(self, namespace: str, name: str, what: ObjectID) -> None:
         """Handle an actor or group whose name was reassigned while this node was considered dead.
 
-        A detached one could never be looked up again, so it is stopped.
+        A detached actor or group could never be looked up again, so it is stopped.
         """
         if namespace == GROUPS:
             self._timers.set(0.0, lambda now: self.groups.coordinator.name_lost(what, now))
@@ -654,7 +666,7 @@ class NodeCore:
             self.evacuation.copied(oid, error)
 
     def _watched(self, with_idle: bool) -> dict[PeerID, int]:
-        """Return {client: pid} of those that may have tasks or calls, and optionally of idle workers."""
+        """Return the pid of each client that may have tasks or calls. `with_idle` includes idle workers."""
         workers, executes = self.matchmaking.workers, self.matchmaking.executes
         return {
             peer: client.pid
@@ -663,7 +675,7 @@ class NodeCore:
         }
 
     def segments_in_use(self) -> list[int]:
-        """Return the segments that store shared objects."""
+        """Return the shared-memory segments that store shared objects."""
         return [*self.directory.segments_in_use(), *self.kept_segments]
 
     def check(self) -> None:

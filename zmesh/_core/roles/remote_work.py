@@ -1,4 +1,4 @@
-"""The work that a node exchanges with others after each scheduling round, and what it announces to them."""
+"""Shares work with other nodes after each scheduling round, and announces this node's unmet demand."""
 
 from collections.abc import Callable
 from typing import Any
@@ -54,7 +54,8 @@ class RemoteWork:
         self._offered_links = offered_links
         self._groups = groups
         self._status = status
-        self._announced: dict[tuple[PeerID, ShapeKey], bool] = {}  # each (job, shape) of the last announced backlog
+        # The set of (job, resource shape) pairs in the last announced backlog.
+        self._announced: dict[tuple[PeerID, ShapeKey], bool] = {}
         self.draining = False
         self._saving: dict[PeerID, bool] = {}  # the set of local actors that have not yet sent StateSaved
         self.node_handlers: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
@@ -109,7 +110,7 @@ class RemoteWork:
             self._matchmaking.match(now)
 
     def matched(self, now: float) -> None:
-        """After a round of matching, lease unmet demand to other nodes and offer them the spare resources."""
+        """After a scheduling round, let other nodes serve the unmet demand, and offer them the spare resources."""
         if not self._remote_nodes.totals:
             return
         self._node_leases.lend()
@@ -118,7 +119,8 @@ class RemoteWork:
                 self._offers.reply_to_lease(demand)
         self._offer(now)
         backlog = {(demand.job, demand.key): True for demand in self._matchmaking.own() if demand.overflow > 0}
-        # The end of a backlog is as urgent as its start: until others hear of it, it takes up one of their offers.
+        # Announce the end of a backlog as urgently as its start. Until other nodes learn of the end, each wastes one of
+        # its few resource offers on this node.
         if not backlog.keys() <= self._announced.keys() or (self._announced and not backlog):
             self._announced = backlog
             self._host.announce(self._status.load(), now, True)

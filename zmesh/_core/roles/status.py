@@ -36,22 +36,23 @@ from zmesh._wire.messages.actors import SUPERVISORS
 from zmesh._wire.messages.nodes import HostAvoided
 from zmesh._wire.messages.waiting import AskBooked, Booked
 
-BACKLOG_SHAPES_MAX = 16  # shapes in a gossiped backlog
-WORK_MAX_S = 1e8  # cap on the reported seconds of work per shape
-WORK_SHAPES_MAX = 4  # shapes of queued work that are gossiped for the autoscaler
+BACKLOG_SHAPES_MAX = 16  # resource shapes in a gossiped backlog
+WORK_MAX_S = 1e8  # cap on the reported seconds of work per resource shape
+WORK_SHAPES_MAX = 4  # resource shapes of queued work that are gossiped for the autoscaler
 REPLACED = "_"  # namespace prefix of replaceable actors, whose work continues elsewhere if this node leaves
 PROBLEM_BYTES_MAX = 200
 UNREACHABLE_MAX = 16
 NO_TRAFFIC = "no data is exchanged with"
-STALL_SHOWN_S = 10.0  # a stall is reported again within this time if it lasts
-# How long an unreachable member is gossiped; below GIVE_UP_S of detours.py, so that it sees only one report.
+STALL_SHOWN_S = 10.0  # how long a traffic stall stays in the status; a lasting stall is reported again sooner
+# How long a member is gossiped as unreachable. This is below GIVE_UP_S in detours.py, so that the member treats the
+# repeats as one report.
 UNREACHABLE_S = 15.0
 NAMES_MAX = 8  # detached actors or groups that a shutdown warning names
 
 
 @dataclass(slots=True)
 class QueuedWork:
-    """The queued tasks of one shape."""
+    """The queued tasks of one resource shape."""
 
     needs: Shape
     tasks: int = 0
@@ -102,7 +103,7 @@ class NodeStatus:
         self._has_pools = has_pools
         self._accepts_work = accepts_work
         self._timers = timers
-        self._avoided = ""  # why a program has lately avoided this node
+        self._avoided = ""  # why a client has recently stopped sending tasks to this node
         self._avoided_timer = 0
         self._unreachable: dict[NodeID, str] = {}
         self._stall, self._stall_timer = "", 0
@@ -124,7 +125,7 @@ class NodeStatus:
             self._avoided_timer = self._timers.set(now + seconds, lambda then: self._set_avoided("", 0.0, then))
 
     def cannot_reach(self, node: NodeID, why: str, now: float) -> None:
-        """Gossip for a while that no route leads from here to a member."""
+        """Gossip for UNREACHABLE_S that this node cannot reach a member by any route."""
 
         def expire(then: float) -> None:
             self._unreachable.pop(node, None)
@@ -133,7 +134,10 @@ class NodeStatus:
         self._timers.set(now + UNREACHABLE_S, expire)
 
     def note_stall(self, why: str, now: float) -> bool:
-        """Show for a while that traffic with a member has stalled. Return whether none was shown before."""
+        """Show in the status for a while that traffic with a member has stalled.
+
+        Return True unless a stall was already being shown.
+        """
 
         def expire(then: float) -> None:
             self._stall = ""
@@ -153,7 +157,7 @@ class NodeStatus:
     def load(self) -> dict[str, Any]:
         """Return the load to gossip.
 
-        The backlog lists placement groups first, because few nodes can serve them, and then the largest overflows.
+        The backlog lists placement groups first, because few nodes can serve them, and then the largest unmet demands.
         """
         groups: dict[bytes, int] = {}
         others: dict[tuple[ShapeKey, PeerID], int] = {}
@@ -167,7 +171,7 @@ class NodeStatus:
         backlog = [({f"{BUNDLE}@{group.hex()}": 1}, overflow, b"") for group, overflow in groups.items()]
         largest_first = sorted(others, key=lambda key: -others[key])
         backlog += [(dict(needs), min(others[needs, job], COUNT_MAX), job) for needs, job in largest_first]
-        guests = list(self._host.guests().values())  # the autoscaler also starts hosts for guests' work
+        guests = list(self._host.guests().values())  # the autoscaler also starts hosts for remote clients' work
         stalled = self._stalled([entry for load in guests for entry in load.get("stalled", ())])
         optional = {
             "stalled": stalled,
@@ -191,7 +195,10 @@ class NodeStatus:
         }
 
     def _work(self, others: list[list[Any]]) -> list[list[Any]]:
-        """Return [needs, tasks, seconds] for the shapes with the most queued work, here and in `others`."""
+        """Return [needs, tasks, seconds] for the resource shapes with the most queued work.
+
+        The totals include this node's queues and those in `others`.
+        """
         own = [queued for queued in self._matchmaking.own() if queued.tasks and not group_of(queued.shape)]
         sums: dict[ShapeKey, QueuedWork] = {}
         for needs, tasks, seconds in (*((queued.needs, queued.tasks, queued.seconds) for queued in own), *others):
@@ -222,7 +229,10 @@ class NodeStatus:
         return {name: amount for name, amount in kept.items() if amount}
 
     def _in_use(self) -> int:
-        """Count the programs, booked workers and bundles here. The autoscaler may stop a host that has none."""
+        """Count this node's jobs, workers with allocated resources, and bundles.
+
+        The autoscaler may stop a host that has none.
+        """
         spared = self._spared()
         programs = sum(
             client.kind in (ClientKind.DRIVER, ClientKind.OWNER) and peer not in spared
@@ -234,7 +244,10 @@ class NodeStatus:
         return programs + workers + len(self._resources.bundles)
 
     def _spared(self) -> dict[PeerID, bool]:
-        """Return the local owners of detached actors that have no actors, or only replaceable ones."""
+        """Return the local detached-actor owner processes that need not keep this host running.
+
+        These own no actors, or only actors that can be replaced on another host.
+        """
         spared = {peer: True for peer, client in self._clients.local.items() if client.kind is ClientKind.OWNER}
         for namespace, _, actor, _ in self._actors.names.of_actors():
             if not namespace.startswith(REPLACED):
@@ -246,7 +259,10 @@ class NodeStatus:
         self._effects.append(Send(peer, StatusReply(m.request, status)))
 
     def brief(self) -> dict[str, Any]:
-        """Return the members and this node's resources. Programs poll these, and the rest takes milliseconds."""
+        """Return only the members and this node's resources.
+
+        Drivers poll these, and building the full status takes milliseconds.
+        """
         resources = self._resources
         return {
             "node": self._node.hex(),
@@ -288,7 +304,10 @@ class NodeStatus:
         return actors
 
     def ending(self, *, is_last: bool = True) -> list[str]:
-        """Return warnings about detached actors and groups that stop with this node; durable ones only if `is_last`."""
+        """Return warnings about detached actors and groups that stop with this node.
+
+        Durable actors and groups can move to another node, so they are included only if `is_last`.
+        """
         actors = [actor for actor in self.detached() if not actor["namespace"].startswith(REPLACED)]
         actors = [actor for actor in actors if is_last or not is_durable(bytes.fromhex(actor["actor_id"]))]
         return ending(actors, self._groups.coordinator.detached(durable=is_last))
@@ -315,7 +334,7 @@ def _worker(worker: Worker, executing: bool) -> dict[str, Any]:
     blocked = worker.booking is not None and worker.booking.blocked
     return {
         "peer": worker.peer.hex(),
-        "pid": worker.pid or None,  # not 0: to `os.kill` that is the process group of the caller
+        "pid": worker.pid or None,  # never report 0, which `os.kill` treats as the caller's process group
         "state": "blocked" if blocked else worker.state.value,
         "job": worker.job.hex(),
         "victim": worker.victim.hex(),

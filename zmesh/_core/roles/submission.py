@@ -78,11 +78,14 @@ class Submission:
     def new_actor(
         self, spec: Spec, args: Any, inputs: Inputs | None, depth: int, *, name: str, ordered: bool, key: bytes = b""
     ) -> Handle:
-        """Prepare an actor for `start_actor`; returns the entry of its first handle. `key`: see _wire/ids.py."""
+        """Prepare an actor for `start_actor`, and return its first handle.
+
+        `key` identifies a detached actor; see _wire/ids.py.
+        """
         spec.alone = True
         creation = Creation(int.from_bytes(key, "big") or next(self._seqs), spec, args, depth)
         creation.inputs = inputs
-        creation.refs = 0  # handles are counted, and nothing reads what it yields
+        creation.refs = 0  # only the actor's handles are counted; nothing reads the creation task's output
         return self._actors.create(creation, self._references.me, name, ordered=ordered)
 
     def start_actor(self, handle: Handle, now: float) -> None:

@@ -42,12 +42,12 @@ from zmesh._wire.messages import (
 )
 
 DRAIN_S = 0.05  # how long a dead worker's last messages are awaited
-# {WorkerDied.reason that may be the host's fault: its description}
+# Descriptions of the values of WorkerDied.reason that may be the host's fault.
 _HOST_CAUSES = {"": "", KILL_OOM: "it ran out of memory", KILL_TIMEOUT: "it exceeded its timeout"}
 
 
 class TaskLeases:
-    """The task leases of one client.
+    """Tracks the tasks that one client has sent to workers.
 
     Args:
         push: queues a task: (task, now, front).
@@ -82,14 +82,15 @@ class TaskLeases:
         self._host_failures = host_failures
         self._push = push
         self._describe_status = describe_status
-        # {worker whose crash is not yet counted against its host: thieves attached from that host since}. They get no
-        # tasks until it is counted, or a broken host would fail many more tasks during DRAIN_S.
+        # For each worker whose crash is not yet counted against its host, the workers from that host that have asked
+        # for tasks since. They get none until the crash is counted. Otherwise a broken host would fail many more tasks
+        # during DRAIN_S.
         self._crashed: dict[PeerID, list[Thief]] = {}
 
     # Messages from workers.
 
     def steal(self, peer: PeerID, message: Steal, now: float) -> None:
-        """Handle a worker's request for tasks of a shape."""
+        """Handle a worker's request for tasks of a resource shape."""
         key = shape_key(message.shape)
         queue = self._victim.queues.get(key)
         if queue is None:
@@ -160,7 +161,7 @@ class TaskLeases:
             thief.failures[message.seq] = message
 
     def _raised(self, thief: Thief, task: Task, result: Result, now: float) -> None:
-        """A task has raised an exception. If it had not started, another host may be able to load it."""
+        """Handle a task's exception. If the task failed before it started, another host may be able to load it."""
         report, host = thief.failures.pop(task.seq, None), thief.peer[:NODE_ID_BYTES]
         _, _, status, _, _ = unpack_result(result)
         is_retryable = status == RETRYABLE
@@ -184,7 +185,7 @@ class TaskLeases:
         return [entry for task_inputs in inputs for entry in (*task_inputs.deps, *task_inputs.held)]
 
     def give_back(self, peer: PeerID, message: GiveBack, now: float) -> None:
-        """A worker returns tasks that it has not started."""
+        """Requeue the tasks that a worker has returned without starting them."""
         thief = self._victim.thieves.get(peer)
         if thief is None:
             return
@@ -193,11 +194,11 @@ class TaskLeases:
         thief.idle_thieves.pop(peer, None)
         self._requeue(thief, [thief.leased[seq] for seq, attempt in message.tasks if seq in thief.leased], now)
         if thief.closing and not thief.leased:
-            self._victim.thief_gone(thief, now)  # our Work and its Unsteal crossed in flight
+            self._victim.thief_gone(thief, now)  # the worker withdrew while these tasks were on their way to it
         self._victim.serve(now, thief.queue)
 
     def _requeue(self, thief: Thief, tasks: list[Task], now: float) -> None:
-        """Put tasks that a worker did not start back in front, in their old order."""
+        """Put tasks that a worker did not start back at the front of the queue, in their original order."""
         for task in sorted(tasks, key=lambda task: task.seq, reverse=True):
             self._victim.returned(thief, task)
             self._queue_again(task, now)
@@ -247,7 +248,7 @@ class TaskLeases:
         self._references.readers_died(message.worker)
         self._nested.victim_died(message.worker)
         self._nested.death_handled(message.worker)
-        self._effects.append(Disconnect(message.worker))  # drop the reply route to it
+        self._effects.append(Disconnect(message.worker))  # drop the reply route to the dead worker
         thief = self._victim.thieves.get(message.worker)
         if thief is None:
             self._actors.lost(message.worker)
@@ -258,7 +259,7 @@ class TaskLeases:
             self._tasks.resolve(charged, INLINE, None)
             charged = None
         elif message.over and charged is not None and charged.spec.max_retries:
-            charged = None  # it finished and only the result is lost, so the rerun does not use up a retry
+            charged = None  # the task finished and only the result is lost, so the rerun does not use up a retry
         self._requeue(thief, [task for task in thief.leased.values() if task is not charged], now)
         if charged is not None:
             self._victim.returned(thief, charged)
@@ -282,7 +283,8 @@ class TaskLeases:
             self._victim.close(thief)
         for thief in gone:
             self._nested.victim_died(thief.peer)
-            # The oldest lease was probably running, and may have killed the host, so only it is charged an attempt.
+            # The first task sent to the worker was probably running, and may have killed the host, so only that task
+            # uses up a retry.
             started = next(iter(thief.leased.values()), None)
             self._requeue(thief, [task for task in thief.leased.values() if task is not started], now)
             if started is not None:

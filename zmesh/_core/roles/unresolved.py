@@ -1,4 +1,4 @@
-"""Lists and cancels a client's unfinished work, and ends it when the program exits."""
+"""Lists and cancels a client's unfinished work, and ends it when the job exits."""
 
 from zmesh._core.actors.caller import ActorCalls
 from zmesh._core.records import QUEUED, RESOLVED, WAITED, Actor, Creation, MethodCall, Task
@@ -16,7 +16,7 @@ class Unresolved:
         self._actors = actors
 
     def all(self) -> list[Task]:
-        """Return all tasks without an outcome: leased, queued, waiting."""
+        """Return all unfinished tasks: those sent to workers, those queued, and those waiting for arguments."""
         leased = [task for thief in self._victim.thieves.values() for task in thief.leased.values()]
         levels = [level for queue in self._victim.queues.values() for level in queue.levels.values()]
         queued = [task for level in levels for task in level if task.state is QUEUED]
@@ -38,23 +38,23 @@ class Unresolved:
         self._victim.serve(now)
 
     def cancel_all(self, now: float) -> None:
-        """Cancel every task and call: the user pressed Ctrl-C. Actors stay."""
+        """Cancel every task and actor call after the user has pressed Ctrl-C. Actors keep running."""
         self._cancel([task for task in self.all() if type(task) is not Creation], now)
 
     def drop_tasks(self, now: float) -> list[Task]:
-        """Cancel the tasks of an exiting program. Return those whose results were never requested."""
+        """Cancel the tasks of a job that is ending. Return those whose results were never requested."""
         tasks = [task for task in self.all() if type(task) is Task]
         lost = [
             task
             for task in tasks
             if task.waiter is None and task.spec.num_returns >= 0 and not (held(task) or task.cancelled)
         ]
-        # Skip tasks that a thread is waiting for: it should see that the program ended, not a cancellation.
+        # Skip tasks that a thread is waiting for: the thread should see that the job ended, not a cancellation.
         self._cancel([task for task in tasks if task.waiter is None or task.waiter is WAITED], now)
         return lost
 
     def retire_actors(self, now: float, *, interrupt: bool = False) -> list[Creation]:
-        """Stop an exiting program's actors that have no pending calls. Return the creation tasks of all live ones.
+        """Stop the actors of an ending job that have no pending calls. Return the creation tasks of all live actors.
 
         Args:
             interrupt: Cancel pending calls, and stop their actors too.

@@ -1,4 +1,4 @@
-"""The core of a worker: a client that also runs tasks, for one victim at a time, and can become an actor."""
+"""The state machine of a worker: a client that also runs tasks, for one client at a time, or hosts an actor."""
 
 from collections.abc import Callable
 from typing import Any, ClassVar
@@ -77,7 +77,10 @@ class WorkerCore(ClientCore):
         return self._current if self._current_here is None else self._current_here()
 
     def _keeps(self, victim: PeerID) -> list[Key]:
-        """Before results are sent, report which workers have written output, and return the list for Done.kept."""
+        """Before results are sent, report which workers have written output, and list the retained objects.
+
+        The returned keys, of the borrowed objects that this worker still uses, are sent as Done.kept.
+        """
         if self.writers.wrote or self.writers.number:
             wrote = self.writers.news_for(victim)
             if wrote:
@@ -97,7 +100,7 @@ class WorkerCore(ClientCore):
         return running
 
     def finished(self, status: int, value: Any, inside: list[bytes], size: int, now: float) -> None:
-        """The running task ended; see Attachment.finished."""
+        """Handle the end of the running task; see Attachment.finished."""
         running = self.thief.running
         assert running is not None
         self._current = None
@@ -125,8 +128,9 @@ class WorkerCore(ClientCore):
                 self._unsend(running, [inside])
 
     def give(self, running: Running, entries: list[Entry]) -> None:
-        """A result of this task or call contains these references; see NestedReferences.give."""
-        if running is not self.thief.running or not self.thief.victim_dead:  # a dead client would never send Taken
+        """Record that a result of this task or call contains these references; see NestedReferences.give."""
+        # A dead client would never acknowledge the references with Taken, so they would leak.
+        if running is not self.thief.running or not self.thief.victim_dead:
             self.nested.give(running.victim, running.seq, entries)
 
     # From an actor's threads.
@@ -185,7 +189,7 @@ class WorkerCore(ClientCore):
     def actor_ended(self, failure: Outcome, now: float) -> None:
         """Shut down the actor, and cancel the children of its running calls; see ActorServer.end.
 
-        Further submissions from their threads fail immediately. Otherwise this process might never exit.
+        Further submissions from the threads of those calls fail immediately. Otherwise this process might never exit.
         """
         _, error = failure
         self.submission.refuse(error)
@@ -237,7 +241,7 @@ class WorkerCore(ClientCore):
         del peer, now
         self.server.caller_gone(message.peer)
         if message.peer == self.thief.victim:
-            self.server.retire()  # its program is gone, which this process outlives
+            self.server.retire()  # the actor's owner is gone, but this process has outlived it
         self.nested.victim_died(message.peer)
         self.dead_callers.add(message.peer)
 
@@ -263,7 +267,8 @@ class WorkerCore(ClientCore):
             Cancel: ("", _cancel),
             Consumed: ("", _consumed),
             CallerGone: ("", _caller_gone),
-            # Offered to owners of detached actors, which make too few calls to need one.
+            # Ignore the offer. Among workers, only owners of detached actors receive it, and they make too few calls to
+            # need a direct link.
             OfferDirectLink: ("", lambda self, peer, message, now: None),
         }
     )

@@ -18,8 +18,8 @@ class WorkerExit:
     """The shutdown state of one worker.
 
     Attributes:
-        begun: it takes no further tasks.
-        job_ended: the program that it works for has ended.
+        begun: the worker takes no further tasks.
+        job_ended: the worker's job has ended.
     """
 
     def __init__(
@@ -69,12 +69,14 @@ class WorkerExit:
         if message.over:
             self._job_ends(now)
         elif self._thief.state in (FREE, CLOSING) and not self._tasks.open and self._nested.idle:
-            self.begin(now)  # a worker that is still CLOSING has an unresponsive program, and others need its GPUs
+            # Exit even while still CLOSING: the worker's client is unresponsive, and other tasks need the worker's
+            # GPUs.
+            self.begin(now)
         elif self._thief.state is not CLOSING:
             self._effects.append(Send(self._node, WorkerFree(self._thief.epoch)))
 
     def _job_ends(self, now: float) -> None:
-        """Handle the program's exit: an actor first finishes its pending calls, but a task is interrupted."""
+        """Handle the end of the job: an actor first finishes its pending calls, but a task is interrupted."""
         running = self._thief.running
         again, self.job_ended = self.job_ended, True
         if running is None or "actor" not in running.spec.options:
