@@ -1,4 +1,4 @@
-"""Which worker serves which client: resources, fairness, and workers lent to other nodes.
+"""Assigns workers to clients: resource accounting, fairness, and work stealing between nodes.
 
 See docs/internals/scheduling.md.
 """

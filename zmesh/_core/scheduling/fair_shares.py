@@ -1,8 +1,8 @@
-"""Divides a node's resources among programs, and picks the workers to detach for a remote program.
+"""Divides a node's resources among jobs, and picks the workers to preempt for a job from another host.
 
-Each resource is shared max-min fairly among the programs that want it. What does not divide evenly goes first to
-programs of this host, then in an order that differs from node to node, so that it evens out over the mesh. Every move
-raises the smaller of two shares, or follows that order, so workers never go back and forth.
+Each resource is shared max-min fairly among the jobs that want it. What does not divide evenly goes first to jobs of
+this host, then in an order that differs from node to node, so that it evens out over the mesh. Every move raises the
+smaller of two shares, or follows that order, so workers never go back and forth.
 """
 
 from collections.abc import Callable, Collection
@@ -19,7 +19,7 @@ RANKS_MAX = 1024  # size of the cache of ranks
 
 
 class FairShares:
-    """The shares on one node.
+    """Computes each job's fair share of one node's resources.
 
     Args:
         workers: A live view of the node's workers.
@@ -47,7 +47,7 @@ class FairShares:
         self._ranks: dict[PeerID, tuple[bool, int]] = {}
 
     def rank(self, job: PeerID) -> tuple[bool, int]:
-        """Return the position of a program among those with equal shares. The lowest is served first."""
+        """Return the sort key that breaks ties between jobs with equal shares. The lowest is served first."""
         if job not in self._ranks:
             if len(self._ranks) >= RANKS_MAX:
                 self._ranks.clear()
@@ -55,7 +55,7 @@ class FairShares:
         return self._ranks[job]
 
     def usage(self) -> dict[PeerID, Shape]:
-        """Return each program's resource usage, assuming that pending attachments and detachments complete."""
+        """Return each job's resource usage as it will be once pending worker reassignments have completed."""
         usage: dict[PeerID, Shape] = {}
         for worker in self._workers:
             if _uses_resources(worker) and not _is_leaving(worker):
@@ -89,12 +89,12 @@ class FairShares:
     def claim(
         self, job: PeerID, needs: Shape, wanted: int, free: Shape, now: float, priority: int | None = None
     ) -> tuple[list[Worker], int]:
-        """Return the workers to detach so that a program gets further bookings, and how many it gets.
+        """Return the workers to preempt for a job, and the number of additional workers that the job then gets.
 
         Args:
-            wanted: the maximum number of bookings.
-            free: what is available and not promised. Amounts may be negative.
-            priority: workers of a higher priority stay. None if it is unknown.
+            wanted: the maximum number of additional workers.
+            free: the available resources that are not reserved for another demand. Amounts may be negative.
+            priority: workers of a higher priority are not preempted. None if it is unknown.
         """
         free, usage, (surplus, _) = dict(free), self.usage(), self.surplus()
         for worker in self.leaving():
@@ -119,7 +119,7 @@ class FairShares:
     def _candidates(
         self, job: PeerID, priority: int | None, surplus: list[Worker], now: float
     ) -> dict[PeerID, list[Worker]]:
-        """Return the workers of each other program that may be detached, the cheapest to lose first."""
+        """Return the preemptible workers of each other job, those cheapest to preempt first."""
         candidates: dict[PeerID, list[Worker]] = {}
         taken = {worker.peer: True for worker in surplus}
         for worker in self._workers:
@@ -138,7 +138,7 @@ class FairShares:
     def _donor(
         self, job: PeerID, name: str, usage: dict[PeerID, Shape], candidates: dict[PeerID, list[Worker]]
     ) -> Worker | None:
-        """Take a worker from the program that uses the most of a resource, unless it would fall behind `job`."""
+        """Take a worker from the job that uses the most of a resource, unless its share would fall below `job`'s."""
         own_share = (usage[job].get(name, 0), self.rank(job))
         for other in sorted(
             candidates, key=lambda program: (usage[program].get(name, 0), self.rank(program)), reverse=True
@@ -160,7 +160,7 @@ def _is_leaving(worker: Worker) -> bool:
 
 
 def _take(workers: list[Worker], name: str) -> Worker | None:
-    """Remove and return the first worker that has booked a resource."""
+    """Remove and return the first worker that holds some of the resource `name`."""
     for index, worker in enumerate(workers):
         if worker.booked.shape.get(name):
             return workers.pop(index)

@@ -1,4 +1,6 @@
-"""Matches a node's labels. Tasks, offers and the totals of other nodes all use this one implementation.
+"""Matches label constraints against a node's labels.
+
+The same code serves tasks, resource offers and the feasibility checks for other nodes.
 
 A node with the label zone=a has an ample supply of the pseudo-resources "label:zone" and "label:zone=a", so requests
 for these need no special rule. A *label selector* expresses other conditions. It is not a resource of any node, and is
@@ -14,7 +16,7 @@ from zmesh._wire.messages import Shape
 
 
 def is_label_selector(name: str) -> bool:
-    """Whether a name in a shape is a label selector."""
+    """Whether a name in a resource request is a label selector."""
     return name.startswith(LABEL_SELECTOR)
 
 

@@ -1,11 +1,12 @@
-"""Which worker serves which client: gives workers to clients that can keep them busy, and takes them back.
+"""Assigns workers to the clients that can keep them busy, and reclaims the workers afterwards.
 
-A demand is the total number of workers of one shape that a client could use. Demands are served in this order: a demand
-with a claim, higher priority, the job with fewer workers, the deepest task (otherwise parents would start ever more
-parents), the oldest demand. A demand gets a *claim* when workers are detached for it. It is then first in line for the
-resources that they free, so small demands cannot starve a large one.
+A demand is the total number of workers of one resource shape that a client could use. Demands are served in this order:
+a demand with a claim, higher priority, the job with fewer workers, the deepest task (otherwise parents would start ever
+more parents), the oldest demand. A demand gets a *claim* when workers are detached for it. It is then first in line for
+the resources that they free, so small demands cannot starve a large one.
 
-This module books resources and reads the workers' black boxes. _core/roles/node.py handles the death of a client.
+This module allocates resources and reads the workers' shared-memory status records. _core/roles/node.py handles the
+death of a client.
 """
 
 import random
@@ -59,14 +60,14 @@ class SchedulingContext(Protocol):
         """Return a job's configuration, which is sent to each worker that joins the job."""
 
     def pool_for_shape(self, shape: Shape) -> str | None:
-        """Return the name of a pool that could start a host for a shape that no other member can run."""
+        """Return the name of a pool that could start a host for resources that no other member has."""
 
     def round_finished(self, now: float) -> None:
-        """Handle the end of a round of matching."""
+        """Handle the end of a scheduling round."""
 
 
 class Matchmaking:
-    """The workers and demands of worker node."""
+    """Matches one node's workers with its clients' demands for workers."""
 
     def __init__(
         self,
@@ -86,7 +87,7 @@ class Matchmaking:
         self._remote_nodes = remote_nodes
         self._memory_monitor = memory_monitor
         self._context = context
-        self._reserved: Shape = {}  # set aside for workers that are starting or detaching for a demand
+        self._reserved: Shape = {}  # resources set aside for workers that are starting or detaching for a demand
         self._node = node
         self._rng = rng
         self._effects = effects
@@ -117,13 +118,15 @@ class Matchmaking:
         self._idle_timer = 0
         self._start_failures = 0
         self._paused_until = 0.0
-        self.replacements = 0  # idle workers that have exited during a shortage; as many may be started despite it
+        # The number of idle workers that have exited during a memory or file descriptor shortage. That many new workers
+        # may be started despite the shortage.
+        self.replacements = 0
         self.start_problem = ""  # why the latest workers could not start
 
     # Demands.
 
     def demand(self, client: PeerID, request: Demand, now: float, *, lease: int = 0) -> None:
-        """Record how many workers of a shape a client could use, replacing its previous demand.
+        """Record how many workers of a resource shape a client could use, replacing its previous demand.
 
         Args:
             lease: The number of the node lease if the client is remote. These numbers start at 1.
@@ -173,7 +176,10 @@ class Matchmaking:
         self.match(now)
 
     def reserve(self, group: bytes, shape: Shape, grant: Callable[[float], None], now: float) -> None:
-        """Call `grant` once, when a shape is free. Workers are preempted for it as for a demand of one worker."""
+        """Call `grant` once, when the resources in `shape` are free.
+
+        Workers are preempted to free them, as for a client that wants one worker.
+        """
         key = shape_key(shape)
         self._orders += 1
         self.demands[group, key] = ClientDemand(group, group, dict(shape), key, self._orders, workers=1, grant=grant)
@@ -194,7 +200,7 @@ class Matchmaking:
             demand.surplus_timer = self._timers.set(until, lambda then: self._detach_surplus(demand, then))
 
     def _detach_surplus(self, demand: ClientDemand, now: float) -> None:
-        """Detach the parked workers that exceed a client's demand."""
+        """Detach the workers that are waiting for tasks and exceed their client's demand."""
         demand.surplus_timer = 0
         for worker in list(demand.attached.values()):
             if demand.deficit >= 0:
@@ -216,7 +222,7 @@ class Matchmaking:
         detached = worker.state is DETACHING and epoch == worker.epoch
         if not detached and worker.state is not STOPPING:
             return
-        # A process holds GPU memory until it exits, so its GPUs stay booked until then.
+        # A process holds GPU memory until it exits, so its GPUs stay allocated until then.
         must_exit, successor = detached and bool(worker.gpus), worker.detached_for
         if must_exit and not (successor is not None and successor.deficit > 0 and _is_compatible(worker, successor)):
             self._leave_demand(worker)
@@ -225,7 +231,7 @@ class Matchmaking:
             self._unbook(worker)
             self._make_idle(worker, now)
         self.match(now)
-        if must_exit and worker.state is IDLE:  # the successor was given other GPUs
+        if must_exit and worker.state is IDLE:  # the demand that this worker was kept for was given other GPUs
             self.stop(worker)
 
     def _set_state(self, worker: Worker, state: WorkerState) -> None:
@@ -257,7 +263,7 @@ class Matchmaking:
     def stop(self, worker: Worker, *, over: bool = False) -> None:
         """Ask an idle worker to exit.
 
-        A worker that still owns something refuses with WorkerFree, unless `over` says that its program has exited.
+        A worker that still owns something refuses with WorkerFree, unless `over` says that its job has ended.
         """
         self._set_state(worker, STOPPING)
         self._effects.append(Send(worker.peer, Stop(over)))
@@ -278,7 +284,7 @@ class Matchmaking:
         worker.victim = b""
 
     def worker_gone(self, worker: Worker, now: float, error: str = "") -> None:
-        """Release the booking and slot of a dead worker. The caller reports the death and then calls `match`.
+        """Release the resources and slot of a dead worker. The caller reports the death and then calls `match`.
 
         Args:
             error: the last line of its stderr, or why it could not be forked.
@@ -321,7 +327,7 @@ class Matchmaking:
         self._effects.append(Send(worker.peer, Detach(worker.victim, worker.epoch, dead=True)))
 
     def blocked(self, worker: Worker, now: float) -> None:
-        """Lend out the resources of a worker whose task is blocked."""
+        """Let other tasks use the resources of a worker whose task is blocked."""
         if worker.booking is not None:
             worker.is_waiting = True
             self._resources.block(worker.booking)
@@ -330,7 +336,10 @@ class Matchmaking:
             self.match(now)
 
     def unblocked(self, worker: Worker, now: float) -> None:
-        """Rebook a worker whose task resumes. It counts towards its demand again, which may create a surplus."""
+        """Reallocate the resources of a worker whose task resumes.
+
+        The worker counts towards its client's demand again, which may leave the client with too many workers.
+        """
         worker.is_waiting = False
         self._rebook(worker, now)
         if worker.demand is not None:
@@ -338,7 +347,7 @@ class Matchmaking:
             self._watch_surplus(worker.demand, now)
 
     def set_stalled(self, worker: Worker, is_stalled: bool, now: float) -> None:
-        """Lend the resources of an attached worker that cannot proceed, or take them back."""
+        """Release the resources of an attached worker that cannot proceed, or reallocate them once it can."""
         if is_stalled != worker.is_stalled:
             worker.is_stalled = is_stalled
             if is_stalled:
@@ -353,7 +362,7 @@ class Matchmaking:
             self._oversubscription.poll(now)
 
     def became_actor(self, worker: Worker, shape: Shape, now: float) -> None:
-        """Dedicate a worker to its actor for life, and release the part `shape` of its booking."""
+        """Dedicate a worker to its actor for life, and release the resources in `shape`."""
         if worker.booking is None:
             return
         self.set_stalled(worker, False, now)
@@ -374,7 +383,7 @@ class Matchmaking:
         self._timers.set(now + NEXT_ACTOR_S, self.match)
 
     def _fork_ahead(self, demand: ClientDemand, now: float) -> None:
-        """Fork workers for the next actors in advance. They book no resources until they are attached."""
+        """Fork workers for the next actors in advance. They hold no resources until they are attached."""
         kinds = kinds_for(demand)
         ready = sum(len(self._starting.of_kind(kind)) for kind in kinds)
         ready += sum(not worker.epoch for kind in kinds for worker in self._idle.of_kind(kind).values())
@@ -393,7 +402,7 @@ class Matchmaking:
             self._forget_empty(demand)
 
     def match_at(self, at: float) -> None:
-        """Match again at that time, or earlier."""
+        """Run another scheduling round no later than the time `at`."""
         if not self._match_timer or at < self._match_s:
             self._timers.cancel(self._match_timer)
             self._match_timer, self._match_s = self._timers.set(at, self._match_due), at
@@ -415,7 +424,7 @@ class Matchmaking:
         return free
 
     def claimable(self, job: PeerID, needs: Shape, now: float) -> int:
-        """Return how many further workers of a shape a program of another host would get if it asked."""
+        """Return how many more workers with these resources a job from another host would get if it asked."""
         if not needs or self._resources.missing(needs):
             return 0
         _, count = self.fair_shares.claim(job, needs, self._limits.workers_max, self._unpromised(), now)
@@ -434,7 +443,7 @@ class Matchmaking:
         return [demand for demand in self.demands.values() if not demand.is_remote and demand.grant is None]
 
     def is_paused(self, now: float) -> bool:
-        """Whether no worker is started for the moment, because the latest ones have failed."""
+        """Whether starting workers is paused, because the most recent workers failed to start."""
         return bool(self.start_problem) and now < self._paused_until
 
     def executes(self, worker: Worker) -> bool:
@@ -455,13 +464,13 @@ class Matchmaking:
             return False
         shares = self._shares() if len(unmet) > 1 else {}
         unmet.sort(key=lambda d: (not d.claiming, -d.priority, shares.get(d.job, 0), -d.depth, d.order))
-        expected: dict[Kind, int] = {}  # starting workers that demands count on
+        expected: dict[Kind, int] = {}  # how many starting workers of each kind are already earmarked for a demand
         for demand in unmet:
             demand.waits_for = ""
             if not demand.needs and self._zero_cpu() >= self._limits.zero_cpu_workers_max:
                 demand.waits_for = f"the node runs {self._limits.zero_cpu_workers_max} tasks without resources already"
                 continue
-            # A guest has no workers, not even for a task that needs no resources.
+            # A remote client's node has no workers, not even for a task that needs no resources.
             is_infeasible = self._resources.missing(demand.needs) or not self._limits.workers_max
             elsewhere = demand.deficit if is_infeasible or self._node in demand.avoid else 0
             deficit = demand.deficit - elsewhere
@@ -476,7 +485,7 @@ class Matchmaking:
                     return True
                 incoming = self._provide(demand, capacity, expected, now)
                 add_to(reserved, demand.needs, incoming)
-                # Other nodes are asked for a worker that cannot start here, unless none of them may provide it.
+                # A worker that cannot start here is requested from other nodes, unless the demand is pinned to a node.
                 deficit -= incoming + (incoming < capacity and bool(demand.host))
             demand.overflow = deficit + elsewhere
             demand.promised = demand.deficit - demand.overflow
@@ -488,7 +497,7 @@ class Matchmaking:
                     add_to(reserved, demand.needs)
                     demand.promised += 1
                     if demand.is_remote:
-                        demand.overflow = 0  # only this node can serve it, so keep the whole lease
+                        demand.overflow = 0  # only this node can serve the demand, so keep the whole lease
                 elif demand.is_remote:
                     self._claim(demand, deficit, now)
         return False
@@ -507,7 +516,8 @@ class Matchmaking:
                 self._detach(parked, demand)
                 coming += 1
             elif self._slots and self._enough_starting(demand):
-                return min(wanted, coming + len(self._slots))  # the others are forked as these become ready
+                # The remaining workers are forked as the starting workers become ready.
+                return min(wanted, coming + len(self._slots))
             elif not self._fork(demand, now):
                 return coming
 
@@ -517,7 +527,7 @@ class Matchmaking:
         return starting >= self._resources.total.get("CPU", 0) // UNIT + self._limits.starting_extra
 
     def _claim(self, demand: ClientDemand, wanted: int, now: float) -> None:
-        """Detach surplus workers, and workers of programs above their fair share, for a demand of another host."""
+        """Detach surplus workers, and workers of jobs above their fair share, for a remote client's demand."""
         shares = self.fair_shares
         donors, count = shares.claim(demand.job, demand.needs, wanted, self._unpromised(), now, demand.priority)
         for worker in donors:
@@ -571,7 +581,7 @@ class Matchmaking:
         )
 
     def _more_workers(self, demand: ClientDemand, now: float) -> bool:
-        """Detach a parked worker for a demand, or fork a new one. Return False if neither is possible."""
+        """Reassign a worker that has no task to a demand, or fork a new worker. Return False if neither is possible."""
         parked = self._parked(demand, now)
         if parked is not None:
             self._detach(parked, demand)
@@ -603,7 +613,7 @@ class Matchmaking:
         return True
 
     def _parked(self, demand: ClientDemand, now: float) -> Worker | None:
-        """Return a compatible worker that is parked at another demand of the same job and is not needed there."""
+        """Return a compatible worker without a task that another demand of the same job can spare."""
         for other in self.demands.values():
             for worker in other.attached.values() if other is not demand and other.job == demand.job else ():
                 needless = other.deficit < 0 or now - worker.attached_s >= self._limits.fresh_s
@@ -619,7 +629,8 @@ class Matchmaking:
     def _detach(self, worker: Worker, demand: ClientDemand | None) -> None:
         self._set_state(worker, DETACHING)
         _set_successor(worker, demand)
-        # If a steal takes longer than `fresh_s`, demands could take a worker from each other without ever using it.
+        # Let the worker run one task before it moves. Otherwise, if fetching a task takes longer than `fresh_s`, two
+        # demands could keep taking the worker from each other without ever using it.
         former = worker.demand
         run_first = (
             demand is not None and former is not None and former.workers > 0 and demand.priority <= former.priority
@@ -656,7 +667,7 @@ class Matchmaking:
 
 
 def _set_successor(worker: Worker, demand: ClientDemand | None) -> None:
-    """Note for which demand a worker is detached."""
+    """Record the demand that a detaching worker is meant to serve next."""
     if worker.detached_for is not None:
         del worker.detached_for.incoming[worker.peer]
     worker.detached_for = demand
@@ -665,7 +676,7 @@ def _set_successor(worker: Worker, demand: ClientDemand | None) -> None:
 
 
 def _dedicate(worker: Worker, demand: ClientDemand) -> None:
-    """Restrict a worker to demands like this one for the rest of its life."""
+    """Restrict a worker to this demand's job, runtime environment and hardware for the rest of its life."""
     worker.job, worker.environment, worker.hardware = demand.job, demand.environment, demand.hardware
 
 

@@ -1,13 +1,13 @@
 """Handles memory pressure: the node stops taking new work, and then kills a task before the kernel's OOM killer.
 
-The kernel may kill the node or the user's program, and gives no reason. So the node acts first, at two thresholds.
-Above STEADY_AT, it starts no more workers and accepts no remote work. Above KILL_AT, it kills one task at a time. It
-prefers retryable tasks; among these, tasks that use more than they requested; otherwise tasks of the program that uses
-the most. Of these it kills the newest, which loses the least work. Only a process's private memory (anonymous pages) is
-counted, not arrays in the object store.
+The kernel may kill the node or the driver, and gives no reason. So the node acts first, at two thresholds. Above
+STEADY_AT, it starts no more workers and accepts no remote work. Above KILL_AT, it kills one task at a time. It prefers
+retryable tasks; among these, tasks that use more than they requested; otherwise tasks of the job that uses the most. Of
+these it kills the newest, which loses the least work. Only a process's private memory (anonymous pages) is counted, not
+arrays in the object store.
 
-Idle workers go first. Above STEADY_AT, the node asks them to exit. Above KILL_AT, it kills one that remains, if that
-frees more than killing the chosen task.
+Idle workers are stopped first. Above STEADY_AT, the node asks them to exit. Above KILL_AT, it kills one that remains,
+if that frees more than killing the chosen task.
 
 Source: Ray's memory monitor, which kills the newest retriable task of the largest group.
 """
@@ -22,7 +22,7 @@ from zmesh._wire.messages import KILL_OOM, UNIT
 
 STEADY_AT = 0.8  # fraction of the total memory
 KILL_AT = 0.92
-KILL_PAUSE_S = 1.0  # between kills, so that the freed memory shows in a sample before the next one
+KILL_PAUSE_S = 1.0  # minimum time between kills, so that the freed memory is measured before the next kill
 IDLE_BYTES_MIN = 64 << 20  # an idle worker that uses less is not worth stopping
 ROWS_MAX = 10  # tasks listed in an OutOfMemoryError
 
@@ -100,7 +100,7 @@ class MemoryMonitor:
         idle_bytes = IDLE_BYTES_MIN
         for worker in workers:
             box = executing(worker.slot)
-            is_own_job = worker.job == worker.peer  # killing it would kill the other workers of its job too
+            is_own_job = worker.job == worker.peer  # killing such a worker would kill the other workers of its job too
             if box is not None and not worker.reason and worker.booking is not None and not is_own_job:
                 nbytes, function, retryable = inspect(worker.pid, worker.slot)
                 requested = worker.booking.shape.get("memory", 0) // UNIT

@@ -1,9 +1,9 @@
-"""Work stealing on the victim's node: which nodes may serve its clients, and with how many workers.
+"""Work stealing on the node with excess work: which other nodes may serve its clients, and with how many workers.
 
-The thief's node sends an offer (_core/scheduling/offers.py), which stays pending here. This node replies with a
-NodeLease, which allows a number of the thief's workers to serve one client. These then steal from the client like local
-workers, and the two nodes forward their messages. A node books only its own resources, so two nodes cannot overbook a
-third: the thief's node returns the part of a lease that it cannot serve.
+A node with spare resources, the *thief*, sends an offer (_core/scheduling/offers.py), which stays pending here. This
+node replies with a NodeLease, which allows a number of the thief's workers to serve one client. These then steal from
+the client like local workers, and the two nodes forward their messages. A node allocates only its own resources, so two
+nodes cannot oversubscribe a third: the thief returns the part of a lease that it cannot serve.
 
 Source: steal-half, Hendler and Shavit, PODC 2002.
 """
@@ -22,15 +22,16 @@ from zmesh._wire.ids import NodeID, PeerID, node_peer
 from zmesh._wire.messages import FreeResources, NodeLease, Shape
 from zmesh._wire.messages.waiting import NoRoom
 
-Key = tuple[PeerID, ShapeKey]  # identifies a demand: (client, shape)
+Key = tuple[PeerID, ShapeKey]  # identifies a demand: (client, resource shape)
 
 
 @dataclass(slots=True)
 class Offer:
-    """A node's latest offer, minus what has been leased since."""
+    """The resources that another node last offered, minus those that have been leased since."""
 
     free: Shape
-    claimable: dict[tuple[PeerID, ShapeKey], int]  # {(program, resources of one task): workers}
+    # Workers that a job could claim as its fair share, by (job, resources of one task).
+    claimable: dict[tuple[PeerID, ShapeKey], int]
 
 
 @dataclass(slots=True)
@@ -38,12 +39,12 @@ class Lease:
     """The number of workers with which one remote node may serve one demand."""
 
     workers: int = 0
-    pending: int = 0  # how many of `workers` are waiting for another program's task to finish
+    pending: int = 0  # how many of `workers` are waiting for another job's task to finish
     number: int = 0
 
 
 class NodeLeases:
-    """The leases that one node has granted.
+    """The leases that one node has granted. Each lets another node's workers serve a local client.
 
     Args:
         demands: Returns the demands of local clients.
@@ -84,7 +85,7 @@ class NodeLeases:
     def lend(self) -> None:
         """Grant leases for unmet local demands, and reduce leases that are no longer needed.
 
-        If there are several offers, each lease on free resources covers at most half of the remaining overflow.
+        If there are several offers, each lease on free resources covers at most half of the remaining unmet demand.
         """
         for demand in self._by_need():
             if demand.pending > max(0, demand.deficit):
@@ -118,7 +119,7 @@ class NodeLeases:
             fit = Resources.count(demand.needs, offer.free) if offer.free else 0
             if fit > 0 and not self._congested(thief):
                 self._lease(demand, thief, min(fit, -(-demand.overflow // 2) if len(self._offers) > 1 else fit))
-        # Only what is not free anywhere is claimed from other programs, and no more than can be used.
+        # Preempt other jobs only for demand that no free resources can meet, and only for workers that will be used.
         claim = (demand.job, shape_key(demand.needs))
         for thief in thieves:
             claimable = self._offers[thief].claimable
@@ -128,12 +129,12 @@ class NodeLeases:
                 self._lease(demand, thief, workers)
 
     def _lease_to_required_node(self, demand: ClientDemand) -> None:
-        """Lease the whole overflow to the only node that can serve it, without an offer. That node may refuse."""
+        """Lease all unmet demand to the only node that can serve it, without an offer. That node may refuse."""
         if demand.host in self._members and not (demand.refused or self._congested(demand.host)):
             self._lease(demand, demand.host, demand.overflow)
         elif SPREAD in demand.shape and not (demand.attached or demand.leased > demand.pending or demand.no_room_sent):
             if demand.claiming or demand.overflow < demand.deficit:
-                return  # workers are already detaching or starting for it
+                return  # workers are already detaching or starting for this demand
             demand.no_room_sent = True
             self._effects.append(Send(demand.client, NoRoom(dict(demand.shape))))
 
@@ -147,7 +148,7 @@ class NodeLeases:
         self._send_lease(demand, thief, lease)
 
     def _resize(self, demand: ClientDemand, thief: NodeID, lease: Lease, workers: int, pending: int) -> None:
-        """Change a lease together with the sums in its demand."""
+        """Resize a lease, and update the demand's totals of leased and pending workers to match."""
         pending = min(pending, workers)
         demand.leased += workers - lease.workers
         demand.pending += pending - lease.pending
@@ -194,7 +195,10 @@ class NodeLeases:
             self._send_lease(demand, thief, lease)
 
     def reduced(self, thief: NodeID, demand: ClientDemand, keeps: int, number: int) -> None:
-        """Handle ReduceNodeLease: the thief provides only `keeps` workers. A reply to an older lease is ignored."""
+        """Handle ReduceNodeLease: the other node provides only `keeps` workers.
+
+        A reply to an older lease is ignored.
+        """
         lease = self._leases.get((demand.client, demand.key), {}).get(thief)
         if lease is not None and number == lease.number and keeps < lease.workers:
             demand.refused = thief == demand.host
@@ -208,7 +212,10 @@ class NodeLeases:
             self._resize(demand, thief, lease, lease.workers, workers)
 
     def client_gone(self, client: PeerID) -> None:
-        """Drop the leases of a dead local client. The thieves watch the client, so they need no message from here."""
+        """Drop the leases of a dead local client.
+
+        The nodes that hold the leases learn of the death separately, so no message is sent.
+        """
         for key in [(owner, shape) for owner, shape in self._leases if owner == client]:
             del self._leases[key]
 

@@ -1,7 +1,7 @@
-"""Work stealing on the thief's node: the resources that it offers to nodes with a backlog, and what it returns.
+"""Work stealing on the node with spare resources: offers them to backlogged nodes, and declines excess leases.
 
-An offer lists this node's free resources, and the workers that a program could claim as its fair share. It stays
-pending ("parked") at the victim's node, which replies with leases (_core/scheduling/node_leases.py).
+An offer lists this node's free resources, and the workers that a job could claim as its fair share. It stays pending
+("parked") at the backlogged node, the *victim*, which replies with leases (_core/scheduling/node_leases.py).
 
 Sources: lifelines, Saraswat et al., PPoPP 2011; random victims are hard to beat, Beranek et al. 2020 (arXiv
 2010.11105).
@@ -22,7 +22,9 @@ from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
 from zmesh._wire.messages import FreeResources, LeasePending, ReduceNodeLease, Shape
 
 PARKED_AT_MAX = 3  # nodes at which this node has a pending offer at the same time
-BACKLOG_EXPIRY_S = 10.0  # a node repeats its backlog every 3 s; the message that ends one may be lost
+# A backlog expires after this long, because the message that ends it may be lost. A node repeats an ongoing backlog
+# every 3 s.
+BACKLOG_EXPIRY_S = 10.0
 REVIEW_S = 1.0  # a backlog that is merely repeated leads to new offers at most this often
 SURPLUS_POLL_S = 0.1  # workers do not report finished tasks to the node, so it polls for idle ones
 
@@ -33,26 +35,27 @@ NOTHING = FreeResources({}, [])
 class Backlog:
     """The unmet demand that another node has announced."""
 
-    entries: list[tuple[PeerID, Shape]]  # (program, resources of one task)
+    entries: list[tuple[PeerID, Shape]]  # (job, resources of one task)
     needs_bundles: bool
     expiry_s: float
-    order: float  # random tie-breaker between the nodes of one program
+    order: float  # random tie-breaker between nodes that have a backlog of the same job
 
 
 class Offers:
-    """The offers of one node."""
+    """Offers this node's spare resources to nodes that have unmet demand."""
 
     def __init__(self, rng: random.Random, effects: list[Effect], matchmaking: Matchmaking) -> None:
         self._rng = rng
         self._effects = effects
         self._matchmaking = matchmaking
         self._backlogs: dict[NodeID, Backlog] = {}  # in order of expiry
-        self._parked: dict[NodeID, FreeResources | None] = {}  # {victim: its offer; None if it must be sent again}
-        self._used: dict[NodeID, bool] = {}  # {victim that has sent a lease since its last offer: True}
+        # Our pending offer at each node; None if it must be resent.
+        self._parked: dict[NodeID, FreeResources | None] = {}
+        self._used: dict[NodeID, bool] = {}  # the set of nodes that have sent a lease since our last offer to them
         self._updated_s = 0.0
 
     def backlog(self, victim: NodeID, entries: Sequence[tuple[Shape, int, PeerID]], now: float) -> bool:
-        """Record a node's gossiped backlog, [(shape, workers, program), ...]. Return whether offers may change.
+        """Record a node's gossiped backlog, [(shape, workers, job), ...]. Return whether offers may change.
 
         Expired backlogs are dropped here. No timer is needed: an expired backlog matters only if it keeps an offer from
         another node, and that node repeats its own backlog, which calls this method.
@@ -70,18 +73,18 @@ class Offers:
                 now + BACKLOG_EXPIRY_S,
                 before.order if before is not None else self._rng.random(),
             )
-            # The victim has deducted a lease from our offer, but our free resources are unchanged: resend the offer.
+            # That node has deducted a lease from our offer, but our free resources are unchanged: resend the offer.
             if self._used.pop(victim, False):
                 self._parked[victim], changed = None, True
         return changed or (bool(entries) and now - self._updated_s >= REVIEW_S)
 
     def leased(self, victim: NodeID) -> None:
-        """A node has used its offer."""
+        """Record that a node has replied to our offer with a lease."""
         if victim in self._parked:
             self._used[victim] = True
 
     def update(self, now: float) -> None:
-        """Send offers to the backlogged nodes whose programs use the fewest CPUs here.
+        """Send offers to the backlogged nodes whose jobs use the fewest CPUs here.
 
         An offer at a node without a backlog stays pending as long as PARKED_AT_MAX allows.
         """
@@ -104,10 +107,13 @@ class Offers:
             self._send(victim, offer)
 
     def _choose(self, spare: Shape, plain: Shape, now: float) -> dict[NodeID, FreeResources]:
-        """Return the offers for nodes with a backlog. One that needs a bundle here gets an offer in any case."""
+        """Return the offers for nodes with a backlog.
+
+        A node whose tasks need a bundle on this node gets an offer even beyond PARKED_AT_MAX.
+        """
         shares = self._matchmaking.fair_shares
         usage = shares.usage()
-        claims: dict[tuple[PeerID, ShapeKey], int] = {}  # {(program, shape): workers that it could claim}
+        claims: dict[tuple[PeerID, ShapeKey], int] = {}  # workers that a job could claim, by (job, resource shape)
 
         def claimable(job: PeerID, shape: Shape) -> int:
             if not job or all(other == job for other in usage):
@@ -137,7 +143,7 @@ class Offers:
         return offers
 
     def withdraw(self) -> None:
-        """Take back all offers."""
+        """Withdraw all of this node's resource offers."""
         for victim in self._parked:
             self._send(victim, NOTHING)
 
@@ -152,7 +158,7 @@ class Offers:
         self._used.pop(victim, None)
 
     def reply_to_lease(self, demand: ClientDemand) -> None:
-        """Return the part of a lease that this node cannot serve, and report the part that waits for running tasks."""
+        """Decline the part of a lease that this node cannot serve, and report the part that waits for running tasks."""
         victim = node_peer(demand.client[:NODE_ID_BYTES])
         workers = min(demand.overflow, demand.workers)
         if workers > 0:

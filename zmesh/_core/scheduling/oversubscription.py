@@ -1,8 +1,8 @@
 """Picks the workers to detach when blocked tasks resume and oversubscribe the node.
 
-A blocked task resumes even if its resources were lent out, so bookings can exceed the node's total. Attached workers
-take one task after another, so this would last until their queues are empty. If running tasks exceed the total after
-OVERBOOKED_S, the most recently attached workers are therefore detached when their current task finishes. Workers
+A blocked task resumes even if other tasks are using its resources, so allocations can exceed the node's total. Attached
+workers take one task after another, so this would last until their queues are empty. If running tasks exceed the total
+after OVERBOOKED_S, the most recently attached workers are therefore detached when their current task finishes. Workers
 without a task stay: they cause no load, and may be needed when a task next blocks.
 """
 
@@ -52,7 +52,7 @@ class Oversubscription:
         booked = [worker for worker in self._task_workers if worker.booking is not None and not worker.booking.blocked]
         working = [worker for worker in booked if self._is_working(worker)]
         for worker in booked:
-            if worker not in working:  # it is idle, or already detaching
+            if worker not in working:  # the worker is idle, or already detaching
                 _subtract(excess, worker.booked.shape)
         for worker in sorted(working, key=lambda worker: worker.epoch, reverse=True):
             if any(excess.get(name, 0) > 0 for name in worker.booked.shape):

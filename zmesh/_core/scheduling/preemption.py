@@ -17,12 +17,12 @@ from zmesh._wire.messages import Shape
 
 @dataclass(slots=True)
 class Survey:
-    """The workers that use resources, as of the start of a round of matching."""
+    """A snapshot of the workers that use resources, taken at the start of a scheduling round."""
 
-    groups: dict[tuple[PeerID, ShapeKey], list[Worker]]  # by job and shape
-    parked: list[Worker]  # attached and waiting for work
-    fresh: dict[PeerID, float]  # {job with a newly attached worker: when that worker may be detached}
-    usage: dict[PeerID, Shape]  # by job
+    groups: dict[tuple[PeerID, ShapeKey], list[Worker]]  # workers by job and resource shape
+    parked: list[Worker]  # workers that are attached to a client and waiting for tasks
+    fresh: dict[PeerID, float]  # for each job with a newly attached worker, when that worker may be detached
+    usage: dict[PeerID, Shape]  # resources in use, by job
 
 
 class Preemption:
@@ -51,16 +51,19 @@ class Preemption:
         self._survey: Survey | None = None
 
     def end_round(self) -> None:
-        """Invalidate the cached survey. It stays valid during a round, in which workers may only be detached."""
+        """Invalidate the cached snapshot of the workers.
+
+        It stays valid during a scheduling round, in which workers may only be detached.
+        """
         self._survey = None
 
     def _surveyed(self, now: float) -> Survey:
-        """Return the survey of the workers, which is computed once per round."""
+        """Return the snapshot of the workers, which is computed once per scheduling round."""
         if self._survey is None:
             self._survey = survey = Survey({}, [], {}, {})
             for worker in self._task_workers:
                 if worker.demand is None or worker.booked.blocked:
-                    continue  # detaching it would free nothing
+                    continue  # detaching this worker would free nothing
                 survey.groups.setdefault((worker.job, worker.demand.key), []).append(worker)
                 add_to(survey.usage.setdefault(worker.job, {}), worker.booked.shape)
                 if worker.state is ATTACHED:
@@ -96,15 +99,16 @@ class Preemption:
         return all(amount <= free(name) + coming.get(name, 0) for name, amount in shape.items())
 
     def _frees_needed(self, worker: Worker, shape: Shape, coming: Shape) -> bool:
-        """Whether a worker has booked a resource that a shape still lacks."""
+        """Whether a worker holds a resource of which `shape` needs more than is free or about to be freed."""
         free, booked = self._resources.free, worker.booked.shape
         return any(booked.get(name) and amount > free(name) + coming.get(name, 0) for name, amount in shape.items())
 
     def _parked_candidates(self, demand: ClientDemand, now: float) -> list[Worker]:
-        """Attached workers that wait for work: surplus ones of any client, and parked ones of the same job."""
+        """Return the attached workers without a task that their client does not need, then those of the same job."""
         survey = self._surveyed(now)
         surplus, of_same_job = [], []
-        # No other event may trigger matching, because the new worker's next task may depend on this demand.
+        # Schedule a round for when the job's newly attached worker may be detached. There may be no other event to
+        # trigger one, because that worker's next task may depend on this demand.
         if demand.job in survey.fresh:
             self._match_at(survey.fresh[demand.job])
         for worker in survey.parked:
@@ -117,7 +121,7 @@ class Preemption:
         return surplus + of_same_job
 
     def _over_share_candidates(self, demand: ClientDemand, now: float) -> list[Worker]:
-        """Return the workers that may be preempted because their (job, shape) has more than this demand's."""
+        """Return preemptible workers from a (job, resource shape) group with more workers than this demand's group."""
         survey, own = self._surveyed(now), (demand.job, demand.key)
         mine = len(survey.groups.get(own, ()))
         groups = [group for key, group in survey.groups.items() if key != own]

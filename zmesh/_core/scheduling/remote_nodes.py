@@ -1,4 +1,4 @@
-"""The other nodes, as this one sees them: their resources, the clients there, and the nodes that watch our clients.
+"""Tracks other nodes: their resources, their clients, and which of them must be told when a local client dies.
 
 A node that keeps state about a remote client *watches* it: it asks the client's node, once, to report its death. So no
 state is left behind for dead clients, and a death is reported only to the nodes that it affects. Membership itself is
@@ -20,12 +20,13 @@ class RemoteNodes:
     def __init__(self, node: NodeID, effects: list[Effect]) -> None:
         self._node = node
         self._effects = effects
-        self.totals: dict[NodeID, Shape] = {}  # {live member: its total resources}
-        self.hosts: dict[NodeID, Shape] = {}  # members with resources, which can keep state for others; excludes guests
-        # {member with another minor version of Python: that version}; it cannot load our functions.
+        self.totals: dict[NodeID, Shape] = {}  # total resources of each live member
+        # Members with resources, which can keep state for others; excludes the nodes of remote clients.
+        self.hosts: dict[NodeID, Shape] = {}
+        # The Python version of each member that runs another minor version, and so cannot load our functions.
         self.foreign: dict[NodeID, str] = {}
-        self._watched: dict[NodeID, dict[PeerID, bool]] = {}  # {member: {its client that is watched: True}}
-        self._watchers: dict[PeerID, dict[NodeID, bool]] = {}  # {own client: {member that watches it: True}}
+        self._watched: dict[NodeID, dict[PeerID, bool]] = {}  # the set of watched remote clients on each member
+        self._watchers: dict[PeerID, dict[NodeID, bool]] = {}  # the set of members that watch each local client
 
     def up(self, node: NodeID, total: Shape, *, foreign: str = "") -> bool:
         """Record a live member and its total resources. Return whether anything has changed."""
@@ -93,11 +94,11 @@ class RemoteNodes:
             self._effects.append(Send(node_peer(node), PeersGone([peer])))
 
     def can_run(self, shape: Shape) -> bool:
-        """Whether a shape is feasible on some other member."""
+        """Whether some other member has enough total resources to run a task of this resource shape."""
         return any(provides(total, shape) and node not in self.foreign for node, total in self.totals.items())
 
     def explain(self, shape: Shape, missing: str) -> str:
-        """Return why a shape is infeasible on every member. `missing` describes what this node lacks."""
+        """Return why a resource shape is infeasible on every member. `missing` describes what this node lacks."""
         for node, python in self.foreign.items():
             if provides(self.totals[node], shape):
                 return (

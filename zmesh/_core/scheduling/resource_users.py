@@ -23,18 +23,18 @@ Row = list[Any]  # the fields of a ResourceUser, as in the message Booked
 
 @dataclass(slots=True)
 class ResourceUser:
-    """The tasks of one function and program that hold resources, the actors of one class, or a placement group."""
+    """A holder of resources: one job's tasks of one function, its actors of one class, or a placement group."""
 
     kind: str  # ACTOR, TASK, PARENT or GROUP
-    name: str  # of the function or class, or the ID of the placement group
+    name: str  # the name of the function or class, or the ID of the placement group
     job: PeerID
-    pid: int  # of the program; 0 if it runs on another host
+    pid: int  # the pid of the job's driver; 0 if the driver runs on another host
     count: int
     amounts: Shape
     seconds: float  # how long the youngest task has run
 
     def row(self) -> Row:
-        """Return its form on the wire."""
+        """Return this record in its wire format."""
         return [self.kind, self.name, self.job, self.pid, self.count, self.amounts, self.seconds]
 
 
@@ -60,7 +60,7 @@ def rows(
     for worker in workers:
         if worker.booking is None:
             continue
-        waits = worker.booking.blocked  # then it lends all but its GPUs
+        waits = worker.booking.blocked  # a blocked task releases all of its resources except GPUs
         shape = {key: amount for key, amount in worker.booking.shape.items() if not waits or key.startswith("GPU")}
         box = executing(worker.slot)
         if worker.state is SERVING:
@@ -73,7 +73,7 @@ def rows(
 
 
 def _merged(users: Iterable[ResourceUser]) -> list[ResourceUser]:
-    """Combine the users that have the same kind, name and program."""
+    """Combine the resource users that have the same kind, name and job."""
     merged: dict[tuple[str, str, PeerID], ResourceUser] = {}
     for user in users:
         key = (user.kind, user.name, user.job)

@@ -1,9 +1,9 @@
-"""A node's resources, and each worker's booking. Amounts are integers, in units of 1/10,000.
+"""A node's resources, and each worker's allocation (Booking). Amounts are integers, in units of 1/10,000.
 
-While a task is blocked, all of its booking except GPUs is lent out. The task can resume at any time, so a resource may
-be oversubscribed for a while. No new booking of that resource is made until enough of it is free again.
+While a task is blocked, other tasks may use all of its resources except GPUs. The task can resume at any time, so a
+resource may be oversubscribed for a while. No new allocation of that resource is made until enough of it is free again.
 
-A *bundle* of a placement group is a booking from which tasks book in turn. Each of its resources has two names
+A *bundle* of a placement group is an allocation from which tasks allocate in turn. Each of its resources has two names
 (_core/shapes.py): one for this bundle, and a wildcard for any bundle of the group. A task that requests either is
 assigned to one bundle and charged under both names. So nothing is allocated twice, and the group's free amount is
 always the sum of the free amounts of its bundles.
@@ -45,7 +45,10 @@ class Gpus:
 
 
 def assign_gpus(fractions: tuple[int, ...], count: int) -> tuple[int, ...] | None:
-    """Return a GPU for each fraction, of `count` unused GPUs; None if they do not fit. Takes exponential time."""
+    """Assign each fractional request to one of `count` unused GPUs, or return None if they do not fit.
+
+    Takes exponential time.
+    """
     free = [UNIT] * min(count, len(fractions))
 
     def assign(at: int) -> tuple[int, ...] | None:
@@ -66,12 +69,12 @@ def assign_gpus(fractions: tuple[int, ...], count: int) -> tuple[int, ...] | Non
 
 @dataclass(slots=True)
 class Booking:
-    """What one worker, or one bundle, has booked. `gpus` are indices; a fraction of a GPU names one index."""
+    """The resources allocated to one worker or bundle. `gpus` are device indices; a fractional GPU has one index."""
 
-    shape: Shape  # the amounts charged; a bundle's resources appear under both of their names
+    shape: Shape  # the amounts charged; a bundle's resources appear under both its own and the group's wildcard name
     gpus: list[int] = field(default_factory=list)
     blocked: bool = False
-    bundle: "Bundle | None" = None  # the bundle that it was booked from, if any
+    bundle: "Bundle | None" = None  # the bundle that these resources were allocated from, if any
 
 
 @dataclass(slots=True, eq=False)
@@ -80,10 +83,10 @@ class Bundle:
 
     group: bytes
     index: int
-    held: Booking  # the bundle's own booking of the node's resources
+    held: Booking  # the node's resources that are reserved for this bundle
     gpus: Gpus
-    open: bool = False  # tasks may run in it
-    users: int = 0  # number of active bookings from this bundle
+    open: bool = False  # whether tasks may run in this bundle
+    users: int = 0  # number of active allocations from this bundle
 
     def names(self, base: str) -> tuple[str, str]:
         """Return a resource's name in this bundle, and its wildcard name for any bundle of the group."""
@@ -107,7 +110,10 @@ class Resources:
         self._gpus = Gpus(dict.fromkeys(range(total.get("GPU", 0) // UNIT), UNIT))
 
     def missing(self, shape: Shape) -> str | None:
-        """Return why a shape is infeasible on this node, or None. A group's coordinator checks bundle resources."""
+        """Return why a resource shape is infeasible on this node, or None.
+
+        Bundle resources are skipped, because the placement group's coordinator checks them.
+        """
         for name, amount in shape.items():
             if amount > amount_of(name, self.total) and not in_group(name):
                 if label := label_text(name):
@@ -120,7 +126,7 @@ class Resources:
 
     @staticmethod
     def count(shape: Shape, free: Shape) -> int:
-        """Return how many bookings of a shape fit into what is free."""
+        """Return how many times the resources in `shape` fit into `free`."""
         return min((amount_of(name, free) // amount for name, amount in shape.items() if amount), default=1)
 
     def free(self, name: str) -> int:
@@ -128,7 +134,7 @@ class Resources:
         return amount_of(name, self.available)
 
     def fits(self, shape: Shape, reserved: Shape | None = None) -> bool:
-        """Whether the shape can be booked now, with `reserved` set aside for others."""
+        """Whether these resources can be allocated now, with `reserved` set aside for others."""
         aside = reserved or {}
         for name, amount in shape.items():
             if amount and amount > self.free(name) - aside.get(name, 0):
@@ -136,20 +142,20 @@ class Resources:
         return self._choose(shape) is not None
 
     def capacity_for(self, shape: Shape, reserved: Shape, limit: int) -> int:
-        """Return how many bookings of a shape the free amounts allow, up to `limit`, with `reserved` set aside."""
+        """Return how many times `shape` fits into the free resources minus `reserved`, up to `limit`."""
         counts = [(self.free(name) - reserved.get(name, 0)) // amount for name, amount in shape.items() if amount]
         count = min([limit, *counts])
         return count if count > 0 and self._choose(shape) is not None else 0
 
     def gpus_for(self, shape: Shape) -> list[int]:
-        """Return the GPUs that a shape that fits would be given now."""
+        """Return the GPUs that a resource request would get now. The request must fit."""
         chosen = self._choose(shape)
         assert chosen is not None
         _, gpus = chosen
         return gpus
 
     def _choose(self, shape: Shape) -> tuple[Bundle | None, list[int]] | None:
-        """Return the bundle a shape is to be taken from, and the GPUs; None if it does not fit."""
+        """Return the bundle and the GPUs that would serve a resource request, or None if it does not fit."""
         inside = {name: amount for name, amount in shape.items() if amount and in_group(name)}
         if not inside:
             gpus = self._gpus.choose(shape.get("GPU", 0))
@@ -166,7 +172,7 @@ class Resources:
         return best
 
     def _gpus_in(self, bundle: Bundle, inside: Shape) -> list[int] | None:
-        """Return the GPUs for a shape in that bundle, or None if it is not for that bundle or does not fit."""
+        """Return the GPUs that a request would get in a bundle; None if it names another bundle or does not fit."""
         gpus: list[int] | None = []
         for name, amount in inside.items():
             base = name.partition("@")[0]
@@ -178,7 +184,7 @@ class Resources:
         return gpus
 
     def book(self, shape: Shape) -> Booking:
-        """Book a shape that fits."""
+        """Allocate the resources in `shape`, which must fit."""
         chosen = self._choose(shape)
         assert chosen is not None
         bundle, gpus = chosen
@@ -195,7 +201,7 @@ class Resources:
         return booking
 
     def _move(self, booking: Booking, sign: int, *, gpu: bool) -> None:
-        """Charge (`sign` -1) or release (`sign` 1) either a booking's GPUs or its other resources."""
+        """Charge (`sign` -1) or release (`sign` 1) either an allocation's GPUs or its other resources."""
         bundle = booking.bundle
         gone = bundle is not None and not bundle.open
         for name, amount in booking.shape.items():
@@ -206,19 +212,19 @@ class Resources:
             (self._gpus if bundle is None else bundle.gpus).move(booking.gpus, sign * amount)
 
     def block(self, booking: Booking) -> None:
-        """Let others use what a waiting task has booked, GPUs excepted."""
+        """Let other tasks use a blocked task's resources, except its GPUs."""
         if not booking.blocked:
             booking.blocked = True
             self._move(booking, 1, gpu=False)
 
     def unblock(self, booking: Booking) -> None:
-        """Charge a resuming task's booking again, even if that oversubscribes the node."""
+        """Reallocate a resuming task's resources, even if that oversubscribes the node."""
         if booking.blocked:
             booking.blocked = False
             self._move(booking, -1, gpu=False)
 
     def reduce(self, booking: Booking, shape: Shape) -> None:
-        """Permanently release part of a booking. GPUs stay booked."""
+        """Permanently release part of an allocation. GPUs stay allocated."""
         bundle = booking.bundle
         for name, amount in shape.items():
             part = min(amount, booking.shape.get(name, 0)) if not _is_gpu(name) else 0
@@ -231,7 +237,7 @@ class Resources:
                     self.available[bundle_name] += part
 
     def release(self, booking: Booking) -> None:
-        """Undo a booking."""
+        """Release all resources of an allocation."""
         self.block(booking)
         self._move(booking, 1, gpu=True)
         bundle, booking.bundle = booking.bundle, None
@@ -242,7 +248,7 @@ class Resources:
             self._release_if_unused(bundle)
 
     def grow(self, shape: Shape) -> None:
-        """Increase the node's resources until a shape fits. Used in local mode; constraints are not added."""
+        """Increase the node's resources until a request fits. Used in local mode; constraints are not added."""
         for name, amount in shape.items():
             lack = amount - self.free(name)
             if lack > 0 and not (in_group(name) or is_constraint(name)):
@@ -254,7 +260,7 @@ class Resources:
     # Bundles.
 
     def fits_unreserved(self, shape: Shape) -> bool:
-        """Whether a shape fits in the resources that bundles have not reserved, ignoring running tasks."""
+        """Whether a request fits in the resources that bundles have not reserved, ignoring running tasks."""
         return all(amount <= self.total.get(name, 0) - self.held.get(name, 0) for name, amount in shape.items())
 
     def hold(self, group: bytes, shapes: dict[int, Shape]) -> bool:
@@ -265,7 +271,7 @@ class Resources:
         return shared and self._hold(group, {index: shapes[index] for index in self._by_gpu(shapes)})
 
     def _by_gpu(self, shapes: dict[int, Shape]) -> list[int]:
-        """Return the bundles in an order that leaves no GPU too fragmented: those that can share one are adjacent."""
+        """Return the bundle indices ordered to avoid GPU fragmentation: bundles that can share a GPU are adjacent."""
         amounts = {index: shape.get("GPU", 0) for index, shape in shapes.items()}
         order = sorted(amounts, key=lambda index: -amounts[index])
         shared = [index for index in order if 0 < amounts[index] < UNIT]
@@ -301,7 +307,7 @@ class Resources:
             self.available[wildcard_name] = self.available.get(wildcard_name, 0) + amount
 
     def drop(self, group: bytes, index: int) -> Bundle:
-        """Remove a bundle. It accepts no new bookings, and its resources are released when its tasks finish."""
+        """Remove a bundle. It accepts no new tasks, and its resources are released when its tasks finish."""
         bundle = self.bundles.pop((group, index))
         others = self._groups[group]
         del others[index]

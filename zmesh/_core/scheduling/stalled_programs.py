@@ -1,10 +1,10 @@
-"""Frees the resources of programs that are alive but not working, such as one that was suspended with Ctrl-Z.
+"""Frees the resources of jobs that are alive but not progressing, such as a driver suspended with Ctrl-Z.
 
 A client that wants workers and has been silent is probed. While it does not reply, its demands count as zero, so its
 workers on all hosts become surplus and are detached. A worker cannot finish detaching without the client's reply, so it
-is then marked as *stalled*: like a blocked worker, it lends its resources to others. Unlike a blocked worker, it still
-counts towards its demand, because a replacement would stall too. The same applies to a worker that is suspended itself,
-or that cannot print because nobody reads the program's output.
+is then marked as *stalled*: like a blocked worker, it lets other tasks use its resources. Unlike a blocked worker, it
+still counts towards its demand, because a replacement would stall too. The same applies to a worker that is suspended
+itself, or that cannot print because nobody reads the driver's output.
 """
 
 from zmesh._base.dataclass import dataclass
@@ -18,7 +18,7 @@ from zmesh._wire.messages import Stop, Unsteal
 from zmesh._wire.messages.waiting import Notice
 
 CHECK_INTERVAL_S = 1.0
-PROBE_AFTER_CHECKS, SUSPEND_AFTER_CHECKS = 2, 4  # without a message from the client
+PROBE_AFTER_CHECKS, SUSPEND_AFTER_CHECKS = 2, 4  # consecutive checks without a message from the client
 SUSPENSION_CHECK_S = 5.0  # the system is asked this often whether a worker is suspended
 
 
@@ -41,7 +41,8 @@ class StalledPrograms:
         self._timers = timers
         self._matchmaking = matchmaking
         self._timer = 0
-        self._silent_checks: dict[PeerID, int] = {}  # {client that wants workers: checks since its last message}
+        # For each client that wants workers, the number of checks since its last message.
+        self._silent_checks: dict[PeerID, int] = {}
         self._workers: dict[PeerID, WatchedWorker] = {}
 
     def watch(self, now: float) -> None:
@@ -50,7 +51,7 @@ class StalledPrograms:
             self._timer = self._timers.set(now + CHECK_INTERVAL_S, self._check)
 
     def heard_from(self, client: PeerID, now: float) -> None:
-        """A client has sent a demand or replied to a probe."""
+        """Record a demand or probe reply from a client, and restore its demands if they were suspended."""
         if self._silent_checks.pop(client, 0) >= SUSPEND_AFTER_CHECKS:
             self._matchmaking.resume(client, now)
 
@@ -84,7 +85,7 @@ class StalledPrograms:
         else:
             is_stuck = worker.state is DETACHING
             if is_stuck and watched.was_stuck and worker.gpus and not worker.is_stalled:
-                self._effects.append(Send(worker.peer, Stop()))  # only its exit frees the memory of its GPUs
+                self._effects.append(Send(worker.peer, Stop()))  # the worker's GPU memory is freed only when it exits
         self._matchmaking.set_stalled(worker, watched.is_suspended or (is_stuck and watched.was_stuck), now)
         watched.was_stuck = is_stuck
         return watched

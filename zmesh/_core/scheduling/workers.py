@@ -21,17 +21,20 @@ class WorkerState(StrEnum):
 
     STARTING = "starting"  # forked, but not yet registered
     IDLE = "idle"
-    ATTACHED = "attached"  # it takes the tasks of one client
-    DETACHING = "detaching"  # it was sent Detach, and has not yet replied with WorkerFree
-    STOPPING = "stopping"  # it was sent Stop
-    SERVING = "serving"  # it runs an actor, until it exits
+    ATTACHED = "attached"  # runs the tasks of one client
+    DETACHING = "detaching"  # the worker was sent Detach, and has not yet replied with WorkerFree
+    STOPPING = "stopping"  # the worker was asked to exit with Stop
+    SERVING = "serving"  # hosts an actor for the rest of its life
 
 
 STARTING, IDLE, ATTACHED, DETACHING, STOPPING, SERVING = WorkerState
 
 
 class Hardware(NamedTuple):
-    """What a worker cannot change, because libraries read OMP_NUM_THREADS and CUDA_VISIBLE_DEVICES only once."""
+    """The CPU count and GPU use that are fixed for a worker's life.
+
+    They cannot change, because libraries read OMP_NUM_THREADS and CUDA_VISIBLE_DEVICES only once.
+    """
 
     cpus: int  # whole CPUs, at least 1
     has_gpus: bool
@@ -48,33 +51,33 @@ class Worker:
     slot: int
     pid: int = 0
     state: WorkerState = STARTING
-    job: PeerID = b""  # fixed by its first Attach: its modules are those of one program
+    job: PeerID = b""  # fixed at the worker's first assignment, because it imports that job's modules
     environment: str = ""  # fixed together with `job`, because the setup of a runtime environment is never undone
     hardware: Hardware = DEFAULT_HARDWARE  # fixed together with `job`
-    gpus: Sequence[int] = ()  # fixed by its first Attach
+    gpus: Sequence[int] = ()  # fixed at the worker's first assignment to a client
     victim: PeerID = b""
     epoch: int = 0
     booking: Booking | None = None
     attached_s: float = 0.0
-    idle_s: float = 0.0  # when it became idle
+    idle_s: float = 0.0  # when the worker became idle
     demand: "ClientDemand | None" = None
     detached_for: "ClientDemand | None" = None
     victims: dict[PeerID, bool] = field(default_factory=dict)  # the set of all clients that it has served
     is_waiting: bool = False  # its task is blocked in `get` or `wait`
     is_stalled: bool = False  # see stalled_programs.py
-    reason: str = ""  # why it was killed
+    reason: str = ""  # why the worker was killed
     detail: str = ""  # a longer explanation of `reason`
 
     @property
     def booked(self) -> Booking:
-        """The booking of a worker that must have one, because it is attached, detaching or serving."""
+        """The worker's resource allocation. The worker must be attached, detaching or hosting an actor."""
         assert self.booking is not None
         return self.booking
 
 
 @dataclass(slots=True)
 class ClientDemand:
-    """One client's demand for workers of one shape."""
+    """One client's demand for workers of one resource shape."""
 
     client: PeerID
     job: PeerID
@@ -87,21 +90,22 @@ class ClientDemand:
     depth: int = 0
     priority: int = 0
     attached: dict[PeerID, Worker] = field(default_factory=dict)
-    blocked: dict[PeerID, bool] = field(default_factory=dict)  # {attached worker whose task waits: True}
-    incoming: dict[PeerID, Worker] = field(default_factory=dict)  # detached for it, and not yet free
+    blocked: dict[PeerID, bool] = field(default_factory=dict)  # the set of attached workers whose task is blocked
+    # Workers that are being detached from other clients for this demand.
+    incoming: dict[PeerID, Worker] = field(default_factory=dict)
     waits_for: str = ""
-    claiming: bool = False  # workers were detached for it, so it is first in line for the resources that they free
+    claiming: bool = False  # workers were preempted for this demand, so it is first in line for their resources
     surplus_timer: int = 0
     is_remote: bool = False  # the client is remote, and the demand comes from a node lease
-    number: int = 0  # the number of that lease
+    number: int = 0  # the sequence number of the node lease, if the client is remote
     leased: int = 0  # remote workers for which this node has granted leases
-    pending: int = 0  # how many of `leased` are waiting for other programs' tasks to finish
-    promised: int = 0  # workers it lacks for which this node has set resources aside
-    delayed: int = 0  # for a remote client: how many of `promised` are waiting for other programs' tasks to finish
+    pending: int = 0  # how many of `leased` are waiting for other jobs' tasks to finish
+    promised: int = 0  # workers still needed, for which this node has reserved resources
+    delayed: int = 0  # for a remote client: how many of `promised` are waiting for other jobs' tasks to finish
     delayed_reported: int = 0  # the value of `delayed` last reported to the client's node
-    overflow: int = 0  # workers it lacks and this node cannot give now
+    overflow: int = 0  # workers still needed that this node cannot provide now
     actor_s: float = -AHEAD_S  # when one of its workers last became an actor
-    modules: Sequence[str] = ()  # the modules that its functions refer to
+    modules: Sequence[str] = ()  # the modules that the queued functions refer to
     tasks: int = 0  # tasks queued at the client, excluding running ones
     seconds: float = 0.0  # estimated total run time of the queued tasks
     stalled_s: float = 0.0  # how long the start of the next queued task is overdue
@@ -111,8 +115,8 @@ class ClientDemand:
     environment: str = field(init=False)  # the runtime environment that its workers are dedicated to
     hardware: Hardware = field(init=False)  # the hardware that its workers are dedicated to
     needs: Shape = field(init=False)  # `shape` without the runtime environment
-    host: NodeID = field(init=False)  # the node that it is pinned to, if any
-    refused: bool = False  # that node had no capacity for the last lease
+    host: NodeID = field(init=False)  # the node that the demand is pinned to, if any
+    refused: bool = False  # the node `host` had no capacity for the last lease
     no_room_sent: bool = False  # NoRoom has been sent to the client
 
     def __post_init__(self) -> None:
@@ -124,12 +128,15 @@ class ClientDemand:
 
     @property
     def deficit(self) -> int:
-        """How many more workers it could use. Blocked ones do not count: they may await tasks in this same queue."""
+        """How many more workers the client could use.
+
+        Blocked workers do not count as serving the demand, because they may be waiting for tasks in the same queue.
+        """
         return self.workers - self.leased + self.pending - len(self.attached) + len(self.blocked)
 
     @property
     def serving(self) -> int:
-        """Workers of this node attached and not blocked."""
+        """The number of local workers that are attached to this demand and not blocked."""
         return len(self.attached) - len(self.blocked)
 
 
@@ -137,7 +144,7 @@ Kind = tuple[PeerID, str, Hardware] | None  # (job, environment, hardware) of a 
 
 
 class WorkerIndex:
-    """Workers by their kind, so that a demand finds those that may serve it without a search."""
+    """Indexes workers by job, runtime environment and hardware, so that compatible workers are found without a scan."""
 
     def __init__(self) -> None:
         self._kinds: dict[Kind, dict[PeerID, Worker]] = {}
@@ -150,7 +157,7 @@ class WorkerIndex:
         self._kinds.setdefault(_kind_of(worker), {})[worker.peer] = worker
 
     def discard(self, worker: Worker) -> None:
-        """Remove a worker if it is here."""
+        """Remove a worker from the index, if present."""
         kind = _kind_of(worker)
         if self._kinds.get(kind, {}).pop(worker.peer, None) is not None and not self._kinds[kind]:
             del self._kinds[kind]
@@ -171,19 +178,19 @@ def kinds_for(demand: ClientDemand) -> list[Kind]:
 
 
 def needs_own_start(demand: ClientDemand) -> bool:
-    """Whether the workers of a demand must be started with variables of its environment."""
+    """Whether a demand's runtime environment has environment variables that must be set when a worker starts."""
     return START_VARIABLES in demand.environment
 
 
 def template_of(
     job: PeerID, config: dict[str, Any], preload: Sequence[str], demand: ClientDemand | None = None
 ) -> Template | None:
-    """Return the template of modules to preload in new workers, or None if there are none.
+    """Return a Template that lists the modules to preload in new workers, or None if there are none.
 
     Args:
-        config: The job's configuration. Its "preload" lists the modules that the program named.
+        config: The job's configuration. Its "preload" lists the modules that the driver named.
         preload: The modules that all workers of the node preload.
-        demand: None if the program requests workers in advance.
+        demand: None if the driver requests workers in advance.
     """
     if demand is not None and demand.hardware.has_gpus:  # an import could read the GPU list before it is set
         return None
