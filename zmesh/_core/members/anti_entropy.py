@@ -1,8 +1,8 @@
 """Recovers lost gossip: nodes compare their tables, and contact members that were declared dead.
 
-A digest has a fingerprint for each of the table's 256 buckets. The receiver replies with its rows of the buckets that
-differ, and gets the sender's rows in return. Two tables therefore converge, however they diverged.
-_core/members/membership.py applies the rows.
+A digest summarizes the member table: it has a fingerprint for each of the table's 256 buckets. The receiver replies
+with its rows of the buckets that differ, and gets the sender's rows in return. Two tables therefore converge, however
+they diverged. _core/members/membership.py applies the rows.
 
 Source: anti-entropy of Demers et al., PODC 1987; redialling dead members: Serf.
 """
@@ -20,7 +20,7 @@ from zmesh._wire.ids import NodeID
 
 
 class AntiEntropy:
-    """The table comparisons of one node."""
+    """Compares this node's member table with those of other nodes, to recover lost gossip."""
 
     def __init__(
         self,
@@ -35,11 +35,11 @@ class AntiEntropy:
         self._limits = limits
         self._rng = rng
         self._timers = timers
-        self._asked: dict[NodeID, float] = {}  # {publisher: when it last got a digest because of a gap}
+        self._asked: dict[NodeID, float] = {}  # when each member was last sent a digest because its gossip was missed
         self._sync_timer = 0
 
     def digest(self) -> Digest:
-        """Return what another node needs to see how its table differs from this one."""
+        """Return a digest of the member table, from which another node can tell where its own table differs."""
         me = self._members.me
         return Digest(self._sender.cluster, me.node, list(me.packed()), self._members.digest())
 
@@ -55,7 +55,10 @@ class AntiEntropy:
         self._asked.pop(node, None)
 
     def send_rows(self, node: NodeID, address: Address, buckets: list[int], *, answer: bool) -> None:
-        """Send all rows of these buckets, split by size. With `answer`, request the peer's rows in return."""
+        """Send the member table rows in these hash buckets, in messages of limited size.
+
+        With `answer`, request the peer's rows in return.
+        """
         me = self._members.me.node
         batch_rows: list[Any] = []
         batch_buckets: list[int] = []

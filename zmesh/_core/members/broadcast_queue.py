@@ -1,6 +1,8 @@
-"""The rate-limited queue of rumours that a node has yet to forward, ordered by importance and then newest first.
+"""The rate-limited queue of gossip updates (rumours) that a node has yet to forward.
 
-The queue sees only each rumour's size and urgency. Source: memberlist #159, ALIVE before SUSPECT and DEAD, newest
+They are ordered by importance, and then newest first.
+
+The queue sees only each update's size and urgency. Source: memberlist #159, ALIVE before SUSPECT and DEAD, newest
 first.
 """
 
@@ -13,9 +15,9 @@ _FRAME_OVERHEAD = 64  # upper bound for the message code, cluster, node, seq and
 
 
 class Urgency(IntEnum):
-    """What a rumour reports. Those with lower values are published first."""
+    """The priority of a gossip update, by what it reports. Lower values are published first."""
 
-    ALIVE = 0  # includes refutations
+    ALIVE = 0  # includes a member's denial that it is suspect or dead
     LEFT = 1
     DEAD = 2
     SUSPECT = 3
@@ -23,11 +25,12 @@ class Urgency(IntEnum):
 
 
 class BroadcastQueue:
-    """Rumours waiting to be published. A new one replaces a queued one with the same key and urgency."""
+    """Gossip updates waiting to be published. An update replaces a queued one with the same key and urgency."""
 
     def __init__(self, limits: GossipLimits) -> None:
         self._limits = limits
-        self._queues: list[dict[Any, tuple[int, Any]]] = [{} for _ in Urgency]  # [urgency] {key: (bytes, rumour)}
+        # One queue per urgency, each holding (size in bytes, update) by key.
+        self._queues: list[dict[Any, tuple[int, Any]]] = [{} for _ in Urgency]
         self._count = 0
         self._tokens = limits.rumours_per_s
         self._refilled_s = 0.0
@@ -37,7 +40,7 @@ class BroadcastQueue:
         return self._count
 
     def add(self, urgency: Urgency, key: Any, rumour: Any, size: int) -> None:
-        """Queue a rumour of `size` bytes. Above the limit the least urgent, oldest one is dropped."""
+        """Queue an update of `size` bytes. If the queue is full, drop the oldest of the least urgent updates."""
         queue = self._queues[urgency]
         self._count -= queue.pop(key, None) is not None
         queue[key] = (size, rumour)
@@ -49,7 +52,7 @@ class BroadcastQueue:
             self.dropped += 1
 
     def take(self, now: float) -> list[list[Any]]:
-        """Remove and return as many rumours as the token bucket allows, grouped into frames."""
+        """Remove and return as many updates as the token bucket allows, grouped into frames."""
         limits = self._limits
         self._tokens = min(limits.rumours_per_s, self._tokens + (now - self._refilled_s) * limits.rumours_per_s)
         self._refilled_s = now
@@ -68,9 +71,9 @@ class BroadcastQueue:
         return frames
 
     def wait_s(self) -> float:
-        """Return how long until the next rumour may go out."""
+        """Return the seconds until the rate limit allows the next update to be published."""
         return max(self._limits.coalesce_s, (1.0 - self._tokens) / self._limits.rumours_per_s)
 
     def check(self) -> None:
-        """Verify the count."""
+        """Verify that the cached count matches the queues and is within the limit."""
         assert self._count == sum(map(len, self._queues)) <= self._limits.queue_max

@@ -3,10 +3,10 @@
 A silent member is suspected only after it also fails to reply to a ping. The suspicion ends with evidence that the
 member is alive, or with a timeout. That timeout starts long and shrinks as other nodes confirm the suspicion.
 
-The detector also allows for faults of its own node. A node that receives heartbeats from fewer than half of its
-publishers withholds its suspicions for a while. Repeated false alarms or event loop lags indicate overload, which
-further suspicions would worsen, so they lengthen the timeouts. _core/members/membership.py applies the result to the
-table.
+The detector also allows for faults of its own node. A node that receives heartbeats from fewer than half of the members
+that it subscribes to (its publishers) withholds its suspicions for a while. Repeated false alarms or event loop lags
+indicate overload, which further suspicions would worsen, so they lengthen the timeouts. _core/members/membership.py
+applies the result to the table.
 
 Sources: SWIM, Das et al. 2002; Lifeguard, Dadgar et al. 2018 (arXiv 1707.00788); memberlist's suspicion.go.
 """
@@ -29,9 +29,9 @@ class Pulse:
     heard_s: float
     seq: int = 0
     gap_s: float = 1.0  # mean interval between messages
-    spread_s: float = 0.1  # mean deviation from that
+    spread_s: float = 0.1  # mean deviation of the interval from `gap_s`
     ping: int = 0  # number of the outstanding ping, or 0
-    guest: bool = False  # guests are excluded when this node judges its own connectivity
+    guest: bool = False  # a remote client's node, which is ignored when this node judges its own connectivity
 
 
 @dataclass(slots=True)
@@ -39,7 +39,7 @@ class Suspicion:
     """The state of one suspected member."""
 
     inc: int
-    seq: int  # the suspect's last sequence number that the first accuser had received
+    seq: int  # the last sequence number received from the suspect by the node that first suspected it
     since_s: float
     accusers: dict[NodeID, bool] = field(default_factory=dict)
     refused: bool = False  # some node's connection attempt was refused
@@ -54,7 +54,7 @@ class FailureDetector:
         self.pulses: dict[NodeID, Pulse] = {}
         self.suspicions: dict[NodeID, Suspicion] = {}
         self.health = 0  # Lifeguard's local health score: 0 is healthy, and each point lengthens the timeouts
-        self._false_alarms: dict[NodeID, float] = {}  # {suspect that turned out to be alive: when}
+        self._false_alarms: dict[NodeID, float] = {}  # when each former suspect turned out to be alive
         # Times of recent event loop lags.
         self._lags: deque[float] = deque(maxlen=limits.overload_factor_max * limits.false_alarms_per_step)
         self.receiving_s = 0.0  # when this node last had recent messages from at least half of its publishers
@@ -70,7 +70,7 @@ class FailureDetector:
         self.pulses[node] = Pulse(now)
 
     def watch_guest(self, guest: NodeID, now: float, *, ours: bool) -> None:
-        """Monitor a guest if this node is its relay (`ours`), and stop monitoring it otherwise."""
+        """Monitor a remote client's node if this node relays its traffic (`ours`); otherwise stop monitoring it."""
         if not ours:
             self.unwatch(guest)
         elif guest not in self.pulses:
@@ -94,7 +94,7 @@ class FailureDetector:
         return lost
 
     def check_reception(self, now: float) -> None:
-        """Record whether at least half of the publishers have sent recently. Called once per heartbeat."""
+        """Record whether at least half of the monitored members have sent recently. Called once per heartbeat."""
         recent = now - 1.6 * self._limits.heartbeat_s
         heard = [pulse.heard_s >= recent for pulse in self.pulses.values() if not pulse.guest]
         if 2 * sum(heard) >= len(heard):
@@ -125,14 +125,15 @@ class FailureDetector:
         silent, factor = [], self.timeout_factor(now)
         for node, pulse in self.pulses.items():
             timeout_s = max(limits.silence_s, pulse.gap_s + limits.silence_sigmas * 1.25 * pulse.spread_s)
-            # The first message of a publisher comes only after a handshake, which is slow when many nodes join.
+            # The first message from a newly monitored member comes only after a handshake, which is slow when many
+            # nodes join.
             times = factor if pulse.seq or pulse.guest else max(factor, limits.overload_factor_max)
             if not pulse.ping and now - pulse.heard_s > timeout_s * times:
                 silent.append(node)
         return silent
 
     def fresh(self, node: NodeID, seq: int, now: float) -> bool:
-        """Whether this node has just received a message from a member that is newer than the accuser's `seq`."""
+        """Whether this node has just received a message from a member with a sequence number above `seq`."""
         pulse = self.pulses.get(node)
         return pulse is not None and pulse.seq > seq and now - pulse.heard_s < self._limits.silence_s / 2
 
@@ -143,7 +144,7 @@ class FailureDetector:
         self.health = min(self._limits.health_max, max(0, self.health + change))
 
     def false_alarm(self, node: NodeID, now: float) -> None:
-        """A suspect has turned out to be alive."""
+        """Record that a suspected member has turned out to be alive."""
         self._false_alarms[node] = now
 
     def lagged(self, now: float) -> None:
@@ -180,7 +181,8 @@ class FailureDetector:
 
         Args:
             members: The size of the mesh, including this node.
-            guest: The suspect is a guest. Only its relay monitors it, and it needs time to find a new one.
+            guest: The suspect is a remote client's node. Only its relay monitors it, and it needs time to find a new
+                relay.
         """
         limits = self._limits
         if guest:

@@ -1,4 +1,4 @@
-"""What one node sends by gossip: rumours and heartbeats to all its subscribers, and messages to one member."""
+"""Sends a node's gossip: updates and heartbeats to all subscribers, and direct messages to single members."""
 
 from typing import Any
 
@@ -46,17 +46,18 @@ class GossipSender:
         self._effects.append(Redial(node))
 
     def spread(self, urgency: Urgency, key: Any, rumour: Any, now: float) -> None:
-        """Queue a rumour. Rumours queued within `coalesce_s` are published together."""
-        self._rumours.add(urgency, key, rumour, packed_bytes(rumour, DEPTH_MAX + 1))  # it wraps a row or a load
+        """Queue a gossip update. Updates queued within `coalesce_s` are published together."""
+        # The update wraps a member row or load report, so allow one more level of nesting.
+        self._rumours.add(urgency, key, rumour, packed_bytes(rumour, DEPTH_MAX + 1))
         if not self._timer:
             self._timer = self._timers.set(now + self._limits.coalesce_s, self.flush)
 
     def spread_row(self, urgency: Urgency, row: Row, now: float) -> None:
-        """Queue a member's row as a rumour."""
+        """Queue a member's table row to be gossiped."""
         self.spread(urgency, row.node, rumour_of(row), now)
 
     def flush(self, now: float) -> None:
-        """Publish the queued rumours, up to the rate limit."""
+        """Publish the queued gossip updates, up to the rate limit."""
         self._timers.cancel(self._timer)
         self._timer = 0
         for rumours in self._rumours.take(now):
@@ -65,7 +66,7 @@ class GossipSender:
             self._timer = self._timers.set(now + self._rumours.wait_s(), self.flush)
 
     def publish(self, rumours: list[Any]) -> None:
-        """Publish rumours at once."""
+        """Publish gossip updates immediately, bypassing the queue."""
         self.seq += 1
         self._effects.append(Publish(News(self.cluster, self._members.me.node, self.seq, rumours)))
 
@@ -76,7 +77,7 @@ class GossipSender:
         self._effects.append(Publish(Heartbeat(self.cluster, me.node, self.seq, me.inc, rx_age_s, load)))
 
     def end(self) -> None:
-        """Stop rescheduling rate-limited rumours, because this node has left."""
+        """Stop rescheduling rate-limited gossip updates, because this node has left."""
         self._has_left = True
 
     def check(self) -> None:
@@ -85,5 +86,5 @@ class GossipSender:
 
 
 def rumour_of(row: Row) -> list[Any]:
-    """Return a row as a rumour without an accuser."""
+    """Wrap a member's row in a gossip update that names no accusing node."""
     return [ROW, row.packed(), b"", 0, False]

@@ -13,7 +13,7 @@ from zmesh._wire.versions import FIRST_VERSION, different_release
 
 
 class Joiner:
-    """The joining side of one node."""
+    """Sends this node's requests to join a mesh, and handles the replies."""
 
     def __init__(
         self,
@@ -35,7 +35,7 @@ class Joiner:
         self.joined = False
 
     def start(self, seeds: list[Address], now: float) -> None:
-        """Ask the seeds; without any, this node is the first of a mesh."""
+        """Send join requests to the seed addresses. If there are none, this node starts a new mesh."""
         self._seeds = seeds
         if seeds:
             self._ask_all(now, self._limits.join_retry_s * self._rng.uniform(0.9, 1.1))
@@ -43,7 +43,7 @@ class Joiner:
             self.answered()
 
     def replace_seeds(self, seeds: list[Address]) -> None:
-        """Ask these seeds from now on; without any, this node is the first of a mesh after all."""
+        """Send future join requests to these seed addresses. If there are none, this node starts a new mesh."""
         self._seeds = seeds
         if not seeds:
             self.answered()
@@ -71,7 +71,7 @@ class Joiner:
     def refused(self, message: JoinRefused) -> None:
         """Report that a member has refused this node's Join."""
         if message.to == self._members.me.node and not self.joined:
-            # A member without a version has protocol 1, and its own explanation names no release.
+            # A member that sends no version uses protocol 1. Its refusal names no release, so build the text here.
             why = message.why if message.version else different_release(__version__, FIRST_VERSION)
             self._effects.append(Joined(refused=why))
 
@@ -88,6 +88,6 @@ class Joiner:
             )
 
     def _ask_other(self, address: Address) -> None:
-        # One referral at a time: following every address of every Busy would multiply the requests.
+        # Try one suggested address at a time: trying every address in every Busy reply would multiply the requests.
         self._referral_timer = 0
         self._ask(address)

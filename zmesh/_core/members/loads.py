@@ -1,12 +1,13 @@
 """The load of each member, which it reports with every heartbeat, and immediately if it is urgent.
 
-A heartbeat reaches the subscribers of a node. Where those are not all members, loads are flooded too: the start and the
-end of a backlog at once, and other changes at a limited rate, in one batch with each heartbeat. Flooding a change of
-every member costs the square of their number, so *minor* changes, on which no decision depends, wait much longer.
+A heartbeat reaches the subscribers of a node. If not all members subscribe, load reports are also flooded through the
+mesh: the start and the end of a backlog (unmet demand for workers) at once, and other changes at a limited rate, in one
+batch with each heartbeat. Flooding a change of every member costs the square of their number, so *minor* changes, on
+which no decision depends, wait much longer.
 
-When a program has nested tasks, most members have a backlog. A node forwards only a few backlogs at a time for each
-program and shape. An idle node still learns of enough of them, and a node's traffic does not grow with the mesh. For
-each program and shape, only the first backlog to start and the last to end are forwarded at once. The other starts and
+When a job has nested tasks, most members have a backlog. A node forwards only a few backlogs at a time for each job and
+resource shape. An idle node still learns of enough of them, and a node's traffic does not grow with the mesh. For each
+job and resource shape, only the first backlog to start and the last to end are forwarded at once. The other starts and
 ends wait for the next heartbeat.
 """
 
@@ -26,7 +27,7 @@ AUTOSCALING_FIELDS = ("pools", "work", "stalled", "kept", "groups")  # unused un
 
 
 def _major_part(load: dict[str, Any]) -> list[Any]:
-    """Return the part of a load that other nodes base decisions on, and the used MiB of the store."""
+    """Return the part of a load report that other nodes base decisions on, and the used MiB of the store."""
     used_bytes, *_ = load.get("store", [0])
     part = [used_bytes >> 20, *map(load.get, SCHEDULING_FIELDS)]
     if load.get("pools"):
@@ -69,14 +70,15 @@ class Loads:
         self.own: dict[str, Any] = {}
         self._published_s = -1e9
         self._timer = 0
-        self._seen: dict[NodeID, int] = {}  # {member: seq of its last rumour}
-        # {member whose backlog was forwarded: (when, its programs and shapes)}
+        self._seen: dict[NodeID, int] = {}  # sequence number of each member's last flooded load report
+        # For each member whose backlog was forwarded: the time of forwarding, and the backlog's jobs and resource
+        # shapes.
         self._backlogs: dict[NodeID, tuple[float, list[Any]]] = {}
-        # {member: (seq, load, urgent)} to pass on with a heartbeat. The start and the end of a backlog stay marked as
-        # urgent, or receivers would flood them like any other change, beyond the limited rate.
+        # Load reports to forward with the next heartbeat, as (seq, load, urgent) by member. The start and the end of a
+        # backlog stay marked as urgent, or receivers would flood them like any other change, beyond the limited rate.
         self._batch: dict[NodeID, tuple[int, dict[str, Any], bool]] = {}
         self._floods_due = 0  # how many more times this node's load must be flooded
-        self._has_changed = False  # since it was last flooded
+        self._has_changed = False  # this node's load has changed since it was last flooded
         self._next_flood_s: float | None = None
         self._turn = 0
 
@@ -88,7 +90,8 @@ class Loads:
             if packed_bytes(load) <= limits.load_bytes_max:
                 break
             load = {name: value for name, value in load.items() if name not in dropped}
-        if packed_bytes(load | {"backlog": backlog[:1]}) > limits.load_bytes_max:  # many custom resources
+        # This happens on a node with many custom resources.
+        if packed_bytes(load | {"backlog": backlog[:1]}) > limits.load_bytes_max:
             load = {name: value for name, value in load.items() if name not in ("available", "held")}
         while backlog and packed_bytes(load) > limits.load_bytes_max:
             backlog.pop()
@@ -110,7 +113,7 @@ class Loads:
         self._publish(now)
 
     def member_joined(self) -> None:
-        """Flood our own load again, for a member that has not heard it."""
+        """Schedule another broadcast of this node's load, which the new member has not received."""
         if self.own:
             self._floods_due = self._limits.load_floods
 
@@ -120,7 +123,7 @@ class Loads:
         if self.own.get("backlog") and now - self._published_s >= limits.backlog_repeat_s:
             self._published_s = now
             self._forward(self._members.me.node, seq, self.own, True, now)
-        # Members take turns, as a program changes the loads of all at the same moment.
+        # Members take turns to broadcast, because a job changes the load of all members at the same moment.
         period_s = self._members.living / limits.load_changes_per_s
         if self._next_flood_s is None:
             phase = self._rng.random()
@@ -149,13 +152,13 @@ class Loads:
         return True
 
     def news(self, node: NodeID, seq: int, load: dict[str, Any], urgent: bool, now: float) -> None:
-        """Handle a flooded load, and forward it at most once."""
+        """Handle a load report that is being flooded through the mesh, and forward it at most once."""
         if self._seen.get(node, -1) >= seq or node not in self._members:
             return
         self._seen[node] = seq
         if self.take(node, load, seq, now):
             parsed: dict[str, Any] | None = self._members[node].load
-        else:  # even if a heartbeat has overtaken the rumour, members further on still need it
+        else:  # a heartbeat may have overtaken this report, but other members still need it
             parsed = parse_load(load, self._limits.load_bytes_max) if self._members[node].alive else None
         if parsed is None or self._forward_backlog(node, seq, parsed, now):
             return
@@ -170,9 +173,11 @@ class Loads:
             self._seen[node] = member.load_seq
 
     def _forward_backlog(self, node: NodeID, seq: int, load: dict[str, Any], now: float) -> bool:
-        """Forward a backlog, or the end of one that was forwarded. Return whether anything was queued.
+        """Forward a member's announcement that it has a backlog, or that a previously forwarded backlog has ended.
 
-        A new backlog is skipped if `backlogs_passed_on` others already cover each of its programs and shapes.
+        Return whether anything was queued.
+
+        A new backlog is skipped if `backlogs_passed_on` others already cover each of its jobs and resource shapes.
         """
         kinds = [(job, shape_key(shape)) for shape, _, job in load.get("backlog", ())]
         _, before = self._backlogs.pop(node, (now, []))
@@ -189,7 +194,7 @@ class Loads:
         return True
 
     def _count_alike(self, kinds: list[Any], now: float) -> int:
-        """Count the forwarded backlogs for each (program, shape) in `kinds`, and return the lowest count."""
+        """Count the forwarded backlogs for each (job, resource shape) in `kinds`, and return the lowest count."""
         oldest_s = now - 2 * self._limits.backlog_repeat_s
         self._backlogs = {
             node: (sent_s, passed) for node, (sent_s, passed) in self._backlogs.items() if sent_s >= oldest_s

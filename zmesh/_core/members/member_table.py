@@ -1,10 +1,10 @@
-"""The table of members: rows, loads, the order on the ring, and fingerprints to compare tables by.
+"""The member table: each member's state and load, their order on the ring of IDs, and hashes for comparing tables.
 
 A table is an overlay on a shared, immutable base, so thousands of tables in one process (tests/sim) use memory only for
 their differences. `merge` decides which of two rows wins. It is commutative, associative and idempotent (a semilattice
 join), so rows produce the same table in whatever order they arrive.
 
-Source: merge rule of SWIM 4.2, with the subject's own LEFT above all.
+Source: merge rule of SWIM 4.2, except that a member's own announcement of LEFT overrides all other states.
 """
 
 import heapq
@@ -64,17 +64,17 @@ class Member:
 
     row: Row
     load: dict[str, Any] = field(default_factory=dict)  # the latest reported load, or {}
-    load_seq: int = -1  # sequence number of the message that carried it
-    load_s: float = 0.0  # when it arrived
+    load_seq: int = -1  # sequence number of the message that carried `load`
+    load_s: float = 0.0  # when `load` arrived
 
     @property
     def alive(self) -> bool:
-        """Whether it takes part: ALIVE, SUSPECT or LEAVING."""
+        """Whether the member is part of the mesh: ALIVE, SUSPECT or LEAVING."""
         return self.row.alive
 
 
 class BaseTable:
-    """Rows that many tables begin with. Never changed."""
+    """Immutable initial rows that many member tables can share."""
 
     def __init__(self, rows: list[Row]) -> None:
         self.members = {row.node: Member(row) for row in rows}
@@ -96,15 +96,15 @@ class Members(Mapping[NodeID, Member]):
     def __init__(self, me: Row, base: BaseTable | None = None) -> None:
         self._base = base or _EMPTY
         self.me = me
-        self._own: dict[NodeID, Member] = {}  # the overlay, which takes precedence over the base
+        self._own: dict[NodeID, Member] = {}  # this table's own entries, which override the shared base table
         self._hidden: dict[NodeID, bool] = {}  # base rows to skip: forgotten members, and this node
-        self._added: list[NodeID] = []  # sorted; those of _own that the base lacks
-        self._addresses: dict[tuple[str, int], NodeID] = {}  # {address: the node last seen there}, for the overlay
+        self._added: list[NodeID] = []  # sorted IDs of the members that are in `_own` but not in the base table
+        self._addresses: dict[tuple[str, int], NodeID] = {}  # the node last seen at each address, for rows in `_own`
         self.buckets = list(self._base.buckets)
-        # Counts of live members; `living` excludes guests.
+        # Counts of live members; `living` excludes the nodes of remote clients, which `guests` counts.
         self.living, self.guests = self._base.living, self._base.guests
-        self.dead: dict[NodeID, float] = {}  # {node: since when}; DEAD, oldest first
-        self.left: dict[NodeID, float] = {}  # {node: since when}; LEFT, oldest first
+        self.dead: dict[NodeID, float] = {}  # when each DEAD member was marked dead, oldest first
+        self.left: dict[NodeID, float] = {}  # when each LEFT member left, oldest first
         known = self._base.members.get(me.node)
         if known is not None:
             self._hidden[me.node] = True
@@ -147,7 +147,7 @@ class Members(Mapping[NodeID, Member]):
         return self.me.address == row.address or self._addresses.get(row.address, row.node) != row.node
 
     def guests_of(self, relay: NodeID) -> list[Row]:
-        """Return the living guests that a member is the relay of."""
+        """Return the rows of the live remote clients whose traffic `relay` forwards."""
         if not self.guests:
             return []
         return [member.row for member in self.values() if member.alive and member.row.relay == relay]
@@ -165,7 +165,10 @@ class Members(Mapping[NodeID, Member]):
         return rng.choice(candidates) if candidates else None
 
     def before(self, count: int) -> list[NodeID]:
-        """Return the `count` living members that precede this node on the ring of IDs, nearest first; no guests."""
+        """Return the `count` living members that precede this node on the ring of IDs, nearest first.
+
+        The nodes of remote clients are skipped.
+        """
         predecessors: list[NodeID] = []
         position = int.from_bytes(self.me.node, "big")
         walks = [self._backwards(order) for order in (self._base.order, self._added) if order]
@@ -199,7 +202,7 @@ class Members(Mapping[NodeID, Member]):
         self._toggle_fingerprint(row)
 
     def put(self, row: Row, now: float) -> None:
-        """Insert or replace a member's row. The caller has already decided that it wins."""
+        """Insert or replace a member's row. The caller has already decided that it supersedes the old row."""
         old = self.get(row.node)
         if old is None:
             if row.node in self._base.members:

@@ -128,7 +128,7 @@ class Membership:
         self._seeds: list[Address] = []
         self._joined_at: Address | None = None  # the address of the member that answered first
         self._gone = False
-        self._push_pulls: dict[NodeID, bool] = {}  # {node that has just been sent the table: True}
+        self._push_pulls: dict[NodeID, bool] = {}  # the set of joining nodes that were just sent the member table
         self._newcomers: list[NodeID] = []  # members added by the message that is being handled
         self._warned: dict[str, bool] = {}
         self._inputs: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
@@ -147,7 +147,7 @@ class Membership:
 
     @property
     def me(self) -> Row:
-        """Our own row."""
+        """This node's own row in the member table."""
         return self.members.me
 
     def living(self) -> list[Row]:
@@ -173,7 +173,7 @@ class Membership:
     # Starting and leaving.
 
     def start(self, now: float, seeds: list[Address]) -> None:
-        """Join the mesh of any of the seeds; without seeds, be a mesh of one."""
+        """Join a mesh through any of the seed addresses, or start a new mesh if there are none."""
         self._seeds = list(seeds)
         self.detector.start(now)
         limits = self._limits
@@ -199,7 +199,7 @@ class Membership:
         self._timers.set(now + seconds * self._rng.uniform(1 - jitter, 1 + jitter), fire)
 
     def set_relay(self, relay: NodeID, now: float) -> None:
-        """Set the member through which this node, a guest, reaches all others."""
+        """On a remote client's node, set the member that relays its traffic to all other members."""
         if relay != self.me.relay:
             self.detector.unwatch(self.me.relay)
             self.set_meta(self.me.meta | {"relay": relay}, now)
@@ -208,7 +208,7 @@ class Membership:
         self._sender.send(relay, GUEST_ADDRESS, self._anti_entropy.digest())
 
     def set_meta(self, meta: dict[str, Any], now: float) -> None:
-        """Change our own row."""
+        """Replace this node's metadata, and gossip the change."""
         self._renew(self.me.inc + 1, self.me.state, now, _VERSION | meta)
 
     def sync(self, now: float) -> None:
@@ -264,7 +264,7 @@ class Membership:
     # Suspicion.
 
     def link_down(self, node: NodeID, refused: bool, now: float) -> None:
-        """Our connection to a member was lost; if `refused`, its port is closed: nothing listens there any more."""
+        """Handle a lost connection to a member. If `refused`, its port is closed, so suspect the member at once."""
         if refused:
             self._suspicions.accuse(node, now, refused=True)
 
@@ -351,7 +351,7 @@ class Membership:
         return None if member is None else member.row
 
     def _on_row_rumour(self, row: Row, accuser: NodeID, seq: int, refused: bool, now: float) -> None:
-        """Handle a rumour about a member, which may be this node."""
+        """Handle a gossip update about a member, which may be this node."""
         if row.node == self.me.node:
             if row.state in (SUSPECT, DEAD):
                 self._refute(row.inc, now)
@@ -369,7 +369,7 @@ class Membership:
         self._apply_row(row, now, "another member declared it dead")
 
     def _apply_row(self, row: Row, now: float, why: str = "") -> None:
-        """Store and forward a row if it wins over the current one."""
+        """Store and forward a member's row if it supersedes the stored row."""
         known = self.members.get(row.node)
         if known is None:
             if not row.alive or row_major(row) != GOSSIP_MAJOR or len(self.members) >= self._limits.members_max:
@@ -403,7 +403,8 @@ class Membership:
             self._effects.append(MemberDown(row.node, IT_LEFT if row.state == LEFT else why))
             if row.address in (*self._seeds, self._joined_at) and not (row.relay or self.me.relay):
                 self._await_restart(row.address, now + self._limits.restart_s, now)
-            for guest in self.members.guests_of(row.node):  # suspect them until they announce a new relay
+            # Suspect the remote clients that this member relayed for, until they announce a new relay.
+            for guest in self.members.guests_of(row.node):
                 self._suspicions.accused(guest, self.me.node, 0, False, now)
 
     def _replace_at(self, row: Row, now: float) -> None:
@@ -472,7 +473,8 @@ class Membership:
         if row is None or row.node != sender:
             self._warn("Digest")
             return
-        if row_major(row) != GOSSIP_MAJOR:  # a guest would take the reply for a welcome; its Join is refused
+        # Do not reply: a remote client would take a reply as acceptance, although its Join is refused.
+        if row_major(row) != GOSSIP_MAJOR:
             return
         known = self.members.get(sender)
         if known is not None and not known.alive and row.inc <= known.row.inc and known.row.state == DEAD:
@@ -499,7 +501,10 @@ class Membership:
             self._anti_entropy.contact_seed(self._seeds, now)
 
     def _await_restart(self, address: Address, until: float, now: float) -> None:
-        """Try a seed that has just gone more often. It may restart without `--join`, as a mesh of its own."""
+        """Retry the address of a seed that has just gone, at short intervals.
+
+        The seed may restart without `--join`, and would then form a separate mesh.
+        """
 
         def contact_seed(then: float) -> None:
             if not self._gone and then < until and self.members.at(address) is None:
@@ -514,12 +519,12 @@ class Membership:
         if message.accused >= 0:
             self._refute(message.accused, now)
         member = self.members.get(sender)
-        if member is not None and member.row.state == DEAD:  # it is alive after all, so prompt it to refute
+        if member is not None and member.row.state == DEAD:  # the sender is alive, so prompt it to refute its death
             self._sender.send_to(sender, Ping(self._cluster, self.me.node, sender, 0, member.row.inc))
         if message.number:
             pong = Pong(self._cluster, self.me.node, sender, message.number, self._sender.seq, self.me.inc)
             self._sender.send_to(sender, pong)
-        elif message.accused >= 0:  # reply directly, because it may not subscribe to this node
+        elif message.accused >= 0:  # reply directly, because the sender may not subscribe to this node
             self._sender.send_to(sender, News(self._cluster, self.me.node, 0, [rumour_of(self.me)]))
 
     def _pong(self, sender: NodeID, message: Pong, now: float) -> None:

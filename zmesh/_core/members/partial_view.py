@@ -1,7 +1,7 @@
 """The members whose gossip this node subscribes to: all in a small mesh, or its predecessor and a random sample.
 
 Each node subscribes to its predecessor on the ring of IDs, which guarantees that every member has a subscriber. The
-random subscriptions carry a rumour to all members in log N steps. _core/members/failure_detector.py monitors the
+random subscriptions carry an update to all members in log N steps. _core/members/failure_detector.py monitors the
 members in the view.
 
 Source: HyParView, a partial view of log n + c; its size from simulation, perf/benchmarks/membership.py.
@@ -39,7 +39,7 @@ class PartialView:
         self._members = members
         self._watch = watch
         self._unwatch = unwatch
-        self._nodes: dict[NodeID, bool] = {}  # {publisher: True}
+        self._nodes: dict[NodeID, bool] = {}  # the set of members that this node subscribes to
         self._ring: NodeID | None = None  # this node's predecessor on the ring
 
     def __contains__(self, node: NodeID) -> bool:
@@ -50,7 +50,10 @@ class PartialView:
 
     @property
     def size(self) -> int:
-        """The target size of the view. It is 0 for a guest, whose relay sends it gossip without a subscription."""
+        """The number of members to subscribe to.
+
+        It is 0 on a remote client's node, whose relay sends it gossip without a subscription.
+        """
         if self._members.me.relay:
             return 0
         members = self._members.living + 1
@@ -73,7 +76,7 @@ class PartialView:
             self._unwatch(node)
 
     def clear(self) -> None:
-        """Unsubscribe from all."""
+        """Unsubscribe from all members."""
         for node in list(self._nodes):
             self.drop(node)
 
@@ -114,7 +117,8 @@ class PartialView:
         if 0 < size < living:
             fresh = [node for node in dict.fromkeys(nodes) if self._members[node].alive and self._new(node)]
             drawn = [node for node in fresh if self._rng.random() < size / living]
-            drawn = self._rng.sample(drawn, min(len(drawn), size - 1))  # one slot is for the ring
+            # Leave one slot for this node's predecessor on the ring.
+            drawn = self._rng.sample(drawn, min(len(drawn), size - 1))
             while len(self._nodes) + len(drawn) > size:
                 self._drop_one()
             for node in drawn:

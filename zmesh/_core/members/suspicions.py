@@ -21,7 +21,7 @@ from zmesh._wire.ids import NodeID
 
 
 class Suspicions:
-    """The suspicions of one node.
+    """Tracks the members that this node suspects of being dead.
 
     Args:
         died: Called with (row, now, reason) when a suspicion times out.
@@ -43,9 +43,10 @@ class Suspicions:
         self._sender = sender
         self._died = died
         self._pings = 0
-        self._vouched: dict[NodeID, float] = {}  # {member: when this node last vouched for it}
-        self._acquitted: dict[NodeID, tuple[int, float]] = {}  # {member: (seq that showed it alive, when)}
-        self._connecting_s: dict[NodeID, float] = {}  # {member: when it joined, or changed its key}
+        self._vouched: dict[NodeID, float] = {}  # when this node last reported each suspect as alive
+        # For each former suspect, the sequence number that proved it alive, and the time of that proof.
+        self._acquitted: dict[NodeID, tuple[int, float]] = {}
+        self._connecting_s: dict[NodeID, float] = {}  # when each member joined or last changed its key
 
     def connecting(self, node: NodeID, now: float) -> None:
         """Note that a member is new, or has a new key. It may be silent for a while, as it opens its connections."""
@@ -74,7 +75,9 @@ class Suspicions:
 
     def accuse(self, node: NodeID, now: float, *, refused: bool) -> None:
         """Suspect a member that is silent or, if `refused`, whose port is closed."""
-        if self._members.me.relay:  # a guest monitors only its relay, and reconnects instead: any relay will do
+        # A remote client's node monitors only its relay. Any relay will do, so it reconnects instead of raising a
+        # suspicion.
+        if self._members.me.relay:
             self._sender.redial(node)
             return
         member = self._members.get(node)
@@ -85,7 +88,10 @@ class Suspicions:
         self.accused(member.row, self._members.me.node, seq, refused, now)
 
     def accused(self, row: Row, accuser: NodeID, seq: int, refused: bool, now: float) -> None:
-        """Handle an accusation by `accuser`, which may be this node: start or confirm a suspicion, and forward it."""
+        """Handle a report that a member seems dead: start or confirm a suspicion, and forward the report.
+
+        `accuser` is the reporting node, which may be this node.
+        """
         detector = self._detector
         second_hand = accuser != self._members.me.node and not refused
         if second_hand and detector.fresh(row.node, seq, now):
@@ -168,7 +174,10 @@ class Suspicions:
         self._ping(node, 0, row.inc)
 
     def vouched_for(self, rumour: list[Any], now: float) -> None:
-        """Handle a VOUCH rumour: clear the suspicion if the evidence is recent and newer than the accusation."""
+        """Handle a report that a suspect is alive (VOUCH).
+
+        The suspicion is cleared if the evidence is recent and newer than the accusation.
+        """
         _, node, inc, seq, age = rumour
         suspicion = self._detector.suspicions.get(node)
         if suspicion is None or suspicion.inc > inc or seq <= suspicion.seq or age > self._limits.silence_s:
