@@ -1,9 +1,9 @@
 """Routes around a missing connection between two members, and gives up on a member that no route reaches.
 
-Gossip keeps a member alive as long as any node hears it, so it does not resolve a firewall between one pair of hosts.
-Frames that find no connection therefore go through a third member, each direction on its own. The reliable link needs
-no change for that: it tolerates lost, repeated and reordered frames. Nothing confirms that a relay works, except that
-the link stops retransmitting, so another relay is drawn while it does.
+A member counts as alive as long as any node hears from it, so gossip does not detect a firewall between one pair of
+hosts. Frames that find no connection therefore go through a third member, each direction on its own. The reliable link
+needs no change for that: it tolerates lost, repeated and reordered frames. Nothing confirms that a relay works, except
+that the link stops retransmitting, so another relay is picked at random while retransmissions continue.
 """
 
 import random
@@ -14,25 +14,27 @@ from zmesh._wire.ids import NodeID
 from zmesh._wire.messages import Shape
 
 DETOUR_AFTER_S = 3.0  # time without a connection before a relay is used; connecting normally takes milliseconds
-NEXT_RELAY_S = 5.0  # three retransmissions: the first two may only open the connections to and from the relay
-GIVE_UP_S = 20.0  # without a connection, and without any progress through relays
+# Time before another relay is tried. It allows three retransmissions, because the first two may only open the
+# connections to and from the relay.
+NEXT_RELAY_S = 5.0
+GIVE_UP_S = 20.0  # a member is unreachable after this long with no connection and no progress through relays
 
 
 @dataclass(slots=True)
 class Outage:
-    """The time since a frame for a member first found no connection."""
+    """A period without a connection to a member, starting at the first frame that could not be sent."""
 
     began_s: float
     relay: NodeID = b""
     chosen_s: float = 0.0
-    stalled_s: float | None = None  # since when the link has been retransmitting in vain
+    stalled_s: float | None = None  # when the link's unacknowledged retransmissions began
 
 
 class Detours:
     """The members to which one node has no connection.
 
     Args:
-        hosts: the other members, without guests.
+        hosts: the other members, excluding the nodes of remote clients.
         give_up: called with (member, now) if its link makes no progress on any route.
         stalled: called with (member, now) if its link makes no progress although it is connected.
     """
@@ -52,7 +54,7 @@ class Detours:
         self._complaints: dict[NodeID, float] = {}  # when each member last reported that it cannot reach this node
 
     def relay_for(self, node: NodeID, now: float) -> NodeID:
-        """A frame has found no connection. Return the member that should forward it, or b"" to drop it."""
+        """Return the member that should forward a frame for the disconnected `node`, or b"" to drop the frame."""
         if node not in self._hosts:
             return b""
         outage = self._outages.setdefault(node, Outage(now))
@@ -67,13 +69,13 @@ class Detours:
             outage.relay, outage.chosen_s = self._rng.choice(others or usable or [b""]), now
 
     def repeated(self, node: NodeID, now: float) -> None:
-        """Either side has sent a parcel again, so the relay may be losing it or its acknowledgement."""
+        """Handle a retransmission by either side: the relay may be losing frames, so try another when due."""
         outage = self._outages.get(node)
         if outage is not None and now - outage.chosen_s >= NEXT_RELAY_S:
             self._choose(outage, now)
 
     def timed_out(self, node: NodeID, now: float, retried_s: float = 0.0) -> None:
-        """This node has waited in vain for an acknowledgement, and has been retransmitting for `retried_s`."""
+        """Handle an acknowledgement timeout on a link that has been retransmitting for `retried_s`."""
         self.repeated(node, now)
         outage = self._outages.get(node)
         if outage is None:
@@ -86,12 +88,12 @@ class Detours:
             self._give_up(node, now)
 
     def recovered(self, node: NodeID) -> None:
-        """An acknowledgement has arrived after a timeout."""
+        """Mark a link as no longer stalled, because an acknowledgement has arrived after a timeout."""
         if node in self._outages:
             self._outages[node].stalled_s = None
 
     def is_new_complaint(self, node: NodeID, now: float) -> bool:
-        """A member gossips that it has given up on this node. Return False if it only repeats that."""
+        """Record a member's report that it cannot reach this node. Return False if the report is a repeat."""
         self._complaints = {other: at for other, at in self._complaints.items() if now - at < GIVE_UP_S}
         if node in self._complaints or node not in self._hosts:
             return False
@@ -99,5 +101,5 @@ class Detours:
         return True
 
     def forget(self, node: NodeID) -> None:
-        """A member is connected again, or gone."""
+        """Forget the outage of a member that has reconnected or is gone."""
         self._outages.pop(node, None)

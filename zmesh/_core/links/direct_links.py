@@ -9,11 +9,11 @@ one through the driver's node.
     driver      --Switch--> remote node                        the driver's last message on the old route
     remote node --Switch--> driver                             the node's last message on the old route
 
-Parcels on the direct link can overtake messages that are still on the old route. The receiver therefore buffers them
+Frames on the direct link can overtake messages that are still on the old route. The receiver therefore buffers them
 until the Switch arrives, which proves that the old route has drained. Higher layers thus see one FIFO channel. While
-the link is disconnected, its parcels travel on the old route inside Carry messages.
+the link is disconnected, its frames travel on the old route inside Carry messages.
 
-A direct link ends when the client exits, or when either node declares the other dead. Parcels of an ended link, or with
+A direct link ends when the client exits, or when either node declares the other dead. Frames of an ended link, or with
 an epoch other than 0, are ignored.
 """
 
@@ -34,14 +34,15 @@ Parcel = tuple[int, int, int, bool, PeerID, PeerID, bytes]  # epoch, seq, ack, m
 LinkName = bytes  # identifies a direct link at the remote node: LINK_NAME followed by the token
 LINK_NAME = b"\x03"
 LINK_NAME_BYTES = len(LINK_NAME) + TOKEN_BYTES
-# Per driver, as each uses 4 of a program's 1024 descriptors. Further nodes are reached on the old route.
+# The limit is per driver, because each link uses 4 of the driver's 1024 file descriptors. Further nodes are reached
+# through the driver's own node.
 DIRECT_LINKS_MAX = 64
-HELD_MAX = 1024  # parcels buffered before the Switch; further ones are dropped, and the sender retransmits them
-HELD_BYTES_MAX = 9 * 1024 * 1024  # size of that buffer: a link's window plus one fragment
+HELD_MAX = 1024  # frames buffered before the Switch; further ones are dropped, and the sender retransmits them
+HELD_BYTES_MAX = 9 * 1024 * 1024  # size limit for those buffered frames: a link's window plus one fragment
 
 
 def carry(token: bytes, effect: Post | PostAck) -> Carry:
-    """Wrap a parcel or an acknowledgement in a Carry message."""
+    """Wrap a data frame or an acknowledgement in a Carry message."""
     if isinstance(effect, PostAck):
         return Carry(token, effect.epoch, 0, effect.ack, effect.missing, b"", b"", b"")
     e = effect
@@ -49,7 +50,7 @@ def carry(token: bytes, effect: Post | PostAck) -> Carry:
 
 
 def take(links: Links, name: bytes, message: Carry, now: float) -> None:
-    """Unwrap a Carry message, and pass its parcel or acknowledgement to the link."""
+    """Unwrap a Carry message, and pass its data frame or acknowledgement to the link."""
     if message.seq:
         links.receive(
             name, message.epoch, message.seq, message.ack, message.more, message.source, message.to, message.frame, now
@@ -64,12 +65,12 @@ class DirectLink:
 
     token: bytes
     switched: bool = False  # the peer's Switch has arrived
-    held: list[Parcel] = field(default_factory=list)  # parcels that arrived before the Switch, in sequence order
+    held: list[Parcel] = field(default_factory=list)  # frames that arrived before the Switch, in sequence order
     held_bytes: int = 0
     last_held_seq: int = 0
 
     def hold(self, parcel: Parcel) -> None:
-        """Buffer a parcel until the Switch arrives, ignoring duplicates."""
+        """Buffer a frame until the peer's Switch message arrives, ignoring duplicates."""
         _, seq, _, _, _, _, frame = parcel
         fits = len(self.held) < HELD_MAX and self.held_bytes + len(frame) <= HELD_BYTES_MAX
         if fits and (not self.held or seq > self.last_held_seq):
@@ -78,7 +79,7 @@ class DirectLink:
             self.held_bytes += len(frame)
 
     def take_held(self) -> list[Parcel]:
-        """Record the arrival of the Switch, and return the buffered parcels."""
+        """Record the arrival of the Switch, and return the buffered frames."""
         held, self.held, self.switched = self.held, [], True
         return held
 
@@ -130,20 +131,20 @@ class DirectLinks:
         return node in self._links_by_peer and self._links_by_peer[node].switched
 
     def unsent(self, effect: Post | PostAck) -> None:
-        """Send a parcel or acknowledgement on the old route, because the link is disconnected."""
+        """Send a frame or acknowledgement through the driver's node, because the direct link is disconnected."""
         link = self._links_by_peer.get(effect.node)
         if link is not None:
             self._effects.append(SendByNode(node_peer(effect.node), carry(link.token, effect)))
 
     def switch(self, peer: PeerID, message: Switch, now: float) -> None:
-        """Handle the node's Switch by delivering the buffered parcels."""
+        """Handle the node's Switch by delivering the buffered frames."""
         link = self._link(peer[:NODE_ID_BYTES], message.token)
         if link is not None:
             for parcel in link.take_held():
                 self.links.receive(peer[:NODE_ID_BYTES], *parcel, now)
 
     def parcel(self, node: NodeID, token: bytes, parcel: Parcel, now: float) -> None:
-        """Receive a parcel from a direct link. It is ignored unless its source is on that node."""
+        """Receive a frame from a direct link. It is ignored unless its source is on that node."""
         link = self._link(node, token)
         epoch, _, _, _, source, _, _ = parcel
         if link is None or epoch or source[:NODE_ID_BYTES] != node:
@@ -159,7 +160,7 @@ class DirectLinks:
             self.links.acknowledged(node, epoch, ack, missing, now)
 
     def carried(self, peer: PeerID, message: Carry, now: float) -> None:
-        """Receive a parcel that took the old route because the link was disconnected."""
+        """Receive a frame that came through the driver's node because the direct link was disconnected."""
         node = peer[:NODE_ID_BYTES]
         is_valid_source = not message.seq or message.source[:NODE_ID_BYTES] == node
         if self._link(node, message.token) is not None and not message.epoch and is_valid_source:
@@ -211,7 +212,7 @@ class OfferedLinks:
         self._address = address
         self._links_by_peer: dict[PeerID, DirectLink] = {}
         self._clients: dict[LinkName, PeerID] = {}
-        self.names: dict[PeerID, LinkName] = {}  # {client to which this node sends directly: name of the link}
+        self.names: dict[PeerID, LinkName] = {}  # link name of each client to which this node sends directly
 
     def offer(self, client: PeerID) -> None:
         """Offer a direct link, once, to a remote driver that this node's workers are about to serve."""
@@ -222,19 +223,20 @@ class OfferedLinks:
             self._effects.append(Send(client, OfferDirectLink(link.token, *address)))
 
     def switch(self, client: PeerID, message: Switch, now: float) -> None:
-        """Handle the client's Switch: reply with our own, and deliver the buffered parcels."""
+        """Handle the client's Switch: reply with our own, and deliver the buffered frames."""
         link = self._links_by_peer.get(client)
         if link is None or link.token != message.token or link.switched:
             return
         name = LINK_NAME + link.token
-        # Queue the Switch on the old route now. A Send effect would be routed later, after `names` has changed.
+        # Queue the Switch on the link to the driver's node now. A Send effect would be routed later, after `names` has
+        # changed.
         self._links.send(client[:NODE_ID_BYTES], self._me, client, encode(Switch(link.token)), now)
         self.names[client] = name
         for parcel in link.take_held():
             self._links.receive(name, *parcel, now)
 
     def parcel(self, name: LinkName, parcel: Parcel, now: float) -> None:
-        """Receive a parcel from a direct link. It is ignored if the link has ended or its source is not the client."""
+        """Receive a frame from a direct link. It is ignored if the link has ended or its source is not the client."""
         client = self._clients.get(name)
         epoch, _, _, _, source, _, _ = parcel
         if client is None or epoch or source != client:
@@ -251,14 +253,14 @@ class OfferedLinks:
             self._links.acknowledged(name, epoch, ack, missing, now)
 
     def unsent(self, effect: Post | PostAck, now: float) -> None:
-        """Send a parcel or acknowledgement on the old route, because the client is disconnected."""
+        """Send a frame or acknowledgement through the client's node, because the direct link is disconnected."""
         client = self._clients.get(effect.node)
         if client is not None:
             message = encode(carry(self._links_by_peer[client].token, effect))
             self._links.send(client[:NODE_ID_BYTES], self._me, client, message, now)
 
     def carried(self, client: PeerID, message: Carry, now: float) -> None:
-        """Receive a parcel that took the old route because the link was disconnected."""
+        """Receive a frame that came through the client's node because the direct link was disconnected."""
         link = self._links_by_peer.get(client)
         is_valid_source = not message.seq or message.source == client
         if link is not None and link.token == message.token and not message.epoch and is_valid_source:

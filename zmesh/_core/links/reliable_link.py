@@ -20,27 +20,29 @@ from zmesh._core.links.detours import Detours
 from zmesh._core.timers import Timers
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
 
-WINDOW_BYTES = 8 * 1024 * 1024  # sent and not acknowledged: a round trip of 50 ms at 160 MB/s
+WINDOW_BYTES = 8 * 1024 * 1024  # limit on unacknowledged bytes; enough for a 50 ms round trip at 160 MB/s
 FRAGMENT_BYTES = 1024 * 1024  # limits head-of-line blocking by a large frame
-CONGESTED_BYTES = 32 * 1024 * 1024  # waiting to be sent: no further work is taken over such a link
+CONGESTED_BYTES = 32 * 1024 * 1024  # a link with more unsent bytes than this is given no further work
 ACK_DELAY_S = 0.02  # an acknowledgement waits this long for a reply to piggyback on
 ACK_FRAMES = 64
 ACK_BYTES = WINDOW_BYTES // 8
 RESEND_S = 0.5  # minimum retransmission timeout; doubles up to RESEND_MAX_S
 RESEND_MAX_S = 2.0
-RESEND_ROUND_TRIPS = 8  # an overloaded mesh acknowledges late, and retransmissions would add to its load
+# The retransmission timeout in round trips. It is generous because an overloaded mesh acknowledges late, and
+# retransmissions would add to its load.
+RESEND_ROUND_TRIPS = 8
 ROUND_TRIP_GAIN = 1 / 8  # weight of a new sample. Source: RFC 6298
-# After this many resends without progress the connection is suspected. As the other side may merely be overloaded, and
-# a handshake adds to that, the number doubles each time.
+# After this many retransmissions without progress, the connection is reopened. The number doubles each time, because
+# the peer may merely be overloaded, and a handshake adds to its load.
 REDIAL_RESENDS = 3
 REDIAL_RESENDS_MAX = 12
-RESEND_FRAMES = 16  # a timeout retransmits this many of the oldest parcels, plus the newest
+RESEND_FRAMES = 16  # a timeout retransmits this many of the oldest frames, plus the newest
 CLOSED_MAX = 256  # links of dead nodes that are remembered, in case they come back
 
 
 @dataclass(slots=True)
 class Parcel:
-    """One frame, or a fragment of one, until it is acknowledged."""
+    """A numbered frame or frame fragment, which the sender keeps until it is acknowledged."""
 
     seq: int
     more: bool  # more fragments of the same frame follow
@@ -51,7 +53,7 @@ class Parcel:
 
 @dataclass(slots=True)
 class Link:
-    """Both directions between this node and one other."""
+    """The send and receive state of the link between this node and one other node."""
 
     node: NodeID
     epoch: int = 0
@@ -70,8 +72,8 @@ class Link:
     resend_timer: int = 0  # set while anything is unacknowledged, and a while after
     progress_s: float = 0.0  # when the current retransmission timeout began
     backoff_s: float = 0.0  # the timeout after a retransmission, until the next progress
-    stalled_s: float = 0.0  # the time of the first of these retransmissions
-    resends: int = 0  # since the last progress or redial
+    stalled_s: float = 0.0  # when the current series of retransmissions began
+    resends: int = 0  # retransmissions since the last progress or reconnection
     redial_after: int = REDIAL_RESENDS
 
 
@@ -80,7 +82,7 @@ class Links:
 
     Args:
         known: Returns whether a node is a known member. A new member may send before gossip has announced it here. Its
-            parcels are then dropped, and it retransmits them.
+            frames are then dropped, and it retransmits them.
         detours: Notified of retransmissions.
     """
 
@@ -97,11 +99,14 @@ class Links:
         self._known = known
         self._detours = detours
         self.resends = 0  # number of retransmission timeouts
-        self._round_trip_s = 0.0  # smoothed over all links, as most of them carry too little for an estimate
+        # Round-trip time, smoothed over all links because most carry too little traffic for their own estimate.
+        self._round_trip_s = 0.0
         self._links: dict[NodeID, Link] = {}
         self._closed: dict[NodeID, bool] = {}  # the set of nodes whose links have ended, oldest first
-        self._early: dict[NodeID, bool] = {}  # the set of unknown nodes whose parcels were dropped, oldest first
-        self._epoch = 0  # initial epoch of new links; above any that a forgotten link used, because its node may return
+        self._early: dict[NodeID, bool] = {}  # the set of unknown nodes whose frames were dropped, oldest first
+        # The initial epoch of new links. It exceeds every epoch that a forgotten link used, because that link's node
+        # may return.
+        self._epoch = 0
 
     def _link(self, node: NodeID) -> Link:
         link = self._links.get(node)
@@ -126,7 +131,7 @@ class Links:
         self._pump(link, now)
 
     def _pump(self, link: Link, now: float) -> None:
-        """Send what the window allows."""
+        """Send as many queued frames as the send window allows."""
         if not link.unacked:
             link.progress_s = now
         while link.unsent and (link.unacked_bytes < WINDOW_BYTES or not link.unacked):
@@ -151,11 +156,11 @@ class Links:
         )
 
     def _on_resend_timer(self, link: Link, now: float) -> None:
-        """On a timeout, retransmit the oldest parcels, and the newest so that the receiver can detect a gap."""
+        """On a timeout, retransmit the oldest frames, and the newest so that the receiver can detect a gap."""
         link.resend_timer = 0
         due = link.progress_s + self._timeout_s(link)
         if link.open and link.unacked and now < due - 1e-6:
-            # There was progress since the timer was set. Rearming it here is cheaper than doing so for every parcel.
+            # There was progress since the timer was set. Rearming it here is cheaper than doing so for every frame.
             link.resend_timer = self._timers.set(due, lambda then: self._on_resend_timer(link, then))
         elif link.open and link.unacked:
             self.resends += 1
@@ -205,7 +210,7 @@ class Links:
         frame: bytes,
         now: float,
     ) -> None:
-        """Receive a parcel, and emit Relay if it is the next in sequence and completes its frame."""
+        """Receive a numbered frame or fragment, and emit Relay if it is next in sequence and completes a frame."""
         link = self._current(node, epoch)
         if link is None:
             return
@@ -249,7 +254,7 @@ class Links:
             link.unacked_bytes -= len(link.unacked.popleft().frame)
             progress = True
         if progress:
-            # A retransmission restarted the clock, after half of `backoff_s`.
+            # A retransmission resets `progress_s`, so add the time waited before it, which is half of `backoff_s`.
             waited_s = min(now - link.progress_s + link.backoff_s / 2, RESEND_MAX_S)
             self._round_trip_s += ROUND_TRIP_GAIN * (waited_s - self._round_trip_s)
             link.progress_s = now
@@ -277,7 +282,7 @@ class Links:
     # Link lifecycle.
 
     def _current(self, node: NodeID, epoch: int) -> Link | None:
-        """Return the link that a parcel of that epoch belongs to; None if that ended, or the node is not known."""
+        """Return the link to `node` with this epoch, or None if that link has ended or the node is unknown."""
         if not self._known(node):
             self._early[node] = True
             if len(self._early) > CLOSED_MAX:
@@ -297,7 +302,7 @@ class Links:
         return link if link.open and epoch == link.epoch else None
 
     def died(self, node: NodeID) -> None:
-        """Close the link to a dead member, discard its queued parcels, and advance its epoch."""
+        """Close the link to a dead member, discard its queued frames, and advance its epoch."""
         link = self._link(node)
         if link.open:
             self._close(link)
