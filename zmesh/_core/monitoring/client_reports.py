@@ -42,7 +42,7 @@ from zmesh._wire.rows import (
 from zmesh._wire.runs import matches_function
 
 COUNTED_MAX = 10_000  # tasks counted per queue; counts for a longer queue are extrapolated from its two ends
-EXPLAINED_MAX = 8  # groups of tasks whose reason is handle_query up, per query
+EXPLAINED_MAX = 8  # a query looks up the reason for waiting for at most this many groups of tasks
 REASON_TTL_S = 3.0  # how long a reason is cached
 REASONS_TIMEOUT_S = 0.6  # reasons that take longer to find are omitted from the reply
 LISTED_MAX = 100_000  # tasks scanned for matches with a filter
@@ -89,7 +89,8 @@ class ClientReports:
         self._failures = failures
         self._process = process
         self._running = running
-        self._cached_reasons: dict[Hashable, tuple[float, Reason]] = {}  # {group of waiting tasks: (time, reason)}
+        # (time of lookup, reason) for each group of waiting tasks.
+        self._cached_reasons: dict[Hashable, tuple[float, Reason]] = {}
 
     def handle_query(self, peer: PeerID, query: Query, now: float) -> None:
         """Reply to a query, immediately or once the reasons for waiting tasks are known."""

@@ -1,4 +1,4 @@
-"""Receives a client's monitoring queries. Most programs get none, so the handler is imported on first use."""
+"""Receives a client's monitoring queries. Most drivers get none, so the handler is imported on first use."""
 
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, ClassVar

@@ -48,7 +48,7 @@ class _PendingQuery:
     requester: PeerID
     query: Query
     clock: float  # the offset from this host's monotonic time to the requester's clock
-    waiting: dict[PeerID, str]  # {process that has not replied: its description for the user}
+    waiting: dict[PeerID, str]  # a user-facing description of each process that has not replied yet
     rows: list[Row]
     more: int
     silent: list[str]
@@ -94,7 +94,7 @@ class NodeMonitoring:
         self._clients = clients
         self._last_request = 0
         self._pending: dict[int, _PendingQuery] = {}
-        self._late: dict[PeerID, float] = {}  # {client that timed out: time until which it is skipped}
+        self._late: dict[PeerID, float] = {}  # the time until which each timed-out client is skipped
 
     def handle_query(self, peer: PeerID, message: Query, now: float) -> None:
         """Start a query: read the local records, and forward it to clients and other nodes."""
@@ -115,7 +115,7 @@ class NodeMonitoring:
             # Idle workers are woken only for the actors that they own: detached ones, and those of finished tasks.
             living = self._clients(ActorInfo.KIND in client_kinds)
             self._late = {client: until for client, until in self._late.items() if client in living and until > now}
-            tasks = message.filters.get("tasks", b"")  # only their owners know when they were submitted
+            tasks = message.filters.get("tasks", b"")  # only a task's owner knows its submission time
             owners = {tasks[at : at + PEER_ID_BYTES]: True for at in range(0, len(tasks), TASK_ID_BYTES)}
             for client, pid in living.items():
                 if owners and client not in owners:
@@ -183,7 +183,8 @@ class NodeMonitoring:
     def _reply(self, number: int, now: float) -> None:
         pending = self._pending.pop(number)
         self._timers.cancel(pending.timer)
-        self._late |= dict.fromkeys(pending.waiting, now + SKIP_LATE_CLIENT_S)  # only clients stay in it
+        # Skip the clients that timed out for a while. Entries that are not clients are removed by a later query.
+        self._late |= dict.fromkeys(pending.waiting, now + SKIP_LATE_CLIENT_S)
         rows, more = merge(pending.rows, pending.query.limit)
         silent = [*pending.silent, *map(_late, pending.waiting.values())]
         reply = QueryReply(pending.query.request, pack_rows(rows), min(pending.more + more, AMOUNT_MAX), silent)

@@ -40,7 +40,7 @@ class OwnFailures:
     def __init__(self, timers: Timers) -> None:
         self._timers = timers
         self._kept: deque[OwnFailure] = deque(maxlen=KEPT_MAX)
-        self._unstamped: list[OwnFailure] = []  # those that have no timestamp yet
+        self._unstamped: list[OwnFailure] = []  # failures that have no timestamp yet
 
     def __iter__(self) -> Iterator[OwnFailure]:
         return iter(self._kept)

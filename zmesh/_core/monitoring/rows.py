@@ -1,4 +1,4 @@
-"""Merges the monitoring rows of several processes, and selects the runs for a reply.
+"""Merges the monitoring rows of several processes, and selects the task run records for a reply.
 
 `_wire/rows.py` defines the rows. They are aggregated wherever possible, so a reply for a thousand hosts is no larger
 than for one.
@@ -178,10 +178,10 @@ _MERGES: dict[type[Row], Callable[[list[Any], int], tuple[list[Any], int]]] = {
 def pick(
     data: bytes, limit: int, *, outcomes: bytes = b"", function: int | None = None, task: bytes = b""
 ) -> tuple[bytes, int]:
-    """Return up to `limit` runs of one worker, and the number omitted. Prefers failures, then the newest runs.
+    """Return up to `limit` task runs of one worker, and the number omitted. Prefers failures, then the newest runs.
 
     Args:
-        data: its runs, the oldest first.
+        data: the worker's packed run records, oldest first.
         outcomes: the outcomes to include; empty for all.
         function: the index of the function to include; None for all.
         task: owner and seq of a single task, packed as in a run. A merged run matches only its first task.
