@@ -1,4 +1,4 @@
-"""The program's side of output: requests pending worker output from nodes, and acknowledges what it has shown.
+"""The driver's side of output: requests pending worker output from nodes, and acknowledges what it has shown.
 
 _core/output/flow.py is the node's side, and _core/output/writers.py tracks which workers have produced output.
 """
@@ -25,14 +25,14 @@ class OutputReader:
     def flush(self, node: PeerID, workers: list[PeerID]) -> Entry:
         """Request the pending output of these workers from a node, or of all the job's workers if the list is empty.
 
-        Returns a ticket that resolves once all of that output has been passed on for display.
+        Returns a future-like entry that resolves once all of that output has been passed on for display.
         """
         ticket = self._tickets.ask()
         self._effects.append(Send(node, Flush(ticket.seq, workers)))
         return ticket
 
     def flush_written(self) -> list[Entry]:
-        """Ask for the output of all workers that are known to have written something; returns tickets as above."""
+        """Request the output of all workers known to have written any. Returns one `flush` result per node."""
         nodes: dict[PeerID, list[PeerID]] = {}
         for worker in self._writers.take():
             nodes.setdefault(node_peer(worker[:NODE_ID_BYTES]), []).append(worker)

@@ -15,7 +15,7 @@ class Screen:
     """A file or pipe. The updates of a progress bar are separated by carriage returns until another writer prints."""
 
     def __init__(self) -> None:
-        self.last: Writer | None = None  # the writer of the open line
+        self.last: Writer | None = None  # the writer of the last line, if that line is unterminated
 
     def show(self, writer: Writer, text: str) -> str:
         """Return the string to print in order to append `text` to this writer's output."""
@@ -45,10 +45,10 @@ class Terminal(Screen):
     def __init__(self, columns: int) -> None:
         super().__init__()
         self._columns = columns
-        self._bars: dict[Writer, str] = {}  # {writer: the state of the progress bar on its last line, with its "\r"}
+        self._bars: dict[Writer, str] = {}  # the current text of each writer's progress bar, including "\r"
 
     def show(self, writer: Writer, text: str) -> str:
-        """As Screen.show."""
+        """Return the string to print for this writer's `text`, redrawing a progress bar in place."""
         _, _, prefix = writer
         line = self._bars.get(writer, "") + text.replace("\r\n", "\n")
         if "\r" not in line:
@@ -66,7 +66,7 @@ class Terminal(Screen):
         return shown
 
     def end(self) -> str:
-        """As Screen.end."""
+        """Return the string that ends the unterminated line, or erases it if it is a progress bar."""
         if self.last not in self._bars:
             return super().end()
         self.last = None

@@ -1,7 +1,7 @@
 """Tracks the workers with output that may not be displayed yet, so that output can be shown before results.
 
-Before a Done, a worker reports its own output and that of the workers whose results it received. Nothing is sent if
-nothing was printed. Each worker numbers its writes, so that actors that call each other do not forward the same
+Before it sends results, a worker reports its own output and that of the workers whose results it received. Nothing is
+sent if nothing was printed. Each worker numbers its writes, so that actors that call each other do not forward the same
 notification forever.
 """
 
@@ -10,7 +10,7 @@ from itertools import chain, repeat
 
 from zmesh._wire.ids import PeerID
 
-KNOWN_MAX = 1024  # writers and notified victims that are tracked; eviction only delays output, and never loses it
+KNOWN_MAX = 1024  # writers and notified clients that are tracked; eviction only delays output, and never loses it
 
 
 class Writers:
@@ -24,9 +24,10 @@ class Writers:
         self.me = me
         self.wrote = False  # this process has written since the last call of `news_for`
         self.unseen = False  # some worker has written since the last call of `take`
-        self._latest: dict[PeerID, int] = {}  # {worker: number of the latest update about it}, oldest first
-        self._last_sent: dict[PeerID, int] = {}  # {victim: number of the latest update sent to it}
-        self._versions: dict[PeerID, int] = {}  # {worker: its latest known write}, also after `take`; oldest first
+        self._latest: dict[PeerID, int] = {}  # number of the latest update about each worker, oldest first
+        self._last_sent: dict[PeerID, int] = {}  # number of the latest update sent to each client
+        # The version of each worker's latest known write, oldest first. `take` does not clear this.
+        self._versions: dict[PeerID, int] = {}
         self._own_version = 0
         self.number = 0  # the number of the latest update
 
@@ -50,7 +51,7 @@ class Writers:
             self._latest.pop(oldest, None)
 
     def news_for(self, victim: PeerID) -> dict[PeerID, int]:
-        """Return {worker: version} for the workers that have written since this victim was last notified."""
+        """Return {worker: version} for the workers that have written since this client was last notified."""
         if self.wrote:
             self.wrote = False
             self._own_version += 1
