@@ -32,8 +32,8 @@ from zmesh._wire.ids import NodeID, PeerID, node_peer
 from zmesh._wire.messages import Shape
 from zmesh._wire.messages.pools import LEAVING, ORDERED, STOPPING, UP, LeaveMesh, Pool, PoolKept, PoolReply, PoolRequest
 
-REVIEW_INTERVAL_S = 1.0  # on leaders and followers
-BYSTANDER_INTERVAL_S = 10.0  # on all other nodes
+REVIEW_INTERVAL_S = 1.0  # how often a pool's leader and followers review the pool
+BYSTANDER_INTERVAL_S = 10.0  # how often all other nodes review the pools
 REPLICAS = 3
 ACK_TIMEOUT_S = 20.0  # a live follower that acknowledges nothing for this long is replaced
 STOP_RETRY_S = 60  # a failed stop command is retried until it succeeds; each failure adds this to the delay
@@ -52,8 +52,9 @@ class Autoscaler:
     Args:
         node: This node's ID.
         members: Returns the status of each member, with this node first.
-        others: Returns the other live members, including guests.
-        guest: Whether this node is a guest. A guest never leads; it only learns which work a pool could run.
+        others: Returns the other live members, including the nodes of remote clients.
+        guest: Whether this is a remote client's node. Such a node never leads; it only learns which work a pool could
+            run.
         clock: Returns the offset from `now` to Unix time.
 
     Attributes:
@@ -79,18 +80,22 @@ class Autoscaler:
         self._guest = guest
         self._clock = clock
         self.known: dict[str, Pool] = {}
-        self._acked_versions: dict[tuple[str, NodeID], int] = {}  # {(pool, member): the version that it has}
-        # {pool: (the summary sent to all members, the version at which it last changed)}
+        # Latest record version that a member has, by (pool, member).
+        self._acked_versions: dict[tuple[str, NodeID], int] = {}
+        # For each pool, the summary that was sent to all members, and the version at which that summary last changed.
         self._summaries: dict[str, tuple[Pool, int]] = {}
-        self._unacked_s: dict[tuple[str, NodeID], float] = {}  # {(pool, member): since when its reply is missing}
-        self._begun: dict[tuple[str, int], str] = {}  # {(pool, host): state for which this node has run a command}
-        self._busy_s: dict[NodeID, float] = {}  # {member: when it was last seen to run something}
-        self._seen_s: dict[NodeID, float] = {}  # {member: when it was last seen alive}
-        self._waits_s: dict[str, float] = {}  # {placement group: since when it lacks bundles}
+        # When the wait for a member's acknowledgement began, by (pool, member).
+        self._unacked_s: dict[tuple[str, NodeID], float] = {}
+        # The host state for which this node has already run a command, by (pool, host number).
+        self._begun: dict[tuple[str, int], str] = {}
+        self._busy_s: dict[NodeID, float] = {}  # when each member was last seen running work
+        self._seen_s: dict[NodeID, float] = {}  # when each member was last seen alive
+        self._waits_s: dict[str, float] = {}  # when each pending placement group began to wait
         self._is_leaving = False
         self._unstopped: dict[str, bool] = {}  # hosts whose stop command has failed since this node began to leave
         self._timer = 0
-        self._stoppable_s = 0.0  # when there was last a node that could stop this host, if a pool has started it
+        # If a pool started this host: the last time that a node able to stop the host was alive.
+        self._stoppable_s = 0.0
         self.node_handlers: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
             Pool: self._on_pool,
             PoolKept: self._on_pool_ack,
@@ -240,7 +245,7 @@ class Autoscaler:
         if published != _summary(pool):
             self._summaries[pool.name] = _summary(pool), version
 
-    # Deciding.
+    # Scaling decisions.
 
     def _wake(self, now: float) -> None:
         if not (self._timer or self._guest):
@@ -312,7 +317,7 @@ class Autoscaler:
             self._effects.append(LeaveNow())
 
     def _take_over(self, statuses: list[MemberStatus], now: float) -> None:
-        """Take over pools whose leader and followers are all dead, or send them to the node that must."""
+        """Take over pools whose leader and followers are all dead, or send their records to the next leader."""
         orphaned = [known for known in self.known.values() if not any(map(self._lives, known.keepers))]
         for pool in [known for known in orphaned if known.hosts or not known.removed]:
             first = min(self._eligible_leaders(pool, statuses), default=b"")
@@ -432,7 +437,10 @@ class Autoscaler:
         return [f"{pool.name}-{host.number}" for pool in pools for host in _hosts(pool)]
 
     def stopping(self) -> bool:
-        """Return whether a leaving node should wait for abandoned hosts. It does not after their stop has failed."""
+        """Return whether this leaving node should keep waiting for hosts that no other node can stop.
+
+        A host whose stop command has failed is not waited for.
+        """
         return any(host not in self._unstopped for host in self.abandoned())
 
     def leave(self) -> None:

@@ -9,7 +9,8 @@ from zmesh._wire.constraints import CONSTRAINT_PLENTY, LABEL
 from zmesh._wire.ids import NodeID
 from zmesh._wire.messages import UNIT, Shape
 
-ReportedGroup = tuple[str, str, Sequence[tuple[Shape, int]]]  # (ID, strategy, [(shape, number of unplaced bundles)])
+# (group ID, strategy, [(bundle resources, number of unplaced bundles)]).
+ReportedGroup = tuple[str, str, Sequence[tuple[Shape, int]]]
 
 
 @dataclass(slots=True)
@@ -23,7 +24,7 @@ class MemberStatus:
     labels: Mapping[str, str]
     total: Mapping[str, float]
     available: Mapping[str, float]  # empty until a new member has reported its load
-    kept: Mapping[str, float]  # held by actors and bundles
+    kept: Mapping[str, float]  # resources held by actors and placement group bundles
     store_bytes: int  # the used part of its object store
     is_busy: bool
     work: Sequence[Work]
@@ -32,26 +33,29 @@ class MemberStatus:
 
     @property
     def is_active(self) -> bool:
-        """Whether it is alive and not about to leave."""
+        """Whether the member is alive and not about to leave."""
         return self.state in ("alive", "suspect")
 
     @property
     def is_alive(self) -> bool:
-        """Whether it is neither dead nor has left."""
+        """Whether the member is still running, even if it is about to leave."""
         return self.is_active or self.state == "leaving"
 
     @property
     def has_left(self) -> bool:
-        """Whether it has shut down gracefully."""
+        """Whether the member has shut down gracefully."""
         return self.state == "left"
 
     @property
     def pool_name(self) -> str:
-        """The name of its pool, if a pool started it. Such hosts are named POOL-NUMBER."""
+        """The name of the pool that started this host, if any. Pool hosts are named POOL-NUMBER."""
         return self.name.rpartition("-")[0]
 
     def to_member(self) -> Member:
-        """Return it as a live member for the scaling policy, with labels encoded as in _core/scheduling/labels.py."""
+        """Convert this status to a live Member for the scaling policy.
+
+        Labels are encoded as in _core/scheduling/labels.py.
+        """
         total = _to_shape(self.total)
         for label, value in self.labels.items():
             total[f"{LABEL}{label}"] = total[f"{LABEL}{label}={value}"] = CONSTRAINT_PLENTY

@@ -38,7 +38,7 @@ class Host(NamedTuple):
 
 
 class Work(NamedTuple):
-    """Tasks of one shape that are queued anywhere in the mesh."""
+    """Tasks of one resource shape that are queued anywhere in the mesh."""
 
     needs: Shape
     tasks: int
@@ -46,7 +46,10 @@ class Work(NamedTuple):
 
 
 class Stall(NamedTuple):
-    """A queue of which no task has started for a while, and how many actors in it will keep their resources."""
+    """A queue in which no task has started for a while.
+
+    `actors` counts the queued actors, which will hold their resources for life.
+    """
 
     needs: Shape
     seconds: float
@@ -54,7 +57,7 @@ class Stall(NamedTuple):
 
 
 class Group(NamedTuple):
-    """A pending placement group: its unplaced bundles, {index: shape}, and how long it has waited."""
+    """A pending placement group: the resources of its unplaced bundles by index, and how long it has waited."""
 
     strategy: str
     bundles: dict[int, Shape]
@@ -122,7 +125,7 @@ def review(
             host = host._replace(state=STOPPING, since_s=wall_s)
         elif host.state == UP:
             host = host._replace(error="" if is_alive else "its node is dead")
-        # STOPPING: it joined after the timeout.
+        # A live host in the STOPPING state has joined after its timeout, and is kept after all.
         if is_alive and member is not None and host.state in (ORDERED, STOPPING):
             host = host._replace(state=UP, since_s=wall_s, node=member.node, error="", failures=0)
         hosts.append(host)
@@ -181,7 +184,7 @@ def _hosts_for_work(
             continue
         able = [member for member in members if member.alive and slots(member.total, needs)]
         if not able and not coming + needed:
-            needed += 1  # nothing can run it, so nothing is known of how long it takes
+            needed += 1  # no member can run these tasks, so their run time is unknown: start one host
             continue
         serving = max(1, sum(_slots_for_tasks(member, needs) for member in able) + slots_per_host * (coming + needed))
         left_s = seconds - serving * boot_s
@@ -201,7 +204,7 @@ def _for_stalls(pool: Pool, hosts: list[Host], stalls: Sequence[Stall], boot_s: 
     """Return the number of hosts for stalled queues: enough for their actors, or one to measure task run times."""
     patience_s = max(boot_s, STALL_MIN_S)
     if any(host.state == UP and wall_s - host.since_s <= patience_s for host in hosts):
-        return 0  # it may be about to take the work
+        return 0  # a host has just joined, and may be about to take the stalled work
     shares = [
         actors / each
         for needs, seconds, actors in stalls
