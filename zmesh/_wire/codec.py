@@ -34,8 +34,9 @@ class Codec:
 
     def __init__(self, classes: dict[int, type[Any]]) -> None:
         self._classes = classes
-        self._fields: dict[type[Any], Callable[[Any], Any]] = {}  # {class: getter for (code, *fields) of a message}
-        self._types: dict[type[Any], tuple[type[Any], ...]] = {}  # {class: the types of its fields}
+        # For each message class, a function that returns (code, *fields) of a message.
+        self._fields: dict[type[Any], Callable[[Any], Any]] = {}
+        self._types: dict[type[Any], tuple[type[Any], ...]] = {}  # field types of each message class
 
     def learn_all(self) -> None:
         """Inspect all classes now, so that forks of this process share the result."""

@@ -1,4 +1,4 @@
-"""Constraints: pseudo-resources in a task's shape, which restrict its node or select its runtime environment.
+"""Constraints: pseudo-resources in a task's resource request that restrict its node or select its runtime environment.
 
     node:<id>           the node with this hexadecimal ID
     label:zone          a node that has this label; label:zone=a also requires its value
@@ -10,21 +10,22 @@
 A node has an effectively unlimited amount, CONSTRAINT_PLENTY, of each constraint that it satisfies.
 """
 
-UNIT = 10_000  # the amounts in a shape are in units of 1/10,000
+UNIT = 10_000  # resource amounts are integers, in units of 1/10,000
 NODE = "node:"
 LABEL = "label:"
 LABEL_SELECTOR = "labels:"
 ENVIRONMENT = "env:"  # any node can set up any environment; a worker keeps the same one for its lifetime
-START_VARIABLES = "="  # separates an environment's digest from the variables with which its workers start
+# Separates a runtime environment's digest from the environment variables with which its workers start.
+START_VARIABLES = "="
 SPREAD = "spread"
 CONSTRAINT_PLENTY = 1 << 40
 
 
 def is_constraint(name: str) -> bool:
-    """Whether a name in a shape is a constraint."""
+    """Whether a name in a resource request is a constraint."""
     return name == SPREAD or name.startswith((NODE, LABEL, LABEL_SELECTOR, ENVIRONMENT))
 
 
 def is_label(name: str) -> bool:
-    """Whether a name in a shape is a constraint on labels."""
+    """Whether a name in a resource request is a constraint on labels."""
     return name.startswith((LABEL, LABEL_SELECTOR))

@@ -31,10 +31,10 @@ _HOST_CHARS = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789.-:
 
 GUEST_ADDRESS = ("guest", 1)  # the placeholder address of a node that accepts no connections
 
-# Rumours, the items of News.rumours: [kind, ...].
+# The kinds of gossip updates. Each item of News.rumours is a list [kind, ...].
 ROW = 0  # [ROW, packed Row, accuser NodeID or b"", last seq the accuser received, whether a reconnect was refused]
 VOUCH = 1  # [VOUCH, NodeID, inc, seq, age]: the member's publication `seq` was received `age` seconds ago
-LOAD = 2  # [LOAD, NodeID, seq, load, urgent]: a change, for nodes that do not subscribe to that member
+LOAD = 2  # [LOAD, NodeID, seq, load, urgent]: a change of load, for nodes that do not subscribe to that member
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -61,7 +61,7 @@ class Row:
 
     @property
     def relay(self) -> bytes:
-        """The member that forwards traffic to this guest, which accepts no connections; b"" if it is not a guest."""
+        """For a remote client's node, which accepts no connections, the member that forwards its traffic; else b""."""
         relay: bytes = self.meta.get("relay", b"")
         return relay
 
@@ -70,7 +70,7 @@ class Row:
         return Row(self.node, inc, state, self.name, self.host, self.port, self.meta)
 
     def packed(self) -> tuple[Any, ...]:
-        """Return its form on the wire."""
+        """Return this row in its wire format."""
         return self.node, self.inc, self.state, self.name, self.host, self.port, self.meta
 
 
@@ -91,7 +91,7 @@ GOSSIP: dict[int, type[Any]] = {}
 class Heartbeat:
     """Published every second. `seq` numbers all publications of a node.
 
-    `rx_age` is for how long it has heard from fewer than half of its publishers.
+    `rx_age` is how long the sender has been hearing from fewer than half of the members that it subscribes to.
     """
 
     cluster: bytes
@@ -104,7 +104,10 @@ class Heartbeat:
 
 @message(1, GOSSIP)
 class News:
-    """Published: a batch of rumours. Each node forwards a new rumour once. `seq` is 0 if it is sent to one node."""
+    """Published: a batch of gossip updates.
+
+    Each node forwards a new update once. `seq` is 0 if the batch is sent to one node.
+    """
 
     cluster: bytes
     node: NodeID
@@ -139,7 +142,10 @@ class JoinRefused:
 
 @message(4, GOSSIP)
 class Busy:
-    """The seed is serving too many joins. `ask` has `[host, port]` of other members, and `members` their number."""
+    """The seed is serving too many joins.
+
+    `ask` has `[host, port]` of other members, and `members` is the size of the mesh.
+    """
 
     cluster: bytes
     node: NodeID
@@ -149,7 +155,10 @@ class Busy:
 
 @message(5, GOSSIP)
 class Rows:
-    """The sender's rows in these buckets. `answer` requests the receiver's rows; `more` announces further parts."""
+    """The sender's member table rows in these hash buckets.
+
+    `answer` requests the receiver's rows; `more` announces further parts.
+    """
 
     cluster: bytes
     node: NodeID
@@ -311,7 +320,7 @@ def _records(*checks: Check, extensible: bool = False) -> Check:
 
 
 def _is_job(value: Any) -> bool:
-    """Whether that is the job of a backlog entry. It is empty for tasks in a placement group."""
+    """Whether a value is a valid job ID for a backlog entry. The ID is empty for tasks in a placement group."""
     return type(value) is bytes and len(value) in (0, PEER_ID_BYTES)
 
 
@@ -368,10 +377,13 @@ def row_major(row: Row) -> Any:
 
 
 def is_valid_rumour(rumour: Any) -> bool:
-    """Whether a rumour has a known kind and fields of the right types; its row or load is checked by its reader."""
+    """Whether a gossip update has a known kind and fields of the right types.
+
+    The member row or load report inside it is validated by the code that reads it.
+    """
     if not _sequence(rumour) or len(rumour) < 4:
         return False
-    kind, node, seq, load = rumour[:4]  # as in LOAD, the shortest kind
+    kind, node, seq, load = rumour[:4]  # named after the fields of LOAD, the shortest kind of update
     if kind == ROW and len(rumour) >= 5:
         _, _, accuser, seq, refused = rumour[:5]
         return (accuser == b"" or _id(accuser)) and _count(seq) and type(refused) is bool

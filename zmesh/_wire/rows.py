@@ -37,7 +37,7 @@ class Run(NamedTuple):
     busy_s: float  # time in user code
     calls: int = 1  # more than 1 if short runs were merged
     error_position: int = 0
-    function: int = 0  # the index of its name
+    function: int = 0  # the index of the function's name in the worker's name table
     attempt: int = 0
     outcome: int = 0
     spare_byte: int = 0
@@ -80,7 +80,7 @@ class Row:
     """The base class of all rows."""
 
     __slots__ = ()
-    KIND: ClassVar[str]  # its name on the wire and in `Query.what`
+    KIND: ClassVar[str]  # the row type's name on the wire and in `Query.what`
     TIMESTAMPS: ClassVar[tuple[str, ...]] = ()  # the fields that `shifted` converts
 
     def pack(self) -> tuple[Any, ...]:
@@ -153,14 +153,15 @@ class FailureGroup(Row):
 
 @dataclass(slots=True)
 class WorkerRuns(ProcessRow):
-    """The runs of one worker, in the binary form in which it recorded them."""
+    """The task runs of one worker, in the binary form in which it recorded them."""
 
     KIND = "runs"
     actor: ObjectID | Empty
     clock: Time  # the offset from the times in `data` to the requester's clock
     functions: Annotated[dict[int, str], _dict_of(int, str)]  # {Run.function: name}
     data: Annotated[bytes, _are_runs]
-    errors: Annotated[dict[int, str], _dict_of(int, str)]  # {Run.error_position, or 0 for the worker's death: error}
+    # Error texts by Run.error_position; key 0 describes the worker's death.
+    errors: Annotated[dict[int, str], _dict_of(int, str)]
 
 
 @dataclass(slots=True)
@@ -192,7 +193,7 @@ class MetricSample(Row):
 
 @dataclass(slots=True)
 class DriverInfo(ProcessRow):
-    """A connected program."""
+    """A connected driver."""
 
     KIND = "job"
     command: str

@@ -1,9 +1,9 @@
-"""The 64-byte record of one run of a task, used both in a worker's recorder and in `QueryReply` messages.
+"""The 64-byte record of one run of a task, used both in a worker's shared-memory run log and in `QueryReply` messages.
 
     owner (16), seq, start, end, seconds in user code, count, position of its error, function, attempt, outcome, spare
 
 Times are monotonic seconds of the host. `count` is above 1 for short runs of one function that were merged into one;
-`seq` is then that of the first. `function` is the index of its name in the recorder's table.
+`seq` is then that of the first. `function` is the index of the function's name in the run log's name table.
 """
 
 import struct
@@ -13,14 +13,14 @@ RUN_BYTES = RUN.size
 ENDED_AT = struct.Struct("=d")  # the end time of a run
 ENDED_OFFSET, FUNCTION_OFFSET, OUTCOME_OFFSET = 32, 56, 60
 
-# Outcomes. RUNS means still running: such a run has no end time, and is never stored in a recorder.
+# Outcomes. RUNS means still running: such a run has no end time, and is never stored in a worker's run log.
 FINISHED, FAILED, CANCELLED, DIED, RUNS = 0, 1, 2, 3, 4
 
-NAME_BYTES_MAX = 112  # the longest function name; a recorder's field is slightly larger
+NAME_BYTES_MAX = 112  # the longest function name; the field in a worker's run log is slightly larger
 
 
 def error_parts(text: str) -> tuple[str, str, str, str]:
-    """Split a recorder's NUL-separated error string into (class, file:line, arguments, traceback)."""
+    """Split a recorded, NUL-separated error string into (class, file:line, arguments, traceback)."""
     kind, location, arguments, traceback = (text.split("\0", 3) + 4 * [""])[:4]
     return kind, location, arguments, traceback
 

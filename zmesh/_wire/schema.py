@@ -11,7 +11,7 @@
 
 A node receives frames from any process of its user, and none of them may crash it. `checked` (zmesh/_wire/codec.py)
 rejects a malformed message before a core sees it, so a message is never partially applied. Clients skip this
-validation: they receive messages only from their own node and their own program, and it would slow down every task.
+validation: they receive messages only from their own node and their own job, and it would slow down every task.
 """
 
 from collections.abc import Callable
@@ -30,8 +30,9 @@ AMOUNT_MAX = 1 << 60  # limits resource amounts and sizes in bytes
 NUMBER_MAX = 1 << 62  # limits request IDs, epochs and versions, which are only compared, echoed or incremented
 SECONDS_MAX = 1e9
 
-_checks: dict[type[Any], list[tuple[str, Check]]] = {}  # {class: [(field, validator)]}, filled on first use
-MESSAGES: dict[int, type[Any]] = {}  # {code: class} of the messages that nodes and clients exchange, except gossip
+# The (field, validator) pairs of each message class, filled on first use.
+_checks: dict[type[Any], list[tuple[str, Check]]] = {}
+MESSAGES: dict[int, type[Any]] = {}  # message classes by code, for all messages except gossip
 
 
 @dataclass_transform()
@@ -54,7 +55,8 @@ def validator_for(kind: Any) -> Check:
         return _annotated(*args)
     if origin is list:
         is_item = validator_for(args[0])
-        return lambda value: type(value) in (tuple, list) and all(map(is_item, value))  # a default is a list
+        # Decoded arrays are tuples, but a field's default value is a list.
+        return lambda value: type(value) in (tuple, list) and all(map(is_item, value))
     if origin is tuple:
         return _row([validator_for(arg) for arg in args])
     if origin is Union or origin is UnionType:
@@ -137,11 +139,11 @@ Outcome = tuple[int, Any]  # (status, value)
 
 # The status of an object determines the form of its value. Like all codes in messages, statuses are plain constants
 # rather than an enum: they are copied between frames and entries for every task, without conversion.
-PENDING = 0  # None
-INLINE = 1  # bytes from _runtime/values/serialization.py
-STORED = 2  # a Location
-FAILED = 3  # the user's exception, serialized
-ERROR = 4  # a Failure
+PENDING = 0  # the value is None
+INLINE = 1  # the value is bytes from _runtime/values/serialization.py
+STORED = 2  # the value is a Location
+FAILED = 3  # the value is the user's exception, serialized
+ERROR = 4  # the value is a Failure
 FAILURE_STATUSES = frozenset((FAILED, ERROR))
 
 

@@ -10,7 +10,7 @@ from typing import Any
 from zmesh._wire.rows import MetricSample
 
 SERIES_MAX, SERIES_BYTES = 1000, 512
-NODE_SERIES_MAX = 10_000  # the total for a node's workers and exited programs
+NODE_SERIES_MAX = 10_000  # limit on the total number of series of a node's workers and exited drivers
 TABLE_BYTES = SERIES_MAX * SERIES_BYTES
 _HEAD = struct.Struct("=ddH")
 _CELLS = SERIES_BYTES // 8  # 8-byte cells per entry
@@ -20,13 +20,13 @@ class SeriesTable:
     """The writer for one process's table. The caller must hold a lock.
 
     Args:
-        memory: TABLE_BYTES zeros.
+        memory: a zero-filled buffer of TABLE_BYTES bytes.
     """
 
     def __init__(self, memory: Any) -> None:
         self._memory = memory
         self._numbers = memoryview(memory).cast("d")
-        self._entries: dict[str, int] = {}  # {JSON description: index of the entry's first cell}
+        self._entries: dict[str, int] = {}  # index of each series' first cell, by its JSON description
 
     def entry(self, kind: str, name: str, text: str, part: str, tags: dict[str, str]) -> int:
         """Return the index of a series, adding it if needed; -1 if the table is full or the description too long."""

@@ -2,13 +2,13 @@
 
 from zmesh._version import __version__
 
-# Releases with the same major version of the protocol form a mesh and serve each other's programs.
+# Releases with the same major version of the protocol form a mesh and serve each other's drivers.
 PROTOCOL_MAJOR = 2
 FIRST_VERSION = "0.1.0.dev0"  # assumed for releases that use protocol 1, whose handshakes carry no version
 
 
 def incompatible(party: str, its_version: str, other: str, other_version: str = __version__) -> str:
-    """Return the sentence for two parties, such as "the node" and "this program", that have different protocols."""
+    """Return the error text for two parties, such as "the node" and "this program", that have different protocols."""
     return (
         f"{party} runs zmesh {its_version or FIRST_VERSION} and {other} runs zmesh {other_version or FIRST_VERSION}, "
         "which cannot work together"
@@ -16,5 +16,5 @@ def incompatible(party: str, its_version: str, other: str, other_version: str = 
 
 
 def different_release(of_joiner: str, of_mesh: str) -> str:
-    """Return why a node or program may not join a mesh that has another protocol."""
+    """Return why a node or driver may not join a mesh that has another protocol."""
     return f"{incompatible('this host', of_joiner, 'the mesh', of_mesh)}: install the same version on all hosts"

@@ -7,7 +7,8 @@ and describes the exchanges. A host has two kinds of links. Both are FIFO, and l
     thief  -> victim  the worker's DEALER to the client's ROUTER; the victim replies on the same connection
 
 Messages for a peer on another host are routed through both nodes: a PeerID begins with the NodeID of its host, and
-nodes are connected by reliable links (_core/links/reliable_link.py). A thief can therefore serve a remote victim.
+nodes are connected by reliable links (_core/links/reliable_link.py). A worker (the thief) can therefore run the tasks
+of a remote client (the victim).
 
 A *client* is a process that may submit tasks: a driver or a worker. Fields are only ever appended, with a default, so
 that a process of an older minor version can still read the ones it knows.

@@ -1,4 +1,8 @@
-"""Actors. The creation task stays leased for the actor's lifetime, and calls go directly from caller to actor."""
+"""Messages about actors.
+
+An actor's creation task stays assigned to its worker for the actor's lifetime, and calls go directly from caller to
+actor.
+"""
 
 from dataclasses import field
 from typing import Annotated, Any
@@ -18,7 +22,7 @@ NameEntry = tuple[str, str, bytes, bytes]  # (namespace, name, ActorID or GroupI
 
 @message(67)
 class BecomeActor:
-    """Worker to node: the worker runs an actor until it exits, and releases `shape` of its resources."""
+    """Worker to node: the worker runs an actor until it exits, and releases the resources in `shape`."""
 
     shape: Shape
 
@@ -57,12 +61,12 @@ class Call:
 
 @message(71)
 class Retire:
-    """Owner to actor: it has no handles left. It exits when its pending calls are done."""
+    """Owner to actor: no handle to the actor remains, so it should exit when its pending calls are done."""
 
 
 @message(72)
 class ActorState:
-    """Owner to the actor's home, and home to callers that asked: the actor's location.
+    """Owner to the actor's home node, and home node to callers that asked: the actor's location.
 
     `version` is twice the number of restarts, plus 1 while it is alive at `peer`. It is 2^62 once it is dead; `failure`
     is then the `[status, value]` of every call. `first` marks the first message about this actor.
@@ -77,7 +81,7 @@ class ActorState:
 
 @message(73)
 class ActorQuery:
-    """Caller to an actor's home: a long poll for a state newer than `version`. The reply is ActorState."""
+    """Caller to an actor's home node: a long poll for a state newer than `version`. The reply is ActorState."""
 
     actor: ObjectID
     version: int
@@ -85,14 +89,16 @@ class ActorQuery:
 
 @message(74)
 class NoHandles:
-    """Home to owner: no handle of this actor is left."""
+    """Home node to owner: no handle of this actor is left."""
 
     actor: ObjectID
 
 
 @message(75)
 class KillActor:
-    """Caller to an actor's home, which forwards it to the owner: kill the actor, with `no_restart` permanently.
+    """Caller to an actor's home node, which forwards it to the owner: kill the actor.
+
+    With `no_restart`, the actor is not restarted.
 
     `superseded` means that a partition has left two instances of a detached actor, and callers should find the other.
     """
@@ -104,7 +110,10 @@ class KillActor:
 
 @message(102)
 class ShareActor:
-    """Actor to its owner: have the home count the actor as a holder of its own handle. The reply is ActorShared."""
+    """Actor to its owner: have the home node count the actor as a holder of its own handle.
+
+    The reply is ActorShared.
+    """
 
     request: int
     actor: ObjectID
@@ -112,7 +121,7 @@ class ShareActor:
 
 @message(103)
 class ActorShared:
-    """Owner to actor: the home has counted it. `error` is "" or why that failed."""
+    """Owner to actor: the home node has counted the actor's own handle. `error` is "" or why that failed."""
 
     request: int
     error: str = ""
@@ -120,9 +129,9 @@ class ActorShared:
 
 @message(140)
 class CallsPaused:
-    """Actor to caller: it is about to move, and starts no more calls. Only those in `running` will be answered.
+    """Actor to caller: the actor is about to move, and starts no more calls. Only those in `running` will be answered.
 
-    The caller sends the others to the actor's next process, which does not count as a retry.
+    The caller sends the other calls to the actor's next process, which does not count as a retry.
     """
 
     running: list[int]
@@ -157,9 +166,10 @@ class NameReply:
 
 @message(114)
 class Outlive:
-    """Worker to its node: this actor owns detached actors, which must outlive its program.
+    """Worker to its node: this actor owns detached actors, which must outlive its job.
 
-    From now on the worker counts as a program of its own, with the settings of the one that created it, or `config`.
+    From now on the worker counts as a job of its own. It uses `config`, or else the settings of the job that created
+    it.
     """
 
     config: dict[str, Any] = field(default_factory=dict)

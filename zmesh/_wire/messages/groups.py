@@ -10,7 +10,7 @@ from enum import StrEnum
 from zmesh._wire.ids import NodeID, PeerID
 from zmesh._wire.schema import Count, Empty, Shape, message
 
-GroupID = PeerID  # both have the same length
+GroupID = PeerID  # a group ID has the same length as a PeerID
 
 # Reasons for which a group is pending.
 NOT_FREE = "the nodes that could hold its bundles are busy or leaving"
@@ -32,7 +32,7 @@ class GroupStatus(StrEnum):
 class CreateGroup:
     """Client to its own node, the coordinator: reserve these bundles with this `strategy`. The reply is GroupReply.
 
-    The group is removed when the driver `job` exits; that is empty for a detached group. `description` is returned to
+    The group is removed when the driver `job` exits; `job` is empty for a detached group. `description` is returned to
     clients that look the group up by name. If the node takes over a detached group, `nodes` locates its bundles.
     """
 
@@ -60,7 +60,10 @@ class RemoveGroup:
 
 @message(55)
 class GroupReply:
-    """Coordinator to client: `request` has completed. `error` is "" or why it failed; `holder` already has the name."""
+    """Coordinator to client: `request` has completed.
+
+    `error` is "" or why it failed. If the name is taken, `holder` is the group that has it.
+    """
 
     request: int
     error: str = ""

@@ -25,7 +25,10 @@ class Switch:
 
 @message(50)
 class Carry:
-    """Driver to remote node, and back: a parcel of a disconnected direct link; with `seq` 0, an acknowledgement."""
+    """Driver to remote node, and back: a frame sent through the driver's node while the direct link is disconnected.
+
+    With `seq` 0, it is an acknowledgement.
+    """
 
     token: Token
     epoch: int

@@ -21,7 +21,7 @@ def _are_filters(value: Any) -> bool:
 
 Time = Annotated[float, _is_time]
 
-# {filter: the type of its value}. Other filters are ignored, since a newer release may send them.
+# The value type of each filter. Other filters are ignored, since a newer release may send them.
 _FILTER_TYPES: dict[str, Any] = {
     "actor": bytes,
     "before": Annotated[float, lambda value: type(value) in (float, int)],  # only output printed before this time
@@ -78,7 +78,10 @@ class Query:
 
 @message(116)
 class QueryReply:
-    """The reply to Query. `rows` has `[kind, ...]`. `more` counts rows beyond the limit; `silent` did not reply."""
+    """The reply to Query.
+
+    `rows` has `[kind, ...]`. `more` counts rows beyond the limit; `silent` lists the processes that did not reply.
+    """
 
     request: int
     rows: Annotated[list[Any], _are_rows]

@@ -19,7 +19,7 @@ KILL_GROUP_REMOVED, KILL_JOB_ENDED = "group", "over"
 class Hello:
     """Client to node: the first message. `kind` is "driver", "worker" or "observer" (which only reads status).
 
-    `config` is the program state that a driver's workers adopt before they run its code: `{"cwd", "sys_path", "owners",
+    `config` is the state of a driver that its workers adopt before they run its code: `{"cwd", "sys_path", "owners",
     "files", "argv", "environment", "inherited", "logging", "python", "numpy", "namespace", "preload"}`. `major` is the
     protocol version, and `version` that of zmesh.
     """
@@ -45,7 +45,7 @@ class Welcome:
 class Goodbye:
     """Client to node: the client is disconnecting. The node cleans up as it does after a client's death.
 
-    `metrics` are the final values of the program's counters and histograms, which the node retains.
+    `metrics` are the final values of the driver's counters and histograms, which the node retains.
     """
 
     metrics: list[Annotated[Any, is_metric_row]] = field(default_factory=list)
@@ -72,18 +72,23 @@ class StateSaved:
 
 @message(113)
 class EndJob:
-    """Driver to node: the program and its actors have finished. Ack follows when its workers there have exited."""
+    """Driver to node: the driver and its actors have finished.
+
+    Ack follows when the job's workers on that node have exited.
+    """
 
     request: int
 
 
 @message(3)
 class Demand:
-    """Client to node: the client could keep `workers` workers of this shape busy. The latest wins, and 0 withdraws it.
+    """Client to node: the client could keep `workers` workers of this resource shape busy.
 
-    `modules` are the heavy modules that its tasks import. `tasks` more are queued, with `seconds` of work in total.
-    `stalled_s` is how much longer than expected the queue has not moved. `actors` of the tasks create actors.
-    The client has no use for workers of the nodes in `avoid`, because the next tasks have failed there.
+    Each Demand replaces the previous one, and 0 workers withdraws it.
+
+    `modules` are the heavy modules that its tasks import. `tasks` is the number of queued tasks, with `seconds` of work
+    in total. `stalled_s` is how much longer than expected the queue has not moved. `actors` is how many of the tasks
+    create actors. The client has no use for workers of the nodes in `avoid`, because the next tasks have failed there.
     """
 
     job: PeerID
@@ -101,9 +106,9 @@ class Demand:
 
 @message(5)
 class Attach:
-    """Node to worker: it is assigned to `victim` for this shape, and steals from it until Detach.
+    """Node to worker: take tasks of this resource shape from the client `victim`, until Detach.
 
-    `config` is the job's. Only the first Attach has it, because a worker serves one job for its lifetime.
+    `config` is the job's configuration. Only the first Attach has it, because a worker serves one job for its lifetime.
     """
 
     victim: PeerID
@@ -116,7 +121,7 @@ class Attach:
 
 @message(6)
 class Detach:
-    """Node to worker: stop stealing from `victim`. If the victim is `dead`, it will not reply to an Unsteal.
+    """Node to worker: stop taking tasks from the client `victim`. A `dead` client will not reply to an Unsteal.
 
     With `run_first`, a worker that has run nothing in this attachment keeps the first task that is on its way.
     """
@@ -136,19 +141,24 @@ class WorkerFree:
 
 @message(8)
 class Blocked:
-    """Worker to node and victim: its task has waited for BLOCK_AFTER_S. Its resources, except GPUs, may be reused."""
+    """Worker to node and the task's owner: the task has waited for BLOCK_AFTER_S.
+
+    Its resources, except GPUs, may be reused.
+    """
 
 
 @message(9)
 class Unblocked:
-    """Worker to node and victim: its task has resumed. The node may be oversubscribed for a while."""
+    """Worker to node and the task's owner: the task has resumed. The node may be oversubscribed for a while."""
 
 
 @message(15)
 class Stop:
-    """Node to worker: exit, because it is idle or its slot is needed. One that owns objects replies with WorkerFree.
+    """Node to worker: exit, because the worker is idle or its slot is needed.
 
-    With `over`, its program has finished, so it exits regardless. An actor first completes its pending calls.
+    A worker that owns objects replies with WorkerFree.
+
+    With `over`, the job has finished, so the worker exits regardless. An actor first completes its pending calls.
     """
 
     over: bool = False
@@ -156,7 +166,7 @@ class Stop:
 
 @message(10)
 class Kill:
-    """Client to node: kill `worker` if its black box still names this attempt of the client's task.
+    """Client to node: kill `worker` if it is still running this attempt of the client's task.
 
     `reason` is "timeout", or "cancel" for a forced cancellation.
     """
@@ -169,7 +179,7 @@ class Kill:
 
 @message(11)
 class WorkerDied:
-    """Node to each live client that the worker has served.
+    """Node to each live client that a worker has served: the worker has died.
 
     `owner`, `seq` and `attempt` identify the task that it was running; `seq` is 0 if there was none. `status` is from
     waitpid. `reason` is "", "timeout", "cancel", "oom" or "group" (its placement group was removed), and `detail`
@@ -194,7 +204,10 @@ class WorkerDied:
 
 @message(36)
 class DeathHandled:
-    """Client to node: it has handled the death of `worker`, and its references borrowed from it are now counted."""
+    """Client to node: the client has handled the death of `worker`.
+
+    The references that it borrowed from that worker are now counted.
+    """
 
     worker: PeerID
 
@@ -246,9 +259,11 @@ class NodeGone:
 
 @message(39)
 class FreeResources:
-    """Thief's node to victim's node: an offer of free resources, valid until used. The latest wins; {} withdraws it.
+    """Node to a backlogged node: an offer of free resources, valid until used.
 
-    `claimable` has `[job, shape, workers]`: further workers that other programs would yield to a job's fair share.
+    Each offer replaces the previous one, and {} withdraws it.
+
+    `claimable` has `[job, shape, workers]`: further workers that other jobs would yield to a job's fair share.
     """
 
     free: Shape
@@ -257,9 +272,10 @@ class FreeResources:
 
 @message(40)
 class NodeLease:
-    """Victim's node to thief's node: assign up to `workers` workers in total to `client`. The latest wins.
+    """Backlogged node to offering node: assign up to `workers` workers in total to `client`. The latest wins.
 
-    This is a Demand on behalf of a remote client. `config` is its job's, as in Attach. `number` is a sequence number.
+    This is a Demand on behalf of a remote client. `config` is the job's configuration, as in Attach. `number` is a
+    sequence number.
     """
 
     client: PeerID
@@ -274,7 +290,10 @@ class NodeLease:
 
 @message(41)
 class ReduceNodeLease:
-    """Thief's node to victim's node: lease `number` is reduced to `workers`. Ignored if a later lease is in flight."""
+    """Offering node to backlogged node: lease `number` is reduced to `workers`.
+
+    Ignored if a later lease is in flight.
+    """
 
     client: PeerID
     shape: Shape
@@ -284,7 +303,7 @@ class ReduceNodeLease:
 
 @message(128)
 class LeasePending:
-    """Thief's node to victim's node: how many workers of a lease wait for other programs' tasks. The latest wins."""
+    """Offering node to backlogged node: how many workers of a lease wait for other jobs' tasks. The latest wins."""
 
     client: PeerID
     shape: Shape
@@ -307,7 +326,9 @@ class PeersGone:
 
 @message(99)
 class PeersDied:
-    """Node to node: these clients are dead. The receiver sends DeathHandled for each, once its clients have.
+    """Node to node: these clients are dead.
+
+    The receiver sends DeathHandled for each, once its own clients have handled the death.
 
     They are clients of the sender, or of a node that it has lost contact with; `back` means that the node is alive.
     """

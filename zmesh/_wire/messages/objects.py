@@ -45,7 +45,9 @@ def _is_fetched(value: Any) -> bool:
 
 @message(16)
 class Promote:
-    """Owner to home, before a reference leaves the owner inside a value: start counting these. The reply is Ack.
+    """Owner to home node: start counting references to these objects.
+
+    It is sent before a reference leaves the owner inside a value. The reply is Ack.
 
     `objects` has `[ObjectID, status, value, ObjectIDs inside]`. The owner holds one reference to each.
     """
@@ -64,14 +66,14 @@ class Ack:
 
 @message(18)
 class Resolve:
-    """Owner to home: promoted objects that were PENDING have a value now. `objects` as in Promote."""
+    """Owner to home node: objects that were registered as PENDING now have a value. `objects` is as in Promote."""
 
     objects: list[Annotated[Any, _is_object]]
 
 
 @message(19)
 class Hold:
-    """Client to home: add a reference to the object for each of these peers. Ack follows unless `request` is 0.
+    """Client to home node: add a reference to the object for each of these peers. Ack follows unless `request` is 0.
 
     Until then the sender, or the sender of the result that contained it, keeps the object alive.
     """
@@ -82,7 +84,7 @@ class Hold:
 
 @message(20)
 class Release:
-    """Client to home: drop n of the sender's references for each `[ObjectID, n, clean]`.
+    """Client to home node: drop n of the sender's references for each `[ObjectID, n, clean]`.
 
     `clean` is false if a reader of the sender died without unpinning; the segment is then never reused. A Release may
     overtake another client's Hold, so a count may briefly be negative.
@@ -93,14 +95,14 @@ class Release:
 
 @message(21)
 class Fetch:
-    """Client to home: request the values of these objects. Fetched follows for each as soon as it has a value."""
+    """Client to home node: request the values of these objects. Fetched follows for each as soon as it has a value."""
 
     objects: list[ObjectID]
 
 
 @message(22)
 class Fetched:
-    """Home to client: `[ObjectID, status, value]`, never PENDING."""
+    """Home node to client: the reply to Fetch, as `[ObjectID, status, value]`. The status is never PENDING."""
 
     objects: list[Annotated[Any, _is_fetched]]
 
@@ -120,7 +122,7 @@ class ListObjects:
 class Objects:
     """The reply to ListObjects.
 
-    A client lists its 1,000 largest as `[ObjectID, status, nbytes, segment, refs, views, readers, function,
+    A client lists its 1,000 largest objects as `[ObjectID, status, nbytes, segment, refs, views, readers, function,
     file:line]`. A node sends dicts as in `list_objects`, followed by `{"copies": [ObjectID in hexadecimal]}`.
     """
 
@@ -128,38 +130,44 @@ class Objects:
     objects: Annotated[list[Any], list[_Listed]]  # a node's dicts go only to clients, which do not validate
 
 
-# Reconciliation of reference counts between homes and holders: _core/objects/reconciliation.py.
+# Reconciliation of reference counts between an object's home node and the processes that hold references:
+# _core/objects/reconciliation.py.
 
 
 @message(91)
 class HoldsChecksum:
-    """Holder to home, every 10 s: the sum of each object's weight times the sender's references to it, modulo 2^64."""
+    """Holder to home node, every 10 s: a checksum of the sender's reference counts.
+
+    It is the sum of each object's weight times the sender's references to it, modulo 2^64.
+    """
 
     total: Segment
 
 
 @message(92)
 class Recount:
-    """Home to holder: the checksums differ, or none was received. The reply is AllHolds."""
+    """Home node to holder: the reference count checksums differ, or none was received. The reply is AllHolds."""
 
 
 @message(93)
 class AllHolds:
-    """Holder to home: `[ObjectID, references]` for all objects of that home that the sender holds."""
+    """Holder to home node: `[ObjectID, references]` for all objects of that node that the sender references."""
 
     objects: list[tuple[ObjectID, Count]]
 
 
 @message(94)
 class Uncounted:
-    """Home to holder: the holder has twice reported these objects, which no longer exist. They are not counted."""
+    """Home node to holder: the holder has twice reported these objects, which no longer exist. They are not counted."""
 
     objects: list[ObjectID]
 
 
 @message(100)
 class HoldAtLeast:
-    """Holder to home: raise the sender's counts to at least these, as the process that was to report them may be dead.
+    """Holder to home node: raise the sender's reference counts to at least these values.
+
+    The process that should have reported the references may be dead.
 
     `objects` has `[ObjectID, references]`. Ack follows unless `request` is 0.
     """
@@ -173,9 +181,9 @@ class HoldAtLeast:
 
 @message(80)
 class Missing:
-    """Borrower to home, home to owner: the data was not found at `[ObjectID, segment, producer]`.
+    """Borrower to home node, home node to owner: the data was not found at `[ObjectID, segment, producer]`.
 
-    The home replies with Fetched, and the owner with Resolve. Either has another location or an error.
+    The home node replies with Fetched, and the owner with Resolve. Either reply has another location or an error.
     """
 
     objects: list[tuple[ObjectID, Segment, PeerID]]
@@ -183,7 +191,7 @@ class Missing:
 
 @message(81)
 class Remember:
-    """Owner to home: the owner drops its references to these results, but keeps their lineage.
+    """Owner to home node: the owner drops its references to these results, but keeps their lineage.
 
     Forget follows when they have no holder left.
     """
@@ -193,7 +201,7 @@ class Remember:
 
 @message(82)
 class Forget:
-    """Home to owner: these results have no holder left, so their lineage may be dropped."""
+    """Home node to owner: no process references these results any more, so their lineage may be dropped."""
 
     objects: list[ObjectID]
 
@@ -203,7 +211,7 @@ class Forget:
 
 @message(83)
 class Replicate:
-    """Owner to home: store this promoted object on `copies` hosts in total. The reply is ReplicaCount."""
+    """Owner to home node: store this registered object on `copies` hosts in total. The reply is ReplicaCount."""
 
     request: int
     oid: ObjectID
@@ -212,7 +220,7 @@ class Replicate:
 
 @message(84)
 class ReplicaCount:
-    """Home to owner: the number of hosts that store the object. `why` explains a lower number than requested."""
+    """Home node to owner: the number of hosts that store the object. `why` explains a lower number than requested."""
 
     request: int
     copies: int
@@ -221,7 +229,7 @@ class ReplicaCount:
 
 @message(85)
 class KeepReplica:
-    """Home to node: keep a copy of the data at `place` until DropReplica. The reply is Replicated."""
+    """Home node to another node: keep a copy of the data at `place` until DropReplica. The reply is Replicated."""
 
     oid: ObjectID
     place: Location
@@ -229,7 +237,7 @@ class KeepReplica:
 
 @message(86)
 class Replicated:
-    """Node to home: the copy is complete, or `why` says why it failed."""
+    """Node to home node: the copy is complete, or `why` says why it failed."""
 
     oid: ObjectID
     why: str = ""
@@ -237,14 +245,14 @@ class Replicated:
 
 @message(87)
 class DropReplica:
-    """Home to node: the object is gone."""
+    """Home node to another node: the object was freed, so delete its replica."""
 
     oid: ObjectID
 
 
 @message(88)
 class Seek:
-    """Client to its own node: look for replicas of these objects, whose home is gone. Fetched follows for each."""
+    """Client to its own node: look for replicas of these objects, whose home node is gone. Fetched follows for each."""
 
     objects: list[ObjectID]
 

@@ -10,8 +10,8 @@ from zmesh._wire.schema import message
 class Log:
     """Node to the job's driver: `worker` has written to `stream` 1 (stdout) or 2 (stderr).
 
-    `texts` has `[function, bytes]`; the last line of one may continue in the next. No further Log of this stream is
-    sent before the reply, Shown.
+    `texts` has `[function, bytes]`; the last line of one entry may continue in the next. No further Log of this stream
+    is sent before the reply, Shown.
     """
 
     worker: PeerID

@@ -10,7 +10,8 @@ ORDERED: Final = "ordered"
 UP: Final = "up"
 LEAVING: Final = "leaving"
 STOPPING: Final = "stopping"
-# (number, state, Unix time of entering that state, node, value of {host}, command output, failed stop attempts)
+# The fields of HostRow are (number, state, Unix time of entering that state, node, value of {host}, command output,
+# failed stop attempts).
 HostState = Literal["ordered", "up", "leaving", "stopping"]
 HostRow = tuple[Count, HostState, int, NodeID | Empty, str, str, Annotated[int, range(1000)]]
 
@@ -22,7 +23,7 @@ class Pool:
     The `keepers` store the whole state, and the first live one leads. Other nodes receive only the `hosts` that are
     leaving, dead or stopping. `resources` are those of one host, and `places` the values of {host}. Only nodes with the
     labels `where` can lead. `number` is that of the next host, `came_s` how long hosts took to join, and `failed_s`
-    when one last failed to. `stuck` means that no host can be started now. `why` tells clients why the pool is
+    when a host last failed to join. `stuck` means that no host can be started now. `why` tells clients why the pool is
     inactive.
     """
 

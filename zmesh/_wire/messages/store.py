@@ -10,14 +10,17 @@ FULL, SPILL, GONE = "full", "spill", "lost"  # why a request fails: store full, 
 
 @message(23)
 class FreeSegments:
-    """Client to node: these `[producer, segment, clean]` have no reader, and the sender cannot reuse them itself."""
+    """Client to node: free these shared-memory segments, given as `[producer, segment, clean]`.
+
+    They have no reader, and the sender cannot reuse them itself.
+    """
 
     segments: list[tuple[PeerID, Segment, bool]]
 
 
 @message(24)
 class RecycleSegments:
-    """Node to producer: these segments may be reused."""
+    """Node to the process that wrote these shared-memory segments: they may be reused."""
 
     segments: list[int]
 
@@ -36,7 +39,7 @@ class Unmap:
 
 @message(44)
 class KeepSegments:
-    """An object's home to the node that stores its data: keep these segments until FreeSegments."""
+    """An object's home node to the node that stores its data: keep these segments until FreeSegments."""
 
     segments: list[Segment]
 
@@ -53,7 +56,7 @@ class Pull:
 
 @message(46)
 class Pulled:
-    """Node to client: `[ObjectID, STORED or ERROR, value]`. The location is on this host."""
+    """Node to client: the reply to Pull, as `[ObjectID, STORED or ERROR, value]`. The location is on this host."""
 
     objects: list[Any]
 

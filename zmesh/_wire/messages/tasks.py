@@ -11,30 +11,30 @@ from zmesh._wire.schema import RESOLVED, Count, Segment, Shape, are_ids, by_stat
 # Statuses that occur only in Done.results, in addition to those in schema.py.
 CANCELLED = 5  # the task was interrupted; the value is None
 RETRYABLE = 6  # as FAILED, but the task's options allow a retry
-MANY = 7  # a ReturnValue for each of several results
-ITEM = 8  # a StreamItem; the task continues
-END = 9  # the number of items of a stream that has finished
-LOST = 10  # a LostArgument for each argument that could not be fetched
-ABANDONED = -1  # only in Consumed.count
+MANY = 7  # the value has a ReturnValue for each of several results
+ITEM = 8  # the value is a StreamItem; the task continues
+END = 9  # a stream has finished; the value is its number of items
+LOST = 10  # the value has a LostArgument for each argument that could not be fetched
+ABANDONED = -1  # used only in Consumed.count, to say that the stream's reader is gone
 
-# Identifies an object that a thief retains: an ObjectID if the node counts its references, otherwise (seq, index).
+# Identifies an object that a worker retains: an ObjectID if the node counts its references, otherwise (seq, index).
 Key = ObjectID | tuple[int, Count]
 Attempt = tuple[int, Count]  # (seq, attempt)
 
 
-# The records of the per-task path. They are plain tuples, as msgpack decodes them, because building an object for each
-# would slow down every task. A field marked with ? is omitted in the common case.
+# The records that are sent for every task. They are plain tuples, as msgpack decodes them, because building an object
+# for each would slow down every task. A field marked with ? is omitted in the common case.
 
 StoredArguments = tuple[int, int, PeerID, int]  # (segment, nbytes, producer, seq of the owner's entry)
 PackedArguments = bytes | StoredArguments
 Dependency = tuple[int, Any, Any]  # (status, value, its Key if it is stored and otherwise None)
 # (seq, attempt, spec index, depth, arguments, dependencies?)
 TaskRecord = tuple[int, int, int, int, PackedArguments] | tuple[int, int, int, int, PackedArguments, list[Dependency]]
-TASK_FIELDS: Final = 5  # without the dependencies
+TASK_FIELDS: Final = 5  # the length of a TaskRecord without the dependencies
 
 # (seq, attempt, status, value, nested references?)
 Result = tuple[int, int, int, Any] | tuple[int, int, int, Any, list[ObjectID]]
-RESULT_FIELDS: Final = 4  # without the nested references
+RESULT_FIELDS: Final = 4  # the length of a Result without the nested references
 ReturnValue = tuple[int, Any, list[ObjectID]]  # (status, value, nested references)
 StreamItem = tuple[int, int, Any, list[ObjectID]]  # (index, status, value, nested references)
 LostArgument = tuple[Key, Segment, PeerID]  # (key, segment, producer)
@@ -91,9 +91,11 @@ def _is_result(record: Any) -> bool:
 
 @message(26)
 class Steal:
-    """Thief to victim: request about `credit_s` seconds of work of this shape. Stays pending until there is work.
+    """Worker to client: request about `credit_s` seconds of work of this resource shape.
 
-    `accepts_renamed` says whether the thief understands the short form of a renamed spec; see Work.
+    The request stays pending until there is work.
+
+    `accepts_renamed` says whether the worker understands the short form of a renamed spec; see Work.
     """
 
     epoch: int
@@ -104,26 +106,27 @@ class Steal:
 
 @message(27)
 class Work:
-    """Victim to thief: tasks to run.
+    """Client to worker: tasks to run.
 
     `specs` has `[index, job, name, num_returns, options, digest, function]`, each sent once per attachment.
     `num_returns` is -1 for a stream. `[index, earlier index, name]` is a renamed copy of a spec, and `[index]` alone
-    evicts one. `tasks` has `[seq, attempt, spec index, depth, arguments, dependencies?]`.
-    `arguments` is bytes, or `[segment, nbytes, producer, seq]` of an object of the victim.
-    A dependency is `[status, value, key]`. The key identifies it in `Done.kept`: an ObjectID if the node counts the
-    object, `[seq, index]` if only the victim does, and nil if it is not in the store.
+    evicts one. `tasks` has `[seq, attempt, spec index, depth, arguments, dependencies?]`. `arguments` is bytes, or
+    `[segment, nbytes, producer, seq]` of an object of the client. A dependency is `[status, value, key]`. The key
+    identifies it in `Done.kept`: an ObjectID if the node counts the object, `[seq, index]` if only the client does, and
+    nil if it is not in the store.
     """
 
     specs: list[Any]
-    tasks: list[Annotated[TaskRecord, Any]]  # only clients read them, and do not validate
+    # Not validated, because only nodes validate messages and they never read these records.
+    tasks: list[Annotated[TaskRecord, Any]]
 
 
 @message(28)
 class Done:
-    """Thief to victim: results, which also return their credit.
+    """Worker to client: task results. Each finished task makes room for the client to send more work.
 
     `results` has `[seq, attempt, status, value, ObjectIDs inside?]`. `timings` has `[spec index, longest run in
-    seconds]` since the last Done. `kept` has the keys of dependencies and the ObjectIDs of references that the thief
+    seconds]` since the last Done. `kept` has the keys of dependencies and the ObjectIDs of references that the worker
     still holds after their task has finished, until Unpin or Release.
     """
 
@@ -134,14 +137,16 @@ class Done:
 
 @message(29)
 class GiveBack:
-    """Thief to victim: return tasks that have not started. The victim sends no more before the thief's next Done."""
+    """Worker to client: return tasks that have not started. The client sends no more before the worker's next Done."""
 
     tasks: list[Attempt]
 
 
 @message(30)
 class Unsteal:
-    """Thief to victim: withdraw the steal `epoch`. The reply, Unstolen, follows any work that was already sent.
+    """Worker to client: withdraw the request for work numbered `epoch`.
+
+    The reply, Unstolen, follows any work that was already sent.
 
     A node sends epoch 0 to find out whether a client responds.
     """
@@ -151,14 +156,14 @@ class Unsteal:
 
 @message(31)
 class Unstolen:
-    """Victim to thief: no work will follow for `epoch`."""
+    """Client to worker: no work will follow for `epoch`."""
 
     epoch: int
 
 
 @message(32)
 class Cancel:
-    """Victim to thief: drop this task, or interrupt it if it is running. `recursive` includes its child tasks."""
+    """Client to worker: drop this task, or interrupt it if it is running. `recursive` includes its child tasks."""
 
     seq: int
     attempt: int
@@ -176,7 +181,7 @@ class CancelObject:
 
 @message(33)
 class Consumed:
-    """Victim to thief: the reader of the stream `seq` has consumed `count` items in total.
+    """Client to worker: the reader of the stream `seq` has consumed `count` items in total.
 
     A count of -1 means that the reader is gone, and closes the generator.
     """
@@ -187,16 +192,21 @@ class Consumed:
 
 @message(34)
 class Unpin:
-    """Thief to victim: the views of these `[seq, index]`, which a Done listed as kept, have been released."""
+    """Worker to client: the worker no longer has array views of these objects, which a Done listed as kept.
+
+    Each object is given as `[seq, index]`.
+    """
 
     objects: list[tuple[int, Count]]
 
 
 @message(35)
 class Taken:
-    """Victim to thief: the victim's references inside a result or item of `seq` are counted; the thief drops its own.
+    """Client to worker: the references inside a result or stream item of task `seq` are now counted for the client.
 
-    One is sent for each value that contained references, in the order of those values.
+    The worker can therefore drop its own.
+
+    One Taken is sent for each value that contained references, in the order of those values.
     """
 
     seq: int
@@ -204,9 +214,9 @@ class Taken:
 
 @message(110)
 class Wrote:
-    """Thief to victim, before a Done: these workers have printed something since the last such message.
+    """Worker to client, before a Done: these workers have printed something since the last such message.
 
-    `versions` has a number for each worker, which grows with its output. The victim ignores a version that it knows.
+    `versions` has a number for each worker, which grows with its output. The client ignores a version that it knows.
     """
 
     workers: list[PeerID]
@@ -215,7 +225,7 @@ class Wrote:
 
 @message(130)
 class HostFailure:
-    """Thief to victim, ahead of a task's error: the host may be the cause. Unless `started`, the task did not run."""
+    """Worker to client, ahead of a task's error: the host may be the cause. Unless `started`, the task did not run."""
 
     seq: int
     started: bool

@@ -7,14 +7,14 @@ from zmesh._wire.schema import Count, Empty, Shape, message
 
 # The kinds of waits, as in Because.how.
 RUNS = 0  # the work is in progress
-STUCK = 1  # it cannot finish soon
-DEADLOCK = 2  # the process that started the query reports it to the user
-DEADLOCK_REPORTED_ELSEWHERE = 3  # another process in the cycle reports it
+STUCK = 1  # the work cannot finish soon
+DEADLOCK = 2  # the process that started the query reports the deadlock to the user
+DEADLOCK_REPORTED_ELSEWHERE = 3  # another process in the cycle reports the deadlock
 
 
 @message(4)
 class Infeasible:
-    """Node to client: no node can ever provide the shape of a Demand. `text` says what is missing."""
+    """Node to client: no node can ever provide the resources of a Demand. `text` says what is missing."""
 
     shape: Shape
     text: str
@@ -22,14 +22,14 @@ class Infeasible:
 
 @message(104)
 class NoRoom:
-    """Node to client: the only host that this shape allows is full. Sent once for a Demand of SPREAD tasks."""
+    """Node to client: the only host on which these tasks may run is full. Sent once for a Demand of SPREAD tasks."""
 
     shape: Shape
 
 
 @message(105)
 class AskBooked:
-    """Client to node: ask which tasks and actors hold the resources for which tasks of this shape are waiting.
+    """Client to node: ask which tasks and actors hold the resources in `shape`, which the client is waiting for.
 
     With `process`, it asks instead why that process of the node does not respond.
     """
@@ -41,7 +41,9 @@ class AskBooked:
 
 @message(106)
 class Booked:
-    """Node to client: `[kind, name, job, pid, count, amounts, seconds]`, as in `_core/scheduling/resource_users.py`.
+    """Node to client: the reply to AskBooked.
+
+    Each row is `[kind, name, job, pid, count, amounts, seconds]`, as in `_core/scheduling/resource_users.py`.
 
     `why` is any other reason for which the tasks are waiting.
     """
