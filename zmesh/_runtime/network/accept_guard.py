@@ -27,7 +27,8 @@ def guard(port: Any) -> None:
 
 
 def _watch(events: Any, recent_s: float) -> None:
-    accepted: deque[tuple[float, int]] = deque()  # (time, descriptor), the oldest first; some may be closed
+    # (accept time, descriptor) of recent connections, oldest first; some may be closed.
+    accepted: deque[tuple[float, int]] = deque()
     with contextlib.suppress(zmq.ZMQError):  # the context was terminated
         while True:
             event, fd = read_event(events)
@@ -50,9 +51,9 @@ def _watch(events: Any, recent_s: float) -> None:
 
 
 def _hang_up(fd: int) -> None:
-    """Shut down a connection from another host. If the descriptor is something else by now, leave it alone."""
+    """Shut down a connection from another host, unless its descriptor has been reused for something else."""
     with contextlib.suppress(OSError):
-        connection = socket.socket(fileno=fd)  # needs no further descriptor
+        connection = socket.socket(fileno=fd)  # wraps the descriptor without opening another
         try:
             if connection.family in (socket.AF_INET, socket.AF_INET6):
                 connection.shutdown(socket.SHUT_RDWR)

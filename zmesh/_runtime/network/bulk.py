@@ -28,15 +28,17 @@ from zmesh._runtime.network.local_sockets import new_context
 from zmesh._runtime.store.extents import Extent
 from zmesh._wire.ids import NodeID, ObjectID
 
-CHECK_INTERVAL_S = 1.0  # between checks for overdue chunks and idle mappings
-LANES_MAX = 8  # I/O threads, and connections to one node; libzmq encrypts each connection in a single thread
+CHECK_INTERVAL_S = 1.0  # time between checks for overdue chunks and idle mappings
+# The maximum number of I/O threads, and of connections to one node; libzmq encrypts each connection in a single thread.
+LANES_MAX = 8
 
 
 class Bulk:
-    """The bulk thread of one node. The public methods are for the loop thread.
+    """A node's object transfer thread, the *bulk thread*. Call the public methods from the event loop thread.
 
     Args:
-        port: The port to listen on, or None for a guest, which tunnels everything through its control connection.
+        port: The port to listen on, or None for a remote client's node, which tunnels everything through its control
+            connection.
 
     Attributes:
         failure: Why the thread has ended unexpectedly, or "". The node must then stop, or transfers would wait forever.
@@ -75,7 +77,7 @@ class Bulk:
         return self._bulk_receiver.received_bytes
 
     def is_blocked(self, node: NodeID) -> bool:
-        """Return whether a transfer has found a member's bulk port unreachable."""
+        """Return whether a transfer has found a member's object transfer port unreachable."""
         return self._bulk_receiver.is_blocked(node)
 
     def fileno(self) -> int:
@@ -83,11 +85,11 @@ class Bulk:
         return self._to_loop.fileno()
 
     def run_callbacks(self) -> None:
-        """Make the calls that the bulk thread has queued for the loop thread."""
+        """Run the callbacks that the transfer thread has queued for the event loop thread."""
         self._to_loop.run_pending()
 
     def add_member(self, node: NodeID, address: Address, key_id: str, *, guest: bool = False) -> None:
-        """Record the base address and server key of a node, or that it is a guest.
+        """Record the base address and server key of a node, or that it belongs to a remote client.
 
         This does not wake the thread, which would stall a node that joins a large mesh. The thread empties its queue
         before it does anything else, and at least every CHECK_INTERVAL_S during a transfer.
@@ -100,7 +102,7 @@ class Bulk:
         self._to_bulk.put(lambda: self._remove_member(node))
 
     def receive_tunnelled(self, node: NodeID, frames: list[bytes]) -> None:
-        """Handle a message from another node's bulk thread that arrived through the control sockets."""
+        """Handle a message from another node's transfer thread that arrived through the control sockets."""
         if frames and frames[0].startswith(REQUEST):
             self._to_bulk.put(lambda: self._bulk_server.receive_tunnelled(node, frames[0]))
         else:
@@ -109,11 +111,11 @@ class Bulk:
     def fetch(
         self, oid: ObjectID, segment: int, nbytes: int, origin: NodeID, extent: Extent, local_segment: int
     ) -> None:
-        """Copy an object from `segment` of its origin into `local_segment`, whose memory is `extent`."""
+        """Copy an object from `segment` on the node that produced it into `local_segment`, whose memory is `extent`."""
         self._to_bulk.put(lambda: self._bulk_receiver.fetch(oid, segment, nbytes, origin, extent, local_segment))
 
     def drop(self, oid: ObjectID) -> None:
-        """Stop serving a copy that was dropped. Its segment may hold another object next."""
+        """Stop serving a dropped copy of an object, because its segment may be reused for another object."""
         self._to_bulk.put(lambda: self._bulk_receiver.drop(oid))
 
     def forget(self, local_segment: int) -> None:

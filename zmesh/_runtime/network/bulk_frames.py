@@ -5,8 +5,8 @@
                          REFERRAL, object, NodeID of another node that serves it
                          ERROR or STORE_FULL, object, the error message
 
-They normally use the bulk sockets. If one side is a guest or the bulk port is blocked, they are *tunnelled* through the
-control sockets instead.
+They normally use the bulk sockets. If one side is a remote client's node or the bulk port is blocked, they are
+*tunnelled* through the control sockets instead.
 """
 
 import struct
@@ -22,7 +22,7 @@ REQUEST, CHUNK, REFERRAL, ERROR, STORE_FULL = b"R", b"C", b"S", b"E", b"F"
 
 REQUEST_FRAME = struct.Struct(f">c{OBJECT_ID_BYTES}sQQQ?")
 CHUNK_HEADER = struct.Struct(f">c{OBJECT_ID_BYTES}sQB")
-STATUS_HEADER = struct.Struct(f">c{OBJECT_ID_BYTES}s")  # of REFERRAL, ERROR and STORE_FULL
+STATUS_HEADER = struct.Struct(f">c{OBJECT_ID_BYTES}s")  # header of REFERRAL, ERROR and STORE_FULL
 
 
 @dataclass(slots=True)

@@ -12,19 +12,19 @@ OpenCallback = Callable[[Extent | Unavailable, int], None]  # the second argumen
 
 
 class BulkOwner(Protocol):
-    """The owner of a Bulk. All methods are called in the loop thread."""
+    """The node-side callbacks that object transfer uses. All are called in the event loop thread."""
 
     def open_object(self, oid: ObjectID, segment: int, callback: OpenCallback) -> None:
         """Find the data of a requested object, now or later. `segment` is its segment on the producer's host."""
 
     def tunnel(self, node: NodeID, frames: tuple[bytes, ...]) -> None:
-        """Send a message to another node's bulk thread through the control sockets."""
+        """Send a message to another node's transfer thread through the control sockets."""
 
     def on_transfer_finished(self, oid: ObjectID, error: str, store_full: bool) -> None:
         """Handle the end of a fetch. `error` is "" on success; `store_full` is whether a full store caused it."""
 
     def on_port_blocked(self, address: Address) -> None:
-        """Report that the bulk port of the member with this base address cannot be reached."""
+        """Report that the object transfer port of the member with this base address cannot be reached."""
 
     def on_source_silent(self, node: NodeID) -> None:
         """Report that a node has stopped sending the chunks requested from it."""

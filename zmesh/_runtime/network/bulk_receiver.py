@@ -83,10 +83,13 @@ class BulkReceiver:
         self._owner = owner
         self._to_loop = to_loop
         self._addresses: dict[NodeID, Address] = {}
-        self._key_ids: dict[NodeID, str] = {}  # {member: ID of its server key}
-        self._tunnelled: dict[NodeID, bool] = {}  # the guests, or every member if this node is a guest
-        self._blocked: dict[NodeID, bool] = {}  # members whose requests are tunnelled until their bulk port responds
-        self._links: dict[tuple[NodeID, int], Dialled] = {}  # {(node, lane): connection}
+        self._key_ids: dict[NodeID, str] = {}  # the ID of each member's server key
+        # Nodes reached through the control sockets: remote clients' nodes, or every member if this is a remote client's
+        # node.
+        self._tunnelled: dict[NodeID, bool] = {}
+        # Members reached through the control sockets until their transfer port responds.
+        self._blocked: dict[NodeID, bool] = {}
+        self._links: dict[tuple[NodeID, int], Dialled] = {}  # connections, by (node, connection index)
         self._effects: list[Ask | Finished] = []
         self._receiver = Receiver(self._effects, reachable=self._addresses.__contains__, lanes=lanes)
 
@@ -96,7 +99,7 @@ class BulkReceiver:
         """Record or update how to reach a member."""
         if tunnelled:
             self._tunnelled[node] = True
-            if node in self._addresses:  # a guest may have changed its relay
+            if node in self._addresses:  # a remote client's node may now use a different relay
                 self._receiver.reconnected(node, monotonic())
         same_key = self._key_ids.get(node, key_id) == key_id
         self._addresses[node], self._key_ids[node] = address, key_id
@@ -116,12 +119,13 @@ class BulkReceiver:
         """Replace the keys of the mesh."""
         old_keys, self._keys = self._keys, {key.id: key for key in keys}
         for node, key_id in list(self._key_ids.items()):
-            if key_id in self._keys and key_id not in old_keys:  # the member announced it before this node had it
+            # The member announced this key before this node had it, so the connection used the wrong key.
+            if key_id in self._keys and key_id not in old_keys:
                 self._hang_up(node)
                 self._receiver.reconnected(node, monotonic())
 
     def is_blocked(self, node: NodeID) -> bool:
-        """Return whether a transfer has found a member's bulk port unreachable. Any thread may call this."""
+        """Return whether a member's object transfer port was found unreachable. Any thread may call this."""
         return node in self._blocked
 
     def sockets(self) -> dict[Any, tuple[NodeID, int]]:
@@ -166,7 +170,7 @@ class BulkReceiver:
     def fetch(
         self, oid: ObjectID, segment: int, nbytes: int, origin: NodeID, extent: Extent, local_segment: int
     ) -> None:
-        """Start to copy an object from `segment` of its origin into `local_segment`, whose memory is `extent`."""
+        """Start copying an object from its producer's `segment` into `local_segment`, whose memory is `extent`."""
         try:
             self._segments.expect(oid, nbytes, extent, local_segment)
         except OSError as error:
@@ -242,7 +246,8 @@ class BulkReceiver:
         self._receive(node, link.socket)
         if link.read_events():
             self._blocked.pop(node, None)
-            if link.handshakes > 1:  # until the first one, requests wait in the socket
+            # Only a reconnection loses requests: before the first handshake, they wait in the socket.
+            if link.handshakes > 1:
                 self._receiver.reconnected(node, monotonic())
 
     def receive_tunnelled(self, node: NodeID, frames: list[bytes]) -> None:

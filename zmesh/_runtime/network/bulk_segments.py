@@ -17,7 +17,7 @@ from zmesh._runtime.store.extents import Extent
 from zmesh._wire.ids import ObjectID
 
 KEEP_MAPPED_S = 30.0  # a served object stays mapped for this time after the last request
-SERVED_MAPS_MAX = 256  # limit on these mappings
+SERVED_MAPS_MAX = 256  # the maximum number of served objects that stay mapped
 DESTINATIONS_MAX = 4096  # segments that stay mapped for the next object that is received
 # A served object counts as in use for this long after a request, and may then be spilled. With a longer time, served
 # objects would fill the store, and no others could be restored from disk to be served.
@@ -47,7 +47,7 @@ class Mapped:
 
 
 class Segments:
-    """The mappings of one bulk thread.
+    """The memory mappings of the object transfer thread.
 
     Attributes:
         objects: the objects that are being received or were recently served.
@@ -55,8 +55,9 @@ class Segments:
 
     def __init__(self) -> None:
         self.objects: dict[ObjectID, Mapped] = {}
-        self._destinations: dict[int, memoryview] = {}  # {segment of this node: its bytes, writable}
-        self._sources: dict[int, tuple[memoryview, float]] = {}  # {segment of a client: (its bytes, when last used)}
+        self._destinations: dict[int, memoryview] = {}  # writable views of this node's segments, by ID
+        # Views of clients' segments, each with the time of its last use, by segment ID.
+        self._sources: dict[int, tuple[memoryview, float]] = {}
         self._buffer = memoryview(bytearray(CHUNK_BYTES))  # holds a small object until it is written to its segment
         self._served: deque[tuple[ObjectID, int]] = deque()  # (object, segment) in the order they were mapped
 
@@ -66,7 +67,7 @@ class Segments:
         return bool(self.objects or self._sources)
 
     def expire(self, now: float) -> None:
-        """Unmap what has not been served for a while."""
+        """Unmap the objects that no host has requested recently."""
         for oid, mapped in list(self.objects.items()):
             if mapped.received is None and now - mapped.used_s > KEEP_MAPPED_S:
                 del self.objects[oid]

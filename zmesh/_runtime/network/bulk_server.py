@@ -21,7 +21,7 @@ from zmesh._runtime.store.server import Unavailable
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID
 
 SAMPLE_BYTES = 32 * 1024
-SAMPLE_EVERY = 16  # chunks
+SAMPLE_EVERY = 16  # compressibility is sampled once in this many chunks
 COMPRESS_BELOW = 0.6  # compress if a sample shrinks below this ratio; lz4 is as fast as the encryption that it saves
 TUNNEL_ID = b"\x04"  # precedes the NodeID of a client whose requests are tunnelled, in place of ROUTING_ID
 STORE_FULL_MESSAGE = (
@@ -35,7 +35,7 @@ class BulkServer:
     """The serving half of object transfer. Bulk thread only, unless a method says otherwise.
 
     Args:
-        port: The port to bind, or None for a guest.
+        port: The port to bind, or None for a remote client's node.
         to_loop, to_bulk: The call queues of the loop thread and the bulk thread.
 
     Attributes:
@@ -115,7 +115,8 @@ class BulkServer:
             if not self._authenticator.admits(frames[-1]):
                 continue
             client, frame = frames[0].bytes, frames[-1].bytes
-            if len(frames) == 2 and len(client) == len(ROUTING_ID) + NODE_ID_BYTES + 1:  # the last byte is the lane
+            # The last byte is the connection index.
+            if len(frames) == 2 and len(client) == len(ROUTING_ID) + NODE_ID_BYTES + 1:
                 self._on_request(client, frame)
 
     def receive_tunnelled(self, node: NodeID, frame: bytes) -> None:
@@ -148,7 +149,8 @@ class BulkServer:
             else:
                 mapped.parked.append(request)
             return
-        if not request.forbids_referral and mapped.original and client[:1] == ROUTING_ID:  # guests serve no other node
+        # Remote clients' nodes serve no other node, so they take no part in referrals.
+        if not request.forbids_referral and mapped.original and client[:1] == ROUTING_ID:
             parent = self._server.parent(client[len(ROUTING_ID) : -1], oid, monotonic())
             if parent is not None:
                 self._send_status(client, wire.REFERRAL, oid, parent)
@@ -156,7 +158,7 @@ class BulkServer:
         self._send_chunk(oid, mapped, request)
 
     def _open(self, oid: ObjectID, segment: int, waiting: list[ChunkRequest]) -> None:
-        """Ask the owner for an object's data. This runs in the loop thread."""
+        """Ask the node for an object's data. This runs in the event loop thread."""
 
         def opened(extent: Extent | Unavailable, local_segment: int) -> None:
             original = local_segment == segment

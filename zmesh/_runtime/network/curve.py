@@ -65,7 +65,7 @@ class ZapAuthenticator:
     """Accepts connections with a client key of the mesh, and denies all others."""
 
     def __init__(self, context: Any, keys: list[CurveKeys]) -> None:
-        self._accepted: dict[bytes, str] = {}  # {client key, 32 bytes: ID of the mesh key}
+        self._accepted: dict[bytes, str] = {}  # mesh key IDs, by 32-byte public client key
         self.denied = 0
         self._socket = context.socket(zmq.REP)
         self._socket.linger = 0
@@ -77,7 +77,7 @@ class ZapAuthenticator:
         self._accepted = {key.client_raw: key.id for key in keys}
 
     def fileno(self) -> int:
-        """Return the descriptor to sleep on."""
+        """Return the file descriptor to poll."""
         descriptor: int = self._socket.getsockopt(zmq.FD)
         return descriptor
 

@@ -71,7 +71,7 @@ class DirectSockets:
         try:
             ring = Keyring.load(self._keyring)
         except ConfigError:
-            return []  # messages go through the node then, which reports problems with the key
+            return []  # without a key, messages go through the local node, which reports the key problem
         return [curve_keys(key.id, key.server_secret.reveal(), key.client_secret.reveal()) for key in ring.keys]
 
     def _connect(self, effect: fx.DialNode, attempt: int) -> None:
@@ -85,7 +85,7 @@ class DirectSockets:
             return
         self._dialled[effect.node] = dialled
         dialled.attempt = attempt
-        with contextlib.suppress(zmq.ZMQError):  # if the host name is unknown, it never connects
+        with contextlib.suppress(zmq.ZMQError):  # with an unknown host name, the socket just never connects
             dialled.socket.connect(endpoint(*effect.address))
         self._sockets.adopt(dialled.fd, lambda: self._drain(effect, dialled))
         self._sockets.adopt(dialled.monitor.getsockopt(zmq.FD), lambda: self._read_events(effect, dialled))

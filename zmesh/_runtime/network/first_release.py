@@ -1,6 +1,6 @@
-"""Recognizes nodes and programs of the first release (commit b710b078), so that both sides can name their versions.
+"""Recognizes nodes and drivers of the first release (commit b710b078), so that both sides can name their versions.
 
-That release identifies connections differently and drops the handshake of later ones without a reply. Its programs
+That release identifies connections differently and drops the handshake of later ones without a reply. Its drivers
 connect to a member with a *knock*, `[0, protocol]`, to which the member replies `[1, node, members, refusal]`.
 """
 
@@ -18,12 +18,12 @@ from zmesh._wire.ids import TOKEN_BYTES, NodeID
 from zmesh._wire.versions import FIRST_VERSION, PROTOCOL_MAJOR, incompatible
 
 SEED_ID = b"\x04"  # precedes the NodeID on a connection to a node that is not a member
-_PROGRAM_ID = b"\x02\xff"  # precedes the rest of a program's token
+_PROGRAM_ID = b"\x02\xff"  # prefix of the routing ID of a first-release driver
 _KNOCK = msgpack.packb((0, 1, b""))
 
 
 def refusal_of(sender: bytes, frames: list[bytes], me: NodeID) -> bytes | None:
-    """Return the reply if this message is the knock of a program of the first release; otherwise None."""
+    """Return a refusal if this message is a connection request from a first-release driver, or else None."""
     if frames != [GOSSIP, _KNOCK] or not sender.startswith(_PROGRAM_ID):
         return None
     reason = f"{incompatible('this program', FIRST_VERSION, 'the mesh')}: upgrade zmesh"
@@ -31,7 +31,7 @@ def refusal_of(sender: bytes, frames: list[bytes], me: NodeID) -> bytes | None:
 
 
 class Probe:
-    """Sends a knock to seeds that have not replied. Only a member of the first release replies to it."""
+    """Sends a first-release connection request to unresponsive seeds. Only first-release members reply to it."""
 
     def __init__(self, context: Any, endpoints: dict[str, Address], keys: list[CurveKeys]) -> None:
         self._sockets: list[Any] = []

@@ -1,7 +1,8 @@
-"""The connection of a guest, a node that accepts no connections. It dials a member, its relay, which forwards messages.
+"""The connection of a remote client's node (a *guest*) to the mesh member that forwards its messages (its *relay*).
 
-It has the methods of MeshSockets. Only port P of one member must be reachable. If the relay dies, another member takes
-its place, and links send unacknowledged messages again. Loop thread only. Never waits.
+Such a node accepts no connections. GuestSockets has the same methods as MeshSockets. Only the base port of one member
+must be reachable. If the relay dies, another member takes its place, and links send unacknowledged messages again. Loop
+thread only. Never waits.
 """
 
 import contextlib
@@ -51,7 +52,7 @@ _readable = zmq.backend.zmq_poll
 
 
 class GuestSockets:
-    """The connection of one guest.
+    """The connection from a remote client's node to the member that relays its messages.
 
     Args:
         seeds: members to dial first.
@@ -83,14 +84,14 @@ class GuestSockets:
         self._timers = timers
         self._give_up_s = give_up_s
         self._on_connected = on_connected
-        self._addresses: dict[NodeID, Address] = {}  # {member that may be the next relay: its address}
-        self._members: dict[NodeID, bool] = {}  # {member: True}
+        self._addresses: dict[NodeID, Address] = {}  # addresses of the members that could be the next relay
+        self._members: dict[NodeID, bool] = {}  # the known members, used as an ordered set
         self._untried = [(address, key) for address in seeds for key in keys]
         self._timer = 0
         self._rounds = 0  # how often all members were tried without success
         self._uplink: Dialled | None = None
         self._relay: NodeID = NO_RELAY
-        self.problem, self.lost_at_s = "no answer", math.inf  # infinity before the first relay
+        self.problem, self.lost_at_s = "no answer", math.inf  # `lost_at_s` is infinite until the first relay is lost
         self.changed = True
         self._touched = True
         self._dial_next(monotonic())
@@ -98,7 +99,7 @@ class GuestSockets:
     # The relay.
 
     def _dial_next(self, now: float) -> None:
-        """Dial the next member. Pause after all were tried."""
+        """Try the next member as a relay, pausing once all members have been tried."""
         self._timers.cancel(self._timer)
         self._hang_up()
         if not self._untried:
@@ -119,7 +120,7 @@ class GuestSockets:
         socket.immediate = True
         socket.connect_timeout = CONNECT_MS
         socket.sndhwm = socket.rcvhwm = 0
-        with contextlib.suppress(zmq.ZMQError):  # if the host name is unknown, it never connects
+        with contextlib.suppress(zmq.ZMQError):  # with an unknown host name, the socket just never connects
             socket.connect(endpoint(host, port))
         self.changed = self._touched = True
         self._timer = self._timers.set(now + RELAY_TIMEOUT_S, self._on_timeout)
@@ -171,7 +172,7 @@ class GuestSockets:
         self.redial(node)
 
     def subscribe(self, node: NodeID, address: Address) -> None:
-        """Do nothing, because the relay already sends its guests everything that it publishes."""
+        """Do nothing, because the relay already sends its remote clients everything that it publishes."""
 
     def unsubscribe(self, node: NodeID) -> None:
         """Do nothing, as in `subscribe`."""
@@ -181,7 +182,7 @@ class GuestSockets:
         self._keys = keys
 
     def rekey(self, key: CurveKeys) -> None:
-        """Do nothing: a guest has no server key."""
+        """Do nothing: a remote client's node has no server key."""
 
     def publish(self, frame: bytes) -> None:
         """Let the relay publish a membership message."""
@@ -192,7 +193,7 @@ class GuestSockets:
         self.send(node or self._relay, GOSSIP, frame)
 
     def post(self, link: bytes, epoch: int, seq: int, ack: int, more: bool, ids: bytes, frame: bytes) -> bool:
-        """Send a parcel to a node. Return whether there was a connection."""
+        """Send a sequenced data frame to a node. Return whether there was a connection."""
         return self.send(link, parcel_header(epoch, seq, ack, more, ids), frame)
 
     def post_ack(self, link: bytes, epoch: int, ack: int, missing: bool) -> bool:
@@ -214,7 +215,7 @@ class GuestSockets:
         return True
 
     def descriptors(self) -> list[int]:
-        """Return the descriptors to sleep on: edge-triggered, so drain before each sleep."""
+        """Return the descriptors to poll. They are edge-triggered, so call `drain` before each poll."""
         self.changed, self._touched = False, True
         uplink = self._uplink
         return [uplink.fd, uplink.monitor.getsockopt(zmq.FD)] if uplink is not None else []
@@ -240,7 +241,7 @@ class GuestSockets:
             source, _ = ids
             if frames:
                 dispatch(self._handlers, self._me, source, frames)
-            else:  # an empty envelope is the relay's greeting
+            else:  # the relay accepts this node by sending a routing header without a payload
                 self._use_relay(source)
         return self._touched
 
@@ -271,11 +272,11 @@ class GuestSockets:
         return f"this program has reached no member of the mesh for {self._give_up_s:g} s: {self.problem}"
 
     def link_state(self, node: NodeID) -> str:
-        """Return "connected", or why this guest reaches no member."""
+        """Return "connected", or why this node cannot reach any member."""
         return self.problem or "connected"
 
     def is_rejected(self, seeds: list[Address]) -> bool:
-        """Return whether every member has refused this guest repeatedly. One refusal may be due to overload."""
+        """Return whether every member has refused this node repeatedly. One refusal may be due to overload."""
         return self._rounds >= REJECTIONS_MAX and self.problem != "no answer"
 
     def seed_state(self, seeds: list[Address]) -> str:

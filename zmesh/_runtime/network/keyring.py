@@ -37,7 +37,7 @@ CLUSTER_BYTES = 8
 KEYS_MAX = 3
 FILE_BYTES_MAX = 64 * 1024
 
-FORMAT = 1  # of the file and of the exported text
+FORMAT = 1  # format version of the keyring file and of the exported text
 
 _TEXT = f"zmesh-key-{FORMAT}:"
 _CHECKSUM_BYTES = 4
@@ -260,7 +260,7 @@ class Keyring:
             cls._new(path)._write(os.path.join(staging, name), replace=False)
             try:
                 os.rename(staging, directory)  # so that the directory appears with the key in it
-            except OSError:  # another process has created it first
+            except OSError:  # another process has created the directory first
                 shutil.rmtree(staging)
         elif not os.path.lexists(path):
             remedy = "copy it from another host with `zmesh key import`, or create a new mesh with `zmesh key create`"
@@ -345,7 +345,7 @@ class Keyring:
         Raises:
             ConfigError: the text is not from `export`, or is incomplete.
         """
-        text = re.sub(r"[\s\ufeff\u200b]", "", text).strip("\"'`")  # mail and chat programs wrap and quote it
+        text = re.sub(r"[\s\ufeff\u200b]", "", text).strip("\"'`")  # mail and chat programs wrap and quote the text
         if versioned := re.match(r"zmesh-key-([1-9][0-9]{0,5}):", text):
             _check_format(int(versioned[1]), "this key")
         try:

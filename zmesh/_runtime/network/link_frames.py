@@ -1,7 +1,7 @@
-"""The frames of the control sockets between hosts: parcels, acknowledgements and gossip.
+"""The control frames between hosts: sequenced data frames (*parcels*), acknowledgements and gossip.
 
 A message that another node must forward is prefixed with an *envelope*, a frame that names its source and destination.
-Envelopes are used for all traffic of guests, and for detours around a failed connection.
+Envelopes are used for all traffic of remote clients, and for detours around a failed connection.
 """
 
 import struct
@@ -14,22 +14,23 @@ from zmesh._wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, NodeID
 # The first byte of a message is its kind.
 _PARCEL, _ACK, GOSSIP = b"P", b"A", b"W"
 _ENVELOPE = b"L"
-BULK = b"B"  # a tunnelled message between bulk threads; see bulk_frames.py
-_HEADER = struct.Struct(">cIQQ?")  # kind, epoch, seq, ack, flag (`more` of a parcel, `missing` of an acknowledgement)
+BULK = b"B"  # a tunnelled message between object transfer threads; see bulk_frames.py
+# Kind, epoch, seq, ack, flag (`more` of a data frame, `missing` of an acknowledgement).
+_HEADER = struct.Struct(">cIQQ?")
 
 
 def parcel_header(epoch: int, seq: int, ack: int, more: bool, ids: bytes) -> bytes:
-    """Return the first frame of a parcel; `ids` are the PeerIDs of sender and receiver."""
+    """Return the header of a sequenced data frame; `ids` are the PeerIDs of sender and receiver."""
     return _HEADER.pack(_PARCEL, epoch, seq, ack, more) + ids
 
 
 def envelope(source: NodeID, to: NodeID) -> bytes:
-    """Return the envelope for a message that another node forwards."""
+    """Return the routing header (envelope) for a message that another node forwards."""
     return _ENVELOPE + source + to
 
 
 def read_envelope(frame: bytes) -> tuple[NodeID, NodeID] | None:
-    """Return (source, to) if this frame is an envelope; otherwise None."""
+    """Return (source, to) if this frame is a routing header; otherwise None."""
     if len(frame) != 1 + 2 * NODE_ID_BYTES or frame[:1] != _ENVELOPE:
         return None
     return frame[1 : 1 + NODE_ID_BYTES], frame[1 + NODE_ID_BYTES :]
@@ -49,7 +50,7 @@ def read_ack(frames: list[bytes]) -> tuple[int, int, bool] | None:
 
 
 def read_parcel(frames: list[bytes]) -> Parcel | None:
-    """Return (epoch, seq, ack, more, source, to, frame) if these frames are a parcel; otherwise None."""
+    """Return (epoch, seq, ack, more, source, to, frame) if these frames are a data message; otherwise None."""
     header = frames[0]
     if len(frames) != 2 or len(header) != _HEADER.size + 2 * PEER_ID_BYTES or header[:1] != _PARCEL:
         return None
@@ -62,19 +63,22 @@ def read_parcel(frames: list[bytes]) -> Parcel | None:
 class LinkHandlers:
     """The callbacks for received messages and connection events. They run in the loop thread."""
 
-    parcel: Callable[[bytes, Parcel], None]  # (link, parcel); the link is a NodeID or the name of a direct link
+    # Called with (link, sequenced data frame); the link is a NodeID or the name of a direct link.
+    parcel: Callable[[bytes, Parcel], None]
     ack: Callable[[bytes, int, int, bool], None]  # (link, epoch, ack, missing)
     gossip: Callable[[NodeID, bytes], None]  # (sender, frame) of a membership message
-    bulk: Callable[[NodeID, list[bytes]], None]  # (sender, frames) of a tunnelled message for the bulk thread
+    # (sender, frames) of a tunnelled message for the object transfer thread.
+    bulk: Callable[[NodeID, list[bytes]], None]
     up: Callable[[NodeID], None]  # the connection to this node was established
-    down: Callable[[NodeID, bool], None]  # it was lost; True if the node refused a new one
+    # The connection to this node was lost; the flag is True if the node then refused to reconnect.
+    down: Callable[[NodeID, bool], None]
     invalid: Callable[[str], None]  # an invalid message arrived
 
 
 def dispatch(handlers: LinkHandlers, me: NodeID, link: bytes, frames: list[bytes]) -> None:
     """Handle the frames of one message that came over a link."""
     if (parcel := read_parcel(frames)) is not None:
-        # _core/links/direct_links.py checks the sender of a parcel that came over a direct link.
+        # _core/links/direct_links.py checks the sender of a frame that came over a direct link.
         _, _, _, _, source, to, _ = parcel
         if (len(link) == NODE_ID_BYTES and source[:NODE_ID_BYTES] != link) or to[:NODE_ID_BYTES] != me:
             handlers.invalid(f"a parcel from {source.hex()} for {to.hex()} by way of {link.hex()}")
@@ -86,5 +90,5 @@ def dispatch(handlers: LinkHandlers, me: NodeID, link: bytes, frames: list[bytes
         handlers.ack(link, *ack)
     elif frames[0] == BULK and len(link) == NODE_ID_BYTES:
         handlers.bulk(link, frames[1:])
-    elif frames[0]:  # an empty one is a probe
+    elif frames[0]:  # an empty header is a connection probe, not an error
         handlers.invalid(f"a header of {len(frames[0])} bytes from {link.hex()}")

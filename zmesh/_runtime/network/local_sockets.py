@@ -1,8 +1,9 @@
 """The ZeroMQ sockets between processes of one host. Those between hosts are in mesh_sockets.py.
 
-All links are ipc:// in a private directory, which other users cannot open. A client binds a ROUTER, to which thieves
-connect, and connects to its node and its victims with DEALERs. Sending never waits, and nothing is lost while both ends
-live: credit limits the flow, not high-water marks. Not thread-safe: the owner holds a lock.
+All links are ipc:// in a private directory, which other users cannot open. A client binds a ROUTER, to which workers
+connect to take its tasks. It uses DEALERs to connect to its node and to the clients whose tasks it takes. Sending never
+waits, and nothing is lost while both ends live: flow control is credit-based instead of using high-water marks. Not
+thread-safe: the owner holds a lock.
 
 A message is one frame. Messages to and from other hosts go through the node, with the PeerID of the receiver or sender
 in front.
@@ -67,7 +68,7 @@ def _receive_all(socket: Any) -> list[bytes]:
 
 
 class ClientSockets:
-    """The sockets of a driver or worker. There are none before `open`.
+    """The sockets of a driver or worker. They are created by `open`.
 
     A ZeroMQ descriptor is edge-triggered, and any operation on its socket can consume the edge. A socket that has been
     used since it was last found empty is *touched*: it may hold a frame that no poll will report, so it must be read
@@ -85,17 +86,20 @@ class ClientSockets:
         self._path_of = path_of
         self._context: Any = None
         self.changed = True  # `descriptors` has changed since it was last called
-        self._poll: select.poll | None = None  # over all sockets; None after a change
-        self._by_fd: dict[int, tuple[PeerID, Any]] = {}  # {descriptor: (peer, socket)}; the ROUTER's peer is b""
-        self._touched: dict[int, tuple[PeerID, Any]] = {}  # the touched entries of `_by_fd`
-        self._seen: dict[int, bool] = {}  # {descriptor: True} that a poll found readable; it may be closed by now
-        self._links: dict[PeerID, tuple[int, Any]] = {}  # {node or victim: (descriptor, DEALER)}
+        self._poll: select.poll | None = None  # polls all sockets; reset to None when the set of sockets changes
+        self._by_fd: dict[int, tuple[PeerID, Any]] = {}  # (peer, socket) by descriptor; the ROUTER's peer is b""
+        # The entries of `_by_fd` that may hold a frame that no poll will report.
+        self._touched: dict[int, tuple[PeerID, Any]] = {}
+        self._seen: dict[int, bool] = {}  # descriptors that a poll found readable; some may be closed by now
+        # Outgoing connections as (descriptor, DEALER), by peer: the node, or a client whose tasks this process takes.
+        self._links: dict[PeerID, tuple[int, Any]] = {}
         self._direct_links: Container[NodeID] = ()  # nodes of other hosts with a direct link
         self._send_direct: Callable[[PeerID, bytes], None] = lambda to, frame: None  # sends over a direct link
-        self._before_close: Callable[[], None] = lambda: None  # closes adopted sockets
+        self._before_close: Callable[[], None] = lambda: None  # closes the sockets registered with `adopt`
         self._router: Any = None
         self._router_fd = -1
-        self._inbound_peers: dict[PeerID, bool] = {}  # connected to the ROUTER, which also carries replies to them
+        # Peers connected to the ROUTER, which also carries the replies to them.
+        self._inbound_peers: dict[PeerID, bool] = {}
 
     def open(self, me: PeerID) -> None:
         """Connect to the node.
@@ -119,7 +123,7 @@ class ClientSockets:
         self.changed, self._poll = True, None
 
     def listen(self) -> None:
-        """Bind the ROUTER to which thieves connect. A worker does this with the first task that it submits."""
+        """Bind the ROUTER through which workers take this process's tasks. A worker binds on its first submission."""
         if self._router is None:
             router = _tune(_Socket(self._context, _ROUTER))
             router.set(_HANDOVER, 1)
@@ -153,7 +157,7 @@ class ClientSockets:
             self._dial(peer)
 
     def disconnect(self, peer: PeerID) -> None:
-        """Close the link to a victim. Queued messages are still sent."""
+        """Close the connection to a client whose tasks this worker took. Queued messages are still sent."""
         self._inbound_peers.pop(peer, None)
         fd, link = self._links.pop(peer, (-1, None))
         if link is not None:
@@ -164,7 +168,7 @@ class ClientSockets:
             self.changed, self._poll = True, None
 
     def send(self, to: PeerID, frame: bytes) -> None:
-        """Send one frame. If the peer is dead, it is lost; the core learns of the death from the node."""
+        """Send one frame. A frame for a dead peer is dropped; the node reports the death separately."""
         entry = self._links.get(to)
         if entry is not None:
             fd, link = entry
@@ -187,14 +191,14 @@ class ClientSockets:
                 pass
 
     def send_by_node(self, to: PeerID, frame: bytes) -> None:
-        """Let the node forward a frame. If the node is dead, it is lost."""
+        """Let the node forward a frame. If the node is dead, the frame is dropped."""
         fd, link = self._links[self._node]
         self._touched[fd] = (self._node, link)
         try:
             link.send(to, _MORE)
             link.send(frame, _DONTWAIT)
         except zmq.Again:
-            return  # as in `send`
+            return  # the node has closed the connection, which is never reopened
 
     @property
     def context(self) -> Any:
@@ -208,14 +212,14 @@ class ClientSockets:
         self.changed, self._poll = True, None
 
     def disown(self, fd: int) -> None:
-        """Stop watching an adopted socket, as it is closed."""
+        """Stop polling a socket that was registered with `adopt`, because its owner is closing it."""
         self._by_fd.pop(fd, None)
         self._touched.pop(fd, None)
         self._seen.pop(fd, None)
         self.changed, self._poll = True, None
 
     def touch(self, fd: int) -> None:
-        """Record that the owner of an adopted socket has sent on it, which may have consumed its event."""
+        """Mark a socket registered with `adopt` for reading, because a send on it may have consumed its poll event."""
         entry = self._by_fd.get(fd)
         if entry is not None:
             self._touched[fd] = entry
@@ -225,7 +229,7 @@ class ClientSockets:
         self._seen[fd] = True
 
     def take_seen(self, deliver: Deliver) -> None:
-        """Read one frame from each socket that a poll found readable, and mark it as touched: more may follow."""
+        """Read one frame from each socket that a poll found readable, and mark the socket to be read again."""
         seen = self._seen
         while seen:
             fd, _ = seen.popitem()
@@ -251,7 +255,7 @@ class ClientSockets:
             deliver(sender, frame)
 
     def take_some(self, deliver: Deliver, *, of_all: bool) -> None:
-        """Read some frames of each touched socket. Those that have more stay touched.
+        """Read a limited number of frames from each socket marked for reading. Those with more frames stay marked.
 
         Args:
             of_all: read all sockets.
@@ -265,7 +269,7 @@ class ClientSockets:
                 self._touched[fd] = (peer, socket)
 
     def drain_touched(self, deliver: Deliver) -> None:
-        """Read all touched or readable sockets until they are empty. A poll will report frames on the others."""
+        """Empty every socket that is readable or was used since its last read. A poll will report the others."""
         self.take_seen(deliver)
         touched = self._touched
         while touched:
@@ -294,7 +298,8 @@ class ClientSockets:
             self._seen.clear()
             for peer, socket in list(self._by_fd.values()):
                 self._drain(peer, socket, deliver)
-        self.drain_touched(deliver)  # reading an adopted socket may have touched another one
+        # Reading a socket registered with `adopt` may have consumed another socket's poll event.
+        self.drain_touched(deliver)
 
     def _poll_many(self) -> bool:
         """If there are many sockets, find the readable ones with one system call and return True."""
@@ -329,7 +334,7 @@ class ClientSockets:
         return False
 
     def descriptors(self) -> list[int]:
-        """Return the descriptors to sleep on: edge-triggered, so drain before each sleep."""
+        """Return the descriptors to poll. They are edge-triggered, so call `drain` before each poll."""
         self.changed = False
         return list(self._by_fd)
 
@@ -361,12 +366,12 @@ class NodeSocket:
         self._router.bind(f"ipc://{path}")
 
     def fileno(self) -> int:
-        """Return the descriptor to sleep on: edge-triggered, so drain before each sleep."""
+        """Return the descriptor to poll. It is edge-triggered, so call `drain` before each poll."""
         descriptor: int = self._router.getsockopt(zmq.FD)
         return descriptor
 
     def send(self, to: PeerID, frame: bytes) -> None:
-        """Send one frame. If the client is dead, it is lost."""
+        """Send one frame. If the client is dead, the frame is dropped."""
         with contextlib.suppress(zmq.ZMQError):
             _send(self._router, to, _MORE)
             _send(self._router, frame, _DONTWAIT)

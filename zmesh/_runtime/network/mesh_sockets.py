@@ -1,6 +1,6 @@
 """The sockets between nodes: TCP with CURVE, on three consecutive ports.
 
-    P      ROUTER, control: parcels of the links between nodes, and membership messages. Peers connect with DEALERs
+    P      ROUTER, control: sequenced data frames between nodes, and membership messages. Peers connect with DEALERs
     P + 1  XPUB, gossip: what this node publishes
     P + 2  ROUTER, object transfer, in bulk.py
 
@@ -61,24 +61,24 @@ OTHER_KEY = (
 )
 NO_HANDSHAKE = "it accepted the connection, but did not complete the handshake: check the port"
 NO_DESCRIPTORS = "cannot connect to other hosts, because too many files are open: raise `ulimit -n`"
-RESUBSCRIBE_S = 1.0  # between attempts to open the subscriptions for which there was no descriptor
+RESUBSCRIBE_S = 1.0  # time between retries of subscriptions that failed for lack of a file descriptor
 BLOCKED_S = 15.0  # a gossip port is reported if the subscription to it has been down for this long
 REJECTIONS_MAX = 3  # after this many consecutive failed handshakes, the key is assumed wrong
 PENDING_GOSSIP_MAX = 4  # membership messages that wait for a connection; they are repeated anyway
 
 ROUTING_ID = b"\x01"  # precedes a NodeID, as a routing ID must not begin with a zero
-# Random bytes after the NodeID, so that each connection of a node has an ID of its own. If two had the same, the ROUTER
-# would stop reading the first, and libzmq would never close its descriptor if data is left on it.
+# Random bytes after the NodeID, so that each connection of a node has its own routing ID. If two shared an ID, the
+# ROUTER would stop reading the first, and libzmq would never close its descriptor if data is left on it.
 DIAL_BYTES = 4
-GUEST_ID = b"\x02"  # precedes the NodeID of a guest, which accepts no connections
+GUEST_ID = b"\x02"  # routing ID prefix of a remote client's node, which accepts no connections
 DIRECT_LINK_ID = LINK_NAME  # precedes the token of a direct link; both together are the name of the link
 _KINDS = (ROUTING_ID, GUEST_ID, DIRECT_LINK_ID)
-FORWARDED_FRAMES_MAX = 5  # two envelopes and a tunnelled chunk
+FORWARDED_FRAMES_MAX = 5  # enough for two routing headers and a tunnelled object chunk
 SEEDS_MAX = 64  # connections to addresses with an unknown NodeID; beyond this, the oldest is closed
 
 
 class Dialled:
-    """A connection that this node has dialled, and its state according to its monitor.
+    """An outgoing connection, and its state according to the ZeroMQ socket monitor.
 
     Args:
         more_events: events to monitor in addition to handshakes and disconnections.
@@ -106,7 +106,7 @@ class Dialled:
         self.refused = False  # the node has refused connections since it was last connected
         self.attempt = 0  # number of keys that were tried before
         self.failures = 0  # refused handshakes in a row
-        self.pending_gossip: list[bytes] = []  # membership messages to send when it is connected
+        self.pending_gossip: list[bytes] = []  # membership messages to send once the connection is up
 
     def read_events(self) -> bool:
         """Read the events of the connection. Return whether a handshake has succeeded."""
@@ -146,7 +146,7 @@ def open_client(
 
 
 class MeshSockets:
-    """Control and gossip of one node.
+    """The control and gossip sockets of one node.
 
     Args:
         me: NodeID of this node.
@@ -172,26 +172,30 @@ class MeshSockets:
         self._host, self._port = host, port
         self._keys = {key.id: key for key in keys}
         self._key = keys[0]  # the server key of this node
-        self._key_ids: dict[NodeID, str] = {}  # {member: ID of its server key}
+        self._key_ids: dict[NodeID, str] = {}  # the ID of each member's server key
         self._handlers = handlers
         self.relay_for: Callable[[NodeID], NodeID] = lambda node: b""  # see _core/links/detours.py
         self.warn: Callable[[str], None] = lambda text: None
         self._lacks_descriptors = False
-        self._postponed: dict[NodeID, Address] = {}  # subscriptions for which there was no descriptor
+        self._postponed: dict[NodeID, Address] = {}  # subscriptions postponed for lack of a file descriptor
         self._resubscribe_s = 0.0
-        self._addresses: dict[NodeID, Address] = {}  # {member: its address}; dialled with the first message
+        # Members' addresses; the first message to a member opens the connection.
+        self._addresses: dict[NodeID, Address] = {}
         self._nodes: dict[NodeID, Dialled] = {}  # control connections
         self._seeds: dict[Address, Dialled] = {}  # control connections to addresses with an unknown NodeID
         self._publishers: dict[NodeID, Dialled] = {}  # gossip subscriptions
-        self._guests: dict[NodeID, bytes] = {}  # {guest that has dialled this node: ID of its connection}
-        self._relays: dict[NodeID, NodeID] = {}  # {guest: the member that it has dialled}
-        self._monitored: dict[int, tuple[NodeID, Dialled]] = {}  # {descriptor of a monitor: (node, its connection)}
+        # Routing IDs of the remote clients' nodes that are connected to this node.
+        self._guests: dict[NodeID, bytes] = {}
+        self._relays: dict[NodeID, NodeID] = {}  # for each remote client's node, the member that relays its messages
+        # (node, connection), by the descriptor of the connection's monitor.
+        self._monitored: dict[int, tuple[NodeID, Dialled]] = {}
         self._subscriptions: dict[int, Dialled] = {}  # {descriptor: subscription}
-        self._first_release_node = b""  # the last node of that release that has asked to join
+        self._first_release_node = b""  # the last first-release node that has asked to join
         self.changed = True  # `descriptors` has changed since it was last called
         self._readers: dict[int, Callable[[], bool]] = {}  # by descriptor; each returns whether more may be waiting
-        self._touched: dict[int, bool] = {}  # descriptors that were readable, or whose edge a send may have consumed
-        self.owners: dict[int, object] = {}  # {descriptor: its socket}, as of the last call of `descriptors`
+        # Descriptors to read next: they were readable, or a send may have consumed their edge-triggered event.
+        self._touched: dict[int, bool] = {}
+        self.owners: dict[int, object] = {}  # sockets by descriptor, as of the last call of `descriptors`
         self._router: Any = None
         self._pub: Any = None
         self.bind()
@@ -263,7 +267,7 @@ class MeshSockets:
     def _dial(
         self, table: dict[Any, Dialled], key: Any, node: NodeID, address: Address, kind: bytes = ROUTING_ID
     ) -> Dialled | None:
-        """Open a control connection. Return None if there is no descriptor; the next message then dials again."""
+        """Open a control connection. Return None if out of file descriptors; the next message then tries again."""
         host, port = address
         attempt = table[key].attempt + 1 if key in table else 0
         self._hang_up(table, key)
@@ -277,7 +281,7 @@ class MeshSockets:
         socket.sndhwm = 0  # the link limits the number of unacknowledged messages; a full pipe would drop some
         table[key] = dialled
         dialled.attempt, dialled.kind = attempt, kind
-        with contextlib.suppress(zmq.ZMQError):  # if the host name is unknown, it never connects
+        with contextlib.suppress(zmq.ZMQError):  # with an unknown host name, the socket just never connects
             socket.connect(endpoint(host, port))
         self._monitored[dialled.monitor.getsockopt(zmq.FD)] = (node, dialled)
         self.changed = True
@@ -297,7 +301,7 @@ class MeshSockets:
             self.changed = True
 
     def add_member(self, node: NodeID, address: Address, key_id: str, relay: NodeID = b"") -> None:
-        """Record the address and server key of a node, or the relay of a guest."""
+        """Record the address and server key of a node, or the relay of a remote client's node."""
         if relay:
             self._relays[node] = relay
             if relay != self._me:
@@ -309,7 +313,7 @@ class MeshSockets:
         dialled, subscription = self._nodes.get(node), self._publishers.get(node)
         if dialled is not None and (dialled.address != address or not same_key):
             self._hang_up(self._nodes, node)
-            self._connection_to(node)  # the link sends unacknowledged messages again when it is connected
+            self._connection_to(node)  # unacknowledged messages are resent once the new connection is up
         if subscription is not None and not same_key:
             self.unsubscribe(node)
             self.subscribe(node, address)
@@ -328,7 +332,7 @@ class MeshSockets:
         self._connection_to(node)
 
     def _connection_to(self, node: NodeID) -> Dialled | None:
-        """Return the connection to a node, and dial if there is none; None if it cannot be dialled."""
+        """Return the connection to a node, opening it if necessary, or None if it cannot be opened."""
         dialled = self._nodes.get(node)
         if dialled is None and node in self._addresses and node != self._me:
             dialled = self._dial(self._nodes, node, node, self._addresses[node])
@@ -385,7 +389,7 @@ class MeshSockets:
             dialled.pending_gossip = [*dialled.pending_gossip[-PENDING_GOSSIP_MAX + 1 :], frame]
 
     def post(self, link: bytes, epoch: int, seq: int, ack: int, more: bool, ids: bytes, frame: bytes) -> bool:
-        """Send a parcel over a link. Return whether there was a connection. `ids` are those of sender and receiver."""
+        """Send a sequenced data frame. Return whether there was a connection. `ids` names the sender and receiver."""
         return self._send_over_link(link, (parcel_header(epoch, seq, ack, more, ids), frame))
 
     def post_ack(self, link: bytes, epoch: int, ack: int, missing: bool) -> bool:
@@ -393,7 +397,7 @@ class MeshSockets:
         return self._send_over_link(link, (ack_header(epoch, ack, missing),))
 
     def send(self, node: NodeID, *frames: Any) -> bool:
-        """Send a message to a node, through its relay if it is a guest. Return whether there was a connection."""
+        """Send a message to a node, through its relay if it has one. Return whether there was a connection."""
         if node in self._guests or node in self._relays:
             return self._forward(node, (envelope(self._me, node), *frames))
         return self._send_or_detour(node, frames)
@@ -409,13 +413,13 @@ class MeshSockets:
         return bool(relay) and self._send_directly(relay, (envelope(self._me, node), *frames))
 
     def _forward(self, to: NodeID, frames: tuple[Any, ...], *, allow_remote: bool = True) -> bool:
-        """Forward a message to a guest of this node or, if `allow_remote`, to a member or another guest's relay."""
+        """Forward a message to a remote client connected here or, if `allow_remote`, to a member or another relay."""
         connection = self._guests.get(to)
         if connection is None:
             return allow_remote and self._send_or_detour(self._relays.get(to, to), frames)
         sent = self._reply(connection, frames)
         if not sent:
-            del self._guests[to]  # the guest registers again when it connects
+            del self._guests[to]  # the remote client's node registers again when it reconnects
         return sent
 
     def _reply(self, connection: bytes, frames: tuple[Any, ...]) -> bool:
@@ -429,7 +433,7 @@ class MeshSockets:
     def _send_over_link(self, link: bytes, frames: tuple[bytes, ...]) -> bool:
         if len(link) == NODE_ID_BYTES:
             return self.send(link, *frames)
-        return self._reply(link, frames)  # a driver, which has dialled this node
+        return self._reply(link, frames)  # this is a direct link, which a driver has opened to this node
 
     def _send(self, dialled: Dialled, frames: tuple[bytes, ...]) -> bool:
         """Send frames. Return False if there is no connection or its pipe is full; then nothing was sent."""
@@ -443,7 +447,7 @@ class MeshSockets:
     # Receiving.
 
     def descriptors(self) -> list[int]:
-        """Return the descriptors to sleep on: edge-triggered, so drain before each sleep."""
+        """Return the descriptors to poll. They are edge-triggered, so call `drain` before each poll."""
         self.changed = False
         readers: dict[int, Callable[[], bool]] = {
             self._authenticator.fileno(): self._authenticator.serve,
@@ -494,7 +498,8 @@ class MeshSockets:
         kind, node = sender[:1], sender[1:]
         if kind != DIRECT_LINK_ID and len(node) == NODE_ID_BYTES + DIAL_BYTES:
             node = node[:NODE_ID_BYTES]
-        if kind == first_release.SEED_ID and rest[:1] == [GOSSIP]:  # its request to join gets a refusal
+        # Pass on a first-release node's join request, so that the node receives a refusal.
+        if kind == first_release.SEED_ID and rest[:1] == [GOSSIP]:
             kind, self._first_release_node = ROUTING_ID, node
         if kind == GUEST_ID and (refusal := first_release.refusal_of(sender, rest, self._me)) is not None:
             self._reply(sender, (GOSSIP, refusal))
@@ -506,9 +511,9 @@ class MeshSockets:
             dispatch(self._handlers, self._me, node if kind == ROUTING_ID else sender, rest)
 
     def _on_envelope(self, sender: bytes, source: NodeID, to: NodeID, frames: list[bytes]) -> None:
-        """Deliver or forward a message whose first frame is an envelope.
+        """Deliver or forward a message whose first frame is a routing header (envelope).
 
-        A guest registers by sending an envelope alone, and learns this node's ID from the reply.
+        A remote client's node registers by sending an envelope alone, and learns this node's ID from the reply.
         """
         from_guest = sender[:1] == GUEST_ID
         if from_guest and sender[1 : 1 + NODE_ID_BYTES] != source:
@@ -522,7 +527,7 @@ class MeshSockets:
             inner = None if from_guest or len(frames) > FORWARDED_FRAMES_MAX else read_envelope(frames[1])
             if inner is None:
                 dispatch(self._handlers, self._me, source, frames[1:])
-            else:  # a guest's message has taken a detour
+            else:  # a remote client's message was rerouted around a failed connection
                 self._on_envelope(ROUTING_ID + source, *inner, frames[1:])
         elif to in self._addresses and not from_guest:
             self._send_directly(to, tuple(frames))
@@ -553,7 +558,8 @@ class MeshSockets:
             if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 dialled.connected, dialled.refused, dialled.failures = True, False, 0
                 process_events(dialled.socket)
-                self._touched[dialled.fd] = True  # that call may have consumed the edge of a subscription's messages
+                # `process_events` may have consumed the edge-triggered event for a subscription's messages.
+                self._touched[dialled.fd] = True
                 pending_gossip, dialled.pending_gossip = dialled.pending_gossip, []
                 for frame in pending_gossip:
                     self._send(dialled, (GOSSIP, frame))
@@ -613,7 +619,7 @@ class MeshSockets:
         )
 
     def _dial_again(self, dialled: Dialled) -> None:
-        """Dial a seed again with the next key, as it has refused the last one."""
+        """Reconnect to a seed with the next key, because it refused the previous key."""
         failures, pending_gossip = dialled.failures, dialled.pending_gossip
         replacement = self._dial(self._seeds, dialled.address, b"", dialled.address)
         if replacement is not None:

@@ -14,8 +14,9 @@ _numbers = itertools.count()
 def open_monitor(socket: Any, events: int) -> Any:
     """Return a socket that receives these events of `socket`.
 
-    pyzmq retries most calls that a signal interrupts, but not this one, and a node gets one whenever a child exits.
-    Its default address holds the socket's descriptor, which is reused before the monitor of a closed socket is gone.
+    pyzmq retries most calls that a signal interrupts, but not this one, and a node gets a signal whenever a child
+    exits. pyzmq's default monitor address contains the socket's descriptor, which is reused before the monitor of a
+    closed socket is gone.
     """
     while True:
         with contextlib.suppress(InterruptedSystemCall):

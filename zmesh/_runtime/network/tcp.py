@@ -17,9 +17,10 @@ CONNECT_MS = 3000  # an attempt to connect that gets no response is repeated aft
 HANDSHAKE_MS = 10_000  # a connection without a handshake is closed after this time; an overloaded node needs seconds
 # A connection whose data stays unacknowledged for this long is dead. Source: TCP_USER_TIMEOUT in tcp(7).
 UNACKNOWLEDGED_MS = 10_000
-KEEPALIVE_IDLE_S = 30  # an idle connection is probed after this time, ...
-KEEPALIVE_S = 10  # ... and is dead if the probe is not answered within this time
-RECONNECT_MS = 100  # a random time of up to the same length is added, as libzmq adds none if a maximum is set
+KEEPALIVE_IDLE_S = 30  # an idle connection gets a keepalive probe after this time
+KEEPALIVE_S = 10  # a connection is dead if a keepalive probe is not answered within this time
+# The reconnect interval; we add up to 100 % jitter, because libzmq adds none if a maximum interval is set.
+RECONNECT_MS = 100
 RECONNECT_MAX_MS = 2000
 # The listen backlog. It is reduced if accepting that many connections could exhaust the descriptors.
 BACKLOG, BACKLOG_MIN = 1024, 16
