@@ -1,1 +1,1 @@
-"""The node process: one thread that carries out what the core of a node decides. See docs/internals/node.md."""
+"""The node process: one thread that executes the decisions of the node's state machine. See docs/internals/node.md."""

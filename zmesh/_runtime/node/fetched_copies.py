@@ -24,8 +24,9 @@ from zmesh._runtime.store.slabs import segment_size
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID, node_peer
 from zmesh._wire.messages.store import FULL
 
-SPARE_BYTES_SHARE = 4  # segments of dropped copies are kept for the next ones: at most capacity / 4
-# Unfinished copies cannot be spilled. If they filled two stores, neither host could restore what the other wants.
+SPARE_BYTES_SHARE = 4  # segments of dropped object copies are kept for reuse, up to a quarter of the store
+# Unfinished transfers may use only half of the store, because they cannot be spilled. If they filled the stores of two
+# hosts, neither could restore the spilled objects that the other is fetching.
 INCOMING_SHARE = 2
 
 
@@ -37,7 +38,7 @@ class _Copy:
 
 
 class FetchedCopies:
-    """The copies on one node. Implements BulkOwner. Loop thread only.
+    """This node's copies of objects from other hosts. Implements BulkOwner. Event loop thread only.
 
     Args:
         host, port, keys: see Bulk.
@@ -62,9 +63,10 @@ class FetchedCopies:
         self._send_tunnelled = send_tunnelled
         self._copies: dict[ObjectID, _Copy] = {}
         self._queued: deque[fx.FetchCopy] = deque()
-        self._incoming: dict[ObjectID, int] = {}  # {object whose fetch has been admitted: its size}
+        self._incoming: dict[ObjectID, int] = {}  # sizes of the objects whose fetch has been allowed to start
         self._incoming_bytes = 0
-        self._crowded: dict[ObjectID, bool] = {}  # objects that did not fit, and are retried once after a trim
+        # Objects that did not fit, and are retried once after `trim` has freed memory.
+        self._crowded: dict[ObjectID, bool] = {}
         self._spares = RecycledSegments(timers, segments.ledger.capacity_bytes // SPARE_BYTES_SHARE, self._drop_segment)
         self.bulk = Bulk(core.node, host, port, keys, self)
         self.handlers: dict[type[Any], Callable[[Any], None]] = {
@@ -143,7 +145,7 @@ class FetchedCopies:
         self._spares.clear()
 
     def unmap(self, segments: list[int]) -> None:
-        """Unmap segments that the store wants to spill, except those that the bulk thread uses."""
+        """Unmap segments that the store wants to spill, except those that the transfer thread uses."""
         for segment in [segment for segment in segments if segment in self._spares]:
             segments.remove(segment)
             self._spares.drop(segment)
@@ -159,7 +161,7 @@ class FetchedCopies:
         self._segments.open(local_segment, self._me, lambda extent: callback(extent, local_segment))
 
     def tunnel(self, node: NodeID, frames: tuple[bytes, ...]) -> None:
-        """Send a bulk message through the control sockets."""
+        """Send an object transfer message through the control sockets."""
         self._send_tunnelled(node, frames)
 
     def on_transfer_finished(self, oid: ObjectID, error: str, store_full: bool) -> None:
@@ -177,7 +179,7 @@ class FetchedCopies:
             self._core.copies.fetched(oid, (copy.segment, copy.nbytes, self._me), "", monotonic())
 
     def on_port_blocked(self, address: fx.Address) -> None:
-        """Log that a member's bulk port cannot be reached."""
+        """Log that a member's object transfer port cannot be reached."""
         host, port = address
         bulk_address = machine.format_address(host, port + 2)
         log_line(f"zmesh node: cannot connect to {bulk_address}, so objects take a slower route")

@@ -20,7 +20,7 @@ class _Series:
         self._capacity = capacity
         self._ring = array("f", bytes(4 * len(VALUES) * capacity))
         self._written = 0
-        self._sums = [0.0] * len(VALUES)  # of the current interval
+        self._sums = [0.0] * len(VALUES)  # sums of the samples in the current interval
         self._summed = 0
 
     def add(self, sample: list[float]) -> None:

@@ -1,4 +1,4 @@
-"""Keeps the latest worker output for each program, so that it can be read later.
+"""Keeps the latest worker output for each job, so that it can be read later.
 
 The files have no names, so they vanish with the node. Readers want the last lines, so each record also ends with its
 length, and a file is read backwards:
@@ -19,8 +19,8 @@ from zmesh._wire.messages.monitoring import Query
 from zmesh._wire.rows import LogChunk, ProcessIdentity
 from zmesh._wire.runs import matches_function
 
-FILE_BYTES_MAX = 4 << 20  # a program has up to two files; starting a third drops the oldest
-JOBS_MAX = 32  # programs whose output is kept
+FILE_BYTES_MAX = 4 << 20  # a job has up to two files; starting a third drops the oldest
+JOBS_MAX = 32  # jobs whose output is kept
 SCAN_BYTES = 1 << 20  # limit for one query, which blocks the node's loop
 TEXT_BYTES_MAX = 64 * 1024
 _HEADER = struct.Struct("=IdIBB")
@@ -29,7 +29,7 @@ _LENGTH = struct.Struct("=I")
 
 @dataclass(slots=True)
 class _Record:
-    length: int  # in the file
+    length: int  # size of the record in the file
     time: float  # monotonic
     pid: int
     stream: int
@@ -77,7 +77,7 @@ class _File:
 
 
 class JobLogs:
-    """The output of all programs on one node. Loop thread only.
+    """The output of all jobs on one node. Loop thread only.
 
     Args:
         directory: where the files are created.
@@ -85,11 +85,11 @@ class JobLogs:
 
     def __init__(self, directory: str) -> None:
         self._directory = directory
-        self._jobs: dict[PeerID, list[_File]] = {}  # {program: its files, oldest first}, in LRU order
+        self._jobs: dict[PeerID, list[_File]] = {}  # each job's log files, oldest first; the jobs are in LRU order
         self._last = 0.0
 
     def add(self, job: PeerID, pid: int, stream: int, texts: list[Text], now: float) -> None:
-        """Store lines that a worker has printed to stream 1 or 2. They are lost if they cannot be written."""
+        """Store lines that a worker has printed to stdout or stderr. They are lost if they cannot be written."""
         self._last = now = max(now, self._last + 1e-6)  # strictly increasing, so that a time can serve as a cursor
         with contextlib.suppress(OSError):
             file = self._current_file(job)
@@ -100,7 +100,7 @@ class JobLogs:
                 file.add(header + encoded_name + tail + _LENGTH.pack(length))
 
     def _current_file(self, job: PeerID) -> _File:
-        """Return the file for a program's next record, and drop the files that exceed the limits."""
+        """Return the file for a job's next record, and drop the files that exceed the limits."""
         files = self._jobs.pop(job, None) or [_File(self._directory)]
         self._jobs[job] = files
         if files[-1].size > FILE_BYTES_MAX:

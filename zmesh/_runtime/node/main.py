@@ -1,4 +1,4 @@
-"""The node process: one thread, one poller. Lends workers to programs, keeps shared objects, watches processes.
+"""The node process: a single-threaded loop that assigns workers to jobs, keeps shared objects and watches processes.
 
 It never runs user code and never unpickles anything, and no local task passes through it. All its decisions are made in
 _core/roles/node.py; this file handles sockets, pipes, pidfds and signals.
@@ -58,15 +58,16 @@ if TYPE_CHECKING:
 LEAVE_S = 62.0
 GOODBYE_S = 1.1  # time to announce this node's departure three times
 END_S = GOODBYE_S + 0.9
-WORKERS_END_S = 0.5  # time for a guest's workers on other hosts to drop their refs after its program has exited
+WORKERS_END_S = 0.5  # time for a remote client's workers on other hosts to drop their refs after the driver has exited
 DELIVERY_S = 0.1  # time for messages in flight to arrive
-GUEST_GOODBYE_S = 0.03  # time for a guest to announce its departure once, to its relay
+GUEST_GOODBYE_S = 0.03  # time for a remote client's node to announce its departure once, to its relay
 TRIM_INTERVAL_S = 0.1  # shortest time between two requests to free memory that is kept for reuse
 DIRECTORY_CHECK_INTERVAL_S = 2.0
 RESOLVE_INTERVAL_S = 2.0
 ACCEPT_RETRY_S = 1.0  # the pause after the store has failed to accept a connection
 UNKNOWN_MAX = 256  # distinct unknown message types that are logged
-LAG_S = 0.25  # after such a delay of its own loop, the node does not suspect others for their silence
+# If its own event loop stalls this long, the node does not suspect other members for being silent meanwhile.
+LAG_S = 0.25
 
 
 class Node:
@@ -76,8 +77,8 @@ class Node:
         settings: the options of zmesh.init or `zmesh up`; see _runtime/host/machine.py for the defaults.
         run_dir: its directory, locked.
         forks: the forkserver, started before any socket or thread.
-        boxes: the workers' black boxes, mapped before the forkserver was forked.
-        driver: process ID of the program that a private node serves, else 0.
+        boxes: the workers' shared-memory status records, mapped before the forkserver was forked.
+        driver: process ID of the driver that a private node serves, else 0.
     """
 
     def __init__(
@@ -92,7 +93,7 @@ class Node:
         # Imported here, after the forkserver was forked: workers must not inherit a ZeroMQ context.
         from zmesh._runtime.network.local_sockets import NodeSocket
 
-        self._mesh: Mesh | None = None  # a private node has none: no other host can find it
+        self._mesh: Mesh | None = None  # None for a private node, which other hosts cannot reach
         self.node_id = node_id
         self._me = node_peer(self.node_id)
         self.record = {"pid": os.getpid(), "node": self.node_id.hex(), "private": bool(driver), "version": __version__}
@@ -126,7 +127,7 @@ class Node:
         self._socket = NodeSocket(run_dir.socket_of(node_peer(self.node_id)))
         self._watch = Poller()
         self._stacks = StackReader(self.node_id, run_dir, self._watch)
-        self._pidfds: dict[PeerID, int] = {}  # of drivers; workers are reaped by the forkserver
+        self._pidfds: dict[PeerID, int] = {}  # pidfds of drivers only; the fork server reaps workers
         self._workers = WorkerProcesses(
             self.core,
             self._effects,
@@ -177,7 +178,7 @@ class Node:
         )
 
     def _watch_all(self, driver: int) -> None:
-        """Watch sockets, pipes, signals, and the program of a private node."""
+        """Watch sockets, pipes, signals and, for a private node, the driver that started it."""
         self._watch.add(self._socket.fileno(), lambda fd: None)
         for disk in self._segments.disk_filenos():
             self._watch.add(disk, lambda fd: self._segments.disk_done())
@@ -241,7 +242,8 @@ class Node:
             fx.DropSegments: lambda effect: self._segments.drop(effect.segments),
             fx.DropUnused: self._drop_unused,
             fx.Warn: lambda effect: log_line(f"zmesh node: {effect.text}"),
-            fx.LeaveNow: lambda effect: None if self.core.remote_work.draining else self._stop(),  # already leaving
+            # A node that is draining is already shutting down.
+            fx.LeaveNow: lambda effect: None if self.core.remote_work.draining else self._stop(),
             fx.RunCommand: lambda effect: run_for_pool(effect, self._commands, self.core.pools, log_line),
             **self._workers.handlers,
         }
@@ -345,7 +347,8 @@ class Node:
             os.read(fd, 512)
 
     def _on_driver_exit(self, fd: int) -> None:
-        self._watch.remove(fd)  # it stays readable, and a guest's loop runs on to announce its departure
+        # The pidfd stays readable, and a remote client's node keeps polling while it announces its departure.
+        self._watch.remove(fd)
         self._stop()
 
     def _stop(self) -> None:
@@ -354,7 +357,7 @@ class Node:
     # The loop.
 
     def run(self) -> None:
-        """Serve until asked to stop, or until the program of a private node has exited."""
+        """Serve until asked to stop, or until the driver of a private node has exited."""
         if self._dashboard is not None:
             self._dashboard.start(monotonic())
         if self._notice:
@@ -367,7 +370,7 @@ class Node:
             self._leave()
             fatal_error = self._fatal_error
         self._close()
-        if fatal_error:  # the directory stays, as after every crash
+        if fatal_error:  # the run directory is kept, as after any crash
             raise SystemExit(f"zmesh node: {fatal_error}, so this node is stopping")
         self._run_dir.remove()
 
@@ -379,7 +382,7 @@ class Node:
         return self._mesh.give_up_reason if self._mesh is not None else ""
 
     def _leave(self) -> None:
-        """Finish tasks of other hosts, have objects copied that exist only here, and leave."""
+        """Finish other hosts' tasks, copy objects that exist only here to other hosts, and leave the mesh."""
         self._timers.cancel(self._directory_timer)
         notes = self._stop_reasons + self.core.status.ending(is_last=not self.core.remote_nodes.hosts)
         pools = self.core.pools
@@ -405,7 +408,8 @@ class Node:
             activity = f"other hosts copy the objects that only it stores, for up to {phase_s:g} s"
             self._run_dir.write_leave_report({"doing": activity})
         directory.push_inline_values()
-        replicas.leave(self._held_objects())  # first, so that the replies to the next step also confirm small values
+        # Do this before the evacuation, so that its replies also confirm that the small values have arrived.
+        replicas.leave(self._held_objects())
         self.core.evacuation.leave()
         self._serve_until(lambda: self.core.evacuation.done and replicas.complete and not pools.stopping(), phase_s)
         copied, lost = replicas.count_copied()
@@ -425,7 +429,7 @@ class Node:
         self._serve_until(lambda: False, GOODBYE_S)
 
     def _held_objects(self) -> list[bytes]:
-        """Return the objects of this node that other hosts hold, without the handles of live actors."""
+        """Return this node's objects that other hosts hold references to, except the handles of live actors."""
         actors = self.core.actors.directory
         described = {oid: actors.describe(oid) for oid in self.core.directory.held_elsewhere()}
         return [oid for oid, (state, _) in described.items() if state == "dead"]
@@ -434,12 +438,13 @@ class Node:
         """Wait for the tasks that workers here have submitted, if other hosts hold their refs."""
         directory, workers = self.core.directory, self.core.matchmaking.workers
         while self._running and not self._forks.died and monotonic() < deadline:
-            self._serve_until(lambda: False, DELIVERY_S)  # the receiver of a last result may not hold its refs yet
+            # The host that receives the last result may not have registered the refs inside it yet.
+            self._serve_until(lambda: False, DELIVERY_S)
             if not any(directory.is_pending(oid) and oid[:PEER_ID_BYTES] in workers for oid in self._held_objects()):
                 return
 
     def _leave_as_guest(self, mesh: "Mesh") -> None:
-        """Give objects that others still hold to other hosts, and leave."""
+        """Move a remote client's objects that are still referenced to other hosts, and leave the mesh."""
         self._running, held = True, self.core.directory.held_elsewhere
         self._serve_until(lambda: mesh.connected, GOODBYE_S)
         self._serve_until(lambda: not held(), WORKERS_END_S)
@@ -469,7 +474,7 @@ class Node:
 
         Raises:
             ConfigError: the mesh refused this node, or no member responded in time.
-            NotRunningError: this is a guest, and no member responded in time.
+            NotRunningError: this is a remote client's node, and no member responded in time.
         """
         mesh = self._mesh
         if mesh is None:
@@ -491,7 +496,7 @@ class Node:
         """Run due timers, handle all messages that have arrived, and carry out effects."""
         mesh = self._mesh
         more = True
-        while more:  # under overload this never ends, and heartbeats must still go out
+        while more:  # under overload this loop never ends, and heartbeats must still go out
             self._tick()
             more = mesh is not None and mesh.drain(monotonic())
             more = self._socket.drain(self._receive_local, self._forward) or more
@@ -622,7 +627,7 @@ class Node:
         self._segments.poll()
 
     def _unmap(self, peer: PeerID, segments: list[int]) -> None:
-        """Ask a process, or the bulk thread of this node, to unmap segments."""
+        """Ask a process, or the object transfer thread of this node, to unmap segments."""
         if peer != self._me:
             self._socket.send(peer, encode(Unmap(segments)))
         elif self._mesh is not None:
@@ -642,7 +647,7 @@ class Node:
 def _dashboard(
     settings: dict[str, Any], record: dict[str, Any], poller: Poller, timers: Timers
 ) -> "DashboardProcess | None":
-    """Return the dashboard that `zmesh up --dashboard` asks for, and put its address into the record."""
+    """Return the dashboard that `zmesh up --dashboard` asks for, and put its address into the node record."""
     if settings.get("dashboard") is None:
         return None
     from zmesh._runtime.monitoring.dashboard import DashboardProcess

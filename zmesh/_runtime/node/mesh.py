@@ -1,7 +1,7 @@
 """Connects a node to other nodes: membership, the sockets between hosts, and copies of objects of other hosts.
 
-It carries out the effects of the cores that concern other hosts, and passes what arrives from there to the cores. A
-private node has none. Loop thread only.
+It executes the state machines' effects that concern other hosts, and feeds the state machines the messages from those
+hosts. A private node has no Mesh. Loop thread only.
 """
 
 import os
@@ -43,21 +43,22 @@ from zmesh.exceptions import ConfigError, RemoteProtocolError, UnknownWordError
 STATES = ("alive", "suspect", "dead", "leaving", "left")
 KEYRING_CHECK_INTERVAL_S = 2.0
 PROBE_S = 0.5
-KEY_CHOICE_S = 0.05  # membership changes within this time share one key choice, because each scans all members
-KEY_NOTICE_S = 0.3  # between the announcement of this node's next key and its first use
+# The server key is chosen once for all membership changes within this time, because choosing scans all members.
+KEY_CHOICE_S = 0.05
+KEY_NOTICE_S = 0.3  # time between the announcement of this node's next key and its first use
 KEY_SWITCH_S = 30.0  # all members are assumed to have switched keys this long after this node did
-LOAD_S = 0.5  # the maximum age of the load that heartbeats carry
+LOAD_S = 0.5  # the maximum age of the load figures that heartbeats carry
 
 
 class Mesh:
-    """Membership, sockets and copies of one node.
+    """One node's mesh membership, its sockets to other hosts, and its copies of their objects.
 
     Args:
         settings: "host", "port", "advertise", "join", "name"; see _runtime/host/machine.py. "guest": for how many
-            seconds a node that accepts no connections looks for a relay.
+            seconds a remote client's node looks for a relay.
         keyring: the keys of the mesh (_runtime/network/keyring.py).
         relay: passes a frame that arrived to a client of this host: (to, source, frame).
-        deliver: passes one to this node's core: (source, frame).
+        deliver: passes a frame to this node's core: (source, frame).
 
     Raises:
         ConfigError: a port is taken, an address does not belong to this host, or libzmq is too old.
@@ -86,9 +87,9 @@ class Mesh:
         self.joined: bool | None = None  # None until a member has accepted or refused this node
         self.refused = ""
         self._probe: Probe | None = None
-        self._detoured: set[NodeID] = set()  # members whose detour has been logged
+        self._detoured: set[NodeID] = set()  # members for which a route through another node has been logged
         self._load_s = 0.0
-        self._versions: dict[str, bool] = {}  # {other version of Python: True} once a warning was logged
+        self._versions: dict[str, bool] = {}  # other Python versions that a warning has been logged for
         host, port = settings["host"], settings["port"]
         self.address = machine.parse_address(settings["advertise"], port) if settings.get("advertise") else (host, port)
         self._host, self._port = host, port
@@ -129,7 +130,8 @@ class Mesh:
         meta |= {"relay": NO_RELAY} if self.guest else {}
         advertised_host, advertised_port = self.address
         row = Row(core.node, 0, ALIVE, settings["name"] or "", advertised_host, advertised_port, meta)
-        limits = GossipLimits(leave_s=0.02, leave_times=1) if self.guest else None  # its relay tells the others
+        # A remote client's node announces its departure only once, because its relay tells the other members.
+        limits = GossipLimits(leave_s=0.02, leave_times=1) if self.guest else None
         self.membership = Membership(
             row, rng, effects, timers, limits, cluster=keyring.cluster, heard_load=core.load_changed
         )
@@ -174,7 +176,7 @@ class Mesh:
         }
 
     def start(self, now: float) -> None:
-        """Join the mesh, or start a new one. A guest first finds a relay."""
+        """Join the mesh, or start a new one. A remote client's node first finds a member to relay for it."""
         if not self.guest:
             self.membership.start(now, self._seeds)
         if self._seeds:
@@ -204,17 +206,17 @@ class Mesh:
 
     @property
     def relay(self) -> NodeID:
-        """The member that relays messages to this node, if it is a guest; otherwise b""."""
+        """The member that relays messages to this node if it belongs to a remote client; otherwise b""."""
         return self.membership.me.relay
 
     @property
     def connected(self) -> bool:
-        """Whether this guest has a relay now."""
+        """Whether this remote client's node is currently connected to a relay."""
         return isinstance(self._sockets, GuestSockets) and not self._sockets.problem
 
     @property
     def give_up_reason(self) -> str:
-        """Why this node must stop, or "": object transfer has failed, or a guest has found no relay for too long."""
+        """Why this node must stop, or "": object transfer failed, or a remote client had no relay for too long."""
         if self._bulk.failure:
             return self._bulk.failure
         return self._sockets.give_up_reason if isinstance(self._sockets, GuestSockets) else ""
@@ -250,7 +252,7 @@ class Mesh:
         return self._sockets.changed
 
     def descriptors(self) -> dict[int, object]:
-        """Return {descriptor to sleep on: its owner}. They are edge-triggered, so call `drain` before each sleep."""
+        """Return the descriptors to poll, with their owners. They are edge-triggered, so call `drain` first."""
         fds = self._sockets.descriptors()
         known = self._sockets.owners if isinstance(self._sockets, MeshSockets) else {}
         return {fd: known.get(fd) or object() for fd in fds} | {self._bulk.fileno(): self._bulk}
@@ -285,7 +287,7 @@ class Mesh:
     def _on_gossip(self, node: NodeID, frame: bytes) -> None:
         try:
             message = GOSSIP_CODEC.decode(frame)
-        except UnknownWordError:  # from a later release, which must not depend on a reply
+        except UnknownWordError:  # ignore message types from a later release, whose senders must not depend on a reply
             return
         except RemoteProtocolError as error:
             self._on_invalid(f"from {node.hex()}: {error}")
@@ -316,7 +318,7 @@ class Mesh:
                 "one may fail to load in the other"
             )
         self._core.member_up(row.node, total, monotonic(), minor)
-        if row.relay:  # a guest may have found another relay
+        if row.relay:  # a remote client's node may have switched to another relay
             self._core.links.reconnected(row.node, monotonic())
 
     def _member_down(self, effect: fx.MemberDown) -> None:
@@ -358,7 +360,7 @@ class Mesh:
             self._key_timer = self._timers.set(monotonic() + KEY_CHOICE_S, self._choose_key)
 
     def _choose_key(self, now: float) -> None:
-        """Choose the newest key that every living member has, so that all can connect while a new one is copied."""
+        """Choose the newest key that all live members have, so that they can connect while a new key is distributed."""
         self._timers.cancel(self._key_timer)
         self._key_timer = 0
         member_key_ids = [row.meta.get("keys", ()) for row in self.membership.living() if row.node != self._core.node]
@@ -404,7 +406,7 @@ class Mesh:
         log_line(f"zmesh node: ignored an invalid message: {what}")
 
     def describe(self, now: float) -> list[dict[str, Any]]:
-        """Return members as `zmesh status` shows them, this one first. Leaves out guests and replaced dead nodes."""
+        """Return the members for `zmesh status`, this node first, without remote clients and replaced dead nodes."""
         membership = self.membership
         others = [member.row for member in membership.members.values() if not member.row.relay]
         rows = [membership.me, *(row for row in others if row.alive or not membership.members.replaced(row))]
@@ -445,7 +447,7 @@ class Mesh:
         return state
 
     def guests(self) -> dict[NodeID, dict[str, Any]]:
-        """Return the guests whose messages this node relays, with their loads."""
+        """Return the remote clients whose messages this node relays, with their loads."""
         members, relay = self.membership.members, self.membership.me.node
         if not members.guests:
             return {}

@@ -65,12 +65,14 @@ _OUTCOMES_BY_STATE = {
     "FAILED": bytes([FAILED, DIED]),
     "CANCELLED": bytes([CANCELLED]),
     "RUNNING": bytes([RUNS]),
-    # Tasks in these states have no run, but one that its owner reports as queued may have started by now.
+    # Tasks in these states have no recorded run, but a task that its owner reports as queued may have started by now.
     "QUEUED": bytes([RUNS]),
     "WAITING": bytes([RUNS]),
 }
-_UNRECORDED_FUNCTION = 0xFFFF  # the function index of a run that the node creates from a black box
-_ERRORS = {"oom": "OutOfMemoryError", "timeout": "TaskTimeoutError"}  # {why a worker was killed: what `get` raises}
+# The function index of a run that the node reconstructs from a worker's shared-memory status record.
+_UNRECORDED_FUNCTION = 0xFFFF
+# The error that `get` raises, by the reason that the worker was killed.
+_ERRORS = {"oom": "OutOfMemoryError", "timeout": "TaskTimeoutError"}
 _INTENDED_KILLS = ("cancel", "group", "over")  # these deaths do not count as failures
 
 
@@ -116,8 +118,8 @@ class Recordings:
         self._started = monotonic()
         self._ended: deque[_WorkerRecord] = deque()
         self._past: list[Row] = []  # counters and failures of workers evicted from `_ended`, in monotonic time
-        self._past_metrics: list[Row] = []  # metrics of those workers, and of programs that have exited
-        self.deaths: dict[str, int] = {}  # {reason: the number of workers that died during a task}
+        self._past_metrics: list[Row] = []  # metrics of workers evicted from `_ended`, and of drivers that have exited
+        self.deaths: dict[str, int] = {}  # numbers of workers that died during a task, by reason
 
     # Inputs.
 
@@ -230,7 +232,8 @@ class Recordings:
         node_command = command_of(os.getpid())
         for peer, pid in self._programs().items():
             command = command_of(pid)
-            if command != node_command:  # otherwise it is the owner of detached actors, which the node has forked
+            # Skip the process that owns detached actors: it is forked from the node, so it has the same command line.
+            if command != node_command:
                 started_at = max(0.0, _system.started_at(pid) + clock)
                 rows.append(DriverInfo(ProcessIdentity(self._node, pid, peer, peer), command, started_at))
         return rows

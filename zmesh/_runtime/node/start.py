@@ -1,7 +1,7 @@
 """Starts a node process: imports what it shares with its workers, forks the fork server, and imports the rest.
 
-A program waits for this each time it starts a private node. After the fork, the node and the forkserver import their
-own modules in parallel. If the program uses a library with long-lived processes, memory matters more than start-up
+A driver waits for this each time it starts a private node. After the fork, the node and the forkserver import their
+own modules in parallel. If the driver uses a library with long-lived processes, memory matters more than start-up
 time. Everything is then imported before the fork, because a later import would unshare most pages.
 """
 
@@ -39,9 +39,10 @@ def main(ready: int) -> None:
     """Run a node. It reads its settings as JSON from stdin, and writes a line of JSON to `ready` when it is up."""
     os.umask(0o077)
     time_slices.shorten()  # workers inherit this
-    _system.mark_descendants(0)  # even if the program was started by a task
+    # Reset the mark of a task's descendants, which this node inherits if a task started its driver.
+    _system.mark_descendants(0)
     _leave_terminal()
-    errors = os.dup(2)  # the waiting program reads this; `_start` redirects stderr to the log
+    errors = os.dup(2)  # the waiting driver reads this; `_start` redirects stderr to the log
     try:
         settings = json.load(sys.stdin)
         node = _start(settings, [ready, errors])
@@ -70,7 +71,7 @@ def _leave_terminal() -> None:
 
     Source: tty_ioctl(4): this applies only to this process and those that it starts later.
     """
-    with contextlib.suppress(OSError):  # there is none
+    with contextlib.suppress(OSError):  # the process has no controlling terminal
         terminal = os.open("/dev/tty", os.O_RDWR | os.O_CLOEXEC)
         try:
             fcntl.ioctl(terminal, termios.TIOCNOTTY)
@@ -94,7 +95,7 @@ def _start(settings: dict[str, Any], to_program: list[int]) -> "Node":
     """Take the lock, fork the forkserver, and only then open sockets.
 
     Args:
-        to_program: descriptors that workers must not keep: the program that starts this node reads them until EOF.
+        to_program: descriptors that workers must not keep: the process that starts this node reads them until EOF.
     """
     machine.total_resources(settings)  # validates the settings before anything is created
     machine.store_bytes(settings)
@@ -135,7 +136,7 @@ def _start(settings: dict[str, Any], to_program: list[int]) -> "Node":
 def _fork_server_initializer(
     node: PeerID, run_dir: RunDir, settings: dict[str, Any]
 ) -> Callable[[], Callable[[WorkerStart], None]]:
-    """Return the fork server's initializer. With libraries, its work is done here, so the node shares the memory."""
+    """Return the fork server's initializer. If libraries are preloaded, run it now so the node shares their memory."""
     libraries = settings["libraries"]
     if not libraries:
         return lambda: _make_worker(node, run_dir)
@@ -159,7 +160,7 @@ def _make_worker(node: PeerID, run_dir: RunDir) -> Callable[[WorkerStart], None]
         importlib.import_module(name)
     # This is the engine's only import of the command-line package. Any node may run jobs of `zmesh map`, and without
     # it each worker would import these modules while the first job waits.
-    with contextlib.suppress(ModuleNotFoundError):  # the library was copied without the command
+    with contextlib.suppress(ModuleNotFoundError):  # zmesh was copied without its command-line package
         import zmesh_cli.map.jobs.lines
         import zmesh_cli.map.jobs.shell
         import zmesh_cli.map.jobs.worker  # noqa: F401
@@ -177,7 +178,7 @@ def _in_own_session(make_worker: Callable[[], Callable[[WorkerStart], None]]) ->
 
 
 def _no_worker() -> Callable[[WorkerStart], None]:
-    """Replace `_make_worker` in a guest node, which has no workers."""
+    """Replace `_make_worker` in a remote client's node, which has no workers."""
     return lambda start: None
 
 

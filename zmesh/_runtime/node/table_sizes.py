@@ -1,4 +1,4 @@
-"""Counts the entries of all tables of a core, to find memory leaks: a table that only grows is one.
+"""Counts the entries in every collection of a state machine. A collection that only grows is a memory leak.
 
 It finds the tables by walking through the attributes of the core, so new ones need not be listed.
 """

@@ -1,4 +1,4 @@
-"""The worker processes of a node: forked, read, watched and reaped. _core/scheduling/ decides how many there are."""
+"""Forks a node's workers, reads their output and reaps them. _core/scheduling/ decides how many there are."""
 
 import contextlib
 import errno
@@ -29,8 +29,9 @@ from zmesh._runtime.worker.templates import Templates
 from zmesh._wire.ids import PeerID
 
 MEMORY_CHECK_INTERVAL_S = 0.5
-IDLE_MEMORY_CHECK_INTERVAL_S = 2.0  # while no task runs
-DESCRIPTORS_PER_WORKER = 2  # that the node opens once a worker runs: its connection and its store channel
+IDLE_MEMORY_CHECK_INTERVAL_S = 2.0  # time between memory checks while no task is running
+# The node opens two once a worker runs: the worker's connection and its object store channel.
+DESCRIPTORS_PER_WORKER = 2
 _PROCESS_LIMIT = "the limit on processes and threads is reached; see `ulimit -u` and the cgroup's pids.max"
 
 
@@ -39,7 +40,7 @@ class WorkerProcesses:
 
     Args:
         forks: the forkserver.
-        boxes: the workers' black boxes.
+        boxes: the workers' shared-memory status records.
         gauge: measures memory use.
         preload: modules to import in every worker.
         libraries: the libraries that the forkserver has imported.
@@ -88,11 +89,11 @@ class WorkerProcesses:
         return iter(self._slots)
 
     def is_output_blocked(self, peer: PeerID) -> bool:
-        """Return whether a worker cannot print, because nobody reads the output of its program."""
+        """Return whether a worker cannot print, because nobody reads the output of its driver."""
         return self._outputs.is_blocked(peer)
 
     def job_ended(self, job: PeerID) -> None:
-        """Record that a program on this host has exited, so that its fork server branches can be stopped."""
+        """Record that a driver on this host has exited, so that the fork servers dedicated to its job can stop."""
         self._templates.job_ended(job)
 
     # Starting.
@@ -128,7 +129,7 @@ class WorkerProcesses:
         return self._boxes.label(self._slots[peer]).function
 
     def _on_output(self, peer: PeerID, stream: int, texts: list[Text]) -> bool:
-        """Store lines that a worker has printed, and send them to its program."""
+        """Store lines that a worker has printed, and send them to its driver."""
         worker = self._core.matchmaking.workers.get(peer)
         if worker is not None and worker.job:
             self.recordings.printed(worker, stream, texts, monotonic())
@@ -152,7 +153,8 @@ class WorkerProcesses:
         self._oom_kills = kills
         self._record_exit(report, reason, tail)
         self._core.worker_ended(report.peer, report.status, monotonic(), tail, reason)
-        with contextlib.suppress(OSError):  # `ulimit -f` has kept the slot from being created
+        # `ulimit -f` may have prevented the worker's status record from being created.
+        with contextlib.suppress(OSError):
             self._boxes.clear(self._slots.pop(report.peer))
 
     def _record_exit(self, report: Ended, reason: str, tail: str) -> None:
@@ -163,7 +165,7 @@ class WorkerProcesses:
             cause = worker.reason or reason or ("signal" if code is None else "exit")
             self.recordings.ended(worker, cause, worker.detail or description, tail, monotonic())
 
-    # Memory and descriptors. They are checked while there are workers, and until a shortage ends.
+    # Memory and descriptor checks, which run while the node has workers or a shortage lasts.
 
     def _check_memory(self, now: float) -> None:
         self._check_descriptors()
