@@ -10,7 +10,7 @@ from zmesh import _system
 from zmesh._base.dataclass import dataclass
 from zmesh._runtime.store.protocol import SlotsReply
 
-LEASES_MAX = 4096  # slots whose location a reader remembers
+LEASES_MAX = 4096  # the maximum number of segment locations that a reader caches
 OPEN_MAX = 32  # a reader that has this many arenas open forgets its cached leases
 
 
@@ -21,7 +21,7 @@ class Descriptor(io.FileIO):
 
 
 class MappedArena:
-    """One arena. Slabs, leases and views keep it alive.
+    """A shared-memory file that holds many segments. It stays open while a slab, lease or view refers to it.
 
     Attributes:
         lent: Offsets of the slots that a reader is using through `private`, or may have modified there.
@@ -50,7 +50,7 @@ class MappedArena:
 
 @dataclass(slots=True)
 class Slot:
-    """The location of a packed segment."""
+    """The location of a segment within an arena, a file that holds many segments."""
 
     arena: MappedArena
     offset: int
@@ -61,7 +61,7 @@ class Arenas:
     """The arenas and read leases of one client. Not thread-safe.
 
     Attributes:
-        leases: {segment: slot}, the oldest first.
+        leases: The leased slots by segment ID, oldest first.
         lifeline: The write end of the pipe that leases.py describes, once there is one.
     """
 
@@ -80,7 +80,7 @@ class Arenas:
         return {segment: Slot(arena, offset, reply.size) for segment, offset in reply.offsets}
 
     def remember(self, slots: dict[int, Slot]) -> None:
-        """Keep leases for later reads."""
+        """Cache the locations of leased segments for later reads."""
         self.leases.update(slots)
         while len(self.leases) > LEASES_MAX:
             self.leases.popitem(last=False)

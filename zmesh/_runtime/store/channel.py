@@ -45,7 +45,7 @@ class Channel:
         self._replies: dict[int, RawReply | None] = {}  # by request number; None until the reply arrives
         self.socket: Any = None  # None before `open`
         self.capacity_bytes = 0  # capacity of the store; 0 before `open`
-        self.packed_bytes_max = 0  # segments up to this size are packed into arenas; 0 with a node of 0.2.0
+        self.packed_bytes_max = 0  # segments up to this size are packed into arenas; 0 with a zmesh 0.2.0 node
 
     def begin(self, peer: PeerID) -> None:
         """Set the PeerID under which this process connects."""
@@ -76,7 +76,7 @@ class Channel:
                 hello = protocol.decode_hello_reply(fields)
                 self.packed_bytes_max = hello.packed_bytes_max
                 self.capacity_bytes = hello.capacity_bytes  # last, because it marks the channel as open
-            except BaseException:  # also a KeyboardInterrupt: the next call connects again
+            except BaseException:  # including KeyboardInterrupt; the next call connects again
                 channel.close()
                 raise
 
@@ -101,7 +101,8 @@ class Channel:
                 self._wait(number)
             return reply
         except (OSError, ValueError, IndexError, TypeError) as error:
-            if self.packed_bytes_max:  # a node that was only suspended must not free what this process still reads
+            # The node may only be suspended, so tell it not to free the memory that this process still reads.
+            if self.packed_bytes_max:
                 self.send_lifeline([])
             self.socket.close()
             raise NodeDiedError(
@@ -136,12 +137,12 @@ class Channel:
         number, *fields = msgpack.unpackb(data)
         if number in self._replies:
             self._replies[number] = (fields, fds)
-        else:  # a KeyboardInterrupt ended the wait for it
+        else:  # a KeyboardInterrupt has ended the wait for this reply
             for stale in fds:
                 os.close(stale)
 
     def notify(self, notice: protocol.Notice) -> None:
-        """Send a notice. It is dropped if the node has died or the channel was never opened."""
+        """Send a one-way message. It is dropped if the node has died or the channel was never opened."""
         if self.socket is not None:
             with contextlib.suppress(OSError):
                 self.socket.send(protocol.encode_request(0, notice))

@@ -40,14 +40,15 @@ from zmesh.exceptions import (
 
 MAPPINGS_MAX = 64  # unused mappings that a process keeps for the next object in the same segment
 MAPPINGS_SHARE = 4  # they cover at most capacity / 4
-FULL_WAIT_S = 1.0  # time for other processes to give back unused slabs
-DESCRIPTORS_WANTED = 65_536  # a program has a connection to each of its workers
-BATCH_SLABS_MAX, BATCH_BYTES_MAX = 32, 2 << 20  # slabs that are requested at once
-BATCH_SHARE = 4  # a batch is also at most a quarter of the slabs of its size that the process has requested so far
+FULL_WAIT_S = 1.0  # time for other processes to release the unused segments that they cache
+DESCRIPTORS_WANTED = 65_536  # a driver has a connection to each of its workers
+BATCH_SLABS_MAX, BATCH_BYTES_MAX = 32, 2 << 20  # limits on the segments requested from the node at once
+# A batch is also limited to a quarter of the number of same-size segments that the process has requested so far.
+BATCH_SHARE = 4
 
 
 class _Pin:
-    """Exists while this process, or a child that it has forked, reads a segment or asks the node for it."""
+    """Marks a segment as in use while this process or a forked child reads it, or is requesting it from the node."""
 
     __slots__ = ("__weakref__",)
 
@@ -89,9 +90,9 @@ class Store:
     def __init__(self, channel_path: str, peer: PeerID = b"", *, lazy: bool = False) -> None:
         # Guards the tables. Finalizers must not take it, as they may run while it is held.
         self._lock = threading.Lock()
-        self._slabs: dict[int, Slab] = {}  # {segment: slab of this process, in use or free}
+        self._slabs: dict[int, Slab] = {}  # the segments that this process has created, in use or free, by ID
         self._free = FreeSlabs()
-        self._requested: dict[int, int] = {}  # {size: slabs requested since the last `trim`}
+        self._requested: dict[int, int] = {}  # numbers of segments requested since the last `trim`, by size
         self._arenas = Arenas()
         self._own_mappings = OwnMappings()
         self._pins: weakref.WeakValueDictionary[int, _Pin] = weakref.WeakValueDictionary()  # by segment
@@ -121,14 +122,14 @@ class Store:
     # Writing.
 
     def allocate(self, nbytes: int, wait_s: float = FULL_WAIT_S) -> Slab:
-        """Return a slab of at least `nbytes`. Reuses a free one of its size class, if there is one.
+        """Return a writable segment (slab) of at least `nbytes`, reusing a free one of that size class if possible.
 
         Otherwise asks the node for a new one, and waits up to `wait_s` while the store is full.
 
         Raises:
             StoreFullError: there is no space; nothing was allocated.
         """
-        if not self._channel.capacity_bytes:  # the size depends on it
+        if not self._channel.capacity_bytes:  # connect first, because the segment size depends on the store's capacity
             with self._lock:
                 self._check()
             self._channel.open()
@@ -142,7 +143,7 @@ class Store:
                     return slab
                 count = self._batch_size(size)
                 surplus = self._forget(self._free.surplus(count * size))
-                first = int.from_bytes(os.urandom(8)) >> 2  # all stay below 2**63
+                first = int.from_bytes(os.urandom(8)) >> 2  # 62 bits, so that all IDs in the batch stay below 2**63
                 segments = range(first, first + count)
                 self._allocating[first] = segments
             self._unregister(surplus)
@@ -154,7 +155,7 @@ class Store:
                 del self._allocating[first]
             self._unregister(surplus)
         except BaseException:  # also KeyboardInterrupt
-            if segments:  # the node may have registered them
+            if segments:  # the node may already have registered these segments
                 self._abandon(segments)
             elif slab is not None:
                 self.recycle(slab.segment)
@@ -162,7 +163,7 @@ class Store:
         return slabs[0]
 
     def _batch_size(self, size: int) -> int:
-        """Return how many slabs to ask the node for. Lock held."""
+        """Return how many segments to ask the node for. Lock held."""
         if size > min(self._channel.packed_bytes_max, BATCH_BYTES_MAX):
             return 1
         needed = self._requested.get(size, 0)
@@ -171,7 +172,7 @@ class Store:
         return count
 
     def _abandon(self, segments: range) -> None:
-        """Return the segments of a failed allocation, except for spares that other threads can have taken."""
+        """Release the segments of a failed allocation, except for spare ones that other threads may have taken."""
         with self._lock:
             self._allocating.pop(segments.start, None)
             self._slabs.pop(segments.start, None)
@@ -183,7 +184,7 @@ class Store:
         slab.written = nbytes
 
     def recycle(self, segment: int) -> None:
-        """Keep a slab without readers for the next allocation. Segments of other processes are ignored."""
+        """Keep a segment that has no readers for the next allocation. Segments of other processes are ignored."""
         with self._lock:
             slab = self._slabs.get(segment)
             if self._error is not None:
@@ -199,7 +200,7 @@ class Store:
         self._channel.notify_in_batches(protocol.UnregisterNotice, [segment])
 
     def discard(self, segment: int) -> None:
-        """Forget a slab that must not be written again. The node keeps it until it drops the object."""
+        """Forget a segment that must not be written again. The node keeps it until it drops the object."""
         with self._lock:
             slab = self._slabs.get(segment)
             if slab is not None and not slab.free:
@@ -207,7 +208,7 @@ class Store:
             self._unmapped.pop(segment, None)
 
     def trim(self) -> int:
-        """Give free slabs back to the node, and drop unused mappings. Return the bytes of these slabs."""
+        """Release cached free segments to the node, and drop unused mappings. Return the segments' total bytes."""
         with self._lock:
             self._unpin_inherited()
             if self._error is not None:
@@ -226,7 +227,8 @@ class Store:
 
     def _unregister(self, slabs: list[Slab]) -> None:
         self._channel.notify_in_batches(protocol.UnregisterNotice, [slab.segment for slab in slabs])
-        for slab in slabs:  # otherwise their pages would stay allocated while an earlier reader caches its mapping
+        # Free the pages explicitly, or they would stay allocated while an earlier reader caches its mapping.
+        for slab in slabs:
             if slab.slot is None:
                 _system.free_pages(slab.memory)
 
@@ -270,7 +272,7 @@ class Store:
         return any(segment in segments for segments in self._allocating.values())
 
     def _create(self, segments: range, size: int, nbytes: int, wait_s: float) -> list[Slab]:
-        """Return slabs for the first of the segments, and for as many more as the node grants."""
+        """Create the first of these segments, and as many more as the node grants. Return their slabs."""
         try:
             if size <= self._channel.packed_bytes_max:
                 request = protocol.AllocateRequest(segments.start, size, len(segments))
@@ -375,7 +377,7 @@ class Store:
         try:
             mapping = self._map(segment, nbytes)
         except BaseException:
-            pins.clear()  # the traceback keeps this frame
+            pins.clear()  # the traceback keeps this frame alive, which would keep the segment pinned
             raise
         if mapping.is_copy:
             pins[0] = _Pin()  # a copy need not pin the segment, which may be spilled
@@ -383,7 +385,8 @@ class Store:
 
         def release() -> None:
             try:
-                mapping.restore()  # first, because an unpinned slot may hold another object at once
+                # Restore before unpinning, because an unpinned slot may be reused for another object at once.
+                mapping.restore()
             finally:
                 if forks.newest() > fork_count:
                     heapq.heappush(self._inherited, (-fork_count, next(self._numbers), on_unpin, pins.pop()))
@@ -418,7 +421,7 @@ class Store:
             raise self._exhausted_error(error, nbytes) from None
 
     def _map_slot(self, slot: Slot) -> Mapping:
-        """Lend a slot of the arena's mapping, or map it separately if another reader is using it. Lock held."""
+        """Map a slot through its arena's mapping, or separately if another reader is using that range. Lock held."""
         arena = slot.arena
         if arena.private is None or slot.offset in arena.lent:
             mapping = self._own_mappings.map(arena.file.fileno(), slot.size, slot.offset)
@@ -448,7 +451,8 @@ class Store:
             slots = self._slots(reply, fds)
             _check_size(segment, reply.size, nbytes)
             with self._lock:
-                # The node adds leases on neighbours. They are not pinned, so `unmap` may have given them up already.
+                # The node also leases neighbouring segments. Those are not pinned, so `unmap` may have released them
+                # already.
                 self._arenas.remember(slots if unmaps == self._unmaps else {segment: slots[segment]})
                 return self._map_slot(slots[segment])
         with _received_file(fds) as file:
@@ -478,7 +482,7 @@ class Store:
     # Closing and forking.
 
     def close(self) -> None:
-        """Give free slabs back, drop unused mappings and close the channel. Existing views stay valid. Idempotent."""
+        """Release free segments, drop unused mappings and close the channel. Existing views stay valid. Idempotent."""
         self.trim()
         with self._lock:
             if self._error is None:
@@ -490,7 +494,7 @@ class Store:
         self._channel.close()
 
     def _leave(self) -> None:
-        """Give up all leases but those that are in use. Lock held."""
+        """Release this process's leases on all segments that it is not using. Lock held."""
         if self._channel.packed_bytes_max:
             known = itertools.chain(list(self._pins), self._slabs, *self._allocating.values())
             if busy := list(filter(self._is_busy, known)):
@@ -529,7 +533,7 @@ class Store:
 
     def _disable_in_child(self) -> None:
         """Make the store of the parent unusable in a forked child."""
-        self._lock = threading.Lock()  # the thread that may have held it does not exist here
+        self._lock = threading.Lock()  # the parent's lock may be held by a thread that does not exist in the child
         text = "a forked process cannot use the object store of its parent: use the spawn start method"
         self._error = LocalProtocolError, text
         if self._channel.socket is not None:

@@ -19,7 +19,7 @@ from zmesh._runtime.host import descriptors
 ARENA_BYTES_MIN = 32 << 20
 PACKED_BYTES_MIN = 1 << 20  # segments up to this size are always packed into arenas
 OWN_FILES_SHARE, OWN_FILES_MAX = 8, 4096  # larger segments use at most 1/8 of the descriptors, up to 4,096
-FREE_STEP_BYTES = 16 << 20  # freed at a time, so that the node stays responsive
+FREE_STEP_BYTES = 16 << 20  # bytes freed at a time, so that the node stays responsive
 
 
 @dataclass(slots=True, eq=False)
@@ -30,7 +30,7 @@ class Arena:
     fd: int
     size: int
     slot_bytes: int
-    free: list[int]  # offsets
+    free: list[int]  # offsets of the free slots
 
 
 @dataclass(slots=True, eq=False)
@@ -55,7 +55,7 @@ class Extent:
 
 
 def _keep(extent: Extent) -> None:
-    """Do nothing. A finalizer holds its arguments until it runs."""
+    """Do nothing. As a finalizer, this keeps its arguments alive until it runs."""
 
 
 class Extents:
@@ -83,7 +83,7 @@ class Extents:
         slot_bytes = 1 << max(16, (size - 1).bit_length())
         arenas = self._arenas.setdefault(slot_bytes, [])
         arena = next((arena for arena in arenas if arena.free), None)
-        if arena is None:  # doubling keeps their number logarithmic
+        if arena is None:  # each new arena doubles the total size, so the number of arenas grows logarithmically
             total = sum(arena.size for arena in arenas)
             arena = self._new_arena(slot_bytes, max(ARENA_BYTES_MIN, 4 * slot_bytes, total) // slot_bytes)
             arenas.append(arena)

@@ -10,8 +10,8 @@ import os
 import select
 import threading
 
-_children: dict[int, int] = {}  # {fork number: read end} for children that may be alive
-_forking: dict[int, int] = {}  # {thread that is forking: write end}
+_children: dict[int, int] = {}  # pipe read ends of the children that may be alive, by fork number
+_forking: dict[int, int] = {}  # pipe write ends, by the thread that is forking
 _count = 0
 
 
@@ -32,7 +32,7 @@ def newest() -> int:
         poll = select.poll()
         ends = {end: number for number, end in list(_children.items())}
         for end in ends:
-            poll.register(end, select.POLLHUP)  # macOS reports it only if asked
+            poll.register(end, select.POLLHUP)  # macOS reports POLLHUP only if asked
         for end, _ in poll.poll(0):
             if _children.pop(ends[end], None) is not None:  # else another thread has closed it
                 os.close(end)
@@ -58,7 +58,7 @@ def _in_parent() -> None:
 
 
 def _in_child() -> None:
-    """Keep only the write end of this child."""
+    """In a forked child, close the inherited read ends of the tracking pipes, and keep the child's write end open."""
     for end in _children.values():
         os.close(end)
     _children.clear()

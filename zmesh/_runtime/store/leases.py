@@ -1,4 +1,4 @@
-"""Which clients may touch which slots of the node's arenas. A slot is not freed while a client has a lease on it.
+"""Tracks which clients may access which slots of shared memory. A slot is not freed while a client has a lease on it.
 
 A lease ends when the client sends a ClosedNotice or disconnects. However, arrays can outlive a connection, in a
 forked child or after `zmesh.shutdown()`. Before either happens, the client sends the read end of a pipe, whose write
@@ -15,8 +15,8 @@ from zmesh._base.dataclass import dataclass
 from zmesh._runtime.store.extents import Extent
 from zmesh._wire.ids import PeerID
 
-RECALL_DELAY_S = 0.02  # recalls wait this long, so that one message can carry many segments
-RETRY_S = 1.0  # between requests for a segment that is still in use, and between checks of a pipe
+RECALL_DELAY_S = 0.02  # requests to unmap wait this long, so that one message can carry many segments
+RETRY_S = 1.0  # time between unmap requests for a segment that is still in use, and between checks of a pipe
 PIPE_MISSING = -1  # the client may outlive its connection, but the node has no pipe to watch: its leases never end
 
 
@@ -26,10 +26,10 @@ class Lessee:
 
     peer: PeerID = b""
     extents: dict[int, Extent] = field(default_factory=dict)  # by segment
-    recalled: set[int] = field(default_factory=set)  # dropped segments that it has yet to be asked to unmap
-    refused: set[int] = field(default_factory=set)  # dropped segments that it has reported as busy
-    kept: set[int] = field(default_factory=set)  # segments that it will still use after it has left
-    pipe: int | None = None  # the read end of its lifeline, or PIPE_MISSING
+    recalled: set[int] = field(default_factory=set)  # dropped segments that the client has not yet been asked to unmap
+    refused: set[int] = field(default_factory=set)  # dropped segments that the client has reported as busy
+    kept: set[int] = field(default_factory=set)  # segments that the client will still use after its LeaveNotice
+    pipe: int | None = None  # read end of the pipe that stays open while the client has mappings, or PIPE_MISSING
 
 
 class Leases:
@@ -83,12 +83,12 @@ class Leases:
             self._retry_later(now)
 
     def leave(self, lessee: Lessee) -> None:
-        """End all leases of a client but those that it keeps."""
+        """End all of a client's leases, except on the segments that it has said it still uses."""
         for segment in lessee.extents.keys() - lessee.kept:
             self.end(lessee, segment)
 
     def disconnect(self, lessee: Lessee, now: float) -> None:
-        """End the leases of a closed connection, or check again later if its lifeline is still open."""
+        """End the leases of a closed connection, or check again later if the client may still have mappings."""
         lessee.peer = b""
         if lessee.extents and lessee.pipe is not None and not _is_closed(lessee.pipe):
             self._disconnected.append(lessee)

@@ -19,8 +19,8 @@ from zmesh import _system
 from zmesh._base.dataclass import dataclass
 from zmesh._runtime.store.arenas import MappedArena
 
-CHECK_BYTES_MIN = 512 * 1024  # for smaller mappings the check takes longer than mapping the pages again
-CHECK_S_PER_BYTE = 3e-12  # half of the time that the check takes
+CHECK_BYTES_MIN = 512 * 1024  # below this size, checking for written pages takes longer than mapping them again
+CHECK_S_PER_BYTE = 3e-12  # half of the time per byte that checking for written pages takes
 OWN_MAPPINGS_MAX = 16_384  # a quarter of the default vm.max_map_count
 
 _ALIGN = 64
@@ -70,7 +70,7 @@ class Mapping:
 
 
 class OwnMappings:
-    """Maps segments for one reader each. It copies them instead before the system's limit on mappings is reached."""
+    """Gives each reader its own mapping of a segment, or a copy when the system's limit on mappings is near."""
 
     def __init__(self) -> None:
         self._live: weakref.WeakSet[Mapping] = weakref.WeakSet()

@@ -152,7 +152,7 @@ class HelloReply:
     """The limits of the store."""
 
     capacity_bytes: int
-    packed_bytes_max: int = 0  # a node of 0.2.0 omits it
+    packed_bytes_max: int = 0  # a zmesh 0.2.0 node omits this field
 
 
 class RegisteredReply:

@@ -36,22 +36,23 @@ from zmesh._wire.ids import PeerID
 from zmesh._wire.messages.store import FULL, GONE
 
 NEIGHBOURS_MAX = 32  # segments in one reply
-COPY_PERIOD_S = 1.0  # after finding every segment in memory in use, the node serves copies for this long
-SMALL_SHARE = 1000  # a segment is small if the store holds this many of its size
+# After finding that every in-memory segment is in use, the node serves private copies for this long.
+COPY_PERIOD_S = 1.0
+SMALL_SHARE = 1000  # a segment counts as small if this many of its size fit in the store
 
 
 class Unavailable(enum.Enum):
     """Why a segment cannot be opened."""
 
     LOST = enum.auto()
-    NO_SPACE = enum.auto()  # it is on disk, and the store is too full to restore it
+    NO_SPACE = enum.auto()  # the segment is on disk, and the store is too full to restore it
 
 
 @dataclass(slots=True)
 class _PendingSegment:
     """A new segment that is waiting for space."""
 
-    request: int  # identifies the wait in the ledger
+    request: int  # identifies this wait in the store's memory accounting
     producer: PeerID
 
 
@@ -67,8 +68,8 @@ class _Segment:
 class _Connection:
     socket: socket.socket
     lessee: Lessee
-    peer: PeerID = b""  # empty before its HelloRequest
-    has_exited: bool = False  # its earlier messages may still be unread
+    peer: PeerID = b""  # empty until the client has sent its HelloRequest
+    has_exited: bool = False  # the client has exited, but its earlier messages may still be unread
     was_reset: bool = False
     is_cut_off: bool = False  # disconnected because it did not read its replies
 
@@ -112,7 +113,8 @@ class SegmentServer:
         self._orders: list[Order] = []
         self.ledger = Spilling(capacity_bytes, disk_bytes_max if disk is not None else 0, self._orders)
         self._segments: dict[int, _Segment] = {}  # {id: segment}
-        self._produced: dict[PeerID, dict[int, None]] = {}  # {producer: its segments}; no entry is empty
+        # Segment IDs by the process that created them; no entry is empty.
+        self._produced: dict[PeerID, dict[int, None]] = {}
         self._pending: dict[int, _PendingSegment] = {}  # by segment
         self._connections: dict[int, _Connection] = {}  # {descriptor: client}
         self.accept_error = ""  # why the last accept failed, if it left the listener readable
@@ -214,7 +216,7 @@ class SegmentServer:
     def drop(self, segments: Collection[int]) -> None:
         """Forget segments. Their pages are freed after their last reader. Unknown segments are ignored."""
         for segment in segments:
-            self._run_orders()  # earlier orders may concern this segment
+            self._run_orders()  # pending spill or restore operations may involve this segment
             record = self._segments.pop(segment, None)
             if record is not None:
                 produced = self._produced[record.producer]
@@ -250,7 +252,7 @@ class SegmentServer:
     # Spilling.
 
     def _run_orders(self) -> None:
-        """Execute the ledger's pending orders."""
+        """Execute the operations, such as spills and restores, that the store's memory accounting has queued."""
         while self._orders:
             order = self._orders.pop(0)
             if isinstance(order, AskUnmap):
@@ -313,7 +315,7 @@ class SegmentServer:
         return None if due == inf else due
 
     def poll(self) -> None:
-        """Check the time limits of the ledger and the leases, and free memory."""
+        """Handle the timeouts of memory accounting and of leases, and free released memory."""
         self.ledger.poll(monotonic())
         self._run_orders()
         self._leases.poll(monotonic())
@@ -355,7 +357,8 @@ class SegmentServer:
         except BlockingIOError:
             return
         except OSError as error:
-            if error.errno == errno.ECONNRESET and not connection.was_reset:  # reported ahead of its last requests
+            # The kernel reports the reset before the client's last requests, so keep reading.
+            if error.errno == errno.ECONNRESET and not connection.was_reset:
                 connection.was_reset = True
                 return
             data, fds, flags = b"", [], 0
@@ -453,7 +456,7 @@ class SegmentServer:
     def _register(self, connection: _Connection, number: int, segment: int, fds: list[int]) -> None:
         """Register a client's file as a segment."""
         failure = descriptors.shortage(keep=descriptors.CONNECTION_RESERVE)
-        if failure or not fds:  # without `fds`, the node had no descriptor left for it
+        if failure or not fds:  # `fds` is empty if the node had no descriptor left to receive the file
             self._reply(connection, number, self._no_space(failure or FULL))
             return
         size = os.fstat(fds[0]).st_size
@@ -476,7 +479,7 @@ class SegmentServer:
             for segment in segments if self.ledger.has_plenty(len(segments) * size) else segments[:1]:
                 try:
                     extent = extents[segment] = self._extents.allocate(size)
-                except OSError as error:  # only the first can need a new arena
+                except OSError as error:  # only the first slot can fail, because no other needs a new arena
                     self._reply(connection, number, self._no_space(error.strerror or FULL))
                     return
                 self._add(segment, _Segment(extent, size, connection.peer), [connection.peer])
@@ -508,7 +511,7 @@ class SegmentServer:
             self._pending[segment] = _PendingSegment(request, connection.peer)
 
     def _lease(self, connection: _Connection, number: int, extents: dict[int, Extent]) -> None:
-        """Send slots of one size and one arena."""
+        """Lease slots of one size in one arena to a client, and send it their locations."""
         for segment, extent in extents.items():
             self._leases.grant(connection.lessee, segment, extent)
         arena, offsets = extent.arena, [(segment, extent.offset) for segment, extent in extents.items()]
@@ -617,7 +620,7 @@ class SegmentServer:
         for segment in list(self._pending):
             self._cancel_pending(segment)
         self.drop(list(self._segments))
-        while self._extents.released:  # an array that outlives the node would keep its whole arena
+        while self._extents.released:  # otherwise an array that outlives the node would keep its whole arena allocated
             self._extents.free_some()
         if self._disk is not None:
             self._disk.close()

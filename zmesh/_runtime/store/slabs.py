@@ -9,8 +9,9 @@ from zmesh._runtime.host.steps import in_steps
 from zmesh._runtime.store.arenas import Slot
 
 SLAB_BYTES_MIN = 64 * 1024
-FREE_SLABS_MAX = 1024  # unused slabs that a process keeps; further ones go back to the node
-FREE_BYTES = 256 << 20  # above this many bytes in free slabs, a process releases some for each new slab
+FREE_SLABS_MAX = 1024  # unused segments that a process caches; further ones are released to the node
+# Above this many bytes of cached free segments, a process releases some whenever it creates a segment.
+FREE_BYTES = 256 << 20
 
 
 def allocate_pages(fd: int, memory: Any, start: int, size: int) -> None:
@@ -67,10 +68,10 @@ class Slab:
 
 
 class FreeSlabs:
-    """The slabs of a process that hold no object. Not thread-safe."""
+    """The segments (slabs) that a process has created and that are free for reuse. Not thread-safe."""
 
     def __init__(self) -> None:
-        self._by_size: dict[int, list[Slab]] = {}  # {size: slabs, in LRU order}
+        self._by_size: dict[int, list[Slab]] = {}  # free slabs by size, in LRU order
         self._count = 0
 
     def keep(self, slab: Slab) -> bool:
@@ -95,7 +96,8 @@ class FreeSlabs:
 
     def remove(self, slab: Slab) -> None:
         """Remove a slab from the free list."""
-        if slab in self._by_size.get(slab.size, ()):  # else an interrupt came after `take_all` or `surplus`
+        # The slab is already gone if an interrupt came just after `take_all` or `surplus`.
+        if slab in self._by_size.get(slab.size, ()):
             self._by_size[slab.size].remove(slab)
             self._count -= 1
 

@@ -29,7 +29,7 @@ FREE_SHARE = 0.05  # share of the file system that stays free. Source: Ray spill
 
 _HEADER = struct.Struct("<IB")  # number of bytes that follow; 1 if they are compressed
 _NO_MEMORY = (errno.ENOMEM, errno.ENOSPC, errno.EMFILE, errno.ENFILE)
-_PAGE_BYTES = 4096  # a hole begins and ends at a multiple of it
+_PAGE_BYTES = 4096  # holes punched in a file are aligned to this size
 
 
 @dataclass(slots=True, eq=False)
@@ -37,7 +37,7 @@ class Spilled:
     """The bytes of one segment on disk: a part of a file."""
 
     fd: int
-    start: int  # in the file
+    start: int  # offset in the file
     nbytes: int  # size of the data in the segment
     file_bytes: int
     compressed: bool
@@ -61,11 +61,11 @@ class SpillDisk:
         self.directory = directory
         self._compresses = compression == "lz4"
         self._condition = threading.Condition()
-        self._reads: deque[Callable[[], None]] = deque()  # done before writes, as tasks wait for them
+        self._reads: deque[Callable[[], None]] = deque()  # reads run before writes, because tasks wait for them
         self._writes: deque[Callable[[], None]] = deque()
-        self._files: dict[int, int] = {}  # {descriptor: segments in the file}
+        self._files: dict[int, int] = {}  # the number of segments in each file, by descriptor
         self._current_fd: int | None = None  # the file that receives the next segment
-        self._end = 0  # the offset of that segment
+        self._end = 0  # the file offset of the next segment
         self._callbacks = Mailbox()
         self._thread: threading.Thread | None = None  # started by the first job; most nodes never spill
         self._closed = False
@@ -120,7 +120,7 @@ class SpillDisk:
                     return
                 job = self._reads.popleft() if self._reads else self._writes.popleft()
             job()
-            del job  # it holds extents
+            del job  # the job would keep its shared memory allocated
 
     def _write(self, extent: Extent, nbytes: int, done: Callable[[Spilled | None, str], None]) -> None:
         spilled, error = None, ""
@@ -140,7 +140,7 @@ class SpillDisk:
             if self._current_fd is not None:
                 with contextlib.suppress(OSError):
                     os.ftruncate(self._current_fd, self._end)
-            if problem.errno == errno.EFBIG and self._end:  # it may fit in a new file
+            if problem.errno == errno.EFBIG and self._end:  # the segment may fit in a new file
                 self._current_fd, self._end = None, 0
                 self._write(extent, nbytes, done)
                 return
