@@ -1,1 +1,1 @@
-"""One lock around a core and its sockets; the thread that waits drives them. See docs/internals/session.md."""
+"""Drives a client's state machine and sockets under one lock, in any waiting thread. See docs/internals/session.md."""

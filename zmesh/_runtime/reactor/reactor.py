@@ -47,12 +47,12 @@ WATCH_S = 0.02  # when no thread has polled the sockets for this time, the backg
 WATCH_FUTURES_S = 0.0005  # replaces WATCH_S once a future exists, because no thread polls on a future's behalf
 FULL_POLL_INTERVAL_S = 0.005  # a thread that is busy with one socket polls the others, such as the node's, this often
 POLL_INTERVAL_S = 0.001  # a thread that submits tasks in a loop polls the sockets this often
-# That interval grows, up to this maximum, so that polling takes at most an eighth of the thread's time.
+# The polling interval grows, up to this maximum, so that polling takes at most an eighth of the thread's time.
 POLL_INTERVAL_MAX_S, POLL_SHARE = 0.004, 8
 
 
 class _Leader(enum.Enum):
-    """Which thread sleeps on the sockets."""
+    """Which thread, if any, is blocked polling the sockets."""
 
     NOBODY = enum.auto()
     FOREGROUND = enum.auto()
@@ -96,11 +96,12 @@ class Reactor:
     ) -> None:
         self.core = core
         self._blocking = blocking
-        self._task_waits = 0  # waits of the running task: with greenlets, one thread can have several
+        # Number of waits in progress in the running task; with greenlets, one thread can have several.
+        self._task_waits = 0
         self.sockets = sockets
         self.lock = threading.Lock()
-        self.holder = 0  # ident of the thread inside the lock
-        self.dropped: deque[Entry] = deque()  # entries that lost a reference, from finalizers
+        self.holder = 0  # ident of the thread that holds the lock
+        self.dropped: deque[Entry] = deque()  # objects for which a ref was deleted; finalizers append them
         self.unpinned: deque[Callable[[], None]] = deque()  # callbacks for deleted views, from finalizers
         self._nudged_for_drop = False  # the sleeping thread was woken, and no thread has polled since
         self.last_pump = 0.0
@@ -112,20 +113,20 @@ class Reactor:
         self._error: MeshError | None = None
         self._node_pidfd, self._describe_node_death = node_pidfd, describe_node_death
         self._leader = _NOBODY
-        self._leading: Waiter | None = None  # the foreground leader's waiter
-        self._until = inf  # when the foreground leader's sleep times out
+        self._leading: Waiter | None = None  # the waiter of the foreground thread that is polling the sockets
+        self._until = inf  # when the foreground thread's poll times out
         self._followers: deque[Waiter] = deque()
-        self._front_wake = self._back_wake = -1  # before `start`
+        self._front_wake = self._back_wake = -1  # wake-up descriptors; -1 until `start`
         self._front_poll, self._back_poll = poll_of(), poll_of()
         self._registered: list[int] = []
         self._loop_poll: Any = None  # `_front_poll` with the descriptor of an event loop; see `sleep_for_event_loop`
         self._back_gate = threading.Lock()
         self._back_gate.acquire()
         self._back_parked = False
-        self.spinning = Spinning(os.cpu_count() or 1, len(allowed_cpus()))  # used only by foreground leaders
+        self.spinning = Spinning(os.cpu_count() or 1, len(allowed_cpus()))  # the background thread never busy-polls
         self._closed = self._disowned = False
         self.on_background = on_background
-        self.handlers: dict[type[Any], Callable[[Any], None]] = {  # DirectSockets add theirs
+        self.handlers: dict[type[Any], Callable[[Any], None]] = {  # DirectSockets adds its own handlers later
             fx.Send: self._send,
             fx.SendByNode: lambda effect: sockets.send_by_node(effect.to, encode(effect.message)),
             fx.Resolved: self._resolved,
@@ -149,12 +150,12 @@ class Reactor:
                 signal.signal(signal.SIGINT, self._on_signal)
 
     def watch_closely(self) -> None:
-        """Make the background thread take over sooner. Futures need this, because no thread waits for them."""
+        """Make the background thread start polling sooner, because no other thread polls on behalf of a future."""
         self._watch_s = WATCH_FUTURES_S
 
     @property
     def has_sleeper(self) -> bool:
-        """Whether a thread sleeps on the sockets."""
+        """Whether a thread is blocked polling the sockets."""
         return self._leader != _NOBODY
 
     # Driving the core.
@@ -168,7 +169,7 @@ class Reactor:
         Raises:
             MeshError: the reactor was closed, or belongs to the process this one was forked from.
         """
-        if self._closed or self._disowned:  # before the lock: it may have been held at the fork
+        if self._closed or self._disowned:  # check before locking: in a forked child, the lock may be held forever
             self.check_usable()
         try:
             with self.lock:
@@ -183,7 +184,7 @@ class Reactor:
                 self.raise_signal()
 
     def send_out(self, now: float) -> None:
-        """Carry out effects without polling the sockets, unless another thread sleeps on them. Under the lock."""
+        """Execute effects, and read the sockets only if another thread is blocked polling them. Requires the lock."""
         if self._leader == _NOBODY and self._error is None and now - self._last_full < FULL_POLL_INTERVAL_S:
             try:
                 self._run_effects()
@@ -252,10 +253,10 @@ class Reactor:
         self.poll_interval_s = min(max(POLL_INTERVAL_S, POLL_SHARE * (self.last_pump - now)), POLL_INTERVAL_MAX_S)
 
     def deliver(self, peer: PeerID, frame: bytes) -> None:
-        """Feed the core with a frame. Under the lock."""
+        """Pass a received frame to the state machine. Requires the lock."""
         try:
             message = decode(frame)
-        except UnknownWordError:  # from a later release, which must not depend on a reply
+        except UnknownWordError:  # ignore message types from a later release, whose senders must not depend on a reply
             return
         except RemoteProtocolError as error:
             self.core.effects.append(fx.Warn(str(error)))
@@ -319,7 +320,7 @@ class Reactor:
             send_wakeup(self._back_wake, 1)
 
     def nudge_for_drop(self) -> None:
-        """Call `nudge` after appending to `dropped`, but only once for references that are freed together."""
+        """Wake the polling thread after an append to `dropped`, but only once for refs that are freed together."""
         if self._leader != _NOBODY and self.dropped and not self._nudged_for_drop:
             self._nudged_for_drop = True
             self.nudge()
@@ -389,7 +390,7 @@ class Reactor:
 
         Args:
             prepare: called first, under the lock, to register the waiter.
-            in_task: this thread runs a task, whose CPU is lent while it waits.
+            in_task: this thread runs a task, whose CPU is released to other tasks while it waits.
         """
         me = threading.get_ident()
         task_blocked = slept = has_left = False
@@ -398,7 +399,7 @@ class Reactor:
                 with self.lock:
                     self.holder = me
                     waiter.sleeping = False
-                    if self._closed:  # by another thread during this wait
+                    if self._closed:  # another thread closed the reactor during this wait
                         break
                     now = monotonic()
                     if prepare is not None:
@@ -413,7 +414,8 @@ class Reactor:
                         self._task_waits += 1
                         task_blocked = True
                     if slept or self.core.effects or self.dropped or self.unpinned:
-                        self.pump(now, everything=False, one=True)  # further frames wake this thread at once
+                        # One frame per socket is enough: any others wake this thread at once.
+                        self.pump(now, everything=False, one=True)
                     now = self._pump_until_idle(waiter, now, deadline)
                     if waiter.satisfied or self._is_signalled() or (deadline is not None and now >= deadline):
                         if task_blocked:
@@ -491,7 +493,8 @@ class Reactor:
             if waiter.condition is not None and not waiter.satisfied and waiter.condition():
                 waiter.satisfied = True
             if waiter.satisfied or not (self.core.effects or self.core.timers.soonest_s <= now or self.sockets.touched):
-                return now  # due timers count as work, because the core uses them to defer it to the next poll
+                # Due timers count as work, because the state machine uses timers to defer work to the next poll.
+                return now
             if self._error is not None or self._is_signalled() or (deadline is not None and now >= deadline):
                 return now
             self.pump(now, everything=False, some=True)
@@ -508,7 +511,7 @@ class Reactor:
             self.pump(monotonic(), everything=False)
 
     def _lead(self, waiter: Waiter) -> bool:
-        """Become the leader and return True, or become a follower, which sleeps on its gate."""
+        """Become the thread that polls the sockets and return True, or else queue up behind that thread."""
         waiter.sleeping = True
         if self._leading is None or self._leading is waiter:
             if self._leader == _BACKGROUND:
@@ -526,7 +529,7 @@ class Reactor:
         return False
 
     def _leave(self, waiter: Waiter) -> None:
-        """Stop waiting. If no thread leads now, wake the next follower, or else the background thread."""
+        """Stop waiting. If no thread polls the sockets now, wake the next waiting thread or the background thread."""
         waiter.sleeping = False
         if self._leading is waiter:
             self._leading = None
@@ -545,7 +548,7 @@ class Reactor:
                 self._back_gate.release()
 
     def _sleep(self, poll: Any, wake: int, until: float | None, loop_fd: int = -1) -> dict[int, int]:
-        """Sleep on the sockets, and return {descriptor that is readable: its events}. Outside the lock."""
+        """Block polling the sockets, and return the events by readable descriptor. Call this without the lock."""
         started_s = monotonic()
         events: Any = ()
         in_foreground = wake == self._front_wake
@@ -614,13 +617,14 @@ class Reactor:
                 continue
             ready = self._sleep(self._back_poll, self._back_wake, until)
             if self.unpinned and self._watch_s == WATCH_S and ready.keys() == {self._back_wake}:
-                sleep(FULL_POLL_INTERVAL_S)  # a list of arrays may be in mid-deletion: free them in one message
+                # A list of arrays may still be being deleted; wait, so that one message frees them all.
+                sleep(FULL_POLL_INTERVAL_S)
             with self.lock:
                 self.holder = me
                 if self._leader == _BACKGROUND:
                     self._leader = _NOBODY
                     self.pump(monotonic(), everything=False)
-                    self.last_pump = 0.0  # no other thread has polled, so this one may lead again at once
+                    self.last_pump = 0.0  # no other thread has polled, so the background thread may poll again at once
                 self.holder = 0
 
     def close(self, linger_ms: int) -> None:

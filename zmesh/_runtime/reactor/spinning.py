@@ -1,4 +1,4 @@
-"""How long a thread polls its sockets before it sleeps on them: not at all while other processes need the CPUs.
+"""Decides how long a thread busy-polls its sockets before it blocks: not at all while other processes need the CPUs.
 
 Waking an idle CPU takes longer than delivering the message, so a short busy-poll speeds up a round trip. On a busy
 machine it has the opposite effect: a polling thread uses up its time slice, waits behind the busy processes for the
@@ -15,12 +15,12 @@ from zmesh import _system
 # of a task on another host. The thread yields the CPU between polls.
 SPIN_S, SPIN_MAX_S = 0.0001, 0.0006
 SHORT_WAIT_S = 0.0006
-COUNT_INTERVAL_S = 0.02  # between counts of the runnable threads; counting is too slow to do for every round trip
+COUNT_INTERVAL_S = 0.02  # time between counts of the runnable threads; counting is too slow to do for every round trip
 IO_THREADS = 1  # ZeroMQ's I/O threads run briefly in each round trip, and do not make a machine busy
 
 
 class Spinning:
-    """Decides how long the leader polls.
+    """Decides how long a waiting thread busy-polls before it blocks.
 
     Args:
         cpus: number of CPUs of the machine.
@@ -33,7 +33,7 @@ class Spinning:
         self._enabled = usable_cpus > 1
         self._count_running = count_running
         self._spin_s = 0.0  # how long the next wait polls; 0 if the last one was not short
-        self._counted_s = -COUNT_INTERVAL_S  # when the processes were counted last
+        self._counted_s = -COUNT_INTERVAL_S  # when the runnable threads were last counted
         self._is_overloaded = False
 
     def seconds(self, now: float) -> float:

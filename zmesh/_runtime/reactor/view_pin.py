@@ -1,4 +1,4 @@
-"""Ties a pin in the core to the lifetime of a view of shared memory."""
+"""Keeps an object pinned in shared memory for as long as a view of its data exists."""
 
 from collections.abc import Callable
 

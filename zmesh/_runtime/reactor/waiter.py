@@ -1,4 +1,4 @@
-"""Waiters: threads and callbacks that wait for entries, and their registration there. Under the reactor's lock."""
+"""Threads and callbacks that wait for objects to become ready. Everything here requires the reactor's lock."""
 
 import select
 from collections import deque
@@ -14,7 +14,7 @@ _native_poll = select.poll
 
 
 class Waiter:
-    """A wait for `remaining` of some entries. `ready` collects those that resolve, in order of completion.
+    """A wait until `remaining` more objects are ready. `ready` collects their entries, in order of completion.
 
     Args:
         first_error: the first error also ends the wait.
@@ -39,10 +39,10 @@ class Waiter:
         self.satisfied = remaining <= 0
         self.idle = idle
         self.sleeping = False
-        self.gate: Any = None  # the lock on which the thread sleeps as a follower; created on demand
+        self.gate: Any = None  # the lock that this thread blocks on while another polls; created on demand
 
     def resolved(self, entry: Entry) -> None:
-        """Record that an entry of this waiter has its value or error."""
+        """Record that an awaited object now has its value or error."""
         self.ready.append(entry)
         self.remaining -= 1
         if self.remaining <= 0 or (self.first_error and entry.status in (FAILED, ERROR)):
@@ -50,7 +50,7 @@ class Waiter:
 
 
 class Callback:
-    """A wait for one entry, for which no thread sleeps.
+    """Calls a function when one object is ready, without blocking a thread.
 
     Args:
         call: called under the lock with the entry when that resolves. It must only pass the entry on.
@@ -59,7 +59,7 @@ class Callback:
     """
 
     __slots__ = ("_call", "_waits", "future")
-    satisfied = False  # so no thread is woken
+    satisfied = False  # always False, because there is no thread to wake
 
     def __init__(
         self, call: Callable[[Entry], None], waits: dict[Any, list[float]] | None = None, future: Any = None
@@ -69,14 +69,14 @@ class Callback:
             waits[self] = []
 
     def resolved(self, entry: Entry) -> None:
-        """Pass the entry on."""
+        """Call the callback with the entry of the object that is now ready."""
         if self._waits is not None:
             self._waits.pop(self, None)
         self._call(entry)
 
 
 def listen(entry: Entry, waiter: Waiter | Callback) -> None:
-    """Register a waiter on an entry."""
+    """Register a waiter to be notified when an object is ready."""
     if entry.waiter is None or entry.waiter is WAITED:
         entry.waiter = waiter
     elif isinstance(entry.waiter, list):
@@ -86,7 +86,7 @@ def listen(entry: Entry, waiter: Waiter | Callback) -> None:
 
 
 def unlisten(entry: Entry, waiter: Waiter) -> None:
-    """Remove a waiter from an entry that is still pending."""
+    """Unregister a waiter from an object that is still pending."""
     if entry.waiter is waiter:
         entry.waiter = WAITED
     elif isinstance(entry.waiter, list) and waiter in entry.waiter:
@@ -96,7 +96,7 @@ def unlisten(entry: Entry, waiter: Waiter) -> None:
 
 
 def is_awaited(entry: Entry) -> bool:
-    """Return whether a thread, a coroutine or a future of this process waits for an entry."""
+    """Return whether a thread, a coroutine or a future of this process waits for an object."""
     if entry.waiter is None or entry.waiter is WAITED:
         return False
     waiters = entry.waiter if isinstance(entry.waiter, list) else [entry.waiter]
