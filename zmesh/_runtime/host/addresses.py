@@ -1,4 +1,4 @@
-"""Resolves `--join NAME` and `--host auto`: the members' addresses, and the one at which they reach this host.
+"""Resolves `--join NAME` to the addresses of members, and `--host auto` to the address at which they reach us.
 
 For a name with both IPv4 and IPv6 addresses libzmq tries IPv6 alone (zeromq/libzmq#4313), so such names are resolved
 here. Only they make this module connect to another host, to find out which family a member listens on.
@@ -34,7 +34,7 @@ def resolve(settings: dict[str, Any]) -> dict[str, Any]:
     if ":" in host and host not in machine.WILDCARDS and settings.get("advertise"):
         name, advertised_port = machine.parse_address(settings["advertise"], port)
         ips = _numeric(name, port)
-        if _is_dual(ips):  # other members would dial its IPv4 address
+        if _is_dual(ips):  # the name has IPv4 and IPv6 addresses, and other members would connect to the IPv4 one
             settings = settings | {"advertise": machine.format_address(ips[-1], advertised_port)}
     return settings | {"host": host, "port": port, "join": seed_addresses, "alone": bool(join) and not seed_addresses}
 
@@ -52,10 +52,12 @@ def own(join: list[Address]) -> str:
         if _is_dual(ips):
             ips = [next((ip for ip in ips if not machine.why_unreachable(ip, port)), ips[0]), *ips]
         for host in ips:
-            is_self = machine.is_loopback(host) and machine.is_free(host, port)  # Debian maps its name to 127.0.1.1
+            # Debian maps the local host name to 127.0.1.1.
+            is_self = machine.is_loopback(host) and machine.is_free(host, port)
             if not is_self and (source := _source(host, port)):
                 return source
-    ssh_addresses = os.environ.get("SSH_CONNECTION", "").split()[2:3]  # inherited by jobs on other hosts, too
+    # Jobs on other hosts can inherit this environment variable, so the address may not be this host's.
+    ssh_addresses = os.environ.get("SSH_CONNECTION", "").split()[2:3]
     for host in ssh_addresses:
         if not machine.is_loopback(host) and _is_here(host):
             return host
@@ -88,7 +90,7 @@ def seeds(join: list[Address], host: str, port: int) -> list[Address]:
 
 
 def reachable(name: str, port: int) -> Address:
-    """Return an address of a name that accepts connections, or the name itself if it has only one or none does."""
+    """Return the address of a host name that accepts connections, or the name if it has one address or none accepts."""
     ips = _numeric(name, port)
     listening = (ip for ip in ips if len(ips) > 1 and not machine.why_unreachable(ip, port))
     return next(listening, name), port
@@ -101,7 +103,7 @@ def needs_ipv6(host: str) -> bool:
 
 
 def _numeric(name: str, port: int) -> list[str]:
-    """Return all addresses of a name, each once and those of IPv4 first; [] if it is unknown."""
+    """Return the distinct IP addresses of a host name, IPv4 first; [] if the name is unknown."""
     try:
         ips = [str(ip) for *_, (ip, *_rest) in socket.getaddrinfo(name, port, type=socket.SOCK_STREAM)]
     except (OSError, UnicodeError):

@@ -13,13 +13,14 @@ from zmesh import _system
 from zmesh.exceptions import ConfigError
 
 RESERVE_SHARE, RESERVE_MAX = 4, 8192  # the reserve is a quarter of the limit, but at most 8,192
-RESERVE_MIN = 256  # and at least this, or half of the limit: a flood takes 100 before the node can react
-CONNECTION_RESERVE = 32  # never used for objects; a program that connects needs three
-# A node needs three to four for each worker, of which it may have 4,096, and for each member with which it has a link.
+# The minimum reserve, capped at half of the limit; a connection flood takes 100 descriptors before the node can react.
+RESERVE_MIN = 256
+CONNECTION_RESERVE = 32  # descriptors never used for objects; a driver needs three to connect
+# A node needs three to four descriptors per worker (up to 4,096 workers) and per member that it is connected to.
 RECOMMENDED_LIMIT = _system.OPEN_FILES_MAX or 16_384
 
-REQUIRED_LIMIT = 64  # a node uses 46 when it starts
-BASELINE, PER_WORKER = 52, 4  # descriptors that a node uses with one program, and for each worker
+REQUIRED_LIMIT = 64  # a node uses 46 descriptors when it starts
+BASELINE, PER_WORKER = 52, 4  # descriptors that a node uses with one driver, and for each worker
 
 
 def limit() -> int:
@@ -62,13 +63,13 @@ def reserve(soft_limit: int = 0) -> int:
 
 
 def capacity(soft_limit: int) -> str:
-    """Return how many workers a node can run at a limit of open files, as text. It always starts the first."""
+    """Describe how many workers a node can run under an open-file limit. A node always starts at least one."""
     count = (soft_limit - reserve(soft_limit) - BASELINE) // PER_WORKER
     return f"about {count:,} workers" if count > 1 else "only one worker"
 
 
 def warning() -> str:
-    """Return a warning for the user if a node may open few files; "" if it may open enough."""
+    """Return a warning for the user if a node's open-file limit is low, or else ""."""
     soft_limit = limit()
     if soft_limit == resource.RLIM_INFINITY or soft_limit >= RECOMMENDED_LIMIT:
         return ""

@@ -1,6 +1,6 @@
 """Finds the GPUs of this host without initializing a driver, and selects those that a process may use.
 
-A driver reads its variables once per process, so they must be set before the first call to it.
+A GPU driver reads its environment variables once per process, so they must be set before the first call to it.
 
 Source: "CUDA Environment Variables" in NVIDIA's programming guide, and "GPU isolation techniques" in AMD's for ROCm.
 """
@@ -15,11 +15,11 @@ from zmesh import _system
 
 CUDA = "CUDA_VISIBLE_DEVICES"
 HIP = "HIP_VISIBLE_DEVICES"  # on AMD GPUs it takes precedence over CUDA's variable
-ROCR = "ROCR_VISIBLE_DEVICES"  # applies first: the other two index into the devices that it selects
+ROCR = "ROCR_VISIBLE_DEVICES"  # applied first: the HIP and CUDA variables index into the devices that this one selects
 VARIABLES = (CUDA, HIP, ROCR)
 NVIDIA_GPUS = _system.NVIDIA_GPUS
 AMD_NODES = _system.AMD_NODES
-AMD_DEVICE = "/dev/kfd"  # a container sees the topology even if it has no GPU
+AMD_DEVICE = "/dev/kfd"  # must be checked because a container sees the host's GPU topology even if it has no GPU
 # {PCI device ID: model}. Source: Ray's accelerator types for AMD.
 _AMD_INSTINCT = {
     0x66A1: "MI50",
@@ -38,14 +38,14 @@ _AMD_INSTINCT = {
 
 
 def parse(text: str) -> list[str]:
-    """Return the devices that a variable names. As in CUDA, the list ends at the first invalid entry, such as -1."""
+    """Parse a device list such as CUDA_VISIBLE_DEVICES. As in CUDA, it ends at the first invalid entry, such as -1."""
     names = (name.strip() for name in text.split(","))
     valid = itertools.takewhile(lambda name: name.isdecimal() or name.startswith(("GPU-", "MIG-")), names)
     return list(dict.fromkeys(valid))
 
 
 def variable() -> str | None:
-    """Return the name of the variable that selects the GPUs of this process, or None if none is set."""
+    """Return the name of the environment variable that selects the GPUs of this process, or None if none is set."""
     candidates = (CUDA,) if _entries(NVIDIA_GPUS) else (HIP, CUDA, ROCR)
     return next((name for name in candidates if name in os.environ), None)
 
@@ -62,12 +62,12 @@ def visible() -> list[str]:
 def select(devices: Sequence[str]) -> None:
     """Restrict this process, and those that it starts, to some of the devices that `visible` returned."""
     os.environ[CUDA] = ",".join(devices)
-    if HIP in os.environ or ROCR in os.environ:  # with either of them, torch ignores CUDA's variable
+    if HIP in os.environ or ROCR in os.environ:  # if either is set, torch ignores CUDA_VISIBLE_DEVICES
         os.environ[HIP] = os.environ[CUDA]
 
 
 def ray_leaves_visible(env_vars: Mapping[str, str], *, has_gpus: bool) -> bool:
-    """Return whether Ray would leave the device variables of a worker with this runtime environment as they are."""
+    """Return whether Ray would leave the GPU environment variables unchanged under this runtime environment."""
 
     def is_set(name: str) -> bool:
         return env_vars.get(name, os.environ.get(name, "")).lower() in ("1", "true")
@@ -79,7 +79,7 @@ def ray_leaves_visible(env_vars: Mapping[str, str], *, has_gpus: bool) -> bool:
 
 
 class Booking:
-    """The GPUs that are allocated to a worker. User code can change the variables, but not the allocation."""
+    """The GPUs allocated to a worker. User code can change the environment variables, but not the allocation."""
 
     def __init__(self, has_ray_semantics: Callable[[], bool] = bool) -> None:
         self._has_ray_semantics = has_ray_semantics
@@ -89,7 +89,7 @@ class Booking:
         self.devices: list[str] = []
 
     def take(self, indexes: Sequence[int]) -> None:
-        """Select the devices with these indexes among those of the node."""
+        """Select GPUs by their indexes in the node's device list."""
         self.devices = [
             self._node_devices[index] if index < len(self._node_devices) else str(index) for index in indexes
         ]
@@ -98,7 +98,7 @@ class Booking:
         self._variables = {name: os.environ.get(name) for name in VARIABLES}
 
     def restore(self, env_vars: Mapping[str, str]) -> None:
-        """Undo changes of the variables. Those of a runtime environment apply unless they select the booked GPUs."""
+        """Reset the GPU environment variables. Overrides in `env_vars` are ignored if allocated GPUs are selected."""
         overrides = {name: env_vars[name] for name in VARIABLES if name in env_vars}
         if self._is_unrestricted(env_vars):
             _assign(self._unrestricted | overrides)
@@ -109,7 +109,7 @@ class Booking:
         return self._has_ray_semantics() and ray_leaves_visible(env_vars, has_gpus=bool(self.devices))
 
     def conflict(self, env_vars: Mapping[str, str]) -> str:
-        """Return a warning if a runtime environment names other devices than the booked ones, or else ""."""
+        """Return a warning if a runtime environment names other devices than the allocated ones, or else ""."""
         for name in () if self._is_unrestricted(env_vars) else VARIABLES:
             text = env_vars.get(name)
             if text is None or text == self._variables[name]:
@@ -130,7 +130,7 @@ def _assign(variables: Mapping[str, str | None]) -> None:
 
 
 def installed() -> list[str]:
-    """Return the accelerator type of each GPU that a driver lists, or "" where it is unknown."""
+    """Return the accelerator type of each GPU that a GPU driver lists, or "" where it is unknown."""
     nvidia = [_fields(f"{path}/information", ":").get("Model", "") for path in _entries(NVIDIA_GPUS)]
     if nvidia or not os.path.exists(AMD_DEVICE):
         return [*map(accelerator_type, nvidia)]

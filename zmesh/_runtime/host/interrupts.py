@@ -1,7 +1,7 @@
 """Keeps a signal from leaking one of zmesh's locks on Python 3.14.
 
-There, a signal handler can run after `with lock:` has acquired the lock but before the block that releases it has
-begun. If the handler raises, the lock stays acquired, and the next call into zmesh hangs.
+In that version, a signal handler can run after `with lock:` has acquired the lock but before the block that releases it
+has begun. If the handler raises, the lock stays acquired, and the next call into zmesh hangs.
 """
 
 import _thread
@@ -26,7 +26,7 @@ def defer_if_entering(number: int, frame: FrameType | None) -> bool:
 
 
 def _is_entering(frame: FrameType | None) -> bool:
-    """Search the whole stack, because a signal can also interrupt the handler of an earlier one."""
+    """Return whether zmesh is entering a `with` block in any frame: a signal can also interrupt an earlier handler."""
     callee = ""
     while frame is not None:
         is_ours = str(frame.f_globals.get("__name__")).startswith("zmesh.")

@@ -25,7 +25,7 @@ DEFAULT_PORT = 27700
 PORTS = range(DEFAULT_PORT, DEFAULT_PORT + 1000, 10)  # tried in turn if no port was given
 CONNECT_TIMEOUT_S = 2.0  # a host that has not responded within this time counts as unreachable
 _OPTIONS = {"CPU": "num_cpus", "GPU": "num_gpus", "memory": "memory"}  # {resource: the option that sets it}
-_claims: "list[socket.socket]" = []  # claim on the base port that this process chose, open as long as it lives
+_claims: "list[socket.socket]" = []  # sockets that reserve this process's base port; they stay open until it exits
 WILDCARDS = ("0.0.0" + ".0", "::", "*")
 _NAME = r"[A-Za-z0-9._-]{1,255}"
 COMPRESSIONS = ("none", "lz4")
@@ -130,7 +130,7 @@ def listen_address(settings: dict[str, Any]) -> tuple[str, int]:
     host, port = settings.get("host") or "127.0.0.1", settings.get("port")
     if port is None:
         port = next((port for port in PORTS if _try_claim(host, port)), None)
-        if port is None:  # other users may hold all claims without using the ports
+        if port is None:  # other users may have reserved every candidate port without listening on it
             port = next((port for port in PORTS if is_free(host, port)), DEFAULT_PORT)
     if not isinstance(port, int) or not 1 <= port <= 65533:
         raise ConfigError(f"--port must be from 1 to 65533, as the node also uses the next two ports, not {port!r}")
@@ -279,7 +279,8 @@ def spill_settings(settings: dict[str, Any]) -> SpillSettings:
         return SpillSettings(configured, bytes_max, compression)
     cache = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
     candidates = (f"{cache}/zmesh", f"/var/tmp/zmesh-{os.getuid()}")
-    usable = [path for path in candidates if os.path.isabs(path) and _usable(path)]  # "~" stays if there is no home
+    # "~" is not expanded if the user has no home directory.
+    usable = [path for path in candidates if os.path.isabs(path) and _usable(path)]
     directory = next((path for path in usable if not _system.is_in_memory(path)), next(iter(usable), ""))
     return SpillSettings(directory, bytes_max if directory else 0, compression)
 

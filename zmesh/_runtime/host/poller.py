@@ -1,4 +1,4 @@
-"""The descriptors on which a node's loop sleeps, and the function that reads each."""
+"""The file descriptors that a node's event loop polls, each with its read callback."""
 
 import contextlib
 import select
@@ -10,12 +10,12 @@ Read = Callable[[int], None]
 
 
 class Poller:
-    """Descriptors and their readers. Loop thread only."""
+    """Polls file descriptors and calls their read callbacks. Event loop thread only."""
 
     def __init__(self) -> None:
         self._poll = _system.new_poller()  # fast with thousands of descriptors; a worker has four
         self._readers: dict[int, Read] = {}
-        self._owners: Mapping[int, object] = {}  # of the last `replace`
+        self._owners: Mapping[int, object] = {}  # the descriptors and sockets passed to the last `replace`
 
     def __contains__(self, fd: int) -> bool:
         return fd in self._readers

@@ -1,4 +1,4 @@
-"""Starts and stops nodes for programs and commands, and watches processes by pidfd."""
+"""Starts and stops nodes for drivers and CLI commands, and watches processes by pidfd."""
 
 import contextlib
 import errno
@@ -28,7 +28,8 @@ NOW_TIMEOUT_S = 5.0
 SIGTERM_INTERVAL_S = 0.2
 SILENT_S = 10.0  # how long a stopping node may give no reason for its delay before that is reported
 PROGRESS_INTERVAL_S = 1.5  # a node that other hosts do not need exits within this time
-# Settings and variables with paths. They are made absolute, as the node runs in another directory.
+# Settings and environment variables that hold paths. The paths are made absolute, as the node runs in another
+# directory.
 _PATH_SETTINGS = ("key_file", "spill_directory")
 PATH_VARIABLES = ("TMPDIR", "XDG_CACHE_HOME", "XDG_CONFIG_HOME", "XDG_RUNTIME_DIR", "XDG_STATE_HOME", "ZMESH_CACHE_DIR")
 # Garbage collection slows imports and finds almost nothing. The node enables it again once it is running.
@@ -47,7 +48,7 @@ libraries: list[str] = []  # modules to preload in workers, for the zmesh librar
 
 
 class NodeProcess:
-    """A node that this program has started. `record` is what rundir.find returns."""
+    """A node that this process has started. `record` is what rundir.find returns."""
 
     def __init__(self, record: dict[str, Any]) -> None:
         self.record = record
@@ -83,7 +84,8 @@ class WallClock:
 
 def command_of(pid: int) -> str:
     """Return the command line of a process; "" if it has exited."""
-    return redact(_system.command_of(pid, 2 * COMMAND_BYTES_MAX))[:COMMAND_BYTES_MAX]  # cutting may split a URL
+    # Redact before truncating, which could split a URL.
+    return redact(_system.command_of(pid, 2 * COMMAND_BYTES_MAX))[:COMMAND_BYTES_MAX]
 
 
 def open_pidfd(pid: int) -> int | None:
@@ -91,7 +93,8 @@ def open_pidfd(pid: int) -> int | None:
     try:
         return _system.watch_process(pid)
     except OSError as error:
-        if error.errno not in (errno.ESRCH, errno.EINVAL, errno.ENOENT):  # the last two: the pid is that of a thread
+        # EINVAL and ENOENT mean that the pid belongs to a thread.
+        if error.errno not in (errno.ESRCH, errno.EINVAL, errno.ENOENT):
             raise
         return None
 
@@ -158,23 +161,25 @@ def start_node(
     Raises:
         AlreadyRunningError: a node of this name runs.
         ConfigError: a setting is invalid.
-        NotRunningError: the node died before it was ready, or is a guest and reached no member.
+        NotRunningError: the node died before it was ready, or belongs to a remote client and reached no member.
     """
     import subprocess
 
     config = resolved(settings) | {"name": None if private else name, "driver": os.getpid() if private else 0}
-    config["libraries"] = libraries if private else []  # other programs' workers would not need them
+    # A shared node also serves jobs that do not need these libraries.
+    config["libraries"] = libraries if private else []
     path_variables = {key: absolute_path(os.environ[key]) for key in PATH_VARIABLES if os.environ.get(key)}
-    # The node runs the same zmesh as this program, whose directory may have left the import path. An editable install
-    # needs none, and the other packages of its clone, such as `tests`, would hide those of the user.
+    # The node must import the same zmesh as this process, even if its directory is no longer on sys.path. An editable
+    # install needs no path entry, and adding one would let other packages in the clone, such as `tests`, shadow the
+    # user's.
     is_editable = any("__editable___zmesh" in str(getattr(finder, "__module__", "")) for finder in sys.meta_path)
     path = import_path() + ([] if is_editable else [os.path.dirname(os.path.dirname(zmesh.__file__))])
     ready_read, ready_write = _pipe()
     try:
-        # Not -S: workers must import editable installs. Not -E: they need PYTHONHASHSEED.
-        # Linux divides CPU time between sessions first (autogroup, see sched(7)). A private node therefore stays in its
-        # program's session; otherwise replies could wait for other processes there. Its own process group protects it
-        # from Ctrl-C.
+        # Python runs without -S, because workers must import editable installs, and without -E, because they need
+        # PYTHONHASHSEED. Linux divides CPU time between sessions first (autogroup, see sched(7)). A private node
+        # therefore stays in its driver's session; otherwise replies could wait for other processes in that session. Its
+        # own process group protects it from Ctrl-C.
         process = subprocess.Popen(
             [sys.executable, "-P", "-c", _BOOT.format(path=path, ready=ready_write)],
             stdin=subprocess.PIPE,
@@ -237,7 +242,7 @@ def start_dashboard(config: dict[str, Any], log: int, descriptors: Sequence[int]
         stdout=subprocess.PIPE,
         stderr=log,
         pass_fds=descriptors,
-        process_group=0,  # Ctrl-C in a notebook or program does not end it
+        process_group=0,  # so that Ctrl-C in a notebook or script does not stop the dashboard
         cwd="/",
     )
     assert process.stdin is not None
@@ -334,14 +339,15 @@ def stop_node(
         tell: called with the node's current activity, if it does not exit immediately.
 
     Returns:
-        The leave report of the node: "moved", "lost" and "notes", if it had objects that other hosts need.
+        The shutdown report of the node: "moved", "lost" and "notes", if it had objects that other hosts need.
     """
     pidfd = open_pidfd(record["pid"])
     if pidfd is None:
         return {}
     leave_report = rundir.open_leave_report(record["path"])
     try:
-        # After opening the pidfd, so that the check is about the process of the pidfd, not a later one with its pid.
+        # Check after opening the pidfd, to be sure that the pidfd refers to the node and not to a process that reused
+        # its pid.
         current = rundir.running(record["path"])
         if current is None or (current["pid"], current["node"]) != (record["pid"], record["node"]):
             return {}
@@ -382,7 +388,7 @@ def _request_exit(pidfd: int, timeout_s: float, now: bool, report_progress: Call
     """Send SIGTERM, and return whether the node exited in time. A second SIGTERM stops it waiting for other hosts."""
     deadline = monotonic() + timeout_s
     kill(pidfd, signal.SIGTERM)
-    kill(pidfd, signal.SIGCONT)  # it may be suspended
+    kill(pidfd, signal.SIGCONT)  # the node may be suspended
     while not wait_exit(
         pidfd, min(SIGTERM_INTERVAL_S if now else PROGRESS_INTERVAL_S, max(0.0, deadline - monotonic()))
     ):

@@ -8,7 +8,7 @@ The node holds the lock (flock) for as long as it lives. If the lock is free, th
 cleans up. Other processes also take the lock briefly, to probe or clean up, so a starting node retries for a while. A
 node is alive only if its lock is held and the process in its record exists with the recorded start time.
 
-A node exits when its directory, lock or record is missing: programs and workers could not find it, and a second node of
+A node exits when its directory, lock or record is missing: drivers and workers could not find it, and a second node of
 the same name would start. systemd-logind removes $XDG_RUNTIME_DIR when a user logs out for the last time.
 
 The directory itself is locked too. systemd-tmpfiles deletes files in /tmp that were not used for ten days, but skips
@@ -153,7 +153,7 @@ class RunDir:
         return cls(path, (fd, directory))
 
     def socket_of(self, peer: PeerID) -> str:
-        """Return the socket path of a process of this host. That of the node ends with zeros."""
+        """Return the socket path of a process of this host. The node's own path ends with zeros."""
         return os.path.join(self.path, peer[NODE_ID_BYTES:].hex())
 
     def remove_socket(self, peer: PeerID) -> None:
@@ -170,7 +170,7 @@ class RunDir:
         return os.path.join(self.path, "log")
 
     def stacks_path(self) -> str:
-        """Return the path of the file into which its processes write their stacks (_runtime/host/stacks.py)."""
+        """Return the path of the file into which the node's processes write their stacks (_runtime/host/stacks.py)."""
         return os.path.join(self.path, "stacks")
 
     def log_tail(self) -> str:
@@ -185,7 +185,7 @@ class RunDir:
         return "\n    ".join(heading + lines)
 
     def write_record(self, record: dict[str, Any]) -> None:
-        """Atomically write the record by which programs find the node."""
+        """Atomically write the record by which drivers find the node."""
         path = os.path.join(self.path, "node.json")
         with open(path + ".new", "w") as file:
             start_ticks = _system.start_ticks(record["pid"])
@@ -206,7 +206,7 @@ class RunDir:
             os.pwrite(self._leave_report, json.dumps(report).encode(), 0)
 
     def is_discoverable(self) -> bool:
-        """Return whether programs can still find this node. Only for the node itself."""
+        """Return whether drivers can still find this node. Only the node itself may call this."""
         return self._is_ours() and os.path.exists(os.path.join(self.path, "node.json"))
 
     def _is_ours(self) -> bool:
@@ -256,7 +256,8 @@ def _take_lock(path: str, wait_s: float) -> int | None:
             time.sleep(_LOCK_RETRY_S)
         except FileNotFoundError:
             pass
-        os.close(fd)  # open it again, as its owner may have deleted the file, and then the lock would mean nothing
+        # Reopen the file on each attempt: its owner may have deleted it, and a lock on a deleted file means nothing.
+        os.close(fd)
 
 
 def _is_held(path: str) -> bool:
@@ -276,7 +277,7 @@ def _is_held(path: str) -> bool:
 
 def _delete_node_files(path: str) -> None:
     """Delete a node's sockets, record, logs, and files of Serve and transient jobs. Other files are kept."""
-    for name in ("serve", TRANSIENT_JOBS):  # for the first, see zmesh/serve/_server/listener.py
+    for name in ("serve", TRANSIENT_JOBS):  # zmesh/serve/_server/listener.py describes the "serve" directory
         if os.path.isdir(directory := os.path.join(path, name)):
             import shutil
 
@@ -378,7 +379,7 @@ def was_killed(name: str, node: str) -> bool:
 
 
 def open_leave_report(path: str) -> int | None:
-    """Open the leave report of the node with this run directory. Return its descriptor; None if it does not exist."""
+    """Open the shutdown report of the node with this run directory. Return its descriptor, or None if it is missing."""
     try:
         return os.open(os.path.join(path, "leave_report"), os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
     except OSError:
@@ -392,7 +393,7 @@ def set_leave_timeout(path: str, seconds: float) -> None:
 
 
 def read_leave_report(fd: int) -> dict[str, Any]:
-    """Return the leave report of a node that has ended, and close the descriptor; {} if the node was killed."""
+    """Return the shutdown report of a node that has exited, or {} if it was killed. Closes the descriptor."""
     try:
         with open(fd) as file:
             report: dict[str, Any] = json.load(file)
@@ -402,8 +403,8 @@ def read_leave_report(fd: int) -> dict[str, Any]:
 
 
 def current_activity(fd: int | None) -> str:
-    """Return the current activity of a stopping node, from its leave report. The descriptor stays open."""
-    with contextlib.suppress(ValueError):  # it is being written
+    """Return the current activity of a stopping node, from its shutdown report. The descriptor stays open."""
+    with contextlib.suppress(ValueError):  # the node is still writing the report
         report = json.loads(os.pread(fd, 1 << 16, 0)) if fd is not None else {}
         if "doing" in report:
             return str(report["doing"])

@@ -17,7 +17,7 @@ _OPTIONS = ("-o", "BatchMode=yes", "-o", "ConnectTimeout=15")
 # A shell's startup files may print, so the script's output is enclosed in two markers.
 _MARK = "--zmesh-script--"
 _BEGIN = f"printf %s {_MARK}; printf %s {_MARK} >&2; trap 'printf %s {_MARK}; printf %s {_MARK} >&2' EXIT\n"
-# Try this host's path first: on a cluster with a shared home directory, the same environment exists there.
+# Try the local path of `zmesh` first: with a shared home directory, the remote host has the same Python environment.
 _FIND = """zmesh={here}; [ -x "$zmesh" ] || zmesh=$(command -v zmesh) || {{
 echo 'zmesh was not found: install it there, so that `ssh HOST zmesh` finds it' >&2; exit 127; }}
 """

@@ -13,8 +13,8 @@ import time
 from zmesh import _system
 from zmesh._runtime.host.rundir import RunDir
 
-DUMP_TIMEOUT_S = 0.5  # for a process to write its stacks
-QUIET_S = 0.02  # if nothing more was written for this time, they are complete
+DUMP_TIMEOUT_S = 0.5  # how long a process may take to write its stacks
+QUIET_S = 0.02  # a stack dump counts as complete once nothing has been written for this long
 
 
 def listen(run_dir: RunDir) -> None:
@@ -23,7 +23,7 @@ def listen(run_dir: RunDir) -> None:
     faulthandler.register(_system.STACK_SIGNAL, file, all_threads=True, chain=False)
     # The C stack that Python 3.14 adds would push the Python stack out of the error, which has the last 4 KiB.
     options = {"c_stack": False} if sys.version_info >= (3, 14) else {}
-    faulthandler.enable(2, all_threads=False, **options)  # each fork has a stderr of its own there
+    faulthandler.enable(2, all_threads=False, **options)  # in each forked process, descriptor 2 is its own stderr
 
 
 def processes_of(node: int) -> list[tuple[int, str]]:
@@ -39,7 +39,7 @@ def processes_of(node: int) -> list[tuple[int, str]]:
 
 
 def _descendants(pid: int) -> list[int]:
-    """Return all descendants of a process, because workers may be children of a branch of the forkserver."""
+    """Return all descendants of a process, because workers may be children of a per-job fork of the fork server."""
     return [descendant for child in _system.children_of(pid) for descendant in (child, *_descendants(child))]
 
 

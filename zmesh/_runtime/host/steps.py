@@ -8,10 +8,11 @@ from collections.abc import Callable
 
 from zmesh import _system
 
-# A signal makes the kernel undo and restart an allocation. With the timer of a profiler a large one would never end.
+# A signal makes the kernel undo and restart an allocation, so a large allocation would never finish under a profiler's
+# timer signal.
 STEP_BYTES = 4 << 20
 THREAD_BYTES = 16 << 20  # the least work that is worth a thread
-THREADS_MAX = 4  # more gain nothing on one memory controller
+THREADS_MAX = 4  # more threads are no faster on a single memory controller
 
 
 def in_steps(work: Callable[[int, int], object], size: int) -> None:
@@ -39,7 +40,7 @@ def in_steps(work: Callable[[int, int], object], size: int) -> None:
 
     helpers = [threading.Lock() for _ in range(min(THREADS_MAX, len(_system.allowed_cpus()), size // THREAD_BYTES) - 1)]
     try:
-        with contextlib.suppress(RuntimeError):  # no more threads
+        with contextlib.suppress(RuntimeError):  # the system cannot start more threads
             for lock in helpers:
                 _thread.start_new_thread(run, (lock,))
         run(threading.Lock())

@@ -3,8 +3,9 @@
     12.345678 program 71 < 0a1b2c3d  Done(results=[...], timings=[], kept=[])
     12.345702 program 71   > Resolved(entries=[...])
 
-A program, its private node and their workers write to stderr of the program. A node of `zmesh up` and its workers write
-to the log of that node. Without the variable this module has no overhead, as it changes no lists or methods.
+A driver, its private node and their workers write to the driver's stderr. A node of `zmesh up` and its workers write
+to the log of that node. Without the environment variable this module has no overhead, as it changes no lists or
+methods.
 """
 
 import contextlib
@@ -27,7 +28,7 @@ def _stderr_of(pid: int) -> int:
     """Open stderr of a process for appending, as several processes write there."""
     try:
         return _system.open_stderr_of(pid)
-    except OSError:  # a socket, or closed
+    except OSError:  # stderr is a socket, or is closed
         return 2
 
 
@@ -35,10 +36,10 @@ _file = _stderr_of(os.getpid()) if _enabled else 2
 
 
 def write_to_program(pid: int) -> None:
-    """Let this node and its forks write to stderr of its program.
+    """Send the trace output of this node and its forks to the driver's stderr.
 
     Args:
-        pid: process ID of the program; 0 for a node of `zmesh up`, whose stderr is its log.
+        pid: process ID of the driver; 0 for a node of `zmesh up`, whose stderr is its log.
     """
     global _file
     if _enabled:
@@ -46,7 +47,7 @@ def write_to_program(pid: int) -> None:
 
 
 def effects(role: str) -> list[Any]:
-    """Return the list for the effects of a core."""
+    """Return a list for a state machine's effects. If tracing is enabled, it logs each effect that is added."""
     return _Effects(role) if _enabled else []
 
 
