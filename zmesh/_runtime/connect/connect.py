@@ -1,6 +1,6 @@
 """What `zmesh.init()` does: find the running node of this user or start a private one, and connect to it.
 
-The modules of a session take as long to import as a node takes to start, so they are imported while the node starts.
+The client's modules take as long to import as a node takes to start, so they are imported while the node starts.
 """
 
 import gc
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from zmesh._runtime.session.session import Session
 
 SCHEMES = ("zmesh://", "ray://")
-GIVE_UP_S = 60.0  # a guest exits if it reaches no member for this long
+GIVE_UP_S = 60.0  # a remote client's node exits if it reaches no mesh member for this long
 
 
 def parse_remote_address(name: str | None) -> tuple[str, int] | None:
@@ -45,7 +45,7 @@ def connect(
     """Find or start a node and connect to it; see zmesh.init for the names.
 
     Args:
-        settings: for a private node, see _runtime/host/machine.py; "preload" is for the workers of this program only.
+        settings: for a private node, see _runtime/host/machine.py; "preload" is for the workers of this job only.
         parent_node: in a forked child, the run directory of its parent's node, which is used if that still runs.
 
     Raises:
@@ -95,7 +95,7 @@ def observe(name: str, *, any_release: bool = False) -> "Session":
 
     Args:
         name: the name of a node on this host, or the address of a remote member. If no named node is running,
-            "default" means the private node of the only running program.
+            "default" means the private node of the only running driver.
         any_release: accept a node of another protocol. Only its status can be requested then.
 
     Raises:
@@ -129,7 +129,7 @@ def observe(name: str, *, any_release: bool = False) -> "Session":
 
 
 def _start_guest(address: tuple[str, int], settings: dict[str, Any], key_file: str | None) -> processes.NodeProcess:
-    """Start a guest: a private node without resources that joins a mesh through the member at this address.
+    """Start a remote client's node: a private node without resources that joins the mesh at this address.
 
     Raises:
         NotRunningError: no member responds there.

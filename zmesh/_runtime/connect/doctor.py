@@ -1,4 +1,4 @@
-"""The checks of `zmesh doctor` on this host: what a node that was started from this process would find."""
+"""The checks of `zmesh doctor`, which find the problems that a node started from this process would have."""
 
 import importlib.metadata
 import os
@@ -20,8 +20,8 @@ from zmesh.exceptions import ConfigError
 
 OK, WARNING, PROBLEM = "ok", "warning", "problem"
 LINUX_MIN = "5.4"
-LOW_BYTES = 1 << 30  # of memory, or of disk space for spilling
-_FOR_DEVELOPERS = ("test", "test-s3", "libraries", "perf", "docs", "dev")  # extras
+LOW_BYTES = 1 << 30  # less memory, or less disk space for spilling, is reported as low
+_FOR_DEVELOPERS = ("test", "test-s3", "libraries", "perf", "docs", "dev")  # package extras that users do not need
 
 
 @dataclass(slots=True, frozen=True)
@@ -35,7 +35,7 @@ class Check:
 
 
 def check_host(node: str, key_file: str | None) -> list[Check]:
-    """Check this host, and the log of its node with this name if that runs."""
+    """Check this host and, if a node with this name is running, that node's log."""
     record = None if rundir.is_address(node) else rundir.find(node)
     checks = [_versions(), *_packages(), _cpus(), _memory(), _open_files(record), *_file_size(record)]
     checks += [_gpus(), _spilling()]
@@ -57,7 +57,7 @@ def _gib(nbytes: float) -> str:
 
 
 def _split(error: ConfigError) -> tuple[str, str]:
-    """Return the cause and the advice of an error, which a colon separates."""
+    """Split an error message at a colon into its cause and its advice."""
     cause, _, advice = str(error).rpartition(": ")
     return (cause, advice) if cause else (advice, "")
 
@@ -122,7 +122,7 @@ def _memory() -> Check:
 
 
 def _open_files(record: dict[str, Any] | None) -> Check:
-    """Check the limit of the node that runs, or else the limit that a new one would get."""
+    """Check the open-file limit of the running node, or else the limit that a new node would get."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     whose = ""
     if record is not None and (node_limit := _system.soft_limit_of(record["pid"], resource.RLIMIT_NOFILE)) is not None:

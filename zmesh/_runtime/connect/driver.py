@@ -30,7 +30,8 @@ from zmesh.exceptions import MeshError, NotRunningError
 
 HELLO_TIMEOUT_S = 10.0
 STOP_TIMEOUT_S = 5.0  # a private node that has not exited by then is killed
-GUEST_STOP_TIMEOUT_S = 35.0  # the same for a guest, which first copies objects that other programs need to other hosts
+# The stop timeout for a remote client's node, which first copies objects that other jobs need to other hosts.
+GUEST_STOP_TIMEOUT_S = 35.0
 NODE_DIED_MESSAGE = (
     "the node of this program died, and its workers with it. Unfinished tasks are lost: call zmesh.init() and submit "
     "them again"
@@ -40,20 +41,20 @@ _log = Log("zmesh.connect")
 
 
 def _metrics() -> list[list[Any]]:
-    """Return this program's user-defined metrics, for monitoring queries."""
+    """Return this driver's user-defined metrics, for monitoring queries."""
     from zmesh._runtime.monitoring import series
 
     return series.rows()
 
 
 def _take_counts() -> list[list[Any]]:
-    """Return the final counts of this program's metrics, which its node keeps after it exits."""
+    """Return the final counts of this driver's metrics, which the node keeps after the driver exits."""
     series = sys.modules.get("zmesh._runtime.monitoring.series")
     return [] if series is None else series.take_counts()
 
 
 class DriverSession(Session):
-    """The session of a program that called `init`, or of a command that observes a node.
+    """The session of a driver that called `init`, or of a command that observes a node.
 
     Args:
         record: the record of the node, see _runtime/host/rundir.py.
@@ -76,7 +77,7 @@ class DriverSession(Session):
         me = local_peer(node_id, os.urandom(TOKEN_BYTES))
         self._kind = kind
         self._protocol = rundir.protocol_of(record)
-        relay: str = record.get("relay", "")  # for a guest: ID of the member that it dialled first
+        relay: str = record.get("relay", "")  # for a remote client: ID of the first member it connected to
         self._observed_node = relay if kind == "observer" else ""
         self._node = node
         self._keyring: str | None = record.get("keyring")  # path, if the node is part of a mesh
@@ -103,7 +104,7 @@ class DriverSession(Session):
         super().__init__(
             core,
             Reactor(core, sockets, handlers, self._pidfd, lambda: NODE_DIED_MESSAGE + run_dir.log_tail()),
-            # The store connects later: `greet` notices sooner that a node does not respond.
+            # Connect to the object store lazily, because `greet` detects an unresponsive node sooner.
             Store(run_dir.segments_socket(), me, lazy=True),
             me,
             {
@@ -120,7 +121,7 @@ class DriverSession(Session):
         )
 
     def _dial_node(self, effect: fx.DialNode) -> None:
-        """Create the sockets for direct links when the first is offered. They handle DialNode from then on."""
+        """Create the sockets for direct links to remote nodes. They handle this DialNode effect and all later ones."""
         if self._keyring is not None:
             from zmesh._runtime.network.direct_sockets import DirectSockets
 
@@ -133,7 +134,7 @@ class DriverSession(Session):
         """Send Hello to the node, and wait up to HELLO_TIMEOUT_S for its Welcome.
 
         Args:
-            preload: modules that the workers of this program import when they start.
+            preload: modules that the workers of this job import when they start.
 
         Raises:
             NotRunningError: the node does not respond.
@@ -163,7 +164,7 @@ class DriverSession(Session):
         return super().status(timeout, node or self._observed_node, brief=brief)
 
     def shutdown(self) -> None:
-        """Stop the program's actors and workers, print their output, disconnect, and stop a private node."""
+        """Stop the job's actors and workers, print their output, disconnect, and stop a private node."""
         try:
             end_work(self)
         finally:

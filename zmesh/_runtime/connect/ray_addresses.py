@@ -19,7 +19,7 @@ NodeRecord = dict[str, Any]
 
 
 def resolve(address: str | None) -> str | None:
-    """Return what `connect` takes for an address. As in Ray, a program uses the cluster's node on its own host.
+    """Translate a Ray address into an argument for `connect`. As in Ray, a driver uses the node on its own host.
 
     Raises:
         NotRunningError: No node responds on the host of a URL, or "auto" is ambiguous.
@@ -72,9 +72,9 @@ def _named_nodes() -> list[NodeRecord]:
 
 
 def _node_of_program() -> str:
-    """Return the private node of a running program, preferably one in this process's session, or else "auto"."""
+    """Return the private node of a running driver, preferably one in this process's session, or else "auto"."""
     private = [node for node in _running() if node["private"] and not node.get("relay")]
-    with contextlib.suppress(OSError):  # one of them has just exited
+    with contextlib.suppress(OSError):  # one of these nodes has just exited
         private = [node for node in private if os.getsid(node["pid"]) == os.getsid(0)] or private
     names = [str(node["name"]) for node in private]
     if len(names) > 1:

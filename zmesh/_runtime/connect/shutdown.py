@@ -1,4 +1,4 @@
-"""Shuts a program down: its actors finish their calls, and its workers run `atexit` handlers and flush files."""
+"""Shuts a job down: its actors finish their calls, and its workers run `atexit` handlers and flush files."""
 
 import contextlib
 from collections import Counter
@@ -16,8 +16,9 @@ from zmesh._wire.messages import PENDING, EndJob
 from zmesh.exceptions import MeshError
 
 ACTORS_END_S = 5.0  # the timeout for actors to finish their calls, and again for them to exit
-CTRL_C_TIMEOUT_S = 0.5  # for calls after Ctrl-C; they are then interrupted, and have ACTORS_END_S to clean up
-REPLY_TIMEOUT_S = 1.0  # for the node to confirm that all workers have exited
+# How long actor calls may continue after Ctrl-C; they are then interrupted, and have ACTORS_END_S to clean up.
+CTRL_C_TIMEOUT_S = 0.5
+REPLY_TIMEOUT_S = 1.0  # how long to wait for the node to confirm that all workers have exited
 
 _log = Log("zmesh.session")
 
@@ -25,13 +26,13 @@ T = TypeVar("T", bound=Entry)
 
 
 def end_work(session: Session) -> None:
-    """Stop the actors, tasks and workers of a program, and print their output.
+    """Stop the actors, tasks and workers of a job, and print their output.
 
     Waits ACTORS_END_S for actor calls, the same for actors to exit, and END_S for workers. Stragglers are killed.
     """
     try:
         if session.core.welcome is not None and session.core.specs.next_index:
-            with contextlib.suppress(MeshError):  # the node has died, and everything with it
+            with contextlib.suppress(MeshError):  # the node has died, so there is nothing left to stop
                 session.end_calls()
                 _end_actors(session)
                 _drop_tasks(session)
@@ -63,7 +64,7 @@ def _end_actors(session: Session) -> None:
 
 
 def _wait_until(session: Session, deadline: float, begin: Callable[[], Sequence[T]]) -> list[T]:
-    """Call `begin` under the lock, wait for the entries that it returns, and return those still pending."""
+    """Call `begin` under the lock, wait for the objects that it returns, and return those still pending."""
     with session.reactor.turn():
         pending = list(begin())
 
@@ -72,7 +73,7 @@ def _wait_until(session: Session, deadline: float, begin: Callable[[], Sequence[
             pending.pop()
         return not pending or session.lost  # the node has died, and all workers with it
 
-    # A waiter on the entries would also be woken when an actor is ready for calls.
+    # Wait on a condition, because waiting on the objects directly would also end when an actor becomes ready for calls.
     session.wait_for(Waiter(1, condition=is_done), deadline)
     return [entry for entry in pending if entry.status == PENDING]
 
