@@ -2,9 +2,10 @@
 
 from zmesh._wire.rows import ActorReport, Row
 
-facts: dict[str, list[str]] = {}  # {topic: each fact as JSON}; a list is replaced, never modified
+# Published status records as JSON strings, by topic; each list is replaced, never modified.
+facts: dict[str, list[str]] = {}
 
 
 def rows() -> list[Row]:
-    """Return a row for each published fact."""
+    """Return a monitoring row for each published status record."""
     return [ActorReport(topic, fact) for topic, published in facts.items() for fact in published]

@@ -14,7 +14,9 @@ from zmesh._wire.messages import INLINE
 from zmesh._wire.messages.monitoring import Query, QueryReply
 from zmesh._wire.rows import Row, unpack_rows
 
-SUBTREE_LIMIT_MIN = 1000  # a larger limit is divided among the subtrees, but each may return this many rows
+# A query's row limit is divided among the subtrees of nodes only if it exceeds this; each subtree may return at least
+# this many rows.
+SUBTREE_LIMIT_MIN = 1000
 SLACK_S = 0.5  # added to the nodes' own timeout, for the time in transit
 
 

@@ -16,7 +16,7 @@ from zmesh._runtime.host import processes
 from zmesh._runtime.host.poller import Poller
 from zmesh.exceptions import ConfigError
 
-RESTART_DELAY_S = 1.0  # after the first death; doubled each time
+RESTART_DELAY_S = 1.0  # the delay before the first restart; it doubles after each crash
 RESTART_DELAY_MAX_S = 60.0
 
 
@@ -59,7 +59,7 @@ class DashboardProcess:
         try:
             process = processes.start_dashboard(self._settings, 2, [self._listener.fileno()])
             assert process.stdout is not None
-            process.stdout.close()  # the node does not wait for it to start; errors go to the log
+            process.stdout.close()  # the node does not wait for the dashboard to start; errors go to the log
             pidfd = _system.watch_process(process.pid)
         except OSError as error:  # the system is out of processes, memory or descriptors
             if process is not None:

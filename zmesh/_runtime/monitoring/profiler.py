@@ -70,7 +70,7 @@ def _stack(frame: FrameType | None) -> str:
         code: Any = frame.f_code
         line = f"{code.co_qualname}\t{code.co_filename}\t{code.co_firstlineno}"
         if frame.f_back is None and code.co_filename == "<string>":
-            break  # the command that started the process
+            break  # the remaining frames belong to the command that started the process
         if not code.co_filename.startswith(_PACKAGE_DIR):
             if zmesh_entry:
                 lines.append(zmesh_entry)

@@ -62,7 +62,8 @@ _HEAD_BYTES = 256
 _WRITTEN, _COUNTED, _CHANGES, _NAMES, _TEXTS = range(5)  # indexes of 8-byte cells in the header
 _JOB, _ACTOR, _HISTOGRAM = 48, 64, 96  # byte offsets of a PeerID, the creation task's owner and seq, and 13 cells
 _COUNTER = struct.Struct("=QQQQdd")  # runs, failed, cancelled, died, seconds, longest
-_FAILURE = struct.Struct("=QddQ16sHH")  # as in Failure, but with the function's index and the length of the text
+# The fields of Failure, with the function stored as an index and the text as its length.
+_FAILURE = struct.Struct("=QddQ16sHH")
 _COUNTERS_AT = _HEAD_BYTES
 _NAMES_AT = 8192
 _RUNS_AT = _NAMES_AT + NAMES_MAX * NAME_BYTES
@@ -70,7 +71,7 @@ _FAILURES_AT = _RUNS_AT + RUNS_MAX * RUN_BYTES
 _TEXTS_AT = _FAILURES_AT + FAILURES_MAX * FAILURE_BYTES
 _SERIES_AT = _TEXTS_AT + TEXTS_BYTES
 RECORDER_BYTES = -(-(_SERIES_AT + TABLE_BYTES) // mmap.PAGESIZE) * mmap.PAGESIZE  # mappings are page-aligned
-_SERIES_READ = 16  # series per read
+_SERIES_READ = 16  # metric series fetched by one read
 _LENGTH = struct.Struct("=I")
 _FIRST_READ_RUNS = 128  # usually enough for all runs since the previous query
 _READ_TRIES = 100
@@ -86,7 +87,7 @@ class Recorders:
         self._fd = _system.memory_file("zmesh-recorders") if fd is None else fd
         weakref.finalize(self, os.close, self._fd)
         self._bytes = 0
-        self._regions: dict[int, mmap.mmap] = {}  # {slot: region that this process has mapped for writing}
+        self._regions: dict[int, mmap.mmap] = {}  # the regions that this process has mapped for writing, by worker slot
 
     def fileno(self) -> int:
         """Return the descriptor of the file."""
@@ -98,14 +99,14 @@ class Recorders:
         if end > self._bytes:
             os.ftruncate(self._fd, end)
             self._bytes = end
-        else:  # clear it even if it has no runs: a worker may have recorded metrics and died in its first task
+        else:  # clear the region even if it has no runs: a worker may have recorded metrics and died in its first task
             with mmap.mmap(self._fd, RECORDER_BYTES, offset=start) as region:
                 if not _system.free_pages(region):
                     region[:] = bytes(RECORDER_BYTES)
 
     def writer(self, slot: int) -> "Recorder":
         """Return the recorder of this slot. Called in the worker."""
-        if slot not in self._regions:  # in local mode, an earlier worker in this process may have mapped it
+        if slot not in self._regions:  # in local mode, an earlier worker in this process may have mapped the region
             self._regions[slot] = mmap.mmap(self._fd, RECORDER_BYTES, offset=slot * RECORDER_BYTES)
         return Recorder(self._regions[slot])
 
@@ -123,7 +124,8 @@ class Recorder:
         view = memoryview(memory)
         self._numbers, self._times = view.cast("Q"), view.cast("d")
         self._functions: dict[str, int] = {}
-        self._failures: dict[tuple[int, str, str], int] = {}  # {(function, class, line): index}, oldest first
+        # Indexes of failure entries, by (function, exception class, line), oldest first.
+        self._failures: dict[tuple[int, str, str], int] = {}
         self.record = self._create_record_function()
 
     @property
@@ -132,7 +134,7 @@ class Recorder:
         return memoryview(self._memory)[_SERIES_AT : _SERIES_AT + TABLE_BYTES]
 
     def set_job(self, job: PeerID) -> None:
-        """Record the job that this worker set_job to."""
+        """Record the job that this worker belongs to."""
         self._memory[_JOB : _JOB + len(job)] = job
 
     def became_actor(self, creation: Running) -> None:
@@ -148,8 +150,8 @@ class Recorder:
         """
         memory, numbers, times = self._memory, self._numbers, self._times
         functions, pack = self._functions, RUN.pack_into
-        merging: Any = None  # the spec of the newest entry, while more runs can be merged into it
-        previous: Any = None  # the spec of the newest entry, and of the `streak` entries before it
+        merging: Any = None  # the task spec of the newest ring entry, while more runs can be merged into that entry
+        previous: Any = None  # the task spec of the newest entry, and of the `streak` entries before it
         merge_until = busy = 0.0
         count = written = cell = function = streak = 0
 
@@ -165,7 +167,7 @@ class Recorder:
                 times[cell + 1] = busy  # Run.busy_s
                 numbers[cell + 2] = count  # Run.calls; the upper half is Run.error_position, which stays 0
                 return
-            if status == LOST:  # it did not start
+            if status == LOST:  # the task never started
                 return
             if merging is not None:
                 add(function, FINISHED, count, busy, written)
@@ -242,7 +244,7 @@ class Recorder:
         count, first = 0, now
         if number is not None:
             count, first, *_ = _FAILURE.unpack_from(self._memory, _FAILURES_AT + number * FAILURE_BYTES)
-            del self._failures[key]  # it becomes the newest
+            del self._failures[key]  # reinserting the key makes it the newest
         elif len(self._failures) < FAILURES_MAX:
             number = len(self._failures)
         else:
@@ -265,7 +267,7 @@ class Failure:
     count: int
     first_s: float
     last_s: float
-    seq: int  # `seq`, `owner` and `text` describe the latest one
+    seq: int  # `seq`, `owner` and `text` describe the latest failure
     owner: PeerID
     function: str
     text: str
