@@ -16,7 +16,7 @@ OUTPUT_BYTES_MAX = 2000  # only the end of the output is reported, since it usua
 @dataclass(slots=True)
 class _Command:
     process: processes.Child
-    output: int  # the descriptor of the in-memory file that receives its output
+    output: int  # the descriptor of the in-memory file that receives the command's output
     timer: int
     then: Callable[[int, str], None]
     timed_out: bool = False
@@ -39,7 +39,8 @@ class Commands:
         output = -1
         process: processes.Child | None = None
         try:
-            output = _system.memory_file("zmesh-command")  # its background processes would keep a pipe open
+            # A file rather than a pipe, which the command's background processes would keep open.
+            output = _system.memory_file("zmesh-command")
             process = processes.start_command(text, output)
             pidfd = _system.watch_process(process.pid)
         except OSError as error:  # the system is out of processes, memory or descriptors

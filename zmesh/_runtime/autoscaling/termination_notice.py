@@ -9,7 +9,7 @@ from zmesh._core.timers import Timers
 from zmesh._runtime.autoscaling.commands import Commands
 
 POLL_INTERVAL_S = 5.0
-COMMAND_TIMEOUT_S = 5.0  # a timeout does not count as a notice
+COMMAND_TIMEOUT_S = 5.0  # a command that times out does not count as a termination notice
 _CANNOT_RUN = (126, 127)  # the exit codes of a shell for "not executable" and "not found"
 
 
@@ -30,7 +30,7 @@ class TerminationNotice:
         self._commands = commands
         self._timers = timers
         self._leave = leave
-        self._logged: set[int] = set()  # exit codes
+        self._logged: set[int] = set()  # exit codes that have already been logged
 
     def poll(self, now: float) -> None:
         """Run the command now, and then every POLL_INTERVAL_S until it reports a notice."""
