@@ -1,4 +1,4 @@
-"""The log for the output of a node's detached actors, whose program may have exited."""
+"""The log for the output of a node's detached actors, whose driver may have exited."""
 
 import contextlib
 import os

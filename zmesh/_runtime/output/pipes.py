@@ -1,4 +1,4 @@
-"""The node's ends of its workers' output pipes. Each is read only as fast as the program prints its contents.
+"""The node's ends of its workers' output pipes. Each is read only as fast as the driver prints its contents.
 
 A pipe that is not read fills up, and then the worker waits. Loop thread only.
 """
@@ -16,26 +16,28 @@ from zmesh._core.timers import Timers
 from zmesh._runtime.host.poller import Poller
 from zmesh._wire.ids import PeerID
 
-# The capacity of a pipe. One read empties it, so a marker is never split, or read later than the text before it.
+# The capacity of a pipe. One read empties it, so a worker's in-band marker (see worker_streams.py) is never split, or
+# read later than the text before it.
 PIPE_BYTES = 16 * os.sysconf("SC_PAGESIZE")
-STALLED_AFTER_S = 1.0  # a program that takes longer to print one message has stopped printing
+STALLED_AFTER_S = 1.0  # a driver that takes longer to print one message counts as stalled
 BATCH_DELAY_S = 0.005  # the pause after a small read, so that many lines are sent in one message
 
 
 @dataclass(slots=True)
 class _Stream:
-    """One pipe."""
+    """The stdout or stderr pipe of one worker."""
 
     worker: PeerID
     number: int  # 1: stdout, 2: stderr
     fd: int
     log: LogStream = field(default_factory=LogStream)
-    is_acknowledged: bool = True  # the program has printed all text that was sent
+    is_acknowledged: bool = True  # the driver has printed all text that was sent
     sent_s: float = 0.0  # when text was last sent
     watched: bool = False
-    at_eof: bool = False  # all writers have closed it
+    at_eof: bool = False  # all writers have closed the pipe
     last_bytes: int = 0  # size of the last read
-    flushes: list["_Flush"] = field(default_factory=list)  # those that wait for the acknowledgement
+    # Flushes that wait for the driver to acknowledge the text already sent.
+    flushes: list["_Flush"] = field(default_factory=list)
 
 
 @dataclass(slots=True)
@@ -51,7 +53,7 @@ class Outputs:
         poller: the descriptors on which the node's loop sleeps.
         timers: the timers of the node.
         function: returns the name of the function that a worker runs or ran last.
-        send: sends lines to the program; returns whether a ReadOutput for them will follow.
+        send: sends lines to the driver; returns whether a ReadOutput for them will follow.
         effects: the effects of the node.
     """
 
@@ -93,7 +95,7 @@ class Outputs:
         try:
             data = os.read(stream.fd, PIPE_BYTES)
         except BlockingIOError:
-            return  # a flush has read it since
+            return  # a flush has emptied the pipe since it was polled
         if not data:
             stream.at_eof = True
             self._stop_reading(stream)
@@ -106,7 +108,7 @@ class Outputs:
             self._stop_reading(stream)
 
     def is_blocked(self, worker: PeerID) -> bool:
-        """Return whether a pipe is full because the program has stopped printing. Its pages may be only half used."""
+        """Return whether a pipe is full because the driver has stopped printing. Its pages may be only half used."""
         return any(
             not stream.is_acknowledged
             and monotonic() - stream.sent_s >= STALLED_AFTER_S
@@ -115,7 +117,7 @@ class Outputs:
         )
 
     def resume_reading(self, effect: fx.ReadOutput) -> None:
-        """Resume reading a pipe, because the program has printed the text that was sent, or has exited."""
+        """Resume reading a pipe, because the driver has printed the text that was sent, or has exited."""
         for stream in self._streams.get(effect.worker, ()):
             if effect.stream not in (stream.number, 0) or stream.is_acknowledged:
                 continue
@@ -137,7 +139,7 @@ class Outputs:
             self._start_reading(stream)
 
     def flush(self, effect: fx.FlushOutput) -> None:
-        """Send these workers' output so far, then the reply. A stream first waits for its acknowledgement."""
+        """Send these workers' pending output, then the reply. Each stream waits until earlier text is acknowledged."""
         flush = _Flush(0, effect.then)
         for worker in effect.workers:
             for stream in self._streams.get(worker, ()):
@@ -173,5 +175,5 @@ class Outputs:
             self._stop_reading(stream)
             stream.at_eof = True
             os.close(stream.fd)
-            tail = stream.log.tail()  # stderr comes last
+            tail = stream.log.tail()  # stderr is the last stream, so its tail is the one returned
         return tail

@@ -36,7 +36,7 @@ class Printer:
         self.begun = False  # the last line of a stream is unfinished
         self._change = threading.Condition()
         self._pending = 0
-        self.printed = 0  # number of printed effects
+        self.printed = 0  # number of output messages printed
         self._thread: threading.Thread | None = None
         self._is_closed = False
         notebook.watch()
@@ -56,7 +56,7 @@ class Printer:
             return self._change.wait_for(lambda: not self._pending, None if until is None else until - monotonic())
 
     def end_line(self, until: float | None = None) -> None:
-        """Terminate a task's partial line, because the program may print next. Waits like `wait`."""
+        """Terminate a task's partial line, because the driver may print next. Waits like `wait`."""
         if self.begun:
             for stream in (1, 2):
                 self.put(fx.Show(stream, [], b"", b""))
@@ -75,7 +75,7 @@ class Printer:
     def _run(self) -> None:
         while (effect := self._queue.get()) is not None and not self._is_closed:
             stream = sys.stdout if effect.stream == 1 else sys.stderr
-            # The program may have closed its stdout, or the reader of it may have ended. Then the text is dropped.
+            # The text is dropped if the driver has closed its stdout, or the process that reads it has exited.
             with contextlib.suppress(OSError, ValueError):
                 self._show(stream, effect)
             self.begun = any(screen.last for screen in self._screens.values())
@@ -87,7 +87,7 @@ class Printer:
                 self._shown(effect)
 
     def _show(self, stream: TextIO | None, effect: fx.Show) -> None:
-        """Print an effect; one without texts ends an unfinished line."""
+        """Print one output message. A message without text ends an unfinished line."""
         if stream is None:
             return
         screen = self._screen(stream, effect)
@@ -100,7 +100,7 @@ class Printer:
             text = f"\x1b[K{text}"  # erase a progress line after the cursor. Source: ECMA-48, "erase in line"
         tqdm = _tqdm_with_bars() if isinstance(screen, Terminal) else None
         if text and tqdm is not None:
-            with tqdm.external_write_mode(stream):  # clears its bars and redraws them below the text
+            with tqdm.external_write_mode(stream):  # tqdm clears its bars and redraws them below the text
                 self._print(stream, text + screen.end())
         else:
             self._print(stream, text)
@@ -109,7 +109,8 @@ class Printer:
         """Return the Screen that tracks the last line of a stream's destination."""
         destination: Any = effect.stream
         columns = None
-        with contextlib.suppress(AttributeError, OSError, ValueError):  # a notebook, or a test that captures
+        # Streams in notebooks, or captured by tests, may have no descriptor.
+        with contextlib.suppress(AttributeError, OSError, ValueError):
             info = os.fstat(stream.fileno())
             destination = info.st_dev, info.st_ino  # stdout and stderr may be the same file
             columns = os.get_terminal_size(stream.fileno()).columns
@@ -121,7 +122,7 @@ class Printer:
     def _print(self, stream: TextIO, text: str) -> None:
         """Print text without blocking in `write`, which would hold the stream's lock and keep Python from exiting."""
         context = notebook.cell().context
-        # IPython in a terminal has a TextIOWrapper.
+        # A TextIOWrapper means that IPython is running in a terminal, not in a notebook.
         if context is not None and not isinstance(stream, io.TextIOWrapper):
             # Some versions of ipykernel print the output of a thread under the cell that started the thread, unless its
             # context names another cell. Only one thread at a time can be in a context, so this one gets a copy.
@@ -132,7 +133,7 @@ class Printer:
         try:
             poll = select.poll()
             poll.register(stream.fileno(), select.POLLOUT)
-        except (AttributeError, OSError, ValueError):  # a test that captures
+        except (AttributeError, OSError, ValueError):  # the stream has no descriptor, as when a test captures it
             _write(stream, text)
             return
         size = 1 if text.isascii() else _CHARACTER_BYTES_MAX
@@ -149,7 +150,7 @@ class Printer:
 
 
 def _tqdm_with_bars() -> Any:
-    """Return the tqdm class if the program is displaying progress bars, or else None."""
+    """Return the tqdm class if the driver is displaying progress bars, or else None."""
     tqdm = getattr(sys.modules.get("tqdm"), "tqdm", None)
     return tqdm if getattr(tqdm, "_instances", ()) else None
 

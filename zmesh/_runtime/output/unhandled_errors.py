@@ -1,4 +1,4 @@
-"""Prints the errors that no `get` has read: the first of each function and class in full, then how many followed."""
+"""Prints task errors that no `get` has read: the first per function and exception class, then a count of the rest."""
 
 from collections import Counter
 from collections.abc import Callable
@@ -11,7 +11,7 @@ from zmesh._wire.messages import FAILED
 
 
 class UnhandledErrorReport:
-    """The report of one session. Any thread.
+    """Reports the unhandled task errors of one session. Any thread may call it.
 
     Args:
         log: Prints or logs a message.
@@ -19,7 +19,8 @@ class UnhandledErrorReport:
 
     def __init__(self, log: Callable[[str], None]) -> None:
         self._log = log
-        self._repeats: Counter[tuple[str, str]] = Counter()  # {(function, class of the error): number after the first}
+        # How often each (function, exception class) has recurred after its first report.
+        self._repeats: Counter[tuple[str, str]] = Counter()
 
     def note(self, effect: UnhandledError) -> None:
         """Report a failed task whose last ref was deleted without a `get`."""

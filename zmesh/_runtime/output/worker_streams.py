@@ -1,8 +1,8 @@
 """stdout and stderr of a worker: pipes to its node, into which tasks print whole lines.
 
-The node reads the name of the running function from the black box. If a pipe is not empty when another function starts,
-the worker writes a marker into it. All output is thus labelled with its function, even that of C libraries and
-subprocesses. A partial line is written when it is flushed, followed by a marker.
+The node reads the name of the running function from the worker's shared-memory status record. If a pipe is not empty
+when another function starts, the worker writes a marker into it. All output is thus labelled with its function, even
+that of C libraries and subprocesses. A partial line is written when it is flushed, followed by a marker.
 """
 
 import contextlib
@@ -31,7 +31,8 @@ _c_stdout = ctypes.c_void_p.in_dll(_libc, _system.C_STDOUT)
 
 def _buffer_by_line() -> None:
     """Make C's stdout and `sys.__stdout__` write each line at once. Both buffer whole blocks when they are a pipe."""
-    if isinstance(sys.__stdout__, io.TextIOWrapper) and not sys.__stdout__.write_through:  # else PYTHONUNBUFFERED
+    # `write_through` means that PYTHONUNBUFFERED is set, so the stream is already unbuffered.
+    if isinstance(sys.__stdout__, io.TextIOWrapper) and not sys.__stdout__.write_through:
         sys.__stdout__.reconfigure(line_buffering=True)
         _setvbuf(_c_stdout, None, _IOLBF, 0)
 
@@ -66,7 +67,7 @@ class _Lines(io.RawIOBase):
         return len(data)
 
     def flush(self) -> None:
-        """Write the unfinished line of this thread, and let the program print it."""
+        """Write the unfinished line of this thread, and let the driver print it."""
         text = self._output.unfinished.pop((self._fd, get_ident()), None)
         if text:
             self._output.write(self._fd, text)
@@ -86,7 +87,7 @@ class WorkerOutput:
         self._stdout: io.TextIOWrapper | None = None
         self._stderr: io.TextIOWrapper | None = None
         self._function = ""  # the function that runs or ran last
-        self.unfinished: dict[tuple[int, int], bytes] = {}  # {(descriptor, thread): its unfinished line}
+        self.unfinished: dict[tuple[int, int], bytes] = {}  # unfinished lines, by (descriptor, thread)
 
     def open(self) -> None:
         """Replace sys.stdout and sys.stderr of this process."""
@@ -97,7 +98,7 @@ class WorkerOutput:
 
     def restore(self) -> None:
         """Undo a task's changes to sys.stdout and sys.stderr, which would hide the output of later tasks."""
-        if not self._pipes:  # not opened: in local mode tasks have the streams of the program
+        if not self._pipes:  # in local mode `open` is not called, and tasks use the driver's streams
             return
         if sys.stdout is not self._stdout or self._stdout.closed:
             if self._stdout is None or self._stdout.closed:
@@ -124,7 +125,7 @@ class WorkerOutput:
         thread = thread or get_ident()
         for fd in [fd for fd, writer in list(self.unfinished) if writer == thread]:
             text = self.unfinished.pop((fd, thread))
-            with contextlib.suppress(OSError):  # it was closed
+            with contextlib.suppress(OSError):  # the descriptor was closed
                 self.write(fd, text)
 
     def mark_flushed(self, fd: int) -> None:
@@ -132,7 +133,7 @@ class WorkerOutput:
         os.write(self._pipes[fd - 1], mark(self._function, self._function))
 
     def switch(self, function: str) -> None:
-        """Record that another function starts. Call this before updating the label in the black box."""
+        """Record that another function starts. Call this before updating the worker's shared-memory status record."""
         for pipe in self._pipes:
             if self._function and _system.unread_bytes(pipe):
                 os.write(pipe, mark(self._function, function))
@@ -141,7 +142,7 @@ class WorkerOutput:
     def linger(self) -> None:
         """Wait until the node has read the output of this process, which is about to end.
 
-        Otherwise many short-lived workers would leave more and more output to a program that prints slowly.
+        Otherwise many short-lived workers would leave more and more output to a driver that prints slowly.
         """
         for _, thread in list(self.unfinished):
             self.finish_lines(thread)
