@@ -1,6 +1,6 @@
 """Keeps counters monotonic between scrapes. Prometheus treats a decrease as a restart and shows a false peak.
 
-The values that nodes report can decrease: nodes merge rare functions into "others", the counters of a program
+The values that nodes report can decrease: nodes merge rare functions into "others", the counters of a driver
 disappear when it is killed, and a node that is restarted begins at zero. Nodes are identified by their label here.
 """
 
@@ -17,9 +17,11 @@ class Counters:
 
     def __init__(self) -> None:
         self._labelled: set[str] = set()
-        self._ids: dict[str, str] = {}  # {node: its ID}
-        self._earlier: dict[str, dict[str, dict[str, float]]] = {}  # as `_functions`, from before its last restart
-        self._functions: dict[str, dict[str, dict[str, float]]] = {}  # {node: {counter: {label: last value}}}
+        self._ids: dict[str, str] = {}  # node IDs, by node label
+        # Like `_functions`, but with the values from before each node's last restart.
+        self._earlier: dict[str, dict[str, dict[str, float]]] = {}
+        # The last counter values, by node, counter and function label.
+        self._functions: dict[str, dict[str, dict[str, float]]] = {}
         self._series: dict[str, dict[Any, tuple[Mapping[str, float], dict[str, float]]]] = {}  # see `of_series`
 
     def keep_only(self, nodes: Collection[str]) -> None:
@@ -45,7 +47,7 @@ class Counters:
                 self._labelled.add(name)
 
     def of_functions(self, node: str, counter: str, counts: Mapping[str, float]) -> dict[str, float]:
-        """Return {label: value} for the {function: count} that a node reports."""
+        """Convert the per-function counts that a node reports to counter values, by function label."""
         last = self._functions.setdefault(node, {}).setdefault(counter, {})
         for name in filter(self._labelled.__contains__, counts):
             last[name] = max(last.get(name, 0), counts[name])
@@ -64,7 +66,8 @@ class Counters:
             series: The values that the node reported.
             is_complete: Whether all processes responded. If not, missing counts keep their last values.
         """
-        previous = self._series.get(node, {})  # {series: (what the node reported, what was returned)}
+        # For each series: the values that the node last reported, and the values returned for them.
+        previous = self._series.get(node, {})
         current = dict(previous)
         if is_complete:
             current = (
@@ -73,7 +76,8 @@ class Counters:
         for key, parts in series.items():
             reported, returned = previous.get(key, ({}, {}))
             growth = {part: parts.get(part, 0.0) - reported.get(part, 0.0) for part in {**returned, **parts}}
-            if any(change < 0 for part, change in growth.items() if part != "sum"):  # observations may be negative
+            # Ignore "sum", which can decrease because observations may be negative.
+            if any(change < 0 for part, change in growth.items() if part != "sum"):
                 if not is_complete:
                     continue
                 growth = {part: max(0.0, change) for part, change in growth.items()}

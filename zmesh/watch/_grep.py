@@ -11,7 +11,7 @@ import sys
 
 from zmesh.exceptions import ConfigError
 
-CPU_LIMIT_S = 2.0  # per call
+CPU_LIMIT_S = 2.0  # CPU time limit for one search
 _OPERATORS = frozenset("*+?{(")  # without repetition and groups, a pattern cannot backtrack far
 _CHILD = """
 import json, re, signal, sys

@@ -1,8 +1,8 @@
 """Short IDs, which tables show and users can type. JSON output always has full IDs.
 
-A task ID has 48 hexadecimal digits: 16 for its node, 16 random ones for its program, and 16 for its sequence number.
+A task ID has 48 hexadecimal digits: 16 for its node, 16 random ones for its job, and 16 for its sequence number.
 The short form is the first 6 random digits and the sequence number: `5bc2ef-147a`. An actor has the short ID of its
-creation task, and a program's short ID is `5bc2ef`.
+creation task, and a job's short ID is `5bc2ef`.
 """
 
 import re
@@ -16,19 +16,19 @@ _SHORT = re.compile(r"([0-9a-f]{6})(?:-([0-9a-f]{1,16}))?", re.IGNORECASE)
 
 
 def short(text: str) -> str:
-    """Return the short ID of a task, an actor or a program."""
+    """Return the short ID of a task, an actor or a job."""
     return f"{text[_PROGRAM_DIGITS]}-{int(text[32:48], 16):x}" if len(text) > 32 else text[_PROGRAM_DIGITS]
 
 
 def expand_id(text: str, programs: Callable[[], Iterable[str]]) -> str:
-    """Expand the short ID of a task or a program. Any other string is returned unchanged.
+    """Expand the short ID of a task or a job. Any other string is returned unchanged.
 
     Args:
         text: The ID.
-        programs: Returns the IDs of all known programs. Called only for a short ID.
+        programs: Returns the IDs of all known jobs. Called only for a short ID.
 
     Raises:
-        ConfigError: The short ID matches no program, or several.
+        ConfigError: The short ID matches no job, or several.
     """
     match = _SHORT.fullmatch(text)
     if not match:

@@ -7,7 +7,7 @@ from zmesh.watch.schema import OperatorRow, SearchRow, ServedRow
 
 
 def search_rows(rows: Sequence[Row]) -> list[SearchRow]:
-    """Return the `zmesh.tune` searches, based on the metrics that their programs report."""
+    """Return the `zmesh.tune` searches, based on the metrics that their drivers report."""
     searches: dict[str, SearchRow] = {}
     for row in of_type(MetricSample, rows):
         if row.name in ("zmesh_search_trials", "zmesh_search_best"):
@@ -68,7 +68,7 @@ def served_rows(rows: Sequence[Row]) -> list[ServedRow]:
 
 
 def operator_rows(rows: Sequence[Row]) -> list[OperatorRow]:
-    """Return the operators of datasets, based on the metrics that their programs report."""
+    """Return the operators of datasets, based on the metrics that their drivers report."""
     operators: dict[str, OperatorRow] = {}
     for row in of_type(MetricSample, rows):
         if row.name == "zmesh_data_tasks":

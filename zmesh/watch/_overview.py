@@ -28,7 +28,8 @@ SPENT_S = 60.0  # window of the CPU time breakdown
 LANES_S = 30.0
 RATE_S = 5.0  # window of the task rate
 LANES_MAX, RUNS_MAX = 64, 20_000
-STARVED_MIN_S = 0.5  # core-seconds: workers take a moment to start
+# Less idle time than this, in core-seconds, is not reported as starvation, because workers take a moment to start.
+STARVED_MIN_S = 0.5
 BEHIND = "run other calls of it"  # marks a wait reason in which only other calls of the same function are ahead
 WAITS_MAX, FAILURES_MAX, FUNCTIONS_MAX = 50, 20, 50
 
@@ -56,7 +57,7 @@ def failure_rows(rows: Iterable[Row], names: Mapping[str, str]) -> list[FailureR
 
 
 def _longest_running(rows: Sequence[Row]) -> dict[str, tuple[float, int]]:
-    """Return {function: (start time of its longest-running task, pid of the worker)}."""
+    """Return the start time and worker pid of each function's longest-running task."""
     longest: dict[str, tuple[float, int]] = {}
     for row in of_type(WorkerRuns, rows):
         run = run_at(row.data, -1)  # only a worker's last run can be in progress
@@ -223,9 +224,9 @@ def spent(rows: Sequence[Row], waits: list[Wait], cpus: float, now: float) -> di
 
 
 def lanes(rows: Iterable[Row], names: Mapping[str, str], since: float, now: float) -> dict[str, Any]:
-    """Return one lane of runs per worker. If there are too many, workers with failures are preferred."""
+    """Return one timeline lane of runs per worker. If there are too many, workers with failures are preferred."""
     functions: dict[str, int] = {}
-    workers: dict[tuple[str, int], list[list[Any]]] = {}  # {(node, pid): runs in the format of `Now.lanes`}
+    workers: dict[tuple[str, int], list[list[Any]]] = {}  # runs in the format of `Now.lanes`, by (node, pid)
     failures: Counter[tuple[str, int]] = Counter()
     for row in of_type(WorkerRuns, rows):
         worker = row.process.node.hex(), row.process.pid

@@ -75,7 +75,7 @@ def actor_rows(rows: Sequence[Row], names: Mapping[str, str]) -> list[ActorRow]:
 
 
 def job_rows(rows: Sequence[Row], names: Mapping[str, str]) -> list[JobRow]:
-    """Return the connected programs and the jobs, newest first."""
+    """Return the connected drivers and the submitted jobs, newest first."""
     listed: list[JobRow] = []
     jobs: dict[str, dict[str, Any]] = {}  # the most up-to-date record of each job among all hosts
     for report in of_type(ActorReport, rows):

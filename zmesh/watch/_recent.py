@@ -10,7 +10,7 @@ _KEY_BYTES = 32  # owner, sequence number and start time, which identify a run
 @dataclass(slots=True)
 class _CachedWorker:
     header: WorkerRuns  # its `data` is not used
-    runs: dict[bytes, bytes]  # {the first _KEY_BYTES of a run: the run}
+    runs: dict[bytes, bytes]  # encoded runs, keyed by their first _KEY_BYTES
 
 
 class RecentRuns:
@@ -24,14 +24,15 @@ class RecentRuns:
         """Add the rows of a query for runs after `self.since`, and return all cached runs after `since`."""
         for cached in self._workers.values():
             for key in [key for key, run in cached.runs.items() if run[OUTCOME_OFFSET] == RUNS]:
-                del cached.runs[key]  # if it is still running, the new rows contain it again
+                del cached.runs[key]  # if the task is still running, the new rows contain it again
         for row in rows:
             cached = self._workers.setdefault(row.process, _CachedWorker(row, {}))
             cached.header.clock = row.clock
             cached.header.functions = cached.header.functions | row.functions
             for offset in range(0, len(row.data), RUN_BYTES):
                 run = row.data[offset : offset + RUN_BYTES]
-                cached.runs.pop(run[:_KEY_BYTES], None)  # a merged run that has grown moves to the end
+                # An entry that merges several short runs moves to the end when it grows.
+                cached.runs.pop(run[:_KEY_BYTES], None)
                 cached.runs[run[:_KEY_BYTES]] = run
         self.since = now
         recent = []

@@ -48,7 +48,7 @@ def task_rows(rows: Sequence[Row], names: Mapping[str, str]) -> list[TaskRow]:
         if known is None:
             tasks.append(task)
             by_attempt[task["task_id"], task["attempt"]] = task
-        else:  # the worker has reported it too, so add what only the owner knows
+        else:  # the worker has reported the task too, so add what only the owner knows
             known["submitted_s"], known["made_at"] = task["submitted_s"], task["made_at"]
             known["parent_id"], known["actor_id"] = task["parent_id"], known["actor_id"] or task["actor_id"]
     tasks += [
@@ -60,7 +60,8 @@ def task_rows(rows: Sequence[Row], names: Mapping[str, str]) -> list[TaskRow]:
             task["submitted_s"] = submitted.get((owner, seq)) or None
         started = task["started_s"]
         if task["submitted_s"] is not None and started is not None:
-            task["submitted_s"] = min(task["submitted_s"], started)  # known to within 50 ms
+            # The submission time is accurate only to 50 ms, so it could fall after the start.
+            task["submitted_s"] = min(task["submitted_s"], started)
         task["made_at"] = task["made_at"] or call_sites.get((owner, task["function"]), "")
     tasks.sort(
         key=lambda task: (_RANKS[task["state"]], -(task["ended_s"] or task["started_s"] or task["submitted_s"] or 0))

@@ -28,7 +28,7 @@ def chrome_trace(tasks: Iterable[TaskRow], names: Mapping[str, str], *, now: flo
         }
         for host, number in hosts.items()
     ]
-    ends: dict[tuple[int, int], list[int]] = {}  # {worker: the end of the last slice in each of its rows}
+    ends: dict[tuple[int, int], list[int]] = {}  # for each worker, the end time of the last slice in each of its rows
     for task in runs:
         start = round((task["started_s"] or 0.0) * 1e6)
         end = max(start, round((task["ended_s"] or now) * 1e6))

@@ -285,13 +285,14 @@ def _warn_once(text: str) -> None:
 
 def _labels(kind: str, name: str, tags: dict[str, str], node: str) -> dict[str, str]:
     """Return the tags of a user's series together with its node, without losing any."""
-    if name.startswith("zmesh_"):  # the libraries' series have the node's ID in this tag, which the name replaces
+    if name.startswith("zmesh_"):  # zmesh's own libraries put the node ID in this tag; replace it with the node name
         return tags | {"node": node}
 
     def unused(label: str, prefix: str) -> str:
         return unused(prefix + label, prefix) if label in tags else label
 
-    reserved = [key for key in tags if key.startswith("__") or (key == "le" and kind == "histogram")]  # by Prometheus
+    # Prometheus reserves these label names.
+    reserved = [key for key in tags if key.startswith("__") or (key == "le" and kind == "histogram")]
     labels = {unused(key, "exported_") if key in reserved else key: value for key, value in tags.items()}
     return labels | {unused("node", "zmesh_"): node}
 

@@ -7,7 +7,7 @@ The command line, the dashboard and `zmesh.util.state` all use these dicts, so t
 from typing import Any, Literal, NotRequired, Protocol, TypedDict
 
 State = Literal["WAITING", "QUEUED", "RUNNING", "FINISHED", "FAILED", "CANCELLED"]
-FINISHED, FAILED, CANCELLED, DIED = 0, 1, 2, 3  # outcomes of a run, in lanes
+FINISHED, FAILED, CANCELLED, DIED = 0, 1, 2, 3  # outcomes of a run, as listed in `Now.lanes`
 
 
 class TaskRow(TypedDict):
@@ -20,10 +20,10 @@ class TaskRow(TypedDict):
     state: State
     node: str  # ID of the node on which it ran or is running; "" while it is waiting
     node_name: str
-    pid: int  # of the worker; 0 while it waits
+    pid: int  # PID of the worker; 0 while the task is waiting
     job: str  # the PeerID of its driver
     actor_id: str
-    parent_id: str  # the task that submitted it, "" for the program itself
+    parent_id: str  # the task that submitted this task; "" if the driver did
     submitted_s: float | None  # None if it is no longer known
     started_s: float | None
     ended_s: float | None
@@ -98,11 +98,11 @@ class HostRow(TypedDict):
     state: str
     address: str
     labels: dict[str, str]
-    link: str  # the state of the connection to it
+    link: str  # the state of the connection to this member
     since_s: float | None  # when its node started
     idle_s: float | None  # how long it has been idle; None while it is busy
     last_words: str  # why a member did not report
-    problem: str  # why it gets less work than its resources allow
+    problem: str  # why the host gets less work than its resources allow
     cpus: float
     cpus_busy: float  # reserved CPUs
     memory: int
@@ -111,7 +111,7 @@ class HostRow(TypedDict):
     store_used: int
     spilled: int  # bytes of objects on disk
     history: dict[str, Any]  # {"step_s": 1.0, "cpu": [0..1], "memory": [0..1], "store": [0..1], "net": [bytes/s]}
-    deaths: dict[str, int]  # {exit, signal, oom or timeout: the number of workers that died during a task}
+    deaths: dict[str, int]  # numbers of workers that died during a task, by reason: exit, signal, oom or timeout
     workers: list[WorkerRow]
 
 
@@ -129,7 +129,7 @@ class LogLine(TypedDict):
 
 
 class JobRow(TypedDict):
-    """One program that uses the mesh, or one job."""
+    """One driver that is connected to the mesh, or one submitted job."""
 
     id: str
     name: str
@@ -143,7 +143,7 @@ class JobRow(TypedDict):
     ended_s: float | None
     exit_code: int | None
     why: str
-    tail: str  # the end of a job's output; "" for a program
+    tail: str  # the end of a submitted job's output; "" for a connected driver
 
 
 class PoolRow(TypedDict):
@@ -152,13 +152,13 @@ class PoolRow(TypedDict):
     name: str
     min: int
     max: int
-    states: dict[str, int]  # {ordered, up, leaving or stopping: how many hosts}
+    states: dict[str, int]  # numbers of hosts, by state: ordered, up, leaving or stopping
     said: str  # the last output of a failed command
     why: str  # what currently prevents the mesh from starting or stopping hosts
 
 
 class SearchRow(TypedDict):
-    """One `zmesh.tune` search of a connected program."""
+    """One `zmesh.tune` search of a connected driver."""
 
     name: str
     ended: int  # trials that finished successfully
@@ -178,12 +178,12 @@ class ServedRow(TypedDict):
     replicas: int
     hosts: int  # the number of hosts with replicas
     answered: int  # requests handled since the deployment started
-    failed: int  # those that resulted in a server error
+    failed: int  # requests that resulted in a server error
     times: list[tuple[float, int]]  # latency histogram: (upper bound in seconds, requests in that bucket)
 
 
 class OperatorRow(TypedDict):
-    """One dataset operator of a connected program."""
+    """One dataset operator of a connected driver."""
 
     name: str
     done: int  # finished tasks
@@ -196,7 +196,7 @@ class Part(TypedDict):
 
     kind: Literal["function", "copy", "starved", "idle"]
     seconds: float
-    name: NotRequired[str]  # of the function
+    name: NotRequired[str]  # the function's name
     why: NotRequired[str]  # the reason, for "starved"
 
 
@@ -205,11 +205,11 @@ class Wait(TypedDict):
 
     count: int
     function: str
-    what: str  # e.g. "slot 1"
-    why: str  # a sentence
+    what: str  # what the tasks are waiting for, e.g. "slot 1"
+    why: str  # the reason for the wait, as a sentence
     holder: str  # the function that holds the resource; "" if unknown
     since_s: float | None
-    task_id: str  # one of them
+    task_id: str  # the ID of one of the waiting tasks
 
 
 class FunctionRow(TypedDict):
@@ -219,10 +219,10 @@ class FunctionRow(TypedDict):
     done: int  # successful runs
     running: int
     queued: int
-    waiting: int  # for arguments
+    waiting: int  # tasks that are waiting for their arguments
     failed: int
     cancelled: int
-    died: int  # their workers died
+    died: int  # runs whose worker died
     mean_s: float
     longest_s: float
     total_s: float
@@ -241,14 +241,14 @@ class Now(TypedDict):
     tasks: dict[str, float]  # {"per_s", "done", "failed", "running", "queued", "waiting"}
     rest_s: float | None
     queued_work_s: float
-    spent: dict[str, Any]  # {"span_s": 60.0, "core_s": 480.0, "parts": [Part]}: they add up to core_s
+    spent: dict[str, Any]  # {"span_s": 60.0, "core_s": 480.0, "parts": [Part]}: the parts add up to core_s
     # {"from_s", "to_s", "functions": [name], "more": workers left out, "rows": [{"node", "node_name", "pid",
     #   "runs": [[started_s, ended_s or None, index in functions, outcome, count, task_id]]}]}; one row per worker
     lanes: dict[str, Any]
     waits: list[Wait]
     failures: list[FailureRow]  # up to 20, newest first
     functions: list[FunctionRow]  # up to 50, by total run time, longest first
-    silent: list[str]  # messages about members or programs that did not respond
+    silent: list[str]  # messages about members or drivers that did not respond
 
 
 class Family(TypedDict):
@@ -267,7 +267,7 @@ class Source(Protocol):
     """
 
     def now(self, cursor: str = "") -> Now:
-        """Return the overview. Given the previous result's cursor, the lanes contain only newer runs."""
+        """Return the overview. Given the previous result's cursor, the worker timelines contain only newer runs."""
 
     def tasks(
         self, *, state: str = "", function: str = "", job: str = "", node: str = "", limit: int = 100, cursor: str = ""
@@ -308,7 +308,7 @@ class Source(Protocol):
     def jobs(self) -> dict[str, Any]:
         """Return {"rows": [JobRow], "pools": [PoolRow], "searches": [SearchRow], "served": [ServedRow]}.
 
-        Programs and jobs are listed newest first.
+        Drivers and submitted jobs are listed newest first.
         """
 
     def timeline(self, *, last_s: float = 60.0) -> dict[str, Any]:

@@ -59,8 +59,10 @@ from zmesh.watch.schema import Family, NextRow, Now, TaskRow
 
 MEMBERS_TTL_S = 1.0  # how long the member list is cached
 SUBMISSIONS_MAX = 1000  # tasks whose submission time is requested from their owners
-OVERLAP_S = 0.5  # a run may be recorded while a query is in progress
-LATE_S = 0.2  # on a busy host, output is read this late; including the next task's lines is better than losing some
+OVERLAP_S = 0.5  # consecutive queries overlap by this much, because a run may be recorded during a query
+# A busy host may read a task's output this long after the task has ended; including the next task's lines is better
+# than losing some.
+LATE_S = 0.2
 ROWS_MAX = 100_000  # rows searched for a filter that nodes cannot apply themselves
 TRACE_MAX = 200_000  # runs in a trace
 ACTOR_ID_SUFFIX = bytes((0, 0, 0, 1))  # an actor's ID is its creation task's ID followed by this
@@ -90,7 +92,7 @@ class Watch:
         self._lock, self._overview_lock = threading.Lock(), threading.Lock()
         self._recent = RecentRuns()
         self._counters = Counters()
-        self._scraping: dict[str, threading.Lock] = {}  # {node: held while its metrics are read}
+        self._scraping: dict[str, threading.Lock] = {}  # per-node locks, held while that node's metrics are read
         self._members: list[dict[str, Any]] = []
         self._members_s = -MEMBERS_TTL_S
 
@@ -107,7 +109,7 @@ class Watch:
     # Members.
 
     def members(self) -> list[dict[str, Any]]:
-        """Return one dict per member, as in `zmesh.status()`. A private node is its own only member.
+        """Return one dict per member, as in `zmesh.status()`. A private node lists only itself.
 
         Members that share a name are named by their address instead.
         """
@@ -171,7 +173,7 @@ class Watch:
     # Queries. zmesh/watch/schema.py defines their results.
 
     def now(self, cursor: str = "") -> Now:
-        """Return the overview. Given the previous result's cursor, the lanes contain only newer runs."""
+        """Return the overview. Given the previous result's cursor, the worker timelines contain only newer runs."""
         cursor_s = _parse_cursor(cursor)
         what = _kinds(FunctionStats, FailureGroup, WorkerRuns, PendingGroup, HostInfo, DebugSession)
         with self._overview_lock:  # serialized, because each run is fetched only once
@@ -198,7 +200,7 @@ class Watch:
         Args:
             state: Only tasks in this state, which is case-insensitive. "" selects all.
             function: Only tasks of this function, method or class.
-            job: Only tasks of the program with this ID.
+            job: Only tasks of the job with this ID.
             node: Query only the member with this name or ID.
             limit: The maximum number of rows.
             cursor: The cursor of an earlier result. Omits tasks that had finished by then.
@@ -362,7 +364,7 @@ class Watch:
         Args:
             state: Only actors whose state starts with this case-insensitive string.
             function: Only actors of the class with this name.
-            job: Only actors of the program with this ID.
+            job: Only actors of the job with this ID.
             limit: The maximum number of rows.
 
         Returns:
@@ -417,7 +419,7 @@ class Watch:
         """Return the most recent output of tasks, oldest line first.
 
         Args:
-            job: Only output of the program with this ID.
+            job: Only output of the job with this ID.
             task: Only what the worker printed while it ran the task with this ID.
             actor: Only output of the actor with this ID.
             function: Only output of this function.
@@ -443,7 +445,7 @@ class Watch:
         if task or actor:
             row = self._locate(task, actor)
             if not row["pid"]:
-                return {"rows": [], "cursor": cursor, "silent": []}  # it has not run yet
+                return {"rows": [], "cursor": cursor, "silent": []}  # the task or actor has not run yet
             nodes, filters["pid"] = [row["node"]], row["pid"]
             since, until = max(since, row["started_s"] or 0.0), (row["ended_s"] or inf) + LATE_S
             if row["function"]:
@@ -465,7 +467,8 @@ class Watch:
         result = self._observer.query(self._live_nodes(), _kinds(WorkerRuns), filters=filters, limit=1)
         for row in of_type(WorkerRuns, result.rows):
             node, pid = row.process.node, row.process.pid
-            name = next(iter(row.functions.values())).rpartition(".")[0]  # its output is tagged with its class name
+            # An actor's output is tagged with its class name.
+            name = next(iter(row.functions.values())).rpartition(".")[0]
             return {"node": node.hex(), "pid": pid, "function": name, "started_s": None, "ended_s": None}
         raise ConfigError(f"no actor {actor!r} has run in this mesh: `zmesh actors` lists the actors")
 
