@@ -39,8 +39,9 @@ from zmesh._runtime.values.state import Pool as Pool
 CAPSULES_MAX, CAPSULE_BYTES_MAX = 1024, 64 * 1024
 
 _Cached = type(functools.cache(len))
-_ALWAYS_IMPORTABLE = ("zmesh.", "cloudpickle.")  # cloudpickle is slow to find that out
-_SET_BY_CACHE = ("__wrapped__", "cache_parameters", "__annotate__")  # attributes that wrapping sets again
+_ALWAYS_IMPORTABLE = ("zmesh.", "cloudpickle.")  # module prefixes that skip cloudpickle's slow importability check
+# Attributes that need no pickling, because `lru_cache` sets them when it wraps the function again.
+_SET_BY_CACHE = ("__wrapped__", "cache_parameters", "__annotate__")
 _NOTHING_KNOWN: Mapping[str, Any] = {}
 
 # Names under which stored pickles refer to these functions.
@@ -68,9 +69,9 @@ def dumps(
     """Pickle a value. Functions and classes that cannot be imported are pickled by value. Thread-safe; runs user code.
 
     Args:
-        known: {name: function or class of `__main__`} that the receiver already has.
+        known: The functions and classes of `__main__` that the receiver already has, by name.
         captured: Records the script's variables that are pickled with the value.
-        reducer: a `reducer_override` that is tried first. It must see every object, so no capsules are used.
+        reducer: a `reducer_override` that is tried first. It must see every object, so no cached pickles are used.
     """
     arguments = buffer_callback is not None, known, captured, reducer
     data, buffers, pickler = _dump(_Pickler, value, *arguments)
@@ -144,10 +145,13 @@ class _Pickler:
         self._captured = captured
         self._reducer = reducer
         self._pool = THREAD.pool if reducer is None else None
-        self._shares = False  # set after a lambda, whose callees must share its globals and cannot be capsules
-        self._namespaces: dict[int, Call] = {}  # {id() of globals: their replacement in a pool}
-        self._versions: dict[int, bytes] = {}  # {id() of a variable's value: its digest}
-        self._versioned: list[Any] = []  # keeps those values alive, so that no other object gets their id()
+        # Set once a function such as a lambda is pickled. Its callees must share its globals, so their cached pickles
+        # cannot be used.
+        self._shares = False
+        # What to pickle in place of each globals dict when sending to pool workers, by the id() of the dict.
+        self._namespaces: dict[int, Call] = {}
+        self._versions: dict[int, bytes] = {}  # the digest of each variable's value, by the id() of the value
+        self._versioned: list[Any] = []  # keeps the digested values alive, so that their id() is not reused
         self.classes: list[type[Any]] = []
         self.lists_subclasses = False
         super().__init__(file, 5, buffer_callback=buffer_callback)  # type: ignore[call-arg]
@@ -203,7 +207,7 @@ class _Pickler:
         return reduced
 
     def _cloudpickle(self, value: Any) -> Any:
-        """Return cloudpickle's recipe for a function or class."""
+        """Return cloudpickle's reduce tuple for a function or class."""
         if type(value) is _Cached:
             return _reduce_cached(value)
         return super().reducer_override(value)  # type: ignore[misc]
@@ -211,7 +215,7 @@ class _Pickler:
     def _reduce_function(self, function: types.FunctionType, reduced: Any) -> Any:
         namespace, names = function.__globals__, global_names(function.__code__)
         if resolve_lazy_imports(namespace, names, function.__code__):
-            reduced = self._cloudpickle(function)  # now with the submodules that the worker must import
+            reduced = self._cloudpickle(function)  # reduce again, to include the newly imported submodules
         create, arguments, (attributes, slots), _, _, setter = reduced
         if self._pool is not None:
             names = self._without_initialized(function, names, self._pool.initialized)
@@ -268,7 +272,7 @@ class _Pickler:
 
 
 class _Versioner(_Pickler):
-    """Pickles one variable for its digest. Globals and class attributes are omitted: they have their own digests."""
+    """Pickles a variable to compute its digest. Globals and class attributes are omitted, as each has its own."""
 
     def _reduce_definition(self, value: Any, name: str) -> Any:
         reduced = self._cloudpickle(value)
@@ -364,7 +368,7 @@ def _fill_class(cls: type[Any], state: tuple[Any, Any, dict[str, dict[str, Any]]
 def _new_capsule(definition: Any) -> Capsule:
     captured = CapturedGlobals()
     blob, _, pickler = _dump(_Pickler, definition, False, None, captured)
-    # A value with ObjectRefs must be pickled each time, to count them.
+    # Do not cache a pickle that contains ObjectRefs (`_borrow`): refs are counted each time they are pickled.
     if len(blob) > CAPSULE_BYTES_MAX or b"_borrow" in blob or pickler.lists_subclasses or not captured.is_constant():
         return Capsule(definition, None, lambda: False)
     captured.complete()
@@ -374,7 +378,7 @@ def _new_capsule(definition: Any) -> Capsule:
 
 
 def _capsule_of(definition: Any, name: str) -> CapsuleContent | None:
-    """Return the content of the capsule of a function or class of the script; None if it has none."""
+    """Return the cached pickle of a function or class of the script, or None if it cannot be cached."""
     key = id(definition), THREAD.pool
     capsule = PROCESS.capsules.get(key)
     if capsule is None or capsule.is_outdated():
@@ -388,7 +392,7 @@ def _capsule_of(definition: Any, name: str) -> CapsuleContent | None:
 
 
 def _open(digest: bytes, blob: bytes, name: str) -> Any:
-    """Return a capsule's function or class, which is unpickled once. An equal function in `__main__` is reused."""
+    """Load a function or class from its cached pickle, once per process. Reuses an equal function in `__main__`."""
     if definitions.is_loading_private():
         return pickle.loads(blob)
     opened = PROCESS.opened_capsules.get(digest)
@@ -435,7 +439,7 @@ def _are_equal(first: Any, second: Any, seen: set[tuple[int, int]]) -> bool:
     return type(first) in main_module.PLAIN and bool(first == second)
 
 
-# Functions with a cache.
+# Functions decorated with functools.cache or lru_cache.
 
 
 def _reduce_cached(cached: Any) -> Any:
@@ -455,11 +459,11 @@ def _fill_cached(cached: Any, own: dict[str, Any]) -> None:
     vars(cached).update(own)
 
 
-# Names.
+# Binding functions and classes to their names.
 
 
 def _is_bound(definition: Any) -> bool:
-    """Return whether the name of a function or class refers to it in its module."""
+    """Return whether looking up a function's or class's qualified name in its module finds that same object."""
     try:
         return operator.attrgetter(definition.__qualname__)(sys.modules.get(definition.__module__)) is definition
     except AttributeError:

@@ -40,8 +40,8 @@ class CapturedGlobals:
         previous: The record that this one replaces. Variables that it saw modified in place are always compared.
 
     Attributes:
-        defined: {name: function or class} that workers define in `__main__`.
-        used: {name: value} of the globals to which the function refers, directly or through other functions.
+        defined: The functions and classes that workers define in `__main__`, by name.
+        used: The globals to which the function refers, directly or through other functions.
         refs: The ObjectRefs in the pickle. A ref that `__reduce__` created has no other holder.
         since: A cheap first check: while `since.over` is False, `outdated` need not be called.
     """
@@ -69,8 +69,10 @@ class CapturedGlobals:
         self.since = _ALWAYS
         self._bindings: dict[tuple[int, str], tuple[Mapping[str, Any], str, Any]] = {}  # (namespace, name, value)
         self._readings: list[tuple[Callable[[], Collection[Any]], tuple[Any, ...]]] = []  # (getter, its result)
-        self._values: dict[int, tuple[str, Any]] = {}  # {id(): (name, value)} of the mutable values
-        self._functions: list[tuple[types.FunctionType, tuple[Any, ...]]] = []  # each with its `_outline`
+        # The name and value of each mutable variable, by the value's id().
+        self._values: dict[int, tuple[str, Any]] = {}
+        # Each tracked function, with its `_outline` at the time it was pickled.
+        self._functions: list[tuple[types.FunctionType, tuple[Any, ...]]] = []
         self._snapshots: list[Snapshot] = []
         self._changed: set[str] = set() if previous is None else previous._changed
 
@@ -113,7 +115,8 @@ class CapturedGlobals:
                 own = [key for key in vars(member) if not key.startswith("_")]
                 self.add_globals(vars(member), own)
         for name, value in vars(cls).items():
-            if not (name[0] == name[-1] == "_" or name == "_abc_impl"):  # else Python or a library has set it
+            # Skip the attributes that Python or a library has set.
+            if not (name[0] == name[-1] == "_" or name == "_abc_impl"):
                 self.add_value(f"{cls.__qualname__}.{name}", value)
 
     def add_module(self, module: types.ModuleType) -> None:
@@ -133,7 +136,7 @@ class CapturedGlobals:
             value = namespace.get(name, _UNDEFINED)
             self._bindings[id(namespace), name] = namespace, name, value
             self.add_value(name, value)
-            if _file_of(name, value):  # a module keeps its identity when the program reloads it
+            if _file_of(name, value):  # reloading keeps the module object, so watch its `__spec__` instead
                 self._bindings[id(vars(value)), "__spec__"] = vars(value), "__spec__", value.__spec__
 
     def add_value(self, name: str, value: Any) -> None:
@@ -186,13 +189,16 @@ class CapturedGlobals:
 
 
 def _outline(function: types.FunctionType) -> tuple[Any, ...]:
-    """Return the code of a function, and which of its parts exist. Only those that do are watched."""
+    """Return a function's code and whether it has defaults, attributes and filled closure cells.
+
+    Only the parts that exist at pickling time are watched, so a change in this outline reveals new ones.
+    """
     has_defaults = bool(function.__defaults__ or function.__kwdefaults__)
     return function.__code__, has_defaults, len(vars(function)), *map(_is_set, function.__closure__ or ())
 
 
 def _is_set(cell: types.CellType) -> bool:
-    return cell != types.CellType()  # an empty cell is compared without looking at the contents of the other
+    return cell != types.CellType()  # comparing with an empty cell never calls `__eq__` on the contents
 
 
 def _detect_notebook() -> None:
@@ -202,10 +208,10 @@ def _detect_notebook() -> None:
 
 
 def changes() -> notebook.Cell:
-    """Return a Cell that becomes `over` at the next change that affects all functions. Thread-safe.
+    """Return a token whose `over` flag is set when all functions must next be pickled again. Thread-safe.
 
-    These are a new notebook cell, a change of the import path and, after `wrap_os_functions`, a change of the working
-    directory or the environment.
+    The causes are a new notebook cell, a change of the import path and, after `wrap_os_functions`, a change of the
+    working directory or the environment.
     """
     if sys.path != PROCESS.import_path:
         PROCESS.import_path = list(sys.path)
@@ -250,7 +256,7 @@ def _wrapper_of(original: Callable[..., None]) -> Callable[..., None]:
 def edited_modules() -> dict[str, int]:
     """Return {name: version} for the user's modules that workers must reload.
 
-    These are the modules that the program has reloaded or imported again, and in a notebook those that were edited.
+    These are the modules that the driver has reloaded or imported again, and in a notebook those that were edited.
     """
     if len(sys.modules) != PROCESS.spec_module_count:
         PROCESS.spec_module_count = len(sys.modules)
@@ -293,5 +299,5 @@ def _reload(modules: dict[str, int]) -> None:
             PROCESS.module_versions[name] = version
             if name in sys.modules:
                 importlib.invalidate_caches()
-                with contextlib.suppress(ModuleNotFoundError):  # the program has left its directory
+                with contextlib.suppress(ModuleNotFoundError):  # the module's directory is no longer on the import path
                     importlib.reload(sys.modules[name])

@@ -3,7 +3,8 @@
 The attributes already hold the effects of the script's `__init_subclass__` hooks, metaclasses and enum constructors, so
 these do not run again. That also makes the class keywords unnecessary, which Python does not record.
 
-A process has one class for each identity, so a class that returns to the process that defined it is the original.
+A process has one class for each cloudpickle tracking ID (its identity), so a class that returns to the process that
+defined it is the original.
 """
 
 import contextlib
@@ -27,7 +28,7 @@ class Recipe(typing.NamedTuple):
 
     Attributes:
         create, arguments: `create(*arguments)` returns the empty class. See also `identity_in`.
-        members: {name: attributes} of the members of an enum.
+        members: The attributes of each enum member, by member name.
     """
 
     create: Callable[..., type[Any]]
@@ -42,15 +43,15 @@ def identity_in(arguments: tuple[Any, ...]) -> str:
     return identity
 
 
-# In the sender.
+# Pickling a class in the sending process.
 
 
 def recipe_of(cls: type[Any], arguments: tuple[Any, ...], body: dict[str, Any]) -> Recipe:
-    """Complete cloudpickle's recipe for a class.
+    """Return the parts of a class to pickle, adding what cloudpickle's reduction leaves out.
 
     Args:
-        arguments: its arguments for the empty class. They end with (identity, None).
-        body: its attributes. They are sorted by name, and lack those that equal an inherited one.
+        arguments: cloudpickle's arguments for the empty class. They end with (identity, None).
+        body: the attributes from cloudpickle, sorted by name and without those that equal an inherited one.
     """
     identity = identity_in(arguments)
     PROCESS.class_by_identity[identity] = cls
@@ -65,7 +66,8 @@ def recipe_of(cls: type[Any], arguments: tuple[Any, ...], body: dict[str, Any]) 
         bases = (typing.TypedDict,)  # instead of dict, which Python 3.11 rejects for a derived TypedDict
     namespace = {**namespace, "__qualname__": cls.__qualname__}
     declared = vars(cls).get("__slots__")
-    if declared is not None and typing.NamedTuple not in vars(cls).get("__orig_bases__", ()):  # it makes its own
+    # NamedTuple defines `__slots__` itself.
+    if declared is not None and typing.NamedTuple not in vars(cls).get("__orig_bases__", ()):
         names = namespace["__slots__"] = (declared,) if isinstance(declared, str) else tuple(declared)
         # Creating the class also creates its slots. A descriptor that has replaced one since must be pickled.
         attributes |= {name: vars(cls)[name] for name in names if name in vars(cls) and name[:2] != "__"}
@@ -78,7 +80,7 @@ def recipe_of(cls: type[Any], arguments: tuple[Any, ...], body: dict[str, Any]) 
 def _recipe_of_enum(cls: Any, attributes: dict[str, Any], identity: str) -> Recipe:
     members = cls.__members__
     seeds = {name: (member._value_, _data_of(member)) for name, member in members.items()}
-    # By name: the members themselves are pickled by value, which needs this table.
+    # Store member names rather than members, because unpickling a member looks up its value in this very table.
     lookup = [(value, member._name_) for value, member in cls._value2member_map_.items() if member._name_ in members]
     boundary = {"boundary": cls._boundary_} if issubclass(cls, enum.Flag) else {}
     arguments = type(cls), cls.__name__, cls.__bases__, cls.__qualname__, boundary, seeds, lookup, identity, None
@@ -102,17 +104,17 @@ def _data_of(member: Any) -> tuple[type[Any], tuple[Any, ...]]:
     return kind, member._value_ if type(member._value_) is tuple else (member._value_,)
 
 
-# In the receiver.
+# Rebuilding a class in the receiving process.
 
 
 def make_class(create: Callable[..., type[Any]], arguments: tuple[Any, ...]) -> type[Any]:
-    """Return the class with this identity. If it is unknown, create it without its attributes."""
+    """Return the class with this cloudpickle tracking ID. If it is unknown, create it without its attributes."""
     identity = identity_in(arguments)
     cls = PROCESS.class_by_identity.get(identity)
     if cls is None:
         from cloudpickle.cloudpickle import _lookup_class_or_track
 
-        # cloudpickle must know the identity too, because it supplies it when the class is pickled again.
+        # Register the tracking ID with cloudpickle too, so that the class keeps its ID when it is pickled again.
         cls = PROCESS.class_by_identity[identity] = _lookup_class_or_track(identity, create(*arguments))
         PROCESS.by_value_classes.add(cls)
         PROCESS.received_classes[cls] = frozenset(vars(cls))
@@ -132,7 +134,7 @@ def create_class(metaclass: Any, name: str, bases: tuple[Any, ...], namespace: d
         return cls
 
     try:
-        if importable is metaclass:  # a base may choose another one, as NamedTuple does
+        if importable is metaclass:  # a base may choose a different metaclass, as NamedTuple does
             with _without_hooks(types.resolve_bases(bases)):
                 return types.new_class(name, bases, {"metaclass": metaclass}, lambda body: body.update(namespace))
         return types.new_class(name, bases, {"metaclass": create})

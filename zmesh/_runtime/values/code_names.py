@@ -25,9 +25,8 @@ def global_names(code: types.CodeType) -> tuple[str, ...]:
     import dis
 
     instructions = list(dis.get_instructions(code))
-    own = {instruction.argval for instruction in instructions if instruction.opname == "STORE_NAME"} | {
-        "__name__"
-    }  # of a class body
+    # The names that a class body assigns itself, which are not globals.
+    own = {instruction.argval for instruction in instructions if instruction.opname == "STORE_NAME"} | {"__name__"}
     names = [
         instruction.argval
         for instruction in instructions

@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 
 def install(definitions: Definitions) -> None:
-    """Put definitions that were loaded earlier into effect again."""
+    """Restore the class attributes and `__main__` names that came with an earlier pickle."""
     for cls, attributes in definitions.classes.items():
         if _owner_of(cls) is not definitions and (definitions.is_private or not _is_in_use(cls)):
             _acquire(definitions, cls, attributes)
@@ -43,12 +43,12 @@ def load(read: Callable[[], T], *, is_private: bool) -> tuple[T, Definitions]:
 
 
 def is_loading_private() -> bool:
-    """Return whether this thread is unpickling a private copy."""
+    """Return whether this thread is unpickling a remote function's or trial's own copy of the script's definitions."""
     return THREAD.loading is not None and THREAD.loading.is_private
 
 
 def run_with(definitions: Definitions | None) -> None:
-    """Switch to the definitions of a task or trial. Its classes keep their state when an instance arrives.
+    """Activate the script definitions of a task or trial. Unpickling an instance then leaves its class unchanged.
 
     With None, each instance that arrives updates the state of its class. Actors need that, because they are long-lived.
     """
@@ -65,7 +65,7 @@ def step(function: Callable[..., object], *arguments: Any) -> None:
 
 
 def define(name: str, definition: Any) -> None:
-    """Give a function or class that has arrived its name in `__main__`."""
+    """Bind an unpickled function or class to its name in `__main__`."""
     definitions = THREAD.loading
     if definitions is not None and definitions.is_private:
         definitions.names.add(name)
@@ -75,14 +75,13 @@ def define(name: str, definition: Any) -> None:
 
 
 def _define_unless_in_use(name: str, definition: Any) -> None:
-    if (
-        PROCESS.running is None or name not in PROCESS.running.names
-    ):  # arguments refer to the running function's by name
+    # Do not rebind the running function's definitions, because its pickled arguments refer to them by name.
+    if PROCESS.running is None or name not in PROCESS.running.names:
         main_module.define(name, definition)
 
 
 def fill_class(cls: type[Any], attributes: dict[str, Any]) -> None:
-    """Set the attributes with which a class has arrived, unless the running function has its own."""
+    """Set the attributes of an unpickled class, unless the running function is using its own version of them."""
     definitions = THREAD.loading
     if _is_in_use(cls) and not is_loading_private():
         if definitions is not None:

@@ -8,7 +8,7 @@ from typing import Any
 from zmesh import exceptions
 
 HEAP_TYPE = 1 << 9  # flag in type.__flags__: the class was made by a class statement
-DEPTH_MAX = 4  # depth of nested lists in which errors are searched
+DEPTH_MAX = 4  # how many levels of nested containers are searched for exceptions
 _CONTAINERS = {dict, frozenset, list, set, tuple}
 
 
@@ -16,7 +16,7 @@ def build_error(failure: Any) -> exceptions.MeshError:
     """Return the exception for an ERROR value: (name of a class in zmesh.exceptions, text, attributes)."""
     name, text, attributes = failure
     cls = getattr(exceptions, name, exceptions.MeshError)
-    if cls is exceptions.TaskCancelledError and "function" in attributes:  # it had started
+    if cls is exceptions.TaskCancelledError and "function" in attributes:  # the task had already started
         cls, attributes = exceptions.TaskInterruptedError, attributes | {"cause": cls(text)}
     error = exceptions.bare(cls)
     error.args = (text,)
@@ -25,7 +25,7 @@ def build_error(failure: Any) -> exceptions.MeshError:
 
 
 def reduce_error(error: Any) -> Any:
-    """Return how to pickle an error that pickle could not unpickle; NotImplemented for anything else.
+    """Return a reduce tuple for an exception that default pickling could not restore; otherwise NotImplemented.
 
     Pickle calls the class with `error.args`. Those are the arguments of `Exception.__init__`, often a message, rather
     than those of the class itself. So an exception with a custom `__init__` is rebuilt without calling it.
@@ -40,7 +40,7 @@ def reduce_error(error: Any) -> Any:
 
 
 def _has_custom_constructor(cls: type[Any]) -> bool:
-    """Return whether this is a class of errors that pickle could not unpickle."""
+    """Return whether this is an exception class whose custom constructor may break default unpickling."""
     if not issubclass(cls, BaseException):
         return False
     solid = solid_base(cls)
@@ -49,7 +49,7 @@ def _has_custom_constructor(cls: type[Any]) -> bool:
 
 
 def holds_errors(value: Any) -> bool:
-    """Return whether a value is, or holds in lists, tuples, sets or dicts, an error that pickle could not unpickle."""
+    """Return whether a value is an exception with a custom constructor, or holds one in built-in containers."""
     layer = [value]
     for _ in range(DEPTH_MAX):
         kinds = set(map(type, layer))
@@ -75,7 +75,7 @@ def bare(cls: type[BaseException], args: tuple[Any, ...]) -> Any:
 
 
 def attributes_of(error: BaseException) -> dict[str, Any]:
-    """Return {name: value} of all attributes of an error."""
+    """Return all attributes of an exception, by name."""
     attributes = {}
     for base in type(error).__mro__:
         for name, field in vars(base).items():

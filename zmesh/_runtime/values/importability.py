@@ -35,7 +35,7 @@ def is_by_value(module: types.ModuleType) -> bool:
 
 
 def extensions() -> dict[str, str]:
-    """Return {name: file} of the extension modules that cannot be imported. They cannot be pickled by value either."""
+    """Return the files of loaded extension modules that can be neither imported nor pickled by value, by name."""
     unimportable()
     return dict(PROCESS.extensions)
 
@@ -45,7 +45,7 @@ def _is_importable(name: str, known: dict[str, bool]) -> bool:
     if name not in known:
         known[name] = True  # the default for non-modules, and for packages that import themselves
         module = sys.modules.get(name)
-        if issubclass(type(module), types.ModuleType):  # the `lib` of cffi only claims to be one
+        if issubclass(type(module), types.ModuleType):  # cffi's `lib` passes isinstance() but is not a module
             # Normal attribute access would load a lazy module.
             attributes = object.__getattribute__(module, "__dict__")
             own_name = attributes.get("__name__", name)

@@ -35,7 +35,7 @@ def define(name: str, definition: Any) -> None:
 
 
 def is_worker() -> bool:
-    """Return whether this process has the `__main__` of a worker, and not that of a program."""
+    """Return whether this process has the `__main__` of a worker, and not that of a driver."""
     return PROCESS.main is not None
 
 
@@ -45,12 +45,12 @@ def is_defined(name: str, definition: Any) -> bool:
 
 
 def names() -> dict[str, Any]:
-    """Return the contents of `__main__` in a worker; nothing in a program."""
+    """Return the contents of `__main__` in a worker; an empty dict in a driver."""
     return {} if PROCESS.main is None else vars(PROCESS.main)
 
 
 def adopt(definition: Any, define: Callable[[str, Any], None]) -> None:
-    """Define a remote function or actor class, although in the program its name refers to the wrapper."""
+    """Bind a remote function or actor class in `__main__`, although the driver binds that name to its wrapper."""
     name = getattr(definition, "__qualname__", None)
     if PROCESS.main is None or not name or getattr(definition, "__module__", None) != "__main__":
         return
@@ -58,14 +58,15 @@ def adopt(definition: Any, define: Callable[[str, Any], None]) -> None:
         define(name, definition)
     for member in (definition, *vars(definition).values()):
         if type(member) is types.FunctionType and "__file__" in member.__globals__:
-            PROCESS.main.__file__ = member.__globals__["__file__"]  # inspect finds the source of classes with it
+            # `inspect` needs `__main__.__file__` to find the source code of classes.
+            PROCESS.main.__file__ = member.__globals__["__file__"]
 
 
 def settle(module: str, settings: dict[str, Any]) -> None:
     """Import a module and, in a worker, apply the driver's assignments to its globals. Thread-safe.
 
     Args:
-        settings: {name: value of a PLAIN type} in the driver. A value that has not changed there is not applied,
+        settings: the driver's scalar globals, by name. A value that has not changed there is not applied,
             because the module's own code may have changed it in this worker, for example to open a connection.
     """
     is_new = module not in sys.modules

@@ -47,7 +47,7 @@ def reduce_wrapped(definition: Any, captured: CapturedGlobals | None) -> tuple[A
 
 
 def _plain_globals(definition: Any, namespace: dict[str, Any]) -> dict[str, Any]:
-    """Return {name: value} of the scalar globals that a function or class uses, directly or indirectly."""
+    """Return the names and values of the scalar globals that a function or class uses, directly or indirectly."""
     settings: dict[str, Any] = {}
     seen: set[int] = set()
     todo = [definition]

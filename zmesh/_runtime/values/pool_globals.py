@@ -1,8 +1,8 @@
 """The script's variables in a worker of an Executor or Pool: one set for all calls, as in `multiprocessing`.
 
-A variable arrives with every function that uses it, together with a version: a digest of its value in the program. It
+A variable arrives with every function that uses it, together with a version: a digest of its value in the driver. It
 replaces the worker's value only if the version differs from the last one, so what calls store in a variable stays until
-the program changes it. What the initializer has set or changed stays for good. Class attributes count as variables.
+the driver changes it. What the initializer has set or changed stays for good. Class attributes count as variables.
 """
 
 from collections.abc import Callable, Mapping
@@ -23,19 +23,20 @@ def _merge(scope: Scope, values: dict[str, Any], versions: dict[str, bytes]) -> 
             if name not in keep:
                 scope.target[name] = value
             elif main_module.is_defined(name, value) and name in scope.values:
-                main_module.define(name, scope.values[name])  # pickle must find the function that calls use
+                # Keep the name bound to the function that stays in use, so that pickle can find it by name.
+                main_module.define(name, scope.values[name])
     else:
         scope.versions = versions  # a class always arrives with all its attributes
         classes.set_attributes(scope.target, values, keep, replace=False)
 
 
 def start() -> None:
-    """Make this process a pool worker, unless it is the program itself, as in local mode."""
+    """Make this process a pool worker, unless it is the driver itself, as in local mode."""
     PROCESS.is_pool_worker = main_module.is_worker()
 
 
 def run_initializer(initializer: Callable[..., object], initargs: tuple[Any, ...]) -> None:
-    """Call the initializer, and pin the variables that it sets or changes in place."""
+    """Call the pool's initializer, and protect the variables that it sets or modifies from later overwriting."""
     before = {key: dict(scope.values) for key, scope in PROCESS.pool_scopes.items()}
     snapshots = [
         (PROCESS.pool_scopes[key], Snapshot(name, value))
@@ -74,7 +75,7 @@ def fill_function(function: Any, state: tuple[Any, Any, dict[str, Any], dict[str
 
 
 def fill_class(cls: type[Any], attributes: dict[str, Any], versions: dict[str, bytes]) -> None:
-    """Merge the attributes of a class."""
+    """Apply the attributes of an unpickled class. A pool worker takes only those that the driver has changed."""
     if not PROCESS.is_pool_worker:
         definitions.fill_class(cls, attributes)
         return
@@ -85,7 +86,7 @@ def fill_class(cls: type[Any], attributes: dict[str, Any], versions: dict[str, b
 
 
 def known_to_caller() -> Mapping[str, Any] | None:
-    """Return {name: class} that the pool's driver already has, so that results need not carry the worker's globals."""
+    """Return the classes that the pool's driver already has, by name, so results need not carry worker globals."""
     if not PROCESS.is_pool_worker:
         return None
     return {

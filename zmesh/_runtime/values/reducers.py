@@ -15,8 +15,9 @@ from zmesh._runtime.values import slices
 from zmesh._runtime.values.importability import unimportable
 from zmesh._runtime.values.state import PROCESS
 
-# {(module of its class, class): (module, attribute)} of objects that each process must have for itself. A copy of a
-# global random generator would repeat its numbers in every worker, and a copy of a sentinel would fail `is`.
+# Objects that are pickled by name, so that each process uses its own. Each key is the (module, name) of the object's
+# class, and each value is the (module, attribute) that holds the object. A copy of a global random generator would
+# repeat its numbers in every worker, and a copy of a sentinel would fail `is`.
 _GENERATORS = {
     ("random", "Random"): ("random", "_inst"),
     ("numpy.random.mtrand", "RandomState"): ("numpy.random.mtrand", "_rand"),
@@ -78,7 +79,7 @@ def is_global_generator(value: Any) -> bool:
 
 
 def is_singleton(value: Any) -> bool:
-    """Return whether this is a global generator or a sentinel of `dataclasses`."""
+    """Return whether this is a global random generator or a sentinel of `dataclasses`."""
     cls = type(value)
     return _is_at(value, _SINGLETONS.get((cls.__module__, cls.__name__)))
 
@@ -109,14 +110,13 @@ def _is_at(value: Any, location: tuple[str, str] | None) -> bool:
 
 
 def _find_sentinel(value: object) -> tuple[str, str] | None:
-    """Return where an importable module keeps an `object()`."""
+    """Return the (module, attribute) under which an importable module holds this sentinel object, or None."""
     for name in [name for name in list(sys.modules) if name not in PROCESS.searched_for_sentinels]:
         PROCESS.searched_for_sentinels.add(name)
         module = sys.modules.get(name)
         if issubclass(type(module), types.ModuleType) and name.encode() not in unimportable():
-            for attribute, candidate in list(
-                object.__getattribute__(module, "__dict__").items()
-            ):  # loads no lazy module
+            # Bypass normal attribute access, which would load a lazy module.
+            for attribute, candidate in list(object.__getattribute__(module, "__dict__").items()):
                 if type(candidate) is object:
                     PROCESS.sentinels.setdefault(id(candidate), (name, attribute))
     return PROCESS.sentinels.get(id(value))

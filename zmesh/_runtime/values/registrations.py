@@ -13,7 +13,8 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
-Registration = tuple[Callable[..., object], tuple[Any, ...]]  # is called with the class, and then these arguments
+# A function, and the arguments to pass to it after the class.
+Registration = tuple[Callable[..., object], tuple[Any, ...]]
 
 _TREES = "jax._src.tree_util"
 
@@ -38,7 +39,7 @@ def virtual_subclasses(base: type[Any]) -> "set[weakref.ref[type[Any]]]":
 
 @functools.lru_cache(1)
 def _virtual_bases(_token: object) -> "dict[weakref.ref[type[Any]], list[type[Any]]]":
-    """Return {class: the importable ABCs with which it is registered}. The token changes with each registration."""
+    """Map each class to the importable ABCs that it is registered with. Each registration changes `_token`."""
     bases = [
         value for module in (collections.abc, numbers) for value in vars(module).values() if type(value) is abc.ABCMeta
     ]
@@ -74,7 +75,7 @@ def _pytree_arguments(cls: type[Any], flatten: Any, unflatten: Any) -> tuple[str
 
 
 def register_pytree(cls: type[Any], function: str, arguments: tuple[Any, ...]) -> None:
-    """Call a function of `jax.tree_util` for a class, unless that is registered already."""
+    """Register a class as a pytree with the named `jax.tree_util` function, unless it is already registered."""
     from jax import tree_util
 
     if cls not in sys.modules[_TREES]._registry:
@@ -85,19 +86,19 @@ def register_pytree(cls: type[Any], function: str, arguments: tuple[Any, ...]) -
 
 
 def complete_model(cls: Any) -> None:
-    """Resolve the forward references of a model, as its first use would: they name classes of the script."""
+    """Resolve a pydantic model's forward references now, as its first use would, since they name script classes."""
     if vars(cls).get("__pydantic_complete__") is False and hasattr(cls, "model_rebuild"):
         cls.model_rebuild(raise_errors=False, _parent_namespace_depth=0)
 
 
 def origin_of_model(cls: type[Any]) -> tuple[type[Any], tuple[Any, ...]] | None:
-    """Return (Box, (int,)) for `Box[int]` of a generic model, which is a cached subclass; None for other classes."""
+    """Return (Model, (int,)) for a generic pydantic model's cached subclass `Model[int]`; None for other classes."""
     generic = vars(cls).get("__pydantic_generic_metadata__")
     return (generic["origin"], generic["args"]) if generic and generic["origin"] else None
 
 
 def refresh_models(cls: type[Any]) -> None:
-    """Rebuild the cached subclasses of a generic model, whose validators are those of its earlier attributes."""
+    """Rebuild the cached subclasses of a generic pydantic model, whose validators are stale after the model changes."""
     if "__pydantic_generic_metadata__" in vars(cls):
         models: list[Any] = [subclass for subclass in cls.__subclasses__() if origin_of_model(subclass) is not None]
         for model in models:

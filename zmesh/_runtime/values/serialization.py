@@ -34,7 +34,8 @@ _SEARCH_OBJECTS_MAX = 2000
 
 _INLINE_ALIGN = 16  # bytes objects start at multiples of 16, and no dtype needs more
 _SEGMENT_ALIGN = 64  # a cache line, and the size of the widest vector loads
-# 0x00, whether some buffers were read-only, number of buffers, size of the stream; then the size of each buffer
+# The header: 0x00, whether any buffer was read-only, the number of buffers and the size of the pickle stream. The size
+# of each buffer follows it.
 _HEAD = struct.Struct("<B?2xIQ")
 
 # Buffers of at least this size are copied by NumPy, which releases the GIL but has more overhead.
@@ -89,7 +90,7 @@ def pack(value: Any, what: str = "value", known: Mapping[str, Any] | None = None
     Args:
         value: anything. Contiguous arrays are not copied; others are copied into the stream.
         what: the name of the value in errors, e.g. "args".
-        known: {name: function or class} that the reader has in `__main__` already.
+        known: the functions and classes that the reader already has in `__main__`, by name.
 
     Raises:
         SerializationError: a part of the value cannot be pickled; the message and `path` name it.
@@ -227,7 +228,7 @@ def to_inline(packed: Packed) -> bytes:
 
 
 def inline_parts(packed: Packed) -> list[bytes | memoryview]:
-    """Return the parts of what `to_inline` returns, for a file. Nothing is copied."""
+    """Return the chunks that `to_inline` would join, so that they can be written to a file without copying."""
     if not packed.buffers:
         return [packed.data]
     head = _head(packed)
@@ -379,7 +380,7 @@ class _Thawing(pickle.Unpickler):
 
 
 def _thawed(from_buffer: Any, buffer: Any, *layout: Any) -> Any:
-    """Make an array of the buffer itself. The unpickler wraps a read-only one in a read-only memoryview."""
+    """Create an array from the underlying writable buffer, bypassing the unpickler's read-only memoryview."""
     return from_buffer(buffer.obj if type(buffer) is memoryview else buffer, *layout)
 
 
@@ -428,7 +429,7 @@ def find_unpicklable(value: Any, what: str) -> tuple[str, str]:
     fails.
     """
     failed: set[int] = {id(value)}
-    seen: dict[int, Any] = {id(value): value}  # {id: object}; keeps the object alive, so that no other gets its id
+    seen: dict[int, Any] = {id(value): value}  # visited objects, kept alive so that their id() is not reused
 
     def descend(value: Any, path: str, reason: str, depth: int) -> tuple[str, str] | None:
         """Return the part of `value` that fails; None if it fails only because of a part that is searched elsewhere."""

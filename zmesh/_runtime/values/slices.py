@@ -13,8 +13,8 @@ from zmesh._base.pickling import DispatchTable
 from zmesh._runtime.values import tensors
 from zmesh._runtime.values.state import PROCESS, THREAD
 
-SLACK = 1.25  # a view is copied if its buffers are larger than its elements by this factor,
-SLACK_BYTES = 1024  # and by this many bytes more
+SLACK = 1.25  # a view is copied if its buffers exceed SLACK times the size of its elements, plus SLACK_BYTES
+SLACK_BYTES = 1024  # unused buffer bytes that are always tolerated
 
 
 def reducers() -> DispatchTable:
@@ -44,7 +44,7 @@ def _find_reducers() -> DispatchTable:
 
 
 def _reduce(compact: Callable[[Any], Any], value: Any) -> Any:
-    """Compact a value only while serialization.py packs it. Snapshots use the same table, and need no copy."""
+    """Reduce a value, compacting it only if it is being sent. Change detection also calls this, and needs no copy."""
     return (compact(value) if THREAD.ref_lists else value).__reduce_ex__(2)  # both libraries ignore the protocol here
 
 
@@ -55,7 +55,8 @@ def _compact_arrow_array(array: Any) -> Any:
         total_bytes = array.get_total_buffer_size()
         if total_bytes <= SLACK_BYTES:
             return array
-        if array.type in (pyarrow.string_view(), pyarrow.binary_view()):  # concatenation keeps their data buffers
+        # These types need a cast, because `concat_arrays` would keep their whole data buffers.
+        if array.type in (pyarrow.string_view(), pyarrow.binary_view()):
             plain = array.cast(pyarrow.large_binary())
             return plain.cast(array.type) if _wasteful(total_bytes, plain.nbytes + 16 * len(array)) else array
         return pyarrow.concat_arrays([array]) if _wasteful(total_bytes, array.nbytes) else array

@@ -20,10 +20,10 @@ from zmesh._base import pickling
 from zmesh._base.log import Log
 from zmesh._runtime.values import main_module, reducers
 
-CHEAP_S = 0.00025  # a value that takes less to compare is compared before every call
+CHEAP_S = 0.00025  # a value that takes less time than this to compare is compared before every call
 BUDGET_S = 1.0  # the time that comparisons of a more expensive value may take in a burst of calls
-BUDGET_SHARE = 0.2  # the share of the elapsed time by which that budget is refilled
-EXACT_BYTES_MAX = 1 << 20  # parts of a pickle are kept up to this total, later ones as a CRC-32
+BUDGET_SHARE = 0.2  # the comparison budget is refilled by this fraction of the elapsed time
+EXACT_BYTES_MAX = 1 << 20  # a snapshot keeps this many bytes of a pickle, and only a CRC-32 of each later chunk
 PLAIN_BYTES_MAX = 16 * 1024  # built-in containers up to this size are compared without a custom pickler
 
 _BY_IDENTITY = (
@@ -58,7 +58,7 @@ def is_constant(value: Any) -> bool:
     cls = type(value)
     if cls is tuple or cls is frozenset:
         return all(map(is_constant, value))
-    if cls is types.BuiltinFunctionType:  # also `values.append`
+    if cls is types.BuiltinFunctionType:  # includes bound built-in methods, such as `values.append`
         return is_constant(value.__self__)
     if _is_handle(cls):
         return is_constant(_wrapped_by(value))
@@ -103,7 +103,7 @@ class Snapshot:
         self._plain = pickle.dumps(value, 5) if small else None
 
     def compare_always(self) -> None:
-        """Lift the budget, for a variable that the program is known to change."""
+        """Remove the time limit on comparisons, for a variable that the script is known to modify."""
         self._budget_s = math.inf
 
     def changed(self, exactly: bool = False) -> bool:
@@ -172,7 +172,7 @@ class _Record:
 
 class _Pickler(pickle.Pickler):
     def __init__(self, record: _Record) -> None:
-        # A program that has not imported cloudpickle has pickled its function without it.
+        # Avoid importing cloudpickle: if a driver has not imported it, the function was pickled without it.
         if "cloudpickle" in sys.modules or main_module.is_worker():
             self.dispatch_table = reducers.table()
         elif pickling.REDUCERS:
@@ -190,12 +190,12 @@ class _Pickler(pickle.Pickler):
             return tuple, (id(value), _wrapped_by(value))
         if _is_compared_by_identity(value):
             record.identities.append(value)
-            return tuple, (id(value),)  # never unpickled
+            return tuple, (id(value),)  # this need not be a valid call, because the pickle is never loaded
         return NotImplemented
 
 
 def _record_of(value: Any, size_max: int) -> _Record | None:
-    """Return the record of a value; None if it cannot be pickled or has more than `size_max` bytes."""
+    """Pickle a value for comparison. Return None if it cannot be pickled or exceeds `size_max` bytes."""
     record = _Record(size_max)
     try:
         _Pickler(record).dump(value)

@@ -91,55 +91,63 @@ class ProcessState:
         self.importable_module_count = 0
         self.is_importable = {"__main__": True}
         self.unimportable: tuple[bytes, ...] = ()
-        self.extensions: dict[str, str] = {}  # {extension module that is not on the import path: its file}
+        self.extensions: dict[str, str] = {}  # files of extension modules outside the import path, by module name
 
         # slices.py
         self.slice_module_count = 0
         self.slice_reducers: DispatchTable = {}
 
         # reducers.py
-        self.sentinels: dict[int, tuple[str, str]] = {}  # {id() of an `object()`: (module, attribute)}
+        # The (module, attribute) that holds each sentinel `object()`, by the sentinel's id().
+        self.sentinels: dict[int, tuple[str, str]] = {}
         self.searched_for_sentinels = {"__main__", "__mp_main__"}
 
         # by_value.py
-        self.capsules: dict[tuple[int, Pool | None], Capsule] = {}  # by id() of the definition, and destination
-        self.opened_capsules: dict[bytes, tuple[Any, Definitions]] = {}  # by digest
-        self.by_value_modules: list[bytes] = []  # those that are registered with cloudpickle
+        # Cached pickles, by the id() of the function or class and the destination pool.
+        self.capsules: dict[tuple[int, Pool | None], Capsule] = {}
+        # Functions and classes that were loaded from cached pickles, by digest.
+        self.opened_capsules: dict[bytes, tuple[Any, Definitions]] = {}
+        self.by_value_modules: list[bytes] = []  # modules that are registered with cloudpickle for pickling by value
 
         # change_detection.py. The tables hold the user's modules, by name.
         self.in_notebook = False
-        self.import_path = list(sys.path)  # at the last check
+        self.import_path = list(sys.path)  # a copy of sys.path from the last check for changes
         self.os_originals: dict[str, Callable[..., None]] = {}  # the functions of `os` that are currently wrapped
         self.spec_module_count = 0
         self.module_specs: dict[str, ModuleSpec | None] = {}  # each import and reload replaces the spec
-        self.module_mtimes: dict[str, int] = {}  # in nanoseconds, when this program first saw the file
+        self.module_mtimes: dict[str, int] = {}  # each file's modification time when first seen, in nanoseconds
         self.reimport_counts: dict[str, int] = {}
-        self.module_versions: dict[str, int] = {}  # of modules that this worker has reloaded or not yet imported
+        # The versions of edited modules that this worker has reloaded, or has not imported yet.
+        self.module_versions: dict[str, int] = {}
 
         # classes.py
         self.class_by_identity: WeakValueDictionary[str, type[Any]] = WeakValueDictionary()
-        self.by_value_classes: WeakSet[type[Any]] = WeakSet()  # sent or received
-        # {class that another process defined: the attributes that the empty class had}
+        self.by_value_classes: WeakSet[type[Any]] = WeakSet()  # classes that were sent or received by value
+        # For each class received from another process, the attribute names that it had before its body was filled in.
         self.received_classes: WeakKeyDictionary[type[Any], frozenset[str]] = WeakKeyDictionary()
-        self.sent_attributes: WeakKeyDictionary[type[Any], set[str]] = WeakKeyDictionary()  # by any sender
+        # For each received class, the names of the attributes that any sender has supplied.
+        self.sent_attributes: WeakKeyDictionary[type[Any], set[str]] = WeakKeyDictionary()
         self.class_hooks_lock = threading.RLock()
 
         # definitions.py
-        self.running: Definitions | None = None  # of the current task or trial
+        self.running: Definitions | None = None  # the definitions of the running task or trial
         self.class_owners: WeakKeyDictionary[type[Any], ReferenceType[Definitions]] = WeakKeyDictionary()
         self.pool_classes: WeakSet[type[Any]] = WeakSet()  # see `leave_to_pool`
 
         # main_module.py and spawn.py
         self.main: ModuleType | None = None  # None in a driver, which keeps its own `__main__`
-        self.driver_globals: dict[str, dict[str, Any]] = {}  # {module: {name: last known value in the driver}}
+        # The driver's last known scalar globals, by module and name.
+        self.driver_globals: dict[str, dict[str, Any]] = {}
 
         # pool_globals.py
         self.is_pool_worker = False
-        self.pool_namespaces: dict[Any, dict[str, Any]] = {}  # {key of a namespace in the driver: its copy}
+        # This worker's copy of each of the driver's globals dicts, by the key that the driver assigned.
+        self.pool_namespaces: dict[Any, dict[str, Any]] = {}
         self.pool_scopes: dict[int, Scope] = {}  # by id() of the namespace or class
 
         # task_errors.py
-        self.error_classes: dict[type[BaseException], type[TaskError]] = {}  # {cls: the class `TaskError(cls)`}
+        # The generated `TaskError(cls)` subclass of each exception class.
+        self.error_classes: dict[type[BaseException], type[TaskError]] = {}
 
 
 class ThreadState(threading.local):
@@ -150,9 +158,9 @@ class ThreadState(threading.local):
         self.ref_lists: list[list[Any]] = []  # the ObjectRefs found by each pickle in progress, innermost last
 
         # by_value.py
-        self.pool: Pool | None = None  # the destination; see `for_pool`
+        self.pool: Pool | None = None  # the pool for which this thread is pickling; see `for_pool`
         self.is_initializer = False
-        self.left_out: list[Any] = []  # see `join`
+        self.left_out: list[Any] = []  # the functions and classes that `split` left out of a pickle; see `join`
 
         # definitions.py
         self.loading: Definitions | None = None

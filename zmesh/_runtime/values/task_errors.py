@@ -21,7 +21,7 @@ ERROR_TEXT_BYTES_MAX = 64 * 1024
 ERROR_PICKLE_BYTES_MAX = 1024 * 1024  # errors are sent in messages, which must stay small
 ERROR_CLASSES_MAX = 1024
 
-# A frame of a traceback without a line of source. In the traceback of an ExceptionGroup a bar precedes it.
+# Matches a traceback frame that lacks its source line. In an ExceptionGroup's traceback, frames start with "|".
 _FRAME = r'(?m)^([ |]*)File "(.+)", line (\d+), in .*\n(?!\1  )'
 
 _ZMESH_DIRECTORY = os.path.dirname(os.path.abspath(zmesh.exceptions.__file__)) + os.sep
@@ -45,7 +45,7 @@ def pack_error(error: BaseException, function: str, pid: int) -> bytes:
 
 
 def unpack_error(blob: bytes) -> BaseException:
-    """Return the error that `get` raises for a packed one. Thread-safe; runs user code; never raises.
+    """Unpack a task's error into the exception that `get` raises. Thread-safe; runs user code; never raises.
 
     Returns:
         A MeshError is returned unchanged, and so is an exception whose class cannot be subclassed. Any other becomes an
@@ -88,7 +88,7 @@ def _task_error(
     details = {"cause": cause, "function": function, "traceback_text": traceback_text, "pid": pid}
     error = None
     if isinstance(cause, StopIteration):
-        # It would silently end any iterator that calls `get`, and asyncio futures cannot carry it. See PEP 479.
+        # StopIteration would silently end an iterator that calls `get` (PEP 479), and asyncio futures cannot carry it.
         detail = text_of(cause)
         text = f"{function} raised {type(cause).__name__}{detail and ': '}{clip(detail, ERROR_TEXT_BYTES_MAX)}"
         cause = RuntimeError(text)
@@ -97,7 +97,7 @@ def _task_error(
         try:
             error = _combined(cause)
             error.__dict__["_zmesh_text"] = text
-        except Exception:  # the class may refuse to be subclassed, made or copied
+        except Exception:  # subclassing, instantiating or copying a user's exception may fail
             if isinstance(cause, Exception):
                 return cause
     if error is None:
@@ -168,7 +168,7 @@ def _loaded_error(pickled: bytes | None) -> BaseException | None:
     try:
         error = serialization.loads(pickled)
     except KeyboardInterrupt:
-        raise  # Ctrl-C in this program
+        raise  # the user pressed Ctrl-C in this process
     except BaseException:  # the class may be unknown here, or its `__init__` may raise anything
         return None
     return error if isinstance(error, BaseException) else None

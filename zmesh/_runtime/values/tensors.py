@@ -23,7 +23,7 @@ SHARED_BYTES_MIN = 64 * 1024
 
 @contextlib.contextmanager
 def native_format() -> Iterator[None]:
-    """Leave storages to torch in this thread. Its own format is the one that its later versions promise to read."""
+    """Use torch's own storage format in this thread, because later torch versions promise to read that format."""
     before, THREAD.uses_torch_format = THREAD.uses_torch_format, True
     try:
         yield
@@ -40,11 +40,12 @@ def as_buffer(storage: Any) -> Any:
     is_quantized = str(storage.dtype).startswith("torch.q")
     if THREAD.uses_torch_format or is_quantized or untyped.device.type != "cpu" or not untyped.nbytes():
         return storage
-    try:  # not `.numpy()`, after which the original could not be resized
+    # Avoid `.numpy()`, which would make the original tensor impossible to resize.
+    try:
         data = torch.empty(0, dtype=torch.uint8, device="cpu").set_(untyped)
         data.view(storage.dtype)
         array = numpy.from_dlpack(data)
-    except (RuntimeError, BufferError):  # such as a size that is no multiple of that of an element
+    except (RuntimeError, BufferError):  # for example, the size is not a multiple of the element size
         return storage
     is_shared = array.nbytes >= SHARED_BYTES_MIN and any(os.environ.get(name) == "1" for name in SHARE_VARIABLES)
     tensor = Call(torch.from_numpy if is_shared else functools.partial(torch.tensor, device="cpu"), array)
