@@ -1,1 +1,1 @@
-"""What `zmesh.get`, `put`, `wait` and `.remote()` call. See docs/internals/session.md."""
+"""The implementation behind `zmesh.get`, `put`, `wait` and `.remote()`. See docs/internals/session.md."""

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from zmesh._runtime.session.interface import SessionInterface
 
 KILLED_MAX = 1000  # killed actors that a process remembers, because their names are freed with a short delay
-NAME_ATTEMPTS_MAX = 150  # requests for a name that a dead actor or group still has; about 12 s in total
+NAME_ATTEMPTS_MAX = 150  # retries while a dead actor or placement group still holds a name; about 12 s in total
 
 
 class Actors:
@@ -46,14 +46,15 @@ class Actors:
         self.detached: Detached = detached(session)
         self._killed: deque[bytes] = deque(maxlen=KILLED_MAX)  # actors killed by this process whose names may remain
         self._event_loop_thread: int | None = None  # see `batch_calls_per_iteration`
-        self.specs: dict[Any, Spec] = {}  # {(class, method, options, retries, returns): its spec}
+        # Cached task specs of actor methods, by (class, method, options, retries, number of returns).
+        self.specs: dict[Any, Spec] = {}
 
     def set_namespace(self, namespace: str) -> None:
         """Set the default namespace for actor names."""
         self.namespace = namespace
 
     def batch_calls_per_iteration(self, *, enabled: bool) -> None:
-        """Choose whether this thread's event loop sends its calls at the end of each iteration, or immediately."""
+        """Choose whether this thread's event loop sends actor calls at the end of each iteration, or immediately."""
         self._event_loop_thread = threading.get_ident() if enabled else None
 
     def create(self, spec: Spec, args: tuple[Any, ...], kwargs: dict[str, Any], *, name: str, ordered: bool) -> Handle:
@@ -88,7 +89,7 @@ class Actors:
         Args:
             called: (namespace, name).
             description: the Description for handles of processes that find the actor by its name.
-            detached: the actor outlives this program. See detached.py.
+            detached: the actor outlives this job. See detached.py.
             here: a detached actor should run on this node.
 
         Returns:
@@ -110,14 +111,14 @@ class Actors:
         return entry, description if created else _unpacked(packed_description), created
 
     def prepare(self, spec: Spec, args: tuple[Any, ...], kwargs: dict[str, Any], *, name: str, ordered: bool) -> Handle:
-        """Return the entry of a handle of a new actor, without starting it."""
+        """Define a new actor without starting it, and return the object entry of its handle."""
         payload, inputs = self.pack(spec, args, kwargs)
         session = self._session
         with session.reactor.lock:
             return session.core.submission.new_actor(spec, payload, inputs, session.depth, name=name, ordered=ordered)
 
     def start_named(self, handle: Handle, called: tuple[str, str], description: bytes) -> tuple[Entry, bytes, bool]:
-        """Start an actor unless another has its name; see `create_named`. The description is packed."""
+        """Start an actor unless its name is taken. Like `create_named`, but with a serialized description."""
         session, core = self._session, self._session.core
         oid = session.object_id(handle)
         namespace, name = called
@@ -154,7 +155,7 @@ class Actors:
     def ask_name(
         self, kind: int, namespace: str, name: str, oid: bytes = b"", description: bytes = b""
     ) -> NameHolder | None:
-        """Register or look up a name at its home node. Return its holder, or None if the name is unused."""
+        """Register or look up a name at the node responsible for it. Return the name's holder, or None if unused."""
         with self._session.reactor.lock:
             ticket = self._session.core.actors.ask_name(kind, namespace, name, oid, description)
         reply = self._session.redeem(ticket)
@@ -191,7 +192,7 @@ class Actors:
         return look_up() or (look_up() if self.detached.await_move(namespace, name) else None)
 
     def await_name(self, name: str, attempts: int) -> None:
-        """Wait a moment for a name whose actor or group has died: the home node of the name will soon free it.
+        """Sleep briefly before retrying a name that a dead actor or placement group holds. It will soon be freed.
 
         Args:
             attempts: number of earlier calls for this name.
@@ -207,7 +208,7 @@ class Actors:
         time.sleep(min(0.1, 0.002 * (attempts + 1)))
 
     def names(self) -> list[tuple[str, str]]:
-        """Return (namespace, name) of all actors of the mesh that have one.
+        """Return the (namespace, name) of every named actor in the mesh.
 
         Raises:
             GetTimeoutError: a node did not answer; the message names it.
@@ -293,7 +294,7 @@ class Actors:
             return [ObjectRef(call, session) for call in calls]
 
     def pack(self, spec: Spec, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Inputs | None]:
-        """Return the packed arguments of an actor or a call, and the entries that they need; None if there are none."""
+        """Serialize constructor or method arguments. Also return the objects that they depend on, or None."""
         payload: Any = None if kwargs else calls.pack_plain(args)
         inputs = None
         if payload is None or len(payload) > INLINE_BYTES_MAX:
@@ -301,7 +302,11 @@ class Actors:
         return payload, with_captured(spec, inputs) if spec.held else inputs
 
     def kill(self, handle: Entry, name: str, *, ordered: bool, no_restart: bool) -> None:
-        """Kill an actor. Blocks only to update a durable actor's record, which would otherwise restart it."""
+        """Kill an actor.
+
+        This blocks only for a detached actor that can move between nodes, whose replicated record must be updated so
+        that the actor is not restarted.
+        """
         core, oid = self._session.core, self._session.object_id(handle)
         if no_restart:
             self._killed.append(actor_identity(oid))

@@ -1,10 +1,10 @@
-"""Detached actors. A hidden owner actor creates them, and its process outlives the program.
+"""Detached actors. A hidden owner actor creates them, and its process outlives the driver.
 
-    program --make--> owner       at the first call, the owner becomes a job of its own (see Outlive)
-                      owner --creation task--> the detached actor, created like any named actor
+    driver --make--> owner       at the first call, the owner becomes a job of its own (see Outlive)
+                     owner --creation task--> the detached actor, created like any named actor
 
 Restarts, names and deaths therefore work as for any other actor. The owner runs no user code: it only forwards the
-packed class and arguments. It exits once its program and all its actors have exited.
+packed class and arguments. It exits once its driver and all its actors have exited.
 
 An actor dies with its owner, so the owner is started on the node where the actor is expected to run. An actor that may
 restart on another node is also *durable*: zmesh/_detached/ replicates its creation request (the *order*), and passes
@@ -40,16 +40,18 @@ if TYPE_CHECKING:
     from zmesh._detached.records import Records
     from zmesh._runtime.session.interface import SessionInterface
 
-NAME = "DetachedActors"  # name of the owner in errors and in the status
-ARGUMENTS_BYTES_MAX = 32 * 1024  # for all arguments of an actor; larger ones are stored as separate objects
-ORDER_BYTES_MAX = 256 << 20  # for a durable actor's arguments and files, which three hosts hold in memory
-BOOKING_TIMEOUT_S = 5.0  # how long an owner waits for its actor to take the free resources of its node
+NAME = "DetachedActors"  # the name of the hidden owner actor in errors and status reports
+# Inline size limit for all of an actor's arguments together. Larger arguments are stored as separate objects.
+ARGUMENTS_BYTES_MAX = 32 * 1024
+# Size limit for the arguments and files in an actor's replicated creation request, which three hosts hold in memory.
+ORDER_BYTES_MAX = 256 << 20
+BOOKING_TIMEOUT_S = 5.0  # how long the owner waits for resources to be allocated to a new actor
 ARGUMENTS_TIMEOUT_S = 5.0  # how long to wait for the size of arguments that tasks are still computing
 HOSTS_QUERIED_MAX = 16  # hosts that are asked for their free resources
 
 
 def new_key(called: tuple[str, str], *, durable: bool) -> bytes:
-    """Return a key for an actor or group: a mark, one byte of the hash of its (namespace, name), and random bytes."""
+    """Return a key for a detached actor or placement group: a type prefix, a one-byte name hash and random bytes."""
     return (DURABLE_MARK if durable else DETACHED_MARK) + name_hash(called) + os.urandom(4)
 
 
@@ -59,19 +61,19 @@ def name_hash(called: tuple[str, str]) -> bytes:
 
 
 def can_supervise(member: dict[str, Any]) -> bool:
-    """Return whether a member runs a release that has durable actors and groups."""
+    """Return whether a node's zmesh version can move detached actors and placement groups to other nodes."""
     return not member.get("version", "").startswith("0.2.")
 
 
 def records_of(session: "SessionInterface") -> "Records":
-    """Return a client for the records of durable actors and groups. Few programs need it, so it is imported late."""
+    """Return a client for the replicated records of detached actors and groups. Rarely needed, so imported lazily."""
     from zmesh._detached.records import Records
 
     return Records(session)  # type: ignore[arg-type]  # Session is the only implementation
 
 
 def suitable_hosts(shapes: Sequence[Shape], totals: Sequence[Shape]) -> tuple[list[NodeID], dict[str, float]]:
-    """Return the hosts that could run the first feasible shape, and the resources that it needs."""
+    """Return the hosts that could satisfy the first feasible resource request, and that request's amounts."""
     for shape in map(without_environment, shapes):
         hosts = [
             host_of(total) for total in totals if total and all(amount_of(n, total) >= a for n, a in shape.items())
@@ -91,7 +93,10 @@ class Owner:
         self._session.environments.forget_program()
 
     def keep_group(self, order: dict[str, Any]) -> None:
-        """Replicate a placement group of this node. Unlike a program, this process has no runtime_env to pass on."""
+        """Replicate the record of a detached placement group that this node coordinates.
+
+        This is done here because, unlike a driver, this process has no runtime_env that would be inherited.
+        """
         records_of(self._session).add(order["group"], order, [], [])
 
     def make(self, order: dict[str, Any], deps: list[ObjectRef[Any]], held: list[ObjectRef[Any]]) -> Any:
@@ -113,7 +118,8 @@ class Owner:
                 core.effects.append(Send(core.node, Outlive(order.get("config", {}))))
                 core.tasks.unhandled.report_immediately()
         key, is_restart = order.get("key", b""), "config" in order
-        if is_restart:  # the only suitable host may be restarting
+        # Keep an infeasible actor pending instead of failing it, because the only suitable host may be restarting.
+        if is_restart:
             core.unschedulable.stays_pending = core.groups.stays_pending = lambda: True
         _, name = order["called"]
         ready = [ref for ref, is_ready in zip(deps, order["there"], strict=True) if is_ready]
@@ -141,7 +147,8 @@ class Owner:
                 records_of(session).add(ref.binary(), order | {"config": session.environments.job_config}, deps, held)
             except MeshError as error:
                 warnings.append(f"the detached actor {name!r} cannot move to another node if its own stops: {error}")
-        if created and order.get("fits_now"):  # the program's next actor must not count on the same resources
+        # Wait until the actor has its resources, so that the driver does not count on them for its next actor.
+        if created and order.get("fits_now"):
             creation, deadline = handle.actor.creation, time.monotonic() + BOOKING_TIMEOUT_S
             while creation is not None and creation.state == QUEUED and time.monotonic() < deadline:
                 time.sleep(0.01)
@@ -174,7 +181,7 @@ class Owner:
 
 
 class Detached:
-    """Creates detached actors for one process, through their owner. Thread-safe."""
+    """Creates detached actors for one process, through a hidden owner actor. Thread-safe."""
 
     def __init__(self, session: "SessionInterface") -> None:
         self._session = session
@@ -196,7 +203,8 @@ class Detached:
 
     def await_move(self, namespace: str, name: str) -> bool:
         """If the actor or group with this name is moving to another node, wait until it has, and return True."""
-        is_internal = namespace.startswith("_") or namespace == "serve"  # libraries poll for their per-host actors
+        # Skip internal namespaces: libraries poll for their per-host actors, and those lookups should not wait.
+        is_internal = namespace.startswith("_") or namespace == "serve"
         return self.is_in_mesh and not is_internal and records_of(self._session).await_name((namespace, name))
 
     def create(
@@ -229,7 +237,7 @@ class Detached:
         if drain:
             node = self._expected_host(shapes, home)
             if node != home and drain == MOVE and not self._can_record(node, inputs):
-                node = home  # from where it can at least be restarted if its host dies
+                node = home  # an owner on this node can at least restart the actor if the actor's host dies
         elif namespace.startswith("_"):
             node = host_of(spec.shape) or home
         # Prefer the owner's node, so that the actor depends on only one node. Others are fallbacks if it lacks
@@ -262,19 +270,19 @@ class Detached:
         return ref._entry, holder_description, created
 
     def _can_record(self, node: NodeID, inputs: Inputs) -> bool:
-        """Return whether an owner on this node is certain to be able to make an actor with these arguments durable."""
+        """Return whether an owner actor on `node` is sure to be able to replicate a request with these arguments."""
         if inputs.deps:
             self._session.wait(inputs.deps, len(inputs.deps), ARGUMENTS_TIMEOUT_S)
         if any(entry.status == PENDING for entry in inputs.deps):
             return False
         locations = [entry.value for entry in inputs.deps if entry.status == STORED]
         if sum(nbytes for _, nbytes, *_ in locations) > ORDER_BYTES_MAX // 2:
-            return False  # the other half is for its files
+            return False  # half of the size limit is reserved for the actor's files
         members = self._session.status(brief=True)["members"]
         return any(member["node"] == node.hex() and can_supervise(member) for member in members)
 
     def _expected_host(self, shapes: list[Shape], default: NodeID) -> NodeID:
-        """Return the node on which an actor will run if its owner is there, or `default` if that is not known yet."""
+        """Predict which node will run an actor, so that its owner can start there. Return `default` if unknown."""
         session = self._session
         if group_of(shapes[0]):
             return session.groups.only_host(shapes[0]) or default
@@ -294,7 +302,7 @@ class Detached:
         return default
 
     def call(self, owner: Handle, method: str, *args: Any) -> Any:
-        """Call a method of an owner, and return its result."""
+        """Call a method of the actor that owns detached actors, and return its result."""
         session = self._session
         options = {"options": {"method": method}, "max_retries": -1, "retry_classes": ()}
         spec, _ = session.tasks.register(None, f"{NAME}.{method}", {}, 1, options, method)
@@ -309,8 +317,9 @@ class Detached:
             return self._owners[node]
 
     def new_owner(self, node: NodeID) -> Handle:
-        """Start an owner, and return its handle with one reference counted."""
-        shape = _constraint_for(node) | {f"{ENVIRONMENT}{NAME}": 1}  # a new process that has run no task of the program
+        """Start an actor to own detached actors, and return its handle with one reference counted."""
+        # A unique environment constraint forces a fresh worker process, which has run none of the job's tasks.
+        shape = _constraint_for(node) | {f"{ENVIRONMENT}{NAME}": 1}
         plan = {"places": {"": 1}, "async": False, "lent": {}, "name": ""}
         options = {"options": {"max_calls": 1, "actor": plan}, "max_retries": -1, "retry_classes": ()}
         spec, _ = self._session.tasks.register((Owner, None, None), NAME, shape, STREAMING, options, (NAME, node))

@@ -1,7 +1,7 @@
 """Runtime environments of a session: packs their directories and shares them with workers.
 
 A directory is packed again only if its files have changed. Identical content is stored once, as an object that the
-program holds until it exits, because workers that start later need it too.
+driver holds until it exits, because workers that start later need it too.
 """
 
 import sys
@@ -25,7 +25,7 @@ _packing = threading.Lock()  # if two threads stored the same package, one of th
 
 
 class Environments:
-    """The environments of one session. Thread-safe.
+    """The runtime environments of one session. Thread-safe.
 
     Args:
         began, remote_workers: see Session.
@@ -36,7 +36,8 @@ class Environments:
         self.began = began
         self._remote_workers = remote_workers
         self.job_config: dict[str, Any] = {}  # in a worker: the settings inherited from its driver
-        self.here: Mapping[str, Any] = {}  # the runtime_env of this process, as users see it; replaced, never changed
+        # This process's runtime_env as users see it. The mapping is replaced, never modified in place.
+        self.here: Mapping[str, Any] = {}
         self._for_workers: Any = None  # `here` as workers receive it; see `describe` in _options/environments.py
         self._program: dict[str, Any] = {}  # in a worker: the driver's `program_package()`
         self._inherited_context: Any = None  # in a worker: the driver's `task_context()` for the running task
@@ -45,16 +46,18 @@ class Environments:
             self._state() if began and not importability.extensions() else None,
             None,
         )
-        self._packages: dict[Any, tuple[list[archives.File], envs.Package]] = {}  # {(path, module?): (files, package)}
-        self._shared: dict[str, tuple[envs.Package, ObjectRef[Any]]] = {}  # {digest: (package, ref of its zip)}
+        # The latest file list and zip package of each directory, by (path, whether it is a module).
+        self._packages: dict[Any, tuple[list[archives.File], envs.Package]] = {}
+        # Each stored package and the ref that keeps its zip data alive, by digest.
+        self._shared: dict[str, tuple[envs.Package, ObjectRef[Any]]] = {}
 
     def enter(self, given: dict[str, Any]) -> None:
-        """Use this environment for all tasks that this program submits from now on."""
+        """Use this runtime_env for all tasks that the driver submits from now on."""
         self._for_workers = self.of_task(given)
         self.here = given
 
     def inherit(self, context: Any, program: dict[str, Any] | None, for_workers: Any, here: Mapping[str, Any]) -> None:
-        """In a worker: give the tasks that the running task submits the same environment.
+        """In a worker, make child tasks inherit the running task's runtime environment.
 
         Args:
             context, program, for_workers: from the running task's options. None for `program` or `for_workers` keeps
@@ -68,7 +71,7 @@ class Environments:
             self._for_workers, self.here = for_workers, here
 
     def forget_program(self) -> None:
-        """In a worker: submit tasks without the files of the program, because they may outlive it."""
+        """In a worker, stop attaching the driver's files to submitted tasks, which may outlive the driver."""
         self._program = {}
 
     def of_task(self, given: Mapping[str, Any] | None) -> Any:
@@ -84,7 +87,7 @@ class Environments:
         return envs.describe(self._for_workers, self.packed(given)) if given else self._for_workers
 
     def packed(self, given: Mapping[str, Any]) -> dict[str, Any]:
-        """Return `given` with packages instead of paths, so that it can be used on other hosts."""
+        """Return a runtime_env with its local paths replaced by zip packages, so that other hosts can use it."""
         packed = dict(given)
         excludes = packed.pop("excludes", ())
         if "env_vars" in packed and ray_mode.has_semantics():
@@ -106,7 +109,7 @@ class Environments:
     def task_context(self) -> Any:
         """Return the directory, arguments and environment for tasks of a function that is registered now.
 
-        None if they have not changed since the program started: workers have these already.
+        None if they have not changed since the driver started: workers have these already.
         """
         if not self.began:
             return self._inherited_context
@@ -131,10 +134,10 @@ class Environments:
         ]
 
     def program_package(self) -> dict[str, Any]:
-        """Return the task options for hosts that lack the directory of the program, or have an outdated copy.
+        """Return the task options for hosts that lack the driver's directory, or have an outdated copy.
 
         "program" is (digest, ObjectID, directory) of its package, and "fingerprint" describes the files. There are none
-        if no other hosts run the program's tasks, or the directory is empty. For "modules", see outdated_modules.py.
+        if no other hosts run the job's tasks, or the directory is empty. For "modules", see outdated_modules.py.
         """
         if not (self._remote_workers or (self.began and self._session.core.others_lack_files)):
             return self._program

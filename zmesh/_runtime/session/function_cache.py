@@ -10,7 +10,7 @@ from zmesh._runtime.program import preload
 from zmesh._runtime.values import change_detection, serialization
 from zmesh._runtime.values.change_detection import CapturedGlobals
 
-CACHED_BYTES_MAX = 1 << 20  # the cache keeps the captured values alive
+CACHED_BYTES_MAX = 1 << 20  # larger pickles are not cached, because the cache keeps captured values alive
 
 
 @dataclass(slots=True)
@@ -20,7 +20,7 @@ class PickledFunction:
     blob: bytes
     digest: bytes
     captured: CapturedGlobals
-    modules: list[str]  # the heavy packages that it refers to
+    modules: list[str]  # the slow-to-import packages that the function uses
     retry_classes: Any
     context: tuple[Any, ...]  # what the pickle depends on besides the captured globals
     siblings: Siblings
@@ -34,20 +34,21 @@ class FunctionCache:
         self._name = ""
 
     def is_current(self, captured: CapturedGlobals | None) -> bool:
-        """Return whether `captured` belongs to the latest pickle, and nothing in that has changed."""
+        """Return whether `captured` belongs to the cached pickle, and that pickle is still up to date."""
         latest = self._latest
         if latest is None or latest.captured is not captured:
             return False
         return latest.context == _context() and not latest.captured.outdated(exactly=True)
 
     def pickle(self, function: Any, retry_classes: Any, name: str, previous: CapturedGlobals | None) -> PickledFunction:
-        """Return the function with the current values of its variables. Raises SerializationError."""
+        """Pickle a function, or reuse the cached pickle if no captured value changed. May raise SerializationError."""
         latest = self._latest
         if latest is not None and latest.retry_classes == retry_classes and self.is_current(latest.captured):
             return latest
         context, captured = _context(), CapturedGlobals(previous)
         blob, captured.refs = serialization.dumps_function((function, retry_classes), name, captured)
-        parts = function if isinstance(function, tuple) else (function,)  # of an actor: its class, and a description
+        # An actor definition is a tuple that holds its class and a description.
+        parts = function if isinstance(function, tuple) else (function,)
         modules = preload.heavy_modules((*parts, *captured.used.values()))
         self._name = self._name or name
         pickled = PickledFunction(

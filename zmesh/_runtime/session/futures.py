@@ -88,7 +88,7 @@ def settle(future: "Future[Any] | asyncio.Future[Any]", action: Callable[[], Any
     try:
         try:
             value = action()
-        except StopIteration as error:  # an asyncio future refuses it, and would never be done
+        except StopIteration as error:  # an asyncio future rejects StopIteration, and would never complete
             raise RuntimeError("unpickling the value raised StopIteration") from error
     except BaseException as error:
         shorten(error)

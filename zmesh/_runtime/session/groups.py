@@ -34,8 +34,8 @@ class Groups:
         """Create a placement group, and return its ID once its node has accepted it.
 
         Args:
-            detached: it outlives the program.
-            own: it is removed when this process exits.
+            detached: the group outlives the job.
+            own: the group is removed when this process exits.
 
         Raises:
             ConfigError: the node refused; the message says why.
@@ -73,7 +73,7 @@ class Groups:
             order = {"group": group, "called": (GROUPS, name), "creation": (name, strategy, bundles, description)}
             try:
                 session.actors.detached.call(session.actors.detached.owner_on(home), "keep_group", order)
-            except (MeshError, AttributeError) as error:  # the owner of an earlier release lacks this method
+            except (MeshError, AttributeError) as error:  # the owner actor lacks `keep_group` in older releases
                 why = "it runs an earlier release" if isinstance(error, AttributeError) else error
                 _log.warning("the detached placement group %s will stop with its node: %s", name or group.hex(), why)
         return group
@@ -105,7 +105,7 @@ class Groups:
         return group, serialization.unpack_inline(holder.description)
 
     def coordinator(self, group: bytes) -> NodeID:
-        """Return a group's current or last coordinator. Blocks while a detached group moves to another node."""
+        """Return the node that manages, or last managed, a placement group. Blocks while a detached group moves."""
         node = self._core.groups.coordinator(group)
         is_missing = is_durable(group) and self._live_group(node + group[NODE_ID_BYTES:]) is None
         if is_missing and (new_node := records_of(self._session).locate_group(group)):
@@ -115,7 +115,7 @@ class Groups:
         return node
 
     def only_host(self, shape: Shape) -> NodeID | None:
-        """Return the node of the bundles in which a shape may run, or None unless there is exactly one."""
+        """Return the node that holds all bundles a resource request may use, or None if there is no single node."""
         group = group_of(shape)
         row = self._live_group(self.coordinator(group) + group[NODE_ID_BYTES:])
         nodes = row["bundles_to_node_id"] if row is not None else {}
@@ -124,7 +124,7 @@ class Groups:
         return bytes.fromhex(hosts.pop()) if len(hosts) == 1 else None
 
     def persistent_node(self) -> NodeID:
-        """Return the node for detached actors and groups: that of this program, or if it is a guest, another member."""
+        """Return the node for detached actors and groups: the driver's own, or a mesh member for a remote client."""
         relay = self._session.information.get("relay")
         if not relay:
             return self._core.node[:NODE_ID_BYTES]
@@ -133,7 +133,7 @@ class Groups:
         return bytes.fromhex(relay if relay in alive or not alive else alive[0])
 
     def warn_if_private(self) -> None:
-        """Warn once that detached actors and groups end with this program, if its node is private."""
+        """Warn once if the node exits with this driver, because detached actors and groups then end too."""
         information = self._session.information
         if information.get("private") and not (information.get("relay") or self._warned):
             self._warned = True
@@ -143,7 +143,7 @@ class Groups:
             )
 
     def remove(self, group: bytes) -> None:
-        """Remove a placement group. Waits until its coordinator has done so, or has died."""
+        """Remove a placement group. Waits until the node that manages it has done so, or has died."""
         self._reactor.check_usable()
         if is_durable(group):
             self.coordinator(group)

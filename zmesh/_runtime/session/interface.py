@@ -66,7 +66,7 @@ class TasksInterface(Protocol):
 
 
 class DetachedInterface(Protocol):
-    """Reaches the owners of detached actors. See detached.py."""
+    """Calls the hidden actors that own detached actors. See detached.py."""
 
     @property
     def is_in_mesh(self) -> bool: ...
@@ -133,7 +133,7 @@ class StreamsInterface(Protocol):
 
 
 class SessionInterface(Protocol):
-    """Sends requests and waits for entries. See session.py."""
+    """Sends requests and waits for objects. See session.py."""
 
     core: ClientCore
     store: Store

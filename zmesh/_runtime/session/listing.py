@@ -1,4 +1,4 @@
-"""Lists all objects of the mesh. Each node is asked for the objects of its processes, and for its copies of others."""
+"""Lists all objects in the mesh, by asking each node for its processes' objects and its copies of remote objects."""
 
 import contextlib
 from typing import Any

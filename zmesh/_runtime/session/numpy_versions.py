@@ -1,4 +1,4 @@
-"""Explains errors that come from different versions of NumPy: what a newer one pickles, an older one may not load."""
+"""Explains unpickling errors caused by mixed NumPy versions: an older NumPy may not load a newer one's pickles."""
 
 import contextlib
 import os
@@ -12,14 +12,15 @@ if TYPE_CHECKING:
     from zmesh._runtime.session.interface import SessionInterface
 
 STATUS_TIMEOUT_S = 2.0
-_SYMPTOMS = ("named 'numpy.", "module 'numpy", "BitGenerator", "SeedSequence")  # in the errors of unpickling
+# Substrings of the unpickling errors that a NumPy version mismatch causes.
+_SYMPTOMS = ("named 'numpy.", "module 'numpy", "BitGenerator", "SeedSequence")
 
 
 def add_note(error: BaseException, session: "SessionInterface", of_program: str = "") -> None:
     """Name the versions of NumPy in the mesh, if they differ and may be the cause of this error.
 
     Args:
-        of_program: the version that the program has, if this is a worker.
+        of_program: the driver's NumPy version, if this is a worker.
     """
     if not isinstance(error, ImportError | AttributeError | TypeError | ValueError) or isinstance(error, MeshError):
         return
@@ -27,7 +28,8 @@ def add_note(error: BaseException, session: "SessionInterface", of_program: str 
     if not any(symptom in text for symptom in _SYMPTOMS):
         return
     own_version = getattr(sys.modules.get("numpy"), "__version__", None) or machine.numpy_version()
-    with contextlib.suppress(MeshError, AttributeError):  # the error may refuse notes
+    # `add_note` fails on an exception with frozen attributes.
+    with contextlib.suppress(MeshError, AttributeError):
         members = session.status(STATUS_TIMEOUT_S).get("members", ())
         locations = {member["numpy"]: f"on {member['address']}" for member in members if member["state"] == "alive"}
         locations[of_program] = "in the program"

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from zmesh._core.records import Entry, Task
     from zmesh._runtime.session.interface import SessionInterface
 
-T = TypeVar("T", covariant=True)  # a ref to an int is a ref to an object
+T = TypeVar("T", covariant=True)  # covariant, so an ObjectRef[int] is also an ObjectRef[object]
 Item = TypeVar("Item")
 
 
@@ -48,7 +48,7 @@ class ObjectRef(Generic[T]):
     __slots__ = ("__weakref__", "_entry", "_session")
 
     def __init__(self, entry: "Entry", session: "SessionInterface") -> None:
-        # The caller has counted this ref already.
+        # The caller has already incremented the entry's reference count for this ref.
         self._session = session
         self._entry = entry
 
@@ -128,7 +128,7 @@ class ObjectRef(Generic[T]):
     def __reduce__(self) -> tuple[Any, ...]:
         return _borrow, (self._session.values.note(self),)
 
-    __getstate__ = __reduce__  # the search for what cannot be pickled must not look into the session
+    __getstate__ = __reduce__  # keeps `find_unpicklable` from descending into the session
 
     if TYPE_CHECKING:
         # A call of a generator function returns an ObjectRefGenerator. Type checkers see an ObjectRef[Iterator]
@@ -222,7 +222,7 @@ class ObjectRefGenerator:
         return bool(self._task.status) or self._taken < len(self._task.outputs or ())
 
     def __del__(self) -> None:
-        if "_task" in self.__dict__:  # else Ctrl-C interrupted __init__
+        if "_task" in self.__dict__:  # the attribute is missing if Ctrl-C interrupted __init__
             self._session.streams.abandon(self._task, self._taken)
 
     def __reduce__(self) -> tuple[Any, ...]:

@@ -5,7 +5,7 @@ _core/. _runtime/connect/ finds or starts the node.
 """
 
 import os
-from _thread import get_ident  # bound here, as a task may apply gevent's patches
+from _thread import get_ident  # imported by name, so that gevent's monkey-patching in a task cannot replace it
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from time import monotonic
@@ -41,11 +41,11 @@ from zmesh.exceptions import GetTimeoutError, LocalProtocolError
 
 _log = Log("zmesh.session")
 
-EXPLAIN_TIMEOUT_MIN_S = 1.0  # shorter timeouts skip the slow step of asking other processes for the cause
+EXPLAIN_TIMEOUT_MIN_S = 1.0  # errors for shorter timeouts skip the slow step of asking other processes for the cause
 
 
 class Session:
-    """The session of a program or worker.
+    """The session of a driver or worker.
 
     Args:
         core: state and decisions of this process.
@@ -53,9 +53,9 @@ class Session:
         store: shared memory of this host.
         job: PeerID of the driver for which this process works; in a driver its own.
         information: what `zmesh.init()` returns: "node", "pid" and more.
-        began: directory, arguments and environment of the program when it started, as `job_config` returns them; None
+        began: directory, arguments and environment of the driver when it started, as `job_config` returns them; None
             in a worker.
-        remote_workers: workers on other hosts may run tasks of this program.
+        remote_workers: workers on other hosts may run tasks of this job.
         log_to_driver: print what tasks print.
     """
 
@@ -77,15 +77,15 @@ class Session:
         self.store = store
         self.job = job
         self.information = information
-        self.depth = 0  # see `enter`
-        self.group: Any = None  # see `enter`
+        self.depth = 0  # the nesting level of the tasks that this process submits; see `enter`
+        self.group: Any = None  # the placement group that captures child tasks; see `enter`
         self.dropped: deque[Entry] = reactor.dropped
         self.nudge, self.nudge_for_drop = reactor.nudge, reactor.nudge_for_drop
         self.closed = False  # True also in a forked child, which must connect again
-        self.ending: list[Callable[[], None]] = []  # see `end_calls`
+        self.ending: list[Callable[[], None]] = []  # hooks that stop endless calls at exit; see `end_calls`
         self._task_thread = 0  # ident of a worker's main thread
-        # {thread whose last wait timed out: its entry in Stalls.waits}. The thread's next wait reuses the entry, so a
-        # loop of short waits counts as one long wait.
+        # The `Stalls.waits` record of each thread whose last wait timed out, by thread ID. The thread's next wait
+        # reuses the record, so that stall detection treats a loop of short waits as one long wait.
         self._timed_out_waits: dict[int, list[float]] = {}
         self.unseen = UnhandledErrorReport(lambda text: _log.error("%s", text))
         self.has_ray_semantics = core.unschedulable.stays_pending = core.groups.stays_pending = ray_mode.has_semantics
@@ -106,7 +106,7 @@ class Session:
     # Requests.
 
     def check_open(self) -> None:
-        """Check that refs and handles of this session are valid. Takes no lock, which may have been held at a fork.
+        """Check that the session is still usable. Takes no lock, because a forked child may inherit it locked.
 
         Raises:
             MeshError: the session was shut down, or this process was forked from the one that has it.
@@ -126,7 +126,7 @@ class Session:
         return ticket.value
 
     def promote(self, entries: list[Entry]) -> None:
-        """Register entries with the node, so that their refs may be sent to other processes. Blocks for the reply."""
+        """Register objects with the node, so that their refs may be sent to other processes. Blocks for the reply."""
         if not entries:
             return
         with self.reactor.lock:
@@ -140,7 +140,7 @@ class Session:
     # Waiting.
 
     def get(self, entries: list[Entry], timeout: float | None, *, read_only: bool = False) -> list[Any]:
-        """Wait for the entries and return their values. If any of them fails, raise the earliest error.
+        """Wait for the objects and return their values. If any of them fails, raise the earliest error.
 
         Raises:
             GetTimeoutError: not all were ready in time; the message says what the first of them waits for.
@@ -176,7 +176,7 @@ class Session:
             raise
 
     def _mark_retrieved(self, entries: list[Entry]) -> None:
-        """Keep these entries' errors from being reported as unhandled, because one of them is about to be raised."""
+        """Keep these objects' errors from being reported as unhandled, because `get` is about to raise one of them."""
         for entry in entries:
             self.core.tasks.unhandled.mark_retrieved(entry)
 
@@ -191,7 +191,7 @@ class Session:
         return GetTimeoutError(text)
 
     def _wait_one(self, entry: Entry) -> None:
-        """Wait for one entry without a timeout. This is the fast path for the most common case."""
+        """Wait for one object without a timeout. This is the fast path for the most common case."""
         reactor = self.reactor
         reactor.check_usable()
         waiter = Waiter(1)
@@ -211,7 +211,7 @@ class Session:
             raise
 
     def wait(self, entries: list[Entry], needed: int, timeout: float | None, *, first_error: bool = False) -> None:
-        """Wait until `needed` of the entries have a value or an error, or the timeout."""
+        """Wait until `needed` of the objects have a value or an error, or until the timeout expires."""
         deadline = None if timeout is None else monotonic() + timeout
         reactor, core = self.reactor, self.core
         reactor.check_usable()
@@ -283,7 +283,9 @@ class Session:
             with reactor.lock:
                 waiter.remaining = 0 if waiter.ready else 1
                 waiter.satisfied = bool(waiter.ready)
-            try:  # not around the `yield`: the garbage collector may close a generator while the lock is held
+            # Keep the `yield` outside this `try`. The handler takes the lock, and the garbage collector may close this
+            # generator while the lock is already held.
+            try:
                 if not self.wait_for(waiter, deadline):
                     late = [entry for entry in entries if entry.status == PENDING]
                     raise self._timeout_error(late, len(entries), timeout)
@@ -298,7 +300,7 @@ class Session:
     # Cancellation and inspection.
 
     def cancel(self, entry: Entry, *, force: bool, recursive: bool) -> None:
-        """Cancel an entry's task if it is unfinished. For a borrowed entry, ask the owner to do so."""
+        """Cancel the task that produces an object, if unfinished. For a borrowed object, ask the owner to do so."""
         task = self.core.tasks.producer_of(entry)
         if task is not None:
             with self.reactor.turn() as now:
@@ -308,7 +310,7 @@ class Session:
                 self.core.effects.append(fx.Send(home_of(oid), CancelObject(oid, force, recursive)))
 
     def abandon(self, entry: Entry) -> None:
-        """An `await` was cancelled: cancel its task, if this process has submitted it and nothing else needs it."""
+        """Cancel the task behind a cancelled `await`, if this process submitted the task and nothing else needs it."""
         tasks = self.core.tasks
         task = tasks.producer_of(entry)
         if task is None or self.closed or self.has_ray_semantics():
@@ -337,7 +339,7 @@ class Session:
         return welcome.total.get("CPU", 0) / UNIT if welcome is not None else 1.0
 
     def describe(self, entry: Entry) -> str:
-        """Return a short description of an entry: its task, if known, and its state."""
+        """Return a short description of an object: its task, if known, and its state."""
         task = entry if isinstance(entry, Task) else self.core.tasks.producer_of(entry)
         name = f"{task.spec.name}, " if task is not None else ""
         if entry.status == PENDING:
@@ -348,7 +350,7 @@ class Session:
         return f"{name}ready"
 
     def waits_for(self, entry: Entry, *, ask: bool = True) -> str:
-        """Return one line that says why an entry has no value yet.
+        """Return one line that says why an object has no value yet.
 
         Args:
             ask: also ask other processes, for 1 s at most.
@@ -387,7 +389,7 @@ class Session:
         self.depth, self.group = depth, group
 
     def in_task_thread(self) -> None:
-        """Mark the calling thread as the one that runs tasks. Its CPU is lent out while it blocks."""
+        """Mark the calling thread as the one that runs tasks. The worker's CPU is released while it blocks."""
         self._task_thread = get_ident()
 
     def in_actor(self) -> Any:
@@ -410,7 +412,10 @@ class Session:
     # Releasing resources.
 
     def recycle(self, effect: fx.Recycle) -> None:
-        """Let the store reuse these segments. If none is named, free all unused ones. Requires the lock."""
+        """Let the store reuse these shared-memory segments, or free all unused ones if none are given.
+
+        The caller must hold the lock.
+        """
         for segment in effect.segments:
             self.store.recycle(segment)
         if not effect.segments:
@@ -440,7 +445,7 @@ class Session:
         self.store.close()
 
 
-inherited: Session | None = None  # in a forked child that has not connected yet: the session of its parent, disowned
+inherited: Session | None = None  # the parent's abandoned session, in a forked child that has not connected yet
 
 
 def _forget() -> None:
@@ -471,7 +476,7 @@ def set_current(session: Session | None) -> None:
 
 
 def unset_current(session: Session) -> None:
-    """Clear the current session if it is `session`. An observer's session is never the current one."""
+    """Clear the current session if it is `session`. A read-only monitoring session is never current."""
     if active.session is session:
         set_current(None)
 

@@ -1,4 +1,4 @@
-"""Streams, the results of generators: waits for the next item, and waits for streams and refs together."""
+"""Reads streams, the results of generator tasks: waits for the next item, or for a mix of streams and refs."""
 
 import sys
 from time import monotonic

@@ -1,4 +1,4 @@
-"""Prints the output of tasks in the program: before `get` returns their results, and before the program ends."""
+"""Prints task output in the driver, before `get` returns the tasks' results and before the driver exits."""
 
 import contextlib
 from math import inf
@@ -22,7 +22,7 @@ class TaskOutput:
     """The output of the tasks of one session. Thread-safe.
 
     Args:
-        wanted: print it. If False, it is dropped.
+        wanted: whether to print the output. If False, it is dropped.
     """
 
     def __init__(self, session: "SessionInterface", *, wanted: bool) -> None:
@@ -69,7 +69,7 @@ class TaskOutput:
             self._lazy_printer.end_line(monotonic() + FLUSH_TIMEOUT_S)
 
     def flush_at_exit(self) -> None:
-        """Print the output that remains in the workers' pipes. Blocks while this program's own output is not read."""
+        """Print the output that remains in the workers' pipes. Blocks if nothing reads the driver's own output."""
         if not self._enabled:
             return
         try:

@@ -30,7 +30,7 @@ class Tasks:
         self._session = session
         self._core, self._reactor = session.core, session.reactor
         self._specs: weakref.WeakValueDictionary[Any, Spec] = weakref.WeakValueDictionary()  # by digest and options
-        self._recent: dict[Spec, None] = {}  # the most recently registered, oldest first
+        self._recent: dict[Spec, None] = {}  # the most recently registered specs, oldest first
         self._recent_bytes = 0
         self.has_user_code = False  # whether any function or class has been registered, except by the job client
 
@@ -58,7 +58,8 @@ class Tasks:
             SerializationError: the function captures something that cannot be pickled.
         """
         session, environments = self._session, self._session.environments
-        session.check_open()  # before the lock, which another thread may have held when this process was forked
+        # Check before taking the lock: a forked child may have inherited the lock in its locked state.
+        session.check_open()
         if session.depth >= IMPORT_DEPTH_MAX and not options.get("options", {}).get("actor", {}).get("name"):
             _refuse_endless_import(function[0] if isinstance(function, tuple) else function)
         if not self.has_user_code and function is not None:
@@ -72,14 +73,16 @@ class Tasks:
         context = environments.task_context()
         spec_key = (pickled.digest, key, session.job, repr(context))
         with self._reactor.lock:
-            spec = self._specs.get(spec_key)  # this reference keeps it in the table
-        if spec is None:  # listing the program's files takes milliseconds, and a known spec has its package already
+            spec = self._specs.get(spec_key)  # the local variable keeps the spec alive in the weak dictionary
+        # Only a new spec needs the package of the driver's files, and listing those files takes milliseconds.
+        if spec is None:
             sent = {**environments.program_package(), "place": context}
             options["options"] = options.get("options", {}) | {
                 name: value for name, value in sent.items() if value is not None
             }
         with self._reactor.lock:
-            self._reactor.sockets.listen()  # for work stealing; a worker needs this only if it submits tasks
+            # Accept connections from workers that ask for tasks. A worker needs to listen only once it submits tasks.
+            self._reactor.sockets.listen()
             spec = self._specs.get(spec_key)
             if spec is None:
                 spec = self._specs[spec_key] = self._core.new_spec(
@@ -101,7 +104,7 @@ class Tasks:
         return spec, captured
 
     def has_current_context(self, spec: Spec) -> bool:
-        """Return whether a spec has the job, directory and environment that a new one without a runtime_env gets."""
+        """Return whether a spec's job, directory and environment are still this process's defaults for new tasks."""
         environments = self._session.environments
         return (
             spec.job == self._session.job
@@ -134,11 +137,11 @@ class Tasks:
             self._recent_bytes -= len(oldest.blob)
 
     def captured(self, spec: Spec) -> list[ObjectRef[Any]]:
-        """Return new refs of the objects to which a function refers, for the caller to keep with the function."""
+        """Return new refs to the objects that a function captured, so that the caller can keep the objects alive."""
         return self.refs_of(spec.held) if spec.held else []
 
     def refs_of(self, entries: Sequence[Entry]) -> list[ObjectRef[Any]]:
-        """Return a new ref of each entry."""
+        """Return a new ObjectRef for each object entry."""
         with self._reactor.lock:
             for entry in entries:
                 entry.refs += 1

@@ -26,9 +26,8 @@ from zmesh.exceptions import ArgumentError, GetTimeoutError, LocalProtocolError,
 if TYPE_CHECKING:
     from zmesh._runtime.session.interface import SessionInterface
 
-INLINE_BYTES_MAX = (
-    64 * 1024
-)  # larger values go to shared memory. Source: the cost of a put in perf/benchmarks/arrays.py
+# Larger values go to shared memory. Source: the cost of a put in perf/benchmarks/arrays.py.
+INLINE_BYTES_MAX = 64 * 1024
 
 
 class _Reading(threading.local):
@@ -38,7 +37,7 @@ class _Reading(threading.local):
 
 
 class _Entries(list[Entry]):
-    """Entries whose refs live as long as this list. A ref that `__reduce__` created has no other holder."""
+    """A list of object entries that keeps their refs alive, as nothing else holds a ref created by `__reduce__`."""
 
     def __init__(self, refs: list[ObjectRef[Any]]) -> None:
         super().__init__([ref._entry for ref in refs])
@@ -52,13 +51,15 @@ class Values:
 
     def __init__(self, session: "SessionInterface") -> None:
         self._session = session
-        self._pickled_by_user: dict[bytes, object] = {}  # {ObjectID: ref}, kept because pickles cannot be counted
+        # Refs that user code has pickled, by object ID. They are kept alive, because zmesh cannot tell when those
+        # pickles are discarded.
+        self._pickled_by_user: dict[bytes, object] = {}
         self._core, self._reactor, self._store = session.core, session.reactor, session.store
         self._reading = _Reading()
-        self.borrows = 0  # refs that arrived inside values and functions
+        self.borrows = 0  # the number of refs that have been deserialized from values and functions
         self._last_replication: tuple[int, int] | None = None  # (requested, created) copies of the last replicated put
 
-    # Putting.
+    # Serializing and storing values.
 
     def put(self, value: Any, replicas: int = 1) -> ObjectRef[Any]:
         """Store a value and return its ref. With `replicas`, wait until that many hosts have it, or as many as can.
@@ -116,7 +117,7 @@ class Values:
 
         Args:
             inline: small values may be sent in messages. If False, they go to shared memory too.
-            known: {name: function or class} that the reader has in `__main__`.
+            known: the functions and classes that the reader already has in `__main__`, by name.
         """
         packed = serialization.pack(value, what, known)
         inside: list[Entry] = []
@@ -166,7 +167,7 @@ class Values:
             location, site = self._write_segment(packed), calls.call_site()
             with self._reactor.lock:
                 entry = self._core.references.put(STORED, location, [], site)
-                entry.refs = 0  # only the task holds it
+                entry.refs = 0  # there is no ObjectRef; only the task keeps the stored arguments alive
             held.append(entry)
             payload = (*location, entry.seq)
         if not deps and not held:
@@ -224,7 +225,7 @@ class Values:
             self._pickled_by_user.setdefault(self._session.object_id(ref._entry), ref)
         return self._session.object_id(ref._entry)
 
-    # Reading.
+    # Reading values.
 
     def read(self, entry: Entry) -> Any:
         """Return the value of a resolved entry, or raise its error. The caller may change the value."""
@@ -269,14 +270,15 @@ class Values:
             pin.release_later()
             if not may_recover or entry.share is None or entry.share.oid is None:
                 raise
-            with self._reactor.lock:  # its home node may have left and handed the object over
+            # Locate the object again: its owner's node may have left the mesh and handed it to another node.
+            with self._reactor.lock:
                 ticket = self._core.locations.recover(entry, str(error))
             self._session.redeem(ticket)
             return self._open(entry, read_only=read_only, may_recover=False)
         except BaseException:
             pin.release_later()
             raise
-        if status == INLINE:  # it was reconstructed, and the new value is small
+        if status == INLINE:  # the object was reconstructed, and its new value is small enough to be inline
             return serialization.unpack_inline(location, read_only=read_only)
         if status != STORED:
             raise build_error(location)

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class RestList(list[Any]):
-    """The list `rest` that `wait` returns. It behaves as a list, and is pickled as one."""
+    """The list of pending refs that `wait` returns. It behaves and is pickled like a plain list."""
 
     __slots__ = ("zmesh_wait_loop",)
 
@@ -45,9 +45,9 @@ class WaitLoop:
         self._session = session
         self._in_use = threading.Lock()
         self._waiter = Waiter(1)
-        self._refs: list[ObjectRef[Any]] = []  # in the order of the list
+        self._refs: list[ObjectRef[Any]] = []  # the pending refs, in the order of the caller's list
         self._numbers: list[int] = []  # the sequence number of each ref; ascending, for binary search
-        self._number_of: dict[int, int] = {}  # {id() of an entry: number of its ref}
+        self._number_of: dict[int, int] = {}  # each ref's sequence number, by the id() of its entry
         self._next = 0
         self._ready: list[int] = []  # heap: numbers of the refs that have a value or an error
         self._add(refs)
