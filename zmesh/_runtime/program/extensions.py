@@ -1,4 +1,4 @@
-"""Lets workers import extension modules that the program has loaded from outside its import path, as pyximport does."""
+"""Lets workers import extension modules that the driver has loaded from outside its import path, as pyximport does."""
 
 import importlib.util
 import os
@@ -6,7 +6,7 @@ import sys
 from importlib.machinery import ModuleSpec
 from typing import Any
 
-_paths: dict[str, str] = {}  # {module: its file}
+_paths: dict[str, str] = {}  # file paths of extension modules, by module name
 
 
 class _Finder:

@@ -1,7 +1,7 @@
-"""The directories of a program, and which of them its workers use, on this host or another.
+"""Decides which of the driver's directories its workers use, on the same host or another.
 
-Workers on the same host import from the same paths as the program. On another host a path may be missing, or belong to
-another program. Then a package with the files beside the script takes its place (_options/environments.py).
+Workers on the same host import from the same paths as the driver. On another host a path may be missing, or belong to
+another job. Then a copy of the files beside the script takes its place (_options/environments.py).
 """
 
 import contextlib
@@ -21,12 +21,12 @@ _INTERPRETER_PATH = r"/(site|dist)-packages(/|$)|/lib(64)?/python3[.\dt]+(zip|/l
 
 
 def job_config() -> dict[str, Any]:
-    """Return what workers inherit from this program, and its Python version, which theirs must match."""
+    """Return the settings that workers inherit from this driver, and the Python version that they must match."""
     return program_context() | {"python": python_minor(), "numpy": numpy_version()}
 
 
 def program_context() -> dict[str, Any]:
-    """Return the current directory, import path, umask and process state of this program, for its workers."""
+    """Return the current directory, import path, umask and process state of this driver, for its workers."""
     cwd, paths = current_directory(), import_path()
     return {
         "cwd": _encode_path(cwd),
@@ -52,7 +52,7 @@ def _owner_of(path: str) -> int:
 
 
 def program_root() -> str:
-    """Return the directory with the files of this program, which other hosts get a copy of.
+    """Return the directory with the driver's source files, which is copied to other hosts.
 
     This is the working directory if it contains the script, or if there is no script, as in a notebook. The same holds
     for `python -m`. Otherwise it is the script's directory. The result is "" if the directory was deleted, and for the
@@ -86,15 +86,17 @@ class ProgramFiles:
         self._files = _system.file_view_id()  # read once, for all workers that are forked later
         self._context: dict[str, Any] = {}
         self._added: list[str] = []  # paths that were added to sys.path
-        self._copy: tuple[str, str] | None = None  # (directory of the program, its copy on this host)
-        self.elsewhere = False  # the program runs on another host or in another container
-        self.has_own_interpreter = False  # from `py_executable`: the packages of the program's interpreter stay hidden
+        # (the driver's directory, its copy on this host).
+        self._copy: tuple[str, str] | None = None
+        self.elsewhere = False  # whether the driver runs on another host or in another container
+        # Whether `py_executable` started this worker. If so, the driver's installed packages stay off the import path.
+        self.has_own_interpreter = False
 
     def take_over(self, context: dict[str, Any]) -> None:
-        """Use the directory and import path of the program, as far as this host has them.
+        """Adopt the driver's working directory and import path, skipping paths that this host cannot use.
 
         Args:
-            context: what `program_context` returned in the program.
+            context: what `program_context` returned in the driver.
         """
         sys.path[:] = [path for path in sys.path if path not in self._added]
         owners = {os.fsdecode(path): owner for path, owner in context.get("owners", {}).items()}
@@ -115,30 +117,30 @@ class ProgramFiles:
         self.restore_directory()
 
     def restore_directory(self) -> None:
-        """Change to the program's working directory."""
+        """Change to the driver's working directory."""
         cwd = self._context["cwd"]
         root, copy = self._copy or ("", "")
         if copy and is_below(cwd, root):
             cwd = copy + cwd[len(root) :]
         elif not self._may_use(cwd):
             return
-        with contextlib.suppress(OSError):  # if it was deleted, tasks get errors for relative paths
+        with contextlib.suppress(OSError):  # if the directory was deleted, relative paths fail in tasks
             os.chdir(cwd)
 
     def _may_use(self, path: str) -> bool:
         return not self.elsewhere or is_trusted(path, self._context.get("owners", {}).get(path, -1))
 
     def lacks(self, root: str) -> bool:
-        """Return whether this host does not have the directory of the program, or must not import from it."""
+        """Return whether the driver's directory is missing on this host, or is unsafe to import from."""
         return not (self._may_use(root) and os.access(root, os.R_OK | os.X_OK))
 
     @property
     def uses_copy(self) -> bool:
-        """Whether a copy has taken the place of the program's directory."""
+        """Whether a copy has taken the place of the driver's directory."""
         return self._copy is not None
 
     def use_copy(self, root: str, unpacked: str) -> None:
-        """Use a copy of the program's directory instead of the original."""
+        """Use a copy of the driver's directory instead of the original."""
         self._copy = root, unpacked
         moved = [unpacked + path[len(root) :] for path in self._context["sys_path"] if is_below(path, root)]
         self._import_first([*moved, unpacked])
@@ -150,14 +152,14 @@ class ProgramFiles:
 
 
 def is_trusted(path: str, owner: int) -> bool:
-    """Return whether code may be imported from a directory that a program on another host has named.
+    """Return whether code may be imported from a directory that a driver on another host has named.
 
     The directory and all above it must belong to this user, to root or to `owner`, and other users must not be able to
-    write to them. Otherwise any user of this host could put modules there for the program of another user.
+    write to them. Otherwise any user of this host could put modules there for the job of another user.
 
     Args:
         path: the directory.
-        owner: ID of the user that owns the directory on the host of the program; -1 if unknown.
+        owner: ID of the user that owns the directory on the driver's host; -1 if unknown.
     """
     path = os.path.realpath(path)
     try:

@@ -14,7 +14,7 @@ from zmesh._runtime.program.files import is_installed
 # Modules that generate an ID on import which workers may share, because it only labels logs or telemetry.
 HARMLESS_IDS = ("opentelemetry.", "transformers.utils.hub")
 
-_unseeded: list[Any] = []  # generators that imports have created without a seed
+_unseeded: list[Any] = []  # random number generators that imported modules created without a seed
 
 
 def reseed() -> None:
@@ -34,7 +34,7 @@ def reseed() -> None:
 
 @contextlib.contextmanager
 def watching_imports() -> Iterator[list[str]]:
-    """Record the generators that imports create without a seed, for `reseed`.
+    """Record the random number generators that imports create without a seed, for `reseed`.
 
     Yields:
         The installed modules that generate an ID, such as a UUID, which all forks would share.
@@ -46,7 +46,8 @@ def watching_imports() -> Iterator[list[str]]:
 
     def noting_urandom(size: int, /) -> bytes:
         drawn, caller = urandom(size), sys._getframe(1)
-        if os.urandom is noting_urandom:  # else a module has kept this function
+        # A module may keep a reference to this wrapper and call it after it has been uninstalled.
+        if os.urandom is noting_urandom:
             if size == 16 and caller.f_code is random.SystemRandom.getrandbits.__code__:  # as NumPy draws its seeds
                 entropies.add(int.from_bytes(drawn))
             else:
@@ -72,7 +73,7 @@ def watching_imports() -> Iterator[list[str]]:
 
 
 def _importing_module(frame: FrameType | None) -> list[str]:
-    """Return the module whose import runs this frame, if it is installed and its IDs matter."""
+    """Return a list with the installed module whose import runs this frame; empty if none or if in HARMLESS_IDS."""
     while frame is not None and frame.f_code.co_name != "<module>":
         frame = frame.f_back
     if frame is None or not is_installed(frame.f_code.co_filename):

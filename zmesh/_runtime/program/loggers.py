@@ -1,4 +1,4 @@
-"""The logging configuration that tasks inherit from their program: levels, and stream and file handlers."""
+"""The logging configuration that tasks inherit from their driver: levels, and stream and file handlers."""
 
 import fcntl
 import logging
@@ -27,7 +27,7 @@ def state() -> dict[str, Any]:
 
 
 class _Snapshot:
-    """The result of `state`, and what it depends on. Libraries such as torch create hundreds of loggers."""
+    """Caches the result of `state` and its inputs, because libraries such as torch create hundreds of loggers."""
 
     def __init__(self) -> None:
         self._registry = logging.root.manager.loggerDict.copy()
@@ -81,11 +81,11 @@ def _describe(handler: logging.Handler) -> list[Any]:
 
 
 def take_over(config: dict[str, Any], *, elsewhere: bool) -> None:
-    """Give the loggers of this worker the levels and handlers of the program.
+    """Give the loggers of this worker the levels and handlers of the driver.
 
     Args:
-        config: what `state` returned in the program.
-        elsewhere: the program runs on another host, so its files are not here.
+        config: what `state` returned in the driver.
+        elsewhere: the driver runs on another host, so its files are not here.
     """
     for name in {*_configured, *config}:
         logger = logging.getLogger(name)
@@ -127,7 +127,7 @@ class _ProgramHandler(logging.StreamHandler[Any]):
                 self._file.emit(record)
 
     def format(self, record: logging.LogRecord) -> str:
-        """Return the text of a record. Fields that a filter of the program adds are "-"."""
+        """Format a log record, substituting "-" for fields that only the driver's logging filters would add."""
         while True:
             try:
                 return super().format(record)

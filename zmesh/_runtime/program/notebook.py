@@ -35,7 +35,7 @@ def _start_cell(*_: Any) -> None:
 
 
 def invalidate() -> None:
-    """Act as if another cell had begun, after a change that concerns all functions."""
+    """Act as if a new cell had started, so that every remote function is pickled again at its next call."""
     global _cell
     _cell.over = True
     _cell = Cell(_cell.context)

@@ -1,8 +1,8 @@
-"""Finds out whether this host's directory at the program's path has the program's files, or an outdated copy of them.
+"""Detects whether this host's directory at the driver's path is shared with the driver or is an outdated copy.
 
 A shared directory must be used in place, because tasks write their results there. Its files may have changed since the
-program packed them, so a difference alone does not show that a directory is a copy. A shared one also has the same
-inode number, and each difference in it is newer than everything that the program saw.
+driver zipped them, so a difference alone does not show that a directory is a copy. A shared one also has the same
+inode number, and each difference in it is newer than everything that the driver saw.
 """
 
 import os
@@ -14,12 +14,12 @@ from zmesh._options.archives import digest_of
 
 
 class Fingerprint(NamedTuple):
-    """A summary of the files in a program's package, as they were on its host."""
+    """A summary of the files that the driver zipped, as they were on the driver's host."""
 
-    names: bytes  # their relative paths, compressed
-    metadata: str  # a digest of their sizes and modification times
-    inode: int  # of the directory
-    changed_ns: int  # the latest status change of any of them
+    names: bytes  # the files' relative paths, compressed
+    metadata: str  # a digest of the files' sizes and modification times
+    inode: int  # the inode number of the directory
+    changed_ns: int  # the latest ctime among the files
 
 
 def fingerprint(root: str, names: Sequence[str]) -> Fingerprint:
@@ -31,7 +31,7 @@ def fingerprint(root: str, names: Sequence[str]) -> Fingerprint:
 
 
 def files_to_compare(root: str, theirs: Fingerprint) -> list[str]:
-    """Return the files whose contents must be compared with the package. Usually their metadata rules out all."""
+    """Return the files to compare by content with the driver's. Usually the metadata shows that none need it."""
     names = os.fsdecode(zlib.decompress(theirs.names)).split("\0")
     ours = fingerprint(root, names)
     if ours.metadata == theirs.metadata:
@@ -61,7 +61,7 @@ def link_other_entries(root: str, copy: str) -> None:
 
 
 def _stat(path: str) -> os.stat_result:
-    """Return the status of a file. If it is missing, its directory tells when it may have been deleted."""
+    """Stat a file or, if it is missing, its directory, whose ctime shows when the file may have been deleted."""
     try:
         return os.stat(path)
     except OSError:

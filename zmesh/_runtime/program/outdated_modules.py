@@ -1,4 +1,4 @@
-"""Warns if another host has a different version of a module of the user that is not sent with the program.
+"""Warns if a user module that is not shipped with the job differs between the driver's host and a worker's host.
 
 Such modules are outside the script's directory: on PYTHONPATH, or in an editable installation. A difference may be
 intended, as in a module with the settings of each host, so it is not an error.
@@ -19,7 +19,7 @@ _STANDARD_LIBRARY = os.path.join(os.path.dirname(os.__file__), "")
 
 
 def summary(root: str) -> bytes | None:
-    """Describe the imported modules outside the directory `root`, as first seen. None if there are none."""
+    """Return the paths and checksums of imported user modules outside `root`, or None. Each file is read only once."""
     return _summary(root, len(sys.modules))
 
 
@@ -43,7 +43,7 @@ def _checksum(path: bytes) -> int:
 
 @functools.lru_cache(8)
 def warn_of_differences(theirs: bytes) -> None:
-    """Compare the files of this host with a `summary`, once."""
+    """Warn once if a module file on this host differs from the driver's, as described by its `summary`."""
     for path, checksum in msgpack.unpackb(zlib.decompress(theirs)):
         with contextlib.suppress(OSError):  # importing a missing module raises its own error
             if _checksum(path) != checksum:

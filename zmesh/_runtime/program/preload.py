@@ -1,8 +1,8 @@
 """Imports heavy modules once on each host, in a process from which workers are forked.
 
-`import torch` takes seconds and 150 MB in each process. A program tells its node to which heavy packages its functions
-refer (`heavy_modules`). A branch of the forkserver imports them (`preload_modules`), and workers are forked from that.
-This is automatic for installed packages only. Modules of the program may open a connection or seed a generator when
+`import torch` takes seconds and 150 MB in each process. A driver tells its node to which heavy packages its functions
+refer (`heavy_modules`). A child forkserver imports them (`preload_modules`) and then forks the workers.
+This is automatic for installed packages only. The user's own modules may open a connection or seed a generator when
 they are imported, which each worker must do for itself.
 """
 
@@ -21,18 +21,20 @@ from zmesh._runtime.host.processes import fork
 from zmesh._runtime.program import generators, ray_mode
 from zmesh._runtime.program.files import ProgramFiles, is_installed
 
-HEAVY_MODULES = 50  # numpy has 80; importing a smaller package takes milliseconds, which is not worth a process
-MODULES_MAX = 64  # heavy packages that a program reports for one function
+# A package with this many imported submodules counts as heavy; numpy has 80. Importing a smaller package takes
+# milliseconds, which does not justify a preloading process.
+HEAVY_MODULES = 50
+MODULES_MAX = 64  # the most heavy packages that a driver reports for one function
 # Threads that forked workers do not need. The first deletes polars' spill files. The second releases memory freed by
 # Arrow, which pandas and scikit-learn import; in a fork, jemalloc does that during its own calls.
 DISPENSABLE_THREADS = ("polars-ooc-clea", "jemalloc_bg_thd")
 
 
-# In the program.
+# Functions that run in the driver.
 
 
 def heavy_modules(values: Iterable[Any]) -> list[str]:
-    """Return the heavy packages that some values need: the modules among them, and those in which they are defined.
+    """Return the slow-to-import packages that these values need: those that contain or define them.
 
     For a value from one of the user's modules, the whole module is searched. A class, object or function can declare
     `__preload__`: the names of modules that it imports later, and values that it will receive.
@@ -53,7 +55,7 @@ def heavy_modules(values: Iterable[Any]) -> list[str]:
         seen.add(name)
         path = getattr(sys.modules.get(name), "__file__", None) or ""
         package = name.partition(".")[0]
-        if package == "zmesh":  # the forkserver has it
+        if package == "zmesh":  # the forkserver has already imported zmesh
             continue
         if is_installed(path):
             if package not in packages and _is_heavy(package):
@@ -68,7 +70,7 @@ def _is_heavy(package: str) -> bool:
     return sum(name.startswith(inside) for name in list(sys.modules)) >= HEAVY_MODULES
 
 
-# In a branch of the forkserver.
+# Functions that run in a child forkserver.
 
 
 def preload_modules(order: dict[str, Any]) -> bool:
@@ -86,7 +88,7 @@ def preload_modules(order: dict[str, Any]) -> bool:
     if "ZMESH_KEEP_THREADS" not in os.environ:
         os.environ["OMP_NUM_THREADS"] = str(order["cpus"])
     if not (ray_mode.has_semantics() and gpus.ray_leaves_visible({}, has_gpus=False)):
-        gpus.select([])  # as in the forked workers; those with GPUs do their own imports
+        gpus.select([])  # hide all GPUs; workers that use GPUs import the modules themselves
     before = _system.open_descriptors()
     with generators.watching_imports() as with_ids:
         for name in order["modules"]:
@@ -97,7 +99,7 @@ def preload_modules(order: dict[str, Any]) -> bool:
 
 
 def _has_threads() -> bool:
-    """Return whether threads run after a fork. Some libraries end their threads before a fork and start new ones."""
+    """Return whether extra threads remain after a trial fork. Some libraries stop and restart theirs around forks."""
     pid = fork()
     if pid == 0:
         os._exit(0)

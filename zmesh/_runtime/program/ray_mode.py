@@ -14,15 +14,16 @@ from typing import Any
 _PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 _SUFFIX = "/as_ray/site"
 STAND_IN = _PACKAGE + _SUFFIX
-METADATA_PREFIX = "ray-metadata-"  # of a directory that precedes the stand-in, to give it another version
+# Name prefix of a directory that precedes the `ray` stand-in on the import path, to override its version number.
+METADATA_PREFIX = "ray-metadata-"
 _COMMANDS = _PACKAGE + "/as_ray/bin"
 
-_semantics: bool | None = None  # None: Ray's semantics apply if zmesh stands in
+_semantics: bool | None = None  # if None, Ray's semantics apply whenever `import ray` gives zmesh
 _thread_state = _local()
 
 
 def stand_in() -> None:
-    """Put the stand-in first on the import path of this process and its subprocesses, and its commands on PATH."""
+    """Make `import ray` give zmesh in this process and its subprocesses, and put zmesh's Ray commands on PATH."""
     sys.path[:] = _first_on(sys.path)
     os.environ.update(keep_stand_in({"PYTHONPATH": os.environ.get("PYTHONPATH", "")}))
     others = [path for path in os.get_exec_path() if path != _COMMANDS]
@@ -35,12 +36,12 @@ def _first_on(paths: list[str]) -> list[str]:
 
 
 def stand_in_first(paths: list[str]) -> list[str]:
-    """Return an import path that starts with the stand-in if that is in use."""
+    """Return the import path with the `ray` stand-in directory first, if the stand-in is in use."""
     return _first_on(paths) if is_standing_in() else paths
 
 
 def keep_stand_in(variables: dict[str, str]) -> dict[str, str]:
-    """Return environment variables whose PYTHONPATH, if they have one, starts with the stand-in if that is in use."""
+    """Return the environment variables with the `ray` stand-in, if in use, first on any PYTHONPATH among them."""
     if "PYTHONPATH" not in variables or not is_standing_in():
         return variables
     others = [path for path in variables["PYTHONPATH"].split(os.pathsep) if path]
@@ -48,12 +49,12 @@ def keep_stand_in(variables: dict[str, str]) -> dict[str, str]:
 
 
 def python_path_here(python_path: str) -> str:
-    """Return the PYTHONPATH of another host with this host's stand-in in the place of that host's."""
+    """Return another host's PYTHONPATH with its `ray` stand-in directory replaced by this host's."""
     return os.pathsep.join(STAND_IN if path.endswith(_SUFFIX) else path for path in python_path.split(os.pathsep))
 
 
 def with_local_stand_in(variables: dict[str, str]) -> dict[str, str]:
-    """Return the environment variables of another host. If they select its stand-in, select that of this host."""
+    """Return another host's environment variables, adjusted so that any `ray` stand-in path refers to this host."""
     python_path = python_path_here(variables.get("PYTHONPATH", ""))
     if STAND_IN not in python_path.split(os.pathsep):
         return variables
@@ -63,7 +64,8 @@ def with_local_stand_in(variables: dict[str, str]) -> dict[str, str]:
 
 def is_standing_in() -> bool:
     """Return whether `import ray` gives zmesh in this process."""
-    return STAND_IN in (sys.path or ())  # None in finalizers at exit
+    # `sys.path` is None in finalizers that run at exit.
+    return STAND_IN in (sys.path or ())
 
 
 def set_semantics(value: bool | None) -> None:
@@ -84,7 +86,7 @@ def allows_pickled_refs() -> bool:
 
 @contextlib.contextmanager
 def durable_pickle() -> Iterator[None]:
-    """Refuse refs and actor handles in this thread's pickles, which are to outlive the program."""
+    """Forbid pickling refs and actor handles in this thread, for pickles that must outlive the job."""
     before, _thread_state.is_durable = getattr(_thread_state, "is_durable", False), True
     try:
         yield
@@ -93,12 +95,12 @@ def durable_pickle() -> Iterator[None]:
 
 
 def state() -> dict[str, bool]:
-    """Return both settings, for `take_over` in a worker."""
+    """Return the two Ray compatibility settings, which a worker applies with `take_over`."""
     return {"as_ray": is_standing_in(), "ray_semantics": has_semantics()}
 
 
 def take_over(context: Mapping[str, Any]) -> None:
-    """Give this worker the settings of its program. On another host, zmesh may be installed in another directory."""
+    """Apply the driver's Ray compatibility settings, using this host's zmesh directory, which may differ."""
     set_semantics(context.get("ray_semantics", False))
     if context.get("as_ray"):
         stand_in()

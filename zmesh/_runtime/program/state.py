@@ -12,19 +12,21 @@ from typing import Any
 from zmesh import _system
 from zmesh._runtime.host.processes import PATH_VARIABLES
 
-# Each worker has its own values, for the CPUs and GPUs of its task.
+# These environment variables are not inherited: each worker sets them for the CPUs and GPUs of its task.
 _PER_WORKER = (b"CUDA_VISIBLE_DEVICES", b"HIP_VISIBLE_DEVICES", b"ROCR_VISIBLE_DEVICES", b"OMP_NUM_THREADS")
-# Paths that are valid only on the host of the program.
-_NODE_PATHS = tuple(map(os.fsencode, PATH_VARIABLES))  # absolute in the environment of a node
+# Environment variables whose paths are valid only on the driver's host.
+_NODE_PATHS = tuple(map(os.fsencode, PATH_VARIABLES))  # a node makes these paths absolute in its own environment
 _PER_HOST = (b"HOME", b"LD_LIBRARY_PATH", b"PATH", *_NODE_PATHS)
 _JAX_X64 = b"JAX_ENABLE_X64"  # without it, JAX unpickles 64-bit arrays as 32-bit
-_WARNING = 30  # the level of the root logger, unless the program sets another
+_WARNING = 30  # the default level of the root logger
 
-_missing_in_node: dict[bytes, bytes] = {}  # the driver's initial variables that differ from its node's
-_replaced: dict[bytes, bytes | None] = {}  # the values that the driver's have replaced; forks inherit them
+# The driver's initial environment variables that are missing or different in its node's environment.
+_missing_in_node: dict[bytes, bytes] = {}
+# The original values of the environment variables that the driver's values replaced. Forked children inherit this.
+_replaced: dict[bytes, bytes | None] = {}
 
 
-# In the program.
+# Functions that run in the driver.
 
 
 def process_state() -> dict[str, Any]:
@@ -39,13 +41,13 @@ def process_state() -> dict[str, Any]:
 
 
 def library_variables() -> dict[bytes, bytes]:
-    """Return variables for settings that the program has made in code, and without which values would lose data."""
+    """Return environment variables for library settings made in code, without which unpickling would lose data."""
     config = getattr(sys.modules.get("jax"), "config", None)
     return {_JAX_X64: b"1"} if getattr(config, "jax_enable_x64", False) else {}
 
 
 def _changed_variables() -> dict[bytes, bytes | None]:
-    """Return {variable: value, or None if deleted} for variables that have changed since this process started."""
+    """Return the environment variables that have changed since this process started. Deleted ones map to None."""
     initial = _system.initial_environment(os.getpid())
     if not initial:
         return {}
@@ -56,7 +58,7 @@ def _changed_variables() -> dict[bytes, bytes | None]:
 
 
 def compare_with(pid: int) -> None:
-    """Record which of this program's initial variables are missing or different in its node.
+    """Record which of the driver's initial environment variables are missing or different in its node.
 
     Args:
         pid: the process ID of a node on this host, whose workers inherit its environment.
@@ -72,7 +74,7 @@ def compare_with(pid: int) -> None:
 
 
 def logging_state() -> dict[str, Any]:
-    """Return the program's logging configuration. See `loggers.state`."""
+    """Return the driver's logging configuration. See `loggers.state`."""
     if "logging" not in sys.modules:  # then nothing is configured, and the import would slow down startup
         return {"": [_WARNING, True, []]}
     from zmesh._runtime.program import loggers
@@ -80,15 +82,15 @@ def logging_state() -> dict[str, Any]:
     return loggers.state()
 
 
-# In a worker.
+# Functions that run in a worker.
 
 
 def take_over(state: dict[str, Any], *, elsewhere: bool) -> None:
-    """Give this worker the arguments, variables and logging of the program. Main thread only.
+    """Apply the driver's `sys.argv`, environment variables and logging settings to this worker. Main thread only.
 
     Args:
-        state: what `process_state` returned in the program.
-        elsewhere: the program runs on another host.
+        state: what `process_state` returned in the driver.
+        elsewhere: the driver runs on another host.
     """
     sys.argv[:] = [os.fsdecode(argument) for argument in state["argv"]]
     for name, value in _replaced.items():
