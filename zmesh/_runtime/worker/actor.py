@@ -44,27 +44,31 @@ if TYPE_CHECKING:
     ActorPlan = TypedDict(
         "ActorPlan",
         {
-            "places": dict[str, int],  # {concurrency group: its limit}; "" is the default group
+            "places": dict[str, int],  # the maximum number of concurrent calls of each group; "" is the default group
             "async": bool,
             "lent": dict[str, int],  # resources that the actor needs only to start
-            "name": str,  # its registered name, or ""
-            "drain": NotRequired[str],  # what happens to the actor when its host is drained
+            "name": str,  # the actor's registered name, or ""
+            "drain": NotRequired[str],  # the policy for this actor when its host is drained, such as moving it
             "earlier_attempts": NotRequired[int],  # counted as restarts, in addition to the creation task's attempts
         },
     )
 else:
-    Selector = _system.selector_class()  # for actor_loop.py: gevent's patches remove it
+    # Look up the selector class for actor_loop.py now, because gevent's monkey-patching removes it.
+    Selector = _system.selector_class()
 
 # (status, value, IDs of the refs in the value, size in bytes). A plain tuple, because every task creates one.
 Outcome = tuple[int, Any, list[bytes], int]
-# (class, the Description for its handles, (checkpoint store, name, interval in seconds) or None), as it is pickled.
+# The pickled form of an actor: its class, the Description for its handles, and its checkpoint settings. The settings
+# are (store, name, interval in seconds), or None.
 ActorDefinition = tuple[type[Any], Any, tuple[Any, str, float] | None]
 
 READY, CALL, TERMINATE = "__zmesh_ready__", "__zmesh_call__", "__zmesh_terminate__"
-LEAVE = "__zmesh_leave__"  # a method that an actor with an event loop may have; see docs/operations/clusters.md
+# The optional method of an async actor that runs when its host leaves the mesh; see docs/operations/clusters.md.
+LEAVE = "__zmesh_leave__"
 SHUTDOWN = ("__zmesh_shutdown__", "__ray_shutdown__")  # names of the method that is called when an actor exits
 
-_running: contextvars.ContextVar[Running] = contextvars.ContextVar("_running")  # in threads and event loops
+# The actor call that the current thread or asyncio task is running.
+_running: contextvars.ContextVar[Running] = contextvars.ContextVar("_running")
 
 
 @dataclass(slots=True)
@@ -123,14 +127,15 @@ class ActorProcess:
         self.groups: list[str] = [name for name in plan["places"] if name]
         self.restarts = creation.attempt + plan.get("earlier_attempts", 0)
         self.instance: Any = None
-        self.description: Any = None  # the metadata that its handles carry
+        self.description: Any = None  # the metadata that this actor's handles carry
         self._next: Running | None = None
-        self.failure: tuple[int, Any] | None = None  # (ERROR, the error for further calls) once it is exiting
+        # Set once the actor is exiting, to the (ERROR, error) with which further calls fail.
+        self.failure: tuple[int, Any] | None = None
         self.loop: ActorLoop | None = None
         self._pools_lock = threading.Lock()
         self._pools: dict[str, _ThreadPool] = {}  # by concurrency group
         self._finished: deque[tuple[Running, Outcome, float]] = deque()  # unreported (call, outcome, end time)
-        self._reporting = threading.Lock()  # held by the thread that reports them
+        self._reporting = threading.Lock()  # held by the thread that is reporting finished calls
         self.serving = False
         self.checkpoints: Checkpoints | None = None
 
@@ -262,7 +267,7 @@ class ActorProcess:
             if call is None:
                 self._await_call(idle)
                 if self._next is None:
-                    break  # retired
+                    break  # the actor is stopping, for example because no handle to it remains
                 continue
             self._running = call
             outcome = self.run(call)
@@ -270,7 +275,7 @@ class ActorProcess:
             with reactor.lock:
                 reactor.holder = me
                 now = monotonic()
-                if reactor.unpinned:  # see Worker.work
+                if reactor.unpinned:  # release finalized argument views before sending the result; see Worker.work
                     reactor.drop_finalized()
                 core.call_finished(call, *outcome, now)
                 self._next = self.next_call(now) if self.failure is None else None
@@ -319,7 +324,7 @@ class ActorProcess:
             elif is_retired:
                 break
 
-    # One call.
+    # Running a single actor call.
 
     def run(self, call: Running) -> Outcome:
         """Run one call to completion in this thread."""
@@ -362,7 +367,8 @@ class ActorProcess:
             self.crash(error.code)
         reason = "it called exit_actor()" if isinstance(error, ActorExit) else f"it called sys.exit({error})"
         self.failure = status, (name, text, attributes) = self._died_error(reason)
-        return status, (name, text, attributes | {"may_have_run": True}), [], 0  # unlike the queued calls
+        # Unlike the calls that are still queued, this call has started, so its error says that it may have run.
+        return status, (name, text, attributes | {"may_have_run": True}), [], 0
 
     def crash(self, code: Any) -> None:
         """Exit the process as `sys.exit(code)` would. The actor is restarted if it has restarts left. Any thread."""
@@ -371,9 +377,10 @@ class ActorProcess:
         exit_process(code if isinstance(code, int) else 1)
 
     def own_handle(self) -> Entry:
-        """Return the entry for a new handle of this actor. Asks the home node to count it, and waits."""
+        """Return the object entry for a new handle to this actor. Waits for the owner's node to count the handle."""
         session, nested = self._worker.session, self._core.nested
-        for request in (nested.claim_found, self._core.actors.ask_own_handle):  # its home may not know it yet
+        # The first request fails if the owner's node does not know this actor yet, so the second is a fallback.
+        for request in (nested.claim_found, self._core.actors.ask_own_handle):
             with self._reactor.lock:
                 entry, ticket = request(self.id)
             session.wait([ticket], 1, None)
@@ -381,10 +388,10 @@ class ActorProcess:
                 return entry
             with self._reactor.turn():
                 nested.unclaim(entry)
-        return session.values.borrow(self.id)  # all handles are gone; calls with this one will raise an error
+        return session.values.borrow(self.id)  # no other handle remains, so calls through this handle will fail
 
     def about_to_wait(self) -> None:
-        """Handle a blocking `get` that user code is about to make in this thread."""
+        """Warn if user code is about to block the actor's event loop with `get`."""
         if self.loop is not None:
             self.loop.about_to_wait()
 
@@ -449,7 +456,8 @@ class ActorProcess:
                 core.call_finished(call, *outcome, ended_s)
                 successor = None
                 if self.failure is None:
-                    successor, self._next = self._next or self.next_call(now), None  # the main thread may hold one
+                    # The main thread may already have taken a call into `_next`, which must run first.
+                    successor, self._next = self._next or self.next_call(now), None
                 if successor is not None:
                     next_calls.append(successor)
                 hold = hold and successor is not None and core.server.hold_results(successor, core.timers, now)
@@ -472,7 +480,8 @@ class ActorProcess:
         if self.loop is not None and self.serving:
             self.loop.cancel(caller, seq, again=not is_retired)
             return True
-        if is_retired and self.serving and self._plan["places"] != {"": 1}:  # threads cannot be interrupted: exit
+        # Calls in threads cannot be interrupted, so make the actor exit instead.
+        if is_retired and self.serving and self._plan["places"] != {"": 1}:
             self.failure = self._died_error("its program was interrupted with Ctrl-C")
             self._reactor.nudge()
             return True

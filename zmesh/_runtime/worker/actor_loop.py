@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from zmesh._runtime.worker.main import Worker
 
 SLOW_ITERATION_S = 0.3  # an iteration that computes for this long is reported, because it delays other calls
-CPU_SAMPLE_INTERVAL_S = 0.1  # how often the thread's CPU time is sampled, as the baseline for the above
+CPU_SAMPLE_INTERVAL_S = 0.1  # how often the thread's CPU time is sampled, to detect slow iterations
 BUSY_POLL_INTERVAL_S = 0.0001  # how often a loop with ready callbacks polls its descriptors
 BACKPRESSURE_POLL_INTERVAL_S = 0.001  # how often a paused stream checks whether its reader has caught up
 
@@ -64,7 +64,8 @@ class _Selector(Selector):
             self._polled_s = monotonic()
             return super().select(0.0)
         # A busy server usually has a request waiting, so polling first avoids a sleep and an immediate wake-up.
-        ready = super().select(0.0) if len(self.get_map()) > 1 else ()  # the loop itself has one descriptor
+        # The loop always registers its own wake-up descriptor, so poll only if there are others.
+        ready = super().select(0.0) if len(self.get_map()) > 1 else ()
         wait_s = self._sleep(0.0 if ready else timeout)
         return ready if ready or wait_s == -1 else super().select(wait_s)
 
@@ -186,7 +187,7 @@ class ActorLoop:
 
     def _between_iterations(self, timeout: float | None) -> float | None:
         """Send results, sleep if the loop is idle, and start new calls. This is the `sleep` of _Selector."""
-        if not self._serving:  # `__init__` runs something in the loop
+        if not self._serving:  # the actor is not serving calls, for example while `__init__` uses the loop
             return timeout
         core = self._core
         if self._done or core.actors.outgoing.in_round:
@@ -240,7 +241,7 @@ class ActorLoop:
         self._schedule_checkpoint()
 
     def _sleep(self, timeout: float | None, now: float) -> bool:
-        """Wait for the mesh, the loop's descriptors or the timeout. Return whether a descriptor may be ready."""
+        """Wait for a message, the loop's descriptors or the timeout. Return whether a descriptor may be ready."""
         return self._reactor.sleep_for_event_loop(self._idle, self._fd, now + (IDLE_S if timeout is None else timeout))
 
     @property
@@ -299,7 +300,7 @@ class ActorLoop:
         )
 
     def _settle(self) -> None:
-        """Complete the futures of ready refs. Stored values are read in a thread, as they may be on another host."""
+        """Complete the futures of ready refs. Large values are read in a thread, as they may be on another host."""
         session = self._worker.session
         while self._resolved:
             future, ref = self._resolved.popleft()
@@ -359,7 +360,7 @@ class ActorLoop:
         return stream_ended(call)
 
     def about_to_wait(self) -> None:
-        """Warn once about a `get` that blocks the loop; it deadlocks if it needs another call. Any thread."""
+        """Warn once that `get` blocks the loop, and deadlocks if it needs another call of this actor. Any thread."""
         if self._warned or self.may_wait or not self._loop.is_running():
             return
         if threading.current_thread() is not threading.main_thread():

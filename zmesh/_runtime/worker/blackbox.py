@@ -1,9 +1,9 @@
-"""Black boxes: memory that each worker shares with its node to record which task it is running.
+"""Worker status records ("black boxes"): shared memory in which each worker tells its node which task it runs.
 
-A worker fills in its box before it runs user code, and marks the task as finished afterwards. When a worker dies, the
-node reads which task was running; before it kills one, it checks that the task is still running. An actor counts as one
-task for its whole life, and also records the last call that it started. All boxes are in one mapping, created before
-the first fork. A worker's earlier tasks are in its recorder (_runtime/monitoring/recorder.py).
+A worker fills in its record before it runs user code, and marks the task as finished afterwards. When a worker dies,
+the node reads which task was running; before it kills one, it checks that the task is still running. An actor counts as
+one task for its whole life, and also records the last call that it started. All records are in one mapping, created
+before the first fork. A worker's earlier tasks are in its recorder (_runtime/monitoring/recorder.py).
 
 The task record is protected by a sequence lock, because a worker could die or be suspended while it held a mutex. The
 worker is the only writer while it lives. The record begins with a 32-bit *generation*, whose upper 30 bits count the
@@ -44,8 +44,8 @@ from zmesh._runtime.monitoring.recorder import Recorders
 from zmesh._wire.ids import PeerID
 
 BOX_BYTES = 96
-CALL_OFFSET = 64  # where a box has the seq and the caller of an actor's last call
-LABEL_BYTES = 128  # a label is rewritten only when the worker changes functions
+CALL_OFFSET = 64  # offset in a status record of the sequence number and caller of an actor's last call
+LABEL_BYTES = 128  # space for the function's name, which is rewritten only when the worker changes functions
 _BOX = struct.Struct("=IIQ16s16sd")  # generation, attempt, seq, owner, job, start time
 _GENERATION = struct.Struct("=I")
 _CALL = struct.Struct("=Q16s")
@@ -58,7 +58,10 @@ _STATE_MASK = 3
 
 @dataclass(slots=True)
 class Box:
-    """A worker's current or last task: attempt `attempt` of task `seq` of `owner`, started at `start_s` (monotonic)."""
+    """The contents of a worker's status record: its current or last task.
+
+    The task is identified by its owner, sequence number and attempt. `start_s` is in monotonic time.
+    """
 
     owner: PeerID
     seq: int
@@ -66,8 +69,8 @@ class Box:
     job: PeerID
     start_s: float
     over: bool  # whether the task has finished
-    caller: PeerID  # of an actor's last call
-    call: int  # the seq of that call, or 0 if there was none
+    caller: PeerID  # the process that made an actor's last call
+    call: int  # the sequence number of an actor's last call, or 0 if there was none
 
 
 class Label(NamedTuple):
@@ -78,10 +81,10 @@ class Label(NamedTuple):
 
 
 class BlackBoxes:
-    """The boxes of one node's workers.
+    """The shared-memory status records of one node's workers.
 
     Args:
-        descriptors: the `descriptors` of existing boxes, inherited across exec; by default new boxes are created.
+        descriptors: the `descriptors` of existing records, inherited across exec; by default new ones are created.
     """
 
     def __init__(self, slots: int, descriptors: Sequence[int] = ()) -> None:
@@ -113,7 +116,7 @@ class BlackBoxes:
         return enter
 
     def finish_writer(self, slot: int) -> Callable[[], None]:
-        """Return the function that a worker calls after user code."""
+        """Return the function that marks a worker's task as finished in its status record."""
         memory, offset = self._memory, slot * BOX_BYTES
 
         def leave() -> None:
@@ -122,7 +125,7 @@ class BlackBoxes:
         return leave
 
     def call_writer(self, slot: int) -> Callable[[PeerID, int], None]:
-        """Return the function that an actor calls before each call: (caller, seq).
+        """Return the function with which an actor records each call's (caller, seq) before running it.
 
         The node uses these fields after the actor's death, so they must be valid wherever the writer stops. The seq is
         one aligned 64-bit word, and is 0 while the caller is replaced. A seq is thus never left with the wrong caller.
@@ -141,7 +144,7 @@ class BlackBoxes:
         return begin
 
     def label_writer(self, slot: int) -> Callable[[str, bool], None]:
-        """Return the function with which a worker sets its Label, before it starts a task of another function."""
+        """Return the function that records a function's name and retryability when a worker switches functions."""
         memory, offset = self._memory, self._label_offset(slot)
 
         def label(name: str, retryable: bool) -> None:
@@ -168,13 +171,13 @@ class BlackBoxes:
         return None
 
     def label(self, slot: int) -> Label:
-        """Return the label of the worker in a slot. Node only."""
+        """Return the name and retryability of a worker's current or last function. Called only by the node."""
         offset = self._label_offset(slot)
         retryable, length = self._memory[offset], self._memory[offset + 1]
         return Label(self._memory[offset + 2 : offset + 2 + length].decode(errors="replace"), bool(retryable))
 
     def clear(self, slot: int) -> None:
-        """Reset a slot that has no live worker. Node only."""
+        """Reset a status record that no live worker is using. Called only by the node."""
         offset = slot * BOX_BYTES
         self._memory[offset : offset + BOX_BYTES] = bytes(BOX_BYTES)
         self.recorders.begin(slot)

@@ -7,7 +7,7 @@ import os
 import sys
 
 if __name__ == "__main__" and sys.path[0] == os.path.dirname(os.path.realpath(__file__)):
-    del sys.path[0]  # the modules beside this one would hide those of the user
+    del sys.path[0]  # the modules in this script's directory would shadow the user's modules
 
 import importlib
 import json

@@ -83,7 +83,7 @@ class Checkpoints:
         self.due = self._saved_s + delay_s
 
     def host_leaves(self) -> None:
-        """Save now and frequently from now on: the host may wait a long time for others, and then exits suddenly."""
+        """Save now and frequently from now on, because a draining host may wait a long time and then exit suddenly."""
         self._interval_s = 0.0 if self._is_sequential else min(self._interval_s, DRAIN_INTERVAL_S)
         self.save()
 

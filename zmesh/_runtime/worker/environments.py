@@ -1,4 +1,4 @@
-"""Sets up a runtime environment in a worker: its files and packages, then variables, import path and directory.
+"""Sets up a runtime_env in a worker: files and packages, then environment variables, import path and directory.
 
 A worker has one environment as long as it lives, from before it loads the first function, so nothing is ever undone.
 The host keeps files and packages in a cache, named by the digest of their contents. Workers of different nodes may use
@@ -7,7 +7,7 @@ and fill it at the same time.
     $ZMESH_CACHE_DIR, or $XDG_CACHE_HOME/zmesh, or ~/.cache/zmesh      mode 0700, owned by the user
         files-<digest>/     an unpacked package
         venv-<digest>/      a virtual environment
-        work-<digest>-<job>/  one program's copy of a package, in which its tasks run and may create files
+        work-<digest>-<job>/  one job's copy of a package, in which its tasks run and may create files
         <any>.making        locked while the entry is built or validated; lists the files that must exist
         <any>.lock          locked by every worker that uses the entry; empty until it is complete, then has its size
         unlocked/           the entries, if the file system has no locks
@@ -48,7 +48,7 @@ WORKING_COPIES_MAX = 32  # above this, unused copies of working directories are 
 
 _LOCK, _MAKING, _WORK = ".lock", ".making", "work-"
 _NO_LOCKS = (errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOTSUP)
-# Variables that select pip's sources or configuration, or change how common build tools compile a package.
+# Environment variables that select pip's sources or configuration, or change how build tools compile a package.
 _AFFECTS_PIP = (
     r"(PIP|CMAKE|SKBUILD|MESON|SETUPTOOLS|CARGO|XDG_CONFIG)_\w+|(C|CPP|CXX|F|LD|RUST)FLAGS|CC|CXX|FC"
     r"|HOME|NETRC|PATH|PYTHONPATH|PKG_CONFIG_PATH|CUDA_HOME|TORCH_CUDA_ARCH_LIST"
@@ -62,7 +62,7 @@ class _NoLocksError(Exception):
 @dataclass(slots=True)
 class _CacheEntry:
     name: str
-    nbytes: int  # 0 while it is being built, or if its builder was killed
+    nbytes: int  # zero while the entry is being built, or if its builder was killed
     used_s: float
 
 
@@ -76,7 +76,7 @@ class Cache:
     def __init__(self, root: str, bytes_max: int = CACHE_BYTES_MAX) -> None:
         self._root = root
         self._bytes_max = bytes_max
-        self._used: dict[str, int] = {}  # {name: descriptor that holds its lock, as long as this process lives}
+        self._used: dict[str, int] = {}  # lock descriptors of the entries in use, by name; held until exit
 
     def get(self, name: str, build: Callable[[str], None]) -> str:
         """Return the path of an entry, calling `build(path)` if it is missing. It is kept while this process lives.
@@ -163,7 +163,8 @@ class Cache:
         contains its size. If a builder was killed, the next process deletes the partial entry and starts again. The
         same happens if some of its files have been deleted.
         """
-        # There are two locks because a builder must not wait for the users, who hold theirs until they exit.
+        # Building and using an entry take separate locks. A builder must not wait for the workers that use the entry,
+        # which hold their lock until they exit.
         build_lock = self._lock(name + _MAKING, fcntl.LOCK_EX)
         try:
             fd = self._lock(name + _LOCK, fcntl.LOCK_SH)
@@ -219,7 +220,7 @@ class Cache:
                 except OSError:
                     return False
                 locks.callback(os.close, fd)
-            os.truncate(fd, 0)  # invalidate it first, in case this process is killed while deleting
+            os.truncate(fd, 0)  # invalidate the entry first, in case this process is killed while deleting it
             _delete(os.path.join(self._root, name))
             for suffix in (_LOCK, _MAKING):
                 os.unlink(os.path.join(self._root, name + suffix))
@@ -239,7 +240,7 @@ def _files(path: str) -> Iterator[str]:
 
 
 def _write_manifest(entry: str, manifest: str) -> None:
-    """List the files without which an entry is damaged. Tasks may delete those of their own working copy."""
+    """Record the files that a cache entry must contain. A working copy lists none, as tasks may delete its files."""
     files = () if os.path.basename(entry).startswith(_WORK) else _files(entry)
     with open(manifest, "w", encoding="utf-8") as file:
         json.dump([path.removeprefix(entry) for path in files if not path.endswith(".pyc")], file)
@@ -266,7 +267,7 @@ def _is_shared(fd: int) -> bool:
 
 def _copy_tree(source: str, target: str) -> None:
     """Copy a directory of read-only files, as hard links if possible."""
-    import shutil  # as in _delete
+    import shutil  # imported lazily to keep startup fast
 
     def copy(original: str, path: str) -> None:
         if not os.access(original, os.W_OK):  # root could change the original through a link
@@ -291,7 +292,7 @@ def cache_root() -> str:
 
 
 class Environment:
-    """The environment of one worker. Main thread only.
+    """The runtime environment of one worker. Main thread only.
 
     Args:
         fetch: Returns the bytes of a package, given its ObjectID. It may block.
@@ -302,14 +303,15 @@ class Environment:
         self._cache = Cache(cache_root())
         self.program = ProgramFiles()
         self._entered_id = ""  # the ID of the environment that is set up
-        self._program_digest = ""  # of the latest package of the program's directory
-        self._last_error = ""  # of a failed setup
+        self._program_digest = ""  # the digest of the latest zip of the driver's directory
+        self._last_error = ""  # the error message of the last failed setup
         self._retry_at_s = 0.0
         self._job_id = b""
-        self._job_config: dict[str, Any] = {}  # the program's directory, import path and settings at its start
-        self._config: dict[str, Any] = {}  # those that are in effect
+        self._job_config: dict[str, Any] = {}  # the driver's initial directory, import path and settings
+        self._config: dict[str, Any] = {}  # the driver settings that are currently applied
         self._path_prefix: list[str] = []  # directories that the environment has put first on the import path
-        self.start_error = ""  # why this process could not be started with the variables of its environment
+        # Why this process could not be started with its runtime_env's `env_vars` or `py_executable`.
+        self.start_error = ""
         self.variables: dict[str, str] = {}
         self.here: dict[str, Any] = {}  # the environment as user code sees it, with this host's paths
 
@@ -320,7 +322,7 @@ class Environment:
         self._apply_config()
 
     def follow(self, config: dict[str, Any] | None) -> None:
-        """Adopt the configuration that the program had when it registered a function; None means its initial one."""
+        """Adopt the configuration that the driver had when it registered a function; None means its initial one."""
         config = config or self._job_config
         if config != self._config:
             self._config = config
@@ -369,9 +371,8 @@ class Environment:
         if "py_executable" in description:
             effective["py_executable"] = description["py_executable"]
             if "working_dir" in description:
-                self.launch_directory(
-                    *description["working_dir"]
-                )  # keeps it in the cache: the interpreter may be in it
+                # Lock the launch directory against cache eviction, because the interpreter may be installed in it.
+                self.launch_directory(*description["working_dir"])
         installed: list[str] = []
         if "pip" in description:
             lines, contents = description["pip"]
@@ -395,11 +396,11 @@ class Environment:
                 raise RuntimeEnvError(f"runtime_env: worker_process_setup_hook failed: {error!r}") from error
 
     def enter_program(self, package: Sequence[Any], fingerprint: Sequence[Any] | None) -> None:
-        """Fetch the program's directory if this host lacks it or has different files in it. Blocks meanwhile.
+        """Fetch the driver's directory if this host lacks it or has different files in it. Blocks meanwhile.
 
         Args:
             package: (digest, ObjectID, directory). A later package includes the changes made in the meantime.
-            fingerprint: The fields of the files' Fingerprint. Programs of zmesh 0.2 send none.
+            fingerprint: The fields of the files' Fingerprint. Drivers of zmesh 0.2 send none.
         """
         digest, oid, root = package
         if self._program_digest != digest and self.program.lacks(root):
@@ -434,12 +435,12 @@ class Environment:
             self.program.use_copy(root, self._cache.get(f"{_WORK}{digest}-{self._job_id.hex()}-linked", build))
 
     def launch_directory(self, digest: str, oid: bytes) -> str:
-        """Return the copy of a package in which a `py_executable` runs. Programs share what it installs there."""
+        """Return the copy of `working_dir` in which a `py_executable` runs. Jobs share what it installs there."""
         package = self._unpacked(digest, oid)
         return self._cache.get(f"{_WORK}{digest}-launcher", lambda path: _copy_tree(package, path))
 
     def _working_copy(self, package: str) -> str:
-        """Return this program's copy of an unpacked package, so that other programs do not see what its tasks write."""
+        """Return this job's copy of an unpacked package, so that other jobs do not see what its tasks write."""
         name = f"{_WORK}{os.path.basename(package).removeprefix('files-')}-{self._job_id.hex()}"
         return self._cache.get(name, lambda path: _copy_tree(package, path))
 
@@ -465,7 +466,7 @@ def unzip(data: bytes, path: str) -> None:
 
     Its files are read-only, because they are cached under the digest of their contents and shared with other programs.
     """
-    import zipfile  # as in _delete
+    import zipfile  # imported lazily to keep startup fast
 
     os.mkdir(path, 0o700)
     with zipfile.ZipFile(io.BytesIO(data)) as archive:
@@ -497,8 +498,8 @@ def virtual_environment(
 ) -> tuple[str, Callable[[str], None]]:
     """Return the cache key for a list of requirements, and the function that installs them.
 
-    The packages of this interpreter count as installed, so the interpreter is part of the key. So are those `variables`
-    that are known to affect pip, or that the requirements refer to.
+    The packages of this interpreter count as installed, so the interpreter is part of the key. So are the environment
+    variables that are known to affect pip, or that the requirements refer to.
     """
     stand_in = ["as-ray"] if ray_mode.is_standing_in() else []  # pip then considers Ray installed
     settings = sorted(
@@ -513,7 +514,7 @@ def virtual_environment(
 
 def site_packages(venv: str) -> str:
     """Return where a virtual environment of this Python keeps its packages."""
-    import sysconfig  # as in _delete
+    import sysconfig  # imported lazily to keep startup fast
 
     return sysconfig.get_path("purelib", "venv", {"base": venv})
 
@@ -527,7 +528,8 @@ def install(lines: list[str], venv: str, variables: Mapping[str, str] = {}) -> N
     Raises:
         RuntimeEnvError: A command failed. The message has the end of its output.
     """
-    has_pip = importlib.util.find_spec("pip") is not None  # else the new one gets its own, which takes seconds
+    # If this interpreter lacks pip, the new virtual environment must install its own, which takes seconds.
+    has_pip = importlib.util.find_spec("pip") is not None
     command = [
         sys.executable,
         "-P",
@@ -537,7 +539,7 @@ def install(lines: list[str], venv: str, variables: Mapping[str, str] = {}) -> N
         *(["--without-pip"] if has_pip else []),
         venv,
     ]
-    os.makedirs(venv, 0o700, exist_ok=True)  # the requirements in it may contain credentials
+    os.makedirs(venv, 0o700, exist_ok=True)  # private, because the requirements file may contain credentials
     _run(command, "create a virtual environment", {})
     # --system-site-packages covers only the base interpreter. If this is a virtual environment, pip must see it too.
     inherited = [path for path in site.getsitepackages() if os.path.isdir(path)]
@@ -552,7 +554,8 @@ def install(lines: list[str], venv: str, variables: Mapping[str, str] = {}) -> N
         file.writelines(f"{line}\n" for line in ("-c constraints.txt", *lines))
     python = os.path.join(venv, "bin", "python")
     pip = [sys.executable, "-P", "-m", "pip", "--python", python] if has_pip else [python, "-P", "-m", "pip"]
-    destination = ["--no-user", "--target=", "--root=/", f"--prefix={venv}"]  # whatever pip's configuration says
+    # Override any installation directory that pip's configuration sets.
+    destination = ["--no-user", "--target=", "--root=/", f"--prefix={venv}"]
     _run(
         [*pip, "install", "--disable-pip-version-check", "--no-input", *destination, "-r", requirements_path],
         redact(f"install {', '.join(lines)}"),

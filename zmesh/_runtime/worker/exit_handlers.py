@@ -15,7 +15,7 @@ from typing import NoReturn
 from zmesh._runtime.worker.forkserver import kill_descendants
 
 EXIT_TIMEOUT_S = 30  # after this time the process is killed
-JOIN_TIMEOUT_S = 3.0  # for non-daemon threads; less than END_S, after which the node kills the worker
+JOIN_TIMEOUT_S = 3.0  # how long to wait for non-daemon threads; less than END_S, after which the node kills the worker
 
 _fflush = ctypes.CDLL(None).fflush
 
@@ -69,7 +69,8 @@ def close_files() -> None:
     # isinstance would read `__class__`, which makes some objects of torch print a warning.
     files = [obj for obj in gc.get_objects() if issubclass(type(obj), io.IOBase) and obj not in standard_streams]
     for file in sorted(files, key=_closing_order):
-        with contextlib.suppress(Exception):  # a user-defined class or a full disk; Python also continues
+        # Closing may fail for a user-defined class or on a full disk. Continue, as Python does at exit.
+        with contextlib.suppress(Exception):
             if file.writable():
                 file.close()
     for stream in filter(None, standard_streams):

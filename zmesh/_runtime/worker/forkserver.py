@@ -35,7 +35,8 @@ from zmesh._wire.ids import PeerID
 
 _MESSAGE_BYTES_MAX = 64 * 1024
 _EXITED_MAX = 1024  # exited workers to remember, because their orphans may be adopted later
-PREPARE_S_MAX = 60  # a branch that imports for longer is killed, and its workers import for themselves
+# A child forkserver that preloads modules for longer than this is killed, and its workers import them instead.
+PREPARE_S_MAX = 60
 _SHUTDOWN_TIMEOUT_S = 1.0  # how long to wait for killed processes to exit
 _OOM_SCORE = 800  # the OOM killer should choose a worker, never the node
 
@@ -44,7 +45,7 @@ _settled_modules = 0  # the number of imported modules when `settle` last ran
 
 @dataclass(slots=True)
 class WorkerStart:
-    """The identity and black box of a newly forked worker."""
+    """The identity and shared-memory status record of a newly forked worker."""
 
     peer: PeerID
     slot: int
@@ -76,7 +77,7 @@ def may_preload() -> bool:
 
 @dataclass(slots=True)
 class Prepared:
-    """A branch has finished its imports and can fork workers."""
+    """Reports that a child forkserver has preloaded its modules and can fork workers."""
 
     peer: PeerID
     pid: int
@@ -86,7 +87,7 @@ Report = Started | Ended | Prepared
 
 
 class ForkServer:
-    """The node's handle of the forkserver, or of a branch of it. Loop thread only; never blocks."""
+    """The node's handle to the forkserver or to a child forkserver. Event loop thread only; never blocks."""
 
     def __init__(self, link: socket.socket, pid: int) -> None:
         self._link = link
@@ -110,11 +111,11 @@ class ForkServer:
             make_worker: called once, in the forkserver, while the node opens its sockets. It returns the function that
                 each worker runs; the process ends when that returns.
             close: descriptors of the node that its children must not keep, e.g. of its lock.
-            prepare: called in each branch with its settings; returns whether the branch is safe to fork afterwards.
+            prepare: called in each child forkserver with its settings; returns whether it is safe to fork afterwards.
         """
         ours, theirs = _system.message_socket_pair()
         node = os.getpid()
-        gc.freeze()  # so that a collection in a child does not copy every page that holds an object of ours
+        gc.freeze()  # keeps garbage collection in a child from triggering copy-on-write of inherited pages
         pid = fork()
         if pid == 0:
             try:
@@ -135,9 +136,9 @@ class ForkServer:
         return self._link.fileno()
 
     def branch(self, settings: dict[str, Any]) -> "ForkServer":
-        """Fork a branch: another forkserver that calls `prepare(settings)` first, so that its workers share the result.
+        """Fork a child forkserver that first calls `prepare(settings)`, so that its workers share what that loads.
 
-        The branch reports Prepared when it can fork workers. If `prepare` returns False, it exits.
+        The child reports Prepared when it can fork workers. If `prepare` returns False, it exits.
         """
         ours, theirs = _system.message_socket_pair()
         self._send(("branch", b"", settings), [theirs.detach()])
@@ -198,7 +199,7 @@ class ForkServer:
             reports.append(_REPORTS[kind](*fields))
 
     def drop(self) -> None:
-        """Make a branch exit with all its workers, without waiting for it."""
+        """Make a child forkserver exit with all its workers, without waiting for it."""
         self._link.close()
         while self._pending:
             _, fds = self._pending.popleft()
@@ -227,7 +228,7 @@ _REPORTS: dict[str, Callable[..., Report]] = {"started": Started, "ended": Ended
 
 
 class _Server:
-    """The forkserver process itself, or a branch of it."""
+    """The main loop of the forkserver process, or of a child forkserver."""
 
     def __init__(
         self,
@@ -241,8 +242,8 @@ class _Server:
         self._boxes = boxes
         self._run_worker = run_worker
         self._prepare = prepare
-        self._branches: dict[int, None] = {}  # {pid: None} not reaped yet
-        self._workers: dict[int, PeerID] = {}  # {pid: peer} not reaped yet
+        self._branches: dict[int, None] = {}  # the pids of child forkservers that have not been reaped yet
+        self._workers: dict[int, PeerID] = {}  # the IDs of workers that have not been reaped yet, by pid
         self._exited: dict[int, None] = {}  # the pids of recently exited workers, oldest first
         self._pid = os.getpid()
         self._stop = False
@@ -256,7 +257,7 @@ class _Server:
         signal.signal(signal.SIGCHLD, lambda number, frame: None)
 
     def serve(self) -> None:
-        """Fork, kill and reap until the node closes the link."""
+        """Fork, kill and reap workers until the node closes its socket."""
         settle()
         gc.freeze()
         gc.enable()
@@ -298,10 +299,10 @@ class _Server:
         return True
 
     def _branch(self, settings: dict[str, Any], link: int) -> None:
-        """Fork a forkserver like this one."""
+        """Fork a child forkserver, which preloads modules before it serves requests."""
         try:
             pid = fork()
-        except OSError:  # the node sees that its link is closed
+        except OSError:  # closing the socket tells the node that the fork failed
             os.close(link)
             return
         if pid:
@@ -323,9 +324,9 @@ class _Server:
             os._exit(1)
 
     def prepare(self, settings: dict[str, Any]) -> bool:
-        """Run the imports of a branch, and return whether it is safe to fork.
+        """Preload the modules of this child forkserver, and return whether it is still safe to fork.
 
-        SIGTERM, or the alarm after PREPARE_S_MAX, simply kills the branch, which has no workers to clean up yet.
+        SIGTERM, or the alarm after PREPARE_S_MAX, simply kills this process, which has no workers to clean up yet.
         """
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         signal.alarm(PREPARE_S_MAX)
@@ -370,7 +371,7 @@ class _Server:
         self._run_worker(start)
 
     def _kill(self, workers: list[int]) -> None:
-        """Kill unreaped children, their process groups, and what `_kill_leftovers` would not find afterwards."""
+        """Kill unreaped workers, their process groups, and descendants that `_kill_leftovers` could not find later."""
         orphans = _system.future_orphans(workers)
         for pid in workers:
             with contextlib.suppress(OSError):
@@ -395,7 +396,7 @@ class _Server:
             reaped = True
             self._branches.pop(pid, None)
             peer = self._workers.pop(pid, None)
-            if peer is not None:  # else an orphan of a worker, adopted by us
+            if peer is not None:  # other children, such as adopted orphans, only need reaping
                 with contextlib.suppress(OSError):
                     os.killpg(pid, signal.SIGKILL)
                 self._exited[pid] = None
@@ -413,7 +414,7 @@ class _Server:
         there were any orphans.
         """
         has_orphans = False
-        # If the system cannot list them, at least the worker's own process group has been killed.
+        # On systems that cannot list the orphans, only the worker's own process group is killed.
         for pid, worker in _system.marked_children(exclude=self._workers).items():
             if worker in self._exited:
                 has_orphans = True
@@ -465,7 +466,7 @@ def run_and_exit(run: Callable[[], None]) -> NoReturn:
 
 def kill_descendants() -> None:
     """Before a worker exits, kill those of its descendants that the forkserver could not find afterwards."""
-    with contextlib.suppress(Exception):  # nothing may keep it from exiting
+    with contextlib.suppress(Exception):  # no error may prevent the worker from exiting
         os.waitpid(-1, os.WNOHANG)  # raises if there are no children, which saves listing all processes
         for pid in _system.future_orphans([os.getpid()]):
             with contextlib.suppress(OSError):

@@ -20,7 +20,8 @@ class SharedLoop(asyncio.SelectorEventLoop):
         if running is self:
             return super().call_soon(callback, *args, context=context)
         if isinstance(running, SharedLoop):
-            # Only after the caller's current step: Event.set iterates over waiters that remove themselves when woken.
+            # Defer the callback until the calling coroutine yields, because Event.set is still iterating over waiters
+            # that remove themselves when woken.
             return running.call_soon(functools.partial(self.call_soon_threadsafe, callback, *args, context=context))
         return self.call_soon_threadsafe(callback, *args, context=context)
 

@@ -11,7 +11,7 @@ _HOST_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO, errno.ESTALE
 
 def points_to_host(error: BaseException) -> bool:
     """Return whether an exception indicates a missing package or a broken disk."""
-    if isinstance(error, TaskError):  # of another task, which may have run elsewhere
+    if isinstance(error, TaskError):  # the error came from another task, which may have run on another host
         return False
     return isinstance(error, ImportError | SpillError) or (isinstance(error, OSError) and error.errno in _HOST_ERRNOS)
 

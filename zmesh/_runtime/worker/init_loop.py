@@ -1,4 +1,4 @@
-"""Lets `__init__` of an async actor use the actor's event loop, which starts only after it."""
+"""Lets an async actor's `__init__` use the actor's event loop, although the loop starts only afterwards."""
 
 import asyncio
 import contextlib
@@ -23,5 +23,5 @@ def as_if_running(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
     try:
         yield
     finally:
-        thread = None  # a module that was imported meanwhile may have kept the function
+        thread = None  # disable the replacement, in case a module imported meanwhile kept a reference to it
         asyncio.get_running_loop = asyncio.events.get_running_loop = original

@@ -1,7 +1,8 @@
-"""Gives a worker a new interpreter, if its runtime environment has a `py_executable` or variables read at startup.
+"""Gives a worker a new interpreter, if its runtime_env sets `py_executable` or `env_vars` that are read at startup.
 
-Such a worker is forked like any other and then calls exec. It keeps its pid, its parent, its pipes and its black box.
-A launcher such as `uv run` may take that pid instead, and run the worker as its child, in the same process group.
+Such a worker is forked like any other and then calls exec. It keeps its pid, its parent, its pipes and its
+shared-memory status record. A launcher such as `uv run` may take that pid instead, and run the worker as its child, in
+the same process group.
 """
 
 import gc
@@ -24,7 +25,7 @@ from zmesh._runtime.worker.main import Worker, make_worker
 from zmesh.exceptions import MeshError, RuntimeEnvError
 
 PROBE_TIMEOUT_S = 60.0
-LAUNCHER_TIMEOUT_S = 1800.0  # it may install packages
+LAUNCHER_TIMEOUT_S = 1800.0  # long, because a launcher such as `uv run` may install packages
 READY = "zmesh: the worker can start"
 
 # zmesh and its dependencies come from the node's import path, whatever PYTHONPATH says.
@@ -48,11 +49,11 @@ def run(worker: Worker, start: WorkerStart) -> None:
 
 
 def _exec(worker: Worker, start: WorkerStart) -> str:
-    """Replace this process. Returns only if no interpreter starts with these variables, with the reason."""
+    """Exec a new interpreter with the worker's environment variables. Returns only on failure, with the reason."""
     python, code = [sys.executable, "-P", "-c"], _IMPORT.format(path=sys.path)
     variables = os.environ | (start.variables or {})
     problem = f"runtime_env: Python does not start with the env_vars {start.variables}"
-    # A worker that died during startup could not report the reason for its task, so a child process tries first.
+    # Try the interpreter in a child process first. If the worker itself died at startup, it could not report why.
     try:
         probe = subprocess.run([*python, code], env=variables, capture_output=True, timeout=PROBE_TIMEOUT_S)
     except (OSError, subprocess.TimeoutExpired) as error:
@@ -104,7 +105,7 @@ def _with_python(command: str) -> str:
 
 
 def _fetch(worker: Worker, oid: bytes) -> bytes:
-    """Return a package. A child process fetches it, because a worker connects to its node only once."""
+    """Fetch a runtime_env package's zip data in a child process, as a worker can connect to its node only once."""
     code = _FETCH.format(path=sys.path, node=worker.directory, oid=oid)
     child = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, timeout=LAUNCHER_TIMEOUT_S)
     if child.returncode:
@@ -123,7 +124,8 @@ def _prepare_exec(worker: Worker, start: WorkerStart) -> str:
 def main(*, is_launched: bool = False) -> None:
     """Continue as the worker in the new interpreter."""
     node, directory, peer, slot, slots, parent, descriptors = json.loads(sys.argv.pop())
-    _system.die_with_parent(os.getppid() if is_launched else parent)  # not every system keeps this across exec
+    # Set this up again, because not every system keeps the parent-death signal across exec.
+    _system.die_with_parent(os.getppid() if is_launched else parent)
     for fd in descriptors:
         os.set_inheritable(fd, False)
     run_dir = RunDir(directory)

@@ -1,4 +1,4 @@
-"""A worker's cache of unpickled functions. A function is kept for as long as its program has it."""
+"""A worker's cache of unpickled functions. A function is kept for as long as its submitter keeps it."""
 
 import contextlib
 import gc
@@ -13,7 +13,7 @@ from zmesh._runtime.session.values import Values
 from zmesh._runtime.values.definitions import Definitions
 
 COLLECT_BYTES = 8 << 20  # garbage is collected after functions of this total size were dropped
-# Limits for the functions of earlier leases, for which the worker receives no more evictions.
+# Cache limits for functions left from earlier worker leases, whose submitters no longer send eviction notices.
 EARLIER_MAX, EARLIER_BYTES_MAX = 256, 16 << 20
 CAPTURED_S = 10.0  # a function that refers to ObjectRefs is evicted this long after its last call
 
@@ -40,10 +40,10 @@ class LoadedFunctions:
         self._values = values
         self._load = load
         self._loaded: dict[bytes, Loaded] = {}  # {digest: function}
-        self._sizes: dict[bytes, int] = {}  # {digest: bytes of its pickle}, oldest first
-        self._epoch = 0  # of the lease in which EARLIER_MAX and EARLIER_BYTES_MAX were last enforced
-        self._dropped_bytes = 0  # since the last garbage collection
-        self._capturing: dict[bytes, float] = {}  # {digest of a function that captured refs: last used}
+        self._sizes: dict[bytes, int] = {}  # the pickled size of each function, by digest, oldest first
+        self._epoch = 0  # identifies the worker lease in which EARLIER_MAX and EARLIER_BYTES_MAX were last enforced
+        self._dropped_bytes = 0  # the pickled size of the functions evicted since the last garbage collection
+        self._capturing: dict[bytes, float] = {}  # when each function that captures refs was last used, by digest
         self._eviction_timer = 0  # set while `_capturing` is not empty
 
     def of(self, spec: WorkSpec) -> Loaded:
@@ -59,7 +59,7 @@ class LoadedFunctions:
         """Return whether this exception matches the task's `retry_exceptions`."""
         loaded = self._loaded.get(spec.digest)
         if loaded is None and spec.blob:
-            with contextlib.suppress(Exception):  # the error may be that it cannot be loaded
+            with contextlib.suppress(Exception):  # the task may have failed because the function cannot be loaded
                 loaded = self._load_and_cache(spec)
         classes = loaded.retry_classes if loaded is not None else ()
         return not classes or isinstance(error, tuple(classes))
@@ -77,7 +77,7 @@ class LoadedFunctions:
         return loaded
 
     def _evict_dropped(self) -> None:
-        """Drop the functions that their program has dropped, and the oldest ones of earlier leases."""
+        """Evict the functions that their submitter has dropped, and the oldest ones from earlier worker leases."""
         with self._reactor.lock:
             evicted = [spec.digest for spec in self._core.thief.take_forgotten()]
             is_new_lease, self._epoch = self._epoch != self._core.thief.epoch, self._core.thief.epoch

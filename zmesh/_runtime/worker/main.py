@@ -1,7 +1,8 @@
 """A worker process. Its main thread runs tasks and handles messages; a background thread does so while a task runs.
 
-_core/roles/worker.py decides which task is next, when results are sent and which tasks are given back. User code is
-called here. If it crashes, only this process dies: the forkserver reports it, and the node notifies the tasks' owners.
+_core/roles/worker.py decides which task is next, when results are sent and which unstarted tasks are returned to their
+owner. User code is called here. If it crashes, only this process dies: the forkserver reports it, and the node notifies
+the tasks' owners.
 """
 
 import os
@@ -9,7 +10,7 @@ import signal
 import socket
 import sys
 import threading
-from _thread import get_ident, start_new_thread  # bound here, as a task may apply gevent's patches
+from _thread import get_ident, start_new_thread  # imported by name, so gevent's monkey-patching cannot replace them
 from collections.abc import Callable, Iterator
 from time import monotonic, sleep
 from types import FrameType
@@ -56,7 +57,7 @@ from zmesh._wire.ids import NODE_ID_BYTES, PeerID
 from zmesh._wire.messages import CANCELLED, FAILED, INLINE, LOST, MANY, PENDING, RETRYABLE, UNIT, Attach, Hello
 
 IMPORT_S_MAX = 10.0  # the longest that a cancellation waits for an import, because a module may run a whole program
-IMPORT_POLL_INTERVAL_S = 0.02  # how often it checks whether the import has finished
+IMPORT_POLL_INTERVAL_S = 0.02  # how often a deferred cancellation checks whether the import has finished
 
 AttemptID = tuple[PeerID, int, int]  # (owner, seq, attempt)
 
@@ -72,20 +73,21 @@ class Worker:
     """
 
     actor_class = ActorProcess
-    has_terminal = False  # whether tasks can use the program's terminal
+    has_terminal = False  # whether tasks can use the driver's terminal
 
     def __init__(self, node: PeerID, run_dir: RunDir, sockets: ClientSockets) -> None:
-        self._definitions: definitions.Definitions | None = None  # those of the last function, which are in effect
+        # The script's classes and functions that came with the last task's function, and are currently installed.
+        self._definitions: definitions.Definitions | None = None
         self._in_user_code: AttemptID | None = None  # set while an interrupt may be raised
         self._interrupt: AttemptID | None = None  # the attempt to interrupt
-        self._import_deadline = 0.0  # until then, the interrupt waits for a running import
+        self._import_deadline = 0.0  # until this time, a cancellation waits for a running import to finish
         self._exiting = False
         self._numpy_of_program = ""
         self.gpus = gpus.Booking(ray_mode.has_semantics)
         self.running: Running | None = None
         self.actor: ActorProcess | None = None
-        self._labelled_spec: WorkSpec | None = None  # its name is in the black box
-        self._entered_spec: WorkSpec | None = None  # its environment is set up
+        self._labelled_spec: WorkSpec | None = None  # the function that this worker's status record names
+        self._entered_spec: WorkSpec | None = None  # the function whose runtime environment is currently set up
         self._changes = change_detection.changes()  # expires when user code changes the directory or import path
         core = WorkerCore(node, trace.effects("worker"), Timers(), describe_status, self._attached)
         self.core = trace.follow(core, "worker")
@@ -108,7 +110,8 @@ class Worker:
             fx.Exit: self._exit,
             fx.Show: show,
             fx.Warn: lambda effect: print(f"zmesh worker: {effect.text}", file=sys.stderr),
-            # An owner of detached actors is its own job. It may end before its output is read, so a file gets it.
+            # A worker that owns detached actors is a job of its own. It may exit before its output is read, so its
+            # unhandled errors are logged to a file.
             fx.UnhandledError: lambda effect: (
                 self._detached_log if self.session.job == self.core.me else self.session.unseen
             ).note(effect),
@@ -122,7 +125,7 @@ class Worker:
         self.environment = Environment(self._fetch_package)
 
     def begin(self, start: WorkerStart) -> None:
-        """Adopt the ID and the black box of one worker. Called in that worker's process."""
+        """Give this instance a worker's ID and shared-memory status record. Called in that worker's process."""
         self.pid = os.getpid()
         self._enter = start.boxes.start_writer(start.slot)
         self._leave = start.boxes.finish_writer(start.slot)
@@ -130,7 +133,7 @@ class Worker:
         self.begin_call = start.boxes.call_writer(start.slot)
         self.recorder = start.boxes.recorders.writer(start.slot)
         self.core.record_with(self.recorder.record)
-        if not self.has_terminal:  # else it is the program's own process
+        if not self.has_terminal:  # skipped in local mode, where this is the driver's own process
             series.use(self.recorder.series)
             self.debugger.install(start.peer, self.current)
             profiler = Profiler(
@@ -160,7 +163,7 @@ class Worker:
             self.reactor.pump(monotonic())
         self.work()
         exit_handlers.finish()
-        if not self.core.shutdown.job_ended:  # else no process waits for its last messages
+        if not self.core.shutdown.job_ended:  # once the job has ended, no process needs this worker's last messages
             self.session.close(linger_ms=1000)
         self.output.linger()
 
@@ -177,7 +180,7 @@ class Worker:
         """Whether the running task is to be cancelled."""
         return self._interrupt is not None and self._interrupt == self._in_user_code
 
-    # The loop.
+    # The main loop.
 
     def work(self) -> None:
         """Run tasks one at a time until the node stops this worker."""
@@ -207,7 +210,9 @@ class Worker:
             now = monotonic()
             with reactor.lock:
                 reactor.holder = me
-                if reactor.unpinned:  # otherwise the result would list its arguments as kept, and an Unpin follow
+                # Release finalized argument views first. Otherwise the result would report the arguments as still in
+                # use, and releasing them would take an extra Unpin message.
+                if reactor.unpinned:
                     reactor.drop_finalized()
                 core.finished(*outcome, now)
                 running = core.next(now)
@@ -219,7 +224,7 @@ class Worker:
         due = [self.core.thief.stalled(now), self.core.server.stalled(now)]
         return min((time for time in due if time is not None), default=None)
 
-    # One task.
+    # Running a single task.
 
     def _run(self, running: Running) -> Outcome:
         """Run one task and return its outcome."""
@@ -244,7 +249,8 @@ class Worker:
                 try:
                     return self._call(running, spec)
                 except Exception as error:
-                    return self.failure(error, spec)  # its `__str__` is user code too, and must be interruptible
+                    # The exception's `__str__` is user code, and must be interruptible.
+                    return self.failure(error, spec)
             except KeyboardInterrupt:
                 self._in_user_code = None
                 if self._interrupt == (running.victim, running.seq, running.attempt):
@@ -265,14 +271,15 @@ class Worker:
     def _call(self, running: Running, spec: WorkSpec) -> Outcome:
         try:
             if spec is not self._entered_spec or self._changes.over:
-                self._enter_environment(spec)  # first, because unpickling the function may import from it
+                self._enter_environment(spec)  # do this first: unpickling the function may import runtime_env modules
             loaded = self._functions.of(spec)
             function = loaded.function
             if loaded.definitions is not self._definitions:
                 self._definitions = loaded.definitions
                 definitions.run_with(loaded.definitions)
             args, kwargs = self._arguments.read(running)
-        except ArgumentLost as lost:  # uses no retry: the owner may know another copy, or reconstruct the object
+        except ArgumentLost as lost:
+            # This does not count as a retry. The owner may know of another copy, or can reconstruct the object.
             return LOST, [(lost.key, lost.segment, lost.producer)], [], 64
         except Exception as error:
             return self.failure(error, spec, started=False)
@@ -296,7 +303,8 @@ class Worker:
             known = pool_globals.known_to_caller()
             status, packed, nested_refs, size = self.session.values.pack(value, f"result of {spec.name}", known=known)
             oids = self._hold_refs(running, nested_refs)
-            del value  # only now: it may hold the last ref to an object, which would have been freed
+            # Drop the value only after its nested refs are held, because it may contain the last ref to an object.
+            del value
             return status, packed, oids, size
         return self._pack_many(running, spec, value)
 
@@ -336,7 +344,8 @@ class Worker:
             program = {"program": program, "fingerprint": fingerprint, "modules": modules}
         if description is not None:
             is_new = not self.environment.variables
-            self.gpus.restore(description.get("env_vars", {}))  # a setup hook may initialize the driver
+            # Select the GPUs first, because a setup hook may initialize the GPU driver.
+            self.gpus.restore(description.get("env_vars", {}))
             self.environment.enter(description)
             if is_new and (conflict := self.gpus.conflict(self.environment.variables)):
                 print(f"zmesh: {conflict}", file=sys.stderr)
@@ -355,7 +364,7 @@ class Worker:
         """Unpack the arguments of a call.
 
         Raises:
-            ObjectLostError: the value of one is lost.
+            ObjectLostError: the value of an argument is lost.
         """
         try:
             return self._arguments.read(running)
@@ -405,7 +414,7 @@ class Worker:
             del value
             if running.stopped is not None:
                 if hasattr(values, "close"):
-                    values.close()  # raises GeneratorExit in it, where it yielded
+                    values.close()  # raises GeneratorExit at the generator's current `yield`
                 break
         return stream_ended(running)
 
@@ -440,10 +449,10 @@ class Worker:
             reason = host_errors.summary(error)
             with self.reactor.turn():
                 self.core.thief.report_failure(reason, started=started)
-        BaseException.with_traceback(error, None)  # a frozen dataclass refuses assignment
+        BaseException.with_traceback(error, None)  # assigning `__traceback__` would fail on a frozen dataclass
         return status, blob, [], len(blob)
 
-    # Effects.
+    # Handlers for the actions that the worker's state machine requests.
 
     def _exit(self, effect: fx.Exit) -> None:
         del effect
@@ -469,7 +478,8 @@ class Worker:
             self.reactor.note_signal(number, frame, self._on_interrupt)
             return
         if _is_importing(frame) and monotonic() < self._import_deadline:
-            start_new_thread(_signal_later, (self._main_thread,))  # takes no lock that this thread may hold
+            # Unlike threading.Thread, this takes no lock that the interrupted code may be holding.
+            start_new_thread(_signal_later, (self._main_thread,))
             return
         if not defer_if_entering(number, frame):
             raise TaskInterrupt
@@ -526,7 +536,7 @@ class WorkerSession(Session):
         self.worker = worker
 
     def get(self, entries: list[Entry], timeout: float | None, *, read_only: bool = False) -> list[Any]:
-        """As Session.get."""
+        """Like `Session.get`, but warn if the call would block an async actor's event loop."""
         actor = self.worker.actor
         if actor is not None and any(entry.status == PENDING for entry in entries):
             actor.about_to_wait()
@@ -542,12 +552,12 @@ class WorkerSession(Session):
         return self.worker.actor.own_handle()
 
     def future_here(self, ref: ObjectRef[Any]) -> Any:
-        """As Session.future_here."""
+        """Return an asyncio future for a ref if called in the actor's event loop, otherwise None."""
         loop = self.worker.actor.loop if self.worker.actor is not None else None
         return None if loop is None else loop.future(ref)
 
     def caller(self) -> bytes:
-        """As Session.caller."""
+        """Return the ID of the process that made the current actor call, or b"" outside an actor."""
         running = self.worker.current() if self.worker.actor is not None else None
         return b"" if running is None else running.victim
 

@@ -31,7 +31,7 @@ Arguments = tuple[tuple[Any, ...], dict[str, Any]]  # (args, kwargs)
 
 
 class ArgumentLost(Exception):
-    """An argument is no longer in the segment that the task's owner named."""
+    """An argument's data is no longer in the shared-memory segment that the task's owner specified."""
 
     def __init__(self, key: Key, segment: int, producer: PeerID, error: ObjectLostError) -> None:
         super().__init__()
@@ -86,7 +86,7 @@ class TaskArguments:
         return serialization.unpack_segment(self._view(running, segment, nbytes, producer, key))
 
     def _view(self, running: Running, segment: int, nbytes: int, producer: PeerID, key: Key | Copy) -> memoryview:
-        """Map a stored argument. If a view of it outlives the task, the core reports `key` to the task's owner."""
+        """Map an argument from shared memory. If the view outlives the task, `key` is reported to the task's owner."""
         borrowed = self._core.borrowed
         pin = ViewPin(self._reactor)
         try:
@@ -97,7 +97,8 @@ class TaskArguments:
         except BaseException as error:
             with self._reactor.lock:
                 pin.release()
-            # A local copy is kept for as long as it is used, so its loss is not for the owner to repair.
+            # Do not ask the owner to recover a copy fetched from another host: this host keeps such a copy for as long
+            # as it is in use.
             if isinstance(error, ObjectLostError) and not isinstance(key, Copy):
                 raise ArgumentLost(key, segment, producer, error) from None
             raise

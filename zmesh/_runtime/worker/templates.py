@@ -1,4 +1,4 @@
-"""Chooses the process from which a worker is forked: the forkserver, or a branch that has imported heavy modules.
+"""Chooses what forks a worker: the forkserver, or a child forkserver (a *branch*) that has preloaded modules.
 
 A branch serves one job and one number of CPUs. Workers wait while their branch is importing. If that fails or takes too
 long, they are forked from the forkserver and import the modules themselves. The same applies where forking after
@@ -17,40 +17,44 @@ from zmesh._runtime.host.poller import Poller
 from zmesh._runtime.worker.forkserver import Ended, ForkServer, Prepared, Started, may_preload
 from zmesh._wire.ids import PeerID
 
-IDLE_TIMEOUT_S = 10.0  # a branch without workers exits after this time, unless its program passed `preload`
-FAILED_MAX = 64  # failed branches to remember, so that they are not tried again
-_KILLED = 9  # the wait status that is reported for workers that died with their branch
+IDLE_TIMEOUT_S = 10.0  # a child forkserver without workers exits after this time, unless its driver passed `preload`
+FAILED_MAX = 64  # failed child forkservers to remember, so that they are not started again
+_KILLED = 9  # the wait status that is reported for workers whose forkserver died
 
 Fork = Callable[[ForkServer], None]
 
 
 @dataclass(slots=True, eq=False)
 class Branch:
-    """A branch of the forkserver."""
+    """A child forkserver that preloads modules for the workers that it forks."""
 
     forks: ForkServer
     job: PeerID
     cpus: int
     modules: dict[str, None]
-    kept: bool  # whether a running program requested it explicitly
+    kept: bool  # whether a running driver explicitly requested the preloading
     prepared: bool = False
-    waiting: dict[PeerID, Fork] = field(default_factory=dict)  # {worker: callback}, until the branch is prepared
-    workers: dict[PeerID, int] = field(default_factory=dict)  # {worker: pid}, 0 until it is forked
-    parent: "Branch | None" = None  # None if it was forked from the forkserver
-    branches: int = 0  # the number of branches forked from it
+    # Callbacks that fork the requested workers once preloading has finished, by worker ID.
+    waiting: dict[PeerID, Fork] = field(default_factory=dict)
+    workers: dict[PeerID, int] = field(default_factory=dict)  # pids by worker ID; 0 until the worker is forked
+    parent: "Branch | None" = None  # the child forkserver that forked this one, or None for the main forkserver
+    branches: int = 0  # the number of child forkservers forked from this one
     timer: int = 0
 
     @property
     def idle(self) -> bool:
-        """Whether nothing needs this branch."""
+        """Whether nothing needs this child forkserver."""
         return self.prepared and not (self.workers or self.branches or self.kept)
 
     def has(self, modules: list[str]) -> bool:
-        """Return whether the branch preloads all these modules."""
+        """Return whether this child forkserver preloads all these modules."""
         return all(name in self.modules for name in modules)
 
     def serves(self, template: fx.Template) -> bool:
-        """Return whether a job can use it. A shared branch needs the node's site directories on the job's path."""
+        """Return whether this child forkserver can fork workers for the given job and CPU count.
+
+        A forkserver that is shared between jobs also requires the node's site directories on the job's import path.
+        """
         if self.cpus != template.cpus or self.job not in (template.job, b""):
             return False
         job_paths = template.config.get("sys_path") or ()
@@ -59,10 +63,10 @@ class Branch:
 
 
 class Templates:
-    """The forkserver of a node and its branches. Loop thread only.
+    """A node's main forkserver and its child forkservers. Event loop thread only.
 
     Args:
-        read: called with the descriptor of a branch that has reports.
+        read: called with the descriptor of a child forkserver that has reports.
         libraries: modules that the forkserver itself has imported.
     """
 
@@ -75,20 +79,21 @@ class Templates:
         self._timers = timers
         self._poller = poller
         self._read = read
-        self._branches: dict[int, Branch] = {}  # by descriptor
-        self._failed: dict[tuple[PeerID, int], None] = {}  # (job, CPUs) of failed branches, oldest first
+        self._branches: dict[int, Branch] = {}  # child forkservers, by socket descriptor
+        # (job, CPUs) of failed child forkservers, oldest first.
+        self._failed: dict[tuple[PeerID, int], None] = {}
 
     def prepare_for_all(self, modules: Sequence[str]) -> None:
-        """Preload modules in a branch that is shared by all programs that use this node's packages."""
+        """Preload modules in a child forkserver that is shared by all jobs that use this node's packages."""
         if modules and self._may_branch:
             self._add(fx.Template(b"", 1, list(modules), {}), None, kept=True)
 
     def prepare(self, template: fx.Template) -> None:
-        """Start a branch, and keep it for as long as its program runs."""
+        """Start a child forkserver that preloads a job's modules, and keep it for as long as the job runs."""
         self._branch_for(template, kept=True)
 
     def spawn(self, effect: fx.Spawn, fork: Fork) -> None:
-        """Call `fork` with the process to fork a worker from: now, or when that is ready."""
+        """Call `fork` with the forkserver for a new worker, as soon as that forkserver is ready."""
         branch = self._branch_for(effect.template) if effect.template is not None else None
         if branch is None:
             fork(self._root)
@@ -104,7 +109,7 @@ class Templates:
             branch.workers.pop(peer, None)
 
     def kill(self, peer: PeerID) -> None:
-        """Kill a worker. One that is waiting for its branch is forked first, so its exit is reported as usual."""
+        """Kill a worker. If it still waits for preloading, fork it first, so that its exit is reported as usual."""
         for branch in self._branches.values():
             fork = branch.waiting.pop(peer, None)
             if fork is not None:
@@ -115,7 +120,7 @@ class Templates:
         self._root.kill(peer)
 
     def reports(self, fd: int) -> list[Started | Ended]:
-        """Return the new reports about workers from the forkserver or branch with this descriptor."""
+        """Return the new reports about workers from the forkserver with this descriptor."""
         branch = self._branches.get(fd)
         forks = self._root if branch is None else branch.forks
         reports: list[Started | Ended] = []
@@ -138,13 +143,13 @@ class Templates:
         return reports
 
     def job_ended(self, job: PeerID) -> None:
-        """Release the branches of a program on this host that has exited."""
+        """Let a job's child forkservers exit once idle, because its driver on this host has exited."""
         for branch in [branch for branch in self._branches.values() if branch.job == job]:
             branch.kept = False
             self._start_idle_timer(branch)
 
     def _branch_for(self, template: fx.Template, *, kept: bool = False) -> Branch | None:
-        """Find or start a branch with a template's modules. Return None if none is needed or possible."""
+        """Find or start a child forkserver with the requested modules. Return None if none is needed or possible."""
         if not self._may_branch or all(name in self._libraries for name in template.modules):
             return None
         usable = [branch for branch in self._branches.values() if branch.serves(template)]
@@ -154,7 +159,7 @@ class Templates:
                 return branch
         if (template.job, template.cpus) in self._failed:
             return None
-        # Fork from the branch that has already imported the most.
+        # Fork from the child forkserver that has already imported the most modules.
         parent = max(usable, key=lambda branch: len(branch.modules), default=None)
         return self._add(template, parent, kept=kept)
 
@@ -179,7 +184,7 @@ class Templates:
         self._start_idle_timer(branch)
 
     def _start_idle_timer(self, branch: Branch) -> None:
-        """Schedule the removal of a branch if it is idle."""
+        """Schedule the removal of a child forkserver if it is idle."""
         if branch.idle and not branch.timer:
             branch.timer = self._timers.set(monotonic() + IDLE_TIMEOUT_S, lambda now: self._on_idle_timeout(branch))
 
@@ -189,7 +194,7 @@ class Templates:
             self._remove(branch)
 
     def _remove(self, branch: Branch) -> None:
-        """Close and forget a branch that has died or is no longer needed."""
+        """Close and forget a child forkserver that has died or is no longer needed."""
         if branch.timer:
             self._timers.cancel(branch.timer)
             branch.timer = 0
