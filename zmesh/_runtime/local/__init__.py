@@ -1,1 +1,1 @@
-"""`init(local=True)`: tasks and actors inline in this process. See docs/internals/local.md."""
+"""Local mode, `init(local=True)`: runs tasks and actors in the driver's process. See docs/internals/local.md."""

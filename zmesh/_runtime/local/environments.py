@@ -1,4 +1,4 @@
-"""Runtime environments of `init(local=True)`, which are applied to this process for the duration of each step."""
+"""Runtime environments in local mode, which are applied to the driver's process while a task's code runs."""
 
 import contextlib
 import os
@@ -14,7 +14,7 @@ from zmesh.exceptions import ConfigError
 
 
 class LocalEnvironments(Environments):
-    """See Environments. Nothing is packed, as nothing leaves this process."""
+    """`Environments` for local mode. Directories are not zipped, because tasks run in this process."""
 
     def enter(self, runtime_env: dict[str, Any]) -> None:
         """Set up the environment of init(), until `leave`."""
@@ -48,14 +48,15 @@ class LocalEnvironments(Environments):
 
     @contextlib.contextmanager
     def inside(self, runtime_env: Mapping[str, Any]) -> Iterator[None]:
-        """Set the variables, the directory and the import path of an environment while the `with` block runs."""
+        """Apply a runtime_env's environment variables, directory and import path for the duration of the block."""
         variables = runtime_env.get("env_vars", {})
         before, outer = {name: os.environ.get(name) for name in variables}, self.here
         paths = [os.path.dirname(module) for module in runtime_env.get("py_modules", ())]
         if "working_dir" in runtime_env:
             paths.insert(0, runtime_env["working_dir"])
         added_paths: list[str] = []
-        directory = os.open(".", _system.DIRECTORY_HANDLE)  # not by its name: it may have been deleted
+        # Remember the current directory by descriptor, because its path may no longer exist.
+        directory = os.open(".", _system.DIRECTORY_HANDLE)
         try:
             os.environ.update(variables)
             if "working_dir" in runtime_env:
@@ -75,7 +76,7 @@ class LocalEnvironments(Environments):
             if "TZ" in variables:
                 time.tzset()
             for path in added_paths:
-                with contextlib.suppress(ValueError):  # the task has removed it
+                with contextlib.suppress(ValueError):  # the task has already removed this path
                     sys.path.remove(path)
             os.fchdir(directory)
             os.close(directory)

@@ -1,4 +1,4 @@
-"""A mesh in one thread: the cores of a node and its workers, which run while the program waits.
+"""The single-threaded mesh of local mode: runs the state machines of a node and its workers while the driver waits.
 
 There are no other processes, sockets or threads: a message is a frame in a list. User code runs in the thread that
 called zmesh, above that call on the stack. So breakpoints, prints and profilers work as in any function.
@@ -57,31 +57,31 @@ class LocalLinks(ClientSockets):
         self.mesh.post(self._me, to, frame)
 
     def drain(self, deliver: Deliver) -> None:
-        """Deliver all messages that wait."""
+        """Deliver all queued messages."""
         while self.inbox:
             deliver(*self.inbox.popleft())
 
     take_seen = drain_touched = drain
 
     def take_some(self, deliver: Deliver, *, of_all: bool) -> None:
-        """As `drain`."""
+        """Deliver all queued messages, like `drain`."""
         self.drain(deliver)
 
     def listen(self) -> None:
         """Do nothing: all clients are connected."""
 
     def connect(self, peer: PeerID) -> None:
-        """As `listen`."""
+        """Do nothing: local mode needs no connections."""
 
     def disconnect(self, peer: PeerID) -> None:
-        """As `listen`."""
+        """Do nothing: local mode has no connections to close."""
 
     def close(self, linger_ms: int = 0) -> None:
-        """Nothing is open."""
+        """Do nothing: local mode has no sockets to close."""
 
 
 class LocalClient:
-    """The program or a worker. Its reactor works as in a process of its own, but only when the mesh calls it."""
+    """The driver or a worker in local mode. It handles its messages and timers only when the mesh calls it."""
 
     def __init__(self, links: LocalLinks, reactor: Reactor) -> None:
         self.inbox = links.inbox
@@ -100,7 +100,7 @@ class LocalClient:
 
 
 class LocalNode:
-    """Drives the core of the node."""
+    """Runs the node's state machine in local mode."""
 
     def __init__(
         self,
@@ -121,7 +121,7 @@ class LocalNode:
         }
 
     def run_until_idle(self) -> bool:
-        """As LocalClient.run_until_idle."""
+        """Handle the node's messages, timers and effects. Return whether there were messages or effects."""
         self._timers.tick(monotonic())
         had_work = bool(self.inbox or self._effects)
         while self.inbox or self._effects:
@@ -140,14 +140,14 @@ class LocalMesh:
     """One node with its workers.
 
     Args:
-        program: the session of the program.
+        program: the session of the driver.
         cpus: the number of CPUs that the node reports.
     """
 
     def __init__(self, program: "LocalSession", cpus: float) -> None:
         self._program = program
-        self.lock = threading.RLock()  # guards the cores; not held while user code runs
-        self.entered: list[LocalWorker] = []  # workers whose code runs, innermost last
+        self.lock = threading.RLock()  # guards all state machines; not held while user code runs
+        self.entered: list[LocalWorker] = []  # workers whose user code is on the call stack, innermost last
         self.later: deque[Callable[[], None]] = deque()  # callbacks to run without the lock, such as those of futures
         self._workers: dict[PeerID, LocalWorker] = {}
         self.may_wait = True  # False during shutdown
@@ -188,10 +188,10 @@ class LocalMesh:
         if to in self._roles:
             self._roles[to].inbox.append((source, frame))
 
-    # Running.
+    # Delivering messages and running user code.
 
     def stop_waiting(self) -> None:
-        """Make waits return as soon as nothing can run, because the program is shutting down."""
+        """Make waits return as soon as nothing can run, because the driver is shutting down."""
         self.may_wait = False
 
     def run_until_idle(self) -> None:
@@ -218,11 +218,11 @@ class LocalMesh:
             pass
 
     def is_stuck(self) -> bool:
-        """Return whether no progress is possible unless the program itself acts."""
+        """Return whether no progress is possible unless the driver itself acts."""
         return threading.active_count() == 1 and all(worker.is_stuck() for worker in self._workers.values())
 
     def _add_missing_resources(self) -> bool:
-        """Add resources to the node if a task lacks them, as all must run here. Return whether a task can start."""
+        """Add the resources that pending tasks lack to the only node. Return whether a task can now start."""
         matchmaking, resources = self.node.matchmaking, self.node.resources
         can_start = False
         for demand in list(matchmaking.demands.values()):

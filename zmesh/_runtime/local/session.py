@@ -1,4 +1,4 @@
-"""`init(local=True)`: the session of a program that runs its mesh in its own thread."""
+"""The session of local mode, `init(local=True)`, in which the driver's own thread runs all tasks."""
 
 import asyncio
 import logging
@@ -37,9 +37,9 @@ from zmesh._wire.ids import local_peer
 from zmesh._wire.messages import Hello
 from zmesh.exceptions import LocalProtocolError, TaskError
 
-POLL_INTERVAL_S = 0.001  # how often a program checks for work while it waits for a timeout or its other threads
+POLL_INTERVAL_S = 0.001  # how often the driver checks for work while it waits for a timeout or its other threads
 STUCK_S = 2.0  # a wait that can never finish raises an error after this time
-AHEAD_MAX = 100  # items that a generator may be ahead of its reader, as it may be endless
+AHEAD_MAX = 100  # unread items after which a generator is paused, because it may be infinite
 
 T = TypeVar("T")
 
@@ -47,16 +47,16 @@ _log = logging.getLogger("zmesh.session")
 
 
 class LocalReactor(Reactor):
-    """Runs the mesh in the thread that waits, or that has just called zmesh."""
+    """The reactor of local mode, which runs pending tasks in whichever thread calls zmesh."""
 
     sockets: LocalLinks
 
     def send_out(self, now: float) -> None:
-        """As `pump`."""
+        """Send pending messages by calling `pump`."""
         self.pump(now)
 
     def pump(self, now: float, *, everything: bool = True, one: bool = False, some: bool = False) -> None:
-        """See Reactor.pump. The mesh runs as soon as this thread has released the lock."""
+        """See Reactor.pump. Pending tasks run as soon as this thread has released the lock."""
         super().pump(now)
         self.note_signal(0, None, lambda number, frame: self.sockets.mesh.run())
 
@@ -68,13 +68,13 @@ class LocalReactor(Reactor):
         in_task: bool = False,
         prepare: Callable[[], None] | None = None,
     ) -> bool:
-        """Run the mesh until the waiter is satisfied. See Reactor.wait."""
+        """Run pending tasks until the waiter is satisfied. See Reactor.wait."""
         if prepare is not None:
             with self.lock:
                 prepare()
         mesh = self.sockets.mesh
         if not mesh.entered:
-            mesh.run()  # also work that the program does not wait for, such as the end of an actor
+            mesh.run()  # also run work that the driver is not waiting for, such as an actor's shutdown
         progress_s = monotonic()
         while True:
             self.check_usable()
@@ -97,7 +97,7 @@ class LocalReactor(Reactor):
 
 
 class LocalSession(Session):
-    """See Session. Tasks use this one, too.
+    """The `Session` of local mode, which the driver and its tasks share.
 
     Args:
         cpus: the number of CPUs that the node reports.
@@ -135,18 +135,18 @@ class LocalSession(Session):
 
     @property
     def worker(self) -> LocalWorker | None:
-        """The worker that runs code now, or None."""
+        """The worker whose user code is currently running, or None."""
         return self.mesh.entered[-1] if self.mesh.entered else None
 
     def in_actor(self) -> Any:
-        """Return the actor that runs code now, or None."""
+        """Return the actor whose code is currently running, or None."""
         return None if self.worker is None else self.worker.actor
 
     def in_task_thread(self) -> None:
-        """Do nothing: the mesh lends the CPUs of waiting tasks itself."""
+        """Do nothing: in local mode, `LocalMesh.step` releases the CPUs of blocked tasks."""
 
     def own_handle(self) -> Entry:
-        """Return the entry of a handle of the actor that runs code now."""
+        """Return the object entry for a new handle to the actor whose code is currently running."""
         oid = self.in_actor().id
         actor = self.core.actors.known.get(oid)
         if actor is None or actor.own is None:
@@ -159,7 +159,10 @@ class LocalSession(Session):
         return 1.0
 
     def drive(self, future: "Future[T]") -> "Future[T]":
-        """Run the mesh for a future. If the program has a running event loop, poll there until the future is done."""
+        """Run pending tasks so that a future can complete, and return the future.
+
+        If the driver has a running event loop, that loop keeps polling for runnable tasks until the future is done.
+        """
         loop = None if self.mesh.entered else asyncio._get_running_loop()
 
         def poll() -> None:
@@ -183,17 +186,17 @@ class LocalSession(Session):
 
 
 class LocalValues(Values):
-    """See Values: nothing is shared with other processes."""
+    """`Values` for local mode, which keeps every value on the heap instead of in shared memory."""
 
     inline_bytes_max = sys.maxsize
-    _failed: tuple[Any, Any] = (None, None)  # (the last error of a task, pickled; its traceback)
+    _failed: tuple[Any, Any] = (None, None)  # the most recent task exception, pickled, and its traceback
 
     def failed(self, error: Any, trace: Any) -> None:
         """Record the error of a task, pickled, and its traceback."""
         self._failed = error, trace
 
     def read(self, entry: Entry) -> Any:
-        """See Values.read. The last error has the traceback of its task, so that a debugger finds the variables."""
+        """Like `Values.read`, but the latest task exception keeps its original traceback for post-mortem debugging."""
         try:
             return super().read(entry)
         except TaskError as error:
@@ -215,7 +218,7 @@ class LocalTasks(Tasks):
 
     def __init__(self, session: LocalSession) -> None:
         super().__init__(session)
-        self.loaded: dict[bytes, tuple[Any, Any]] = {}  # {digest: (function, classes to retry)}
+        self.loaded: dict[bytes, tuple[Any, Any]] = {}  # each function and the exception classes to retry, by digest
 
     def register(
         self,
@@ -228,7 +231,7 @@ class LocalTasks(Tasks):
         previous: Any = None,
         cache: Any = None,
     ) -> tuple[Spec, None]:
-        """Keep the function itself. No globals are captured, because nothing is pickled."""
+        """Register a function without pickling it, so no globals are captured."""
         digest = len(self.loaded).to_bytes(16, "big")
         self.loaded[digest] = function, options.pop("retry_classes", ())
         worker_options = options.setdefault("options", {})
@@ -241,7 +244,7 @@ class LocalTasks(Tasks):
 
 
 class LocalDetached(Detached):
-    """See Detached. The program owns detached actors itself, as they end with it."""
+    """`Detached` for local mode. The driver owns detached actors itself, because they cannot outlive its process."""
 
     def create(
         self,
@@ -265,7 +268,7 @@ class LocalDetached(Detached):
 
 
 class LocalGroups(Groups):
-    """See Groups."""
+    """Placement groups in local mode."""
 
     _session: LocalSession
 
@@ -279,24 +282,24 @@ class LocalGroups(Groups):
 
 
 class LocalFutures(Futures):
-    """See Futures. The thread that runs the mesh settles them."""
+    """`Futures` for local mode. Futures are completed by the thread that runs the tasks."""
 
     _session: LocalSession
 
     def of(self, ref: ObjectRef[Any], *, read: bool = True) -> "Future[Any]":
-        """See Futures.of. Runs the mesh."""
+        """Like `Futures.of`, but also run pending tasks so that the future can complete."""
         return self._session.drive(super().of(ref, read=read))
 
     def settle_later(self, future: "Future[Any]", action: Callable[[], Any]) -> None:
-        """Settle a future once the lock is released."""
+        """Schedule a future to be completed after the lock is released."""
         self._session.mesh.later.append(lambda: settle(future, action))
 
 
 class LocalStreams(Streams):
-    """See Streams."""
+    """Reads the results of generator tasks in local mode."""
 
     _session: LocalSession
 
     def item_future(self, task: Task, index: int) -> "Future[Entry | None]":
-        """See Streams.item_future. Runs the mesh."""
+        """Like `Streams.item_future`, but also run pending tasks so that the future can complete."""
         return self._session.drive(super().item_future(task, index))

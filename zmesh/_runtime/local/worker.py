@@ -1,6 +1,6 @@
-"""A worker in the program's thread. It runs its tasks in steps, which the mesh schedules.
+"""A worker in the driver's thread. It runs its tasks in steps, which the mesh schedules.
 
-Tasks that its code submits and objects that it puts belong to the program, as both share one process.
+Tasks that its code submits and objects that it puts belong to the driver, as both share one process.
 """
 
 import asyncio
@@ -32,7 +32,7 @@ UNFINISHED: Outcome = (END, None, [], 0)  # the outcome of a step that does not 
 
 
 class LocalWorker(Worker):
-    """One worker.
+    """A worker in local mode: an object in the driver's process.
 
     Args:
         program: the session that user code uses.
@@ -47,13 +47,13 @@ class LocalWorker(Worker):
         self.slot = start.slot
         self.task: Running | None = None  # the running task, or the actor's creation task
         self._mesh = mesh
-        self._streams: list[tuple[Running, Iterator[Any]]] = []  # generators that have yielded
-        self._held_refs: list[Entry] = []  # refs inside results that the program has not read yet
+        self._streams: list[tuple[Running, Iterator[Any]]] = []  # generator tasks that are suspended between items
+        self._held_refs: list[Entry] = []  # refs inside results that the driver has not read yet
         self._stop: BaseException | None = None
         self.core.effects.append(fx.Send(self.core.node, Hello("worker", self.pid)))
 
     def lend(self) -> None:
-        """Lend the CPUs of a task that waits, and give back the tasks queued behind it."""
+        """Release the CPUs of a blocked task, and return the tasks queued behind it to their owner."""
         if not self.core.thief.blocked:
             now = monotonic()
             with self.reactor.lock:
@@ -72,7 +72,8 @@ class LocalWorker(Worker):
             task = self.task = core.next(now)
             return None if task is None else lambda: self._run_step(task, lambda: self._run(task))
         actor = self.actor
-        step = actor.take(now) if isinstance(actor, LocalActor) else None  # a plain task is already on the stack
+        # Only an actor has further steps here. A plain task that has started is still on the call stack.
+        step = actor.take(now) if isinstance(actor, LocalActor) else None
         return None if step is None else lambda: self._run_step(*step)
 
     def _run_step(self, running: Running, code: Callable[[], Outcome]) -> None:
@@ -93,7 +94,8 @@ class LocalWorker(Worker):
             self.running = running_before
             program.enter(*before)
         if outcome is UNFINISHED and running is task:
-            self._enter(task.victim, task.seq, task.attempt, task.spec.job, task.started)  # it is still running
+            # The task has more steps, so mark it as running again in the worker's status record.
+            self._enter(task.victim, task.seq, task.attempt, task.spec.job, task.started)
         self._report(running, outcome)
         mesh.run_until_idle()
         program.dropped.extend(self._held_refs)
@@ -123,7 +125,7 @@ class LocalWorker(Worker):
                 self.send_item(running, next(values))
                 return self.stream(running, values)
             if hasattr(values, "close"):
-                values.close()  # raises GeneratorExit in it, where it yielded
+                values.close()  # raises GeneratorExit at the generator's current `yield`
         except StopIteration:
             pass
         except BaseException as error:
@@ -131,7 +133,7 @@ class LocalWorker(Worker):
         return stream_ended(running)
 
     def is_stuck(self) -> bool:
-        """Whether only a message can let it continue."""
+        """Return whether this worker can make no progress until it receives a message."""
         loop = self.actor.loop if isinstance(self.actor, LocalActor) else None
         return not isinstance(loop, LocalLoop) or loop.is_stuck()
 
@@ -141,7 +143,7 @@ class LocalWorker(Worker):
             self.actor.close()
         self.reactor.close(0)
 
-    # What differs from a process.
+    # Overrides of behaviour that assumes a separate worker process.
 
     def stream(self, running: Running, values: Iterator[Any]) -> Outcome:
         """Queue a generator. Each item is a separate step."""
@@ -153,16 +155,16 @@ class LocalWorker(Worker):
         return Loaded(function, retry_classes, None)
 
     def _hold_refs(self, running: Running, nested_refs: list[Entry]) -> list[bytes]:
-        """Keep the refs inside a result until the program has read it. They are refs of the program itself."""
+        """Keep the refs inside a result alive until the driver, whose session counts them, has read the result."""
         for entry in nested_refs:
             entry.refs += 1
         self._held_refs += nested_refs
         return [self._program.object_id(entry) for entry in nested_refs]
 
     def failure(self, error: BaseException, spec: WorkSpec, *, started: bool = True) -> Outcome:
-        """See Worker.failure. KeyboardInterrupt, pytest.skip() and the like are raised in the program instead."""
+        """See Worker.failure. KeyboardInterrupt, pytest.skip() and the like are raised in the driver instead."""
         if isinstance(error, Exception | SystemExit):
-            self._functions.of(spec)  # a method has no function, but classes to retry
+            self._functions.of(spec)  # load the exception classes to retry; an actor method has not done so yet
             trace = error.__traceback__
             outcome = super().failure(error, spec, started=started)
             _, pickled_error, _, _ = outcome
@@ -182,7 +184,7 @@ class LocalWorker(Worker):
             self.actor.interrupt(effect.owner, effect.seq)
 
     def _attached(self, message: Attach) -> None:
-        """Do nothing: this is the program's own process."""
+        """Do nothing: this worker shares the driver's process, so it already has the job's settings."""
 
     def _enter_environment(self, spec: WorkSpec) -> None:
         """Do nothing: `_run_step` sets up the environment."""
@@ -190,7 +192,7 @@ class LocalWorker(Worker):
 
 @contextlib.contextmanager
 def _without_running_loop() -> Iterator[None]:
-    """Allow code to run an event loop of its own, even if one of the program or of another actor has called it."""
+    """Hide the running event loop of the driver or another actor, so that user code can run a loop of its own."""
     outer = asyncio._get_running_loop()
     asyncio._set_running_loop(None)
     try:
@@ -231,22 +233,22 @@ class LocalActor(ActorProcess):
         return None if call is None else (call, lambda: self.run(call))
 
     def crash(self, code: Any) -> None:
-        """Do nothing: this process is the program, so only the actor exits."""
+        """Do nothing: only the actor should exit, and ending this process would end the driver too."""
 
     def _new_loop(self) -> "LocalLoop":
         return LocalLoop(self, self._worker)
 
     def close(self) -> None:
-        """Close the event loop, unless it runs."""
+        """Close the actor's event loop, unless the loop is currently running."""
         if isinstance(self.loop, LocalLoop) and not self.loop.is_running:
             self.loop.close()
 
 
 class LocalLoop(ActorLoop):
-    """An event loop that returns to the mesh where it would sleep."""
+    """An actor's event loop in local mode. Instead of sleeping, it returns control so that other tasks can run."""
 
-    is_running = False  # whether it runs or is about to
-    _next_timer_s = inf  # when its next timer is due, in monotonic time
+    is_running = False  # whether the loop is running or about to run
+    _next_timer_s = inf  # when the loop's next timer is due, in monotonic time
 
     def is_due(self) -> bool:
         """Return whether the loop has work. If so, the caller must run `step`."""
@@ -259,7 +261,7 @@ class LocalLoop(ActorLoop):
         return self._next_timer_s == inf and len(self._selector.get_map()) == 1
 
     def step(self) -> Outcome:
-        """Run until it would sleep."""
+        """Run the event loop until it has nothing ready to run."""
         self._serving = True
         self._next_timer_s = 0.0  # `_sleep` sets the real time
         try:
