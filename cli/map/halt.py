@@ -5,8 +5,8 @@ import re
 
 from zmesh.exceptions import ConfigError
 
-FAILED_MAX = 101  # exit codes above 125 mean other things to shells
-PERCENT_MIN_JOBS = 3  # a percentage of fewer jobs is not meaningful
+FAILED_MAX = 101  # the highest failure count used as an exit code; shells reserve the codes above 125
+PERCENT_MIN_JOBS = 3  # a percentage in --halt applies only after this many jobs, as fewer are not meaningful
 _SYNTAX = r"(now|soon),(fail|success|done)=(\d+)(%?)"
 _ALIASES = {"0": "never", "1": "soon,fail=1", "2": "now,fail=1"}
 

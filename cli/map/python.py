@@ -50,7 +50,7 @@ def expression(text: str) -> Callable[[Any], Any]:
 
 
 def _is_module(path: str) -> bool:
-    """Return whether a dotted name is a module. If not, it is an attribute, or evaluation will report it."""
+    """Return whether a dotted name is a module. Other names are attributes, or fail when the expression runs."""
     try:
         _import_module(path, "--py")
     except ModuleNotFoundError:

@@ -26,9 +26,10 @@ def run(words: Sequence[str], settings: Settings) -> int:
 
         return show(words, settings)
     signal.signal(signal.SIGTERM, _interrupt)
-    # A job of an outer run holds a CPU while it waits for this run, so this run must not need the same CPU.
+    # When `zmesh map` is nested, the outer job holds a CPU while it waits. The inner run therefore starts its own node,
+    # so that it does not wait for that same CPU.
     is_nested = INSIDE in os.environb and not settings.on
-    # A private node would have no members to choose from.
+    # --on requires an existing mesh, because a node started just for this run has no other members to choose from.
     return _connected(lambda: _run(words, settings), "local" if is_nested else "auto" if settings.on else None)
 
 
@@ -49,7 +50,7 @@ def _run(words: Sequence[str], settings: Settings) -> int:
     from .submit import Submitter
 
     submitter = Submitter(words, settings)
-    from .commands import run_commands  # a worker starts meanwhile
+    from .commands import run_commands  # imported late, so that the import overlaps with a worker's startup
 
     return run_commands(words, settings, submitter)
 
@@ -82,12 +83,13 @@ def _blocking(descriptor: int) -> Iterator[None]:
     """Make a descriptor blocking. Otherwise Python mistakes a pause in the input for EOF, and may drop output."""
     try:
         was_blocking = os.get_blocking(descriptor)
-    except OSError:  # it is closed
+    except OSError:  # the descriptor is closed
         was_blocking = True
     if was_blocking:
         yield
         return
-    duplicate = os.dup(descriptor)  # the flag is shared with the program that set it, so it must be restored
+    # O_NONBLOCK is shared with the process that set it, so keep a duplicate descriptor to restore the flag afterwards.
+    duplicate = os.dup(descriptor)
     os.set_blocking(duplicate, True)
     try:
         yield
@@ -97,5 +99,6 @@ def _blocking(descriptor: int) -> Iterator[None]:
 
 
 def _interrupt(number: int, frame: object) -> None:
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # `timeout` sends it twice; do not interrupt the clean-up
+    # `timeout` sends SIGTERM twice; let the clean-up finish.
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
     raise KeyboardInterrupt

@@ -35,12 +35,12 @@ if TYPE_CHECKING:
     from .results import Results
     from .submit import Submit
 
-HELD_JOBS = 100_000  # finished jobs that wait for an earlier one; beyond this, no more jobs start
+HELD_JOBS = 100_000  # with -k, no more jobs start while this many are waiting for their output to be shown
 HELD_BYTES = 32 << 20
-MEDIAN_MIN_JOBS = 3  # the median of fewer jobs is not meaningful
+MEDIAN_MIN_JOBS = 3  # a percentage in --timeout applies only after this many jobs, to get a meaningful median
 BATCH_S = 0.05  # target duration of a batch
-BATCH_MAX = 100  # jobs
-INPUT_POLL_S = 0.02  # between checks for input while jobs are running
+BATCH_MAX = 100  # the maximum number of jobs in a batch
+INPUT_POLL_S = 0.02  # the interval between checks for input while jobs are running
 KILLED = 9  # SIGKILL, logged for a job whose worker or host died
 LOST = -1  # the exit code of a job whose host died
 
@@ -66,10 +66,10 @@ class Job:
         self.number, self.arguments, self.task, self.tag = number, arguments, task, tag
         self.sent = sent  # bytes of standard input
         self.command = task.command  # with the slot number filled in
-        self.shown_tag = b""  # likewise for the tag
+        self.shown_tag = b""  # the output tag, with the slot number filled in
         self.attempts_left = 1  # including the current one; 0 or less means no limit
         self.outcome: Outcome | None = None
-        self.out: LineWriter | None = None  # with live output
+        self.out: LineWriter | None = None  # set only if output is shown while the job runs
         self.err: LineWriter | None = None
 
 
@@ -82,7 +82,7 @@ class _Batch:
     """Jobs that one worker runs, one after the other."""
 
     slot: int
-    jobs: deque[Job]  # those not yet known to have finished
+    jobs: deque[Job]  # the jobs that are not yet known to have finished
     finished: int = 0  # the number of outcomes received
 
 
@@ -138,8 +138,8 @@ class Runner:
         self._mean_duration = BATCH_S  # moving average of the jobs' run time, in seconds
         self._unshown: deque[Job] = deque()  # jobs whose output has not been shown yet, with keep_order
         self._held_bytes = 0  # output that is held back until earlier jobs have finished
-        self._returned: dict[tuple[str, str], int] = {}  # see _write_files
-        self._durations: list[float] = []  # of finished jobs in seconds; recorded only with timeout_factor
+        self._returned: dict[tuple[str, str], int] = {}  # modification times of returned files; see _write_files
+        self._durations: list[float] = []  # run times of finished jobs in seconds; recorded only with timeout_factor
 
     def run(self) -> int:
         """Run all jobs, and return the exit code."""
@@ -153,7 +153,7 @@ class Runner:
         return self._halt.exit_code
 
     def on_idle(self) -> bool:
-        """Make progress briefly while no input is ready, and return whether jobs are still running."""
+        """Submit and collect jobs briefly while no input is ready, and return whether jobs are still running."""
         self._send()
         if self._in_flight:
             self._wait(INPUT_POLL_S)
@@ -241,7 +241,7 @@ class Runner:
                 self._requeue(batch, len(batch.jobs))
             else:
                 for job in batch.jobs:
-                    job.attempts_left = 1  # a member that has died does not come back
+                    job.attempts_left = 1  # do not retry, because the job's node has died and will not come back
                 self._fail(batch, error)
         except WorkerDiedError as error:
             self._handle_report(self._journal.outcomes(batch.slot)[batch.finished :], batch)
@@ -266,7 +266,7 @@ class Runner:
         self._requeue(batch, len(batch.jobs))
 
     def _handle_report(self, report: WorkerReport, batch: _Batch) -> None:
-        """Process one report from a worker: a number of jobs handed back, a list of outcomes, or live output."""
+        """Process one report from a worker: a number of jobs to requeue, a list of outcomes, or live output."""
         if isinstance(report, int):
             self._requeue(batch, report)
         elif isinstance(report, list):
@@ -387,7 +387,7 @@ def _write_files(job: Job, outcome: Outcome, returned: dict[tuple[str, str], int
     """Write the output files that a job returned from a remote host.
 
     Args:
-        returned: {(host, name): modification time} of the files returned through a pattern or a directory. A job may
+        returned: Modification times, by (host, name), of files returned via a pattern or directory. A job may
             return another job's incomplete file and be reported after it, so older copies are ignored.
     """
     for name, copy in outcome.files.items():

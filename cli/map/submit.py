@@ -27,8 +27,8 @@ from .settings import Settings
 
 SHELLS = ("ash", "bash", "csh", "dash", "fish", "ksh", "ksh93", "mksh", "rbash", "sh", "tcsh", "yash", "zsh")
 
-AHEAD_MAX = 64  # unread chunks of live output; beyond this the job blocks, and others may use its CPU
-NAME_MAX = 40  # characters
+AHEAD_MAX = 64  # a job blocks and releases its CPU once this many chunks of its live output are unread
+NAME_MAX = 40  # the maximum number of characters of a command that are used as its task name
 
 # Starts a batch, and returns the generator of its results.
 Submit = Callable[[Sequence[Task]], "zmesh.ObjectRefGenerator"]
@@ -39,11 +39,12 @@ class Submitter:
 
     def __init__(self, words: Sequence[str], settings: Settings) -> None:
         self._settings = settings
-        # Live output is not stored. With -k, it would also hide a job's failure until that job's turn.
+        # Output cannot be streamed with --results, which must store it. Nor can it with both -k and --halt, because a
+        # job's failure would go unnoticed until all earlier jobs had been printed.
         must_store = settings.results or (settings.keep_order and settings.halt != "never")
         self.live = (settings.line_buffer or settings.ungroup) and not must_store
         self.journal = BatchJournal()
-        self._dead: set[str] = set()  # IDs of members
+        self._dead: set[str] = set()  # the IDs of the --on nodes that have died
         # With -k, back-pressure would block each job until all earlier ones have finished.
         has_backpressure = self.live and not settings.keep_order
         exported = {name for names in settings.env for name in names.split(",")}
@@ -83,7 +84,7 @@ class Submitter:
     @functools.cached_property
     def submit(self) -> Submit:
         """The function that submits a batch."""
-        # With --on inside another job: that job holds a CPU, possibly the last one there, while it waits for these.
+        # A nested run with --on reserves no CPUs, because the waiting outer job may hold the target node's last CPU.
         is_nested = self._settings.on and INSIDE in os.environb
         function, num_cpus = self._function, 0 if is_nested else cpus_per_job(self.slots, self._cpus)
         if num_cpus != 1:
@@ -112,7 +113,7 @@ class Submitter:
 
     @property
     def on_origin(self) -> bool:
-        """Whether jobs run only on the origin node."""
+        """Whether jobs run only on the node on which `zmesh map` was started."""
         return [node["NodeID"] for node in self._nodes] == [zmesh.get_runtime_context().get_node_id()]
 
 
@@ -166,7 +167,8 @@ def capture_environment(directory: str | None = None, **attributes: Any) -> JobE
     return JobEnvironment(
         node=zmesh.get_runtime_context().get_node_id(),
         directory=directory,
-        environment={name: value for name, value in os.environb.items() if name},  # `env =x` sets an unnamed one
+        # Skip an environment variable with an empty name, which `env =x` can create.
+        environment={name: value for name, value in os.environb.items() if name},
         inherited=InheritedState.of_this_process(),
         shell=os.environ.get("PARALLEL_SHELL") or _calling_shell() or os.environ.get("SHELL") or "/bin/sh",
         **attributes,

@@ -130,7 +130,7 @@ def by_count(file: Any, count: int, records: RecordFormat) -> Iterator[bytes]:
 def parts(path: str, size: int, records: RecordFormat, *, begin: int = 0) -> Iterator[tuple[int, int]]:
     """Yield the (offset, length) of each block of a file, reading only near the boundaries."""
     if not records.end:
-        size = max(size, 1)  # or the start of a block would also be found as its end
+        size = max(size, 1)  # with a size of 0, a block's own start marker would be mistaken for its end
     with open(path, "rb", buffering=0) as file:
         total = os.fstat(file.fileno()).st_size
         while begin < total:

@@ -24,7 +24,8 @@ class Grouping:
     """Settings that determine how many input records form one job."""
 
     records_max: int | None = None  # -n, -N, -L; with 0, no argument is inserted into the command
-    fill: bool = False  # -X, -m, --xargs: as many as a command line holds
+    # -X, -m, --xargs: pass as many records as fit on a command line.
+    fill: bool = False
     spread: int = 1  # the remainder of the input is distributed over this many jobs
     length_max: int = LINE_MAX
 

@@ -18,7 +18,7 @@ SEPARATORS = (":::", "::::", ":::+", "::::+")
 READ_BYTES = 1 << 16
 COMPRESSED = rb"\x1f\x8b\x08|BZh[1-9]1AY&SY|\xfd7zXZ\0|\x28\xb5\x2f\xfd|\x04\x22\x4d\x18|PK\x03\x04"  # magic numbers
 BLANKS = " \t\n\v\f\r"
-TRIMMED: dict[str, Callable[[str], str]] = {  # {value of --trim: what it does to an argument}
+TRIMMED: dict[str, Callable[[str], str]] = {  # the trimming function for each value of --trim
     "l": lambda text: text.lstrip(BLANKS),
     "r": lambda text: text.rstrip(BLANKS),
     "lr": lambda text: text.strip(BLANKS),
@@ -44,7 +44,7 @@ class ReadOptions:
     delimiter: bytes = b"\n"
     columns: str | None = None  # a regular expression that separates the columns of a line
     trim: str = "n"  # a key of TRIMMED, or "n" to keep the whitespace around an argument
-    header: bool = False  # the first record of each source holds its names
+    header: bool = False  # whether the first record of each source holds the column names
     linked: bool = False  # pair up all sources, recycling the shorter ones
     skip_empty: bool = False
     decoded: bool = False  # decode files as text, for --py and --call; shell commands get the raw bytes
@@ -76,7 +76,7 @@ def split_command_line(words: Sequence[str]) -> tuple[list[str], list[Source]]:
 
 
 def read(sources: Sequence[Source], options: ReadOptions) -> Inputs:
-    """Return the arguments of all sources; without any, those of standard input."""
+    """Return the arguments from all sources, or from standard input if no source is given."""
     streams = [_records(source, options) for source in sources or [Source(file="-")]]
     names: list[str] = []
     if options.header:  # as in GNU parallel, names are not trimmed; only Windows line endings are removed
@@ -144,7 +144,8 @@ def _records(source: Source, options: ReadOptions) -> Iterator[Record]:
         texts = (text for text in texts if text.strip(BLANKS))
     if options.columns is None:
         return ([text] for text in texts)
-    if re.search(r"\[:[a-z]+:\]", options.columns):  # `re` would parse it as a set of characters
+    # `re` would misread a POSIX class such as [:space:].
+    if re.search(r"\[:[a-z]+:\]", options.columns):
         raise ConfigError(
             f"--colsep {options.columns}: Python's regular expressions do not support [:classes:]; use \\s, \\d or \\w"
         )
@@ -194,7 +195,7 @@ def _items(file: Any, name: str, options: ReadOptions) -> Iterator[str]:
 
 
 def _as_file_name(line: str) -> str:
-    """Return a line, or its undecoded bytes if only these name a file: `find` prints names in any encoding."""
+    """Return a line, undoing its decoding if only the raw bytes name a file: `find` prints names in any encoding."""
     if not line.isascii():
         with contextlib.suppress(UnicodeEncodeError):
             raw = line.encode("cp1252")
@@ -248,5 +249,5 @@ def _would_block(file: Any) -> bool:
     try:
         readable, _, _ = select.select([file], [], [], 0)
         return not readable
-    except (OSError, ValueError):  # it has no file descriptor
+    except (OSError, ValueError):  # the stream has no file descriptor
         return False

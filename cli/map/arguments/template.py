@@ -9,7 +9,7 @@ from typing import Literal, NamedTuple
 from zmesh.exceptions import ConfigError
 
 # Internal markers. Decoded input cannot contain them, because "surrogateescape" uses only U+DC80 to U+DCFF.
-SLOT = "\udc00"  # stands for the slot number
+SLOT = "\udc00"  # stands for the job slot number, {%}, until the job is submitted
 _BREAK = "\udc01"  # with -q, only a space that precedes this marker separates words
 _BLANK = "\udc02"  # stands for a space within a placeholder, such as {first name}
 _SAFE = re.compile(r"[A-Za-z0-9_.+/-]+")

@@ -38,7 +38,7 @@ def _read(name: str) -> FileCopy:
 
 def write(name: str, copy: FileCopy) -> None:
     """Write a file atomically, creating its directory. Readers of the previous file are not disturbed."""
-    if _stamp(name) == copy.stamp:  # both hosts share it
+    if _stamp(name) == copy.stamp:  # the file is already here, on a file system that both hosts share
         return
     if os.path.isdir(name):
         raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), name)
@@ -59,7 +59,7 @@ def write(name: str, copy: FileCopy) -> None:
 
 @contextlib.contextmanager
 def staged_files(task: Task, job_env: JobEnvironment) -> Iterator[Callable[[], dict[str, FileCopy | None]]]:
-    """Provide a job's input files on this host for the duration of the block. Does nothing on the origin host.
+    """Provide a job's input files for the duration of the block. Does nothing on the host that runs `zmesh map`.
 
     Yields:
         A function that returns the job's output files, with None for each file that it did not create.

@@ -20,18 +20,19 @@ class InheritedState(NamedTuple):
 
     pid: int
     niceness: int
-    cpus: frozenset[int]  # its CPU affinity
-    limits: dict[str, tuple[int, int]]  # {one of LIMITS: (soft, hard)}
-    descriptors: dict[int, int]  # {inherited descriptor above 2: its flags}
+    cpus: frozenset[int]  # the CPU affinity
+    limits: dict[str, tuple[int, int]]  # the (soft, hard) value of each resource limit in LIMITS
+    descriptors: dict[int, int]  # the open flags of each inherited descriptor above 2
 
     @classmethod
     def of_this_process(cls) -> "InheritedState":
         """Capture the state of the current process."""
         descriptors = {}
         for number in _system.open_descriptors():
-            with contextlib.suppress(OSError):  # the descriptor that was used to list them is already closed
+            with contextlib.suppress(OSError):  # the descriptor used to list the open descriptors is already closed
                 flags = fcntl.fcntl(number, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
-                # A job reopens the file with its own offset, and would overwrite what others write.
+                # Skip regular files opened for writing without O_APPEND. Each job would reopen the file with its own
+                # offset, and overwrite what the others write.
                 overwrites = flags in (os.O_WRONLY, os.O_RDWR) and stat.S_ISREG(os.fstat(number).st_mode)
                 if (
                     number > 2
@@ -48,7 +49,7 @@ class InheritedState(NamedTuple):
 
         Args:
             nice: The niceness. None means at least the niceness of this state.
-            on_origin: Whether the caller is on the origin host. CPU affinity and limits apply only there.
+            on_origin: Whether this host runs `zmesh map`. CPU affinity and limits apply only there.
         """
         own = self.of_this_process()
         increment = max(0, self.niceness - own.niceness) if nice is None else nice - own.niceness

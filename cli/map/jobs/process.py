@@ -13,9 +13,10 @@ from zmesh import _system
 from .task import INSIDE, PART_BYTES, TIMED_OUT, Data, FileCopy, FileRange, JobEnvironment, Outcome, Task, parts
 
 POLL_MS_MAX = 2**31 - 1
-TERM_GRACE_S = 0.2  # from SIGTERM to SIGKILL
-COMPLETION_FD = 199  # for the extra pipe that Process describes; shells use lower descriptors, and 255
-LOAD_POLL_S = 1.0  # between checks of the load and free memory
+TERM_GRACE_S = 0.2  # the delay between SIGTERM and SIGKILL
+# The pipe that detects when `>(...)` processes finish; see Process. Shells use lower descriptors, and 255.
+COMPLETION_FD = 199
+LOAD_POLL_S = 1.0  # the interval between checks of the load and free memory
 
 
 class FileMissingError(Exception):
@@ -63,7 +64,8 @@ class Process:
         variables = {
             b"PARALLEL_SEQ": b"%d" % task.number,
             b"PARALLEL_JOBSLOT": b"%d" % task.slot,
-            b"PARALLEL_TMP": os.fsencode(f"{job_env.scratch}/zmesh-job-{os.urandom(8).hex()}"),  # not created
+            # Only a unique name is provided; the file is not created.
+            b"PARALLEL_TMP": os.fsencode(f"{job_env.scratch}/zmesh-job-{os.urandom(8).hex()}"),
         }
         reopen = job_env.inherited.reopen_actions(task.command) if job_env.on_origin else []
         completion = []
@@ -160,7 +162,7 @@ class Process:
         with contextlib.suppress(ProcessLookupError):
             _system.signal_group(pid, signal.SIGTERM)
             _count_readable([self._process_fd], TERM_GRACE_S)
-        _kill(pid)  # also its descendants, and anything that ignores SIGTERM
+        _kill(pid)  # kills the job's descendants too, and any process that ignores SIGTERM
 
 
 def _kill(pid: int) -> None:

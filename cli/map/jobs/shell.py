@@ -12,8 +12,10 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-QUERY_AFTER_JOBS = 2  # a query costs more than a job, so wait until a program recurs; the first job is not counted
-PROGRAMS_MAX = 1000  # size of the cache
+# Ask the shell how it would start a program only after this many jobs have used the program, because asking costs more
+# than a job. The very first job is not counted.
+QUERY_AFTER_JOBS = 2
+PROGRAMS_MAX = 1000  # the maximum number of programs whose lookup is cached
 _PLAIN = r"[A-Za-z0-9_.+/-][A-Za-z0-9_.+/,:@%=-]*|'[^'\\]*'"  # a word that every shell leaves as it is
 _SIMPLE = rf" *(?P<name>[A-Za-z0-9_.+/-]+)(?P<arguments>(?: +(?:{_PLAIN}))*) *"
 # Shell builtins that also exist as programs, and behave the same with plain arguments.
@@ -39,13 +41,15 @@ class Shell:
 
     def __init__(self, path: str, environment: Mapping[bytes, bytes], launcher: Sequence[str] = ()) -> None:
         self._path, self._environment, self._launcher = path, environment, launcher
-        self._programs: dict[str, Program | None] = {}  # {name as it was typed: None if the shell is needed}
-        self._seen: Counter[str] = Counter()  # {program that has not been queried yet: number of jobs}
+        # Cached lookups, by program name as typed. None means that the command needs the shell.
+        self._programs: dict[str, Program | None] = {}
+        self._seen: Counter[str] = Counter()  # how many jobs have used each program that is not looked up yet
         self._has_started = False
 
     def start(self, command: str, variables: Mapping[bytes, bytes], **spawn_options: Any) -> int:
         """Start a command with the options of `os.posix_spawn`, and return its process ID."""
-        is_first, self._has_started = not self._has_started, True  # do not delay the first output with a query
+        # The first job always uses the shell, because looking up its program would delay the first output.
+        is_first, self._has_started = not self._has_started, True
         if (
             not (self._launcher or is_first)
             and (match := re.fullmatch(_SIMPLE, command))
@@ -55,7 +59,7 @@ class Shell:
             try:
                 return os.posix_spawn(program.path, words, {**program.environment, **variables}, **spawn_options)
             except OSError:
-                pass  # the shell reports the error, or handles what the kernel cannot
+                pass  # fall back to the shell, which reports the error or runs what the kernel cannot
         words = [*self._launcher, self._path, "-c", command]
         return os.posix_spawnp(words[0], words, {**self._environment, **variables}, **spawn_options)
 
@@ -73,7 +77,7 @@ class Shell:
         return self._programs[name]
 
     def _query_shell(self, name: str, environment: Mapping[bytes, bytes]) -> Program | None:
-        if b"BASH_ENV" in environment:  # each shell runs that file first
+        if b"BASH_ENV" in environment:  # bash runs this file at every start, so the shell cannot be bypassed
             return None
         description, *variables = _output_of([self._path, "-c", _QUERY.format(name)], environment).split(b"\0")
         exported = dict(variable.split(b"=", 1) for variable in variables if b"=" in variable)
@@ -85,7 +89,7 @@ class Shell:
             return None
         if not exported:  # `env` does not have -0
             return None
-        if b"_" in exported:  # bash sets it to the path of the program
+        if b"_" in exported:  # bash sets `$_` to the path of the program that it runs
             exported[b"_"] = os.fsencode(path)
         return Program(path, exported)
 

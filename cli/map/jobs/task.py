@@ -50,7 +50,7 @@ class FileCopy(NamedTuple):
     """The content and metadata of a file that is transferred between hosts."""
 
     data: Data
-    mode: int  # its permissions
+    mode: int  # the file's permission bits
     stamp: FileStamp
 
     @property
@@ -67,11 +67,12 @@ class Task(NamedTuple):
     number: int = 0
     slot: int = 0
     timeout: float | None = None  # seconds
-    given: Data | FileRange | None = None  # its standard input
-    files: Mapping[str, FileCopy] = {}  # input files, written first on a remote host
+    given: Data | FileRange | None = None  # the job's standard input
+    files: Mapping[str, FileCopy] = {}  # input files to write on a remote host before the job starts
     made: tuple[str, ...] = ()  # output files to return from a remote host
-    cleanup: bool = False  # delete the input and output files there afterwards
-    folders: tuple[str, ...] = ()  # directories of the output files that exist on the origin host
+    cleanup: bool = False  # whether to delete the input and output files from the remote host afterwards
+    # Output directories to create on a remote host, because they exist on the host that runs `zmesh map`.
+    folders: tuple[str, ...] = ()
 
 
 class Outcome(NamedTuple):
@@ -79,7 +80,7 @@ class Outcome(NamedTuple):
 
     code: int  # the exit code; 0 if the job was killed by a signal
     signal: int  # the signal that killed the job, or 0
-    host: str  # ":" for the origin node
+    host: str  # the host name, or ":" for the node on which `zmesh map` runs
     began: float  # Unix timestamp
     seconds: float
     written: int = 0  # bytes on standard output
@@ -89,7 +90,8 @@ class Outcome(NamedTuple):
 
 
 OutputChunk = tuple[int, bytes]  # live output: (STDOUT or STDERR, data)
-WorkerReport = list[Outcome] | OutputChunk | int  # an integer is the number of jobs handed back from the batch's end
+# An integer report is the number of unstarted jobs at the end of the batch that the worker returns for requeueing.
+WorkerReport = list[Outcome] | OutputChunk | int
 
 
 class BatchJournal:
@@ -102,7 +104,8 @@ class BatchJournal:
 
     def __init__(self) -> None:
         self._file = _system.memory_file("ended")
-        self.path = _system.descriptor_path(os.getpid(), self._file)  # for local workers; not all systems have one
+        # The path through which workers on this host open the journal. Not every system provides such a path.
+        self.path = _system.descriptor_path(os.getpid(), self._file)
 
     def clear(self, slot: int) -> None:
         """Clear a slot's journal before a new batch is sent."""
@@ -121,17 +124,17 @@ class BatchJournal:
 
 
 class JobEnvironment:
-    """The environment of a run's jobs, captured from the `zmesh map` process on the origin node."""
+    """The environment of a run's jobs, captured from the `zmesh map` process. That process's node is the *origin*."""
 
-    node: str  # ID of the origin node; only there do jobs get all environment variables
+    node: str  # the ID of the node on which `zmesh map` runs; only its jobs get all environment variables
     directory: str
     environment: Mapping[bytes, bytes]
     inherited: InheritedState
-    carried: frozenset[bytes] = frozenset()  # the variables that are also set on other nodes
+    carried: frozenset[bytes] = frozenset()  # the environment variables that are also set on other nodes
     shell: str = "/bin/sh"
     nice: int | None = None
     load: float | None = None  # no job starts while the host's load is higher
-    memory_free: int = 0  # or while it has less free memory, in bytes
+    memory_free: int = 0  # no job starts while the host has fewer free bytes of memory than this
     ended: str = ""  # path of the BatchJournal
     piece_bytes: int = INLINE_BYTES  # chunk size of live output; chunks of the default size go through the store
     holds_cpu: bool = True  # whether each job reserves a CPU
@@ -141,7 +144,7 @@ class JobEnvironment:
 
     @functools.cached_property
     def on_origin(self) -> bool:
-        """Whether this is the origin node."""
+        """Whether this is the node on which `zmesh map` was started."""
         return zmesh.get_runtime_context().get_node_id() == self.node
 
     @functools.cached_property
@@ -168,9 +171,9 @@ class JobEnvironment:
         return os.open(self.ended, os.O_RDWR | os.O_CLOEXEC)
 
     def record_disk_full(self) -> None:
-        """Notify other jobs on the origin host that the scratch directory is full."""
+        """Notify other jobs that the temporary directory is full. Works only on the host that runs `zmesh map`."""
         if self.ended and self.on_origin:
-            os.pwrite(self._ended, _FULL.pack(time.time()), 0)  # no batch has slot 0
+            os.pwrite(self._ended, _FULL.pack(time.time()), 0)  # the journal's first region is free: slots start at 1
 
     def was_full_since(self, began: float) -> bool:
         """Return whether a job found the scratch directory full after the Unix timestamp `began`."""
@@ -180,7 +183,7 @@ class JobEnvironment:
         return len(record) == _FULL.size and _FULL.unpack(record)[0] > began
 
     def record_outcome(self, slot: int, outcome: Outcome, offset: int) -> int | None:
-        """Write a job's outcome to the batch journal at `offset`. Works only on the origin host.
+        """Write a job's outcome to the batch journal at `offset`. Works only on the host that runs `zmesh map`.
 
         Returns:
             The offset of the next record, or None if the outcome could not be recorded.

@@ -21,15 +21,16 @@ from .process import Process
 from .task import STDERR, STDOUT, Data, JobEnvironment, Outcome, OutputChunk, Task, content_of
 
 MIN_FREE_BYTES = 8192  # with less free space, the file system counts as full
-STALL_S = 0.05  # if a job takes longer, the rest of its batch is handed back for other workers
+STALL_S = 0.05  # if a job takes longer than this, the rest of its batch is requeued for other workers
 REPORT_INTERVAL_S = 0.05  # interval at which the outcomes of short jobs are reported
 
 
 def run(job_env: JobEnvironment, tasks: Sequence[Task]) -> Iterator[list[Outcome] | int]:
-    """Run jobs in order and yield lists of outcomes. An integer hands back that many jobs from the batch's end."""
+    """Run jobs in order and yield lists of outcomes. Yielding an integer n requeues the batch's last n jobs."""
     if not tasks:  # an empty batch only starts the worker
         return
-    if len(tasks) > 1 and not job_env.on_origin:  # if this host died, it would be unknown which jobs had started
+    # A remote host runs only the first job of a batch. If it died, the driver could not tell which jobs had started.
+    if len(tasks) > 1 and not job_env.on_origin:
         yield len(tasks) - 1
         tasks = tasks[:1]
     unreported: list[Outcome] = []
@@ -60,7 +61,9 @@ def run(job_env: JobEnvironment, tasks: Sequence[Task]) -> Iterator[list[Outcome
                 if is_slow or len(tasks) == 1:
                     break
                 next_offset = job_env.record_outcome(task.slot, unreported[-1], journal_offset)
-                if next_offset is None:  # no further job may start, or a crash would be attributed to the wrong one
+                # The outcome could not be journaled, so requeue the remaining jobs. Otherwise a later crash would be
+                # attributed to the wrong job.
+                if next_offset is None:
                     yield len(tasks) - count
                     break
                 journal_offset = next_offset
@@ -94,7 +97,8 @@ def _stream(task: Task, job_env: JobEnvironment) -> Iterator[OutputChunk | list[
             written += len(text) * (descriptor == STDOUT)
             yield descriptor, text
         outcome = process.outcome(written, files=read_files())
-    # Report only after the clean-up. In a shared directory, it could otherwise delete the files that the driver writes.
+    # Report the outcome only after --cleanup has run. In a shared directory, a later clean-up could delete the returned
+    # files that the driver writes.
     yield [outcome]
 
 
