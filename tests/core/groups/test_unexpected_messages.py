@@ -1,6 +1,6 @@
 """The coordinator tolerates extended and repeated messages."""
 
-from tests.core.groups.test_coordinator import CPU, GROUP, NODES, Net
+from tests.core.groups.harness import CPU, GROUP, NODES, Net
 from zmesh._wire.ids import node_peer
 from zmesh._wire.messages.groups import ReleaseBundles, Reserved
 

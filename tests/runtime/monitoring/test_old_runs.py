@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.runtime.monitoring.test_recorder import OWNER, run, spec, unpacked
+from tests.runtime.monitoring.support import OWNER, run, spec, unpacked
 from zmesh._runtime.monitoring import recorder
 from zmesh._runtime.node.recordings import Recordings
 from zmesh._wire.messages import ERROR

@@ -2,36 +2,21 @@
 
 import os
 import random
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from tests.runtime.monitoring.support import OWNER, run, spec, unpacked
 from zmesh._runtime.monitoring import recorder
 from zmesh._runtime.monitoring.recorder import FAILURES_MAX, NAMES_MAX, RUNS_MAX, STREAK, Recorders, Recording
 from zmesh._wire.messages import CANCELLED, ERROR, INLINE, LOST
-from zmesh._wire.rows import Run, iter_runs
 from zmesh._wire.runs import RUN_BYTES
 from zmesh._wire.series import SeriesTable
-
-OWNER = b"owner of 16 byte"
-
-
-def spec(name: str, **options: Any) -> Any:
-    return SimpleNamespace(name=name, options=options)
-
-
-def run(function: Any, seq: int, started: float, attempt: int = 0) -> Any:
-    return SimpleNamespace(spec=function, victim=OWNER, seq=seq, attempt=attempt, started=started)
 
 
 def counters_of(recording: Recording) -> dict[str, Any]:
     counters, _ = recording.counters()
     return counters
-
-
-def unpacked(recording: Recording, since: float = 0.0) -> list[Run]:
-    return list(iter_runs(recording.runs(since)))
 
 
 @pytest.fixture

@@ -7,8 +7,8 @@ import pytest
 import zmq
 
 from tests.ports import free_ports
+from tests.runtime.network.bulk_harness import Side, run_until
 from tests.runtime.network.support import A, B, Peer, new_keys, until
-from tests.runtime.network.test_bulk import Side, run_until
 from zmesh._runtime.network import bulk_server, mesh_sockets
 from zmesh.exceptions import ConfigError
 

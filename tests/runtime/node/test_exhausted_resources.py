@@ -6,7 +6,7 @@ import socket
 import time
 from unittest.mock import Mock
 
-from tests.runtime.network.test_bulk import extent_of, file_with
+from tests.runtime.network.bulk_harness import extent_of, file_with
 from zmesh import _system
 from zmesh._core.timers import Timers
 from zmesh._runtime.autoscaling.commands import Commands
