@@ -40,7 +40,7 @@ def test_every_message_round_trips(cls: type[Any], data: st.DataObject) -> None:
 
 
 @given(st.binary(max_size=200))
-def test_random_bytes_are_refused_or_are_a_message(frame: bytes) -> None:
+def test_random_bytes_are_rejected_or_decode_to_a_valid_message(frame: bytes) -> None:
     try:
         decoded = decode(frame)
     except RemoteProtocolError:
@@ -77,6 +77,6 @@ def test_integer_is_accepted_in_a_float_field() -> None:
     assert decode(msgpack.packb([code, 1, {}, 2])).credit_s == 2
 
 
-def test_an_object_id_names_its_owner_number_and_index() -> None:
+def test_object_id_encodes_its_owner_sequence_number_and_index() -> None:
     owner = node_peer(b"n" * 8)
     assert split_object_id(object_id(owner, 2**40, 7)) == (owner, 2**40, 7)
