@@ -30,7 +30,7 @@ def driver() -> Driver:
     return Driver()
 
 
-def test_actors_own_handle_is_registered_before_the_reply(driver: Driver) -> None:
+def test_handle_that_an_actor_requests_to_itself_is_registered_before_the_reply(driver: Driver) -> None:
     handle = driver.actor()
     oid = driver.core.references.oid(handle)
     driver.receive(W, a.ShareActor(5, oid))
@@ -52,7 +52,7 @@ def test_wait_reason_during_name_registration_is_pending_creation(driver: Driver
     assert [answer.text for answer in driver.take_sent(Because, W)] == ["A is about to be created"]
 
 
-def test_request_for_own_handle_fails_if_no_handle_remains(driver: Driver) -> None:
+def test_actor_cannot_get_a_handle_to_itself_after_all_handles_are_dropped(driver: Driver) -> None:
     handle = driver.actor()
     oid = driver.core.references.oid(handle)
     driver.core.references.drop(handle)
@@ -129,7 +129,7 @@ def test_a_large_batch_travels_in_several_messages(driver: Driver) -> None:
     assert [len(c.calls) for c in driver.take_sent(a.Call, W)] == [6, 6]
 
 
-def test_explain_says_what_a_call_waits_for(driver: Driver) -> None:
+def test_explain_reports_why_an_actor_call_is_pending(driver: Driver) -> None:
     handle = driver.create(restarts=1)
     call = driver.call(handle)
     assert driver.core.reasons.of(call).startswith("A.m waits for its actor to be created: A is queued behind 0 others")
@@ -208,7 +208,7 @@ def test_a_cancelled_call_is_not_sent_again(driver: Driver) -> None:
     assert call.value[0] == "TaskCancelledError"
 
 
-def test_an_actor_ends_with_its_placement_group_and_its_calls_say_so(driver: Driver) -> None:
+def test_actor_dies_with_its_placement_group_and_its_calls_report_the_cause(driver: Driver) -> None:
     handle = driver.actor(restarts=1)
     call = driver.call(handle)
     creation = handle.actor.creation
@@ -218,7 +218,7 @@ def test_an_actor_ends_with_its_placement_group_and_its_calls_say_so(driver: Dri
     assert call.value[0] == driver.call(handle).value[0] == "ActorPlacementGroupRemovedError"
 
 
-def test_consuming_an_item_sends_nothing_while_the_actor_is_down(driver: Driver) -> None:
+def test_consuming_a_stream_item_sends_nothing_while_the_actor_is_down(driver: Driver) -> None:
     handle = driver.borrow()
     spec = driver.core.new_spec(D, "A.m", {}, num_returns=-1, options={"method": "m", "backpressure": 1})
     actor = driver.core.actors.find(handle, "A", ordered=True)
@@ -233,7 +233,7 @@ def test_consuming_an_item_sends_nothing_while_the_actor_is_down(driver: Driver)
     assert driver.take_sent(m.Consumed) == []
 
 
-def test_ctrl_c_cancels_calls_and_leaves_actors(driver: Driver) -> None:
+def test_ctrl_c_cancels_calls_but_keeps_actors_alive(driver: Driver) -> None:
     handle = driver.actor()
     queued = driver.create()
     call, waiting = driver.call(handle), driver.call(queued)
@@ -304,7 +304,7 @@ def test_shared_actor_killed_before_submission_is_never_created(driver: Driver) 
     driver.core.check()
 
 
-def test_actor_that_loses_its_handles_before_submission_retires_once_created(driver: Driver) -> None:
+def test_actor_whose_handles_are_dropped_before_submission_stops_once_created(driver: Driver) -> None:
     spec = driver.core.new_spec(D, "A", CPU, num_returns=-1, options={"max_calls": 1})
     handle = driver.core.submission.new_actor(spec, b"x", None, 0, name="A", ordered=True)
     driver.core.nested.promote([handle])
@@ -315,7 +315,7 @@ def test_actor_that_loses_its_handles_before_submission_retires_once_created(dri
     assert driver.take_sent(a.Retire, W) == [a.Retire()]
 
 
-def test_borrowers_kill_an_actor_through_its_home_node(driver: Driver) -> None:
+def test_borrower_kills_an_actor_through_the_owners_node(driver: Driver) -> None:
     handle = driver.actor()
     oid = driver.core.references.oid(handle)
     driver.receive(NODE, a.KillActor(oid, False))
@@ -328,7 +328,7 @@ def test_borrowers_kill_an_actor_through_its_home_node(driver: Driver) -> None:
     assert driver.take_sent(a.KillActor, NODE)[0].actor == actor_id(OTHER, 7)
 
 
-def test_an_actor_without_handles_retires_and_is_killed_if_it_does_not(driver: Driver) -> None:
+def test_actor_without_handles_is_asked_to_exit_and_killed_if_it_does_not(driver: Driver) -> None:
     handle = driver.actor()
     driver.core.references.drop(handle)
     driver.pass_time(0.0)
@@ -338,7 +338,7 @@ def test_an_actor_without_handles_retires_and_is_killed_if_it_does_not(driver: D
     assert driver.core.actors.known == {}
 
 
-def test_actor_that_loses_its_handles_before_creation_is_dropped_or_retires(driver: Driver) -> None:
+def test_actor_whose_handles_are_dropped_before_creation_is_discarded_or_stopped(driver: Driver) -> None:
     queued = driver.create()
     driver.core.references.drop(queued)
     driver.pass_time(0.0)
@@ -354,7 +354,7 @@ def test_actor_that_loses_its_handles_before_creation_is_dropped_or_retires(driv
     assert driver.take_sent(a.Retire, W)
 
 
-def test_a_call_holds_the_handle(driver: Driver) -> None:
+def test_pending_call_keeps_the_actor_handle_alive(driver: Driver) -> None:
     handle = driver.actor()
     call = driver.call(handle)
     driver.core.references.drop(handle)
@@ -365,7 +365,7 @@ def test_a_call_holds_the_handle(driver: Driver) -> None:
     assert driver.take_sent(a.Retire, W)
 
 
-def test_finished_process_retires_its_unshared_actors(driver: Driver) -> None:
+def test_finished_process_stops_its_unshared_actors(driver: Driver) -> None:
     """They retire after their last call. Shared and borrowed actors are unaffected."""
     own, shared, theirs = driver.actor(), driver.create(), driver.borrow()
     driver.core.nested.promote([shared])
@@ -380,7 +380,7 @@ def test_finished_process_retires_its_unshared_actors(driver: Driver) -> None:
     assert [actor.retiring for actor in driver.core.actors.known.values()] == [True, False, False]
 
 
-def test_an_actor_that_was_not_started_is_abandoned(driver: Driver) -> None:
+def test_abandoning_an_unstarted_actor_frees_its_arguments(driver: Driver) -> None:
     spec = driver.core.new_spec(D, "A", CPU, num_returns=-1)
     big = driver.core.references.put(m.STORED, (1, 100_000, D), [])
     big.refs = 0
@@ -394,7 +394,7 @@ def test_an_actor_that_was_not_started_is_abandoned(driver: Driver) -> None:
     assert big.value is None, "its arguments are freed"
 
 
-def test_home_node_receives_the_state_of_a_shared_actor_and_each_change(driver: Driver) -> None:
+def test_owners_node_receives_every_state_change_of_a_shared_actor(driver: Driver) -> None:
     handle = driver.actor(restarts=1)
     driver.core.nested.promote([handle])
     sent = [e.message for e in driver.core.effects if isinstance(e, Send)]
@@ -487,7 +487,7 @@ def test_borrowers_calls_in_flight_fail_when_the_actor_restarts(driver: Driver) 
     assert driver.did(Disconnect) == [Disconnect(W)]
 
 
-def test_a_borrower_forgets_an_actor_with_its_last_handle_unless_one_came_back(driver: Driver) -> None:
+def test_borrower_forgets_an_actor_after_dropping_its_last_handle_unless_it_borrows_another(driver: Driver) -> None:
     handle = driver.borrow()
     driver.answer(driver.call(handle), peer=W)
     driver.receive(NODE, a.ActorState(actor_id(OTHER, 7), 1, W))
@@ -517,7 +517,7 @@ def test_a_borrower_forgets_an_actor_with_its_last_handle_unless_one_came_back(d
     assert driver.did(Disconnect) == [Disconnect(W)]
 
 
-def test_node_loss_fails_actors_owned_there_and_relocates_those_hosted_there(driver: Driver) -> None:
+def test_node_loss_fails_the_actors_it_owned_and_relocates_the_actors_it_hosted(driver: Driver) -> None:
     driver.core.victim.totals = [CPU, CPU]
     theirs = driver.core.references.borrow(actor_id(FAR + b"other...", 1))
     lost = driver.call(theirs)
@@ -531,7 +531,7 @@ def test_node_loss_fails_actors_owned_there_and_relocates_those_hosted_there(dri
     assert [q.actor for q in driver.take_sent(a.ActorQuery)] == [actor_id(OTHER, 7)]
 
 
-def test_everything_fails_when_the_node_is_lost(driver: Driver) -> None:
+def test_actor_calls_fail_when_the_local_node_is_lost(driver: Driver) -> None:
     handle = driver.actor(restarts=9)
     unmade = driver.create()
     argument = driver.core.submission.submit(driver.core.new_spec(D, "f", CPU), b"x", None, 0, 0.0)
@@ -544,13 +544,13 @@ def test_everything_fails_when_the_node_is_lost(driver: Driver) -> None:
     assert driver.call(driver.create()).value[0] in ("NodeDiedError", "ActorDiedError")
 
 
-def test_the_last_message_of_an_actor_that_ended_may_be_lost(driver: Driver) -> None:
+def test_actor_that_exited_normally_is_not_restarted_if_its_last_message_is_lost(driver: Driver) -> None:
     handle = driver.actor(restarts=5)
     driver.died(W, handle.actor.creation, over=True)
     assert "exited normally" in driver.call(handle).value[1]
 
 
-def test_an_unschedulable_actor_says_so(driver: Driver) -> None:
+def test_unschedulable_actor_is_reported_as_unschedulable(driver: Driver) -> None:
     handle = driver.create()
     call = driver.call(handle)
     driver.receive(NODE, m.Infeasible(CPU, "no CPU"))
@@ -660,14 +660,14 @@ def test_a_dead_caller_is_dropped_with_its_calls_and_its_results() -> None:
     assert server.done() == []
 
 
-def test_an_actor_that_lives_long_remembers_only_the_last_dead_callers() -> None:
+def test_actor_remembers_only_a_limited_number_of_dead_callers() -> None:
     server = Server()
     for number in range(GONE_MAX + 10):
         server.core.caller_gone(N + number.to_bytes(8, "big"))
     assert table_sizes(server.core)["_gone"] == GONE_MAX
 
 
-def test_a_caller_of_another_host_that_was_only_cut_off_may_call_again() -> None:
+def test_remote_caller_can_call_again_after_a_temporary_disconnection() -> None:
     server = Server()
     far = FAR + b"program."
     server.called(1, peer=far)
@@ -717,7 +717,7 @@ def test_exit_fails_running_calls_exactly_once() -> None:
     assert server.core.idle
 
 
-def test_a_stream_counts_what_its_reader_took() -> None:
+def test_streaming_call_counts_the_items_that_its_reader_consumed() -> None:
     server = Server()
     server.called(1)
     running = server.next()
@@ -744,7 +744,7 @@ def test_argument_transfer_blocks_only_calls_of_the_same_caller() -> None:
     assert server.pulls.dropped == [copy]
 
 
-def test_large_remote_arguments_are_copied_or_lost() -> None:
+def test_call_waits_until_the_transfer_of_its_remote_arguments_succeeds_or_fails() -> None:
     server = Server(io=5)
     for seq in (1, 2, 3):
         server.called(
@@ -783,7 +783,7 @@ class Home:
         return messages
 
 
-def test_query_is_answered_as_soon_as_a_newer_state_exists() -> None:
+def test_actor_state_query_is_answered_as_soon_as_a_newer_state_exists() -> None:
     home = Home()
     home.core.query(D, home.oid, -1)
     assert [(to, s.version) for to, s in home.told()] == [(D, 0)]
@@ -830,14 +830,14 @@ def test_an_actor_whose_owner_died_before_its_handle_was_counted_is_forgotten() 
     assert "no handle to it remains" in home.told()[0][1].failure[1][1]
 
 
-def test_a_kill_is_passed_on_to_the_owner() -> None:
+def test_kill_request_is_forwarded_to_the_actors_owner() -> None:
     home = Home()
     home.core.kill(a.KillActor(home.oid, True))
     assert home.told() == [(OTHER, a.KillActor(home.oid, True))]
 
 
 @pytest.mark.parametrize("answered", [False, True])
-def test_calls_after_the_last_started_one_are_reported_as_not_run(driver: Driver, answered: bool) -> None:
+def test_calls_queued_behind_the_last_started_call_are_reported_as_not_run(driver: Driver, answered: bool) -> None:
     handle = driver.actor()
     calls = [driver.call(handle) for _ in range(4)]
     if answered:

@@ -37,7 +37,7 @@ def lost(seq: int, key: Any) -> tuple[Any, ...]:
     return (seq, 0, m.LOST, [(key, 3, FAR_WORKER)])
 
 
-def test_a_call_whose_argument_is_lost_is_given_back_and_those_behind_it_do_not_start() -> None:
+def test_call_with_a_lost_argument_is_returned_to_the_caller_and_blocks_later_calls() -> None:
     server = Server()
     server.called(1)
     server.called(2, deps=[(m.STORED, PLACE, (9, 0))])
@@ -154,7 +154,7 @@ def test_unrecoverable_argument_fails_the_call_and_unblocks_later_ones(driver: D
     assert sent(driver) == [(1, [behind.seq])]
 
 
-def test_lost_argument_counter_is_dropped_with_the_worker(driver: Driver, stored: Entry) -> None:
+def test_count_of_lost_arguments_is_cleared_when_the_actors_worker_dies(driver: Driver, stored: Entry) -> None:
     handle = driver.actor(restarts=1)
     call = driver.call(handle, inputs=Inputs(deps=[stored]))
     sent(driver)

@@ -161,7 +161,7 @@ class Net:
         return [node for node in self.living if ("ns", name) in self.names[node]._entries]
 
 
-def test_on_one_node_a_name_is_taken_found_and_dropped_at_once() -> None:
+def test_single_node_registers_finds_and_releases_a_name_immediately() -> None:
     net = Net(1)
     node = net.living[0]
     actor = actor_id(net.client(node), 1)
@@ -176,7 +176,7 @@ def test_on_one_node_a_name_is_taken_found_and_dropped_at_once() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_name_is_found_in_one_round_trip_from_everywhere(seed: int) -> None:
+def test_name_lookup_takes_one_round_trip_from_any_node(seed: int) -> None:
     net = Net(9, seed)
     net.take(net.living[3], "a")
     net.settle()
@@ -241,7 +241,7 @@ def test_every_request_is_answered_while_nodes_die_and_join(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_new_home_does_not_reassign_a_name_before_it_is_reported(seed: int) -> None:
+def test_name_stays_taken_while_responsibility_for_it_moves_to_another_node(seed: int) -> None:
     net = Net(4, seed)
     owner = net.living[0]
     first = net.take(owner, "a")
@@ -260,7 +260,7 @@ def test_names_are_freed_when_their_actors_node_dies() -> None:
     assert net.find("a") == [()] * 3
 
 
-def test_name_is_freed_if_its_program_dies_during_registration() -> None:
+def test_name_is_freed_if_its_driver_dies_during_registration() -> None:
     net = Net(4)
     node = next(one for one in net.living if net.names[one].home(("ns", "a")) != one)
     net.take(node, "a")
@@ -301,7 +301,7 @@ def test_name_is_freed_if_its_node_dies_during_registration(seed: int) -> None:
     assert net.find("a") == [()] * 3
 
 
-def test_a_late_answer_is_ignored_unless_a_dead_actor_has_that_name() -> None:
+def test_late_name_reply_is_ignored_except_to_release_the_name_of_a_dead_actor() -> None:
     net = Net(2)
     node, home = sorted(net.living, key=lambda node: net.names[node].home(("ns", "a")) == node)
     net.names[node].answered(m.NameReply(99, ()))
@@ -316,7 +316,7 @@ def test_a_late_answer_is_ignored_unless_a_dead_actor_has_that_name() -> None:
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_a_name_that_is_dropped_is_free_while_nodes_come_and_die(seed: int) -> None:
+def test_released_name_stays_available_while_nodes_join_and_die(seed: int) -> None:
     net = Net(5, seed)
     owner = net.living[0]
     net.take(owner, "a")
@@ -345,7 +345,7 @@ def stopped(net: Net) -> tuple[NodeID, bytes]:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_an_actor_keeps_its_name_while_others_take_its_node_for_dead(seed: int) -> None:
+def test_actor_keeps_its_name_while_its_node_is_wrongly_presumed_dead(seed: int) -> None:
     net = Net(5, seed)
     node, actor = stopped(net)
     net.pass_time(SETTLE_S)

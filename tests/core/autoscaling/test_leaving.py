@@ -7,7 +7,7 @@ from tests.sim.helpers import POOL
 
 
 @pytest.mark.parametrize("still_fails", [False, True])
-def test_a_failed_stop_command_is_tried_once_more_and_then_not_waited_for(still_fails):
+def test_failed_stop_command_is_retried_once_and_then_abandoned(still_fails):
     cloud = Cloud(1, 1)
     cloud.ask("seed0", **POOL, least=1)
     cloud.run(100.0)

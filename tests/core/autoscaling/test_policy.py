@@ -32,7 +32,7 @@ def test_host_is_started_only_for_work_that_outlasts_its_boot_time(tasks: int, e
     assert states(review(POOL, [SEED], work, 100)) == [ORDERED] * ordered
 
 
-def test_slots_that_actors_hold_do_not_serve_the_queue() -> None:
+def test_capacity_held_by_actors_does_not_count_as_available_for_queued_tasks() -> None:
     large, work = SEED._replace(total={"CPU": 64 * UNIT}), [Work(CPU, 1000, 1000.0)]
     assert not review(POOL, [large], work, 100).hosts
     assert states(review(POOL, [large._replace(kept={"CPU": 63 * UNIT})], work, 100)) == [ORDERED]
@@ -49,7 +49,7 @@ def test_slots_that_actors_hold_do_not_serve_the_queue() -> None:
         ([Stall({"GPU": UNIT}, 61, 1)], 0),
     ],
 )
-def test_a_stalled_queue_gets_hosts_once(stalls: list[Stall], ordered: int) -> None:
+def test_stalled_queue_triggers_only_one_scale_up(stalls: list[Stall], ordered: int) -> None:
     pool = review(POOL, [SEED], [], 100, stalls=stalls)
     assert states(pool) == [ORDERED] * ordered
     assert review(pool, [SEED], [], 101, stalls=stalls) == pool, "they are on their way"
@@ -76,7 +76,7 @@ def test_infeasible_work_gets_a_host_without_a_run_time_estimate() -> None:
         ("PACK", [4], 61.0, 1),
     ],
 )
-def test_a_placement_group_gets_the_hosts_that_it_lacks(
+def test_pool_starts_the_hosts_that_a_pending_placement_group_needs(
     strategy: str, bundles: list[int], waited_s: float, ordered: int
 ) -> None:
     shapes = {index: {"CPU": cpus * UNIT} for index, cpus in enumerate(bundles)}
@@ -123,6 +123,6 @@ def test_each_listed_machine_is_assigned_to_one_host_at_a_time() -> None:
     assert after.stuck
 
 
-def test_slots_are_limited_by_the_scarcest_requested_resource() -> None:
+def test_task_capacity_of_a_host_is_limited_by_the_scarcest_requested_resource() -> None:
     assert slots({"CPU": 4 * UNIT, "GPU": UNIT}, {"CPU": UNIT, "GPU": UNIT, SPREAD: 1}) == 1
     assert slots({"CPU": 4 * UNIT}, {}) == 0

@@ -93,7 +93,7 @@ def named_nodes(count, cpus):
 
 @pytest.mark.parametrize("count", [4, 18, 200])
 @pytest.mark.parametrize("strategy", packing.STRATEGIES)
-def test_one_bundle_too_many_is_certain_not_to_fit(strategy, count):
+def test_one_bundle_over_capacity_is_conclusively_infeasible(strategy, count):
     for cpus_each, bundles in ((2, many(2 * count + 1)), (3, many(count + 1, CPU=2))):
         assert plan(strategy, bundles, named_nodes(count, cpus_each), []) == (None, True)
     mixed = many(count + 1, CPU=2) | {count + 1: CPU}
@@ -161,7 +161,7 @@ def tenths(*amounts):
         ((4, 4, 3, 3, 3, 3, 10), 3, True),
     ],
 )
-def test_a_fraction_must_fit_on_one_gpu_and_the_node_agrees_with_the_plan(amounts, gpus, fits):
+def test_planner_and_node_agree_that_a_gpu_fraction_must_fit_on_one_gpu(amounts, gpus, fits):
     total = {"GPU": gpus * UNIT}
     placement, certain = plan("PACK", tenths(*amounts), {A: total}, [])
     assert (placement is not None, certain) == (fits, True)

@@ -60,7 +60,7 @@ def client() -> Client:
     return Client()
 
 
-def test_a_client_that_needs_a_group_watches_it_once(client: Client) -> None:
+def test_client_subscribes_to_the_state_of_a_placement_group_only_once(client: Client) -> None:
     client.task()
     client.task()
     client.ready()
@@ -172,7 +172,7 @@ def test_task_killed_by_group_removal_is_not_retried(client: Client) -> None:
     assert task.value[0] == "TaskPlacementGroupRemovedError"
 
 
-def test_invalid_or_unrequested_state_is_harmless(client: Client) -> None:
+def test_invalid_or_unrequested_group_state_is_harmless(client: Client) -> None:
     client.state("CREATED")
     client.task()
     client.state("CREATED", bundles=[5, {"CPU": "x"}])

@@ -47,7 +47,7 @@ def test_bundles_are_reserved_committed_and_released() -> None:
 
 
 @pytest.mark.parametrize("lost", [g.Reserve, g.Reserved, g.Commit, g.ReleaseBundles, g.Refused])
-def test_one_lost_message_only_delays_a_group(lost: type[Any]) -> None:
+def test_placement_group_is_created_despite_one_lost_message(lost: type[Any]) -> None:
     """Links are reliable while both ends are alive. If a message is lost anyway, queries and timeouts recover."""
     net = Net(4)
     net.create({"CPU": 2 * m.UNIT}, strategy="STRICT_PACK", group=NODES[0] + b"before..")
@@ -63,7 +63,7 @@ def test_one_lost_message_only_delays_a_group(lost: type[Any]) -> None:
     assert net.held == [2, 0, 0, 0]
 
 
-def test_messages_of_a_finished_attempt_are_ignored() -> None:
+def test_messages_from_a_finished_reservation_attempt_are_ignored() -> None:
     net = Net()
     net.create(CPU, CPU, strategy="STRICT_SPREAD")
     epoch = next(sent.epoch for sent in net.between_nodes if isinstance(sent, g.Reserve))
@@ -90,7 +90,7 @@ def test_messages_of_a_finished_attempt_are_ignored() -> None:
     assert net.held == held, "only a group's coordinator may change its reservations"
 
 
-def test_a_second_commit_or_reserve_of_one_epoch_is_ignored() -> None:
+def test_duplicate_commit_or_reserve_message_is_ignored() -> None:
     net = Net(2)
     net.drop = lambda message: isinstance(message, g.Reserved)  # its coordinator knows nothing of it
     reserve = g.Reserve(GROUP, 3, [(0, CPU)], 1.0)
@@ -236,7 +236,7 @@ def test_bundles_are_released_when_the_coordinator_dies() -> None:
     assert net.held == [0, 0]
 
 
-def test_groups_are_removed_when_their_program_exits() -> None:
+def test_groups_are_removed_when_their_driver_exits() -> None:
     net = Net()
     net.create(CPU, CPU, CPU, strategy="STRICT_SPREAD")
     net.cores[NODES[0]].client_ended(DRIVER, net.now)
@@ -244,7 +244,7 @@ def test_groups_are_removed_when_their_program_exits() -> None:
     assert (net.state(), net.held) == ("REMOVED", [0, 0, 0])
 
 
-def test_dead_watcher_gets_no_state_and_removing_an_unknown_group_succeeds() -> None:
+def test_dead_subscriber_gets_no_updates_and_removing_an_unknown_group_succeeds() -> None:
     net = Net()
     net.create(CPU)
     net.send(NODES[1] + b"nobody..", g.WatchGroup(GROUP), to=NODES[0])
@@ -256,7 +256,7 @@ def test_dead_watcher_gets_no_state_and_removing_an_unknown_group_succeeds() -> 
     assert not net.states_sent(OTHER)
 
 
-def test_group_created_by_a_task_is_removed_when_its_remote_program_exits() -> None:
+def test_group_created_by_a_task_is_removed_when_its_remote_driver_exits() -> None:
     net = Net()
     net.create(CPU, job=OTHER)
     assert net.state() == "CREATED"
@@ -316,7 +316,7 @@ def test_requests_are_deferred_until_the_group_name_is_registered() -> None:
     assert net.held == [0, 0, 0]
 
 
-def test_name_is_released_if_the_program_exits_during_registration() -> None:
+def test_name_is_released_if_the_driver_exits_during_registration() -> None:
     net = Net()
     name = next(n for n in "abcdefgh" if net.cores[NODES[0]].actors.names.home(("", n)) != NODES[0])
     held: list[Any] = []
@@ -329,7 +329,7 @@ def test_name_is_released_if_the_program_exits_during_registration() -> None:
     assert all(not core.actors.names._entries for core in net.cores.values())
 
 
-def test_a_detached_group_outlives_its_program_but_not_its_coordinator() -> None:
+def test_detached_group_outlives_its_driver_but_not_its_coordinating_node() -> None:
     net = Net()
     net.create(CPU, CPU, CPU, job=b"", strategy="STRICT_SPREAD", name="x")
     net.cores[NODES[0]].client_ended(DRIVER, net.now)
@@ -383,7 +383,7 @@ def test_removal_recalls_an_idle_worker_and_kills_it_if_it_starts_a_task() -> No
     assert net.others == [KillProcess(worker)]
 
 
-def test_a_worker_that_does_not_leave_its_bundle_is_killed_after_a_while() -> None:
+def test_worker_that_stays_in_a_removed_bundle_is_killed_after_a_timeout() -> None:
     net = Net(1)
     net.create(CPU)
     worker = worker_in(net, running=False)
@@ -485,7 +485,7 @@ class FakeContext:
         return False
 
 
-def test_reservation_waits_until_other_groups_leave_no_capacity_for_it() -> None:
+def test_pending_reservation_is_refused_once_other_groups_take_all_capacity() -> None:
     context = FakeContext()
     bundles = GroupParticipant(Timers(), Resources({"CPU": 2 * m.UNIT}), context)
     for index in range(3):
@@ -524,7 +524,7 @@ def test_a_group_spreads_over_the_nodes_that_a_removed_group_has_just_released()
     assert len(set(coordinator.describe()[second.hex()]["bundles_to_node_id"].values())) == 4
 
 
-def test_a_group_that_waits_does_not_repeat_its_search(monkeypatch):
+def test_pending_group_does_not_repeat_its_placement_search(monkeypatch):
     net = Net()
     net.create(CPU, group=NODES[0] + b"first...")
     searches, plan = [], bin_packing.plan
@@ -544,7 +544,7 @@ def run_with_gossip(net, seconds):
 
 
 @pytest.mark.parametrize("creator", [DRIVER, OTHER])
-def test_of_two_groups_that_each_lose_a_bundle_one_is_completed(creator):
+def test_one_of_two_groups_recovers_when_both_lose_a_bundle_and_only_one_fits(creator):
     net, second = Net(4, cpus=1), creator[:8] + b"second.."
     for group, peer, nodes in (GROUP, DRIVER, NODES[::2]), (second, creator, NODES[1::2]):
         with pytest.MonkeyPatch.context() as patch:
@@ -561,7 +561,7 @@ def test_of_two_groups_that_each_lose_a_bundle_one_is_completed(creator):
     assert sorted((row["state"], row["why"]) for row in rows) == [("CREATED", ""), ("RESCHEDULING", HELD_BY_GROUPS)]
 
 
-def test_watchers_learn_that_the_search_gave_up(monkeypatch):
+def test_subscribers_are_notified_when_the_placement_search_gives_up(monkeypatch):
     monkeypatch.setattr(bin_packing, "STEPS_MAX", 1)
     net = Net(3, cpus=10)
     net.create(*({"CPU": cpus * m.UNIT} for cpus in (6, 7, 8, 9)))

@@ -76,7 +76,7 @@ def test_driver_connects_to_the_offered_address_and_then_switches_routes() -> No
     driver.half.check()
 
 
-def test_a_node_offers_each_driver_one_direct_link_and_none_if_it_cannot_be_dialled() -> None:
+def test_node_offers_each_driver_one_direct_link_unless_it_accepts_no_connections() -> None:
     node = Node()
     node.offer()
     node.half.offer(DRIVER)
@@ -86,7 +86,7 @@ def test_a_node_offers_each_driver_one_direct_link_and_none_if_it_cannot_be_dial
     assert nowhere.take() == []
 
 
-def test_node_replies_to_switch_on_the_old_route_and_then_sends_directly() -> None:
+def test_node_confirms_a_route_switch_on_the_old_route_and_then_sends_directly() -> None:
     node = Node()
     offer = node.offer()
     node.half.switch(DRIVER, Switch(offer.token), 0.0)
@@ -98,7 +98,7 @@ def test_node_replies_to_switch_on_the_old_route_and_then_sends_directly() -> No
     node.half.check()
 
 
-def test_node_buffers_direct_messages_until_the_drivers_switch_arrives() -> None:
+def test_node_buffers_direct_messages_until_the_driver_announces_its_route_switch() -> None:
     driver, node = Driver(), Node()
     offer = node.offer()
     driver.half.offered(node_peer(REMOTE), offer, 0.0)
@@ -112,7 +112,7 @@ def test_node_buffers_direct_messages_until_the_drivers_switch_arrives() -> None
     assert fx.Relay(DRIVER, WORKER, b"work") in node.take()
 
 
-def test_driver_buffers_direct_messages_until_the_nodes_switch_arrives() -> None:
+def test_driver_buffers_direct_messages_until_the_node_confirms_the_route_switch() -> None:
     driver, node = Driver(), Node()
     offer = node.offer()
     driver.half.offered(node_peer(REMOTE), offer, 0.0)
@@ -181,7 +181,7 @@ def test_node_ignores_direct_messages_with_another_driver_as_source() -> None:
     assert node.take() == []
 
 
-def test_a_direct_link_ends_on_both_sides() -> None:
+def test_each_end_of_a_direct_link_closes_when_its_peer_is_gone() -> None:
     driver, node, offer = opened()
     driver.half.node_gone(REMOTE)
     assert driver.take() == [fx.HangUp(REMOTE)]
@@ -194,7 +194,7 @@ def test_a_direct_link_ends_on_both_sides() -> None:
     assert node.offer().token != offer.token, "a new life of that client has a new one"
 
 
-def test_traffic_of_an_ended_direct_link_does_not_reach_its_successor() -> None:
+def test_messages_from_a_closed_direct_link_do_not_reach_its_replacement() -> None:
     """NodeGone and a new offer can both arrive before the old link's socket is closed."""
     driver, _, old = opened()
     driver.half.node_gone(REMOTE)
@@ -219,7 +219,7 @@ def test_driver_ignores_direct_messages_with_a_source_on_another_host() -> None:
     assert driver.take() == []
 
 
-def test_a_direct_link_has_one_epoch() -> None:
+def test_direct_link_ignores_frames_with_another_epoch() -> None:
     """A higher epoch would reset the underlying reliable link without notifying anyone."""
     driver, node, offer = opened()
     name = LINK_NAME + offer.token
@@ -233,7 +233,7 @@ def test_a_direct_link_has_one_epoch() -> None:
 
 
 @pytest.mark.parametrize(("size", "kept"), [(0, direct_links.HELD_MAX), (1024 * 1024, 9)])
-def test_buffer_before_the_switch_is_bounded_and_drops_duplicates(size: int, kept: int) -> None:
+def test_messages_buffered_before_a_route_switch_are_bounded_and_deduplicated(size: int, kept: int) -> None:
     driver, node = Driver(), Node()
     offer = node.offer()
     driver.half.offered(node_peer(REMOTE), offer, 0.0)

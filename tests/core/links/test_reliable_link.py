@@ -319,7 +319,7 @@ def test_node_that_returns_after_its_link_was_forgotten_gets_a_new_epoch() -> No
     assert pair.sides[A].got == [b"old back", b"new back"]
 
 
-def test_direct_links_begin_at_epoch_zero_whichever_links_were_forgotten() -> None:
+def test_direct_links_start_at_epoch_zero_even_after_other_links_were_discarded() -> None:
     pair = Pair()
     side = pair.sides[B]
     for number in range(links.CLOSED_MAX + 1):

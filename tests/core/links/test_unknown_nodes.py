@@ -45,7 +45,7 @@ def test_frames_for_an_unknown_node_are_forwarded_in_order_once_it_is_known() ->
     desk.unknown_nodes.check()
 
 
-def test_each_sender_gets_one_node_gone_after_the_timeout() -> None:
+def test_each_sender_is_told_once_that_an_unknown_node_is_gone_after_the_timeout() -> None:
     desk = Desk()
     for source in (D, R, D):
         desk.send(b"frame", source)

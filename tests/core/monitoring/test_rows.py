@@ -39,7 +39,7 @@ def packed(records: list[Run]) -> bytes:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_pick_takes_failures_first_then_the_newest(seed: int) -> None:
+def test_row_selection_prefers_failures_and_then_the_newest_runs(seed: int) -> None:
     rng = random.Random(seed)
     records, limit = runs(rng, rng.randrange(200)), rng.randrange(1, 60)
     function = rng.choice((None, records[0].function if records else 3))
@@ -51,13 +51,13 @@ def test_pick_takes_failures_first_then_the_newest(seed: int) -> None:
     assert more == len(wanted) - len(kept)
 
 
-def test_pick_finds_one_task() -> None:
+def test_row_selection_can_filter_for_a_single_task() -> None:
     records = runs(random.Random(1), 300)
     task = b"o" * 16 + (255).to_bytes(8, "little")
     assert pick(packed(records), 10, task=task) == (packed([records[255]]), 0)
 
 
-def test_functions_beyond_the_limit_are_added_up_and_none_is_lost() -> None:
+def test_functions_beyond_the_row_limit_are_aggregated_without_losing_counts() -> None:
     rows = [FunctionStats(f"f{number}", 1, 0, 0, 0, float(number), 1.0, 0) for number in range(1000)]
     for _ in range(3):  # as at each level of a query tree
         rows, _ = merge(rows, 10)
@@ -119,7 +119,7 @@ def test_equivalent_rows_are_summed_and_keep_the_most_relevant_details() -> None
     assert pack_rows(rows) == before, "merging must not modify its input"
 
 
-def test_every_kind_of_row_keeps_its_released_wire_form() -> None:
+def test_every_row_type_keeps_the_wire_format_of_earlier_releases() -> None:
     node, peer, actor = b"n" * 8, b"p" * 16, b"a" * 28
     process, task = (node, 7, peer, b"j" * 16), (peer, 9)
     released = [

@@ -45,13 +45,13 @@ def node() -> Node:
     return Node()
 
 
-def test_a_client_without_borrowers_is_released_at_once(node: Node) -> None:
+def test_refs_of_a_dead_client_without_borrowers_are_released_at_once(node: Node) -> None:
     node.all.client_died(D, {})
     assert node.released == [D]
     assert node.take_sent() == []
 
 
-def test_dead_client_is_released_after_all_acknowledgements(node: Node) -> None:
+def test_refs_of_a_dead_client_are_released_after_all_borrowers_acknowledge_its_death(node: Node) -> None:
     node.all.sent_to(D, F)
     node.all.sent_to(D, b"z" * 8)  # it is not a member any more
     node.all.client_died(D, {W: 2}, [F, G])
@@ -69,7 +69,7 @@ def test_dead_client_is_released_after_all_acknowledgements(node: Node) -> None:
     assert len(node.all) == 0
 
 
-def test_a_borrower_that_dies_is_waited_for_until_it_is_released(node: Node) -> None:
+def test_refs_of_a_dead_client_are_kept_until_those_of_its_dead_borrower_are_released(node: Node) -> None:
     node.all.client_died(D, {W: 1})
     node.all.client_died(W, {W2: 1})
     assert node.released == []
@@ -77,7 +77,7 @@ def test_a_borrower_that_dies_is_waited_for_until_it_is_released(node: Node) -> 
     assert node.released == [W, D]
 
 
-def test_a_program_that_dies_right_after_its_worker_is_released_with_it(node: Node) -> None:
+def test_refs_of_a_driver_that_dies_right_after_its_worker_are_released_with_the_workers(node: Node) -> None:
     """The worker may have passed the program's references to a remote actor that is still registering them."""
     node.all.client_died(W, {D: 1}, [F])
     node.all.client_died(D, {W2: 1})
@@ -97,7 +97,7 @@ def test_circular_wait_between_dead_clients_times_out(node: Node) -> None:
     assert node.released == [D, W]
 
 
-def test_workers_on_two_hosts_that_served_each_other_and_die_at_once_are_released(node: Node) -> None:
+def test_refs_are_released_when_workers_on_two_hosts_that_borrow_from_each_other_both_die(node: Node) -> None:
     """The other node is in the same position, so neither would ever report the release of its worker."""
     node.all.client_died(D, {W: 1})
     node.all.client_died(W, {FAR_WORKER: 1}, [F])
@@ -110,7 +110,7 @@ def test_workers_on_two_hosts_that_served_each_other_and_die_at_once_are_release
     assert node.released == [W, D]
 
 
-def test_a_client_of_another_node_is_released_when_its_node_says_so(node: Node) -> None:
+def test_refs_of_a_dead_remote_client_are_released_when_its_node_confirms(node: Node) -> None:
     node.all.remote_client_died(FAR_CLIENT, {W: 1})
     assert node.take_sent() == []
     node.all.handled(W, FAR_CLIENT)
@@ -121,7 +121,7 @@ def test_a_client_of_another_node_is_released_when_its_node_says_so(node: Node) 
     assert node.released == [D]
 
 
-def test_a_node_that_is_gone_is_neither_waited_for_nor_answered(node: Node) -> None:
+def test_death_acknowledgements_are_neither_awaited_from_nor_sent_to_a_dead_node(node: Node) -> None:
     node.all.sent_to(D, F)
     node.all.client_died(D, {FAR_WORKER: 1})
     node.all.remote_client_died(FAR_CLIENT, {W: 1})
@@ -136,7 +136,7 @@ def test_a_node_that_is_gone_is_neither_waited_for_nor_answered(node: Node) -> N
     assert node.take_sent() == []
 
 
-def test_a_home_asks_all_others_about_clients_of_a_node_that_is_gone(node: Node) -> None:
+def test_node_consults_all_members_before_releasing_refs_held_on_a_dead_node(node: Node) -> None:
     node.lose(F, {FAR_CLIENT: {W: 1}, FAR_WORKER: {}}, FAR_CLIENT)
     assert node.released == [FAR_WORKER], "nothing is counted for it"
     assert node.take_sent() == [(G, PeersDied([FAR_CLIENT]))]
@@ -150,7 +150,7 @@ def test_a_home_asks_all_others_about_clients_of_a_node_that_is_gone(node: Node)
     assert node.take_sent() == [(G, DeathHandled(FAR_CLIENT))]
 
 
-def test_two_homes_that_ask_each_other_do_not_wait_for_each_other(node: Node) -> None:
+def test_two_nodes_that_request_death_acknowledgements_from_each_other_do_not_deadlock(node: Node) -> None:
     node.lose(F, {FAR_CLIENT: {}}, FAR_CLIENT)
     node.take_sent()
     node.all.request(FAR_CLIENT, G, back=False)
@@ -158,7 +158,7 @@ def test_two_homes_that_ask_each_other_do_not_wait_for_each_other(node: Node) ->
     assert node.released == []
 
 
-def test_early_request_is_answered_once_the_node_is_declared_dead(node: Node) -> None:
+def test_request_to_acknowledge_a_clients_death_waits_until_its_node_is_declared_dead(node: Node) -> None:
     node.all.request(FAR_CLIENT, G, back=False)
     assert node.take_sent() == []
     node.lose(F, {FAR_CLIENT: {W: 1}})
@@ -167,13 +167,13 @@ def test_early_request_is_answered_once_the_node_is_declared_dead(node: Node) ->
     assert node.take_sent() == [(G, DeathHandled(FAR_CLIENT))]
 
 
-def test_a_node_answers_at_once_for_a_client_that_is_released_meanwhile(node: Node) -> None:
+def test_clients_death_is_acknowledged_as_soon_as_its_refs_are_released(node: Node) -> None:
     node.all.request(FAR_CLIENT, G, back=False)
     node.all.released(FAR_CLIENT)
     assert node.take_sent() == [(G, DeathHandled(FAR_CLIENT))]
 
 
-def test_a_dead_client_is_still_waited_for_when_its_node_dies_too(node: Node) -> None:
+def test_refs_of_a_dead_client_are_not_released_early_when_its_node_dies_too(node: Node) -> None:
     node.all.remote_client_died(FAR_CLIENT, {W: 1})
     node.lose(F, {FAR_CLIENT: {}}, FAR_CLIENT)
     node.all.handled(node_peer(G), FAR_CLIENT)
@@ -182,7 +182,7 @@ def test_a_dead_client_is_still_waited_for_when_its_node_dies_too(node: Node) ->
     assert node.released == [FAR_CLIENT]
 
 
-def test_returning_node_withdraws_requests_to_confirm_its_death(node: Node) -> None:
+def test_requests_to_acknowledge_deaths_are_withdrawn_when_the_presumed_dead_node_returns(node: Node) -> None:
     node.all.remote_client_died(G + b"client..", {W: 1})
     node.lose(F, {FAR_CLIENT: {W: 1}}, FAR_CLIENT, FAR_WORKER)
     node.take_sent()
@@ -200,7 +200,7 @@ def test_returning_node_withdraws_requests_to_confirm_its_death(node: Node) -> N
     assert node.take_sent() == []
 
 
-def test_only_messages_that_may_pass_references_count_as_lending() -> None:
+def test_only_messages_that_can_carry_refs_make_the_recipient_a_borrower() -> None:
     assert [lends(encode(sample)) for sample in (Call([], []), Follow(W), Work([], []))] == [True] * 3
     assert [lends(encode(sample)) for sample in (Done([], [], []), Hold(0, []))] == [False] * 2
     assert not lends(b"no message")

@@ -77,7 +77,7 @@ class Harness:
         return effects
 
 
-def test_unreserved_bytes_are_not_released() -> None:
+def test_freeing_a_value_that_never_fit_does_not_increase_free_space() -> None:
     harness = Harness(capacity=5)
     harness.directory.promote(A, 7, [(OID, PENDING, None, [])])
     harness.directory.resolve([(OID, INLINE, b"too long", [])])
@@ -93,7 +93,7 @@ def harness() -> Harness:
 OID = object_id(A, 1)
 
 
-def test_the_value_of_a_promoted_object_is_sent_to_each_client_that_asks(harness: Harness) -> None:
+def test_value_of_a_shared_object_is_sent_to_each_client_that_requests_it(harness: Harness) -> None:
     harness.directory.promote(A, 7, [(OID, INLINE, b"v", [])])
     harness.directory.fetch(B, [OID])
     assert harness.take_sent() == [(A, Ack(7)), (B, Fetched([(OID, INLINE, b"v")]))]
@@ -135,7 +135,7 @@ def test_a_value_that_does_not_fit_is_refused_and_nothing_is_kept(harness: Harne
     assert len(harness.directory) == 0
 
 
-def test_the_last_release_frees_and_recycles_a_clean_segment(harness: Harness) -> None:
+def test_releasing_the_last_reference_frees_the_object_and_recycles_its_unmapped_segment(harness: Harness) -> None:
     harness.directory.promote(A, 0, [(OID, STORED, (5, 100, B), [])])
     harness.directory.hold(A, 0, [(OID, C)])
     harness.directory.release(A, [(OID, 1, True)])
@@ -146,7 +146,7 @@ def test_the_last_release_frees_and_recycles_a_clean_segment(harness: Harness) -
 
 
 @pytest.mark.parametrize("why", ["unclean", "producer dead", "holder died"])
-def test_a_segment_that_a_dead_process_may_have_read_is_dropped(harness: Harness, why: str) -> None:
+def test_segment_that_a_dead_process_may_have_read_is_not_reused(harness: Harness, why: str) -> None:
     harness.directory.promote(A, 0, [(OID, STORED, (5, 100, B), [])])
     harness.directory.hold(A, 9, [(OID, C)])
     harness.take_sent()
@@ -160,7 +160,7 @@ def test_a_segment_that_a_dead_process_may_have_read_is_dropped(harness: Harness
     assert harness.take_sent() == [DropSegments([5])]
 
 
-def test_a_release_may_overtake_the_hold_it_belongs_to(harness: Harness) -> None:
+def test_refcount_decrement_may_arrive_before_its_increment(harness: Harness) -> None:
     harness.directory.promote(A, 0, [(OID, INLINE, b"v", [])])
     harness.directory.release(C, [(OID, 1, True)])
     harness.directory.release(A, [(OID, 1, True)])
@@ -170,7 +170,7 @@ def test_a_release_may_overtake_the_hold_it_belongs_to(harness: Harness) -> None
     assert harness.free == 1000
 
 
-def test_negative_count_is_cleared_when_a_client_dies(harness: Harness) -> None:
+def test_negative_refcount_is_cleared_when_a_client_dies(harness: Harness) -> None:
     harness.directory.promote(A, 0, [(OID, INLINE, b"v", [])])
     harness.directory.release(C, [(OID, 1, True)])
     harness.directory.release(A, [(OID, 1, True)])
@@ -216,7 +216,7 @@ def test_owner_death_fails_pending_objects_and_keeps_resolved_ones(harness: Harn
     assert harness.take_sent() == [(B, Fetched([(ready, INLINE, b"v")]))]
 
 
-def test_hold_is_ignored_for_a_dead_holder_and_refused_for_a_freed_object(harness: Harness) -> None:
+def test_refcount_increment_is_ignored_for_a_dead_holder_and_refused_for_a_freed_object(harness: Harness) -> None:
     harness.directory.promote(A, 0, [(OID, INLINE, b"v", [])])
     harness.directory.hold(A, 3, [(OID, DEAD)])
     harness.directory.release(A, [(OID, 1, True)])
@@ -227,7 +227,7 @@ def test_hold_is_ignored_for_a_dead_holder_and_refused_for_a_freed_object(harnes
     assert "freed" in ack.error
 
 
-def test_a_result_for_an_object_without_holders_frees_its_segment(harness: Harness) -> None:
+def test_segment_of_an_unreferenced_result_is_freed_on_arrival(harness: Harness) -> None:
     harness.directory.resolve([(OID, STORED, (5, 100, B), [])])
     assert harness.take_sent() == [(B, RecycleSegments([5]))]
 
@@ -240,7 +240,7 @@ def test_a_client_that_waits_for_an_object_is_told_when_it_is_freed(harness: Har
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_holds_and_releases_in_any_order_free_everything_and_nothing_early(seed: int) -> None:
+def test_refcount_updates_in_any_order_cause_no_leak_or_early_free(seed: int) -> None:
     """Each peer's own messages keep their order; those of different peers mix as they like."""
     rng = random.Random(seed)
     harness = Harness()
@@ -319,7 +319,7 @@ def test_data_wrongly_reported_missing_is_not_freed(harness: Harness) -> None:
 
 
 @pytest.mark.parametrize("when", ["before", "after"])
-def test_lost_bytes_of_a_dead_owner_are_lost_for_good(harness: Harness, when: str) -> None:
+def test_lost_object_is_unrecoverable_if_its_owner_is_dead(harness: Harness, when: str) -> None:
     if when == "before":
         oid = object_id(A, 1)
         harness.directory.promote(A, 1, [(oid, STORED, AWAY, [])])

@@ -26,7 +26,7 @@ def listed(host: Host, peer: bytes) -> list[Any]:
     return list(answer.objects)
 
 
-def test_the_node_asks_all_clients_and_answers_when_all_have() -> None:
+def test_node_replies_to_an_object_listing_once_all_its_clients_have_replied() -> None:
     host = host_with(DRIVER, OTHER)
     host.core.receive(OTHER, s.ListObjects(4), 0.0)
     (asked,) = [effect.message for effect in host.effects if effect.to == DRIVER]  # type: ignore[union-attr]
@@ -67,7 +67,7 @@ def test_shared_objects_of_an_unresponsive_client_are_listed_after_a_timeout() -
     assert told == [(OID.hex(), 1000, "memory", 1, 5), (inner.hex(), 2, "inline", 1, 5)]
 
 
-def test_an_owner_that_is_gone_has_no_pid() -> None:
+def test_object_of_a_dead_owner_is_listed_without_a_pid() -> None:
     host = host_with(DRIVER, OTHER)
     host.core.receive(DRIVER, m.Promote(1, [(OID, m.STORED, (5, 1000, DRIVER), [])]), 0.0)
     host.core.receive(OTHER, m.Hold(0, [(OID, OTHER)]), 0.0)
@@ -79,7 +79,7 @@ def test_an_owner_that_is_gone_has_no_pid() -> None:
     assert row["owner_pid"] is None
 
 
-def test_without_clients_the_answer_comes_at_once() -> None:
+def test_node_without_clients_replies_to_an_object_listing_immediately() -> None:
     host = Host()
     host.core.receive(OTHER, m.Hello("observer", 5), 0.0)
     host.effects.clear()
@@ -113,7 +113,7 @@ def test_client_lists_stored_objects_until_they_are_freed() -> None:
     assert rows_of(driver) == []
 
 
-def test_a_client_lists_what_it_shares() -> None:
+def test_client_lists_its_shared_objects() -> None:
     driver = Driver()
     entry, lent = driver.core.references.put(m.INLINE, b"small", []), driver.core.references.put(m.INLINE, b"other", [])
     driver.core.nested.promote([entry])
@@ -141,7 +141,7 @@ def test_listing_is_limited_to_the_largest_objects() -> None:
     assert rows[0][2] == ROWS_MAX + 9
 
 
-def test_the_answer_of_a_node_goes_to_the_client_that_asked() -> None:
+def test_object_listing_is_forwarded_to_the_client_that_requested_it() -> None:
     driver = Driver()
     ticket = driver.core.tickets.ask()
     driver.receive(NODE, s.Objects(ticket.seq, [{"copies": []}]))

@@ -46,7 +46,7 @@ def test_borrowed_value_is_held_until_extracted_references_are_registered(driver
     assert driver.core.borrowed.nothing
 
 
-def test_owner_registers_again_for_a_released_object_found_in_a_borrowed_value(driver: Driver) -> None:
+def test_owner_becomes_a_borrower_of_its_released_object_found_inside_a_borrowed_value(driver: Driver) -> None:
     references = driver.core.references
     own = driver.core.references.put(m.INLINE, b"v", [])
     driver.core.nested.promote([own])
@@ -62,7 +62,7 @@ def test_owner_registers_again_for_a_released_object_found_in_a_borrowed_value(d
     assert driver.take_sent(NODE)[0].holders == [(oid, D)]
 
 
-def test_node_loss_ends_pending_registrations(driver: Driver) -> None:
+def test_node_loss_ends_pending_borrower_registrations(driver: Driver) -> None:
     box = borrowed(driver)
     driver.core.nested.claim_inside(box, [driver.core.nested.borrow_inside(INNER)[0]])
     found, ticket = driver.core.nested.claim_found(object_id(FAR + b"driver..", 3))
@@ -96,7 +96,7 @@ def test_node_is_registered_as_holder_of_remote_nested_references(driver: Driver
     assert said[1].holders == [(INNER, D)]
 
 
-def test_holder_sends_checksums_periodically_and_all_holds_on_recount(driver: Driver) -> None:
+def test_client_sends_refcount_checksums_periodically_and_full_counts_on_request(driver: Driver) -> None:
     references = driver.core.references
     own = driver.core.references.put(m.INLINE, b"v", [])
     driver.core.nested.promote([own])
@@ -110,7 +110,7 @@ def test_holder_sends_checksums_periodically_and_all_holds_on_recount(driver: Dr
     assert driver.take_sent(HOME) == [AllHolds([(BOX, 1)])]
 
 
-def test_object_freed_by_its_home_fails_if_pending_and_needs_no_release(driver: Driver) -> None:
+def test_ref_to_an_object_that_its_node_freed_fails_if_pending_and_sends_no_release(driver: Driver) -> None:
     references = driver.core.references
     pending, known = borrowed(driver), borrowed(driver, INNER)
     references.fetched([(INNER, m.INLINE, b"v")])
@@ -186,7 +186,7 @@ def test_worker_death_is_acknowledged_if_the_home_of_a_returned_reference_dies(d
     assert m.DeathHandled(W) in driver.take_sent(NODE)
 
 
-def test_actor_registers_a_reference_once_all_callers_that_lent_it_are_dead() -> None:
+def test_actor_registers_as_a_borrower_once_all_callers_that_passed_the_ref_are_dead() -> None:
     """Otherwise no process would register the actor as a holder, and the object would be freed while in use."""
     actor, other = Worker(), FAR + b"other..."
     entry = actor.core.references.borrow(INNER, caller=D)
@@ -202,7 +202,7 @@ def test_actor_registers_a_reference_once_all_callers_that_lent_it_are_dead() ->
     assert actor.take_sent() == [m.Release([(INNER, 1, True)])]
 
 
-def test_reference_lent_by_two_callers_is_reported_to_only_one() -> None:
+def test_actor_reports_keeping_a_ref_to_only_one_of_two_callers_that_passed_it() -> None:
     actor, other = Worker(), FAR + b"other..."
     actor.core.references.borrow(INNER, caller=D)
     actor.core.references.borrow(INNER, caller=other)
@@ -221,7 +221,7 @@ def test_worker_registers_references_from_the_task_of_a_dead_owner() -> None:
     assert worker.take_sent(HOME) == [HoldAtLeast(1, [(INNER, 1)])]
 
 
-def test_actor_registers_a_reported_reference_itself_when_the_caller_dies() -> None:
+def test_actor_registers_itself_as_a_borrower_if_the_caller_that_should_do_so_dies() -> None:
     """The caller may have died before it registered the actor as a holder."""
     actor = Worker()
     entry = actor.core.references.borrow(INNER, caller=D)
@@ -247,7 +247,7 @@ def test_caller_death_is_acknowledged_after_its_arguments_are_unpacked() -> None
     assert actor.take_sent() == [HoldAtLeast(1, [(INNER, 1)])]
 
 
-def test_the_death_of_a_caller_is_handled_when_a_call_ends_that_could_not_unpack_its_arguments() -> None:
+def test_caller_death_is_acknowledged_after_a_call_fails_to_unpack_its_arguments() -> None:
     actor = Worker()
     actor.core.server.open({"": 1})
     actor.receive(D, Call([[0, D, "A.m", 1, {}, b"", b""]], [[1, 0, 0, 0, b"x"]]))

@@ -76,7 +76,7 @@ def harness() -> Harness:
     return Harness()
 
 
-def test_matching_checksum_needs_no_reply(harness: Harness) -> None:
+def test_matching_refcount_checksum_needs_no_reply(harness: Harness) -> None:
     harness.count(X, A, 2)
     harness.count(Y, A)
     assert harness.send(A, x=2, y=1) == []
@@ -84,7 +84,7 @@ def test_matching_checksum_needs_no_reply(harness: Harness) -> None:
     assert harness.take_sent() == []
 
 
-def test_errors_on_sequential_ids_do_not_cancel_in_the_checksum() -> None:
+def test_refcount_errors_on_sequential_ids_do_not_cancel_out_in_the_checksum() -> None:
     oids = [object_id(A, seq) for seq in range(10)]
     assert len({weight(oid) for oid in oids}) == 10
     total = 0
@@ -115,7 +115,7 @@ def test_excess_refcount_is_lowered_after_two_checks(harness: Harness) -> None:
     assert harness.counts[X][A] == 1
 
 
-def test_a_count_below_zero_whose_hold_will_never_come_is_dropped(harness: Harness) -> None:
+def test_negative_refcount_is_dropped_if_its_increment_never_arrives(harness: Harness) -> None:
     harness.count(X, A, -1)
     harness.pass_time(0.0)
     harness.pass_time()
@@ -127,7 +127,7 @@ def test_a_count_below_zero_whose_hold_will_never_come_is_dropped(harness: Harne
 
 
 @pytest.mark.parametrize("change", [1, -1])
-def test_count_that_changed_between_checks_is_not_repaired(harness: Harness, change: int) -> None:
+def test_refcount_that_changed_between_checks_is_not_repaired(harness: Harness, change: int) -> None:
     """A Hold overtakes the first report and a Release precedes the second, so both show the same mismatch."""
     harness.count(X, A, 2)
     harness.send(A, x=1)
@@ -141,7 +141,7 @@ def test_count_that_changed_between_checks_is_not_repaired(harness: Harness, cha
     assert harness.counts[X][A] == 1
 
 
-def test_reports_in_quick_succession_count_as_one_check(harness: Harness) -> None:
+def test_refcount_reports_in_quick_succession_count_as_one_check(harness: Harness) -> None:
     harness.send(A, x=1)
     harness.pass_time(CONFIRM_AFTER_S / 2)
     harness.send(A, x=1)
@@ -151,7 +151,7 @@ def test_reports_in_quick_succession_count_as_one_check(harness: Harness) -> Non
     assert harness.counts[X][A] == 1
 
 
-def test_hold_that_arrives_after_a_repair_is_corrected_again(harness: Harness) -> None:
+def test_refcount_is_repaired_again_if_a_delayed_increment_arrives_after_a_repair(harness: Harness) -> None:
     """The sender of the Hold was suspended for two checks."""
     for _ in range(2):
         harness.send(A, x=1)
@@ -181,7 +181,7 @@ def test_matching_checksum_clears_earlier_mismatches(harness: Harness) -> None:
     assert not harness.counts[X].get(A)
 
 
-def test_dead_holders_get_no_messages(harness: Harness) -> None:
+def test_dead_reference_holders_get_no_reconciliation_messages(harness: Harness) -> None:
     harness.count(X, A)
     harness.dead[A] = True
     harness.pass_time(0.0)
@@ -195,7 +195,7 @@ def test_dead_holders_get_no_messages(harness: Harness) -> None:
     assert harness.timers.next_deadline() is None, "there is nobody to look after"
 
 
-def test_containing_values_are_not_polled(harness: Harness) -> None:
+def test_objects_that_contain_refs_are_not_asked_for_refcount_reports(harness: Harness) -> None:
     harness.reconciliation.changed(X, Y, 1)
     harness.pass_time()
     harness.pass_time()
@@ -230,7 +230,7 @@ def test_holder_sends_periodic_checksums_only_while_it_holds_references() -> Non
     assert timers.next_deadline() is None
 
 
-def test_reports_to_a_lost_home_node_are_paused() -> None:
+def test_refcount_reports_to_a_lost_node_are_paused() -> None:
     effects: list[Effect] = []
     timers = Timers()
     holder = HoldReporter(effects, timers, lambda: [(FAR, 1)])
@@ -244,7 +244,7 @@ def test_reports_to_a_lost_home_node_are_paused() -> None:
     assert told == [0] * SKIPPED_REPORTS + [1]
 
 
-def test_a_home_that_is_gone_is_forgotten_although_nothing_is_held() -> None:
+def test_record_of_a_dead_node_expires_even_if_the_client_holds_no_refs() -> None:
     timers = Timers()
     holder = HoldReporter([], timers, list)
     holder.home_gone(M)

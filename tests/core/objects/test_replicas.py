@@ -115,7 +115,7 @@ def test_only_stored_objects_are_replicated(host: Host) -> None:
     assert guarded.copies == 1
 
 
-def test_a_replica_is_kept_until_its_home_says_otherwise(host: Host) -> None:
+def test_replica_is_kept_until_the_owners_node_releases_it(host: Host) -> None:
     host.replicas.keep(THEIRS, (7, 1000, HOME + b"driver.."))
     host.replicas.keep(THEIRS, (7, 1000, HOME + b"driver.."))
     assert [type(effect) for effect in host.take_sent()] == [FetchCopy]
@@ -128,7 +128,7 @@ def test_a_replica_is_kept_until_its_home_says_otherwise(host: Host) -> None:
     assert host.take_sent() == [DropCopies([THEIRS], clean=True)]
 
 
-def test_failed_replica_is_reported_to_the_home_node(host: Host) -> None:
+def test_failed_replication_is_reported_to_the_owners_node(host: Host) -> None:
     host.replicas.keep(THEIRS, (7, 1000, HOME + b"driver.."))
     host.take_sent()
     host.copies.fetched(THEIRS, None, "no room", 0.0, full=True)
@@ -144,7 +144,9 @@ def test_copies_that_are_not_replicas_are_ignored(host: Host) -> None:
 
 
 @pytest.mark.parametrize(("later", "can_spill"), [(ORPHAN_S, True), (1.0, False)])
-def test_a_replica_without_a_home_stays_a_while_if_it_can_spill(host: Host, later: float, can_spill: bool) -> None:
+def test_replica_is_kept_for_a_while_after_the_owners_node_dies_if_it_can_be_spilled(
+    host: Host, later: float, can_spill: bool
+) -> None:
     host.replicas.keep(THEIRS, (7, 1000, HOME + b"driver.."))
     host.copies.fetched(THEIRS, HERE, "", 0.0)
     del host.members[HOME]
@@ -158,7 +160,7 @@ def test_a_replica_without_a_home_stays_a_while_if_it_can_spill(host: Host, late
     assert host.take_sent() == [DropCopies([THEIRS], clean=True)]
 
 
-def test_a_client_finds_a_replica_wherever_it_is(host: Host) -> None:
+def test_client_finds_a_replica_on_any_node(host: Host) -> None:
     del host.members[HOME]
     host.replicas.seek(D, [THEIRS])
     host.replicas.seek(E, [THEIRS])
@@ -187,7 +189,7 @@ def test_client_gets_an_error_when_no_replica_exists(host: Host) -> None:
     assert host.take_sent()[0][1].objects[0][1] == ERROR, "nobody to ask"
 
 
-def test_a_copy_on_this_host_is_found_by_its_clients_and_by_others(host: Host) -> None:
+def test_local_replica_is_found_by_local_clients_and_by_other_nodes(host: Host) -> None:
     host.replicas.asked(OTHERS[0], THEIRS)
     assert host.take_sent() == [(node_peer(OTHERS[0]), ReplicaAt(THEIRS, ()))]
     host.replicas.keep(THEIRS, (7, 1000, HOME + b"driver.."))
@@ -201,7 +203,7 @@ def test_a_copy_on_this_host_is_found_by_its_clients_and_by_others(host: Host) -
     ]
 
 
-def test_lookup_and_placement_rank_members_alike(host: Host) -> None:
+def test_replica_lookup_and_placement_rank_nodes_in_the_same_order(host: Host) -> None:
     host.replicas.seek(D, [MINE])
     asked = [to for to, word in host.take_sent() if isinstance(word, AskReplica)]
     host.replicas.replicate(D, 1, MINE, 3)

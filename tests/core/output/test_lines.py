@@ -3,7 +3,7 @@
 from zmesh._core.output.lines import LINE_BYTES_MAX, LogStream, mark
 
 
-def test_lines_come_out_whole() -> None:
+def test_output_is_emitted_in_complete_lines() -> None:
     stream = LogStream()
     assert stream.feed(b"hel", "f") == []
     assert stream.unfinished

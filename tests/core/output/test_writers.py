@@ -7,7 +7,7 @@ from zmesh._core.output.writers import KNOWN_MAX, Writers
 ME, OTHER, A, B = b"me", b"other", b"a", b"b"
 
 
-def test_each_victim_is_notified_once_per_write() -> None:
+def test_each_task_owner_is_notified_of_new_output_once_per_write() -> None:
     writers = Writers(ME)
     assert writers.news_for(A) == {}
     writers.note()
@@ -22,7 +22,7 @@ def test_each_victim_is_notified_once_per_write() -> None:
 
 @pytest.mark.parametrize("flushes", [False, True])
 @pytest.mark.parametrize("count", [2, 3, 10])
-def test_notification_goes_around_a_cycle_of_actors_once(count, flushes):
+def test_output_notification_passes_through_a_cycle_of_actors_only_once(count, flushes):
     ring = [Writers(b"%d" % number) for number in range(count)]
     ring[0].note()
     messages = 0
@@ -36,7 +36,7 @@ def test_notification_goes_around_a_cycle_of_actors_once(count, flushes):
     assert messages == count
 
 
-def test_only_a_later_or_unknown_version_needs_another_flush():
+def test_worker_is_flushed_again_only_if_its_output_version_is_newer_or_unknown():
     writers = Writers(ME)
     writers.add([A, B, OTHER], [2, 2, 2])
     writers.take()
@@ -46,7 +46,7 @@ def test_only_a_later_or_unknown_version_needs_another_flush():
     assert writers.take() == [B, OTHER]
 
 
-def test_take_returns_the_writers_and_clears_the_unseen_flag() -> None:
+def test_take_returns_the_workers_with_new_output_and_clears_the_unseen_flag() -> None:
     writers = Writers(ME)
     writers.add([A, B], [1, 1])
     assert writers.unseen
@@ -54,7 +54,7 @@ def test_take_returns_the_writers_and_clears_the_unseen_flag() -> None:
     assert not writers.unseen
 
 
-def test_tables_are_bounded() -> None:
+def test_tables_of_workers_with_new_output_are_bounded() -> None:
     writers = Writers(ME)
     for number in range(KNOWN_MAX + 1):
         writers.add([number.to_bytes(2, "big")], [1])

@@ -57,7 +57,7 @@ def test_late_success_is_ignored_while_the_retry_runs(driver: Driver) -> None:
     assert task.value == b"r"
 
 
-def test_the_segment_of_a_result_without_a_lease_is_freed(driver: Driver) -> None:
+def test_segment_of_a_result_for_an_unknown_task_is_freed(driver: Driver) -> None:
     driver.receive(W, m.Done([(99, 0, m.STORED, (7, 100, W))], [], []))
     assert driver.take_sent(NODE) == [m.FreeSegments([(W, 7, True)])]
 
@@ -200,7 +200,7 @@ def test_large_arguments_are_sent_by_location(driver: Driver) -> None:
     assert driver.did(Recycle) == [Recycle([5])]
 
 
-def test_several_results_have_an_entry_each(driver: Driver) -> None:
+def test_multiple_return_values_are_tracked_as_separate_objects(driver: Driver) -> None:
     task = driver.submit(driver.core.new_spec(D, "g", CPU, num_returns=2))
     driver.steal()
     driver.done(task, m.MANY, [(m.INLINE, b"1", []), (m.STORED, (7, 9, W), [])])
@@ -238,7 +238,7 @@ def test_unreferenced_function_is_dropped_by_client_and_workers(driver: Driver) 
     assert (new.peak_s, driver.spec.peak_s) == (0.5, None)
 
 
-def test_a_replayed_item_is_dropped_and_its_segment_freed(driver: Driver) -> None:
+def test_duplicate_stream_item_is_dropped_and_its_segment_freed(driver: Driver) -> None:
     task = stream(driver)
     item(driver, task, 0)
     driver.receive(W, m.Done([(task.seq, 0, m.ITEM, (0, m.STORED, (7, 9, W), []))], [], []))
@@ -247,14 +247,14 @@ def test_a_replayed_item_is_dropped_and_its_segment_freed(driver: Driver) -> Non
     assert len(task.outputs) == 1
 
 
-def test_a_retried_stream_of_another_length_is_an_error(driver: Driver) -> None:
+def test_retried_stream_that_yields_a_different_number_of_items_fails(driver: Driver) -> None:
     task = stream(driver)
     item(driver, task, 0)
     driver.done(task, m.END, 2)
     assert task.value[0] == "StreamReplayError"
 
 
-def test_an_error_in_a_stream_is_its_next_item(driver: Driver) -> None:
+def test_generator_error_is_delivered_as_the_next_stream_item(driver: Driver) -> None:
     task = stream(driver)
     item(driver, task, 0)
     driver.done(task, m.FAILED, b"e")
@@ -312,7 +312,7 @@ def test_references_in_stream_items_are_released_in_order(driver: Driver) -> Non
     assert [message.objects[0][0] for message in sender.take_sent(NODE)] == [refs.oid(entries[1])]
 
 
-def test_borrowed_object_is_not_confused_with_an_own_task_of_the_same_seq(driver: Driver) -> None:
+def test_borrowed_object_is_not_confused_with_a_local_task_with_the_same_sequence_number(driver: Driver) -> None:
     many = driver.submit(driver.core.new_spec(D, "g", CPU, num_returns=2))
     assert many.outputs is not None
     assert driver.core.tasks.producer_of(many.outputs[1]) is many
@@ -334,7 +334,7 @@ def test_timeout_starts_at_dispatch_and_kill_is_repeated_until_the_task_ends(dri
     assert not [message for message in driver.take_sent(NODE) if isinstance(message, m.Kill)]
 
 
-def test_detached_worker_is_forgotten_after_returning_all_its_tasks(driver: Driver) -> None:
+def test_worker_that_leaves_a_client_is_forgotten_after_returning_all_its_tasks(driver: Driver) -> None:
     """Work and Unsteal cross in flight. No Done follows, so a leftover record would count as busy forever."""
     driver.steal()
     task = driver.submit()
@@ -395,7 +395,7 @@ def test_fallback_label_selectors_are_tried_in_order(driver: Driver) -> None:
     assert [task.value[0] for task in tasks] == ["TaskUnschedulableError"] * 2
 
 
-def test_demand_is_resent_after_a_node_leaves(driver: Driver) -> None:
+def test_request_for_workers_is_resent_after_a_node_leaves(driver: Driver) -> None:
     """The previous Demand was for the same number of workers, and the node would not re-evaluate it."""
     driver.receive(NODE, m.MembersChanged([CPU, CPU]))
     task = driver.submit()
@@ -461,7 +461,7 @@ def test_a_message_for_another_kind_of_process_is_dropped_with_a_warning(driver:
     assert len(driver.did(Warn)) == 1
 
 
-def test_trim_and_recycle_reach_the_store(driver: Driver) -> None:
+def test_requests_to_trim_and_recycle_segments_are_forwarded_to_the_store(driver: Driver) -> None:
     driver.receive(NODE, m.Trim())
     driver.receive(NODE, m.RecycleSegments([4]))
     assert driver.did(Recycle) == [Recycle([]), Recycle([4])]
@@ -510,7 +510,7 @@ def test_result_of_a_shared_task_reaches_the_node_without_a_local_reference(driv
     assert driver.take_sent(NODE) == [m.Resolve([(oid, m.INLINE, b"r", [])]), m.Release([(oid, 1, True)])]
 
 
-def test_a_borrowed_object_is_fetched_once_and_gates_a_task(driver: Driver) -> None:
+def test_borrowed_argument_is_fetched_once_and_its_task_waits_for_it(driver: Driver) -> None:
     oid = object_id(W, 9)
     borrowed = driver.core.references.borrow(oid)
     task = driver.submit(inputs=Inputs([borrowed]))
@@ -685,7 +685,7 @@ def test_cancelling_a_parent_cancels_its_children(worker: Worker) -> None:
     assert worker.core.tasks.parents == {}
 
 
-def test_a_stream_waits_for_its_reader(worker: Worker) -> None:
+def test_generator_pauses_until_its_reader_catches_up(worker: Worker) -> None:
     worker.work(1, options={"backpressure": 1}, returns=-1)
     worker.core.next(0.0)
     assert worker.core.thief.running.may_yield()
@@ -820,7 +820,7 @@ def test_references_in_a_result_for_a_dead_caller_are_released_only_once(worker:
 
 
 @pytest.mark.parametrize("owner", [D, W2], ids=["program", "actor"])
-def test_child_actor_waits_for_its_owner_to_retire_it_at_program_exit(owner: bytes) -> None:
+def test_child_actor_waits_for_its_owner_to_stop_it_at_driver_exit(owner: bytes) -> None:
     """Both get Stop at the same time, while calls may still be in flight."""
     worker = Worker()
     worker.attach(victim=owner)
@@ -833,7 +833,7 @@ def test_child_actor_waits_for_its_owner_to_retire_it_at_program_exit(owner: byt
     assert worker.core.server.retired
 
 
-def test_stop_is_refused_by_a_worker_that_owns_something(worker: Worker) -> None:
+def test_worker_that_owns_objects_refuses_to_stop(worker: Worker) -> None:
     worker.receive(NODE, m.Stop())
     assert worker.take_sent() == [m.WorkerFree(1)]
     worker.receive(NODE, m.Detach(D, 1))
@@ -907,7 +907,7 @@ def test_result_for_a_dead_client_keeps_no_references(worker: Worker) -> None:
     assert worker.did(Exit)
 
 
-def test_renamed_core_keeps_no_trace_of_its_old_peer_id() -> None:
+def test_client_with_a_new_peer_id_keeps_no_trace_of_the_old_id() -> None:
     """The fork server creates one core that all workers inherit."""
     core = WorkerCore(W, [], Timers(), describe, lambda attach: None)
     core.rename(W2)
@@ -941,7 +941,7 @@ def test_graceful_node_shutdown_does_not_use_up_retries(driver: Driver) -> None:
     assert (task.status, task.value[0]) == (m.ERROR, "NodeDiedError"), "a death counts as before"
 
 
-def test_a_process_knows_when_its_host_leaves(driver: Driver) -> None:
+def test_process_is_notified_when_its_host_is_leaving_the_mesh(driver: Driver) -> None:
     assert driver.core.leaves_s is None
     driver.now = 7.0
     driver.receive(NODE, HostLeaves(30.0))

@@ -35,7 +35,7 @@ def attached(host: Host, count: int = 1) -> list[bytes]:
     return workers
 
 
-def test_a_first_demand_forks_a_worker_which_is_attached_when_it_says_hello(host: Host) -> None:
+def test_first_request_for_workers_forks_one_and_assigns_it_once_it_registers(host: Host) -> None:
     host.demand(1)
     (worker,) = host.start_workers()
     welcome, attach = host.take_sent(worker)
@@ -48,7 +48,7 @@ def test_only_as_many_workers_are_forked_as_the_cpus_allow(host: Host) -> None:
     assert len(host.start_workers()) == 2
 
 
-def test_small_workers_start_in_batches_without_announcing_a_backlog():
+def test_workers_for_small_resource_requests_start_in_batches_without_asking_other_nodes():
     host = Host(cpus=2, starting_extra=3)
     host.driver()
     host.demand(40, {"CPU": m.UNIT // 20})
@@ -57,7 +57,7 @@ def test_small_workers_start_in_batches_without_announcing_a_backlog():
     assert [worker["state"] for worker in host.core.status.all()["workers"]] == ["attached"] * 40
 
 
-def test_a_workers_second_attachment_carries_no_config(host: Host) -> None:
+def test_job_config_is_sent_to_a_worker_only_with_its_first_assignment(host: Host) -> None:
     (worker,) = attached(host)
     host.demand(0)
     host.pass_time(3.0)
@@ -69,7 +69,7 @@ def test_a_workers_second_attachment_carries_no_config(host: Host) -> None:
     assert attach.epoch > detach.epoch
 
 
-def test_worker_free_with_a_stale_epoch_is_ignored(host: Host) -> None:
+def test_worker_free_message_from_an_earlier_assignment_is_ignored(host: Host) -> None:
     (worker,) = attached(host)
     host.core.receive(worker, m.WorkerFree(99), host.now)
     assert host.core.status.all()["workers"][0]["state"] == "attached"
@@ -101,7 +101,7 @@ def test_worker_death_is_reported_to_the_clients_it_served(host: Host) -> None:
     assert host.take_sent() == []
 
 
-def test_a_kill_acts_only_on_the_attempt_it_names(host: Host) -> None:
+def test_kill_request_affects_only_the_specified_task_attempt(host: Host) -> None:
     (worker,) = attached(host)
     host.boxes[0] = Executing(DRIVER, 12, 1, DRIVER)
     host.core.receive(DRIVER, m.Kill(worker, 12, 0, "timeout"), 0.0)
@@ -124,7 +124,7 @@ def test_a_dead_drivers_running_work_is_killed_and_its_idle_workers_stop(host: H
     host.core.client_ended(DRIVER, host.now)
 
 
-def test_blocked_workers_lend_their_cpu_and_take_it_back(host: Host) -> None:
+def test_blocked_workers_release_their_cpu_and_reacquire_it_on_resuming(host: Host) -> None:
     workers = attached(host, 2)
     host.demand(3)
     assert host.take_sent() == []
@@ -151,7 +151,7 @@ def test_new_worker_is_reassigned_from_the_driver_to_a_blocked_parent_task() -> 
     assert [type(message) for message in host.take_sent(other)] == [m.Detach]
 
 
-def test_newest_workers_are_detached_when_resumed_tasks_oversubscribe_the_node(host: Host) -> None:
+def test_newest_workers_are_unassigned_when_resumed_tasks_oversubscribe_the_node(host: Host) -> None:
     parents = attached(host, 2)
     host.demand(4)
     for parent in parents:
@@ -183,7 +183,7 @@ def test_idle_worker_does_not_count_as_oversubscription(host: Host) -> None:
     assert host.take_sent(child) == []
 
 
-def test_worker_that_is_surplus_after_unblocking_is_eventually_detached(host: Host) -> None:
+def test_worker_that_is_no_longer_needed_after_unblocking_is_eventually_unassigned(host: Host) -> None:
     (worker,) = attached(host)
     host.core.receive(worker, m.Blocked(), host.now)
     host.demand(0)  # like a lease that was returned while the worker was blocked
@@ -202,7 +202,7 @@ def test_logs_go_to_the_driver_of_the_workers_job(host: Host) -> None:
     assert host.take_sent() == []
 
 
-def test_program_can_flush_only_its_own_workers_output(host: Host) -> None:
+def test_driver_can_flush_only_the_output_of_its_own_workers(host: Host) -> None:
     host.driver(OTHER)
     (worker,) = attached(host)
     host.core.receive(DRIVER, Flush(7, []), host.now)
@@ -226,7 +226,7 @@ def test_output_reading_resumes_when_the_driver_catches_up_or_exits(host: Host) 
     ]
 
 
-def test_infeasible_demand_is_rejected_immediately(host: Host) -> None:
+def test_infeasible_resource_request_is_rejected_immediately(host: Host) -> None:
     host.demand(1, {"CPU": 3 * m.UNIT})
     (reply,) = host.take_sent(DRIVER)
     assert isinstance(reply, m.Infeasible)
@@ -242,7 +242,7 @@ def test_a_brief_status_has_the_resources_and_no_tables(host):
     assert reply.status.items() <= host.core.status.all().items()
 
 
-def test_the_status_names_workers_demands_and_the_store(host: Host) -> None:
+def test_status_lists_workers_resource_demands_and_the_store(host: Host) -> None:
     attached(host)
     host.core.status.store_changed(10, 100, 0)
     host.core.receive(DRIVER, m.StatusRequest(4), 0.0)
@@ -263,7 +263,7 @@ def test_a_worker_without_a_process_has_no_pid(host: Host) -> None:
     assert [worker["pid"] for worker in host.core.status.all()["workers"]] == [100]
 
 
-def test_an_idle_worker_stops_and_one_that_refuses_is_used_again(host: Host) -> None:
+def test_idle_worker_is_stopped_or_reused_if_it_refuses_to_stop(host: Host) -> None:
     (worker,) = attached(host)
     host.demand(0)
     host.pass_time(3.0)
@@ -302,7 +302,7 @@ def test_end_job_is_acknowledged_after_all_workers_exit(host: Host) -> None:
     host.core.check()
 
 
-def test_worker_that_detaches_during_program_shutdown_is_stopped(host: Host) -> None:
+def test_worker_that_becomes_free_during_job_shutdown_is_stopped(host: Host) -> None:
     """Otherwise it would stay idle, and the program would wait until it was killed."""
     (worker,) = attached(host)
     host.demand(0)
@@ -314,7 +314,7 @@ def test_worker_that_detaches_during_program_shutdown_is_stopped(host: Host) -> 
     assert host.take_sent(worker) == [m.Stop(over=True)]
 
 
-def test_busy_surplus_worker_is_detached_after_its_task_finishes(host: Host) -> None:
+def test_unneeded_busy_worker_is_unassigned_after_its_task_finishes(host: Host) -> None:
     (worker,) = attached(host)
     host.boxes[0] = Executing(DRIVER, 1, 0, DRIVER)
     host.demand(0)
@@ -360,7 +360,7 @@ def test_idle_worker_of_another_job_is_stopped_at_the_worker_limit() -> None:
     assert len(host.start_workers()) == 1
 
 
-def test_tasks_without_resources_have_a_limit_of_their_own() -> None:
+def test_tasks_that_request_no_resources_have_a_separate_worker_limit() -> None:
     host = Host(zero_cpu_workers_max=2)
     host.driver()
     host.demand(5, {})
@@ -378,7 +378,7 @@ def test_idle_attached_worker_of_the_same_job_is_reused_before_forking() -> None
     assert [type(message) for message in host.take_sent()] == [m.Detach]
 
 
-def test_goodbye_deregisters_the_client(host: Host) -> None:
+def test_goodbye_message_deregisters_the_client(host: Host) -> None:
     host.core.receive(DRIVER, m.Goodbye(), 0.0)
     assert host.core.status.all()["clients"] == []
 
@@ -406,7 +406,7 @@ def test_dead_borrower_need_not_acknowledge_a_workers_death(host: Host) -> None:
     assert host.core.status.all()["objects"] == 0
 
 
-def test_demand_from_a_remote_node_is_dropped(host: Host) -> None:
+def test_request_for_workers_from_a_remote_node_is_dropped(host: Host) -> None:
     far = node_peer(b"f" * 8)
     host.core.member_up(b"f" * 8, CPU, host.now)
     host.effects.clear()
@@ -552,7 +552,7 @@ def test_worker_cannot_register_as_a_driver(host: Host) -> None:
     assert welcome.refused == "this node did not start a worker with that ID"
 
 
-def test_job_of_an_existing_demand_cannot_change(host: Host) -> None:
+def test_request_for_workers_cannot_change_its_job(host: Host) -> None:
     attached(host)
     host.core.receive(DRIVER, m.Demand(OTHER, CPU, 1), host.now)
     host.core.check()
@@ -566,13 +566,13 @@ def templates(host: Host) -> list[Any]:
     return requested
 
 
-def test_workers_preload_the_modules_of_their_demand(host: Host) -> None:
+def test_workers_preload_the_modules_listed_in_the_request_for_workers(host: Host) -> None:
     host.demand(1, {"CPU": 2 * m.UNIT}, modules=["torch"])
     (template,) = templates(host)
     assert (template.job, template.cpus, template.modules, template.config["cwd"]) == (DRIVER, 2, ["torch"], "/here")
 
 
-def test_a_worker_with_the_modules_of_one_job_serves_no_other(host: Host) -> None:
+def test_worker_that_preloaded_modules_for_one_job_is_not_reused_by_another(host: Host) -> None:
     host.driver(OTHER)
     host.demand(1, modules=["torch"])
     host.demand(0, modules=["torch"])
@@ -596,7 +596,7 @@ def test_modules_are_not_preloaded_for_tasks_with_a_runtime_env(host: Host) -> N
     assert templates(host) == [None]
 
 
-def test_owner_of_detached_actors_survives_its_programs_kill_and_exit(host: Host) -> None:
+def test_owner_process_of_detached_actors_survives_a_kill_request_and_exit_of_its_driver(host: Host) -> None:
     owner, plain = attached(host, 2)
     workers = host.core.matchmaking.workers
     for seq, worker in enumerate((owner, plain)):

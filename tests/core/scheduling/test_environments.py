@@ -30,14 +30,14 @@ def set_free(host: Host, worker: bytes, epoch: int) -> None:
     host.core.receive(worker, m.WorkerFree(epoch), host.now)
 
 
-def test_environment_constraint_is_not_a_resource() -> None:
+def test_runtime_env_constraint_is_not_a_resource() -> None:
     assert is_constraint("env:1")
     assert environment_of(ONE) == "env:1"
     assert environment_of(CPU) == ""
     assert without_environment(ONE | {"GPU": 0}) == CPU
 
 
-def test_environment_is_sent_to_the_worker_but_not_booked() -> None:
+def test_runtime_env_is_sent_to_the_worker_but_not_allocated_as_a_resource() -> None:
     host = host_with_driver()
     host.demand(1, ONE)
     (worker,) = host.start_workers()
@@ -46,7 +46,7 @@ def test_environment_is_sent_to_the_worker_but_not_booked() -> None:
     assert not any("env:" in name for name in host.core.resources.available)
 
 
-def test_an_idle_worker_serves_no_other_environment_of_its_job() -> None:
+def test_idle_worker_is_not_reused_for_another_runtime_env_of_its_job() -> None:
     host = host_with_driver()
     host.demand(1, ONE)
     (first,) = host.start_workers()
@@ -60,7 +60,7 @@ def test_an_idle_worker_serves_no_other_environment_of_its_job() -> None:
         assert attach_of(host, other).shape == shape
 
 
-def test_an_idle_worker_serves_its_environment_again() -> None:
+def test_idle_worker_is_reused_for_the_same_runtime_env() -> None:
     host = host_with_driver()
     host.demand(1, ONE)
     (first,) = host.start_workers()
@@ -72,7 +72,7 @@ def test_an_idle_worker_serves_its_environment_again() -> None:
     assert host.core.matchmaking.workers[first].victim == DRIVER
 
 
-def test_parked_worker_of_another_environment_is_preempted_but_not_reused() -> None:
+def test_idle_worker_of_another_runtime_env_is_preempted_but_not_reused() -> None:
     host = Host(1)
     host.driver()
     host.demand(1, ONE)
@@ -86,14 +86,14 @@ def test_parked_worker_of_another_environment_is_preempted_but_not_reused() -> N
     assert attach_of(host, second).shape == TWO
 
 
-def test_tasks_without_resources_are_limited_in_an_environment_too() -> None:
+def test_worker_limit_for_tasks_without_resources_also_applies_in_a_runtime_env() -> None:
     host = host_with_driver(zero_cpu_workers_max=1)
     host.demand(2, {"env:1": 1})
     assert len(host.start_workers()) == 2  # the limit applies to attaching, not to forking
     assert len([worker for worker in host.core.matchmaking.workers.values() if worker.victim]) == 1
 
 
-def test_environment_does_not_limit_the_workers_that_a_client_requests() -> None:
+def test_runtime_env_does_not_limit_the_workers_that_a_client_requests() -> None:
     effects: list[Any] = []
     client = ClientCore(DRIVER, effects, Timers(), lambda status: (0, None, ""))
     client.receive(client.node, m.Welcome(DRIVER[:8], 1, {"CPU": 3 * m.UNIT}), 0.0)

@@ -24,7 +24,7 @@ def release(host, worker):
     host.core.receive(worker, m.WorkerFree(host.core.matchmaking.workers[worker].epoch), host.now)
 
 
-def test_a_gpu_stays_booked_until_its_worker_has_exited():
+def test_gpu_stays_allocated_until_its_worker_has_exited():
     host, worker = host_with_gpu_worker()
     host.demand(1, ONE, OTHER)
     release(host, worker)
@@ -34,14 +34,14 @@ def test_a_gpu_stays_booked_until_its_worker_has_exited():
     assert host.take_sent(second)[-1].gpus == [0]
 
 
-def test_a_worker_exits_when_its_program_has_no_more_gpu_tasks():
+def test_gpu_worker_exits_when_its_job_has_no_more_gpu_tasks():
     host, worker = host_with_gpu_worker()
     host.pass_time(2.5)
     release(host, worker)
     assert host.take_sent(worker) == [m.Stop()]
 
 
-def test_the_same_program_reuses_a_worker_for_the_same_gpu():
+def test_job_reuses_a_worker_for_the_same_gpu():
     host, worker = host_with_gpu_worker()
     host.demand(1, {"CPU": m.UNIT, "GPU": m.UNIT // 2})
     release(host, worker)
@@ -59,7 +59,7 @@ def test_a_worker_with_one_gpu_is_never_given_two():
 
 
 @pytest.mark.parametrize(("shape", "reused"), [(ONE, True), (TWO, False), (CPU, False)])
-def test_a_worker_that_must_stay_for_its_objects_serves_only_its_own_gpus(shape, reused):
+def test_worker_kept_alive_by_its_objects_is_reused_only_for_the_same_gpus(shape, reused):
     host, worker = host_with_gpu_worker(gpus=2)
     host.pass_time(2.5)
     release(host, worker)

@@ -43,7 +43,7 @@ def test_label_with_an_at_sign_is_not_mistaken_for_a_bundle_resource() -> None:
     assert Victim.describe({"CPU": UNIT, mark: 1, "spread": 1}) == "CPU 1, label mail=me@host, spread"
 
 
-def test_label_selector_is_not_booked_as_a_resource() -> None:
+def test_label_selector_is_not_allocated_as_a_resource() -> None:
     resources = Resources(ZONE_A)
     booking = resources.book({"CPU": UNIT, "labels:zone!=b": 1})
     assert resources.available["CPU"] == 0

@@ -51,11 +51,11 @@ def usage(
         "and of those, too, one over its request first",
     ],
 )
-def test_which_task_is_killed(usages: list[Usage], victim: int) -> None:
+def test_oom_policy_selects_the_expected_task_to_kill(usages: list[Usage], victim: int) -> None:
     assert MemoryMonitor.choose(usages).pid == victim
 
 
-def test_the_table_says_what_each_task_used_and_which_was_killed() -> None:
+def test_oom_report_lists_memory_use_per_task_and_marks_the_killed_task() -> None:
     usages = [usage(pid, float(pid), pid, requested=pid % 2) for pid in range(1, 15)]
     memory_monitor = MemoryMonitor()
     memory_monitor.sample(0.95)
@@ -67,7 +67,7 @@ def test_the_table_says_what_each_task_used_and_which_was_killed() -> None:
     assert lines[-2] == "and 4 others"
 
 
-def test_sample_reports_only_the_start_and_end_of_a_shortage() -> None:
+def test_memory_monitor_reports_only_the_start_and_end_of_a_shortage() -> None:
     memory_monitor = MemoryMonitor()
     assert [memory_monitor.sample(used) for used in (0.5, 0.79, 0.8, 0.99, 0.7)] == [False, False, True, False, True]
     assert memory_monitor.shortage == ""
@@ -125,7 +125,7 @@ def test_task_that_exceeds_its_memory_request_is_killed_first() -> None:
     assert killed(host) == small != large
 
 
-def test_while_memory_is_short_no_worker_but_the_first_is_started() -> None:
+def test_only_the_first_worker_may_start_under_memory_pressure() -> None:
     host = Host(cpus=4)
     host.driver()
     host.core.job_workers.memory(0.85, inspect_worker, 0.0)
@@ -139,7 +139,7 @@ def test_while_memory_is_short_no_worker_but_the_first_is_started() -> None:
     assert host.core.status.all()["memory_used"] == 0.5
 
 
-def test_offers_are_withdrawn_under_memory_pressure() -> None:
+def test_node_stops_offering_resources_to_other_nodes_under_memory_pressure() -> None:
     host = Host(cpus=4)
     there = b"t" * 8
     host.core.member_up(there, {"CPU": 4 * UNIT}, 0.0)

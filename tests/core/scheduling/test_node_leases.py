@@ -26,7 +26,7 @@ class Thief(Host):
         return {effect.to[:8]: effect.message.free for effect in sent if isinstance(effect.message, m.FreeResources)}
 
 
-def test_offers_are_limited_and_move_on_when_a_backlog_ends():
+def test_node_offers_resources_to_a_limited_number_of_busy_nodes_at_a_time():
     thief = Thief()
     for victim in VICTIMS:
         thief.receive_backlog(victim, CPU)
@@ -38,7 +38,7 @@ def test_offers_are_limited_and_move_on_when_a_backlog_ends():
     assert [free["CPU"] for free in changes.values()] == [2 * m.UNIT]
 
 
-def test_bundle_is_offered_beyond_the_offer_limit_but_only_for_group_tasks():
+def test_bundle_resources_are_offered_only_for_group_tasks_and_bypass_the_offer_limit():
     thief, name = Thief(), f"bundle@{GROUP.hex()}"
     thief.core.resources.hold(GROUP, {0: CPU})
     thief.core.resources.open(GROUP, 0)
@@ -49,7 +49,7 @@ def test_bundle_is_offered_beyond_the_offer_limit_but_only_for_group_tasks():
     assert name in thief.offers()[VICTIMS[5]]
 
 
-def test_offer_is_resent_after_an_unused_lease():
+def test_node_offers_its_resources_again_after_a_lease_goes_unused():
     thief, client = Thief(), VICTIMS[0] + b"program."
     thief.receive_backlog(VICTIMS[0], CPU)
     offered = thief.offers()

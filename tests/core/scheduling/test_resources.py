@@ -33,7 +33,7 @@ def test_reserved_resources_are_not_available() -> None:
     assert not resources.fits({"CPU": 2 * UNIT}, {"CPU": 1})
 
 
-def test_local_mode_node_grows_by_the_missing_resources() -> None:
+def test_local_mode_node_adds_the_resources_that_it_lacks() -> None:
     resources = Resources({"CPU": UNIT})
     shape = {"CPU": 3 * UNIT, "GPU": 2 * UNIT, "disk": 1, "node:00": 1}
     resources.grow(shape)
@@ -53,7 +53,7 @@ def test_fractions_share_a_gpu_and_leave_the_others_whole() -> None:
     assert not resources.fits({"GPU": 1})
 
 
-def test_three_quarters_and_three_quarters_need_two_gpus() -> None:
+def test_two_requests_for_three_quarters_of_a_gpu_need_two_gpus() -> None:
     resources = Resources({"GPU": 2 * UNIT})
     most = {"GPU": 3 * UNIT // 4}
     assert resources.book(most).gpus == [0]
@@ -61,7 +61,7 @@ def test_three_quarters_and_three_quarters_need_two_gpus() -> None:
     assert not resources.fits(most), "half a GPU is left, but in two pieces"
 
 
-def test_a_blocked_booking_keeps_its_gpu() -> None:
+def test_blocked_task_keeps_its_gpu() -> None:
     resources = Resources({"CPU": UNIT, "GPU": UNIT})
     booking = resources.book({"CPU": UNIT, "GPU": UNIT})
     resources.block(booking)
@@ -153,7 +153,7 @@ def with_bundles(total: dict[str, int], *bundles: dict[str, int]) -> Resources:
     return resources
 
 
-def test_bundle_reserves_node_resources_under_its_own_names() -> None:
+def test_bundle_reserves_node_resources_under_bundle_specific_resource_names() -> None:
     resources = with_bundles({"CPU": 4 * UNIT}, {"CPU": UNIT}, {"CPU": 2 * UNIT})
     assert resources.available["CPU"] == UNIT
     assert resources.held == {"CPU": 3 * UNIT}
@@ -178,7 +178,7 @@ def test_bundles_are_reserved_atomically() -> None:
     assert not resources.bundles
 
 
-def test_reducing_a_booking_frees_resources_in_both_bundle_and_group() -> None:
+def test_reducing_an_allocation_frees_resources_in_both_bundle_and_group() -> None:
     resources = Resources({"CPU": 2 * UNIT})
     assert resources.hold(GROUP, {0: {"CPU": UNIT}, 1: {"CPU": UNIT}})
     for index in range(2):
@@ -202,7 +202,7 @@ def test_reducing_a_booking_frees_resources_in_both_bundle_and_group() -> None:
     resources.check()
 
 
-def test_nothing_runs_in_a_bundle_that_is_not_open() -> None:
+def test_no_task_fits_in_a_reserved_but_uncommitted_bundle() -> None:
     resources = Resources({"CPU": UNIT})
     assert resources.hold(GROUP, {0: {"CPU": UNIT}})
     assert not resources.fits(inside(0, CPU=1))
@@ -211,7 +211,7 @@ def test_nothing_runs_in_a_bundle_that_is_not_open() -> None:
     assert resources.available == resources.total
 
 
-def test_booking_from_any_bundle_is_also_charged_to_a_specific_bundle() -> None:
+def test_allocation_without_a_bundle_index_is_charged_to_a_specific_bundle() -> None:
     resources = with_bundles({"CPU": 2 * UNIT}, {"CPU": UNIT}, {"CPU": UNIT})
     anywhere = resources.book(inside(CPU=UNIT))
     assert [resources.fits(inside(index, CPU=UNIT)) for index in range(2)] == [False, True]
@@ -248,7 +248,7 @@ def test_the_gpus_of_a_task_are_those_of_its_bundle() -> None:
     resources.check()
 
 
-def test_a_task_may_take_from_a_bundle_and_from_the_node() -> None:
+def test_task_can_use_resources_from_both_a_bundle_and_the_node() -> None:
     resources = with_bundles({"CPU": 2 * UNIT, "label:a": 9}, {"CPU": UNIT})
     booking = resources.book(inside(0, CPU=UNIT) | {"label:a": 1})
     assert (resources.available["label:a"], resources.available["CPU"]) == (8, UNIT)
@@ -257,7 +257,7 @@ def test_a_task_may_take_from_a_bundle_and_from_the_node() -> None:
     assert resources.available["label:a"] == 9
 
 
-def test_a_shape_of_two_groups_fits_nowhere() -> None:
+def test_request_for_resources_of_two_placement_groups_never_fits() -> None:
     resources = Resources({"CPU": 2 * UNIT})
     for group in (GROUP, OTHER_GROUP):
         assert resources.hold(group, {0: {"CPU": UNIT}})

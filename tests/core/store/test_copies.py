@@ -36,7 +36,7 @@ class Harness:
         return [(e.to, e.message) if isinstance(e, Send) else e for e in taken]
 
 
-def test_two_clients_share_one_copy() -> None:
+def test_two_clients_share_one_local_copy_of_a_remote_object() -> None:
     harness = Harness()
     harness.copies.pull(A, [(OID, *PLACE)], 0.0)
     harness.copies.pull(B, [(OID, *PLACE)], 0.0)
@@ -90,7 +90,7 @@ def test_unused_copy_is_cached_until_it_expires() -> None:
     assert harness.take_sent() == [DropCopies([OID], clean=True)]
 
 
-def test_expiry_counts_from_the_last_use() -> None:
+def test_cached_copy_expires_relative_to_its_last_use() -> None:
     harness = Harness()
     harness.copies.pull(A, [(OID, *PLACE)], 0.0)
     harness.copies.fetched(OID, COPY, "", 0.0)
@@ -128,7 +128,7 @@ def test_failed_copy_is_reported_and_can_be_requested_again() -> None:
     assert harness.take_sent() == [FetchCopy(OID, *PLACE)]
 
 
-def test_a_node_that_is_gone_is_not_asked() -> None:
+def test_object_is_not_requested_from_a_dead_node() -> None:
     harness = Harness(reachable=False)
     harness.copies.pull(A, [(OID, *PLACE)], 0.0)
     ((_, answer),) = harness.take_sent()
@@ -150,7 +150,7 @@ def test_a_copy_that_comes_too_late_is_dropped() -> None:
     assert harness.take_sent() == [DropCopies([OID], clean=False)]
 
 
-def test_process_pulls_once_and_releases_after_the_last_use() -> None:
+def test_process_pulls_a_remote_object_once_and_releases_it_after_the_last_use() -> None:
     effects: list[Any] = []
     node = HERE + bytes(8)
     pulls = Pulls(node, effects)
@@ -181,7 +181,7 @@ def test_a_process_whose_node_is_gone_gets_an_error_at_once() -> None:
     assert pulls.want(b"x" * 28, PLACE).status == ERROR
 
 
-def test_pulling_and_releasing_copies_does_not_scan_the_others():
+def test_pulling_or_releasing_a_copy_does_not_scan_all_cached_copies():
     class Unscannable(dict):
         __iter__ = values = items = None
 

@@ -70,7 +70,7 @@ def host() -> Host:
     return Host()
 
 
-def test_a_member_asks_its_clients_and_answers_when_all_have(host: Host) -> None:
+def test_node_confirms_evacuation_once_all_its_clients_have_confirmed(host: Host) -> None:
     host.receive(GOING, m.Leaving(LEAVER))
     assert host.take_sent(D) == host.take_sent(E) == [m.Leaving(LEAVER)]
     host.receive(GOING, m.Leaving(LEAVER))
@@ -83,14 +83,14 @@ def test_a_member_asks_its_clients_and_answers_when_all_have(host: Host) -> None
     assert host.take_sent(GOING) == [m.Evacuated(LEAVER, 5, 3, "no room")]
 
 
-def test_a_client_that_dies_is_not_waited_for(host: Host) -> None:
+def test_evacuation_does_not_wait_for_a_dead_client(host: Host) -> None:
     host.receive(GOING, m.Leaving(LEAVER))
     host.receive(D, m.Evacuated(LEAVER, 1, 0))
     host.core.client_ended(E, 0.0)
     assert host.take_sent(GOING) == [m.Evacuated(LEAVER, 1, 0)]
 
 
-def test_home_node_copies_shared_objects_from_a_departing_node(host: Host) -> None:
+def test_owners_node_copies_shared_objects_from_a_departing_node(host: Host) -> None:
     oid, inline = host.promote(1), host.promote(2, m.INLINE, b"x")
     elsewhere = host.promote(3, value=(9, 1000, FAR))
     host.receive(GOING, m.Leaving(LEAVER))
@@ -127,7 +127,7 @@ def test_object_that_cannot_be_copied_is_reported_as_lost(host: Host) -> None:
     assert host.take_sent(E)[-1].objects[0][1] == m.ERROR
 
 
-def test_an_object_that_is_freed_meanwhile_is_neither_moved_nor_lost(host: Host) -> None:
+def test_object_freed_during_evacuation_counts_as_neither_moved_nor_lost(host: Host) -> None:
     oid = host.promote(1)
     host.receive(GOING, m.Leaving(LEAVER))
     host.answers()
@@ -186,7 +186,7 @@ def test_uncopied_objects_are_lost_if_the_departing_node_dies(host: Host) -> Non
     assert host.take_sent(E)[-1].objects[0][1] == m.ERROR
 
 
-def test_a_node_that_leaves_waits_for_all_members_that_live(host: Host) -> None:
+def test_departing_node_waits_for_all_live_members(host: Host) -> None:
     evacuation = host.core.evacuation
     assert not evacuation.done
     host.receive(GOING, m.Evacuated(US, 1, 0))  # we did not ask
@@ -215,7 +215,7 @@ def test_departing_node_reports_its_remotely_held_objects_as_lost(host: Host) ->
     assert "will be lost with the programs on this node" in told.notes[0]
 
 
-def test_only_a_node_may_say_that_it_leaves(host: Host) -> None:
+def test_departure_notice_is_accepted_only_from_a_node(host: Host) -> None:
     host.receive(D, m.Leaving(LEAVER))
     assert isinstance(host.effects[-1], Warn)
     assert host.take_sent(E) == []
@@ -272,7 +272,7 @@ def test_client_copies_and_keeps_its_results_from_a_departing_node(owner: Owner)
     assert m.ReleaseCopies([(owner.oid(task), True)]) in owner.take_sent()
 
 
-def test_a_client_says_what_it_could_not_copy(owner: Owner) -> None:
+def test_client_reports_the_objects_that_it_could_not_evacuate(owner: Owner) -> None:
     task = owner.result(7)
     owner.take_sent()
     owner.receive(NODE, m.Leaving(LEAVER))
@@ -325,7 +325,7 @@ def test_two_members_may_leave_at_once(host: Host) -> None:
     assert host.take_sent(GOING)[-1] == m.Evacuated(LEAVER, 1, 0)
 
 
-def test_an_object_that_is_kept_already_is_not_kept_twice(host: Host) -> None:
+def test_object_evacuated_twice_is_freed_by_a_single_release(host: Host) -> None:
     host.receive(GOING, m.Leaving(LEAVER))
     host.answers()
     oid = host.promote(1)

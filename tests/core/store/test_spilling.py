@@ -185,7 +185,7 @@ def test_unmap_requests_do_not_back_off_while_a_request_waits() -> None:
     assert asked >= 2 * 15
 
 
-def test_a_process_that_does_not_answer_is_not_waited_for() -> None:
+def test_spilling_does_not_wait_for_an_unresponsive_process() -> None:
     harness = full()
     harness.ask("new", 20 + 1)
     assert harness.take_orders() == [AskUnmap(A, [1])]
@@ -200,7 +200,7 @@ def test_a_process_that_does_not_answer_is_not_waited_for() -> None:
     assert harness.take_orders() == [WriteOut(1, 40)]
 
 
-def test_new_segment_overcommits_a_busy_store_and_is_spilled_next() -> None:
+def test_new_segment_overcommits_a_store_whose_segments_are_all_in_use_and_is_spilled_next() -> None:
     """Otherwise a program that keeps all its arrays could neither put another nor have a task return one."""
     harness = full()
     harness.ask("new", 60)
@@ -239,7 +239,7 @@ def test_request_for_space_is_refused_after_a_timeout() -> None:
     assert harness.replies == [("new", FULL, "")]
 
 
-def test_process_that_maps_segments_is_refused_first() -> None:
+def test_full_store_first_refuses_requests_from_processes_that_map_segments() -> None:
     """Otherwise tasks that each hold some of their arguments, and need space for the rest, would deadlock."""
     harness = one_on_disk()
     harness.ask("has nothing", 60, peer=B)
@@ -268,7 +268,7 @@ def test_overdue_requests_are_refused_one_at_a_time() -> None:
     assert [name for name, _, _ in harness.replies] == ["one", "two", "three"]
 
 
-def test_no_process_is_refused_while_something_is_written() -> None:
+def test_no_request_for_space_is_refused_while_a_spill_is_in_progress() -> None:
     harness = full()
     harness.ask("new", 100)
     harness.store.closed(A, 1, 0, 0.0)
@@ -289,7 +289,7 @@ def test_requests_are_granted_in_arrival_order() -> None:
     assert [name for name, _, _ in harness.replies] == ["big", "small"]
 
 
-def test_a_withdrawn_request_takes_no_room() -> None:
+def test_cancelled_request_for_space_allocates_nothing() -> None:
     harness = full()
     number = harness.ask("new", 60)
     harness.store.withdraw(number)
@@ -298,7 +298,7 @@ def test_a_withdrawn_request_takes_no_room() -> None:
     assert harness.replies == []
 
 
-def test_a_dead_process_maps_nothing_and_waits_for_nothing() -> None:
+def test_mappings_and_requests_of_a_dead_process_are_dropped() -> None:
     harness = full()
     harness.open(1, peer=B)
     harness.ask("his", 60, peer=B)
@@ -353,7 +353,7 @@ def test_restore_waits_for_space_like_other_requests() -> None:
     assert harness.take_orders() == [Evict(2), ReadBack(1, 40)]
 
 
-def test_segment_read_without_a_mapping_stays_for_the_next_read() -> None:
+def test_segment_read_without_a_mapping_stays_in_memory_for_the_next_read() -> None:
     harness = one_on_disk()
     harness.store.drop(2, 0.0)
     harness.store.drop(3, 0.0)
@@ -423,7 +423,7 @@ def test_restore_that_runs_out_of_memory_can_be_retried() -> None:
     assert harness.take_orders() == [ReadBack(1, 40)]
 
 
-def test_segment_opened_during_its_write_stays_in_memory() -> None:
+def test_segment_opened_while_being_spilled_stays_in_memory() -> None:
     harness = full()
     harness.ask("new", 30)
     harness.store.closed(A, 1, 0, 0.0)

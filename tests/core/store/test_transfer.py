@@ -138,7 +138,7 @@ def test_only_a_fast_source_gets_a_wide_window_and_several_connections(gap_s, wi
     assert (len(asks) - 50, {ask.lane for ask in asks}) == (window, lanes)
 
 
-def test_a_broadcast_is_a_tree_and_the_source_sends_two_copies() -> None:
+def test_broadcast_forms_a_tree_in_which_the_source_sends_only_two_copies() -> None:
     net = Net(7, 64)
     for name in net.names:
         net.start(name)
@@ -185,7 +185,7 @@ def test_transfer_fails_with_a_reason_if_the_source_dies_or_lacks_the_object() -
     assert net.ended[net.names[0]] == "its node does not know it"
 
 
-def test_a_parent_that_dropped_its_copy_sends_its_child_back_to_the_source() -> None:
+def test_receiver_falls_back_to_the_source_if_its_broadcast_parent_drops_the_object() -> None:
     net = Net(3, 4)
     for name in net.names[:2]:
         net.start(name)
@@ -219,7 +219,7 @@ def test_stopping_a_transfer_starts_the_next_queued_one() -> None:
     assert receiver.transfers[oids[1]].asked
 
 
-def test_a_referral_to_an_unknown_node_is_declined() -> None:
+def test_redirect_to_an_unknown_node_is_declined() -> None:
     effects: list[Any] = []
     receiver = Receiver(effects, reachable=lambda node: node == S)
     receiver.start(OID, 1, CHUNK_BYTES * 2, S, 0.0)
@@ -232,7 +232,7 @@ HOME = b"home...."
 MOVED = HOME + bytes(20)  # produced on S, with another home node
 
 
-def test_transfer_falls_back_to_the_home_node() -> None:
+def test_transfer_falls_back_to_the_owners_node() -> None:
     effects: list[Any] = []
     members = {S: True, HOME: True}
     receiver = Receiver(effects, reachable=members.__contains__)
@@ -249,7 +249,7 @@ def test_transfer_falls_back_to_the_home_node() -> None:
     assert effects[-1] == Finished(MOVED, object_transfer.GONE)
 
 
-def test_full_source_is_reported_as_full_unless_the_home_node_has_a_copy() -> None:
+def test_full_store_at_the_source_is_reported_unless_the_owners_node_has_a_copy() -> None:
     effects: list[Any] = []
     receiver = Receiver(effects, reachable=lambda node: True)
     for home_has_it in (False, True):
@@ -263,7 +263,7 @@ def test_full_source_is_reported_as_full_unless_the_home_node_has_a_copy() -> No
     assert ends == [Finished(MOVED, "its store is full", full=True), Finished(MOVED, "")]
 
 
-def test_queued_transfer_falls_back_to_the_home_node_when_its_source_leaves() -> None:
+def test_queued_transfer_falls_back_to_the_owners_node_when_its_source_leaves() -> None:
     effects: list[Any] = []
     members = {S: True, HOME: True}
     receiver = Receiver(effects, reachable=members.__contains__)
@@ -279,7 +279,7 @@ def test_queued_transfer_falls_back_to_the_home_node_when_its_source_leaves() ->
     assert not receiver.transfers
 
 
-def test_an_object_that_is_not_asked_for_any_longer_is_forgotten() -> None:
+def test_broadcast_tree_expires_when_its_object_is_no_longer_requested() -> None:
     server = Server()
     assert server.parent(b"a" * 8, OID, 0.0) is None
     assert server.parent(b"b" * 8, OID, 0.0) is None

@@ -232,7 +232,7 @@ def test_one_rerun_restores_all_results_lost_with_the_same_node(owner: Owner) ->
     assert not owner.core.lineage
 
 
-def test_restored_sibling_held_only_by_borrowers_is_reported_to_the_home_node(owner: Owner) -> None:
+def test_rerun_reports_the_new_location_of_another_return_value_that_only_borrowers_hold(owner: Owner) -> None:
     _, outputs = pair(owner)
     first, second = outputs
     oid = owner.oid(second)
@@ -249,7 +249,7 @@ def test_restored_sibling_held_only_by_borrowers_is_reported_to_the_home_node(ow
     assert not owner.core.lineage
 
 
-def test_sibling_result_with_a_local_copy_is_not_replaced(owner: Owner) -> None:
+def test_rerun_does_not_replace_another_return_value_that_has_a_local_copy(owner: Owner) -> None:
     _, outputs = pair(owner)
     owner.localize(outputs[1])
     [pull] = owner.take_sent(NODE, m.Pull)
@@ -260,7 +260,7 @@ def test_sibling_result_with_a_local_copy_is_not_replaced(owner: Owner) -> None:
     assert m.FreeSegments([(NEAR, 4, True)]) in owner.take_sent(NODE)
 
 
-def test_a_result_that_is_small_the_second_time_is_inline(owner: Owner) -> None:
+def test_reconstructed_result_is_inlined_if_it_is_now_small(owner: Owner) -> None:
     task = owner.result()
     seq, attempt = owner.start_reconstruction(task)
     owner.done((seq, attempt), m.INLINE, b"small", peer=NEAR)
@@ -268,7 +268,7 @@ def test_a_result_that_is_small_the_second_time_is_inline(owner: Owner) -> None:
     assert not owner.core.lineage
 
 
-def test_nested_references_come_from_the_rerun(owner: Owner) -> None:
+def test_reconstructed_result_contains_the_refs_returned_by_the_rerun(owner: Owner) -> None:
     task = owner.result()
     owner.core.nested.promote([task])
     seq, attempt = owner.start_reconstruction(task)
@@ -382,7 +382,7 @@ def test_rerun_borrows_an_input_that_only_borrowers_still_hold(owner: Owner) -> 
     assert second.value[2] == NEAR
 
 
-def test_owner_replies_to_a_stale_missing_report_with_the_current_location(owner: Owner) -> None:
+def test_owner_answers_an_outdated_report_of_a_lost_object_with_its_current_location(owner: Owner) -> None:
     task = owner.result()
     owner.core.nested.promote([task])
     owner.take_sent(NODE)
@@ -402,7 +402,7 @@ def test_owner_reports_a_lost_put_object_as_unrecoverable(owner: Owner) -> None:
         assert "it was put" in text
 
 
-def test_a_borrower_asks_the_home_where_a_lost_object_is_now(owner: Owner) -> None:
+def test_borrower_asks_the_owners_node_for_the_new_location_of_a_lost_object(owner: Owner) -> None:
     oid = object_id(STRANGER, 3)
     entry = owner.core.references.borrow(oid, counted=True)
     owner.core.fetch(entry)
@@ -493,7 +493,7 @@ def test_oom_retries_do_not_count_against_reconstruction(owner: Owner) -> None:
 
 
 @pytest.mark.parametrize("items", [1, 3])
-def test_a_replay_with_another_number_of_items_is_not_used(owner: Owner, items: int) -> None:
+def test_stream_reconstruction_with_a_different_item_count_is_discarded(owner: Owner, items: int) -> None:
     owner.steal()
     task = owner.submit(spec=owner.core.new_spec(D, "stream", CPU, num_returns=-1))
     owner.done(task, m.ITEM, (0, m.STORED, owner.place(), []))
@@ -506,7 +506,7 @@ def test_a_replay_with_another_number_of_items_is_not_used(owner: Owner, items: 
     assert f"stream gave 2 items, but {items} when" in owner.failure(task.outputs[0])
 
 
-def test_a_stream_that_was_closed_early_is_not_replayed(owner: Owner) -> None:
+def test_stream_that_was_closed_early_is_not_reconstructed(owner: Owner) -> None:
     owner.steal()
     task = owner.submit(spec=owner.core.new_spec(D, "stream", CPU, num_returns=-1))
     owner.done(task, m.ITEM, (0, m.STORED, owner.place(), []))
@@ -525,7 +525,7 @@ def test_failed_rerun_is_reported_once_as_object_lost(owner: Owner) -> None:
     assert not [effect for effect in owner.core.effects if isinstance(effect, UnhandledError)], "it is told once"
 
 
-def test_error_names_a_freed_put_input(owner: Owner) -> None:
+def test_reconstruction_error_names_an_input_from_put_that_was_freed(owner: Owner) -> None:
     put = owner.core.references.put(m.STORED, (3, 10, D), [])
     nested = owner.core.references.put(m.INLINE, b"x", [])
     task, other = owner.result(put), owner.result(held=[nested])
@@ -601,7 +601,7 @@ def test_full_store_does_not_trigger_reconstruction(owner: Owner) -> None:
     assert not owner.core.tasks.open
 
 
-def test_a_run_whose_input_failed_meanwhile_ends_at_once(owner: Owner) -> None:
+def test_reconstruction_fails_at_once_if_an_input_has_since_failed(owner: Owner) -> None:
     entry = owner.core.references.borrow(object_id(STRANGER, 3), counted=True)
     owner.core.fetch(entry)
     owner.receive(NODE, m.Fetched([(object_id(STRANGER, 3), m.STORED, (5, 1000, NEAR))]))
@@ -631,7 +631,7 @@ def test_shared_input_is_reconstructed_once(owner: Owner) -> None:
 # The lineage size limit.
 
 
-def test_lineage_eviction_picks_the_largest_old_recipe_and_is_named_in_the_error(
+def test_largest_old_lineage_record_is_evicted_and_the_error_reports_the_eviction(
     owner: Owner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lineage, "LINEAGE_BYTES_MAX", 10_000)
@@ -651,7 +651,7 @@ def test_lineage_eviction_picks_the_largest_old_recipe_and_is_named_in_the_error
     assert not owner.core.lineage
 
 
-def test_stored_arguments_are_held_until_the_store_is_full(owner: Owner) -> None:
+def test_lineage_keeps_large_arguments_until_the_store_is_full(owner: Owner) -> None:
     owner.steal()
     args = owner.core.references.put(m.STORED, (3, 1000, D), [])
     args.refs = 0

@@ -47,7 +47,7 @@ def again(driver: Driver, task: Task, peer: bytes) -> None:
     driver.take_sent()
 
 
-def test_retry_receives_the_readers_position(driver: Driver) -> None:
+def test_retried_generator_receives_the_readers_position(driver: Driver) -> None:
     task = begin(driver, options={"backpressure": 1})
     for index in range(3):
         assert item(driver, task, index) == []
@@ -183,7 +183,7 @@ def test_actor_creation_is_not_treated_as_an_abandoned_stream() -> None:
     assert handle.actor.failure is None, "it is made again"
 
 
-def test_a_worker_ends_a_stream_without_a_reader(worker: Worker) -> None:
+def test_worker_stops_a_generator_that_has_no_reader(worker: Worker) -> None:
     worker.work(1, options={"backpressure": 1}, returns=-1)
     running = worker.core.next(0.0)
     worker.core.item(running, m.INLINE, b"i", [], 0.0)
