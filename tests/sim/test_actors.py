@@ -36,7 +36,7 @@ def test_calls_run_in_order_and_the_actor_exits_when_its_last_handle_is_dropped(
     check_actors_cleaned_up(sim, driver, [handle, *calls])
 
 
-def test_a_warm_call_is_two_messages_and_none_to_the_node() -> None:
+def test_call_to_a_warm_worker_takes_two_messages_and_bypasses_the_node() -> None:
     sim = Simulation(1)
     driver = sim.driver("d")
     handle = sim.create(driver, ACTOR)
@@ -130,7 +130,7 @@ def test_call_reported_as_not_run_never_started(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("hosts", [1, 3])
-def test_borrowed_handles_call_and_keep_the_actor_alive(seed: int, hosts: int) -> None:
+def test_borrowed_handle_can_call_the_actor_and_keeps_it_alive(seed: int, hosts: int) -> None:
     sim = Simulation(seed, cpus=2, hosts=hosts)
     driver = sim.driver("d")
     handle = sim.create(driver, program("actor", dies=seed % 3), restarts=2)
@@ -387,7 +387,7 @@ def test_all_calls_succeed_over_a_lossy_network(seed: int) -> None:
     check_actors_cleaned_up(sim, driver, [*handles, *calls])
 
 
-def test_an_actor_that_does_not_retire_in_time_is_killed() -> None:
+def test_unreferenced_actor_that_does_not_exit_in_time_is_killed() -> None:
     sim = Simulation(5)
     driver = sim.driver("d")
     handle = sim.create(driver, ACTOR)

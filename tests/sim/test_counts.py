@@ -169,7 +169,7 @@ def three_hosts(seed: int) -> tuple[Simulation, Life, Process, Entry]:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_ref_extracted_from_a_borrowed_argument_is_held_until_its_home_counts_it(seed: int) -> None:
+def test_ref_extracted_from_a_borrowed_argument_is_held_until_the_owners_node_counts_it(seed: int) -> None:
     """The caller releases the argument on a second host, which releases the nested ref on a third."""
     sim, life, driver, box = three_hosts(seed)
     sim.lags = {(other(2), NODE): 0.1}

@@ -61,13 +61,13 @@ def run_seed(seed):
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_work_that_a_healthy_host_can_do_finishes(seed):
+def test_work_finishes_in_a_degraded_mesh_if_a_healthy_host_can_run_it(seed):
     for number in range(seed * SEEDS_PER_TEST, (seed + 1) * SEEDS_PER_TEST):
         run_seed(number)
 
 
 @pytest.mark.parametrize("number", [2298, 3027])
-def test_last_retry_waits_for_a_busy_host_if_its_own_is_known_to_be_broken(number):
+def test_last_retry_waits_for_a_busy_host_rather_than_run_on_a_broken_host(number):
     run_seed(number)
 
 

@@ -89,7 +89,7 @@ def promoted(sim: Simulation, process: Process, entries: list[Entry]) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_an_actor_outlives_its_program_and_is_called_from_every_host(seed: int) -> None:
+def test_detached_actor_outlives_its_driver_and_is_callable_from_every_host(seed: int) -> None:
     sim = Simulation(seed, hosts=1 + seed % 3)
     creator = sim.driver("maker")
     held = creator.core.references.put(m.STORED, sim.write(creator, 1), [])

@@ -37,7 +37,7 @@ def test_long_tasks_keep_their_last_attempt_for_the_healthy_host(seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_few_tasks_without_retries_are_lost_and_none_runs_twice(seed):
+def test_broken_host_fails_few_tasks_without_retries_and_none_runs_twice(seed):
     mesh = Mesh(seed, {OTHER: "crashes"})
     assert mesh.statuses(100, program("work", seconds=0.5), 30, max_retries=0).count(m.INLINE) >= 90
     assert set(mesh.started.values()) == {1}
@@ -46,7 +46,7 @@ def test_few_tasks_without_retries_are_lost_and_none_runs_twice(seed):
 @pytest.mark.parametrize(("count", "hosts"), [(1, 2), (30, 2), (1, 6), (30, 6)])
 @pytest.mark.parametrize("defect", ["crashes", "raises", "cannot load"])
 @pytest.mark.parametrize("seed", SEEDS)
-def test_tasks_that_fail_everywhere_fail_promptly_and_no_host_is_blamed(seed, defect, count, hosts):
+def test_tasks_that_fail_everywhere_fail_promptly_and_no_host_is_marked_broken(seed, defect, count, hosts):
     mesh = Mesh(seed, {node_id(index): defect for index in range(hosts)}, hosts)
     assert m.INLINE not in mesh.statuses(count, program("work"), 5)
     assert len(mesh.starts) <= 4 * count
@@ -56,20 +56,20 @@ def test_tasks_that_fail_everywhere_fail_promptly_and_no_host_is_blamed(seed, de
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_first_attempts_that_fail_on_every_host_blame_none_in_the_end(seed):
+def test_no_host_stays_marked_broken_if_first_attempts_fail_on_every_host(seed):
     mesh = Mesh(seed, {})
     assert mesh.statuses(100, program("retry", times=1, seconds=0.1), 8) == [m.INLINE] * 100
     assert mesh.problems() == []
 
 
-def test_a_retry_returns_to_its_host_if_the_others_stay_full():
+def test_task_is_retried_on_the_same_host_if_all_other_hosts_stay_full():
     mesh = Mesh(0, {})
     mesh.create(mesh.program, program("actor", lends=False), cpus=2, node=OTHER)
     mesh.run(1.0)
     assert mesh.statuses(1, program("die", times=1), host_failures.RETRY_WAIT_S + 1) == [m.INLINE]
 
 
-def test_a_host_that_cannot_start_workers_passes_on_even_a_single_task():
+def test_even_a_single_task_moves_off_a_host_that_cannot_start_workers():
     mesh = Mesh(0, {NODE: "cannot fork"})
     assert mesh.statuses(1, program("work"), 5) == [m.INLINE]
     assert mesh.node.status.load()["problem"] == "workers fail to start: no more processes"
@@ -90,7 +90,7 @@ def test_tasks_wait_for_the_only_suitable_host_to_restart():
 
 @pytest.mark.parametrize("blocked", [{(NODE, OTHER)}, {(OTHER, NODE)}, {(NODE, OTHER), (OTHER, NODE)}])
 @pytest.mark.parametrize("seed", SEEDS)
-def test_work_moves_away_from_a_live_member_that_no_route_reaches(seed, blocked):
+def test_work_moves_away_from_a_live_but_unreachable_node(seed, blocked):
     mesh = Mesh(seed, {})
     mesh.at(1.0, lambda: mesh.blocked.update(blocked))
     assert mesh.statuses(30, program("work", seconds=0.5), 60) == [m.INLINE] * 30
@@ -101,7 +101,7 @@ def test_work_moves_away_from_a_live_member_that_no_route_reaches(seed, blocked)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_traffic_is_routed_through_the_only_member_that_reaches_both_sides(seed):
+def test_traffic_is_routed_through_the_only_node_that_reaches_both_sides_of_a_partition(seed):
     mesh = Mesh(seed, {}, hosts=4)
     cuts = {pair for host in (NODE, node_id(2)) for pair in ((host, OTHER), (OTHER, host))}
     mesh.at(1.0, lambda: mesh.blocked.update(cuts))

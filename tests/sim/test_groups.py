@@ -94,7 +94,7 @@ def test_groups_are_created_and_removed_over_a_lossy_network(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_a_participant_may_die_in_any_phase(seed: int) -> None:
+def test_group_tolerates_the_death_of_a_bundles_node_in_any_phase(seed: int) -> None:
     sim = Simulation(seed, cpus=2, hosts=4)
     driver = sim.driver("d")
     group = Group(sim, driver, [1, 2, 1], "STRICT_SPREAD")
@@ -110,7 +110,7 @@ def test_a_participant_may_die_in_any_phase(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(24))
-def test_the_coordinator_may_die_in_any_phase_and_leaves_nothing_reserved(seed: int) -> None:
+def test_coordinator_death_in_any_phase_leaves_nothing_reserved(seed: int) -> None:
     sim = Simulation(seed, cpus=2, hosts=3)
     group = Group(sim, sim.driver("d"), [1, 1, 1], "STRICT_SPREAD")
     guest = sim.driver("e", other(1))
@@ -132,7 +132,7 @@ def test_the_coordinator_may_die_in_any_phase_and_leaves_nothing_reserved(seed: 
 
 
 @pytest.mark.parametrize("seed", range(24))
-def test_the_program_may_die_in_any_phase_and_its_groups_end_with_it(seed: int) -> None:
+def test_driver_death_in_any_phase_removes_its_groups(seed: int) -> None:
     sim = Simulation(seed, cpus=2, hosts=3)
     driver = sim.driver("d")
     group = Group(sim, driver, [2, 1, 2], "STRICT_SPREAD")
@@ -264,7 +264,7 @@ def test_a_name_is_taken_until_its_group_is_removed(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_parents_and_children_share_a_bundle_of_one_cpu(seed: int) -> None:
+def test_parent_and_child_tasks_share_a_bundle_of_one_cpu(seed: int) -> None:
     """A blocked parent lends its share of the bundle to its children, as it does outside a group."""
     sim = Simulation(seed, cpus=2)
     group = Group(sim, sim.driver("d"), [1])

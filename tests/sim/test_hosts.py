@@ -19,7 +19,7 @@ def quiet(sim: Simulation, seconds: float = 5.0) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_backlog_is_served_by_other_hosts_too(seed: int) -> None:
+def test_queued_tasks_spill_over_to_other_hosts(seed: int) -> None:
     sim = Simulation(seed, hosts=3)
     driver = sim.driver("d")
     spec = sim.spec(driver)
@@ -46,7 +46,7 @@ def test_lossy_network_loses_no_task(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_remote_workers_detach_when_the_queue_is_empty(seed: int) -> None:
+def test_remote_workers_are_released_when_the_queue_is_empty(seed: int) -> None:
     sim = Simulation(seed, hosts=2)
     driver = sim.driver("d")
     spec = sim.spec(driver)
@@ -154,7 +154,7 @@ def _localize(sim: Simulation, process: Process, entries: list[Entry]) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_refs_inside_values_are_counted_at_their_home_from_any_host(seed: int) -> None:
+def test_nested_refs_on_any_host_are_counted_at_the_owners_node(seed: int) -> None:
     sim = Simulation(seed, hosts=2, cpus=1)
     driver = sim.driver("d")
     spec = sim.spec(driver)
@@ -195,7 +195,7 @@ def test_task_pinned_to_a_node_runs_there_or_fails_if_it_does_not_exist(seed: in
     assert lost.value[0] == "TaskUnschedulableError"
 
 
-def test_spread_tasks_run_on_every_host_though_one_would_do() -> None:
+def test_spread_tasks_use_every_host_even_if_all_fit_on_one() -> None:
     sim = Simulation(3, hosts=3, cpus=4)
     driver = sim.driver("d")
     spec = driver.core.new_spec(driver.peer, "f", {"CPU": m.UNIT, "spread": 1})
@@ -205,7 +205,7 @@ def test_spread_tasks_run_on_every_host_though_one_would_do() -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_node_steals_only_up_to_its_capacity(seed: int) -> None:
+def test_node_takes_remote_tasks_only_up_to_its_capacity(seed: int) -> None:
     sim = Simulation(seed, hosts=3, cpus=2)
     drivers = [sim.driver("d", node) for node in sim.hosts]
     tasks = []
@@ -223,7 +223,7 @@ def test_node_steals_only_up_to_its_capacity(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_link_reset_is_handled_as_a_death_and_a_new_peer(seed: int) -> None:
+def test_link_reset_is_handled_as_if_the_peer_died_and_a_new_peer_joined(seed: int) -> None:
     sim = Simulation(seed, hosts=2, cpus=1)
     driver = sim.driver("d")
     spec = sim.spec(driver)
@@ -244,7 +244,7 @@ def test_link_reset_is_handled_as_a_death_and_a_new_peer(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_lease_that_a_busy_node_cannot_use_goes_to_another(seed: int) -> None:
+def test_no_task_is_lost_when_several_drivers_compete_for_the_same_free_cpu(seed: int) -> None:
     """Two nodes lease the same free CPU of a third, but a local program takes it first. No task is lost."""
     sim = Simulation(seed, hosts=3, cpus=1)
     first, second = sim.driver("d"), sim.driver("e", other(1))
@@ -513,7 +513,7 @@ def test_host_that_dies_while_leaving_loses_only_the_objects_stored_on_it(seed: 
 
 @pytest.mark.parametrize("cuts", [0.0, 0.3, 0.6])
 @pytest.mark.parametrize("seed", [1, 15, 36, 62])
-def test_programs_on_several_hosts_complete_tasks_pinned_to_every_host(seed: int, cuts: float) -> None:
+def test_drivers_on_several_hosts_complete_tasks_pinned_to_every_host(seed: int, cuts: float) -> None:
     """Workers constantly switch shapes and clients, so all kinds of messages cross in flight."""
     sim = Simulation(seed, hosts=3)
     drivers = [sim.driver("d"), sim.driver("e", other(1)), sim.driver("f")]

@@ -28,7 +28,7 @@ def join(sim, total):
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_tasks_an_actor_and_a_group_that_waited_for_a_node_all_start(seed):
+def test_pending_tasks_actor_and_placement_group_start_when_a_suitable_node_joins(seed):
     sim = Simulation(seed)
     sim.warnings = []
     driver = sim.driver("d")

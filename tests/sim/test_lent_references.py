@@ -145,7 +145,7 @@ def test_reference_passed_to_an_actor_outlives_the_host_of_the_caller(seed: int)
 
 @pytest.mark.parametrize("hosts", [1, 3])
 @pytest.mark.parametrize("seed", range(20))
-def test_ref_passed_by_a_task_to_an_actor_of_another_program_outlives_its_own_program(seed: int, hosts: int) -> None:
+def test_ref_passed_to_an_actor_of_another_job_outlives_the_job_that_passed_it(seed: int, hosts: int) -> None:
     """The task held the object only through its driver. Both die, while the actor survives."""
     rng = random.Random(seed)
     sim = Simulation(seed, hosts=hosts, cpus=3)

@@ -62,7 +62,7 @@ def test_new_node_is_known_to_all_within_a_second_and_a_half(size: int) -> None:
 
 
 @pytest.mark.parametrize("size", [40, 128])
-def test_a_joining_node_opens_only_the_subscriptions_that_it_keeps(size):
+def test_joining_node_opens_no_unnecessary_gossip_subscriptions(size):
     mesh = ready(2, size)
     newcomer = mesh.add([mesh.nodes[3]])
     mesh.until(mesh.agree, 5)
@@ -100,7 +100,7 @@ def test_a_node_that_dies_after_joining_is_declared_dead(size, closed_port, most
 
 
 @pytest.mark.parametrize("size", [1, 3, 40])
-def test_a_guest_is_known_to_all_and_outlives_its_relay(size: int) -> None:
+def test_remote_client_is_known_to_all_nodes_and_survives_the_death_of_its_relay(size: int) -> None:
     mesh = ready(4, size + 1)
     relay = mesh.nodes[1]
     guests = [mesh.guest(relay), mesh.guest(mesh.nodes[0])]
@@ -115,7 +115,7 @@ def test_a_guest_is_known_to_all_and_outlives_its_relay(size: int) -> None:
 
 
 @pytest.mark.parametrize("with_relay", [False, True])
-def test_a_guest_that_is_silent_is_dead_after_half_a_minute(with_relay: bool) -> None:
+def test_silent_remote_client_is_declared_dead_after_half_a_minute(with_relay: bool) -> None:
     mesh = ready(5, 6)
     guest = mesh.guest(mesh.nodes[1])
     mesh.until(mesh.agree, 5)
@@ -136,7 +136,7 @@ def test_silent_host_is_declared_dead_within_the_bound_for_the_mesh_size(size: i
 
 
 @pytest.mark.parametrize("size", [2, 3, 8, 40])
-def test_a_killed_process_is_known_everywhere_in_about_a_second_and_a_half(size: int) -> None:
+def test_all_members_detect_a_killed_node_in_about_a_second_and_a_half(size: int) -> None:
     mesh = ready(4, size)
     victim = mesh.nodes[size // 2]
     mesh.crash(victim, closed_port=True)
@@ -145,7 +145,7 @@ def test_a_killed_process_is_known_everywhere_in_about_a_second_and_a_half(size:
 
 
 @pytest.mark.parametrize("size", [2, 3, 10, 50])
-def test_blackouts_of_five_seconds_kill_no_member(size: int) -> None:
+def test_five_second_network_outages_cause_no_false_death(size: int) -> None:
     mesh = ready(5, size)
     for turn in range(4):
         node = mesh.nodes[turn % size]
@@ -255,7 +255,7 @@ def test_mesh_converges_after_all_nodes_restart_within_a_second() -> None:
 
 
 @pytest.mark.parametrize("size", [3, 10])
-def test_ten_minutes_at_five_percent_loss_kill_no_member(size: int) -> None:
+def test_ten_minutes_of_five_percent_packet_loss_cause_no_false_death(size: int) -> None:
     mesh = ready(12, size, loss=0.05)
     mesh.run(600)
     assert not mesh.false_deaths()
@@ -334,12 +334,12 @@ def test_minor_changes_of_loads_reach_all_members_at_a_low_rate():
         (WORK, QUIET_LOAD | {"pools": True}),
     ],
 )
-def test_changes_of_loads_that_decisions_depend_on_reach_all_members_soon(change, base):
+def test_load_changes_that_affect_scheduling_reach_all_members_promptly(change, base):
     assert seconds_until_all_know(change, base) < 15
 
 
 @pytest.mark.parametrize("loss", [0.0, 0.1])
-def test_free_resources_reach_members_that_do_not_subscribe(loss):
+def test_free_resource_reports_reach_members_that_do_not_subscribe_to_the_sender(loss):
     mesh = ready(15, 40)
     mesh.loss = loss
     for cpus in (0.0, 2.0):
@@ -347,14 +347,14 @@ def test_free_resources_reach_members_that_do_not_subscribe(loss):
         mesh.until(lambda cpus=cpus: all_know(mesh, free(cpus)), 15.0)
 
 
-def test_a_load_with_a_pending_placement_group_reaches_all_members():
+def test_load_report_with_a_pending_placement_group_reaches_all_members():
     mesh = ready(15, 20)
     load = {"groups": ((("a" * 32), "PACK", (({"CPU": 1}, 41),)),), "pools": True}
     set_loads(mesh, load)
     mesh.until(lambda: all_know(mesh, load), 15.0)
 
 
-def test_the_most_deeply_nested_row_is_passed_on():
+def test_member_metadata_at_the_nesting_limit_is_gossiped_to_all():
     mesh = ready(15, 20)
     mesh.add([mesh.nodes[0]], nested=[[[[1]]]])
     mesh.until(mesh.agree, 2.0)
@@ -371,7 +371,7 @@ def test_a_member_that_stalls_after_changing_its_key_is_not_declared_dead():
     assert not mesh.false_deaths()
 
 
-def test_a_newcomer_learns_the_loads_of_idle_members_and_then_the_floods_end():
+def test_new_node_learns_the_load_of_idle_members_and_gossip_then_subsides():
     mesh = ready(15, 40)
     set_loads(mesh, free(2.0))
     mesh.run(15)
@@ -422,7 +422,7 @@ def strange(mesh: Mesh, message: object, sender: bytes | None = None) -> None:
         mesh.carry_out_all(node)
 
 
-def test_member_refutes_false_rumours_about_itself() -> None:
+def test_member_refutes_false_gossip_about_itself() -> None:
     mesh = ready(18, 4)
     victim = mesh.nodes[1]
     liar = mesh.nodes[2].name
@@ -504,7 +504,7 @@ def test_other_major_version_is_rejected_with_a_reason_and_other_minor_version_j
 
 
 @pytest.mark.slow
-def test_a_thousand_nodes_hear_of_a_join_and_a_death() -> None:
+def test_join_and_death_propagate_to_a_thousand_nodes() -> None:
     mesh = ready(23, 1000)
     mesh.add([mesh.nodes[0]])
     assert mesh.until(mesh.agree, 10) < 3.0
@@ -560,7 +560,7 @@ def test_event_loop_lag_degrades_local_health_which_recovers_over_time() -> None
     assert not node.is_suspect(mesh.nodes[1].name)
 
 
-def test_members_that_can_reach_a_suspect_vouch_for_it() -> None:
+def test_suspected_node_is_reported_alive_by_members_that_can_reach_it() -> None:
     """Two nodes cannot reach each other in either direction, and a third vouches for them."""
     mesh = ready(27, 6)
     blind, victim = mesh.nodes[0], mesh.nodes[1]
@@ -598,7 +598,7 @@ def test_nodes_that_keep_stalling_cause_few_suspicions_and_no_deaths():
 
 
 @pytest.mark.parametrize(("lag_s", "dies"), [(0.0, True), (0.5, False)])
-def test_members_whose_own_loops_run_late_wait_longer_for_a_silent_one(lag_s, dies):
+def test_members_with_event_loop_lag_wait_longer_for_a_silent_node(lag_s, dies):
     mesh = ready(29, 20)
     for second in range(60):
         if second == 10:
@@ -627,7 +627,7 @@ def as_received(message):
     return gossip.GOSSIP_CODEC.decode(gossip.GOSSIP_CODEC.encode(message))
 
 
-def test_a_late_copy_of_an_accusation_does_not_renew_it_but_a_newer_one_does():
+def test_suspicion_is_renewed_by_a_newer_report_but_not_by_a_late_duplicate():
     mesh = ready(31, 40)
     judge = mesh.nodes[0].core
     suspect, accuser = [node for node in mesh.nodes[1:] if node.name not in judge.view][:2]

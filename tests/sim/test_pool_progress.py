@@ -10,7 +10,7 @@ from zmesh._wire.messages import UNIT
 from zmesh._wire.messages.pools import Pool
 
 
-def test_work_is_not_left_to_a_pool_that_no_node_can_lead():
+def test_autoscaler_skips_a_pool_that_no_node_can_manage_and_scales_another():
     cloud = Cloud(0)
     for node in cloud.nodes.values():
         node.core.known["a"] = Pool("a", "start", "stop", {"CPU": UNIT}, 5, where=[("no", "host")], keepers=[bytes(8)])
@@ -20,7 +20,7 @@ def test_work_is_not_left_to_a_pool_that_no_node_can_lead():
 
 
 @pytest.mark.parametrize("seeds", [2, 3, 4])
-def test_a_follower_that_never_acknowledges_is_replaced(seeds):
+def test_pool_follower_that_never_acknowledges_updates_is_replaced(seeds):
     cloud = Cloud(0, seeds)
     (pool,) = cloud.ask("seed0", **POOL)
     follower = pool.keepers[1]
@@ -35,7 +35,7 @@ def test_a_follower_that_never_acknowledges_is_replaced(seeds):
     assert len(pool.keepers) == seeds - 1
 
 
-def test_a_lost_record_is_sent_again(monkeypatch):
+def test_lost_pool_state_update_is_resent_to_the_follower(monkeypatch):
     cloud = Cloud(0)
     (pool,) = cloud.ask("seed0", **POOL, least=1)
     with monkeypatch.context() as patch:

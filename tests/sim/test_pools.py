@@ -100,7 +100,7 @@ def test_a_pool_is_changed_and_removed_from_any_node() -> None:
     all_is_well(cloud)
 
 
-def test_the_last_node_may_leave() -> None:
+def test_last_node_can_leave_a_mesh_that_has_a_pool() -> None:
     cloud = Cloud(1, 1)
     cloud.ask("seed0", **POOL)
     cloud.run(3.0)
@@ -265,7 +265,7 @@ def hosts_for_stalls(sim):
 
 @pytest.mark.parametrize("holder", ["actor", "task of another program", "own task that used to be short"])
 @pytest.mark.parametrize(("waiting", "hosts"), [("tasks", 1), ("actors", 3)])
-def test_work_that_waits_behind_other_work_gets_hosts(holder, waiting, hosts):
+def test_pool_scales_up_for_work_queued_behind_other_work(holder, waiting, hosts):
     sim = Simulation(0, 1)
     driver, other = sim.driver("d"), sim.driver("other")
     spec, late_s = sim.spec(driver), 0.0
@@ -290,14 +290,14 @@ def test_work_that_waits_behind_other_work_gets_hosts(holder, waiting, hosts):
     assert hosts_for_stalls(sim) == hosts
 
 
-def test_the_load_of_a_node_says_whether_the_mesh_has_a_pool():
+def test_load_report_says_whether_the_mesh_has_an_autoscaling_pool():
     sim = Simulation(0, 1)
     assert "pools" not in sim.node.status.load()
     sim.node.pools.known["spot"] = Pool(**POOL)
     assert parse_load(sim.node.status.load(), 600)["pools"] is True
 
 
-def test_a_queue_that_moves_is_not_stalled():
+def test_queue_that_makes_progress_is_not_reported_as_stalled():
     sim = Simulation(0, 1)
     driver = sim.driver("d")
     spec = sim.spec(driver)

@@ -89,7 +89,7 @@ def test_messages_per_node_grow_like_the_logarithm_of_the_mesh(scenario, hosts):
 
 
 @pytest.mark.slow
-def test_backlog_announcement_expires_if_its_withdrawal_is_lost(monkeypatch):
+def test_announcement_of_excess_demand_expires_if_its_withdrawal_is_lost(monkeypatch):
     news = Loads.news
     monkeypatch.setattr(Loads, "news", lambda self, *rumour: rumour[2]["backlog"] and news(self, *rumour))
     monkeypatch.setattr(Loads, "catch_up", lambda *_: None)
@@ -102,7 +102,7 @@ def test_backlog_announcement_expires_if_its_withdrawal_is_lost(monkeypatch):
         sim.wait(4.0)
 
 
-def test_the_backlogs_of_nested_tasks_add_few_frames_to_the_heartbeats():
+def test_nested_tasks_add_little_gossip_beyond_the_heartbeats():
     sim = LargeMesh(0, SMALL, cpus=2, loss=0.0)
     sim.wait(2.0)
     started, before = sim.now, sim.gossip.frames
@@ -122,7 +122,7 @@ def second_program(sim, host, seconds, **options):
 
 @pytest.mark.parametrize("host", [0, 1])
 @pytest.mark.parametrize(("hosts", "cpus"), [(4, 8), (16, 2)])
-def test_two_programs_get_half_each_and_then_keep_their_workers(host, hosts, cpus):
+def test_two_jobs_get_half_the_mesh_each_and_then_keep_their_workers(host, hosts, cpus):
     sim = LargeMesh(0, hosts, cpus)
     first, second = second_program(sim, host, 0.7)
     sim.wait(2.0)
@@ -132,7 +132,7 @@ def test_two_programs_get_half_each_and_then_keep_their_workers(host, hosts, cpu
     assert sim.message_counts["Detach"] == detached
 
 
-def test_a_program_that_needs_whole_hosts_gets_about_half_of_them():
+def test_job_that_needs_whole_hosts_gets_about_half_of_the_hosts():
     sim = LargeMesh(0, SMALL, cpus=2)
     first, second = second_program(sim, 1, 0.7, cpus=2)
     sim.wait(3.0)
@@ -141,7 +141,7 @@ def test_a_program_that_needs_whole_hosts_gets_about_half_of_them():
     assert shares[first] + 2 * shares[second] == 2 * SMALL
 
 
-def test_nested_tasks_count_as_one_program():
+def test_nested_tasks_count_towards_their_jobs_fair_share():
     sim = LargeMesh(0, 16, cpus=2)
     nested, _ = sim.start(0, 32, program("nest", children=[program("work", seconds=0.7)] * 40))
     sim.wait(1.5)
@@ -150,7 +150,7 @@ def test_nested_tasks_count_as_one_program():
     assert all(15 <= sim.running()[driver.peer] <= 16 for driver in (nested, flat)), "one may be between two tasks"
 
 
-def test_a_task_that_claims_a_busy_worker_starts_on_the_first_one_that_is_free():
+def test_task_waiting_for_a_busy_worker_starts_on_whichever_worker_is_free_first():
     sim = LargeMesh(0, 8, cpus=2)
     driver, _ = sim.start(0, 15, 1000.0)
     sim.wait(1.0)
@@ -160,7 +160,7 @@ def test_a_task_that_claims_a_busy_worker_starts_on_the_first_one_that_is_free()
     assert sim.finish([*short, *tasks], 10.0) < 2.5
 
 
-def test_a_task_for_one_host_does_not_wait_for_the_whole_queue_of_another_program():
+def test_task_pinned_to_a_host_does_not_wait_for_the_whole_queue_of_another_job():
     sim = LargeMesh(0, 4, cpus=2)
     sim.start(0, 1000, 0.5)
     sim.wait(1.0)
@@ -172,7 +172,7 @@ def test_a_task_for_one_host_does_not_wait_for_the_whole_queue_of_another_progra
 @pytest.mark.slow
 @pytest.mark.parametrize("round_trip_s", [0.02, 0.08])
 @pytest.mark.parametrize("task_s", [0.01, 0.05, 0.15])
-def test_distant_workers_stay_busy(round_trip_s, task_s):
+def test_workers_stay_busy_despite_high_network_latency(round_trip_s, task_s):
     sim = LargeMesh(0, 2, cpus=4, loss=0.0, delay_s=round_trip_s / 2)
     sim.start(0, int(8 * 4 / task_s), task_s)
     sim.wait(1.0)
@@ -195,7 +195,7 @@ def stream(sim, driver, spec, count, seconds):
     return tasks
 
 
-def test_short_tasks_travel_in_batches_and_long_ones_after_them_do_not():
+def test_short_tasks_are_batched_but_subsequent_long_tasks_are_not():
     sim = LargeMesh(0, 8, cpus=8, loss=0.0, delay_s=0.0006)
     driver, tasks = sim.start(0, 64, 0.3)
     sim.finish(tasks, 2.0)

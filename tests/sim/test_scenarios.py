@@ -37,7 +37,7 @@ def settle_down(sim: Simulation, driver: Process, tasks: list[Task]) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_every_task_of_a_burst_gives_its_value_once(seed: int) -> None:
+def test_every_task_in_a_burst_returns_its_result_exactly_once(seed: int) -> None:
     sim = Simulation(seed)
     driver = sim.driver("d")
     spec = sim.spec(driver)
@@ -48,7 +48,7 @@ def test_every_task_of_a_burst_gives_its_value_once(seed: int) -> None:
     settle_down(sim, driver, tasks)
 
 
-def test_a_warm_call_is_two_messages_and_none_to_the_node() -> None:
+def test_call_to_a_warm_worker_takes_two_messages_and_bypasses_the_node() -> None:
     sim = Simulation(1)
     driver = sim.driver("d")
     spec = sim.spec(driver)
@@ -192,7 +192,7 @@ def test_long_task_does_not_delay_short_ones(position: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_second_driver_starts_within_100_ms_beside_endless_work(seed: int) -> None:
+def test_second_driver_starts_within_100_ms_while_the_first_keeps_all_workers_busy(seed: int) -> None:
     sim = Simulation(seed)
     first, second = sim.driver("first"), sim.driver("second")
     long_queue = [sim.submit(first, sim.spec(first), program("work", seconds=0.001)) for _ in range(3000)]
@@ -218,7 +218,7 @@ def test_two_drivers_share_the_workers_evenly() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_higher_priority_goes_first(seed: int) -> None:
+def test_higher_priority_tasks_run_first(seed: int) -> None:
     sim = Simulation(seed, cpus=1)
     driver = sim.driver("d")
     low, high = sim.spec(driver), sim.spec(driver, priority=5)
@@ -419,7 +419,7 @@ def test_refs_inside_results_outlive_the_worker_that_made_them(seed: int, deadly
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_the_death_of_a_driver_frees_what_only_it_held(seed: int) -> None:
+def test_driver_death_frees_the_objects_that_only_that_driver_referenced(seed: int) -> None:
     sim = Simulation(seed)
     first, second = sim.driver("first"), sim.driver("second")
     spec = sim.spec(first)

@@ -25,7 +25,7 @@ def is_done(tasks):
 
 @pytest.mark.parametrize("hosts", [1, 3])
 @pytest.mark.parametrize("step", [1, -1])
-def test_the_node_sees_few_demands_and_no_worker_waits_for_a_timer(hosts, step):
+def test_many_distinct_resource_shapes_run_promptly_with_few_requests_to_the_node(hosts, step):
     mesh, seen = Mesh(0, {}, hosts), []
     tasks = [submit(mesh, 9000 + step * number) for number in range(300)]
     mesh.run_until(lambda: seen.append(len(mesh.hosts[NODE].core.matchmaking.demands)) or is_done(tasks), 2)
@@ -47,7 +47,7 @@ def test_a_task_that_fits_does_not_wait_behind_many_that_do_not():
     assert [task.status for task in others + large] == [m.INLINE, m.ERROR] * 20 + [m.PENDING] * 50
 
 
-def test_priorities_hold_across_many_shapes():
+def test_priorities_are_respected_across_many_resource_shapes():
     mesh = Mesh(0, {}, 1)
     tasks = [submit(mesh, 15_000 + number * 37 % 100, seconds=0.2, priority=number) for number in range(100)]
     mesh.run_until(lambda: is_done(tasks[-10:]), 5)
@@ -55,7 +55,7 @@ def test_priorities_hold_across_many_shapes():
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_every_minimal_shape_gets_its_turn(seed, monkeypatch):
+def test_each_of_the_smallest_waiting_resource_shapes_is_eventually_requested(seed, monkeypatch):
     monkeypatch.setattr(waiting_shapes, "WINDOW_MAX", 4)
     rng, timers, shown = random.Random(seed), Timers(), set()
     waiting = waiting_shapes.WaitingShapes(timers, lambda queue, now: None)

@@ -102,7 +102,7 @@ def test_actors_are_spread_evenly(hosts: int, count: int, seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_actors_are_spread_while_workers_of_the_program_are_still_attached(seed: int) -> None:
+def test_actors_are_spread_while_workers_are_still_assigned_to_the_driver(seed: int) -> None:
     sim, driver = mesh(seed, 3)
     plain = sim.spec(driver)
     done(sim, [sim.submit(driver, plain, program("work", seconds=0.1)) for _ in range(30)])
@@ -153,7 +153,7 @@ def test_dead_or_unresponsive_hosts_do_not_block_tasks(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_tasks_behind_a_long_one_go_to_hosts_that_have_nothing_to_do(seed: int) -> None:
+def test_tasks_queued_behind_a_long_task_move_to_idle_hosts(seed: int) -> None:
     sim, driver = mesh(seed, 3, cpus=1)
     spec = spread(driver)
     long = sim.submit(driver, spec, program("work", seconds=60.0))
@@ -163,7 +163,7 @@ def test_tasks_behind_a_long_one_go_to_hosts_that_have_nothing_to_do(seed: int) 
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_task_runs_where_an_actor_exits_if_actors_fill_all_hosts(seed: int) -> None:
+def test_task_runs_on_the_first_host_freed_by_an_actor_if_actors_fill_all_hosts(seed: int) -> None:
     """Tasks of the same shape ran there before. Replies to their demands must not affect the next task."""
     sim, driver = mesh(seed, 3)
     spec = spread(driver)
@@ -183,7 +183,7 @@ def test_task_runs_where_an_actor_exits_if_actors_fill_all_hosts(seed: int) -> N
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("cpus", [2, 4])
-def test_actors_are_spread_after_tasks_of_the_same_shape(cpus: int, seed: int) -> None:
+def test_actors_are_spread_after_tasks_with_the_same_resource_request(cpus: int, seed: int) -> None:
     sim, driver = mesh(seed, 3, cpus)
     spec = spread(driver)
     for _ in range(6):

@@ -77,7 +77,7 @@ def test_the_death_of_a_consumer_ends_its_stream_and_frees_the_actor_for_others(
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("how", ["drop", "cancel"])
 @pytest.mark.parametrize("kind", ["task", "call"])
-def test_a_stream_that_is_dropped_or_cancelled_half_read_stops(seed: int, how: str, kind: str) -> None:
+def test_partly_read_stream_stops_when_dropped_or_cancelled(seed: int, how: str, kind: str) -> None:
     sim = Simulation(seed, hosts=3, cpus=1)
     driver = sim.driver("d")
     handle = sim.create(driver, program("actor")) if kind == "call" else None

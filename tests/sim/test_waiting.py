@@ -55,7 +55,7 @@ def test_warning_names_the_actors_that_hold_all_cpus_and_a_remedy(sim: Simulatio
     assert "num_cpus=0" in reported
 
 
-def test_in_a_large_mesh_the_explanation_says_that_it_counts_only_some_nodes():
+def test_wait_explanation_in_a_large_mesh_says_that_it_covers_only_some_nodes():
     sim = Simulation(0, hosts=10, cpus=1)
     sim.warnings = []
     driver = sim.driver("d")

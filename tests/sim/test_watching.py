@@ -68,7 +68,9 @@ def test_pending_tasks_are_counted_with_their_reason(sim: Watched) -> None:
     assert sim.look(driver, "open").rows  # uses the cached reason
 
 
-def test_counts_of_a_long_queue_are_estimated_from_its_two_ends(sim: Watched, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_task_counts_of_a_long_queue_are_estimated_from_its_head_and_tail(
+    sim: Watched, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(client_reports, "COUNTED_MAX", 10)
     driver = sim.driver("d")
     spec = sim.spec(driver)
@@ -122,7 +124,7 @@ def test_query_explains_why_an_object_or_actor_is_not_ready(sim: Watched) -> Non
         assert row[1]
 
 
-def test_actors_and_their_calls_have_a_state(sim: Watched) -> None:
+def test_actors_and_their_calls_are_listed_with_their_state(sim: Watched) -> None:
     driver = sim.driver("d")
     handles = [sim.create(driver, program("actor", lends=False)) for _ in range(4)]
     sim.run_until(lambda: sum(bool(handle.actor.peer) for handle in handles) == 2, 5.0)
@@ -146,7 +148,7 @@ def test_actors_and_their_calls_have_a_state(sim: Watched) -> None:
     assert {row[0] for row in failed if "ActorDiedError" in row} == {"failure", "failed"}
 
 
-def test_process_without_runtime_callbacks_returns_no_rows(sim: Watched) -> None:
+def test_process_without_monitoring_callbacks_returns_an_empty_query_result(sim: Watched) -> None:
     driver = sim.driver("d")
     assert sim.look(driver, "metric", "debug").rows == ()
     assert sim.look(driver, "profile").rows == ()
