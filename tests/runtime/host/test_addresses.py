@@ -52,7 +52,7 @@ def test_a_node_that_joins_only_itself_starts_a_new_mesh() -> None:
     assert not addresses.resolve({"host": "127.0.0.1", "port": 26990})["alone"]
 
 
-def test_auto_is_the_address_by_which_members_reach_this_host(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_auto_resolves_to_the_address_by_which_members_reach_this_host(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server(("127.0.0.1", 0)) as member:
         assert addresses.own([("127.0.0.1", member.getsockname()[1])]) == "127.0.0.1"
     routes = {"10.1.0.1": "", "10.1.0.2": "10.1.0.7", "198.51.100.1": "192.168.1.7"}
@@ -74,6 +74,6 @@ def test_only_hosts_without_an_ipv4_address_need_ipv6():
     assert [host for host in hosts if addresses.needs_ipv6(host)] == ["six", "::1", "unknown", "*"]
 
 
-def test_a_node_on_ipv6_advertises_that_address_of_a_name_with_both_families():
+def test_ipv6_node_advertises_the_ipv6_address_of_a_dual_stack_hostname():
     assert addresses.resolve({"host": "::1", "port": 26990, "advertise": "dual:7000"})["advertise"] == "[::1]:7000"
     assert addresses.resolve({"host": "::", "port": 26990, "advertise": "dual"})["advertise"] == "dual"

@@ -47,7 +47,7 @@ def v1_limits(path, quota, memory):
 
 
 @pytest.mark.parametrize("level", ["", "/slurm", "/slurm/job:7"])
-def test_the_smallest_limit_along_the_path_applies_in_version_2(layout, level):
+def test_smallest_limit_in_the_cgroup_v2_hierarchy_applies(layout, level):
     files = {"v2/slurm/cpu.max": "400000 100000", "v2/slurm/memory.max": 4 * GIB, "v2/other/memory.max": GIB}
     files |= {"v2/slurm/job:7/cpu.max": "max 100000", "v2/slurm/job:7/memory.max": "max"}
     layout("0::/slurm/job:7\n", V2, files | {f"v2{level}/cpu.max": "150000 100000", f"v2{level}/memory.max": 2 * GIB})
@@ -56,7 +56,7 @@ def test_the_smallest_limit_along_the_path_applies_in_version_2(layout, level):
 
 
 @pytest.mark.parametrize("level", ["", "/slurm", "/slurm/job"])
-def test_the_smallest_limit_along_the_path_applies_in_version_1(layout, level):
+def test_smallest_limit_in_the_cgroup_v1_hierarchy_applies(layout, level):
     files = v1_limits("/slurm", 400_000, 4 * GIB) | v1_limits("/slurm/job", -1, 9223372036854771712)
     layout(IN_V1.format(path="/slurm/job"), V2 + V1, files | v1_limits(level, 50_000, 2 * GIB))
     assert offered() == (1, 2)
@@ -78,7 +78,7 @@ def test_a_host_without_cgroups_has_no_limits(layout):
     assert offered() == (8, 24)
 
 
-def test_the_memory_monitor_reads_version_1_without_the_file_cache(layout):
+def test_memory_monitor_excludes_the_file_cache_from_cgroup_v1_usage(layout):
     stat = "inactive_file 1\ntotal_inactive_file 300\ntotal_active_file 200"
     usage = {"memory/job/memory.usage_in_bytes": 1490, "memory/job/memory.stat": stat}
     layout(IN_V1.format(path="/job/step"), V1, v1_limits("/job", -1, 1000) | usage)

@@ -39,7 +39,7 @@ def detected():
     ],
 )
 @pytest.mark.parametrize("variable", [CUDA, HIP])
-def test_a_variable_is_read_as_the_driver_reads_it(variable, text, ids):
+def test_visible_devices_env_var_is_parsed_as_the_gpu_driver_parses_it(variable, text, ids):
     os.environ[variable] = text
     assert get_gpu_ids() == ids
     assert detected() == (len(ids), [])
@@ -54,7 +54,7 @@ def test_a_variable_is_read_as_the_driver_reads_it(variable, text, ids):
         ({ROCR: "4,5,6", HIP: "0,2"}, {ROCR: "4,5,6", HIP: "2", CUDA: "2"}),
     ],
 )
-def test_selecting_the_second_gpu_sets_every_relevant_variable(before, after):
+def test_selecting_the_second_gpu_sets_every_relevant_env_var(before, after):
     os.environ.update(before)
     gpus.select(gpus.visible()[1:])
     assert {key: value for key, value in os.environ.items() if "VISIBLE" in key} == after
@@ -76,11 +76,11 @@ def test_selecting_the_second_gpu_sets_every_relevant_variable(before, after):
         ("", ""),
     ],
 )
-def test_a_model_has_the_name_it_has_in_ray(model, name):
+def test_gpu_models_are_named_as_in_ray(model, name):
     assert gpus.accelerator_type(model) == name
 
 
-def test_nvidia_gpus_are_those_that_the_driver_lists(tmp_path):
+def test_nvidia_gpus_are_detected_from_the_nvidia_drivers_list(tmp_path):
     assert detected() == (0, [])
     install(tmp_path / "NVIDIA_GPUS", "information", "Model: \t\t NVIDIA L4\nIRQ: 9\n", "Model: NVIDIA RTX A6000\n", "")
     os.environ[HIP] = "0"  # means nothing to this driver
@@ -98,7 +98,7 @@ def test_amd_gpus_are_detected_only_if_their_device_file_exists(tmp_path):
 
 
 @pytest.mark.parametrize("variable", [CUDA, HIP, ROCR])
-def test_a_node_cannot_have_more_gpus_than_a_variable_names(variable):
+def test_num_gpus_cannot_exceed_the_visible_devices_env_var(variable):
     assert machine.total_resources({"num_gpus": 8})["GPU"] == 8 * UNIT
     os.environ[variable] = "2,5"
     assert machine.total_resources({"num_gpus": 2})["GPU"] == 2 * UNIT

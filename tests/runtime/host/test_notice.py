@@ -14,7 +14,7 @@ from zmesh._runtime.node.log import log_line
 @pytest.mark.parametrize(
     ("code", "output", "lines"), [(1, "", 0), (22, "", 0), (126, "", 1), (127, "", 1), (-9, "", 1), (1, "a\nb", 1)]
 )
-def test_a_failure_is_logged_once_and_the_node_keeps_polling(capfd, code, output, lines):
+def test_failing_preemption_check_is_logged_once_and_polling_continues(capfd, code, output, lines):
     results, left = iter([(code, output)] * 3 + [(0, "")]), []
     commands = types.SimpleNamespace(run=lambda text, seconds, then: then(*next(results)))
     timers = types.SimpleNamespace(set=lambda at, call: call(at))
@@ -23,7 +23,7 @@ def test_a_failure_is_logged_once_and_the_node_keeps_polling(capfd, code, output
     assert len(capfd.readouterr().err.splitlines()) == lines
 
 
-def test_a_command_that_cannot_be_started_fails_like_any_other(monkeypatch):
+def test_preemption_check_that_cannot_start_is_treated_as_a_failed_check(monkeypatch):
     def refuse(text, output):
         raise OSError(errno.EAGAIN, "no more processes")
 

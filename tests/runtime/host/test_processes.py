@@ -325,14 +325,14 @@ def test_subprocesses_are_killed_when_their_worker_exits(node: StandIn, tmp_path
     assert until(lambda: gone(child))
 
 
-def test_a_command_with_a_process_group_of_its_own_ends_with_its_worker(node: StandIn, tmp_path: pathlib.Path) -> None:
+def test_subprocess_in_its_own_process_group_is_killed_with_its_worker(node: StandIn, tmp_path: pathlib.Path) -> None:
     """`timeout 60 COMMAND` creates its own process group."""
     _, child = spawn_with_child(node, tmp_path, "['sleep', '60'], process_group=0", "os._exit(0)")
     node.wait_for_exit(1)
     assert until(lambda: gone(child))
 
 
-def test_a_command_in_the_background_does_not_end_with_another_worker(node: StandIn, tmp_path: pathlib.Path) -> None:
+def test_background_subprocess_survives_the_exit_of_another_worker(node: StandIn, tmp_path: pathlib.Path) -> None:
     """It is an orphan with its own process group, so only an inherited marker identifies its worker."""
     command = f"sh -c 'timeout 60 sleep 60 & echo $! > {tmp_path}/behind'"
     worker, _ = spawn_with_child(
@@ -407,7 +407,7 @@ for fd in sorted(os.listdir("/proc/self/fd"), key=int)[:-1]:  # the last is that
 """
 
 
-def test_a_worker_inherits_only_standard_streams_black_box_and_recorder(node: StandIn) -> None:
+def test_worker_inherits_only_standard_streams_and_its_status_and_monitoring_memory(node: StandIn) -> None:
     node.spawn(1, DESCRIPTORS)
     output = node.wait_for_exit(1).stdout
     boxes = "/memfd:zmesh-boxes (deleted) False\n" * 2  # mmap keeps a duplicate
@@ -487,7 +487,7 @@ def stop(node: processes.NodeProcess) -> None:
     processes.reap(node.pid)
 
 
-def test_a_ready_node_is_found_and_leads_a_session_of_its_own(home: pathlib.Path) -> None:
+def test_started_node_is_discoverable_and_is_a_session_leader(home: pathlib.Path) -> None:
     node = processes.start_node({"do": "ready"}, private=False, name="here")
     record = rundir.find("here")
     assert record is not None
@@ -496,20 +496,20 @@ def test_a_ready_node_is_found_and_leads_a_session_of_its_own(home: pathlib.Path
     stop(node)
 
 
-def test_a_private_node_receives_the_pid_of_its_driver(home: pathlib.Path) -> None:
+def test_node_started_by_a_driver_receives_the_drivers_pid(home: pathlib.Path) -> None:
     node = processes.start_node({"do": "ready"}, private=True)
     assert node.record["driver"] == os.getpid()
     stop(node)
 
 
-def test_a_private_node_leads_a_process_group_in_the_session_of_its_program(home: pathlib.Path) -> None:
+def test_node_started_by_a_driver_leads_a_process_group_in_the_drivers_session(home: pathlib.Path) -> None:
     """Linux shares the CPUs between sessions: see start_node."""
     node = processes.start_node({"do": "ready"}, private=True)
     assert (os.getsid(node.pid), os.getpgid(node.pid)) == (os.getsid(0), node.pid)
     stop(node)
 
 
-def test_settings_are_in_neither_arguments_nor_environment(home: pathlib.Path) -> None:
+def test_node_settings_appear_in_neither_its_command_line_nor_its_environment(home: pathlib.Path) -> None:
     node = processes.start_node({"do": "ready", "key": "s3cret"}, private=True)
     assert node.record["given"]["key"] == "s3cret"
     for name in ("cmdline", "environ"):
@@ -633,7 +633,7 @@ def test_stop_reports_what_the_node_is_waiting_for(home: pathlib.Path, monkeypat
     processes.reap(node.pid)
 
 
-def test_a_node_that_gives_no_reason_is_reported_only_after_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stop_reports_a_slow_node_that_gives_no_reason_only_after_a_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     progress: list[str] = []
     monkeypatch.setattr(processes, "monotonic", lambda: 0.0)
     report_progress = processes._progress_reporter(None, progress.append)
@@ -696,7 +696,7 @@ def test_the_fd_limit_is_raised_to_the_hard_limit() -> None:
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
-def test_a_program_can_do_something_while_its_node_starts(home: pathlib.Path) -> None:
+def test_driver_can_do_other_work_while_its_node_starts(home: pathlib.Path) -> None:
     seen: list[bool] = []
     node = processes.start_node(
         {"do": "ready", "pid_file": str(home / "pid")},

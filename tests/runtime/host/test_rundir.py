@@ -67,7 +67,7 @@ def test_the_error_for_a_duplicate_name_has_the_pid_of_the_running_node() -> Non
     run_dir.remove()
 
 
-def test_exactly_one_concurrent_creator_wins() -> None:
+def test_exactly_one_concurrent_creation_of_a_run_directory_succeeds() -> None:
     created: list[RunDir] = []
     refused: list[ConfigError] = []
     barrier = threading.Barrier(8)
@@ -88,7 +88,7 @@ def test_exactly_one_concurrent_creator_wins() -> None:
     created[0].remove()
 
 
-def test_private_nodes_that_start_at_once_do_not_sweep_each_other() -> None:
+def test_driver_owned_nodes_that_start_together_do_not_delete_each_others_directories() -> None:
     """Each start sweeps; the directory of another start may be made but not yet locked."""
     errors: list[BaseException] = []
 
@@ -127,7 +127,7 @@ def test_concurrent_probes_never_make_a_dead_node_appear_alive() -> None:
     assert [result for result in results if result is not None] == []
 
 
-def test_a_name_can_be_taken_while_it_is_being_probed() -> None:
+def test_node_name_can_be_taken_during_a_liveness_probe() -> None:
     deadline = time.monotonic() + 0.15
     stop = threading.Event()
 
@@ -171,7 +171,7 @@ def test_a_lock_on_a_replaced_file_is_not_accepted(monkeypatch: pytest.MonkeyPat
     others[0].remove()
 
 
-def test_only_directories_of_dead_private_nodes_are_swept() -> None:
+def test_cleanup_removes_only_the_directories_of_dead_driver_owned_nodes() -> None:
     dead, living = RunDir.create(None), RunDir.create(None)
     dead.write_record(record(private=True))
     killed(dead)
@@ -182,7 +182,7 @@ def test_only_directories_of_dead_private_nodes_are_swept() -> None:
     new.remove()
 
 
-def test_list_running_names_all_living_nodes() -> None:
+def test_list_running_returns_all_live_nodes() -> None:
     nodes = [RunDir.create("a"), RunDir.create("b"), RunDir.create(None)]
     for node in nodes:
         node.write_record(record())
@@ -192,7 +192,7 @@ def test_list_running_names_all_living_nodes() -> None:
     nodes[2].remove()
 
 
-def test_foreign_files_are_not_deleted() -> None:
+def test_files_that_zmesh_did_not_create_are_not_deleted() -> None:
     run_dir = RunDir.create("mine")
     precious = pathlib.Path(run_dir.path) / "thesis.tex"
     precious.write_text("x")
@@ -213,7 +213,7 @@ def test_a_base_directory_that_other_users_can_access_is_rejected(home: pathlib.
         RunDir.create("default")
 
 
-def test_private_nodes_work_if_the_base_directory_is_unusable(
+def test_driver_owned_nodes_work_if_the_base_directory_is_unusable(
     home: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Any user can create another user's /tmp/zmesh-<uid> first."""
@@ -250,7 +250,7 @@ def test_tmp_cleaners_cannot_lock_the_directory_of_a_live_node() -> None:
     os.close(fd)
 
 
-def test_a_base_that_is_a_symbolic_link_is_refused(home: pathlib.Path) -> None:
+def test_base_directory_that_is_a_symbolic_link_is_rejected(home: pathlib.Path) -> None:
     (home / "real").mkdir(mode=0o700)
     (home / "zmesh").symlink_to(home / "real")
     with pytest.raises(ConfigError, match="symlink"):
@@ -279,7 +279,7 @@ def test_socket_paths_are_derived_from_peer_ids() -> None:
     assert run_dir.socket_of(bytes(16)) == "/run/x/" + "00" * 8
 
 
-def test_a_leave_report_can_be_read_when_the_directory_is_gone() -> None:
+def test_shutdown_report_is_readable_after_the_run_directory_is_removed() -> None:
     run_dir = RunDir.create("a")
     run_dir.write_leave_report({})
     fd = rundir.open_leave_report(run_dir.path)
@@ -290,7 +290,7 @@ def test_a_leave_report_can_be_read_when_the_directory_is_gone() -> None:
     assert rundir.open_leave_report(run_dir.path) is None
 
 
-def test_a_node_that_was_killed_left_its_record() -> None:
+def test_killed_node_is_recognized_by_its_leftover_record_file() -> None:
     run_dir = RunDir.create("a")
     run_dir.write_record({"pid": os.getpid(), "node": "01"})
     assert rundir.was_killed("a", "01")

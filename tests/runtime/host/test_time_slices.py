@@ -18,7 +18,7 @@ def in_a_thread(function: Callable[[], Any]) -> Any:
     return results[0]
 
 
-def test_a_thread_and_those_it_starts_get_short_slices_and_keep_their_priority() -> None:
+def test_thread_and_its_children_get_short_time_slices_and_keep_their_priority() -> None:
     def check() -> Any:
         os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), 3)
         is_supported = slice_s() > 0  # Linux 6.12 or later
@@ -29,7 +29,7 @@ def test_a_thread_and_those_it_starts_get_short_slices_and_keep_their_priority()
     assert in_a_thread(check) == (True, True, 3)
 
 
-def test_a_thread_gets_its_usual_slices_back() -> None:
+def test_default_time_slice_of_a_thread_can_be_restored() -> None:
     def check() -> Any:
         shorten()
         is_supported = slice_s() > 0
@@ -49,7 +49,7 @@ def test_a_thread_with_another_scheduling_policy_is_unchanged() -> None:
     assert in_a_thread(check) == (True, os.SCHED_BATCH)
 
 
-def test_a_program_and_its_workers_have_the_same_slices() -> None:
+def test_driver_and_its_workers_have_the_same_kernel_time_slice() -> None:
     def check() -> Any:
         with zmesh.init(num_cpus=1):
             return zmesh.get(zmesh.remote(slice_s).remote()) == slice_s()

@@ -19,7 +19,7 @@ def recorders():
 
 
 @pytest.mark.parametrize(("since", "count"), [(104.0, 1), (106.0, 0)])
-def test_since_applies_to_an_interrupted_run(recorders, since, count):
+def test_since_filter_applies_to_an_interrupted_task_run(recorders, since, count):
     boxes = Mock(recorders=recorders)
     boxes.read.return_value = Mock(over=False, owner=OWNER, seq=1, attempt=0, job=OWNER, start_s=1.0)
     boxes.label.return_value.function = "f"
@@ -29,7 +29,7 @@ def test_since_applies_to_an_interrupted_run(recorders, since, count):
     assert len(rows) == count
 
 
-def test_errors_are_readable_after_four_gibibytes_of_them(recorders):
+def test_recorded_errors_are_readable_after_four_gibibytes_have_been_written(recorders):
     writer, reader = recorders.writer(0), recorders.reader(0)
     writer._numbers[recorder._TEXTS] = 2**32 - 50
     for seq in range(5):

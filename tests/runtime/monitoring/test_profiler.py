@@ -18,7 +18,7 @@ def thread(*calls: tuple[str, str]) -> Any:
     return frame
 
 
-def test_a_stack_begins_where_user_code_does_and_ends_where_it_calls_zmesh() -> None:
+def test_profiled_stack_is_trimmed_to_user_code() -> None:
     started = ("<module>", "<string>"), ("main", ZMESH_FILE), ("work", ZMESH_FILE)
     busy = thread(*started, ("crunch", "user.py"), ("inner", "user.py"), ("get", ZMESH_FILE), ("wait", ZMESH_FILE))
     assert [line.split("\t")[0] for line in profiler._stack(busy).split("\n")] == ["crunch", "inner", "get"]

@@ -93,7 +93,7 @@ def test_failures_are_counted_by_line_and_each_run_keeps_its_traceback(recorders
     ] == [True] * 30
 
 
-def test_failures_names_and_tracebacks_are_bounded(recorders: Recorders) -> None:
+def test_recorded_failures_function_names_and_tracebacks_are_bounded(recorders: Recorders) -> None:
     record = recorders.writer(1).record
     for seq in range(NAMES_MAX + 100):
         text = "x" * 100_000 + f'\n  File "a.py", line {seq}, in f\nKeyError: {seq}'
@@ -108,7 +108,7 @@ def test_failures_names_and_tracebacks_are_bounded(recorders: Recorders) -> None
     assert sum(entry.failed for entry in counters_of(reader).values()) == NAMES_MAX + 100
 
 
-def test_recording_outlives_its_worker_and_is_cleared_for_the_next(recorders: Recorders) -> None:
+def test_task_history_outlives_its_worker_and_is_cleared_for_the_next_worker(recorders: Recorders) -> None:
     child = os.fork()
     if not child:
         recorders.writer(1).record(run(spec("f"), 7, 1.0), INLINE, None, 1.5)
@@ -145,14 +145,14 @@ def test_reader_never_sees_a_partially_written_run(recorders: Recorders) -> None
         os.waitpid(child, 0)
 
 
-def test_a_slot_that_was_not_used_takes_no_memory(recorders: Recorders) -> None:
+def test_unused_recorder_slot_takes_no_memory(recorders: Recorders) -> None:
     recorders.begin(4000)
     recorders.writer(4000).record(run(spec("f"), 1, 1.0), INLINE, None, 1.5)
     assert os.fstat(recorders._fd).st_blocks * 512 < 100_000
     assert len(recorders.reader(4000).runs(0.0)) == RUN_BYTES
 
 
-def test_the_next_worker_inherits_nothing_from_one_that_finished_no_run(recorders: Recorders) -> None:
+def test_new_worker_inherits_no_records_from_a_predecessor_that_finished_no_task(recorders: Recorders) -> None:
     writer = recorders.writer(1)
     writer.set_job(OWNER)
     writer.became_actor(run(spec("A"), 1, 0.0))

@@ -38,7 +38,7 @@ def sides() -> Iterator[list[Side]]:
     ],
     ids=["a byte", "a chunk", "random", "zeros", "text"],
 )
-def test_every_byte_arrives(sides: list[Side], data: bytes) -> None:
+def test_transferred_object_arrives_intact(sides: list[Side], data: bytes) -> None:
     a, b, *_ = sides
     a.offer(data)
     b.add_member(a)
@@ -48,7 +48,7 @@ def test_every_byte_arrives(sides: list[Side], data: bytes) -> None:
     assert b.bytes_of() == data
 
 
-def test_transfers_to_and_from_a_guest_are_tunnelled(sides: list[Side]) -> None:
+def test_transfers_to_and_from_a_remote_client_are_tunnelled(sides: list[Side]) -> None:
     host, data = sides[0], secrets.token_bytes(3 * CHUNK_BYTES + 5)
     guest = Side(b"g", new_keys(), listens=False)
     sides.append(guest)
@@ -107,7 +107,7 @@ def test_segment_can_be_unmapped_after_serving_but_not_while_receiving(sides: li
     assert b.finished[1].error == "", "it can be served again"
 
 
-def test_a_range_beyond_the_end_is_refused(sides: list[Side]) -> None:
+def test_byte_range_beyond_the_end_of_an_object_is_refused(sides: list[Side]) -> None:
     a, b, *_ = sides
     a.offer(b"short")
     b.add_member(a)
@@ -170,7 +170,7 @@ def test_third_receiver_gets_the_object_although_the_source_serves_only_two(side
     assert all(receiver.finished == [(OBJECT, "")] for receiver in others)
 
 
-def test_a_copy_that_is_dropped_sends_receivers_back_to_the_source(sides: list[Side]) -> None:
+def test_receivers_fall_back_to_the_source_when_an_intermediate_copy_is_dropped(sides: list[Side]) -> None:
     a, b, c, d = sides
     data = secrets.token_bytes(4 * CHUNK_BYTES)
     a.offer(data)
@@ -187,7 +187,7 @@ def test_a_copy_that_is_dropped_sends_receivers_back_to_the_source(sides: list[S
     assert d.bytes_of() == data
 
 
-def test_many_small_objects_keep_their_own_bytes_and_leave_no_descriptor(sides: list[Side]) -> None:
+def test_many_small_objects_arrive_intact_and_leak_no_descriptor(sides: list[Side]) -> None:
     a, b, *_ = sides
     objects = {secrets.token_bytes(28): secrets.token_bytes(70_000 + number) for number in range(200)}
     b.add_member(a)
@@ -225,7 +225,7 @@ def test_the_empty_segment_of_a_failed_transfer_is_never_served(sides: list[Side
     assert b.bulk.sent_bytes == 0
 
 
-def test_a_transfer_resumes_when_the_key_that_its_origin_announced_arrives(sides):
+def test_transfer_resumes_once_the_receiver_gets_the_sources_new_key(sides):
     a, b, *_ = sides
     new, data = new_keys("new"), secrets.token_bytes(1000)
     a.bulk.set_keys([new])

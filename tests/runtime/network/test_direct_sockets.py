@@ -60,7 +60,7 @@ def test_driver_at_its_socket_limit_continues_without_a_direct_link(driver: Driv
     assert driver.dialled() == 0
 
 
-def test_a_connection_is_a_socket_and_a_monitor_and_both_are_closed(driver: Driver) -> None:
+def test_closing_a_connection_closes_its_socket_and_its_monitor(driver: Driver) -> None:
     driver.do(NOWHERE)
     assert driver.dialled() == 2
     driver.do(fx.Redial(THERE))
@@ -91,7 +91,7 @@ def test_descriptor_closed_after_a_poll_reported_it_is_skipped(driver: Driver) -
     assert not driver.sockets.touched
 
 
-def test_drain_leaves_no_socket_with_a_possibly_consumed_event(driver: Driver) -> None:
+def test_drain_rereads_a_socket_whose_event_its_monitor_may_have_consumed(driver: Driver) -> None:
     """A monitor is drained after its socket and consumes that socket's edge, so the socket must be read again."""
     reads: list[str] = []
 

@@ -60,7 +60,7 @@ def is_delivered(sender: Any, to: bytes, parcel: Any, receiver: Any) -> bool:
     return any(received == parcel for _, _, received in receiver.events_of("parcel"))
 
 
-def test_relay_forwards_messages_from_and_to_its_guests(create: Any) -> None:
+def test_relay_forwards_messages_from_and_to_its_remote_clients(create: Any) -> None:
     keys = new_keys()
     a, b = create(Peer, A, keys), create(Peer, B, keys)
     a.sockets.add_member(B, b.address, keys.id)
@@ -77,7 +77,7 @@ def test_relay_forwards_messages_from_and_to_its_guests(create: Any) -> None:
     assert not [node.events_of("invalid") for node in (a, b, g, h) if node.events_of("invalid")]
 
 
-def test_guest_and_relay_receive_each_others_gossip(create: Any) -> None:
+def test_remote_client_and_relay_receive_each_others_gossip(create: Any) -> None:
     keys = new_keys()
     a = create(Peer, A, keys)
     g = create(Guest, G, [a.address], [keys])
@@ -101,7 +101,7 @@ def test_another_member_takes_over_when_the_relay_is_gone(create: Any) -> None:
     until(lambda: b.events_of("gossip"), b, g)
 
 
-def test_a_guest_that_finds_no_other_relay_gives_up(create: Any) -> None:
+def test_remote_client_gives_up_if_it_finds_no_other_relay(create: Any) -> None:
     keys = new_keys()
     a = Peer(A, keys)
     g = create(Guest, G, [a.address], [keys], 0.0)
@@ -112,7 +112,7 @@ def test_a_guest_that_finds_no_other_relay_gives_up(create: Any) -> None:
 
 
 @pytest.mark.slow
-def test_guest_replaces_an_unresponsive_relay(create: Any) -> None:
+def test_remote_client_replaces_an_unresponsive_relay(create: Any) -> None:
     keys = new_keys()
     a, b = create(Peer, A, keys), create(Peer, B, keys)
     g = create(Guest, G, [a.address], [keys])
@@ -124,7 +124,7 @@ def test_guest_replaces_an_unresponsive_relay(create: Any) -> None:
     until(lambda: B in g.relays, b, g)
 
 
-def test_guest_reports_why_it_was_rejected(create: Any) -> None:
+def test_remote_client_reports_why_it_was_rejected(create: Any) -> None:
     keys = new_keys()
     a = create(Peer, A, keys)
     stranger = create(Guest, G, [a.address], [new_keys()], 0.0)

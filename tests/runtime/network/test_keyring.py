@@ -139,7 +139,7 @@ def test_a_bad_keyring_is_refused_with_one_line_that_shows_no_secret(path: str, 
         assert text not in shown
 
 
-def test_a_file_of_another_user_is_refused(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_keyring_owned_by_another_user_is_rejected(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
     Keyring.create(path)
     monkeypatch.setattr(os, "getuid", lambda: 12345)
     with pytest.raises(ConfigError, match="belongs to you"):
@@ -182,7 +182,7 @@ def test_rotation_keeps_the_old_key_until_it_is_finished(path: str) -> None:
     assert [key.id for key in second.merged(first).keys] == [key.id for key in second.keys]
 
 
-def test_another_mesh_is_not_merged(path: str, tmp_path: pathlib.Path) -> None:
+def test_keyring_of_another_mesh_is_not_merged(path: str, tmp_path: pathlib.Path) -> None:
     keyring, other = Keyring.create(path), Keyring.create(str(tmp_path / "other" / "keyring.json"))
     with pytest.raises(ConfigError, match="another mesh"):
         keyring.merged(other)
@@ -208,7 +208,7 @@ def test_keyring_path_follows_xdg_and_home(monkeypatch: pytest.MonkeyPatch) -> N
     assert keyring_path(key_file="~/k.json") == "/home/me/k.json"
 
 
-def test_missing_home_directory_error_suggests_variables_to_set(path, monkeypatch):
+def test_missing_home_directory_error_suggests_env_vars_to_set(path, monkeypatch):
     for name in ("HOME", "XDG_CONFIG_HOME"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setattr(pwd, "getpwuid", lambda uid: {}[uid])

@@ -71,7 +71,7 @@ def test_peers_that_dial_each_other_each_use_their_own_connection(pair: Pair) ->
     assert pair.receive(A, 1) == [(B, b"three")]
 
 
-def test_partial_read_remembers_that_frames_may_remain(pair: Pair) -> None:
+def test_frames_left_by_a_partial_read_are_delivered_by_later_reads(pair: Pair) -> None:
     a, b = pair.sides[A], pair.sides[B]
     a.connect(B)
     a.send(B, b"first")

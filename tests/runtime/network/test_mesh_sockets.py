@@ -39,7 +39,7 @@ def peers() -> Iterator[Callable[..., Peer]]:
         peer.close()
 
 
-def test_parcels_acks_and_gossip_arrive_unchanged(peers: Any) -> None:
+def test_data_frames_acks_and_gossip_arrive_unchanged(peers: Any) -> None:
     keys = new_keys()
     a, b = peers(A, keys), peers(B, keys)
     a.sockets.add_member(B, b.address, b.key.id)
@@ -79,7 +79,7 @@ def test_published_gossip_reaches_subscribers(peers: Any) -> None:
     assert b.events_of("gossip")[0] == ("gossip", A, b"news")
 
 
-def test_a_publication_that_arrives_before_the_handshake_is_noticed_is_read(peers: Any) -> None:
+def test_gossip_that_arrives_before_the_handshake_event_is_still_read(peers: Any) -> None:
     """The descriptor of a subscription with an unread message never becomes readable again."""
     keys = new_keys()
     a, b = peers(A, keys), peers(B, keys)
@@ -106,7 +106,7 @@ def test_gossip_to_a_seed_waits_for_the_connection(peers: Any) -> None:
     assert b.events_of("gossip") == [("gossip", A, b"join")]
 
 
-def test_gossip_to_an_address_does_not_disturb_the_link_to_the_node_there(peers: Any) -> None:
+def test_gossip_to_an_address_does_not_disturb_an_existing_link_to_that_address(peers: Any) -> None:
     """A dead member is redialled, and a restarted node may be at its address: it must not lose its connection."""
     keys = new_keys()
     a, b = peers(A, keys), peers(B, keys)
@@ -315,7 +315,7 @@ def test_malformed_message_from_a_member_is_dropped(peers: Any, frames: list[byt
     context.term()
 
 
-def test_guest_using_another_nodes_id_is_ignored(peers: Any) -> None:
+def test_remote_client_using_another_nodes_id_is_ignored(peers: Any) -> None:
     keys = new_keys()
     b = peers(B, keys)
     context = new_context()
@@ -329,7 +329,7 @@ def test_guest_using_another_nodes_id_is_ignored(peers: Any) -> None:
     context.term()
 
 
-def test_a_frame_over_the_limit_ends_the_connection_and_the_next_gets_through(peers: Any) -> None:
+def test_oversized_frame_closes_the_connection_and_the_next_frame_is_delivered(peers: Any) -> None:
     keys = new_keys()
     b = peers(B, keys)
     context = new_context()
@@ -361,7 +361,7 @@ def test_replayed_session_delivers_nothing(peers: Any) -> None:
     assert b.events_of("gossip") == [("gossip", A, b"once")]
 
 
-def test_a_flipped_bit_ends_the_connection_and_the_next_one_works(peers: Any) -> None:
+def test_flipped_bit_closes_the_connection_and_reconnecting_works(peers: Any) -> None:
     keys = new_keys()
     a, b = peers(A, keys), peers(B, keys)
     with Relay("127.0.0.1", b.port) as relay:
@@ -409,7 +409,7 @@ def test_new_connection_takes_over_a_routing_id(peers: Any) -> None:
     context.term()
 
 
-def test_a_second_connection_of_a_node_does_not_silence_the_first(peers: Any) -> None:
+def test_second_connection_from_a_node_does_not_block_messages_on_the_first(peers: Any) -> None:
     """On a lossy network, messages on a node's old connection can arrive after it has reconnected."""
     keys = new_keys()
     old, new, b = peers(A, keys), peers(A, keys), peers(B, keys)
@@ -477,7 +477,7 @@ def test_handshake_timeout_is_not_reported_as_a_wrong_key(peers, monkeypatch):
         assert a.sockets.seed_state([seed]) == mesh_sockets.NO_HANDSHAKE
 
 
-def test_a_seed_with_another_key_is_not_waited_for(peers):
+def test_node_does_not_wait_for_a_seed_node_with_a_different_key(peers):
     a, b = peers(A, new_keys()), peers(B, new_keys())
     a.sockets.send_gossip(b"", b.address, b"join")
     until(lambda: a.sockets.is_rejected([b.address]), a, b)

@@ -26,7 +26,7 @@ def exhaust_descriptors(monkeypatch):
     monkeypatch.setattr(mesh_sockets, "open_monitor", Mock(side_effect=zmq.ZMQError(errno.EMFILE)))
 
 
-def test_connections_are_made_once_there_are_descriptors_again(peers, monkeypatch):
+def test_connections_succeed_once_file_descriptors_are_available_again(peers, monkeypatch):
     a, b = peers
     a.sockets.warn = Mock()
     a.sockets.add_member(B, b.address, b.key.id)
@@ -51,7 +51,7 @@ def sides():
     b.close()
 
 
-def test_an_object_is_tunnelled_if_there_is_no_descriptor(sides, monkeypatch):
+def test_object_transfer_is_tunnelled_when_file_descriptors_run_out(sides, monkeypatch):
     a, b = sides
     exhaust_descriptors(monkeypatch)
     b.add_member(a)
@@ -60,7 +60,7 @@ def test_an_object_is_tunnelled_if_there_is_no_descriptor(sides, monkeypatch):
     assert b.bytes_of() == b"data"
 
 
-def test_a_failure_of_the_bulk_thread_is_reported(sides, monkeypatch):
+def test_failure_of_the_object_transfer_thread_is_reported(sides, monkeypatch):
     a, _ = sides
     monkeypatch.setattr(bulk_server, "rebind", Mock(side_effect=ConfigError("the port is in use")))
     a.bulk.rekey(new_keys("k2"))
@@ -80,7 +80,7 @@ def test_an_unreachable_gossip_port_is_reported(peers, monkeypatch):
     until(lambda: a.sockets.link_state(B) == "connected", a, b)
 
 
-def test_an_unreachable_bulk_port_is_reported(sides, monkeypatch):
+def test_unreachable_object_transfer_port_is_reported(sides, monkeypatch):
     a, b = sides
     monkeypatch.setattr("zmesh._core.store.object_transfer.CHUNK_TIMEOUT_S", 0.5)
     b.add_member(a, free_ports())

@@ -38,7 +38,7 @@ def test_only_output_that_cannot_be_written_is_lost(tmp_path, monkeypatch):
     assert [row.text for row in rows] == ["last", "first"]
 
 
-def test_the_store_pauses_accepting_without_descriptors(tmp_path, monkeypatch, capfd):
+def test_store_pauses_accepting_connections_when_file_descriptors_run_out(tmp_path, monkeypatch, capfd):
     monkeypatch.chdir(tmp_path)
     server = SegmentServer("store", 1 << 20)
     (listener,) = server.filenos()
@@ -71,7 +71,7 @@ def test_spilling_starts_a_new_file_at_the_file_size_limit(tmp_path, monkeypatch
     assert [call.args[0] is not None for call in done.call_args_list] == [True, True, False, True]
 
 
-def test_a_command_that_cannot_be_watched_fails(monkeypatch):
+def test_command_fails_if_its_process_cannot_be_monitored(monkeypatch):
     monkeypatch.setattr(_system, "watch_process", no_descriptor)
     timers, then = Timers(), Mock()
     Commands(Mock(), timers).run("sleep 60", 60, then)

@@ -146,7 +146,7 @@ def test_member_with_invalid_metadata_is_not_admitted(node: Node, meta: dict[str
      {"store": [1]}, {"available": [1]}, {"available": {"CPU": "x"}}, {"available": {"CPU": 1e308}}, {"held": {1: 1}}],
     ids=str,
 )  # fmt: skip
-def test_invalid_load_is_dropped_but_its_member_is_kept(node: Node, load: dict[str, Any]) -> None:
+def test_invalid_load_report_is_dropped_but_its_sender_stays_a_member(node: Node, load: dict[str, Any]) -> None:
     node.receive_gossip(g.Join, OTHERS[0], row(OTHERS[0]))
     node.receive_gossip(g.Heartbeat, OTHERS[0], 1, 0, 0.0, LOAD)
     node.receive_gossip(g.Heartbeat, OTHERS[0], 2, 0, 0.0, LOAD | load)

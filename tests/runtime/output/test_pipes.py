@@ -62,7 +62,7 @@ def test_a_pipe_is_read_again_after_its_output_is_acknowledged(node: Node) -> No
     assert node.poll() == [(1, "f", b"two\n")]
 
 
-def test_a_writer_blocks_while_the_program_prints_nothing(node: Node) -> None:
+def test_worker_output_blocks_while_the_driver_is_not_printing_it(node: Node) -> None:
     os.write(node.stdout, b"one\n")
     node.poll()
     with contextlib.suppress(BlockingIOError):
@@ -74,7 +74,7 @@ def test_a_writer_blocks_while_the_program_prints_nothing(node: Node) -> None:
     assert len(text) == PIPE_BYTES
 
 
-def test_writers_never_block_after_the_program_has_exited(node: Node) -> None:
+def test_worker_output_never_blocks_after_the_driver_has_exited(node: Node) -> None:
     os.write(node.stdout, b"one\n")
     node.poll()
     node.alive = False

@@ -106,7 +106,9 @@ def test_a_directory_that_others_may_write_or_move_is_not_trusted(tmp_path: path
     assert not is_trusted(str(tmp_path / "missing"), -1)
 
 
-def test_a_copy_takes_the_place_of_the_programs_directory(project: pathlib.Path, tmp_path: pathlib.Path) -> None:
+def test_worker_uses_a_copy_of_the_drivers_directory_if_the_original_is_missing(
+    project: pathlib.Path, tmp_path: pathlib.Path
+) -> None:
     copy = tmp_path / "copy"
     (copy / "package").mkdir(parents=True)
     config = job_config() | {"cwd": "/gone/package", "sys_path": ["/gone/package", "/usr/lib/python3"]}
@@ -118,7 +120,7 @@ def test_a_copy_takes_the_place_of_the_programs_directory(project: pathlib.Path,
     assert os.getcwd() == str(copy / "package")
 
 
-def test_program_root_contains_the_script(project: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_project_root_contains_the_driver_script(project: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> None:
     main = sys.modules["__main__"]
     monkeypatch.delitem(sys.modules, "zmesh_cli.main", raising=False)  # other tests import it
     monkeypatch.setattr(main, "__spec__", None, raising=False)

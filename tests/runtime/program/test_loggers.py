@@ -8,7 +8,7 @@ import sys
 from zmesh._runtime.program import loggers
 
 
-def test_the_cached_state_equals_a_fresh_one_after_random_changes(monkeypatch):
+def test_cached_logging_config_matches_a_fresh_snapshot_after_random_changes(monkeypatch):
     rng = random.Random(0)
     monkeypatch.setattr(logging.root.manager, "loggerDict", {})
     streams = [io.StringIO(), io.StringIO()]

@@ -38,7 +38,7 @@ def test_a_copy_is_outdated_if_a_file_differs_or_is_missing(project, tmp_path):
     assert outdated(copy, project, theirs) == NAMES
 
 
-def test_a_cloned_disk_has_the_same_inode_but_lacks_the_latest_edit(project, tmp_path):
+def test_cloned_disk_without_the_latest_edit_is_outdated_despite_an_equal_inode(project, tmp_path):
     clone, model = shutil.copytree(project, tmp_path / "clone"), project / "model.py"
     until(lambda: model.write_text("newer") and model.stat().st_ctime_ns > (clone / "model.py").stat().st_ctime_ns)
     theirs = fingerprint(project, NAMES)._replace(inode=clone.stat().st_ino)

@@ -33,7 +33,7 @@ def same(value: int) -> int:
     return value
 
 
-def test_thread_that_consumes_a_socket_event_wakes_the_sleeper(mesh: Any) -> None:
+def test_thread_that_consumes_a_socket_event_wakes_the_waiting_thread(mesh: Any) -> None:
     """Other threads poll the reactor at arbitrary moments while this one waits."""
     reactor = mesh.reactor
     stop = threading.Event()
@@ -94,7 +94,9 @@ def test_concurrent_waiters_each_get_their_own_result(mesh: Any) -> None:
     assert wrong == []
 
 
-def test_a_leader_that_times_out_hands_the_lead_to_a_follower(mesh: Any, tmp_path: pathlib.Path) -> None:
+def test_polling_thread_that_times_out_hands_polling_to_another_waiting_thread(
+    mesh: Any, tmp_path: pathlib.Path
+) -> None:
     @zmesh.remote
     def nap() -> str:
         until((tmp_path / "end").exists)
@@ -112,7 +114,7 @@ def test_a_leader_that_times_out_hands_the_lead_to_a_follower(mesh: Any, tmp_pat
     assert sorted(map(str, results)) == ["True", "awake"]
 
 
-def test_background_callback_runs_again_at_the_time_it_returns(mesh: Any) -> None:
+def test_background_callback_is_rescheduled_for_the_time_that_it_returns(mesh: Any) -> None:
     """A task that had just started at the first call may run for long, with no message to wake any thread."""
     calls: list[float] = []
 
@@ -147,7 +149,7 @@ def loop_fd() -> Iterator[int]:
     os.close(fd)
 
 
-def test_event_loop_traffic_does_not_enable_spinning(mesh: Any, loop_fd: int) -> None:
+def test_event_loop_traffic_does_not_enable_busy_waiting(mesh: Any, loop_fd: int) -> None:
     """Spinning pays off only if the mesh replies soon, which traffic from a server's clients does not indicate."""
     mesh.reactor.spinning.waited(0.0)
     os.eventfd_write(loop_fd, 1)

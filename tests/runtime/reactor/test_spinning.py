@@ -18,7 +18,7 @@ class Machine:
         return self.running
 
 
-def test_wait_spins_only_after_a_short_wait() -> None:
+def test_busy_waiting_is_used_only_if_the_previous_wait_was_short() -> None:
     spinning = Spinning(2, 2, lambda: 2)
     assert spinning.seconds(0.0) == 0.0
     spinning.waited(SPIN_S / 4)
@@ -36,7 +36,7 @@ def test_no_spinning_while_the_machine_is_overloaded() -> None:
     assert machine.spinning.seconds(1.0 + COUNT_INTERVAL_S) == SPIN_S
 
 
-def test_threads_are_counted_periodically_and_only_before_spinning() -> None:
+def test_running_threads_are_counted_periodically_and_only_before_busy_waiting() -> None:
     machine = Machine(running=2)
     for trip in range(100):
         machine.spinning.seconds(1.0 + trip * COUNT_INTERVAL_S / 99.5)
@@ -52,5 +52,5 @@ def test_no_spinning_with_one_cpu() -> None:
     assert spinning.seconds(1.0) == 0.0
 
 
-def test_the_kernel_counts_at_least_this_process() -> None:
+def test_count_of_running_threads_is_at_least_one() -> None:
     assert running_threads() >= 1

@@ -104,7 +104,7 @@ def test_random_operations_change_no_array_and_leak_no_memory(tmp_path, monkeypa
         until(lambda: allocated_bytes(node) == 0)
 
 
-def test_surviving_array_keeps_only_its_own_slot_allocated(tmp_path, monkeypatch):
+def test_surviving_array_keeps_only_its_own_part_of_an_arena_allocated(tmp_path, monkeypatch):
     with serving(tmp_path, monkeypatch) as node:
         alice = connect(node, ALICE)
         locations = [put(alice, np.full(9000, number)) for number in range(50)]

@@ -176,9 +176,7 @@ def test_modifications_by_a_reader_are_private(alice: Store, bob: Store, size: i
 
 
 @pytest.mark.parametrize("size", [10_000, 300_000])
-def test_a_recycled_slab_is_written_again_and_read_through_the_same_mapping(
-    alice: Store, bob: Store, size: int
-) -> None:
+def test_recycled_segment_is_rewritten_and_read_through_the_same_mapping(alice: Store, bob: Store, size: int) -> None:
     first = put(alice, np.full(size, 1))
     array = get(bob, first)
     array[0] = 5
@@ -244,7 +242,7 @@ def test_reading_works_where_private_memory_is_limited(alice: Store) -> None:
     assert not array.flags.writeable
 
 
-def test_most_recently_freed_slab_is_reused_first(alice: Store) -> None:
+def test_most_recently_freed_segment_is_reused_first(alice: Store) -> None:
     slabs = [alice.allocate(100_000) for _ in range(3)]
     for slab in slabs:
         alice.recycle(slab.segment)
@@ -261,7 +259,7 @@ def test_no_array_changes_while_a_reader_holds_it(alice: Store, bob: Store) -> N
     assert (array == 7).all()
 
 
-def test_slab_recycled_twice_is_allocated_once(alice: Store) -> None:
+def test_segment_recycled_twice_is_allocated_once(alice: Store) -> None:
     slab = alice.allocate(100_000)
     alice.recycle(slab.segment)
     alice.recycle(slab.segment)
@@ -269,7 +267,7 @@ def test_slab_recycled_twice_is_allocated_once(alice: Store) -> None:
     assert alice.allocate(100_000) is not slab
 
 
-def test_a_discarded_slab_is_never_written_again_but_still_read(node: Node, alice: Store, bob: Store) -> None:
+def test_discarded_segment_stays_readable_and_is_never_rewritten(node: Node, alice: Store, bob: Store) -> None:
     location = put(alice, np.full(100_000, 7))
     mine = get(alice, location)
     alice.discard(location.segment)
@@ -332,7 +330,7 @@ def test_missing_segment_raises_object_lost_error(node: Node, alice: Store, bob:
     assert unpinned == []
 
 
-def test_an_object_longer_than_its_segment_is_lost(alice: Store, bob: Store) -> None:
+def test_object_longer_than_its_segment_is_reported_as_lost(alice: Store, bob: Store) -> None:
     segment, _ = put(alice, np.arange(100_000))
     for reader in (alice, bob, bob):
         with pytest.raises(ObjectLostError, match="it has 917,504 bytes, the object 1,000,000"):
@@ -359,7 +357,9 @@ def test_idle_mappings_are_limited_in_bytes(alice: Store, bob: Store) -> None:
     assert mapped_segments() == before + 3  # of 1.25 MiB each, in a quarter of 16 MiB
 
 
-def test_mappings_in_use_stay_beyond_the_limit(monkeypatch: pytest.MonkeyPatch, alice: Store, bob: Store) -> None:
+def test_mappings_in_use_are_kept_even_above_the_limit(
+    monkeypatch: pytest.MonkeyPatch, alice: Store, bob: Store
+) -> None:
     monkeypatch.setattr(store, "MAPPINGS_MAX", 2)
     locations = [put(alice, np.full(10_000, number)) for number in range(8)]
     before = mapped_segments()
@@ -383,7 +383,7 @@ def test_trim_unmaps_segments_without_views(alice: Store, bob: Store) -> None:
 
 
 @pytest.mark.slow
-def test_trim_gives_free_slabs_back(node: Node, alice: Store) -> None:
+def test_trim_releases_free_segments(node: Node, alice: Store) -> None:
     kept = alice.allocate(MIB)
     for slab in [alice.allocate(MIB) for _ in range(3)]:
         alice.recycle(slab.segment)
@@ -416,14 +416,14 @@ def test_object_larger_than_the_store_is_refused_without_waiting(alice: Store) -
     assert time.monotonic() - start < HANGS_S
 
 
-def test_own_free_slabs_are_released_when_the_store_is_full(node: Node, alice: Store) -> None:
+def test_client_releases_its_free_segments_when_the_store_is_full(node: Node, alice: Store) -> None:
     for slab in [alice.allocate(5 * MIB) for _ in range(3)]:
         alice.recycle(slab.segment)
     assert alice.allocate(12 * MIB, wait_s=0).size == 12 * MIB
     assert node.server.used_bytes == 12 * MIB
 
 
-def test_allocation_waits_for_others_to_trim(node: Node, alice: Store, bob: Store) -> None:
+def test_allocation_waits_for_other_clients_to_release_free_segments(node: Node, alice: Store, bob: Store) -> None:
     bob.recycle(bob.allocate(12 * MIB).segment)
 
     def trim_when_asked() -> None:
@@ -475,14 +475,14 @@ def test_interrupted_allocation_releases_its_space(node: Node, alice: Store, mon
     until(lambda: node.server.used_bytes == 0)
 
 
-def test_free_slabs_are_limited_in_number(node: Node, alice: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_free_segments_are_limited_in_number(node: Node, alice: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(slabs, "FREE_SLABS_MAX", 2)
     for slab in [alice.allocate(MIB) for _ in range(5)]:
         alice.recycle(slab.segment)
     until(lambda: node.server.used_bytes == 2 * MIB)
 
 
-def test_free_slabs_are_released_for_slabs_of_another_size(
+def test_free_segments_are_released_to_make_room_for_another_size(
     node: Node, alice: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(slabs, "FREE_BYTES", 2 * MIB)
@@ -495,7 +495,7 @@ def test_free_slabs_are_released_for_slabs_of_another_size(
     assert used == [8, 8, 9, 11]  # three free slabs remain: FREE_BYTES, plus the one that each size keeps
 
 
-def test_alternating_between_two_sizes_reuses_slabs(alice: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_alternating_between_two_sizes_reuses_segments(alice: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(slabs, "FREE_BYTES", 0)
     segments = []
     for size in [MIB, 2 * MIB] * 3:
@@ -504,7 +504,7 @@ def test_alternating_between_two_sizes_reuses_slabs(alice: Store, monkeypatch: p
     assert segments == segments[:2] * 3
 
 
-def test_released_slab_loses_its_pages_even_while_mapped(alice: Store) -> None:
+def test_released_segment_frees_its_pages_even_while_mapped(alice: Store) -> None:
     slab = alice.allocate(MIB)
     slab.view[:] = b"x" * MIB
     alice.recycle(slab.segment)
@@ -787,7 +787,7 @@ def test_views_stay_pinned_while_a_forked_child_may_read_them(alice: Store, bob:
     os.close(writer)
 
 
-def test_a_forked_child_cannot_use_the_store_and_leaves_the_parents_alone(node: Node, alice: Store) -> None:
+def test_forked_child_can_neither_use_nor_disturb_its_parents_store(node: Node, alice: Store) -> None:
     array = get(alice, put(alice, np.full(100_000, 7)), lambda: os.write(writer, b"unpinned"))
     reader, writer = os.pipe()
     alice._lock.acquire()  # another thread might hold it just then
@@ -824,7 +824,7 @@ def _produce(path: str, pipe: Any) -> None:
 
 
 @pytest.mark.slow
-def test_a_spawned_process_shares_its_arrays(node: Node, bob: Store) -> None:
+def test_array_stored_by_a_spawned_process_stays_readable_after_it_is_killed(node: Node, bob: Store) -> None:
     parent_end, child_end = multiprocessing.Pipe()
     process = multiprocessing.get_context("spawn").Process(target=_produce, args=(node.path, child_end))
     process.start()
@@ -838,7 +838,7 @@ def test_a_spawned_process_shares_its_arrays(node: Node, bob: Store) -> None:
     child_end.close()
 
 
-def test_nothing_is_left_when_all_are_killed(tmp_path: Path) -> None:
+def test_store_leaks_nothing_when_all_its_processes_are_killed(tmp_path: Path) -> None:
     """A server and a client in a child, killed with a segment in use: there was never a name to leave behind."""
     names = sorted(os.listdir("/dev/shm"))
     reader, writer = os.pipe()

@@ -100,7 +100,7 @@ def test_segments_being_written_are_not_spilled(
     other.view[:5] = b"there"
 
 
-def test_free_slab_is_dropped_instead_of_spilled(node: SpillingNode, alice: Store) -> None:
+def test_free_segment_is_dropped_instead_of_spilled(node: SpillingNode, alice: Store) -> None:
     locations = put_many(alice, 4)
     for segment, _ in locations:
         alice.recycle(segment)
@@ -160,12 +160,12 @@ def test_segments_share_a_spill_file_and_free_their_disk_space(
     assert (get(alice, first) == 0).all()
 
 
-def test_spill_files_have_no_names(tmp_path: Path, node: SpillingNode, alice: Store) -> None:
+def test_spill_files_are_not_visible_in_the_spill_directory(tmp_path: Path, node: SpillingNode, alice: Store) -> None:
     put_many(alice, 40)
     assert os.listdir(tmp_path) == ["segments"]
 
 
-def test_an_allocation_waits_for_the_disk(node: SpillingNode, alice: Store, bob: Store) -> None:
+def test_allocation_waits_for_spilling_to_free_space(node: SpillingNode, alice: Store, bob: Store) -> None:
     held = [get(alice, location) for location in put_many(alice, 12)]
     begun = threading.Event()
 

@@ -27,7 +27,7 @@ def test_read_is_retried_until_there_is_space(monkeypatch: pytest.MonkeyPatch) -
 
 
 @pytest.mark.parametrize("error", [Failed("f raised"), ValueError("no")], ids=["task error", "unrelated error"])
-def test_other_errors_are_raised_at_once(error: Exception) -> None:
+def test_errors_other_than_a_full_store_are_raised_at_once(error: Exception) -> None:
     def attempt() -> None:
         raise error
 
@@ -35,7 +35,7 @@ def test_other_errors_are_raised_at_once(error: Exception) -> None:
         retry_while_full(attempt)
 
 
-def test_error_is_raised_after_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_store_full_error_is_raised_after_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     now = [0.0]
     monkeypatch.setattr(wait_for_space, "monotonic", lambda: now[0])
     monkeypatch.setattr(wait_for_space, "sleep", lambda seconds: now.__setitem__(0, now[0] + seconds))

@@ -9,7 +9,7 @@ from zmesh._runtime.values import importability
 from zmesh._runtime.values.state import ProcessState
 
 
-def test_a_thread_gets_the_full_result_while_another_is_scanning(monkeypatch):
+def test_list_of_unimportable_modules_is_complete_while_another_thread_is_scanning(monkeypatch):
     scanner, concurrent_result = threading.current_thread(), []
 
     def is_found(name, *_):

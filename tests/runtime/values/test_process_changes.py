@@ -79,7 +79,7 @@ def test_arrow_arrays_and_memmaps_leave_copyreg_unchanged(tmp_path):
     assert not {type(array), np.memmap} & copyreg.dispatch_table.keys()
 
 
-def test_restoring_keeps_a_function_that_other_code_has_installed(monkeypatch):
+def test_restoring_os_functions_keeps_a_patch_that_other_code_installed(monkeypatch):
     monkeypatch.setattr(PROCESS, "os_originals", {})
     monkeypatch.setattr(os, "putenv", os.putenv)
     chdir, supports_fd = os.chdir, set(os.supports_fd)

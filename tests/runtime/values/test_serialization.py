@@ -150,7 +150,7 @@ class Gaps:
 
 
 @pytest.mark.parametrize("blob", [b"", b"\x00", b"\x00" * 40, b"\x01" * 40, b"\x00\x00\x00\x00\xff\xff\xff\xff" * 4])
-def test_bytes_that_hold_no_value_are_refused(blob: bytes) -> None:
+def test_invalid_serialized_bytes_are_rejected(blob: bytes) -> None:
     with pytest.raises(SerializationError):
         unpack_inline(blob)
     with pytest.raises(SerializationError):
@@ -165,7 +165,7 @@ def test_a_truncated_container_is_refused() -> None:
 
 
 @pytest.mark.parametrize("mode", ["w", "w+", "w+b"])
-def test_a_copy_of_a_temporary_file_does_not_remove_it(mode: str) -> None:
+def test_deserialized_temporary_file_object_does_not_delete_the_file(mode: str) -> None:
     with tempfile.NamedTemporaryFile(mode) as file:
         file.write(b"data" if "b" in mode else "data")
         copy = inline(file)
@@ -191,7 +191,7 @@ def test_a_retry_with_cloudpickle_collects_refs_once() -> None:
     assert len(packed.buffers) == 1
 
 
-def test_packing_inside_a_pack_keeps_its_refs_apart() -> None:
+def test_nested_serialization_collects_its_refs_separately() -> None:
     inner_refs: list[Any] = []
 
     class Nesting:

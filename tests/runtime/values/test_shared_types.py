@@ -32,7 +32,7 @@ def facts(tensor):
 
 @pytest.mark.filterwarnings("ignore:Sparse invariant")
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16", "complex64", "bool", "int64"])
-def test_tensors_equal_those_of_plain_pickle(is_shared, dtype):
+def test_deserialized_tensors_equal_those_from_plain_pickle(is_shared, dtype):
     base = torch.arange(SIZE).reshape(100, -1).to(getattr(torch, dtype))
     tensors = [base, base.T, base[1:], base.conj(), base.expand(2, -1, -1), base.to_sparse()]
     tensors += [base[:0].clone(), base[0, 1].clone(), torch.nn.Parameter(base, base.is_floating_point())]
@@ -41,7 +41,7 @@ def test_tensors_equal_those_of_plain_pickle(is_shared, dtype):
     assert base.untyped_storage().resizable()
 
 
-def test_tied_weights_train_as_before(is_shared):
+def test_model_with_tied_weights_trains_the_same_after_serialization(is_shared):
     model = torch.nn.Sequential(torch.nn.Linear(200, 200), torch.nn.Linear(200, 200))
     model[1].weight = model[0].weight
     copy, memory = through_segment(model)
@@ -53,11 +53,11 @@ def test_tied_weights_train_as_before(is_shared):
     torch.testing.assert_close(copy[1].weight, model[1].weight)
 
 
-def test_only_a_shared_tensor_cannot_grow(is_shared):
+def test_tensor_is_resizable_unless_it_is_in_shared_memory(is_shared):
     assert through_segment(torch.ones(SIZE))[0].untyped_storage().resizable() != is_shared
 
 
-def test_files_keep_the_format_of_torch(is_shared):
+def test_tensors_saved_to_files_use_the_torch_format(is_shared):
     assert b"_load_from_bytes" in stored.pack(torch.ones(SIZE), "value").data
 
 
@@ -70,6 +70,6 @@ def test_files_keep_the_format_of_torch(is_shared):
         ("polars", lambda pl, array: pl.DataFrame({"x": array}), lambda frame: frame["x"].to_numpy(), False),
     ],
 )
-def test_the_documented_types_are_shared(module, wrap, unwrap, shares):
+def test_documented_types_are_read_from_shared_memory_without_copying(module, wrap, unwrap, shares):
     value, memory = through_segment(wrap(pytest.importorskip(module), np.ones(SIZE)))
     assert np.shares_memory(unwrap(value), memory) == shares

@@ -56,7 +56,7 @@ def test_a_whole_arrow_array_is_not_copied():
     assert array.buffers()[1].address in [pa.py_buffer(view).address for view in pack(array).buffers]
 
 
-def test_pickles_that_the_program_makes_are_unchanged():
+def test_pickling_by_user_code_is_unaffected_by_slice_compaction():
     part = arrow_table()["number"][5:8]
     pack(part)
     assert pickle.loads(pickle.dumps(part)).chunk(0).offset == 5

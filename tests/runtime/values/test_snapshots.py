@@ -74,7 +74,7 @@ CHANGES: dict[str, tuple[Any, Callable[[Any], Any]]] = {
 
 
 @pytest.mark.parametrize("kind", CHANGES)
-def test_a_change_in_place_is_noticed(kind: str) -> None:
+def test_snapshot_detects_an_in_place_change(kind: str) -> None:
     value, change = CHANGES[kind]
     snapshot = Snapshot("value", value)
     assert not is_constant(value)
@@ -103,7 +103,7 @@ def slow_clock(monkeypatch):
     monkeypatch.setattr(snapshots, "perf_counter", functools.partial(next, itertools.count(0, 0.1)))
 
 
-def test_a_warning_says_when_a_large_value_is_not_compared(slow_clock, caplog):
+def test_value_too_large_for_change_detection_causes_a_warning(slow_clock, caplog):
     table = np.zeros(3)
     snapshot = Snapshot("table", table)
     assert not any(snapshot.changed() for _ in range(100))
@@ -114,7 +114,7 @@ def test_a_warning_says_when_a_large_value_is_not_compared(slow_clock, caplog):
     assert "zmesh.put" in message
 
 
-def test_a_value_that_is_known_to_change_is_always_compared(slow_clock, caplog):
+def test_value_that_is_known_to_change_is_always_checked_for_changes(slow_clock, caplog):
     table = np.zeros(3)
     snapshot = Snapshot("table", table)
     snapshot.compare_always()

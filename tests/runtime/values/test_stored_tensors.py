@@ -5,7 +5,7 @@ import pytest
 from zmesh import stored
 
 
-def test_a_slice_next_to_a_function_is_stored_without_its_base_in_the_format_of_torch():
+def test_tensor_slice_saved_with_a_function_uses_the_torch_format_and_omits_its_base():
     torch = pytest.importorskip("torch")
     base = torch.arange(1_000_000)
     packed = stored.pack((base[:3], lambda: 1), "value")

@@ -165,7 +165,7 @@ def test_error_is_an_instance_of_its_class_and_of_task_error(error: BaseExceptio
     assert type(round_trip(error)) is type(result)
 
 
-def test_an_error_can_be_raised_and_caught_as_either_class() -> None:
+def test_task_error_can_be_caught_as_its_original_class_or_as_task_error() -> None:
     for expected in (PlainError, ValueError, TaskError, MeshError):
         with pytest.raises(expected):
             raise round_trip(PlainError("x"))
@@ -257,7 +257,7 @@ PLAIN = {
 
 
 @pytest.mark.parametrize("name", PLAIN)
-def test_an_error_that_cannot_be_combined_becomes_a_task_error_that_names_it(
+def test_error_whose_class_cannot_be_combined_with_task_error_becomes_a_plain_task_error(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # tblib, which a test before this one may have imported, cannot load such a group.
@@ -383,7 +383,7 @@ def test_mesh_error_is_not_wrapped(error: WorkerDiedError) -> None:
 
 
 @pytest.mark.parametrize("error", COMBINED, ids=lambda error: type(error).__name__)
-def test_an_error_that_crosses_three_tasks_is_still_both_classes(error: BaseException) -> None:
+def test_error_propagated_through_three_tasks_is_still_its_own_class_and_a_task_error(error: BaseException) -> None:
     inner = round_trip(error)
     outer: Any = unpack_error(pack_error(raised(unpack_error(pack_error(raised(inner), "middle", 2))), "outer", 1))
     assert isinstance(outer, TaskError)

@@ -13,11 +13,11 @@ OWNER = b"o" * 16
 JOB = b"j" * 16
 
 
-def test_a_fresh_box_is_empty() -> None:
+def test_new_worker_status_record_is_empty() -> None:
     assert BlackBoxes(2).read(1) is None
 
 
-def test_a_box_names_the_task_and_whether_it_has_finished() -> None:
+def test_status_record_identifies_the_task_and_whether_it_has_finished() -> None:
     boxes = BlackBoxes(3)
     boxes.start_writer(1)(OWNER, 2**40, 7, JOB, 12.5)
     box = boxes.read(1)
@@ -30,7 +30,7 @@ def test_a_box_names_the_task_and_whether_it_has_finished() -> None:
     assert (box.owner, box.seq, box.attempt, box.job, box.over) == (OWNER, 2**40, 7, JOB, True)
 
 
-def test_a_second_task_replaces_the_first() -> None:
+def test_second_task_replaces_the_first_in_the_status_record() -> None:
     boxes = BlackBoxes(1)
     enter, leave = boxes.start_writer(0), boxes.finish_writer(0)
     for seq in (1, 2):
@@ -41,7 +41,7 @@ def test_a_second_task_replaces_the_first() -> None:
         leave()
 
 
-def test_adjacent_boxes_are_independent() -> None:
+def test_status_records_of_adjacent_workers_are_independent() -> None:
     boxes = BlackBoxes(3)
     for slot in range(3):
         boxes.start_writer(slot)(OWNER, slot, 0, JOB, 0.0)
@@ -50,7 +50,7 @@ def test_adjacent_boxes_are_independent() -> None:
     assert [(box.seq, box.over) for box in records if box] == [(0, False), (1, True), (2, False)]
 
 
-def test_clear_empties_a_box_and_the_next_worker_can_use_it() -> None:
+def test_cleared_status_record_can_be_reused_by_the_next_worker() -> None:
     boxes = BlackBoxes(1)
     boxes.start_writer(0)(OWNER, 1, 0, JOB, 0.0)
     boxes.clear(0)
@@ -61,7 +61,7 @@ def test_clear_empties_a_box_and_the_next_worker_can_use_it() -> None:
     assert box.seq == 2
 
 
-def test_a_box_can_be_read_after_its_worker_has_died() -> None:
+def test_status_record_is_readable_after_its_worker_has_died() -> None:
     boxes = BlackBoxes(1)
     enter = boxes.start_writer(0)
     pid = os.fork()
@@ -74,7 +74,7 @@ def test_a_box_can_be_read_after_its_worker_has_died() -> None:
     assert (box.seq, box.attempt) == (5, 1)
 
 
-def test_a_reader_never_sees_a_mix_of_two_tasks() -> None:
+def test_status_record_never_shows_a_mix_of_two_tasks() -> None:
     """Each task of the writer has the same number in all its fields."""
     boxes = BlackBoxes(1)
     pid = os.fork()
@@ -104,7 +104,7 @@ def test_a_reader_never_sees_a_mix_of_two_tasks() -> None:
         os.waitpid(pid, 0)
 
 
-def test_a_box_is_invalid_before_the_next_task_is_written(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_status_record_is_invalidated_before_the_next_task_is_written(monkeypatch: pytest.MonkeyPatch) -> None:
     """The C library may clear the end of a box first, and the worker may lose its CPU just then."""
     boxes = BlackBoxes(1)
     boxes.start_writer(0)(OWNER, 1, 0, JOB, 0.0)
@@ -131,7 +131,7 @@ def test_an_actor_also_records_the_last_call_that_it_started() -> None:
     assert (box.caller, box.call) == (b"", 0)
 
 
-def test_a_label_names_the_function_and_whether_it_may_be_retried() -> None:
+def test_status_record_has_the_function_name_and_whether_it_may_be_retried() -> None:
     boxes = BlackBoxes(2)
     assert boxes.label(1) == ("", False)
     label = boxes.label_writer(1)

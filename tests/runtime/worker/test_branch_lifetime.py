@@ -6,7 +6,7 @@ from zmesh._core.effects import Template
 from zmesh._runtime.worker import templates
 
 
-def test_preloading_keeps_an_existing_branch_until_the_program_ends(monkeypatch):
+def test_preloading_keeps_the_jobs_existing_forkserver_until_the_job_ends(monkeypatch):
     monkeypatch.setattr(templates, "may_preload", lambda: True)
     branches = templates.Templates(Mock(), Mock(), Mock(), Mock(), [])
     template = Template(b"job", 1, ["heavy"], {})

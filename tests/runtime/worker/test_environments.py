@@ -66,7 +66,7 @@ def packed(directory: pathlib.Path, *, module: bool = False) -> tuple[str, bytes
 # The cache.
 
 
-def test_concurrent_requests_build_an_entry_once(root: pathlib.Path) -> None:
+def test_concurrent_requests_build_a_cache_entry_once(root: pathlib.Path) -> None:
     built: list[str] = []
 
     def slow(path: str) -> None:
@@ -94,7 +94,7 @@ def test_a_failed_build_is_cleaned_up_and_retried_by_the_next_request(root: path
     assert (pathlib.Path(Cache(str(root)).get("a", writes("whole"))) / "file").read_text() == "whole"
 
 
-def test_the_partial_entry_of_a_killed_builder_is_rebuilt(root: pathlib.Path) -> None:
+def test_partial_cache_entry_of_a_killed_builder_is_rebuilt(root: pathlib.Path) -> None:
     code = f"""
 import os, time
 from zmesh._runtime.worker.environments import Cache
@@ -115,7 +115,7 @@ Cache({str(root)!r}).get("a", make)
     assert sorted(os.listdir(root / "a")) == ["file"]
 
 
-def test_a_partial_entry_is_evicted_when_another_entry_is_built(root: pathlib.Path) -> None:
+def test_partial_cache_entry_is_evicted_when_another_entry_is_built(root: pathlib.Path) -> None:
     (root / "half").mkdir(parents=True, mode=0o700)
     root.chmod(0o700)
     (root / "half.lock").touch()
@@ -179,7 +179,7 @@ def test_a_lock_file_that_is_deleted_during_the_wait_is_recreated(root: pathlib.
     assert (root / "a.lock").read_text() == "1"
 
 
-def test_a_request_during_a_build_does_not_wait_for_the_users_of_the_entry(root: pathlib.Path) -> None:
+def test_request_during_a_build_does_not_wait_for_the_cache_entry_to_be_unused(root: pathlib.Path) -> None:
     """Each cache holds its shared lock until all requests have returned."""
     for round_ in range(40):
         caches = [Cache(str(root)) for _ in range(4)]
@@ -208,7 +208,7 @@ def test_environment_variables_select_the_cache_directory(monkeypatch: pytest.Mo
 
 
 @pytest.mark.usefixtures("process")
-def test_entering_an_environment_sets_variables_directory_and_import_path(
+def test_entering_a_runtime_env_sets_env_vars_working_directory_and_import_path(
     root: pathlib.Path, tmp_path: pathlib.Path
 ) -> None:
     (tmp_path / "wd").mkdir()
@@ -291,7 +291,7 @@ def value_in_subprocess():
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("process", "root")
-def test_variables_select_the_source_of_packages(tmp_path):
+def test_env_vars_select_the_source_of_pip_packages(tmp_path):
     for source in ("public", "private"):
         (tmp_path / source).mkdir()
         wheel(tmp_path / source, body=f"VALUE = {source!r}")
@@ -299,7 +299,7 @@ def test_variables_select_the_source_of_packages(tmp_path):
         assert value_in_subprocess() == source
 
 
-def test_only_variables_that_affect_pip_need_another_environment():
+def test_only_env_vars_that_affect_pip_require_a_separate_installation():
     def name(**variables):
         key, _ = environments.virtual_environment(["tiny==${WANTED}"], "", variables)
         return key
@@ -324,7 +324,7 @@ def test_settings_of_pip_cannot_redirect_the_installation(tmp_path, in_file):
     assert not os.path.exists(elsewhere)
 
 
-def test_packages_are_where_this_build_of_python_looks_for_them():
+def test_packages_are_installed_where_this_python_build_looks_for_them():
     assert environments.site_packages(sys.prefix) == sysconfig.get_path("purelib", "venv")
 
 
@@ -365,14 +365,14 @@ def any_file_system(request, monkeypatch):
 
 @pytest.mark.usefixtures("any_file_system")
 @pytest.mark.parametrize("damage", [shutil.rmtree, lambda path: os.unlink(f"{path}/file")])
-def test_an_entry_that_has_lost_files_is_rebuilt(root, damage):
+def test_cache_entry_with_missing_files_is_rebuilt(root, damage):
     damage(Cache(str(root)).get("a", writes("first")))
     for text in ("second", "third"):
         assert pathlib.Path(Cache(str(root)).get("a", writes(text)), "file").read_text() == "second"
 
 
 @pytest.mark.usefixtures("any_file_system")
-def test_concurrent_builders_agree_on_one_entry(root):
+def test_concurrent_builders_agree_on_one_cache_entry(root):
     def slow(path):
         writes("x")(path)
         time.sleep(0.05)
@@ -382,7 +382,7 @@ def test_concurrent_builders_agree_on_one_entry(root):
     assert {file.resolve() for file in root.rglob("file")} == {pathlib.Path(path, "file").resolve()}
 
 
-def test_an_entry_without_a_manifest_is_rebuilt_once_it_is_unused(root):
+def test_cache_entry_without_a_manifest_is_rebuilt_once_it_is_unused(root):
     users = [Cache(str(root)), Cache(str(root))]
     users[0].get("a", writes("old"))
     (root / "a.making").write_text("")
@@ -396,7 +396,7 @@ def test_an_entry_without_a_manifest_is_rebuilt_once_it_is_unused(root):
 
 @pytest.mark.usefixtures("any_file_system")
 @pytest.mark.parametrize("is_root", [False, True])
-def test_a_working_copy_has_all_files_and_keeps_new_ones_to_itself(tmp_path, monkeypatch, is_root):
+def test_working_dir_copy_has_all_files_and_new_files_do_not_affect_the_original(tmp_path, monkeypatch, is_root):
     monkeypatch.setattr(os, "access", lambda path, mode: is_root)
     (tmp_path / "a").mkdir()
     writes("x")(str(tmp_path / "a/sub"))

@@ -18,7 +18,7 @@ def test_the_first_pipe_is_closed_if_the_second_cannot_be_opened():
             os.fstat(fd)
 
 
-def test_dropping_a_branch_closes_the_pipes_of_queued_requests():
+def test_dropping_a_jobs_forkserver_closes_the_pipes_of_queued_spawn_requests():
     branch = ForkServer(Mock(sendmsg=Mock(side_effect=BlockingIOError)), 0)
     readers = branch.spawn(b"worker", 0)
     branch.drop()

@@ -46,7 +46,7 @@ def together(function: Callable[[], Any], count: int = 3) -> list[Any]:
     return zmesh.get([zmesh.remote(run).remote() for _ in range(count)])
 
 
-def test_workers_have_a_preloaded_module_which_was_imported_once(package: Package) -> None:
+def test_preloaded_module_is_imported_once_for_all_workers(package: Package) -> None:
     imported = package("zheavy")
     zmesh.init(num_cpus=3, preload=["zheavy"])
     results = together(lambda: "zheavy" in sys.modules)
@@ -77,7 +77,7 @@ def test_workers_start_even_if_a_preloaded_module_is_unsafe_to_fork(package: Pac
 
 
 @pytest.mark.slow
-def test_pandas_is_shared_though_arrow_starts_a_thread() -> None:
+def test_pandas_is_preloaded_even_though_arrow_starts_a_thread() -> None:
     pytest.importorskip("pyarrow")
     pytest.importorskip("pandas")
     with zmesh.init(num_cpus=2, preload=["pandas"]):
@@ -114,7 +114,7 @@ def test_each_worker_has_random_numbers_of_its_own(package: Package) -> None:
     assert len({number for number, _ in results}) == 3
 
 
-def test_heavy_packages_are_found_through_the_modules_of_the_user(
+def test_heavy_packages_imported_by_user_modules_are_found_for_preloading(
     tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import numpy
@@ -142,7 +142,7 @@ def test_heavy_packages_are_found_through_the_modules_of_the_user(
     assert sum(name.startswith("numpy.") for name in sys.modules) >= HEAVY_MODULES
 
 
-def test_zmesh_itself_needs_no_branch_when_it_is_installed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_installed_zmesh_does_not_itself_need_a_preloading_forkserver(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(zmesh, "__file__", "/env/lib/site-packages/zmesh/__init__.py")
     assert sum(name.startswith("zmesh.") for name in sys.modules) >= HEAVY_MODULES
     assert heavy_modules([zmesh]) == []
@@ -154,7 +154,7 @@ def test_an_invalid_preload_option_is_rejected_by_init(names: Any) -> None:
         zmesh.init(preload=names)
 
 
-def test_generators_that_an_import_leaves_unseeded_differ_in_each_worker(package):
+def test_unseeded_random_generators_in_preloaded_modules_differ_in_each_worker(package):
     imported = package(
         "zdraws",
         """
@@ -177,7 +177,7 @@ def test_a_package_that_generates_a_random_id_is_imported_by_each_worker(package
     assert len({identifier for _, identifier in together(lambda: __import__("zids").ID)}) == 3
 
 
-def test_an_import_sees_the_gpus_of_its_worker(package):
+def test_module_sees_the_gpus_of_its_worker_at_import_time(package):
     package("zgpus", "GPUS = os.environ.get('CUDA_VISIBLE_DEVICES')")
     zmesh.init(num_cpus=1, num_gpus=1, preload=["zgpus"])
     read_gpus = zmesh.remote(lambda: (__import__("zgpus").GPUS, os.environ["CUDA_VISIBLE_DEVICES"]))
