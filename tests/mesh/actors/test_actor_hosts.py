@@ -135,7 +135,7 @@ def test_a_remote_actor_exits_with_its_driver(three: list[lifecycle.RunningNode]
 
 
 @pytest.mark.slow
-def test_a_guest_creates_actors_and_finds_named_ones(three: list[lifecycle.RunningNode]) -> None:
+def test_a_remote_client_creates_actors_and_finds_named_actors(three: list[lifecycle.RunningNode]) -> None:
     counter = on(three[1], name="shared").remote()
     assert zmesh.get(counter.add.remote()) == 1
     code = """
@@ -156,7 +156,7 @@ print(*zmesh.get([mine.double.remote(i) for i in range(50)])[-2:], zmesh.get(zme
 
 
 @pytest.mark.slow
-def test_actors_of_a_guest_outlive_its_relay(mesh: Nodes) -> None:
+def test_actors_of_a_remote_client_survive_the_loss_of_its_relay_node(mesh: Nodes) -> None:
     code = """
 import os, sys, time, zmesh
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy

@@ -84,7 +84,7 @@ def test_the_shutdown_method_is_called_when_an_actor_ends(any_mesh, cls, end, tm
     assert path.read_text() == "closed"
 
 
-def test_init_of_an_async_actor_can_use_its_loop_and_run_others(any_mesh):
+def test_the_constructor_of_an_async_actor_can_use_its_event_loop_and_call_asyncio_run(any_mesh):
     async def running_loop():
         return asyncio.get_running_loop()
 
@@ -145,7 +145,7 @@ def in_group(method, group):
 @pytest.mark.parametrize(("blocked", "other"), [("", "health"), ("io", "health"), ("io", "")])
 @pytest.mark.parametrize("in_get", [False, True])
 @with_processes
-def test_a_blocked_group_does_not_stop_another(any_mesh, blocked, other, in_get, tmp_path):
+def test_a_blocked_concurrency_group_does_not_block_other_groups(any_mesh, blocked, other, in_get, tmp_path):
     actor, began, go = Grouped.remote(), tmp_path / "began", tmp_path / "go"
     if in_get:
         ref = in_group(actor.block_in_get, blocked).remote(began, [zmesh.remote(until).remote(go.exists)])
@@ -158,7 +158,7 @@ def test_a_blocked_group_does_not_stop_another(any_mesh, blocked, other, in_get,
 
 
 @with_processes
-def test_each_group_has_one_thread_and_one_loop(any_mesh):
+def test_each_concurrency_group_has_one_thread_and_one_event_loop(any_mesh):
     actor = Grouped.remote()
     contexts = get([in_group(actor.where, group).remote() for group in ("", "health", "io") * 200])
     assert len(set(contexts)) == len({thread for thread, _ in contexts}) == len({loop for _, loop in contexts}) == 3
@@ -166,7 +166,7 @@ def test_each_group_has_one_thread_and_one_loop(any_mesh):
 
 @pytest.mark.parametrize(("waits", "sets"), [("", "io"), ("io", ""), ("io", "health")])
 @with_processes
-def test_an_event_that_another_group_sets_wakes_its_waiter(any_mesh, waits, sets, tmp_path):
+def test_an_event_set_in_another_concurrency_group_wakes_its_waiter(any_mesh, waits, sets, tmp_path):
     actor = Grouped.remote()
     ref = in_group(actor.wait, waits).remote(tmp_path / "began")
     until((tmp_path / "began").exists)

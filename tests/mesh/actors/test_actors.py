@@ -49,7 +49,7 @@ def _no_actor_is_left(request: pytest.FixtureRequest) -> Iterator[None]:
         assert until(lambda: zmesh.status()["objects"] == 0)
 
 
-def test_attributes_cannot_be_set_from_outside(mesh: None) -> None:
+def test_actor_attributes_cannot_be_set_from_outside_the_actor(mesh: None) -> None:
     """The assignment would silently change only the handle."""
     counter = Counter.remote()
     with pytest.raises(AttributeError, match=r"'count' of actor Counter .* add a method to Counter that sets it"):
@@ -268,7 +268,7 @@ def test_a_nonzero_exit_counts_as_a_crash_and_restarts_the_actor(mesh: None) -> 
     assert caught.value.exit_code == 3
 
 
-def test_exit_actor_is_for_actors_only(mesh: None) -> None:
+def test_exit_actor_raises_outside_an_actor(mesh: None) -> None:
     with pytest.raises(LocalProtocolError, match="this process is not an actor"):
         zmesh.actor.exit_actor()
 
@@ -672,7 +672,7 @@ def test_cancel_drops_a_queued_call_and_rejects_force(mesh: None, tmp_path: path
 
 
 @pytest.mark.slow
-def test_the_built_in_methods_have_rays_names_too(mesh: None) -> None:
+def test_built_in_actor_methods_have_ray_compatible_aliases(mesh: None) -> None:
     counter = Counter.remote(2)
     assert zmesh.get(counter.__ray_ready__.remote()) is True
     assert zmesh.get(counter.__zmesh_ready__.remote()) is True

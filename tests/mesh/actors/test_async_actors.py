@@ -200,7 +200,7 @@ def get(ref: Any) -> Any:
     return zmesh.get(ref, timeout=GET_S)
 
 
-def test_the_loop_runs_in_the_main_thread_and_is_available_in_init(actor: Any) -> None:
+def test_the_event_loop_runs_in_the_main_thread_and_is_available_in_init(actor: Any) -> None:
     assert get(actor.where.remote()) == ("MainThread", True, "early")
     assert get(actor.plain.remote()) == "MainThread"
 
@@ -211,14 +211,14 @@ def test_calls_that_wait_for_each_other_all_run(actor: Any) -> None:
     assert get(waiting) == ["in"] * 300
 
 
-def test_timers_and_descriptors_of_the_actor_wake_it(actor: Any) -> None:
+def test_timers_and_file_descriptors_wake_the_actors_event_loop(actor: Any) -> None:
     assert get(actor.nap.remote(0.01)) == 0.01
     reading = actor.read_pipe.remote()
     get(actor.write_pipe.remote(b"data"))
     assert get(reading) == b"data"
 
 
-def test_threads_and_subprocesses_wake_the_loop(actor: Any) -> None:
+def test_threads_and_subprocesses_wake_the_event_loop(actor: Any) -> None:
     assert get(actor.in_a_thread.remote()) == 7
     assert get(actor.run_a_program.remote()) == b"hello\n"
 
@@ -230,16 +230,16 @@ def test_a_spinning_coroutine_does_not_starve_incoming_calls(actor: Any) -> None
     assert get(spinning) > 0
 
 
-def test_calls_made_while_the_loop_is_blocked_run_afterwards(actor: Any) -> None:
+def test_calls_made_while_the_event_loop_is_blocked_run_afterwards(actor: Any) -> None:
     refs = [actor.block.remote(0.05), *[actor.nap.remote(0) for _ in range(50)]]
     assert get(refs) == [None, *[0] * 50]
 
 
-def test_an_outgoing_call_is_sent_while_the_loop_is_busy(actor: Any, tmp_path: pathlib.Path) -> None:
+def test_an_outgoing_call_is_sent_while_the_event_loop_is_busy(actor: Any, tmp_path: pathlib.Path) -> None:
     assert get(actor.call_and_compute.remote(Loop.remote(), str(tmp_path / "there")))
 
 
-def test_a_ref_is_awaited_and_a_stream_read(actor: Any) -> None:
+def test_an_async_actor_can_await_a_ref_and_stream_results(actor: Any) -> None:
     @zmesh.remote
     def number() -> int:
         return 11
@@ -293,7 +293,7 @@ def test_a_call_completes_if_its_asyncio_task_is_cancelled_before_starting(actor
     assert (len(ready), waiting) == (5, [])
 
 
-def test_a_get_that_blocks_the_loop_warns_once(actor: Any) -> None:
+def test_a_get_that_blocks_the_event_loop_warns_once(actor: Any) -> None:
     """A get() of a ready ref does not block the loop, nor does a get() in another thread."""
     assert get(actor.count_warnings.remote([])) == 0
     assert get(actor.in_a_thread.remote()) == 7
@@ -301,13 +301,13 @@ def test_a_get_that_blocks_the_loop_warns_once(actor: Any) -> None:
     assert get(actor.count_warnings.remote([slow.remote(), slow.remote()])) == 1
 
 
-def test_threads_that_finish_together_always_wake_the_loop(actor: Any) -> None:
+def test_threads_that_finish_together_always_wake_the_event_loop(actor: Any) -> None:
     """A thread that is woken to take over polling may already have its result. Another thread must then poll."""
     for _ in range(10):
         assert get([actor.gather_in_threads.remote(40) for _ in range(3)]) == [list(range(40))] * 3
 
 
-def test_a_thread_that_waits_sleeps_while_the_loop_is_blocked(actor: Any) -> None:
+def test_a_waiting_thread_does_not_spin_while_the_event_loop_is_blocked(actor: Any) -> None:
     """The thread polls the sockets, so an event for the loop wakes it. It must not spin until the loop handles it."""
     polls, value = get(actor.block_beside_a_waiting_thread.remote(0.2))
     assert value == 7
@@ -325,7 +325,7 @@ def test_a_keyboard_interrupt_raised_by_user_code_does_not_kill_the_actor(actor:
     assert get(actor.nap.remote(0)) == 0
 
 
-def test_a_busy_loop_polls_for_calls_regularly(actor: Any) -> None:
+def test_a_busy_event_loop_polls_for_calls_regularly(actor: Any) -> None:
     assert get(actor.polls_while_spinning.remote(100 * POLL_INTERVAL_S)) >= 50
 
 
@@ -335,7 +335,7 @@ def test_a_ref_that_was_awaited_leaves_no_garbage(actor: Any) -> None:
     assert get(actor.garbage_of_awaits.remote(100)) < 100
 
 
-def test_an_actor_survives_a_method_that_stops_the_loop(actor: Any) -> None:
+def test_an_actor_survives_a_method_that_stops_the_event_loop(actor: Any) -> None:
     assert get(actor.stop_the_loop.remote()) == "stopped"
     assert get(actor.nap.remote(0)) == 0
 

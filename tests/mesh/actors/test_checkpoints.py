@@ -51,7 +51,7 @@ def test_a_killed_actor_resumes_from_its_last_checkpoint(tmp_path: pathlib.Path)
             del counter
 
 
-def test_only_a_named_actor_resumes_in_the_next_program(tmp_path: pathlib.Path) -> None:
+def test_only_a_named_actor_resumes_from_its_checkpoint_under_a_later_driver(tmp_path: pathlib.Path) -> None:
     store = Store(tmp_path)
     remote = zmesh.remote(checkpoint=store)(Counter)
     for program in range(1, 3):
@@ -85,7 +85,7 @@ class UnreliableStore(Store):
 
 
 @pytest.mark.slow
-def test_only_a_restart_waits_for_the_storage(tmp_path):
+def test_a_restart_waits_for_unavailable_checkpoint_storage_but_a_first_start_fails(tmp_path):
     store = UnreliableStore(tmp_path)
     remote = zmesh.remote(checkpoint=store, checkpoint_s=0.05, max_restarts=1, max_task_retries=-1)(Counter)
     with zmesh.init("local", num_cpus=1):
@@ -100,7 +100,7 @@ def test_only_a_restart_waits_for_the_storage(tmp_path):
             zmesh.get(remote.remote().add.remote())
 
 
-def test_a_restart_gives_up_on_storage_that_stays_down(tmp_path, monkeypatch, capsys):
+def test_a_restart_gives_up_on_checkpoint_storage_that_stays_down(tmp_path, monkeypatch, capsys):
     store, waits = UnreliableStore(tmp_path), []
     store.outage.touch()
     monkeypatch.setattr(checkpoints, "sleep", lambda seconds: (waits.append(seconds), store.outage.touch()))

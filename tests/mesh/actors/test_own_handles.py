@@ -64,7 +64,7 @@ class Member:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kept", [True, False])
-def test_an_actor_shares_its_own_handle_and_exits_with_the_last_one(kept: bool) -> None:
+def test_an_actor_can_share_its_own_handle_and_exits_when_all_handles_are_dropped(kept: bool) -> None:
     registry = Registry.remote()
     member = Member.remote()
     assert zmesh.get(member.join.remote(registry), timeout=60) == 1

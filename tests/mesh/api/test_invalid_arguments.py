@@ -101,7 +101,7 @@ def test_task_options_that_cannot_be_encoded_are_rejected_immediately(options: d
     assert zmesh.get(same.remote(2)) == 2
 
 
-def test_actor_and_group_options_that_cannot_be_encoded_are_rejected() -> None:
+def test_actor_and_placement_group_options_that_cannot_be_encoded_are_rejected() -> None:
     for options in ({"memory": 10**18}, {"max_restarts": 10**20}, {"max_pending_calls": 10**20}):
         with pytest.raises(ConfigError, match=next(iter(options))):
             Idle.options(**options)
@@ -137,7 +137,7 @@ def test_a_count_must_be_a_positive_32_bit_integer() -> None:
                 call(count)
 
 
-def test_an_empty_zmesh_node_variable_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_empty_zmesh_node_environment_variable_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZMESH_NODE", "")
     zmesh.shutdown()
     assert zmesh.get(same.remote(3)) == 3
@@ -145,7 +145,7 @@ def test_an_empty_zmesh_node_variable_is_ignored(monkeypatch: pytest.MonkeyPatch
     zmesh.init("local", num_cpus=1)
 
 
-def test_init_auto_uses_the_zmesh_node_variable(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_init_auto_uses_the_zmesh_node_environment_variable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZMESH_NODE", "gone")
     zmesh.shutdown()
     with pytest.raises(NotRunningError, match="'gone'"):

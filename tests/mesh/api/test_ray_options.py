@@ -64,7 +64,7 @@ def variables_of_task() -> tuple[str | None, str | None]:
     return os.environ.get("A"), os.environ.get("B")
 
 
-def test_an_actors_runtime_env_is_merged_over_the_jobs() -> None:
+def test_an_actors_runtime_env_is_merged_over_the_job_runtime_env() -> None:
     plain = Inspector.remote()
     other = Inspector.options(runtime_env={"env_vars": {"A": "actor"}}).remote()
     assert zmesh.get([plain.variables.remote(), other.variables.remote()]) == [("job", "job"), ("actor", "job")]
@@ -115,7 +115,7 @@ def test_every_form_of_unmatched_selector_is_unschedulable() -> None:
             zmesh.get(ref)
 
 
-def test_a_strategy_compares_a_label_with_several_values() -> None:
+def test_node_label_scheduling_supports_in_not_in_and_does_not_exist() -> None:
     for hard in ({"zone": In("b", "a")}, {"zone": NotIn("b")}, {"color": DoesNotExist()}):
         strategy = NodeLabelSchedulingStrategy(hard)
         assert zmesh.get(variables_of_task.options(scheduling_strategy=strategy).remote()) == ("job", "job")
@@ -159,7 +159,7 @@ def test_fallback_strategies_are_tried_in_order() -> None:
     zmesh.util.remove_placement_group(group)
 
 
-def test_an_accelerator_type_is_a_resource_of_its_nodes() -> None:
+def test_an_accelerator_type_is_exposed_as_a_node_resource() -> None:
     here = variables_of_task.options(accelerator_type="L4", num_gpus=0)
     assert zmesh.get([here.remote() for _ in range(3)]) == [("job", "job")] * 3
     actor = Inspector.options(accelerator_type="L4").remote()
@@ -172,7 +172,7 @@ def test_an_accelerator_type_is_a_resource_of_its_nodes() -> None:
             Inspector.options(accelerator_type=wrong)
 
 
-def test_none_stands_for_the_default_of_an_option() -> None:
+def test_an_option_set_to_none_uses_its_default() -> None:
     task = variables_of_task.options(num_cpus=None, num_gpus=None, memory=None, resources=None, max_retries=None)
     assert zmesh.get(task.options(name=None, retry_exceptions=None).remote()) == ("job", "job")
     actor = Inspector.options(num_cpus=None, num_gpus=None, max_restarts=None, max_task_retries=None, name=None)
@@ -312,7 +312,7 @@ def test_a_custom_serializer_is_used_until_deregistered() -> None:
         value_of.remote(Locked(1))
 
 
-def test_inspect_serializability_names_the_culprit() -> None:
+def test_inspect_serializability_names_the_unserializable_object() -> None:
     out = io.StringIO()
     fine, failures = inspect_serializability(Locked(1), name="model", print_file=out)
     assert not fine
@@ -350,7 +350,7 @@ def test_wait_accepts_streams_and_validates_its_arguments() -> None:
     assert stream.is_finished()
 
 
-def test_a_dropped_stream_frees_its_worker() -> None:
+def test_dropping_a_streaming_generator_frees_its_worker() -> None:
     @zmesh.remote(generator_backpressure=2)
     def items() -> Iterator[int]:
         yield from range(20)
@@ -365,7 +365,7 @@ def test_a_dropped_stream_frees_its_worker() -> None:
     assert until(lambda: "attached" not in [w["state"] for w in zmesh.status()["workers"] if w["executing"]])
 
 
-def test_an_actor_in_a_removed_group_raises_a_specific_error() -> None:
+def test_an_actor_in_a_removed_placement_group_raises_a_specific_error() -> None:
     group = zmesh.util.placement_group([{"CPU": 1}])
     actor = Inspector.options(scheduling_strategy=PlacementGroupSchedulingStrategy(group)).remote()
     zmesh.get(actor.variables.remote())
@@ -374,7 +374,7 @@ def test_an_actor_in_a_removed_group_raises_a_specific_error() -> None:
         zmesh.get([actor.variables.remote() for _ in range(10_000)])  # some calls may succeed before it is killed
 
 
-def test_a_wait_for_streams_and_an_actors_runtime_env_work_in_local_mode(tmp_path: pathlib.Path) -> None:
+def test_local_mode_supports_waiting_for_streams_and_actor_runtime_envs(tmp_path: pathlib.Path) -> None:
     zmesh.shutdown()
     with zmesh.init(local=True):
 

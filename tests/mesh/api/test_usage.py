@@ -80,7 +80,7 @@ class Calculator(Base):
         return value
 
 
-def test_every_kind_of_method_is_called() -> None:
+def test_every_kind_of_actor_method_can_be_called_remotely() -> None:
     calculator = Calculator.remote(1)
     calls = [calculator.__call__.remote(3), calculator.add.remote(1, 2, 3), calculator.named.remote(value=4)]
     calls += [calculator.twice.remote(5), calculator.name.remote(), calculator.inherited.remote(value=6)]
@@ -134,7 +134,7 @@ def test_builtins_without_a_signature_can_be_tasks() -> None:
     assert zmesh.get([REMOTE(max).remote(1, 2), REMOTE(dict.fromkeys).remote("a"), REMOTE(len).remote("b")])
 
 
-def test_a_callable_object_takes_the_arguments_of_its_call() -> None:
+def test_arguments_of_a_callable_object_are_checked_against_its_call_method() -> None:
     class Adder:
         def __call__(self, one: int, other: int = 2) -> int:
             return one + other
@@ -166,7 +166,7 @@ def test_get_of_a_non_ref_names_its_type_and_suggests_a_fix(wrong: Callable[[Any
         zmesh.get(wrong(two.remote(1)))
 
 
-def test_refs_and_handles_are_copied_as_themselves() -> None:
+def test_copies_of_refs_and_handles_equal_the_originals() -> None:
     ref, handle = zmesh.put(5), Calculator.remote()
     config = copy.deepcopy({"ref": ref, "handles": [handle]})
     assert (config["ref"], config["handles"][0]) == (ref, handle)
@@ -226,7 +226,7 @@ def test_shutdown_raises_in_other_waiting_threads() -> None:
     assert [type(error) for error in errors] == [NotRunningError] * len(calls)
 
 
-def test_a_program_leaves_no_directory_behind(tmp_path: pathlib.Path) -> None:
+def test_a_driver_leaves_no_directory_behind(tmp_path: pathlib.Path) -> None:
     code = "import zmesh; print(zmesh.get(zmesh.remote(abs).remote(-3)))"
     environment = os.environ | {"XDG_RUNTIME_DIR": str(tmp_path)}
     tmp_path.chmod(0o700)

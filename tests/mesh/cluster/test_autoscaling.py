@@ -64,7 +64,7 @@ def test_an_infeasible_task_gets_a_host_even_if_the_leader_is_killed(nodes: Node
 
 
 @pytest.mark.slow
-def test_demand_from_a_guest_starts_hosts(nodes: Nodes) -> None:
+def test_demand_from_a_remote_client_makes_the_autoscaler_start_hosts(nodes: Nodes) -> None:
     first = nodes.start()
     pools.apply(POOL, first.name)
     zmesh.init(first.address)
@@ -105,7 +105,7 @@ class Here:
 
 
 @pytest.mark.slow
-def test_a_provider_starts_hosts_for_a_placement_group_and_they_stop_with_the_last_node(
+def test_a_custom_provider_starts_hosts_for_a_placement_group_and_stops_them_at_mesh_shutdown(
     nodes: Nodes, tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "my_hosts.py").write_text(PROVIDER)
@@ -124,7 +124,9 @@ def test_a_provider_starts_hosts_for_a_placement_group_and_they_stop_with_the_la
 
 @pytest.mark.slow
 @pytest.mark.skipif(not slurm.IS_AVAILABLE, reason="there is no SLURM")
-def test_a_pool_of_slurm_jobs(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_autoscaling_pool_starts_and_stops_nodes_as_slurm_jobs(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with tempfile.TemporaryDirectory(prefix="zt-") as folder, slurm.cluster(pathlib.Path(folder)) as config:
         monkeypatch.setenv("SLURM_CONF", config)  # the node inherits it
         first = nodes.start()

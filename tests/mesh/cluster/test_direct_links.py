@@ -41,7 +41,7 @@ def test_a_driver_connects_to_a_remote_node_without_listening_on_a_port(two: Nod
     assert listening(os.getpid()) == []
 
 
-def test_a_driver_without_the_key_routes_through_its_node(two: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_driver_without_the_mesh_key_routes_through_its_node(two: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     session: Any = current()
     monkeypatch.setattr(session, "_keyring", "/nowhere/keyring.json")
     there = where.options(**on(two.all[1]))

@@ -25,7 +25,9 @@ def until_notice(begun: str) -> float:
 
 
 @pytest.mark.slow
-def test_leave_when_and_zmesh_down_drain_a_host_and_notify_its_tasks(nodes: Nodes, tmp_path: pathlib.Path) -> None:
+def test_the_leave_when_option_and_zmesh_down_drain_a_host_and_notify_its_tasks(
+    nodes: Nodes, tmp_path: pathlib.Path
+) -> None:
     first, notice = nodes.start(), tmp_path / "notice"
     second = nodes.start(leave_when=f"test -e {notice}", leave_within=40.0)
     third = nodes.start()
@@ -91,7 +93,7 @@ class AsyncGated(Gated):
 
 
 @pytest.mark.slow
-def test_running_calls_finish_and_the_others_move_without_retries(nodes, tmp_path):
+def test_a_drain_finishes_running_actor_calls_and_moves_queued_calls_without_retries(nodes, tmp_path):
     first, second = nodes.start(), nodes.start(num_cpus=4)
     nodes.await_members(first, 2)
     zmesh.init(first.name)
@@ -129,7 +131,7 @@ def test_refs_that_tasks_returned_survive_one_drain_after_another(nodes):
 
 
 @pytest.mark.slow
-def test_a_returned_ref_survives_if_its_data_is_on_the_readers_host(nodes):
+def test_a_returned_ref_survives_the_drain_of_its_owners_node_if_its_data_is_on_the_readers_host(nodes):
     first, second = nodes.start(), nodes.start()
     nodes.await_members(first, 2)
     zmesh.init(first.name)

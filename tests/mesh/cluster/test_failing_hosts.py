@@ -76,7 +76,7 @@ def test_an_actor_starts_on_the_host_that_can_load_it(broken):
     assert zmesh.get(actor.get.remote(), timeout=60) == broken
 
 
-def test_a_task_that_no_host_can_load_raises_that_error(broken):
+def test_a_task_that_no_host_can_load_raises_the_load_error(broken):
     nowhere = Unloadable(broken, zmesh.get_runtime_context().get_node_id())
     with pytest.raises(ModuleNotFoundError, match="absent"):
         zmesh.get(zmesh.remote(lambda: nowhere).options(retry_exceptions=True).remote(), timeout=60)

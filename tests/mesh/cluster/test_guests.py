@@ -69,7 +69,7 @@ def kill_node(node: lifecycle.RunningNode) -> None:
 
 
 @pytest.mark.slow
-def test_a_guest_runs_tasks_and_reads_arrays(shared_mesh: Nodes) -> None:
+def test_a_remote_client_runs_tasks_and_reads_arrays(shared_mesh: Nodes) -> None:
     assert zmesh.init(shared_mesh.all[0].address)["relay"] == shared_mesh.all[0].id
     assert zmesh.get([double.remote(i) for i in range(300)]) == [2 * i for i in range(300)]
     array = numpy.arange(1 << 20, dtype=numpy.int64)
@@ -93,7 +93,7 @@ def busy(status: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 @pytest.mark.slow
-def test_a_guest_listens_on_no_port_and_is_not_listed_as_a_node(shared_mesh: Nodes) -> None:
+def test_a_remote_client_listens_on_no_port_and_is_not_listed_as_a_node(shared_mesh: Nodes) -> None:
     context = zmesh.init(shared_mesh.all[0].address)
     assert zmesh.get(double.remote(1)) == 2
     assert listening(shared_mesh.all[0].pid)
@@ -103,7 +103,7 @@ def test_a_guest_listens_on_no_port_and_is_not_listed_as_a_node(shared_mesh: Nod
     assert len(shared_mesh.await_members(shared_mesh.all[0], 3)) == 3
 
 
-def test_a_guest_that_exits_or_is_killed_leaks_nothing(shared_mesh: Nodes) -> None:
+def test_a_remote_client_that_exits_or_is_killed_leaks_nothing(shared_mesh: Nodes) -> None:
     code = """
 import os, sys, numpy, zmesh
 zmesh.init(sys.argv[1])
@@ -128,7 +128,7 @@ if sys.argv[2] == "killed":
 
 
 @pytest.mark.slow
-def test_a_guest_fails_over_when_its_relay_is_killed(mesh: Nodes) -> None:
+def test_a_remote_client_fails_over_when_its_relay_node_is_killed(mesh: Nodes) -> None:
     zmesh.init(mesh.all[0].address)
     array = numpy.arange(1 << 18, dtype=numpy.int64)
     ref = zmesh.put(array)
@@ -148,7 +148,7 @@ def test_a_guest_fails_over_when_its_relay_is_killed(mesh: Nodes) -> None:
 
 
 @pytest.mark.slow
-def test_a_guest_raises_when_no_member_is_reachable(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_remote_client_raises_when_no_member_is_reachable(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connect, "GIVE_UP_S", 5.0)
     node = nodes.start()
     zmesh.init(node.address)
@@ -159,7 +159,7 @@ def test_a_guest_raises_when_no_member_is_reachable(nodes: Nodes, monkeypatch: p
 
 
 @pytest.mark.slow
-def test_a_guest_loses_no_task_when_its_connections_are_cut(shared_mesh: Nodes) -> None:
+def test_a_remote_client_loses_no_task_when_its_connections_are_cut(shared_mesh: Nodes) -> None:
     host, port = lifecycle.parse_address(shared_mesh.all[0].address)
     with Relay(host, port) as relay:
         zmesh.init(f"127.0.0.1:{relay.port}")
@@ -208,7 +208,7 @@ def test_init_accepts_a_ray_url(shared_mesh: Nodes) -> None:
     assert zmesh.get(double.remote(2)) == 4
 
 
-def test_a_guest_keeps_results_stored_on_a_drained_node(mesh: Nodes) -> None:
+def test_a_remote_client_keeps_results_stored_on_a_drained_node(mesh: Nodes) -> None:
     a, b = mesh.all
     zmesh.init(a.address)
     there = double.options(scheduling_strategy=NodeAffinitySchedulingStrategy(b.id))
@@ -220,7 +220,7 @@ def test_a_guest_keeps_results_stored_on_a_drained_node(mesh: Nodes) -> None:
 
 
 @pytest.mark.slow
-def test_a_guest_fails_over_when_its_relay_is_drained(mesh: Nodes) -> None:
+def test_a_remote_client_fails_over_when_its_relay_node_is_drained(mesh: Nodes) -> None:
     a, _ = mesh.all
     zmesh.init(a.address)
     there = double.options(scheduling_strategy=NodeAffinitySchedulingStrategy(a.id))
@@ -233,6 +233,8 @@ def test_a_guest_fails_over_when_its_relay_is_drained(mesh: Nodes) -> None:
 
 
 @pytest.mark.slow
-def test_a_guest_runs_a_first_task_that_needs_no_resources(shared_mesh):  # its own node has no workers
+def test_the_first_task_of_a_remote_client_runs_even_if_it_needs_no_resources(
+    shared_mesh,
+):  # its own node has no workers
     assert zmesh.init(shared_mesh.all[0].address)["address"] == shared_mesh.all[0].address
     assert zmesh.get(double.options(num_cpus=0).remote(2), timeout=HANGS_S) == 4

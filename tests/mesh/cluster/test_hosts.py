@@ -60,7 +60,7 @@ def _has_ipv6() -> bool:
 
 @pytest.mark.skipif(not _has_ipv6(), reason="this machine has no IPv6")
 @pytest.mark.slow
-def test_a_mesh_on_ipv6(nodes: Nodes) -> None:
+def test_a_mesh_works_over_ipv6(nodes: Nodes) -> None:
     a = nodes.start(host="::1")
     assert a.address.startswith("[::1]:")
     b = nodes.start(host="::1", join=[lifecycle.parse_address(a.address)])
@@ -313,7 +313,7 @@ def test_prints_and_errors_of_remote_tasks_reach_the_driver(
 
 
 @pytest.mark.slow
-def test_joining_needs_the_key(nodes: Nodes, tmp_path: pathlib.Path) -> None:
+def test_joining_a_mesh_requires_its_key(nodes: Nodes, tmp_path: pathlib.Path) -> None:
     first = nodes.start()
     seed = [lifecycle.parse_address(first.address)]
     with pytest.raises(zmesh.exceptions.ConfigError, match="there is no key"):
@@ -368,7 +368,7 @@ def test_cutting_connections_under_load_neither_loses_nor_repeats_tasks(nodes: N
 
 
 @pytest.mark.slow
-def test_key_rotation_under_load(nodes: Nodes, tmp_path: pathlib.Path) -> None:
+def test_the_mesh_key_can_be_rotated_while_tasks_are_running(nodes: Nodes, tmp_path: pathlib.Path) -> None:
     files = [str(tmp_path / f"{name}.json") for name in "abc"]
     keys.create(files[0])
     for path in files[1:]:
@@ -431,14 +431,16 @@ def test_by_default_a_node_listens_only_on_loopback_and_exposes_no_secret(nodes:
     assert not [form for form in shown if form in seen]
 
 
-def test_a_private_node_listens_on_no_port() -> None:
+def test_a_node_private_to_one_driver_listens_on_no_port() -> None:
     zmesh.init("local", num_cpus=1)
     pid = zmesh.status()["pid"]
     assert listening(*family(pid)) == []
     zmesh.shutdown()
 
 
-def test_arguments_are_never_unpickled_in_a_node(three: list[lifecycle.RunningNode], tmp_path: pathlib.Path) -> None:
+def test_arguments_are_never_unpickled_in_the_node_process(
+    three: list[lifecycle.RunningNode], tmp_path: pathlib.Path
+) -> None:
     a, b, _ = three
     log = tmp_path / "pids"
 
@@ -617,7 +619,7 @@ def test_a_node_can_restart_immediately_after_being_killed(nodes: Nodes) -> None
         node = again
 
 
-def test_the_workers_of_a_member_are_not_in_the_session_of_its_node(nodes):
+def test_workers_run_in_a_different_unix_session_from_their_node(nodes):
     with zmesh.init(nodes.start().name):
         session, niceness = zmesh.get(zmesh.remote(lambda: (os.getsid(0), os.nice(0))).remote())
         assert session not in (os.getsid(0), os.getsid(zmesh.status()["pid"]))

@@ -110,7 +110,7 @@ def test_output_of_a_detached_actor_goes_to_the_node_log(node: lifecycle.Running
 
 
 @pytest.mark.slow
-def test_exit_actor_releases_the_name(node: lifecycle.RunningNode, programs: Programs) -> None:
+def test_exit_actor_releases_the_actor_name(node: lifecycle.RunningNode, programs: Programs) -> None:
     programs.run(node, make())
     ended = """
 try:
@@ -122,7 +122,7 @@ except zmesh.exceptions.ActorDiedError as error:
     assert programs.run(node, f"{make('5')}\nprint(zmesh.get(counter.add.remote()))") == "6"
 
 
-def test_an_error_in_init_reaches_the_creator(node: lifecycle.RunningNode) -> None:
+def test_an_error_in_the_actor_constructor_reaches_the_creator(node: lifecycle.RunningNode) -> None:
     @zmesh.remote(lifetime="detached", name="broken")
     class Broken:
         def __init__(self) -> None:
@@ -213,7 +213,7 @@ def test_an_actor_dies_with_its_owner_process_and_can_be_recreated(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("after", [0, 300, 600, 2000, 8000])
-def test_creation_is_atomic_if_the_creator_is_killed(
+def test_detached_actor_creation_is_atomic_if_the_creator_is_killed(
     node: lifecycle.RunningNode, programs: Programs, after: int
 ) -> None:
     """The creator is killed `after` lines of Python into the request. The reply arrives after about 8,000 lines."""
@@ -290,7 +290,9 @@ def private() -> Iterator[None]:
     zmesh.shutdown()
 
 
-def test_a_detached_lifetime_on_a_private_node_warns_once(private: None, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_detached_lifetime_on_a_node_that_exits_with_its_driver_warns_once(
+    private: None, caplog: pytest.LogCaptureFixture
+) -> None:
     @zmesh.remote(num_cpus=0)
     class Plain:
         def call(self) -> int:
@@ -304,7 +306,7 @@ def test_a_detached_lifetime_on_a_private_node_warns_once(private: None, caplog:
     assert [record.message.count("zmesh up") for record in caplog.records] == [1]
 
 
-def test_local_mode_has_detached_actors_too() -> None:
+def test_local_mode_supports_detached_actors() -> None:
     zmesh.init(local=True)
     try:
         actor = zmesh.remote(Minimal).options(name="x", lifetime="detached").remote()
@@ -345,7 +347,7 @@ print(zmesh.get(there.value.remote()))
 # Placement groups.
 
 
-def test_a_detached_group_outlives_its_program_until_it_is_removed(
+def test_a_detached_placement_group_outlives_its_driver_until_it_is_removed(
     node: lifecycle.RunningNode, programs: Programs
 ) -> None:
     code = """
@@ -375,7 +377,7 @@ print(group.id.hex())
     until(lambda: is_idle(node, supervisors=1))
 
 
-def test_an_actor_in_a_group_ends_with_the_group(node: lifecycle.RunningNode, programs: Programs) -> None:
+def test_an_actor_exits_when_its_placement_group_is_removed(node: lifecycle.RunningNode, programs: Programs) -> None:
     code = """
 from zmesh.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 group = zmesh.util.placement_group([{"CPU": 1}], name="g", lifetime="detached")
@@ -509,7 +511,7 @@ except zmesh.exceptions.StoreFullError as error:
 
 
 @pytest.mark.slow
-def test_a_detached_actor_outlives_the_guest_that_created_it(
+def test_a_detached_actor_outlives_the_remote_client_that_created_it(
     three: list[lifecycle.RunningNode], programs: Programs
 ) -> None:
     code = f"""

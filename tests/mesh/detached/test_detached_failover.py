@@ -40,7 +40,7 @@ def kill(nodes, node, left):
     nodes.await_members(nodes.all[0], left)
 
 
-def test_an_actor_moves_with_its_arguments_and_files_and_only_a_death_uses_a_restart(nodes, programs, tmp_path):
+def test_an_actor_moves_with_its_arguments_and_files_and_a_drain_does_not_count_as_a_restart(nodes, programs, tmp_path):
     client, first = nodes.start(num_cpus=0), nodes.start()
     (tmp_path / "files").mkdir()
     (tmp_path / "files/data").write_text("text")
@@ -63,7 +63,7 @@ def test_an_actor_moves_with_its_arguments_and_files_and_only_a_death_uses_a_res
         zmesh.get_actor("kept")
 
 
-def test_a_drain_of_the_creating_node_loses_no_state_and_revives_nothing(nodes, programs):
+def test_draining_the_creating_node_keeps_actor_state_and_revives_no_dead_actor(nodes, programs):
     server, desk = nodes.start(num_cpus=2), nodes.start(num_cpus=0)
     code = """
 Counter.options(name="plain", lifetime="detached").remote()
@@ -83,7 +83,7 @@ zmesh.wait([Saved.options(name="exited", num_cpus=0).remote().end.remote()])
             zmesh.get_actor(name)
 
 
-def test_a_group_keeps_its_id_and_its_surviving_bundles(nodes, programs):
+def test_a_placement_group_keeps_its_id_and_surviving_bundles_after_failover(nodes, programs):
     server, creator = nodes.start(resources={"disk": 1}), nodes.start()
     code = """
 group = zmesh.util.placement_group([{"CPU": 1, "disk": 1}, {"CPU": 1}], name="places", lifetime="detached")
@@ -121,7 +121,7 @@ def test_handles_work_after_the_callers_node_was_considered_dead(nodes, programs
     assert get([actor.add.remote() for actor in actors]) == [2, 2]
 
 
-def test_killing_the_supervisor_or_the_owner_does_not_end_an_actor(nodes, programs):
+def test_a_detached_actor_survives_the_death_of_its_supervisor_or_owner_process(nodes, programs):
     first, _ = nodes.start(), nodes.start(num_cpus=0)
     programs.run(first, f"{SAVED}Saved.options(name='kept', max_task_retries=-1).remote()")
     zmesh.init(first.name)
@@ -136,7 +136,7 @@ def test_killing_the_supervisor_or_the_owner_does_not_end_an_actor(nodes, progra
     until(lambda: get(kept.pid.remote()) != pid)
 
 
-def test_an_actor_and_its_group_wait_for_the_only_suitable_host(nodes, programs):
+def test_an_actor_and_its_placement_group_wait_for_the_only_suitable_host(nodes, programs):
     client, first = nodes.start(num_cpus=0), nodes.start()
     code = """
 group = zmesh.util.placement_group([{"CPU": 1}], name="places", lifetime="detached")
@@ -154,7 +154,7 @@ Saved.options(name="kept", placement_group=group).remote()
     assert get(zmesh.remote(lambda handle: zmesh.get(handle.add.remote())).options(num_cpus=0).remote(kept)) == 3
 
 
-def test_handles_of_a_remote_client_work_after_it_slept(nodes, programs):
+def test_actor_handles_work_after_a_remote_client_was_suspended_and_considered_dead(nodes, programs):
     server = nodes.start()
     code = "for n in 0, 1: Counter.options(name=str(n), lifetime='detached', max_restarts=n).remote()"
     programs.run(server, code)
@@ -172,7 +172,7 @@ def test_handles_of_a_remote_client_work_after_it_slept(nodes, programs):
     assert get([actor.add.remote() for actor in actors]) == [2, 2]
 
 
-def test_refs_inside_a_stored_argument_survive_the_actors_host(nodes, programs):
+def test_refs_nested_in_a_constructor_argument_survive_the_death_of_the_actors_host(nodes, programs):
     desk, first = nodes.start(num_cpus=0), nodes.start()
     programs.run(desk, f"{SAVED}Saved.options(name='kept').remote((), zmesh.put([zmesh.put(numpy.ones(50_000))]))")
     zmesh.init(desk.name)
@@ -209,7 +209,7 @@ def test_a_new_actor_is_not_tied_to_a_draining_host(nodes, programs, tmp_path):
     assert get(zmesh.get_actor("kept").where.remote()) == spare.id
 
 
-def test_the_last_of_three_hosts_restarts_an_actor_together_with_its_group(nodes, programs):
+def test_the_only_survivor_of_three_hosts_restarts_an_actor_and_its_placement_group(nodes, programs):
     survivor, other, creator = nodes.start(), nodes.start(num_cpus=0), nodes.start()
     nodes.await_members(creator, 3)
     code = """
@@ -230,7 +230,7 @@ zmesh.get(inside.add.remote())
         zmesh.get_actor("inside")
 
 
-def test_an_unfinished_argument_does_not_tie_an_actor_to_the_creating_node(nodes, programs):
+def test_an_actor_created_with_a_pending_argument_outlives_the_creating_node(nodes, programs):
     server, desk = nodes.start(num_cpus=2), nodes.start(num_cpus=0)
     code = """
 slowly = zmesh.remote(lambda seconds: time.sleep(seconds) or 5)

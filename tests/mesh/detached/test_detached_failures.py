@@ -15,7 +15,7 @@ from zmesh.exceptions import ActorNotFoundError
 
 
 @pytest.mark.slow
-def test_kill_releases_the_name_immediately(node: lifecycle.RunningNode) -> None:
+def test_kill_releases_the_actor_name_immediately(node: lifecycle.RunningNode) -> None:
     """This holds even before the owner process, which is suspended here, has handled the kill."""
     zmesh.init(node.name)
     actor_class = zmesh.remote(Minimal).options(name="x", lifetime="detached", num_cpus=0)
@@ -36,7 +36,7 @@ def test_kill_releases_the_name_immediately(node: lifecycle.RunningNode) -> None
     assert zmesh.get(third.call.remote(), timeout=60) == 7
 
 
-def test_an_error_in_init_is_logged_after_the_driver_has_exited(
+def test_an_error_in_the_actor_constructor_is_logged_after_the_driver_has_exited(
     node: lifecycle.RunningNode, programs: Programs
 ) -> None:
     code = """

@@ -49,7 +49,7 @@ def counter():
         yield counter
 
 
-def test_children_share_the_actors_namespace_and_environment_of_their_parent(counter):
+def test_forked_children_share_their_parents_named_actors_and_runtime_env(counter):
     assert in_fork(add) == (2, "red")
     assert in_fork(lambda: in_fork(add)) == (3, "red")
     assert in_fork(lambda: zmesh.init(num_cpus=1) and add()) == (4, "red")
@@ -59,7 +59,7 @@ def test_children_share_the_actors_namespace_and_environment_of_their_parent(cou
     assert add(counter) == (7, "red")
 
 
-def test_a_child_can_ask_for_a_node_of_its_own(counter):
+def test_a_forked_child_can_start_its_own_node(counter):
     assert in_fork(lambda: zmesh.init(num_cpus=2) and add()) == (1, None)
     assert in_fork(lambda: zmesh.shutdown() or add()) == (1, None)
 

@@ -81,7 +81,7 @@ def test_a_conflicting_init_reports_where_auto_init_happened() -> None:
         zmesh.shutdown()
 
 
-def test_testing_mesh_reports_where_the_running_session_was_started() -> None:
+def test_the_mesh_test_helper_reports_where_an_already_running_session_was_started() -> None:
     """A test that forgets its fixture makes a later, unrelated test fail."""
     zmesh.put(1)
     try:
@@ -97,7 +97,7 @@ def test_testing_mesh_reports_where_the_running_session_was_started() -> None:
         pass
 
 
-def test_paths_may_be_path_objects(tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_path_settings_accept_pathlib_objects(tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     with zmesh.init("local", spill_directory=pathlib.Path("cold")):
         assert (tmp_path / "cold").is_dir()
@@ -231,7 +231,7 @@ else:
 """
 
 
-def test_status_finds_a_private_node(tmp_path: pathlib.Path) -> None:
+def test_status_finds_a_node_private_to_one_driver(tmp_path: pathlib.Path) -> None:
     """A single private node is the default. If there are several, `--node` must select one."""
     (tmp_path / "run").mkdir(mode=0o700)
     (tmp_path / "program.py").write_text(WATCHED)
@@ -248,7 +248,7 @@ def test_status_finds_a_private_node(tmp_path: pathlib.Path) -> None:
     assert "2 programs run here, each with a node of its own: --node takes p-" in done.stdout, done.stderr
 
 
-def test_testing_mesh_decorates_a_coroutine() -> None:
+def test_the_mesh_test_helper_can_decorate_a_coroutine() -> None:
     @zmesh.testing.mesh(namespace="its own")
     async def case() -> str:
         ref = zmesh.put(1)

@@ -79,7 +79,7 @@ def test_ctrl_c_interrupts_a_wait_that_is_about_to_sleep(
 
 
 @pytest.mark.parametrize("kind", ["task", "method", "stream"])
-def test_ctrl_c_in_a_loop_that_submits_is_raised_each_time(
+def test_ctrl_c_during_a_submission_loop_always_raises_keyboard_interrupt(
     kind: str, alarm: Callable[[float], Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The loop creates and drops refs, so an interrupt can hit a half-constructed ref or be lost in a finalizer."""

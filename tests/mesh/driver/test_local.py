@@ -60,7 +60,7 @@ class Gate:
         return result
 
 
-def test_a_task_runs_in_the_thread_that_calls_it_before_the_call_returns() -> None:
+def test_a_local_mode_task_runs_synchronously_in_the_calling_thread() -> None:
     ran = []
     zmesh.remote(lambda: ran.append(threading.get_ident())).remote()
     assert ran == [threading.get_ident()]
@@ -115,7 +115,7 @@ def test_the_code_under_test_may_call_init_and_shutdown(mesh: Any) -> None:
     assert zmesh.get(ref) == 2
 
 
-def test_testing_meshes_cannot_be_nested() -> None:
+def test_the_mesh_test_helper_cannot_be_nested() -> None:
     with pytest.raises(LocalProtocolError), zmesh.testing.mesh(num_cpus=3):
         pass
 
@@ -227,7 +227,7 @@ def test_refs_and_handles_inside_results_live_as_long_as_they_are_needed() -> No
     assert zmesh.get([number, text, gate.nap.remote(0)]) == [3, "put", 0]
 
 
-def test_an_actor_ends_when_nobody_has_a_handle() -> None:
+def test_an_actor_exits_when_its_last_handle_is_dropped() -> None:
     ended = []
 
     @zmesh.remote
@@ -243,7 +243,7 @@ def test_an_actor_ends_when_nobody_has_a_handle() -> None:
     assert ended
 
 
-def test_tasks_are_retried_calls_cancelled_and_actors_killed() -> None:
+def test_local_mode_supports_retries_cancel_and_kill() -> None:
     tries = []
 
     @zmesh.remote(retry_exceptions=[KeyError])
@@ -316,7 +316,7 @@ def test_nested_tasks_work_from_several_threads() -> None:
     assert results == [8] * 4
 
 
-def test_a_full_queue_raises_full() -> None:
+def test_put_on_a_full_queue_raises_the_full_exception() -> None:
     queue = Queue(maxsize=1)
     queue.put("one")
     with pytest.raises(Full):

@@ -136,7 +136,7 @@ def test_the_dask_progress_bar_counts_finished_tasks(capsys: pytest.CaptureFixtu
     assert "100% Completed" in capsys.readouterr().out
 
 
-def test_a_range_of_dates_over_several_partitions():
+def test_slicing_a_dataframe_by_dates_works_across_partitions():
     import dask.dataframe
     import pandas
 
@@ -147,7 +147,7 @@ def test_a_range_of_dates_over_several_partitions():
     assert frame.loc[days].value.sum().compute() == table.loc[days].value.sum()
 
 
-def test_a_graph_key_may_differ_from_the_key_of_its_node():
+def test_a_dask_graph_key_may_differ_from_the_key_of_its_task_object():
     from dask.task_spec import Alias, DataNode, Task, TaskRef
 
     graph = {"a": DataNode("x", -1), "b": Alias("a"), "c": Task("y", abs, TaskRef("b")), "d": Alias("c")}
@@ -161,7 +161,7 @@ def test_assert_eq_of_dask_accepts_persisted_chunks():
 
 
 @pytest.mark.parametrize("size", [4, 200_000])
-def test_storing_into_memory_warns(size, recwarn, tmp_path):
+def test_storing_a_dask_array_into_an_in_memory_target_warns(size, recwarn, tmp_path):
     import dask.array
     import numpy
 
@@ -202,7 +202,7 @@ def test_a_persisted_collection_can_be_pickled():
     assert pickle.loads(saved).compute(scheduler="sync").tolist() == list(range(0, 20, 2))
 
 
-def test_shuffles_share_an_actor_but_no_rows_and_outlive_it():
+def test_shuffles_reuse_one_actor_without_mixing_rows_and_replace_it_if_it_dies():
     import dask.bag
 
     def groups(count):

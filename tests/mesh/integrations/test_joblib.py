@@ -86,7 +86,7 @@ def fail(folder: pathlib.Path) -> None:
 
 @pytest.mark.usefixtures("here")
 @pytest.mark.parametrize("error", [LookupError, multiprocessing.TimeoutError])
-def test_an_error_or_a_timeout_stops_the_calls_that_run(error: type[Exception], tmp_path: pathlib.Path) -> None:
+def test_an_error_or_a_timeout_stops_running_calls(error: type[Exception], tmp_path: pathlib.Path) -> None:
     last = call(fail, tmp_path) if error is LookupError else call(stay, tmp_path)
     with pytest.raises(error):
         joblib.Parallel(timeout=None if error is LookupError else 1)([call(stay, tmp_path), last])
@@ -174,7 +174,7 @@ def test_writes_reach_a_memmap_inside_an_argument_or_a_closure(tmp_path):
 
 
 @pytest.mark.usefixtures("here")
-def test_a_memmap_stays_a_value_if_it_is_copy_on_write_or_sent_outside_joblib(tmp_path):
+def test_writes_do_not_reach_a_memmap_that_is_copy_on_write_or_sent_outside_joblib(tmp_path):
     shared = np.memmap(tmp_path / "file", "i8", "w+", shape=3)
     private = np.memmap(tmp_path / "file", "i8", "c")
     joblib.Parallel()(joblib.delayed(assign)(private, index, 1) for index in range(3))

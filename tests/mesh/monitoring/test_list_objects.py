@@ -103,7 +103,7 @@ def test_spilled_objects_are_listed_as_on_disk(mesh: None) -> None:
 
 
 @pytest.mark.slow
-def test_a_guest_sees_the_objects_of_all_hosts(
+def test_a_remote_client_sees_the_objects_of_all_hosts(
     nodes: Nodes, tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "empty").mkdir()

@@ -58,7 +58,7 @@ def output(tmp_path: pathlib.Path, code: str) -> list[str]:
 # Completeness.
 
 
-def test_characters_that_the_program_cannot_print_are_escaped(
+def test_characters_that_the_driver_cannot_print_are_escaped(
     tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PYTHONIOENCODING", "ascii")
@@ -245,7 +245,7 @@ zmesh.get([talker.talk.remote(number) for number in range(4)])
 # Backpressure.
 
 
-def test_a_flood_arrives_whole_and_in_order(tmp_path: pathlib.Path) -> None:
+def test_a_flood_of_output_arrives_complete_and_in_order(tmp_path: pathlib.Path) -> None:
     """Two workers write 16 MB in short and long lines, far more than the pipes hold."""
     code = """
 @zmesh.remote
@@ -266,7 +266,7 @@ zmesh.get([flood.remote(name) for name in "ab"])
 
 
 @pytest.mark.slow
-def test_more_than_a_hundred_megabytes_arrive(tmp_path: pathlib.Path) -> None:
+def test_more_than_a_hundred_megabytes_of_output_reach_the_driver(tmp_path: pathlib.Path) -> None:
     code = """
 @zmesh.remote
 def flood():
@@ -415,7 +415,7 @@ print(*zmesh.wait(refs, num_returns=len(refs), timeout=60)[1], "over")
 """
 
 
-def test_a_line_that_was_flushed_is_shown_before_it_ends(tmp_path: pathlib.Path) -> None:
+def test_a_flushed_partial_line_is_shown_before_its_newline(tmp_path: pathlib.Path) -> None:
     command = program(tmp_path, GROWING.format(how='[("..", ".\\n")]'))
     with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
@@ -430,7 +430,7 @@ def test_a_line_that_was_flushed_is_shown_before_it_ends(tmp_path: pathlib.Path)
 
 
 @pytest.mark.slow
-def test_progress_bars_move_in_a_terminal_and_are_gone_when_the_program_prints(tmp_path: pathlib.Path) -> None:
+def test_task_progress_bars_update_in_a_terminal_and_are_cleared_when_the_driver_prints(tmp_path: pathlib.Path) -> None:
     command = program(tmp_path, GROWING.format(how='[("\\r1 %", "\\r2 %\\n"), ("\\r3 %", "\\r4 %\\n")]'))
     pid, terminal = pty.fork()
     if not pid:

@@ -80,7 +80,7 @@ def test_every_kind_of_wait_reports_what_holds_the_cpus(caplog: pytest.LogCaptur
 
 
 @pytest.mark.slow
-def test_a_pending_group_names_the_actors_of_its_own_program_as_such():
+def test_explain_names_the_jobs_own_actors_that_block_a_pending_placement_group():
     holder = Holder.remote()
     zmesh.get(holder.there.remote())
     group = zmesh.util.placement_group([{"CPU": 1}])

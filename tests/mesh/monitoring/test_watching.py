@@ -232,7 +232,7 @@ def test_a_breakpoint_waits_for_a_debugger_that_can_set_variables() -> None:
     assert "return doubled" in shown
 
 
-def test_a_task_whose_debugger_is_quit_fails_at_its_own_line() -> None:
+def test_quitting_the_debugger_fails_the_task_with_a_traceback_at_the_tasks_line() -> None:
     ref = stop.remote(4)
     watch = Watch()
     until(watch.debuggers)
@@ -262,7 +262,7 @@ def test_a_process_that_holds_the_gil_is_listed_and_shows_its_stack() -> None:
     assert "in hold_the_gil" in text
 
 
-def test_the_program_itself_is_a_job() -> None:
+def test_list_jobs_includes_the_current_driver() -> None:
     (job,) = list_jobs()
     assert job["id"] == zmesh.get_runtime_context().get_job_id()
     assert job["state"] == "RUNNING"

@@ -87,7 +87,7 @@ def test_a_truncated_list_counts_the_remaining_matches(tmp_path: pathlib.Path) -
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_function_has_one_name_everywhere(name: str, tmp_path: pathlib.Path) -> None:
+def test_a_function_has_the_same_name_in_all_monitoring_views(name: str, tmp_path: pathlib.Path) -> None:
     end = tmp_path / "end"
 
     def work(number: int) -> None:
@@ -118,7 +118,7 @@ def write(data: bytes, times: int) -> None:
         os.write(1, data)
 
 
-def test_endless_and_binary_lines_are_kept_in_pieces() -> None:
+def test_logs_split_very_long_lines_and_keep_binary_output() -> None:
     watch = Watch()
     zmesh.get(write.remote(b"x" * 65536, 320))  # 20 MB without a newline, of which 8 MB are kept
     zmesh.get(write.remote(b"\nhalf \xe2\x82\n\x00\xff\x1b[2J\nend\n", 1))
@@ -136,7 +136,7 @@ def test_an_invalid_limit_is_rejected(limit: Any) -> None:
             ask(limit=limit)
 
 
-def test_concurrent_observers_get_the_same_counts() -> None:
+def test_concurrent_monitoring_clients_get_the_same_counts() -> None:
     with ThreadPoolExecutor(50) as threads:
         answers = list(threads.map(lambda _: Watch().now(), range(50)))
     answers.append(Watch().now())

@@ -24,6 +24,6 @@ assert len(set(zmesh.get([nap.remote() for _ in range(4)]))) == 1, "there is roo
 
 
 @pytest.mark.slow
-def test_objects_above_the_limit_are_refused_and_tasks_still_run():
+def test_objects_above_the_file_size_limit_are_refused_and_tasks_still_run():
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=120, check=False)
     assert done.returncode == 0, done.stderr

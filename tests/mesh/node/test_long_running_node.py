@@ -25,7 +25,7 @@ print([zmesh.get(ref) for stream in streams for ref in stream])
 """
 
 
-def test_a_program_leaves_no_socket_files_and_its_generators_no_traceback(nodes):
+def test_a_driver_exits_without_leftover_socket_files_or_generator_tracebacks(nodes):
     directory = pathlib.Path(os.environ["XDG_RUNTIME_DIR"], "zmesh", nodes.start().name)
     before = {path for path in directory.iterdir() if path.is_socket()}
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=120)
@@ -34,7 +34,7 @@ def test_a_program_leaves_no_socket_files_and_its_generators_no_traceback(nodes)
 
 
 @pytest.mark.slow
-def test_the_first_node_is_found_when_it_restarts_without_join(nodes):
+def test_members_rediscover_a_seed_node_that_restarts_without_a_join_address(nodes):
     port = free_ports()
     first, _ = nodes.start(port=port), nodes.start()
     lifecycle.stop(first.name)

@@ -32,7 +32,7 @@ def limited(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[
     lifecycle.stop("limited")
 
 
-def test_a_node_short_of_descriptors_starts_no_more_workers_until_some_end(limited: Callable[..., str]) -> None:
+def test_a_node_low_on_file_descriptors_starts_no_more_workers_until_some_exit(limited: Callable[..., str]) -> None:
     assert "16,384" in limited()
     zmesh.init("limited")
 

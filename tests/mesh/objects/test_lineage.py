@@ -212,7 +212,7 @@ def test_reconstruction_is_limited_by_max_retries(nodes: Nodes, log: str) -> Non
         zmesh.get(ref)
 
 
-def test_results_of_a_guest_are_reconstructed_after_its_relay_is_killed(nodes: Nodes, log: str) -> None:
+def test_results_of_a_remote_client_are_reconstructed_after_its_relay_node_is_killed(nodes: Nodes, log: str) -> None:
     hosts = [nodes.start() for _ in range(3)]
     for node in hosts:
         nodes.await_members(node, 3)

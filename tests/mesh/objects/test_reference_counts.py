@@ -86,7 +86,7 @@ def test_a_captured_ref_lives_while_its_function_is_referenced_or_running(mesh: 
     assert until(lambda: objects() == 0)
 
 
-def test_status_reports_the_size_of_each_node_table(mesh: None) -> None:
+def test_status_reports_the_size_of_each_internal_table_of_a_node(mesh: None) -> None:
     before = zmesh.status()["tables"]
     assert before["_pidfds"] == 1
     assert before["core.directory._records"] == 0

@@ -81,7 +81,7 @@ def node_descriptors() -> list[str]:
 
 
 @pytest.mark.parametrize("compression", ["none", "lz4"])
-def test_puts_of_three_times_the_store_capacity_are_restored(start: Any, compression: str) -> None:
+def test_puts_of_three_times_the_store_capacity_are_spilled_and_restored(start: Any, compression: str) -> None:
     directory = start(spill_compression=compression)
     refs = [put(number) for number in range(100)]
     assert store()["used"] <= STORE_BYTES
@@ -95,7 +95,7 @@ def test_puts_of_three_times_the_store_capacity_are_restored(start: Any, compres
 
 
 @pytest.mark.slow
-def test_results_of_three_times_the_store_capacity_are_restored(start: Any) -> None:
+def test_results_of_three_times_the_store_capacity_are_spilled_and_restored(start: Any) -> None:
     start()
     refs = [array.remote(number) for number in range(100)]
     zmesh.wait(refs, num_returns=100, timeout=60)
@@ -136,7 +136,7 @@ def test_freed_objects_release_disk_and_memory(start: Any) -> None:
     until(lambda: store()["spilled"] == 0)
 
 
-def test_a_program_keeps_more_arrays_than_the_store_holds(start: Any) -> None:
+def test_a_driver_can_keep_more_arrays_than_fit_in_the_object_store(start: Any) -> None:
     """The arrays then count as the driver's own memory, and tasks can still return values."""
     start()
     kept = zmesh.get([put(number) for number in range(60)])
@@ -193,7 +193,7 @@ def test_put_fails_when_the_spill_disk_is_full(start: Any, small_disk: str) -> N
     assert_intact(put(7), 7)
 
 
-def test_a_damaged_file_loses_one_object_only(start: Any) -> None:
+def test_a_corrupt_spill_file_loses_only_one_object(start: Any) -> None:
     directory = start(spill_compression="lz4")
     refs = [put(number) for number in range(60)]
     pid = zmesh.status()["pid"]
@@ -219,7 +219,7 @@ def test_an_invalid_spill_setting_is_rejected(start: Any, setting: Any) -> None:
         start(**setting)
 
 
-def test_threads_put_and_get_at_once(start: Any) -> None:
+def test_threads_can_put_and_get_concurrently(start: Any) -> None:
     start()
     failed: list[BaseException] = []
 
@@ -297,7 +297,7 @@ def test_tasks_with_several_arguments_share_two_full_stores(nodes: Nodes) -> Non
 
 
 @pytest.mark.slow
-def test_a_guest_puts_more_than_the_store_capacity(nodes: Nodes) -> None:
+def test_a_remote_client_puts_more_than_the_store_capacity(nodes: Nodes) -> None:
     nodes.start(store_bytes=STORE_BYTES)
     zmesh.init(nodes.all[0].address)
     refs = [put(number) for number in range(60)]

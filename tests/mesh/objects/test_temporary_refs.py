@@ -69,7 +69,7 @@ def test_a_detached_actor_gets_its_large_arguments():
     assert zmesh.get(actor.own.remote(), timeout=60) == large
 
 
-def test_a_ref_that_is_made_during_pickling_arrives():
+def test_a_ref_created_during_pickling_can_be_read_by_the_receiver():
     captured = Stored()
     results = [
         zmesh.remote(lambda refs: zmesh.get(refs[0])).remote(Stored()),

@@ -71,7 +71,7 @@ def test_every_fetched_array_is_writable(mesh: Any, size: int) -> None:
 
 
 @pytest.mark.parametrize("size", [SMALL, LARGE])
-def test_changes_are_invisible_to_other_readers(mesh: Any, size: int) -> None:
+def test_changes_to_a_fetched_value_are_invisible_to_other_readers(mesh: Any, size: int) -> None:
     ref = zmesh.put(np.zeros(size))
     mine, other = zmesh.get([ref, ref])
     third = zmesh.get(ref)
@@ -172,7 +172,7 @@ def test_torch_tensors_are_writable(mesh: Any, size: int) -> None:
 
 
 @pytest.mark.parametrize("size", [3, 100_000])  # in a message, and in shared memory
-def test_get_takes_writable(size):
+def test_the_writable_option_of_get_controls_whether_arrays_are_read_only(size):
     @zmesh.remote
     def flags(refs):
         return [zmesh.get(refs, writable=writable)[0]["a"].flags.writeable for writable in (False, True)]

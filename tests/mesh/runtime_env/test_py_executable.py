@@ -27,7 +27,7 @@ def mesh():
 
 
 @pytest.mark.slow
-def test_tasks_and_their_children_see_only_the_packages_of_the_interpreter(tmp_path):
+def test_tasks_and_their_children_see_only_the_packages_of_their_py_executable(tmp_path):
     venv.create(tmp_path, symlinks=True)
     (next(tmp_path.glob("lib/*/site-packages")) / "only_there.py").touch()
 
@@ -41,7 +41,7 @@ def test_tasks_and_their_children_see_only_the_packages_of_the_interpreter(tmp_p
 
 
 @pytest.mark.slow
-def test_a_launcher_runs_in_the_working_directory_and_its_child_ends_with_the_actor(tmp_path):
+def test_a_py_executable_wrapper_runs_in_the_working_dir_and_its_child_exits_with_the_actor(tmp_path):
     (tmp_path / "launch").write_text(f'SEEN="$FIRST $UV_EXTRA" {sys.executable} "$@"\nexit $?\n')
     environment = {"working_dir": tmp_path, "py_executable": "FIRST=a sh launch", "env_vars": {"UV_EXTRA": "b"}}
     actor = zmesh.remote(runtime_env=environment)(dict).remote()
@@ -63,19 +63,19 @@ def test_a_launcher_runs_in_the_working_directory_and_its_child_ends_with_the_ac
     ],
     ids=["missing", "not-python", "closes-descriptors"],
 )
-def test_a_command_that_starts_no_worker_fails_the_task(command, message):
+def test_a_py_executable_that_starts_no_worker_fails_the_task(command, message):
     with pytest.raises(RuntimeEnvError, match=message):
         zmesh.get(zmesh.remote(runtime_env={"py_executable": command})(lambda: 1).remote())
 
 
-def test_uv_runs_python_so_that_it_finds_the_project_in_the_current_directory():
+def test_python_is_appended_to_a_uv_run_command_that_names_no_program():
     for command in ("uv run", "/bin/uv -q run --locked", "uv run --python python3.11 --with python-dateutil"):
         assert _with_python(command) == f"{command} python"
     for command in ("uv run -p 3.11 python -u", "/opt/uv/bin/python3", "sh run"):
         assert _with_python(command) == command
 
 
-def test_nodes_do_not_learn_the_credentials_of_uv():
+def test_the_runtime_env_id_does_not_contain_uv_credentials():
     variables = dict.fromkeys(("UV_INDEX_OURS_PASSWORD", "UV_DEFAULT_INDEX", "HF_TOKEN"), "hunter2")
     assert "hunter2" not in environments.describe(None, {"py_executable": "uv run", "env_vars": variables})["id"]
 

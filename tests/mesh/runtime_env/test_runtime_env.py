@@ -70,7 +70,7 @@ def unpacked(cache: pathlib.Path, kind: str = "files") -> list[str]:
     return [name for name in names if name.startswith(kind) and "." not in name]
 
 
-def test_task_env_vars_are_merged_over_the_jobs(start: Callable[..., None]) -> None:
+def test_task_env_vars_are_merged_over_the_job_env_vars(start: Callable[..., None]) -> None:
     start(runtime_env={"env_vars": {"A": "job", "B": "job"}})
     own = variables.options(runtime_env={"env_vars": {"B": "task", "C": "task"}})
     assert zmesh.get(variables.remote("A", "B", "C")) == ["job", "job", None]
@@ -210,7 +210,7 @@ def test_an_invalid_runtime_env_is_rejected_before_anything_starts(cache: pathli
         who.options(runtime_env={"envvars": {}})
 
 
-def test_an_init_that_cannot_pack_leaves_nothing_running(
+def test_init_leaves_nothing_running_if_packaging_the_working_dir_fails(
     tree: pathlib.Path, monkeypatch: pytest.MonkeyPatch, cache: pathlib.Path
 ) -> None:
     monkeypatch.setattr("zmesh._options.archives.PACKAGE_BYTES_MAX", 1)
@@ -236,7 +236,7 @@ def executing() -> list[int]:
     return [worker["pid"] for worker in zmesh.status()["workers"] if worker["executing"]]
 
 
-def test_a_task_survives_a_worker_killed_during_setup(
+def test_a_task_survives_a_worker_killed_during_runtime_env_setup(
     start: Callable[..., None], tree: pathlib.Path, cache: pathlib.Path
 ) -> None:
     fd = slow_fetch(cache, tree)
@@ -250,7 +250,7 @@ def test_a_task_survives_a_worker_killed_during_setup(
     assert zmesh.get(ref, timeout=60)[0] == "some data"
 
 
-def test_a_task_can_be_cancelled_while_its_worker_sets_up(
+def test_a_task_can_be_cancelled_during_runtime_env_setup(
     start: Callable[..., None], tree: pathlib.Path, cache: pathlib.Path
 ) -> None:
     fd = slow_fetch(cache, tree)
@@ -265,7 +265,7 @@ def test_a_task_can_be_cancelled_while_its_worker_sets_up(
 
 
 @pytest.mark.slow
-def test_two_hosts_get_a_package_once_each(
+def test_a_runtime_env_package_is_sent_once_to_each_host(
     nodes: Nodes, tree: pathlib.Path, tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tree / "large.bin").write_bytes(os.urandom(3 << 20))
@@ -283,7 +283,7 @@ def test_two_hosts_get_a_package_once_each(
 
 
 @pytest.mark.slow
-def test_packages_of_a_guest_survive_failover(
+def test_runtime_env_packages_of_a_remote_client_survive_failover(
     nodes: Nodes, tree: pathlib.Path, tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tree / "large.bin").write_bytes(os.urandom(1 << 20))
@@ -311,7 +311,7 @@ def test_packages_of_a_guest_survive_failover(
 
 
 @pytest.mark.slow
-def test_a_killed_driver_leaves_only_the_cache(
+def test_the_runtime_env_package_of_a_killed_driver_remains_only_in_the_cache(
     nodes: Nodes, tree: pathlib.Path, tmp_path: pathlib.Path, cache: pathlib.Path
 ) -> None:
     import subprocess
@@ -364,7 +364,7 @@ def test_local_mode_applies_and_restores_the_runtime_env(
             del sys.modules[name]
 
 
-def test_files_that_tasks_create_are_seen_only_by_their_program(start, tree):
+def test_files_that_tasks_create_are_visible_only_to_their_job(start, tree):
     listing = zmesh.remote(lambda: sorted(os.listdir()))
     for _ in range(2):
         start(runtime_env={"working_dir": tree})

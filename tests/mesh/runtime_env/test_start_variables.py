@@ -65,7 +65,7 @@ def test_env_vars_of_init_apply_on_other_hosts(nodes, seeded):
         assert zmesh.get([call.options(**on(node)).remote(hashed) for node in nodes.all]) == [seeded] * 2
 
 
-def test_flags_of_the_interpreter_take_effect(mesh):
+def test_env_vars_that_set_interpreter_flags_take_effect(mesh):
     def flags():
         with pytest.raises(UserWarning):
             warnings.warn("now an error", stacklevel=1)
@@ -76,14 +76,14 @@ def test_flags_of_the_interpreter_take_effect(mesh):
 
 
 @pytest.mark.parametrize("local", [False, True])
-def test_the_import_path_and_the_time_zone_take_effect(tmp_path, local):
+def test_env_vars_for_the_import_path_and_time_zone_take_effect(tmp_path, local):
     (tmp_path / "plugin_on_path.py").write_text("NAME = 'found'")
     with zmesh.init("local", num_cpus=1, local=local):
         assert in_task(lambda: __import__("plugin_on_path").NAME, {"PYTHONPATH": str(tmp_path)}) == "found"
         assert in_task(lambda: time.localtime(0).tm_hour, {"TZ": "XYZ-9"}) == 9
 
 
-def test_the_dynamic_linker_sees_its_variables(mesh, tmp_path):
+def test_ld_library_path_and_ld_preload_in_env_vars_take_effect(mesh, tmp_path):
     def mapped():
         return pathlib.Path("/proc/self/maps").read_text()
 
@@ -98,13 +98,13 @@ def test_the_dynamic_linker_sees_its_variables(mesh, tmp_path):
     assert copy in in_task(mapped, {"LD_PRELOAD": copy})
 
 
-def test_a_crash_of_a_worker_with_start_variables_counts_against_its_task(mesh):
+def test_a_crash_of_a_worker_started_with_custom_env_vars_uses_a_task_retry(mesh):
     with pytest.raises(WorkerDiedError) as caught:
         in_task(lambda: os._exit(3), SEED, max_retries=1)
     assert (caught.value.exit_code, caught.value.attempts) == (3, 2)
 
 
-def test_variables_that_prevent_python_from_starting_raise(mesh):
+def test_env_vars_that_prevent_python_from_starting_raise(mesh):
     with pytest.raises(RuntimeEnvError, match="PYTHONHASHSEED must be"):
         in_task(hashed, {"PYTHONHASHSEED": "many"})
     with pytest.raises(ConfigError, match="PYTHONPATH must total at most"):

@@ -135,7 +135,7 @@ class WithoutTorch(TorchTrainer):
         return None
 
 
-def test_ranks_of_other_frameworks_see_only_their_own_gpu(names):
+def test_training_workers_of_non_torch_frameworks_see_only_their_own_gpu(names):
     assert ranks(train.DataParallelTrainer) == [([name], name) for name in names]
 
 
@@ -143,7 +143,7 @@ def test_torch_ranks_see_the_gpus_of_their_host_except_mig_devices(names):
     assert ranks(WithoutTorch) == [([name] if "MIG" in name else names, name) for name in names]
 
 
-def test_torch_ranks_keep_their_own_gpu_if_an_import_has_initialized_the_driver(names):
+def test_torch_ranks_keep_their_own_gpu_if_an_import_has_initialized_cuda(names):
     class Import:
         def __reduce__(self):
             return devices, ()

@@ -75,7 +75,7 @@ def family() -> list[str | None]:
     return [zmesh.get_runtime_context().get_placement_group_id(), grandchild[1]]
 
 
-def test_a_group_is_reserved_used_and_removed(private: None) -> None:
+def test_a_placement_group_can_be_reserved_used_and_removed(private: None) -> None:
     group = placement_group([{"CPU": 1}, {"CPU": 1, "disk": 2, "GPU": 0}], name="mine")
     assert zmesh.get(group.ready(), timeout=60) == group
     assert group.wait(60)
@@ -122,7 +122,7 @@ def test_tasks_get_the_gpus_of_their_bundle(private: None) -> None:
     assert sorted(ids[0] + ids[1]) == [0, 1]
 
 
-def test_a_group_passes_through_tasks_and_its_readiness_is_a_ref(private: None) -> None:
+def test_a_placement_group_and_its_ready_ref_can_be_passed_to_tasks(private: None) -> None:
     @zmesh.remote
     def create() -> PlacementGroup:
         return placement_group([{"CPU": 1}], name="within")
@@ -136,7 +136,7 @@ def test_a_group_passes_through_tasks_and_its_readiness_is_a_ref(private: None) 
     assert get_placement_group("within") == group, "it belongs to the program, not to the task"
 
 
-def test_child_tasks_inherit_the_group_with_capture_child_tasks(private: None) -> None:
+def test_child_tasks_inherit_the_placement_group_with_capture_child_tasks(private: None) -> None:
     group = placement_group([{"CPU": 1}])
     me = group.id.hex()
     captured = inside(group, 0, placement_group_capture_child_tasks=True)
@@ -145,7 +145,7 @@ def test_child_tasks_inherit_the_group_with_capture_child_tasks(private: None) -
     assert zmesh.get(parent.remote(), timeout=60) == [None, None, None, None]
 
 
-def test_a_child_that_fits_into_no_bundle_is_refused(private: None) -> None:
+def test_a_child_task_that_fits_into_no_bundle_is_refused(private: None) -> None:
     @zmesh.remote
     def large() -> Any:
         return zmesh.get(who.options(num_cpus=2).remote())
@@ -156,7 +156,7 @@ def test_a_child_that_fits_into_no_bundle_is_refused(private: None) -> None:
         zmesh.get(large.options(**captured).remote(), timeout=60)
 
 
-def test_removal_kills_running_tasks_and_fails_pending_ones(private: None) -> None:
+def test_removing_a_placement_group_kills_running_tasks_and_fails_pending_ones(private: None) -> None:
     group = placement_group([{"CPU": 1}])
     running, waiting = [who.options(**inside(group, 0)).remote(60) for _ in range(2)]
     beside = who.remote(1.0)
@@ -174,7 +174,7 @@ def test_removal_kills_running_tasks_and_fails_pending_ones(private: None) -> No
 
 
 @pytest.mark.slow
-def test_an_infeasible_group_fails_and_a_feasible_one_waits(private: None) -> None:
+def test_an_infeasible_placement_group_fails_and_a_feasible_one_waits(private: None) -> None:
     begun = time.monotonic()
     never = placement_group([{"CPU": 1}, {"CPU": 4}])
     with pytest.raises(PlacementGroupUnschedulableError, match="bundle 1 needs CPU 4, and no node"):
@@ -196,7 +196,7 @@ def test_an_infeasible_group_fails_and_a_feasible_one_waits(private: None) -> No
     assert zmesh.get(task, timeout=60)[1] == second.id.hex()
 
 
-def test_a_worker_that_dies_in_its_bundle_is_replaced_there(private: None, tmp_path: pathlib.Path) -> None:
+def test_a_dead_worker_is_replaced_in_the_same_bundle(private: None, tmp_path: pathlib.Path) -> None:
     @zmesh.remote
     def once(path: str) -> str | None:
         if not os.path.exists(path):
@@ -231,13 +231,13 @@ def test_a_worker_that_dies_in_its_bundle_is_replaced_there(private: None, tmp_p
         ([{"CPU": 1}], {"lifetime": 7}, "lifetime must be None or .detached."),
     ],
 )
-def test_invalid_group_arguments_are_rejected(bundles: Any, more: dict[str, Any], text: str) -> None:
+def test_invalid_placement_group_arguments_are_rejected(bundles: Any, more: dict[str, Any], text: str) -> None:
     with pytest.raises(ValueError, match=text):
         placement_group(bundles, **more)
     assert not zmesh.is_initialized(), "before anything was started"
 
 
-def test_invalid_task_options_for_a_group_are_rejected() -> None:
+def test_invalid_task_options_for_a_placement_group_are_rejected() -> None:
     group = PlacementGroup(b"g" * 16, [{"CPU": 1}, {"disk": 2}])
     for index in (2, -2, "0", True):
         with pytest.raises(ValueError, match="between 0 and 1, or -1"):
@@ -258,7 +258,7 @@ def test_invalid_task_options_for_a_group_are_rejected() -> None:
             wrong(7)  # type: ignore[arg-type]
 
 
-def test_a_name_is_taken_until_its_group_is_removed(private: None) -> None:
+def test_a_placement_group_name_is_reserved_until_the_group_is_removed(private: None) -> None:
     group = placement_group([{"CPU": 1}], name="x")
     with pytest.raises(ConfigError, match="named 'x' already"):
         placement_group([{"CPU": 1}], name="x")
@@ -266,7 +266,7 @@ def test_a_name_is_taken_until_its_group_is_removed(private: None) -> None:
     assert placement_group([{"CPU": 1}], name="x").wait(60)
 
 
-def test_local_mode_has_groups_too() -> None:
+def test_local_mode_supports_placement_groups() -> None:
     zmesh.init(local=True)
     try:
         group = placement_group([{"CPU": 100}], name="x")
@@ -326,7 +326,7 @@ def test_bundles_and_their_tasks_are_placed_by_the_strategy(nodes: Nodes) -> Non
 
 
 @pytest.mark.slow
-def test_another_program_finds_a_group_by_its_name_and_removes_it(nodes: Nodes) -> None:
+def test_another_driver_finds_a_placement_group_by_name_and_removes_it(nodes: Nodes) -> None:
     hosts = [nodes.start() for _ in range(2)]
     nodes.await_members(hosts[0], 2)
     zmesh.init(hosts[0].name)
@@ -371,7 +371,7 @@ def test_bundles_of_a_killed_node_move_and_their_tasks_run_again(nodes: Nodes) -
 
 
 @pytest.mark.slow
-def test_groups_are_removed_when_their_coordinator_node_is_killed(nodes: Nodes) -> None:
+def test_placement_groups_are_removed_when_their_creators_node_is_killed(nodes: Nodes) -> None:
     hosts = [nodes.start() for _ in range(2)]
     nodes.await_members(hosts[0], 2)
     script = f"""
@@ -403,7 +403,7 @@ time.sleep(60)
 
 
 @pytest.mark.slow
-def test_groups_are_removed_when_their_driver_is_killed(nodes: Nodes) -> None:
+def test_placement_groups_are_removed_when_their_driver_is_killed(nodes: Nodes) -> None:
     hosts = [nodes.start() for _ in range(2)]
     nodes.await_members(hosts[0], 2)
     script = f"""
@@ -430,7 +430,7 @@ time.sleep(60)
 
 
 @pytest.mark.slow
-def test_a_guest_creates_and_uses_groups(nodes: Nodes) -> None:
+def test_a_remote_client_creates_and_uses_placement_groups(nodes: Nodes) -> None:
     hosts = [nodes.start() for _ in range(2)]
     nodes.await_members(hosts[0], 2)
     zmesh.init(hosts[0].address)

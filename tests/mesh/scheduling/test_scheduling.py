@@ -123,7 +123,7 @@ print(zmesh.get(started.remote()) - asked)
         lifecycle.stop(node.name)
 
 
-def test_fifty_levels_of_tasks_need_one_cpu(runtime: pathlib.Path) -> None:
+def test_fifty_levels_of_nested_tasks_run_on_one_cpu(runtime: pathlib.Path) -> None:
     zmesh.init("local", num_cpus=1)
 
     @zmesh.remote
@@ -149,7 +149,7 @@ def test_a_task_waits_for_children_sequentially_on_one_cpu(runtime: pathlib.Path
     assert zmesh.get([parent.remote(50) for _ in range(6)], timeout=60) == [sum(range(50))] * 6
 
 
-def test_a_thousand_blocked_parents_stay_under_sixteen_processes(runtime: pathlib.Path) -> None:
+def test_a_thousand_blocked_parent_tasks_use_fewer_than_sixteen_processes(runtime: pathlib.Path) -> None:
     zmesh.init("local", num_cpus=2)
 
     @zmesh.remote
@@ -176,7 +176,7 @@ def _wakes(pids: list[int]) -> int:
     return sum(map(int, re.findall(r"^voluntary_ctxt_switches:\s+(\d+)", statuses, re.MULTILINE)))
 
 
-def test_an_idle_mesh_hardly_ever_wakes_and_its_workers_end(runtime: pathlib.Path) -> None:
+def test_an_idle_mesh_rarely_wakes_up_and_its_workers_exit(runtime: pathlib.Path) -> None:
     context = zmesh.init("local", num_cpus=2)
     zmesh.get([nap.remote(0.01) for _ in range(10)])
     time.sleep(6)  # surplus workers were detached

@@ -31,7 +31,7 @@ assert zmesh.get([step.remote(number) for number in range(3000)]) == list(range(
 
 
 @pytest.mark.parametrize("how", ["suspended", "suspended with GPUs", "unread"])
-def test_a_stalled_program_yields_all_resources_and_finishes_later(nodes, how, tmp_path):
+def test_a_stalled_driver_releases_all_resources_and_finishes_later(nodes, how, tmp_path):
     hosts = [nodes.start(num_cpus=2, num_gpus=1) for _ in range(2)]
     (folder := tmp_path / "work").mkdir()
     with subprocess.Popen([sys.executable, "-c", SWEEP, how], cwd=folder, stdout=subprocess.PIPE) as sweep:
@@ -65,7 +65,7 @@ class Sleeper:
 
 
 @pytest.mark.parametrize("kind", ["task", "actor"])
-def test_a_wait_for_a_suspended_process_names_it(kind, tmp_path, caplog):
+def test_waiting_for_a_suspended_worker_logs_its_pid(kind, tmp_path, caplog):
     file = tmp_path / "pid"
     with zmesh.init("local", num_cpus=1):
         call = zmesh.remote(suspend_itself) if kind == "task" else Sleeper.remote().suspend_itself
@@ -76,7 +76,7 @@ def test_a_wait_for_a_suspended_process_names_it(kind, tmp_path, caplog):
         assert future.result(60) == "resumed"
 
 
-def test_a_suspended_process_behind_a_healthy_one_is_named(tmp_path):
+def test_explain_reports_the_suspended_worker_of_a_nested_task(tmp_path):
     file = tmp_path / "pid"
     with zmesh.init("local", num_cpus=2):
         ref = zmesh.remote(lambda: zmesh.get(zmesh.remote(suspend_itself).remote(file))).remote()

@@ -53,7 +53,7 @@ LINKS = {
 
 @pytest.mark.parametrize("error", [ValueError, TaskCancelledError])
 @pytest.mark.parametrize("link", LINKS)
-def test_a_failure_reaches_the_end_of_a_chain_and_the_program_continues(link, error, tmp_path):
+def test_a_failure_propagates_through_a_long_dependency_chain_and_the_driver_continues(link, error, tmp_path):
     actor = Echo.remote()
     head = tail = fail_on.remote(tmp_path / "signal")
     for _ in range(LENGTH):

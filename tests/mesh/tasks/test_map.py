@@ -73,7 +73,7 @@ def test_all_results_are_yielded_before_an_error_of_the_input_iterator(many: Any
     assert names == ["taken", "numbers"], "the frames of the caller and of the input"
 
 
-def test_all_results_come_before_an_item_that_cannot_be_pickled() -> None:
+def test_earlier_results_are_yielded_before_the_error_for_an_unpicklable_item() -> None:
     values, error = taken(zmesh.map(bool, [0, 1, 0, (item for item in ()), 1], chunksize=5), SerializationError)
     assert values == [False, True, False]
     assert error.__notes__ == ["zmesh.map: raised for item 3 of the input (counted from 0)"]
@@ -111,13 +111,13 @@ def test_only_the_failed_item_of_a_chunk_is_retried(tmp_path: pathlib.Path) -> N
 
 
 @pytest.mark.parametrize("many", MAPS)
-def test_a_function_that_returns_several_values_gives_them_as_one_item(many: Any) -> None:
+def test_map_yields_multiple_return_values_as_one_tuple(many: Any) -> None:
     both = zmesh.remote(num_returns=2)(lambda value: (value, -value))
     assert list(many(both, [1])) == [(1, -1)]
 
 
 @pytest.mark.parametrize("many", MAPS)
-def test_a_bar_counts_the_results(many: Any, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_progress_bar_counts_the_results(many: Any, capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("tqdm")
     results = many(abs, range(20), progress=True)
     assert not capsys.readouterr().err, "it appears with the first `next`"
@@ -139,7 +139,7 @@ def test_progress_shows_a_bar_until_all_refs_are_ready(capsys: pytest.CaptureFix
         zmesh.get(refs[1])
 
 
-def test_a_bar_without_tqdm_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_progress_bar_without_tqdm_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "tqdm.auto", None)
     with pytest.raises(zmesh.exceptions.ConfigError, match="pip install tqdm"):
         zmesh.progress([])

@@ -4,7 +4,7 @@ import zmesh
 from zmesh._runtime.session.environments import Environments
 
 
-def test_equal_options_list_the_files_of_the_program_once(monkeypatch):
+def test_repeated_calls_with_equal_options_scan_the_drivers_files_only_once(monkeypatch):
     listings = []
     monkeypatch.setattr(Environments, "program_package", lambda self: listings.append(self) or {})
 

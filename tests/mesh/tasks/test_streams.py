@@ -101,7 +101,7 @@ def test_an_actor_stays_usable_after_its_stream_is_abandoned(
     assert "closed" in log.read_text()
 
 
-def test_a_cancelled_generator_that_waits_for_its_reader_ends(mesh: None, log: pathlib.Path) -> None:
+def test_a_generator_paused_for_its_reader_can_be_cancelled(mesh: None, log: pathlib.Path) -> None:
     stream = count.options(generator_backpressure=1).remote(str(log), 10)
     assert zmesh.get(next(stream)) == 0
     zmesh.cancel(stream)
@@ -125,7 +125,7 @@ def test_the_death_of_a_reader_ends_the_stream_and_frees_the_actor(mesh: None, l
     assert "closed" in log.read_text()
 
 
-def test_an_async_generator_is_closed_too(mesh: None, log: pathlib.Path) -> None:
+def test_an_abandoned_async_generator_is_closed(mesh: None, log: pathlib.Path) -> None:
     @zmesh.remote
     class Async:
         async def count(self) -> Any:

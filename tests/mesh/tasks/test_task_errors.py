@@ -27,7 +27,7 @@ async def awaited(ref):
     return await ref
 
 
-def test_stop_iteration_of_a_task_is_an_error_for_every_caller():
+def test_stop_iteration_in_a_task_becomes_a_runtime_error_for_every_caller():
     ref = first.remote([])
     callers = [
         lambda: list(map(zmesh.get, [first.remote([1]), ref])),
@@ -60,7 +60,7 @@ class Gate:
         refuse(code)
 
 
-def test_a_frozen_error_keeps_its_class():
+def test_a_frozen_dataclass_exception_keeps_its_class():
     with zmesh.Executor(1) as executor:
         callers = [
             lambda: zmesh.get(zmesh.remote(refuse).remote(403)),
@@ -103,7 +103,7 @@ def test_a_cancellation_is_a_task_error_only_if_the_task_had_started(kind, tmp_p
     assert isinstance(caught.value.cause, TaskCancelledError)
 
 
-def test_an_error_rebuilt_from_its_type_has_the_new_message():
+def test_constructing_the_type_of_a_task_error_with_a_new_message_uses_that_message():
     with pytest.raises(ValueError, match="invalid literal") as caught:
         zmesh.get(zmesh.remote(lambda: int("x")).remote())
     assert str(type(caught.value)("with context")) == "with context"

@@ -12,7 +12,7 @@ from zmesh._core.tasks.batch import Batch
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_each_named_task_sees_its_name_and_the_state_at_its_submission(seed, tmp_path, monkeypatch):
+def test_each_named_task_sees_its_name_and_the_drivers_state_at_submission(seed, tmp_path, monkeypatch):
     generator, items, number = random.Random(seed), [0], 0
 
     def state():
@@ -40,7 +40,9 @@ def test_each_named_task_sees_its_name_and_the_state_at_its_submission(seed, tmp
 
 
 @pytest.mark.parametrize(("accepts_renamed", "copies"), [(True, 1), (False, 5)])
-def test_a_function_is_sent_once_unless_the_worker_has_an_earlier_release(accepts_renamed, copies):
+def test_a_function_with_several_task_names_is_sent_once_unless_the_worker_runs_an_older_release(
+    accepts_renamed, copies
+):
     base, batch, known = Spec(0, b"job", "function", {}, blob=b"code"), Batch(accepts_renamed), {}
     for index in range(1, 6):
         batch.add(Task(index, base.renamed(index, f"task {index}", ""), b"", 0), known, None)

@@ -135,7 +135,9 @@ def test_a_task_that_forks_returns_once_and_leaves_no_orphan(mesh: Any) -> None:
 
 
 @pytest.mark.slow
-def test_a_crash_among_ten_thousand_tasks_uses_a_retry_of_only_one(mesh: Any, tmp_path: pathlib.Path) -> None:
+def test_a_crash_among_ten_thousand_tasks_counts_as_a_retry_only_for_the_crashed_task(
+    mesh: Any, tmp_path: pathlib.Path
+) -> None:
     log = os.open(tmp_path / "log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     path = str(tmp_path / "log")
 
@@ -327,7 +329,7 @@ def test_wait_and_as_completed_return_ready_refs(mesh: Any, tmp_path: pathlib.Pa
         zmesh.wait([fast, fast])
 
 
-def test_multiple_returns_and_streaming_returns(mesh: Any) -> None:
+def test_tasks_support_multiple_returns_and_streaming_returns(mesh: Any) -> None:
     @zmesh.remote(num_returns=2)
     def two(values: Any) -> Any:
         return values
@@ -411,7 +413,9 @@ def test_objects_outlive_their_creator_and_are_freed_with_their_last_ref(mesh: A
 
 
 @pytest.mark.parametrize("seconds", [0, pytest.param(8, marks=pytest.mark.slow)])
-def test_a_stopped_reader_never_sees_its_array_change(mesh: Any, tmp_path: pathlib.Path, seconds: float) -> None:
+def test_an_array_is_not_overwritten_while_its_reader_is_suspended(
+    mesh: Any, tmp_path: pathlib.Path, seconds: float
+) -> None:
     ready, go = tmp_path / "ready", tmp_path / "go"
 
     @zmesh.remote
@@ -455,7 +459,9 @@ def test_nested_tasks_need_no_cpu_while_they_wait(mesh: Any, depth: int) -> None
 
 
 @pytest.mark.slow
-def test_gpu_fractional_custom_and_infeasible_resource_requests(mesh: Any, tmp_path: pathlib.Path) -> None:
+def test_gpu_fractional_and_custom_resource_requests_run_and_infeasible_requests_fail(
+    mesh: Any, tmp_path: pathlib.Path
+) -> None:
     @zmesh.remote
     def meet(count: int, index: int) -> list[int]:
         (tmp_path / f"{count}-{index}").touch()
@@ -480,7 +486,7 @@ def test_a_driver_with_workers_keeps_running_while_the_node_is_suspended(mesh: A
         os.kill(mesh.information["pid"], signal.SIGCONT)
 
 
-def test_a_warm_call_is_two_messages_and_one_thread(mesh: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_call_to_a_warm_worker_uses_two_messages_and_one_thread(mesh: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Only most bursts must qualify: a driver that was descheduled does periodic work when it resumes."""
     begun = time.monotonic()
     while time.monotonic() - begun < 0.5:  # the demand of earlier bursts is forgotten
@@ -512,7 +518,7 @@ def test_a_serialization_error_names_the_path_of_the_value(mesh: Any) -> None:
         same(1)
 
 
-def test_futures_and_asyncio(mesh: Any) -> None:
+def test_refs_can_be_awaited_and_converted_to_futures(mesh: Any) -> None:
     async def gather() -> list[Any]:
         return await asyncio.gather(*(same.remote(i) for i in range(20)))
 

@@ -110,7 +110,7 @@ def test_refs_can_be_appended_during_a_wait_loop() -> None:
     assert taken == 35
 
 
-def test_a_mutated_list_is_rescanned() -> None:
+def test_wait_rescans_a_list_that_the_caller_has_mutated() -> None:
     one, two, three, four, five = ended(5, 10)
     for change in (
         lambda rest: rest.pop(1),
@@ -124,7 +124,7 @@ def test_a_mutated_list_is_rescanned() -> None:
         assert zmesh.wait(rest) == (before[:1], before[1:])
 
 
-def test_a_list_from_an_earlier_iteration_remains_valid() -> None:
+def test_a_list_returned_by_an_earlier_wait_remains_valid() -> None:
     _, older = start_wait_loop(ended(6))
     _, newer = zmesh.wait(older)
     assert zmesh.wait(older) == (older[:1], older[1:])
@@ -205,7 +205,7 @@ def test_a_wait_loop_works_in_a_task() -> None:
 # Scalability.
 
 
-def test_many_objects_go_through_one_task_and_one_get() -> None:
+def test_thousands_of_objects_work_as_task_arguments_as_returns_and_in_one_get() -> None:
     refs = [zmesh.put(number) for number in range(10_000)]
 
     @zmesh.remote
@@ -255,12 +255,14 @@ def running(count: int) -> list[Any]:
 
 @pytest.mark.parametrize("loop", [wait_for_all, take_all])
 @pytest.mark.parametrize("make", [ended, running])
-def test_the_cost_per_ref_is_constant(loop: Callable[[list[Any]], None], make: Callable[[int], list[Any]]) -> None:
+def test_the_cost_per_ref_of_a_wait_loop_is_constant(
+    loop: Callable[[list[Any]], None], make: Callable[[int], list[Any]]
+) -> None:
     few, many = (lines_per_ref(count, loop, make) for count in (250, 2_000))
     assert many < 2 * few, (few, many)
 
 
 @pytest.mark.slow
-def test_a_hundred_thousand_refs_are_waited_for() -> None:
+def test_wait_handles_a_hundred_thousand_refs() -> None:
     take_all(running(100_000))
     wait_for_all(running(10_000))

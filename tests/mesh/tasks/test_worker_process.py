@@ -20,7 +20,7 @@ def mesh():
         yield
 
 
-def test_sigint_ends_a_program_that_a_task_started(mesh):
+def test_sigint_stops_a_subprocess_that_a_task_started(mesh):
     @zmesh.remote
     def interrupt():
         os.kill(os.getpid(), signal.SIGINT)  # the worker itself ignores it
@@ -113,7 +113,7 @@ zmesh.wait([crash.remote()])
     assert "from Python" in printed
 
 
-def test_threads_of_an_actor_finish_and_endless_ones_are_named(tmp_path):
+def test_actor_exit_waits_for_threads_and_reports_those_that_never_finish(tmp_path):
     code = """
 import concurrent.futures, threading
 def write(name):
@@ -172,7 +172,7 @@ def test_a_gevent_patched_worker_releases_its_cpu_and_can_be_cancelled(mesh, tmp
     assert (tmp_path / "interrupted").exists()
 
 
-def test_a_task_that_has_polled_once_takes_its_cpu_back(tmp_path):
+def test_a_task_reacquires_its_cpu_after_a_single_wait_times_out(tmp_path):
     @zmesh.remote
     def outer():
         child = zmesh.remote(abs).options(num_gpus=1).remote(-1)
@@ -188,7 +188,7 @@ def test_a_task_that_has_polled_once_takes_its_cpu_back(tmp_path):
 
 
 @pytest.mark.parametrize(("is_patched", "timeout"), [(True, None), (True, 0.001), (False, 0)])
-def test_a_loop_of_waits_lends_the_cpu_even_if_an_earlier_task_has_applied_gevent(is_patched, timeout):
+def test_a_wait_loop_releases_its_cpu_even_in_a_gevent_patched_worker(is_patched, timeout):
     pytest.importorskip("gevent")
 
     @zmesh.remote

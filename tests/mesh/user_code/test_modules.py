@@ -90,7 +90,7 @@ def report(tmp_path_factory: pytest.TempPathFactory) -> Any:
     return json.loads(done.stdout)
 
 
-def test_remote_functions_of_a_module_share_its_variables_with_its_other_functions(report: Any) -> None:
+def test_remote_and_plain_functions_of_a_module_share_its_globals(report: Any) -> None:
     """This includes unpicklable variables, such as a lock."""
     assert report["state"] == ["there", "there"]
 

@@ -53,7 +53,7 @@ def test_tasks_start_processes_that_find_the_functions_of_the_script(report: Any
     assert report["spawn"] == expected
 
 
-def test_a_returned_class_is_the_drivers_own_and_unchanged(report: Any) -> None:
+def test_a_class_returned_by_a_task_is_the_drivers_original_class_unchanged(report: Any) -> None:
     assert report["class that came back"] == [True, 1, True]
 
 
@@ -65,7 +65,7 @@ def test_a_call_uses_the_variable_values_at_submission(report: Any) -> None:
     assert report["swept"] == [[1, 1], [2, 1], 3, 4, 5, 6, True]
 
 
-def test_a_lambda_sees_what_the_functions_it_calls_have_set(report: Any) -> None:
+def test_a_lambda_sees_globals_set_by_the_functions_it_calls(report: Any) -> None:
     assert report["opened"] == [1, 2]
 
 
@@ -77,11 +77,11 @@ def test_function_identity_survives_a_round_trip(report: Any) -> None:
     assert report["same function"] == [True, True]
 
 
-def test_the_source_of_classes_is_found(report: Any) -> None:
+def test_the_source_code_of_script_classes_is_available(report: Any) -> None:
     assert report.get("source", True)
 
 
-def test_processes_that_a_script_spawns_submit_its_functions(tmp_path: pathlib.Path) -> None:
+def test_processes_spawned_by_a_script_can_submit_its_functions_as_tasks(tmp_path: pathlib.Path) -> None:
     """multiprocessing imports the script there under another name, which no worker could import."""
     script = tmp_path / "script.py"
     script.write_text("""

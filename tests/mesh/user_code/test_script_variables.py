@@ -46,7 +46,7 @@ def test_libraries_see_the_scripts_state_at_submission(library, count):
 
 
 @pytest.mark.parametrize(("first", "count"), [(0, 4), pytest.param(4, 50, marks=pytest.mark.slow)])
-def test_an_executor_shares_variables_between_calls_as_process_pool_executor_does(first, count):
+def test_an_executor_shares_globals_between_calls_as_process_pool_executor_does(first, count):
     agree("pools", first, count)
 
 
@@ -145,7 +145,7 @@ def test_a_global_that_is_defined_after_the_first_call_is_sent(run):
 
 
 @pytest.mark.slow
-def test_changes_to_tables_and_tensors_are_sent(run):
+def test_changes_to_tables_and_tensors_are_sent_to_workers(run):
     pytest.importorskip("pandas")
     pytest.importorskip("torch")
     run("""
@@ -173,7 +173,7 @@ def test_changes_to_tables_and_tensors_are_sent(run):
 
 
 @pytest.mark.slow
-def test_a_trial_starts_with_the_variables_and_classes_of_the_script(run):
+def test_a_tune_trial_starts_with_the_variables_and_classes_of_the_script(run):
     run("""
         import functools, numpy
         from zmesh import tune
@@ -399,7 +399,7 @@ def test_functions_and_classes_that_are_defined_per_request_are_freed(run):
     """)
 
 
-def test_a_stop_iteration_of_the_function_is_an_error_and_not_the_end(run):
+def test_stop_iteration_in_a_mapped_function_raises_instead_of_truncating_the_results(run):
     run("""
         from zmesh.util.multiprocessing import Pool
 
@@ -440,7 +440,7 @@ def test_an_object_that_only_claims_to_be_a_module_does_not_break_pickling(run):
     """)
 
 
-def test_memo_accepts_a_function_that_captures_a_module(run):
+def test_memoization_accepts_a_function_that_captures_a_module(run):
     pytest.importorskip("joblib")
     run("""
         def make():
@@ -457,7 +457,7 @@ def test_memo_accepts_a_function_that_captures_a_module(run):
 
 
 @pytest.mark.slow
-def test_a_process_that_a_task_has_spawned_spawns_another(run):
+def test_a_process_spawned_by_a_task_can_spawn_its_own_child(run):
     run("""
         import concurrent.futures, multiprocessing
 
@@ -580,7 +580,7 @@ def test_workers_reload_a_module_that_the_script_has_imported_again(run):
     """)
 
 
-def test_changes_to_enum_members_builtins_and_virtual_subclasses_are_sent(run):
+def test_changes_to_enum_members_builtins_and_virtual_subclasses_reach_workers(run):
     run("""
         import abc, collections.abc, enum
 
@@ -651,7 +651,7 @@ def test_a_module_that_calls_its_own_task_when_imported_is_refused(run):
     )
 
 
-def test_errors_that_tasks_log_are_shown_beside_a_handler_for_the_null_device(run):  # which pytest installs
+def test_errors_logged_by_tasks_are_shown_even_if_the_driver_logs_to_the_null_device(run):  # which pytest installs
     errors = run("""
         import logging, os
 
@@ -661,7 +661,7 @@ def test_errors_that_tasks_log_are_shown_beside_a_handler_for_the_null_device(ru
     assert "disk full" in errors
 
 
-def test_changes_to_a_module_that_is_sent_by_value_are_sent(run):
+def test_changes_to_a_module_pickled_by_value_reach_workers(run):
     run("""
         import types
 

@@ -43,7 +43,7 @@ def pool(count: int = 2) -> ActorPool:
     return ActorPool([Squarer.remote() for _ in range(count)])
 
 
-def test_map_gives_results_in_order_and_map_unordered_gives_them_all() -> None:
+def test_actor_pool_map_keeps_order_and_map_unordered_returns_every_result() -> None:
     actors = pool()
     assert list(actors.map(lambda actor, x: actor.square.remote(x), range(50))) == [x * x for x in range(50)]
     values = actors.map_unordered(lambda actor, x: actor.square.remote(x), range(50))
@@ -58,7 +58,7 @@ def test_map_unordered_yields_in_completion_order() -> None:
     assert list(actors.map_unordered(lambda actor, x: actor.slow.remote(x), [0.4, 0.01, 0.02])) == [0.01, 0.02, 0.4]
 
 
-def test_results_are_taken_one_by_one() -> None:
+def test_get_next_returns_one_result_at_a_time_until_none_is_left() -> None:
     actors = pool(1)
     actors.submit(lambda actor, x: actor.square.remote(x), 3)
     actors.submit(lambda actor, x: actor.square.remote(x), 4)
@@ -78,7 +78,7 @@ def test_a_failed_call_raises_in_result_order() -> None:
         next(results)
 
 
-def test_a_timeout_keeps_the_call_unless_ignore_if_timedout() -> None:
+def test_a_get_next_timeout_keeps_the_call_pending_unless_ignore_if_timedout_is_set() -> None:
     actors = pool(1)
     actors.submit(lambda actor, x: actor.slow.remote(x), 0.5)
     with pytest.raises(GetTimeoutError):
@@ -213,7 +213,7 @@ def test_a_pool_supports_methods_with_multiple_returns():
     assert sorted(pool.map_unordered(divide, [3, 4, 5])) == [[2, 0], [2, 2], [3, 1]]
 
 
-def test_map_of_a_pool_drops_earlier_results_whether_failed_running_or_queued(tmp_path):
+def test_actor_pool_map_discards_earlier_submissions_whether_failed_running_or_queued(tmp_path):
     pool = ActorPool([Divider.remote(), Divider.remote()])
     failed = Divider.remote().divide.remote(0)
     zmesh.wait(failed)
@@ -225,7 +225,7 @@ def test_map_of_a_pool_drops_earlier_results_whether_failed_running_or_queued(tm
     assert list(results) == [[3, 1], [2, 2]]
 
 
-def test_a_pool_loses_neither_actors_nor_values():
+def test_a_failed_submit_keeps_the_actor_in_the_pool_and_map_on_an_empty_pool_raises():
     pool = ActorPool([Divider.remote()])
     with pytest.raises(AttributeError):
         pool.submit(lambda actor, value: actor.missing.remote(value), 1)

@@ -62,7 +62,7 @@ def test_keyword_arguments_may_have_any_name(pool: zmesh.Executor) -> None:
         pool.submit(fn=echo_arguments)  # type: ignore[call-arg]
 
 
-def test_a_ref_arrives_as_its_value(pool: zmesh.Executor) -> None:
+def test_a_ref_argument_is_resolved_to_its_value(pool: zmesh.Executor) -> None:
     ref = zmesh.put([1, 2])
     assert pool.submit(echo_arguments, ref, named=ref).result() == (([1, 2],), {"named": [1, 2]})
 
@@ -91,7 +91,7 @@ def test_an_unpicklable_value_fails_only_its_call(pool: zmesh.Executor) -> None:
     assert good.result() == 2
 
 
-def test_a_dead_worker_breaks_its_call_only() -> None:
+def test_a_worker_death_fails_only_the_call_it_was_running() -> None:
     with zmesh.Executor(max_workers=1) as executor:
         with pytest.raises(BrokenProcessPool, match="SIGKILL"):
             executor.submit(die).result()
@@ -156,7 +156,7 @@ def test_a_map_timeout_cancels_pending_calls(tmp_path: pathlib.Path) -> None:
 
 
 @pytest.mark.parametrize("chunksize", [1, 3])
-def test_map_reads_an_endless_input_as_results_are_taken(pool: zmesh.Executor, chunksize: int) -> None:
+def test_map_reads_an_infinite_input_lazily(pool: zmesh.Executor, chunksize: int) -> None:
     numbers = itertools.count()
     results = pool.map(double, numbers, chunksize=chunksize, buffersize=4)
     assert list(itertools.islice(results, 12)) == list(range(0, 24, 2))
@@ -174,7 +174,7 @@ def test_a_long_call_does_not_block_short_ones(pool: zmesh.Executor, tmp_path: p
     assert list(results) == [1, 2]
 
 
-def test_shutdown_finishes_the_calls_and_refuses_others() -> None:
+def test_shutdown_finishes_pending_calls_and_rejects_new_calls() -> None:
     executor = zmesh.Executor(max_workers=2)
     submitted = [executor.submit(double, number) for number in range(50)]
     executor.shutdown()
@@ -279,7 +279,7 @@ def test_tasks_may_use_executors_of_their_own() -> None:
     assert zmesh.get([zmesh.remote(total).remote(count) for count in (3, 4)]) == [6, 12]
 
 
-def test_workers_open_the_queues_of_a_manager(pool: zmesh.Executor) -> None:
+def test_workers_can_use_the_queues_of_a_multiprocessing_manager(pool: zmesh.Executor) -> None:
     with SyncManager() as manager:
         queue: Any = manager.Queue()
         list(pool.map(functools.partial(type(queue).put, queue), range(3)))
@@ -289,7 +289,7 @@ def test_workers_open_the_queues_of_a_manager(pool: zmesh.Executor) -> None:
         assert queue.get() == 3
 
 
-def test_it_works_with_asyncio_run_in_executor(pool: zmesh.Executor) -> None:
+def test_the_executor_works_with_asyncio_run_in_executor(pool: zmesh.Executor) -> None:
     async def main() -> list[int]:
         loop = asyncio.get_running_loop()
         return await asyncio.gather(*(loop.run_in_executor(pool, double, number) for number in range(5)))
@@ -297,7 +297,7 @@ def test_it_works_with_asyncio_run_in_executor(pool: zmesh.Executor) -> None:
     assert asyncio.run(main()) == [0, 2, 4, 6, 8]
 
 
-def test_tqdm_shows_its_progress(capsys: pytest.CaptureFixture[str]) -> None:
+def test_tqdm_shows_the_progress_of_executor_map(capsys: pytest.CaptureFixture[str]) -> None:
     concurrent = pytest.importorskip("tqdm.contrib.concurrent")
     assert concurrent._executor_map(zmesh.Executor, double, range(5), max_workers=2) == [0, 2, 4, 6, 8]
     assert "5/5" in capsys.readouterr().err

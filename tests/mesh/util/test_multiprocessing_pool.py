@@ -99,7 +99,7 @@ def test_a_timeout_raises_the_multiprocessing_error_and_keeps_the_result(pool: P
     assert list(results) == [None]
 
 
-def test_imap_runs_without_a_reader_and_accepts_an_infinite_input(tmp_path: pathlib.Path) -> None:
+def test_imap_runs_before_its_results_are_read_and_accepts_an_infinite_input(tmp_path: pathlib.Path) -> None:
     with Pool(1) as pool:
         results = pool.imap(str, itertools.count())
         assert [next(results) for _ in range(3)] == ["0", "1", "2"]
@@ -111,7 +111,7 @@ def test_imap_runs_without_a_reader_and_accepts_an_infinite_input(tmp_path: path
         assert list(results) == [None, None]
 
 
-def test_a_closed_pool_takes_no_calls() -> None:
+def test_a_closed_pool_rejects_new_calls() -> None:
     pool = Pool(1)
     with pytest.raises(ValueError, match="still running"):
         pool.join()
@@ -121,7 +121,7 @@ def test_a_closed_pool_takes_no_calls() -> None:
     pool.join()
 
 
-def test_terminate_ends_calls_that_run(tmp_path: pathlib.Path) -> None:
+def test_terminate_stops_running_calls(tmp_path: pathlib.Path) -> None:
     with Pool(1) as pool:
         result = pool.apply_async(wait_for, (tmp_path / "never",))
         until(lambda: pool._executor._active)

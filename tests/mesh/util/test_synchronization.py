@@ -128,7 +128,7 @@ def pid_in(log: zmesh.ActorHandle) -> int:
     return pid
 
 
-def test_a_holder_that_is_killed_gives_its_permit_back() -> None:
+def test_a_semaphore_permit_is_released_when_its_holder_is_killed() -> None:
     semaphore, log = Semaphore(), Log.remote()
     ref = hold.remote(semaphore, log)
     os.kill(pid_in(log), signal.SIGKILL)
