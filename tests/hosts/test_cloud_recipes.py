@@ -66,7 +66,7 @@ def mock(respond):
 
 @pytest.mark.parametrize(("title", "service"), [("# AWS", aws), ("# Google", google), ("# Azure", azure)])
 @pytest.mark.parametrize("state", ["quiet", "others", "notice", "broken"])
-def test_a_notice_script_succeeds_only_when_this_host_is_reclaimed(title, service, state):
+def test_a_preemption_notice_script_succeeds_only_when_this_host_is_reclaimed(title, service, state):
     with mock(lambda request: (500, "TRUE") if state == "broken" else service(request, state)) as address:
         script, count = re.subn(
             r"http://[^/]+", f"http://{address}", recipes.block("operations/clusters.md", "sh", title)
@@ -107,7 +107,7 @@ def options_of_up(script):
 
 
 @pytest.mark.parametrize("name", ["spot", "lab", "slurm", "local", "pods"])
-def test_each_pool_has_valid_settings(name):
+def test_each_documented_pool_has_valid_settings(name):
     assert pools._checked(recipes.pool(name))["name"] == name
 
 
@@ -128,7 +128,7 @@ def test_the_aws_pool_terminates_its_instances(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_kubernetes_pool_starts_a_valid_pod_of_the_promised_size(tmp_path):
+def test_the_kubernetes_pool_starts_a_valid_pod_with_the_declared_cpu_count(tmp_path):
     schemas = pytest.importorskip("kubernetes_validate")
     yaml = pytest.importorskip("yaml")
     pool = recipes.pool("pods")

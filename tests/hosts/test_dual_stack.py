@@ -23,7 +23,7 @@ SMALL = ("--num-cpus", "1", "--store-memory", "100M")
         ("dual", ["--host", "0.0.0.0", "--advertise", "dual"], "127.0.0.1"),
     ],
 )
-def test_join_node_and_init_reach_a_member_that_listens_on_one_family(name, listens, joined_from):
+def test_a_dual_stack_host_name_reaches_a_member_that_listens_on_only_ipv4_or_ipv6(name, listens, joined_from):
     with Hosts(1) as hosts:
         set_names(hosts, 0, "::1 localhost dual\n127.0.0.1 localhost dual\n")
 
@@ -41,7 +41,7 @@ def test_join_node_and_init_reach_a_member_that_listens_on_one_family(name, list
 
 
 @pytest.mark.parametrize("owner", [0, 1], ids=["this node", "a member"])
-def test_a_name_may_resolve_only_after_the_node_has_started(owner):
+def test_a_host_name_need_not_resolve_until_after_the_node_has_started(owner):
     with Hosts(2) as hosts:
         set_names(hosts, 0, "127.0.0.1 localhost\n")
         hosts.run(1, [ZMESH, "up", "--host", hosts.address(1), *SMALL]).check_returncode()

@@ -42,7 +42,7 @@ def run(cluster, code):
     return cluster.ask(0, SPREAD + code, seconds=180)
 
 
-def test_dask_array(two):
+def test_dask_array_results_match_numpy_across_hosts(two):
     pytest.importorskip("dask")
     code = """
 import dask.array as da
@@ -57,7 +57,7 @@ print(json.dumps([np.allclose(*pair) for pair in zip(results, expected)]))
 
 
 @pytest.mark.parametrize("method", [None, "tasks"])
-def test_dask_bag(two, method):
+def test_dask_bag_groupby_works_across_hosts(two, method):
     pytest.importorskip("dask")
     code = f"""
 import dask.bag as db
@@ -70,7 +70,7 @@ print(json.dumps(sorted([key, sorted(rows)] for key, rows in groups.compute(sche
 
 
 @pytest.mark.parametrize("method", [None, "tasks"])
-def test_dask_bag_with_keys_that_depend_on_the_hash_seed(two, method):
+def test_dask_bag_groups_keys_that_depend_on_the_hash_seed_across_hosts(two, method):
     pytest.importorskip("dask")
     code = f"""
 import dask.bag as db
@@ -84,7 +84,7 @@ print(json.dumps(sorted(sorted(rows) for _, rows in groups.compute(scheduler=get
 
 
 @pytest.mark.parametrize("method", [None, "tasks"])
-def test_dask_dataframe(two, method):
+def test_dask_dataframe_shuffles_work_across_hosts(two, method):
     pytest.importorskip("dask")
     code = f"""
 import dask, dask.dataframe as dd, pandas as pd
@@ -119,7 +119,7 @@ spread = spreader()
 """
 
 
-def test_joblib(two):
+def test_joblib_reads_arrays_and_memmaps_across_hosts(two):
     pytest.importorskip("joblib")
     code = """
 np.save("/tmp/data.npy", np.arange(100_000))
@@ -143,7 +143,7 @@ except zmesh.exceptions.SerializationError as error:
     assert "cannot share the writable numpy.memmap of /tmp/output" in run(two, JOBLIB + code)
 
 
-def test_scikit_learn(two):
+def test_a_scikit_learn_grid_search_across_hosts_matches_a_local_run(two):
     pytest.importorskip("sklearn")
     code = """
 from sklearn.datasets import make_classification
@@ -162,7 +162,7 @@ print(json.dumps([search(2, spread), search(1, float)]))
 
 
 @pytest.mark.parametrize("pool", ["zmesh.Executor", "Pool"])
-def test_pools(two, pool):
+def test_process_pool_map_returns_arrays_across_hosts(two, pool):
     code = f"""
 from zmesh.util.multiprocessing import Pool
 spread = spreader()
@@ -174,7 +174,7 @@ with {pool}(2) as pool:
     assert run(two, code) == [number * sum(range(50_000)) for number in range(12)]
 
 
-def test_a_thousand_arrays_from_another_host(two):
+def test_fetching_a_thousand_remote_arrays_does_not_exhaust_file_descriptors(two):
     code = f"""
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 @zmesh.remote(scheduling_strategy=NodeAffinitySchedulingStrategy({two.node_id(1)!r}, soft=False))

@@ -23,7 +23,7 @@ def four() -> Iterator[Cluster]:
         yield cluster
 
 
-def test_a_job_survives_losing_its_submitter_and_two_of_three_record_holders(four: Cluster) -> None:
+def test_a_job_survives_losing_its_submitter_and_two_of_the_three_hosts_that_store_its_record(four: Cluster) -> None:
     statuses = [four.status(host) for host in range(4)]
     nodes, pids = {status["node"]: host for host, status in enumerate(statuses)}, [status["pid"] for status in statuses]
     job = Job(four, restarts=1)

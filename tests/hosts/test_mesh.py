@@ -225,7 +225,7 @@ except ModuleNotFoundError as error:
     assert "on the host host-2" in trace
 
 
-def test_a_guest_needs_to_reach_only_one_member_at_a_time() -> None:
+def test_a_remote_client_needs_to_reach_only_one_member_at_a_time() -> None:
     """The guest can reach only the first member, then only another, yet its tasks and arrays reach all of them."""
     code = """
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy as On

@@ -110,7 +110,7 @@ def reachable_pairs(hosts: Hosts) -> set[tuple[int, int]]:
 ALL = {(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)}
 
 
-def test_hosts_reach_each_other_and_themselves_and_not_this_machine(hosts: Hosts) -> None:
+def test_simulated_hosts_reach_each_other_but_not_the_real_machines_loopback(hosts: Hosts) -> None:
     serve_echo(hosts, 1)
     for i in range(3):
         with call(hosts, i, 1) as connection:
@@ -120,7 +120,7 @@ def test_hosts_reach_each_other_and_themselves_and_not_this_machine(hosts: Hosts
     assert reachable_pairs(hosts) == ALL
 
 
-def test_a_program_gets_its_hosts_name_and_directories_and_keeps_its_pid(hosts: Hosts) -> None:
+def test_a_process_gets_the_name_and_directories_of_its_simulated_host_and_keeps_its_pid(hosts: Hosts) -> None:
     script = (
         "import os, socket\nfrom zmesh._runtime.host import rundir\n"
         "print(os.getpid(), socket.gethostname(), rundir.base())"
@@ -148,13 +148,13 @@ def test_files_written_on_one_host_are_invisible_to_others(hosts: Hosts) -> None
     assert hosts.run(2, ["ls", "/tmp/same"]).returncode == 2
 
 
-def test_a_program_keeps_the_cwd_and_gets_the_open_file_limit_of_a_login(hosts: Hosts) -> None:
+def test_a_process_on_a_simulated_host_keeps_the_cwd_and_has_an_open_file_limit_of_1024(hosts: Hosts) -> None:
     output = hosts.run(1, ["sh", "-c", "pwd; ulimit -n; echo $TMPDIR"]).stdout.split()
     assert output == [os.getcwd(), "1024", "/tmp"]
     assert hosts.run(1, ["pwd"], cwd="/usr").stdout == "/usr\n"
 
 
-def test_a_full_disk_is_full_for_one_host_only() -> None:
+def test_filling_the_disk_of_one_host_does_not_affect_other_hosts() -> None:
     with Hosts(2, disk_bytes=1 << 20) as hosts:
         write = ["sh", "-c", "cp /bin/sh ~/new && cp /bin/sh /tmp/new"]
         hosts.fill_disk(0)
@@ -193,7 +193,7 @@ def test_run_supports_input_output_and_a_timeout(hosts: Hosts) -> None:
     assert time.monotonic() - begun < 60
 
 
-def test_a_one_way_partition_is_one_way(hosts: Hosts) -> None:
+def test_a_one_way_partition_blocks_only_one_direction(hosts: Hosts) -> None:
     hosts.partition([0], [1, 2], one_way=True)
     assert reachable_pairs(hosts) == ALL - {(0, 1), (0, 2)}
     hosts.heal()
@@ -213,7 +213,7 @@ def test_partitions_are_symmetric_and_accumulate_until_healed(hosts: Hosts, sile
     assert reachable_pairs(hosts) == ALL
 
 
-def test_a_silent_partition_is_a_timeout_and_a_blackhole_an_error_at_once(hosts: Hosts) -> None:
+def test_a_silent_partition_times_out_and_a_blackhole_route_fails_immediately(hosts: Hosts) -> None:
     for silent, error in ((True, TimeoutError), (False, OSError)):
         hosts.partition([0], [1], silent=silent)
         with hosts.inside(0), pytest.raises(error) as raised:
@@ -236,7 +236,7 @@ def test_a_connection_survives_a_partition(hosts: Hosts, silent: bool) -> None:
         assert receive(connection, 6) == b"during"
 
 
-def test_a_pulled_cable_is_silent_and_can_be_plugged_in_again(hosts: Hosts) -> None:
+def test_an_unplugged_host_drops_traffic_silently_until_it_is_reconnected(hosts: Hosts) -> None:
     serve_echo(hosts, 1)
     with call(hosts, 0, 1) as connection:
         assert echo(connection, b"before") == b"before"
@@ -272,7 +272,7 @@ def test_throttling_limits_both_directions_until_removed(hosts: Hosts, throttled
     seconds()
 
 
-def test_the_initial_rate_applies_to_all_hosts() -> None:
+def test_the_initial_bandwidth_limit_applies_to_all_hosts() -> None:
     with Hosts(2, rate=100_000) as hosts:
         for i in range(2):
             assert "tbf" in hosts.run(i, ["tc", "qdisc", "show", "dev", "eth0"]).stdout
@@ -311,7 +311,7 @@ def test_tcp_survives_packet_loss_and_uses_ethernet_sized_packets() -> None:
             assert packets() - before > len(data) / 1500
 
 
-def test_a_relay_can_live_on_a_host(hosts: Hosts) -> None:
+def test_a_tcp_relay_can_run_inside_a_simulated_host(hosts: Hosts) -> None:
     serve_echo(hosts, 1)
     with hosts.inside(0):
         relay = Relay(hosts.address(1), 5555)
@@ -319,7 +319,7 @@ def test_a_relay_can_live_on_a_host(hosts: Hosts) -> None:
         assert echo(connection, b"ping") == b"ping"
 
 
-def test_nothing_is_left_after_close_also_when_the_body_raises() -> None:
+def test_simulated_hosts_are_cleaned_up_even_if_the_with_block_raises() -> None:
     fds, names = len(os.listdir("/proc/self/fd")), []
     daemon = "import os, time; os.fork() or os.setsid() or os.fork() or time.sleep(600); os._exit(0)"
 
@@ -349,7 +349,7 @@ def test_nothing_is_left_after_close_also_when_the_body_raises() -> None:
     assert until(lambda: all(gone(pid) for pid in pids))
 
 
-def test_nothing_is_left_when_the_start_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulated_hosts_are_cleaned_up_if_they_fail_to_start(monkeypatch: pytest.MonkeyPatch) -> None:
     before = set(leftovers(f"zmt-{os.getpid()}"))
 
     def fail(*_: object) -> None:

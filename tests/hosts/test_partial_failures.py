@@ -73,7 +73,7 @@ print(len(zmesh.get(ref, timeout=120)))
         assert f"cannot connect to {cluster.hosts.address(unreachable)}:27700" in errors
 
 
-def test_doctor_says_when_the_host_has_lost_the_address_of_its_node():
+def test_doctor_reports_that_the_host_no_longer_has_the_ip_address_of_its_node():
     with Cluster(1) as cluster:
         cluster.start()
         shell(cluster, 0, f"ip address flush to {cluster.hosts.address(0)}")
@@ -83,7 +83,7 @@ def test_doctor_says_when_the_host_has_lost_the_address_of_its_node():
 
 
 @pytest.mark.parametrize("rate_there", [1, 2])
-def test_tasks_see_the_files_of_the_program_whatever_their_host_has_at_that_path(rate_there):
+def test_tasks_see_the_drivers_files_even_if_their_host_has_different_files_at_that_path(rate_there):
     with Cluster(2) as cluster:
         cluster.start()
         for host, rate in enumerate([2, rate_there]):
@@ -99,7 +99,7 @@ print(json.dumps(zmesh.get(read.options(scheduling_strategy=On("{cluster.node_id
         assert ("differs from the program's file" in done.stderr) == (rate_there == 1)
 
 
-def test_an_outdated_module_in_another_directory_is_named():
+def test_an_outdated_module_outside_the_working_directory_on_a_remote_host_is_reported():
     with Cluster(2) as cluster:
         cluster.start()
         for host in range(2):
@@ -112,7 +112,7 @@ zmesh.get(where.options(scheduling_strategy=On("{cluster.node_id(1)}", soft=Fals
         assert "/tmp/lib/rates.py on " in done.stderr
 
 
-def test_an_outdated_script_of_a_job_is_named():
+def test_an_outdated_copy_of_a_jobs_script_on_a_remote_host_is_reported():
     with Cluster(2) as cluster:
         cluster.up(0, None, "--num-cpus", "0")
         cluster.up(1, 0)
@@ -126,7 +126,7 @@ def test_an_outdated_script_of_a_job_is_named():
 
 
 @pytest.mark.parametrize("port", ["sport 27702", "dport 27700"], ids=["objects", "messages"])
-def test_a_path_that_drops_large_packets_is_reported(port):
+def test_a_network_path_that_drops_large_packets_is_reported(port):
     with Cluster(2) as cluster:
         cluster.start()
         code = f"""{FIREWALL}

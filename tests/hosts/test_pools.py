@@ -26,7 +26,7 @@ print(json.dumps(sorted(set(zmesh.get([lit.remote() for _ in range(2)])))))
 """
 
 
-def test_hosts_of_a_pool_join_over_the_network_and_leave() -> None:
+def test_hosts_of_an_autoscaling_pool_join_over_the_network_and_leave() -> None:
     with Cluster(3) as cluster:
         cluster.up(0)
         shared = cluster.hosts.config_home

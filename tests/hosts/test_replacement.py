@@ -61,7 +61,7 @@ def create_counter(cluster, interval_s):
 
 
 @pytest.mark.parametrize("how", ["drain", "kill"])
-def test_every_host_is_replaced(how):
+def test_actors_jobs_and_deployments_survive_the_replacement_of_every_host(how):
     def await_progress():
         before = len(rounds.read_text())
         until(lambda: len(rounds.read_text()) > before + 2 or client.poll() is not None)

@@ -25,7 +25,7 @@ zmesh.init()
 """
 
 
-def test_learners_use_another_hosts_gpu_share_batches_and_survive_its_loss():
+def test_learners_use_a_remote_gpu_share_batches_and_survive_the_loss_of_its_host():
     with Cluster(2, store="100M") as cluster:
         cluster.up(0)
         cluster.up(1, 0, "--num-gpus", "1")

@@ -10,7 +10,7 @@ from tests.until import until
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_not()), reason=why_not() or "namespaces are permitted")]
 
 
-def test_all_hosts_join_stay_alive_and_are_shared():
+def test_sixteen_hosts_join_stay_alive_and_are_shared_fairly():
     measured = dict(measure(16))
     assert measured.keys() == ROWS.keys()
     assert (measured["failed"], measured["false_deaths"], measured["reach"]) == (0, 0, 100)
@@ -26,7 +26,7 @@ except zmesh.exceptions.PlacementGroupUnschedulableError as error:
 """
 
 
-def test_twenty_hosts_refuse_a_group_that_is_too_large_and_survive_key_rotations():
+def test_twenty_hosts_reject_an_oversized_placement_group_and_survive_key_rotations():
     with Mesh(20, cpus=2) as mesh:
         assert not mesh.join_all()
         assert "the mesh has 20 nodes" in mesh.ask(0, TOO_LARGE)

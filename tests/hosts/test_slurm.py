@@ -105,7 +105,7 @@ def test_a_batch_script_for_ray_runs_on_all_hosts_and_ends_by_itself(site, scrip
     assert output.endswith("finished\n")
 
 
-def test_the_pool_gets_the_cpus_that_it_promises_and_cancels_its_job(site):
+def test_a_slurm_pool_allocates_the_declared_cpus_and_cancels_its_job_on_removal(site):
     hosts, folder, run = site
     (folder / "pool.toml").write_text(recipes.block("operations/autoscaling.md", "toml", "sbatch") + "min = 1\n")
     run(ZMESH, "up", "--host", hosts.address(0), "--num-cpus", "0", "--store-memory", "100M")

@@ -59,7 +59,7 @@ def test_up_forms_a_mesh_and_a_second_run_adds_the_missing_hosts(three: pathlib.
 
 @pytest.mark.slow
 @pytest.mark.skipif(SSHD is None, reason="there is no sshd")
-def test_a_pool_of_machines_that_are_reached_by_ssh(three: pathlib.Path) -> None:
+def test_an_autoscaling_pool_starts_and_stops_nodes_over_ssh(three: pathlib.Path) -> None:
     del three
     assert command("up", "--num-cpus", "1", "--store-memory", "100M").returncode == 0
     applied = pools.apply(recipes.pool("lab") | {"hosts": ["a", "b"], "min": 1, "idle_s": 2})

@@ -59,7 +59,7 @@ def up(cluster, host, *options):
     run(cluster, host, ZMESH, "up", "--num-cpus", "1", "--store-memory", "100M", *options)
 
 
-def test_training_names_a_blocked_port_and_works_with_the_documented_ones():
+def test_training_reports_a_blocked_port_and_works_with_the_documented_ports_open():
     with Cluster(2, store="100M") as cluster:
         addresses = [cluster.hosts.address(host) for host in (0, 1)]
         guide = GUIDE.read_text().replace("192.168.1.0", addresses[0].rpartition(".")[0] + ".0")
@@ -87,7 +87,7 @@ def test_training_names_a_blocked_port_and_works_with_the_documented_ones():
         assert fit(cluster, "XGBoostTrainer, with_xgboost") == 2
 
 
-def test_training_over_ipv6():
+def test_training_works_over_ipv6():
     addresses = ["fd00::1", "fd00::2"]
     with Cluster(2) as cluster:
         for host, address in enumerate(addresses):
@@ -99,7 +99,7 @@ def test_training_over_ipv6():
             assert fit(cluster, arguments) in [[2, [address]] for address in addresses]
 
 
-def test_training_with_advertised_names_that_each_host_maps_to_loopback():
+def test_training_works_when_each_host_resolves_its_advertised_name_to_loopback():
     with Cluster(2) as cluster:
         addresses = [cluster.hosts.address(host) for host in (0, 1)]
         for host in (0, 1):
@@ -109,7 +109,7 @@ def test_training_with_advertised_names_that_each_host_maps_to_loopback():
         assert fit(cluster, "TorchTrainer, with_torch") in [[2, [address]] for address in addresses]
 
 
-def test_training_on_a_node_that_advertises_a_mapped_address():
+def test_training_works_on_a_node_that_advertises_a_nat_address():
     with Cluster(1) as cluster:
         up(cluster, 0, "--host", "0.0.0.0", "--advertise", "192.0.2.9")
         assert fit(cluster, "TorchTrainer, with_torch, 1") == [1, ["127.0.0.1"]]
