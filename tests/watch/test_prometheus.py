@@ -39,7 +39,7 @@ def scrape(rows, counters, incomplete=()):
 
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize("functions", [70, 600])
-def test_task_counters_never_decrease_when_the_top_functions_change(seed, functions):
+def test_task_counters_never_decrease_when_the_set_of_top_functions_changes(seed, functions):
     rng, counters, before, totals = random.Random(seed), Counters(), {}, {}
     for _ in range(20):
         for number in rng.sample(range(functions), functions // 7):
@@ -54,7 +54,7 @@ def test_task_counters_never_decrease_when_the_top_functions_change(seed, functi
         before = now
 
 
-def test_user_counter_does_not_decrease_when_a_program_exits_or_is_unresponsive():
+def test_user_counter_does_not_decrease_when_a_driver_exits_or_is_unresponsive():
     counters, shown = Counters(), []
     for value, is_silent in ((10, False), (4, True), (11, False), (5, False), (7, False)):
         rows = [MetricSample("counter", "rows", "", "", {}, float(value), 0.0)]
@@ -122,7 +122,7 @@ rows.inc(2)
 
 
 @pytest.mark.slow
-def test_a_node_keeps_the_counts_of_programs_that_ended_before_any_scrape(tmp_path):
+def test_a_node_keeps_the_counts_of_drivers_that_exited_before_any_scrape(tmp_path):
     with nodes_in(tmp_path) as nodes:
         name = nodes.start().name
         subprocess.run([sys.executable, "-c", PROGRAM, name], check=True, timeout=120)

@@ -72,7 +72,7 @@ def overview_of(*rows: Row) -> Any:
     return overview(rows, [], MEMBERS, version="1", now=NOW, since=NOW - 30)
 
 
-def test_cpu_time_breakdown_adds_up_and_separates_starved_from_idle_time() -> None:
+def test_cpu_time_breakdown_adds_up_and_separates_idle_time_with_and_without_pending_tasks() -> None:
     """One of 4 cores ran f for 30 s, of which 10 s are over a minute ago; 100 calls have waited for 20 s."""
     now = overview_of(worker(1, (1, 70.0, 40.0, FINISHED)), waits(100, since=20.0))
     parts = {part["kind"]: part["seconds"] for part in now["spent"]["parts"]}
@@ -92,7 +92,7 @@ def test_running_actor_calls_are_shown_and_overlapping_calls_share_the_cpu_time(
     assert (lane["pid"], [run[:2] for run in lane["runs"]]) == (2, [[NOW - 10, None]])
 
 
-def test_run_cache_merges_the_results_of_incremental_queries() -> None:
+def test_the_cache_of_task_runs_merges_the_results_of_incremental_queries() -> None:
     """Between two overlapping queries, a merged run grows and a running task fails."""
     recent = RecentRuns()
     recent.add(
@@ -108,7 +108,7 @@ def test_run_cache_merges_the_results_of_incremental_queries() -> None:
     assert recent.add([], NOW, NOW) == []
 
 
-def test_wait_behind_the_same_function_names_its_longest_running_task() -> None:
+def test_pending_reason_names_the_longest_running_task_of_the_same_function() -> None:
     why = "f is queued behind 19 others for slot 1; 1 worker is attached for that, and run other calls of it"
     row = PendingGroup("f", "QUEUED", 20, "slot 1", why, 0, NOW - 25, OWNER, 99, 0.0)
     (wait,) = overview_of(
@@ -117,7 +117,7 @@ def test_wait_behind_the_same_function_names_its_longest_running_task() -> None:
     assert (wait["why"], wait["holder"]) == ("f waits for slot 1: f (pid 15) has held it for 19 s", "f")
 
 
-def test_wait_for_an_actor_names_its_running_method() -> None:
+def test_pending_reason_of_an_actor_call_names_the_running_method() -> None:
     row = PendingGroup("A.m", "SENT", 5, "actor A", "A.m runs, for 2 s so far", 0, NOW - 5, OWNER, 9, 0.0)
     assert overview_of(row)["waits"][0]["why"] == "A.m waits for its actor A: A.m runs, for 2 s so far"
 
@@ -160,7 +160,7 @@ def test_task_rows_list_failures_first_and_combine_owner_and_worker_reports() ->
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_slices_of_one_row_of_a_trace_never_overlap(seed: int) -> None:
+def test_events_on_the_same_track_of_a_chrome_trace_never_overlap(seed: int) -> None:
     """An actor's calls can overlap, and Perfetto would draw them as nested calls."""
     rng, runs = random.Random(seed), []
     for seq in range(100):
@@ -200,7 +200,7 @@ def test_metrics_have_unique_families_bounded_labels_and_escaped_strings() -> No
     assert 'zmesh_task_duration_seconds_bucket{le="+Inf",node="a"} 800' in lines
 
 
-def test_search_rows_are_built_from_tune_metrics() -> None:
+def test_hyperparameter_search_rows_are_built_from_tune_metrics() -> None:
     def metric(name: str, value: float, **tags: str) -> Row:
         return MetricSample("gauge", f"zmesh_search_{name}", "", "", {"search": "digits"} | tags, value, NOW)
 
