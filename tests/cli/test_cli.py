@@ -237,7 +237,7 @@ def _is_sleep(pid: str) -> bool:
         return False
 
 
-def test_node_lifecycle_with_up_status_and_down() -> None:
+def test_up_starts_a_node_status_shows_it_and_down_stops_it() -> None:
     assert "no node named" in zmesh("status").stderr
     up = zmesh("up", "--num-cpus", "3", "--resources", '{"disk": 2}')
     assert up.returncode == 0

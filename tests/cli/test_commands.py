@@ -36,13 +36,13 @@ def completed(line: str, cwd: Path) -> list[str]:
         ("zmesh map --call shapes:a", ["shapes:area"]),
     ],
 )
-def test_a_shell_completes_commands_flags_and_functions(tmp_path: Path, line: str, offered: list[str]) -> None:
+def test_shell_completion_offers_commands_flags_and_functions(tmp_path: Path, line: str, offered: list[str]) -> None:
     (tmp_path / "shapes.py").write_text("def area(x): ...\ndef length(x): ...\n")
     assert completed(line, tmp_path) == offered
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
-def test_each_shell_has_its_completion(shell: str) -> None:
+def test_completion_prints_a_script_for_each_shell(shell: str) -> None:
     zmesh = Path(sys.executable).with_name("zmesh")
     result = subprocess.run([zmesh, "completion", shell], capture_output=True, text=True, timeout=60, check=True)
     assert "_ZMESH_COMPLETE" in result.stdout
@@ -94,7 +94,7 @@ def test_every_command_and_flag_has_help() -> None:
             commands += [command.get_command(context, name) for name in command.list_commands(context)]
 
 
-def test_help_imports_no_session() -> None:
+def test_help_imports_no_heavy_module() -> None:
     """--help must be fast, so it imports no heavy module."""
     code = "import sys; from zmesh_cli.main import main; main(['--help'], standalone_mode=False); print(*sys.modules)"
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)

@@ -55,7 +55,7 @@ def problems(checks):
     return [name for name, check in checks.items() if check["status"] == "problem"]
 
 
-def test_on_a_fresh_host_the_only_problem_is_that_no_node_runs():
+def test_doctor_on_a_fresh_host_reports_only_that_no_node_is_running():
     code, checks = run()
     assert (code, problems(checks)) == (1, ["node"])
     assert list(checks) == ["versions", "cpus", "memory", "open files", "gpus", "spilling", "sockets", "key", "node"]
@@ -64,7 +64,7 @@ def test_on_a_fresh_host_the_only_problem_is_that_no_node_runs():
     assert (code, checks["node"]["status"]) == (1, "problem")
 
 
-def test_a_key_that_others_can_read_is_a_problem():
+def test_doctor_reports_a_key_file_that_other_users_can_read():
     Keyring.load_or_create(keyring_path())
     assert checks_of()["key"]["status"] == "ok"
     os.chmod(keyring_path(), 0o644)
@@ -72,7 +72,7 @@ def test_a_key_that_others_can_read_is_a_problem():
     assert (code, checks["key"]["advice"]) == (1, f"run chmod 600 {keyring_path()}")
 
 
-def test_tight_limits_are_warnings_with_advice(monkeypatch):
+def test_doctor_warns_about_low_system_limits_and_gives_advice(monkeypatch):
     monkeypatch.setattr(cgroups, "cpu_limit", lambda: 0.5)
     monkeypatch.setattr(cgroups, "memory_limits", lambda: {"/absent": 1 << 29})
     real = resource.getrlimit
@@ -86,7 +86,7 @@ def test_tight_limits_are_warnings_with_advice(monkeypatch):
         assert checks[name]["advice"]
 
 
-def test_old_versions_are_problems(monkeypatch):
+def test_doctor_reports_outdated_versions(monkeypatch):
     monkeypatch.setattr(platform, "release", lambda: "4.18.0-553.el8")
     monkeypatch.setattr(importlib.metadata, "requires", lambda name: ["msgpack>=99.1", 'click>=99; extra == "dev"'])
     code, checks = run()
@@ -94,7 +94,7 @@ def test_old_versions_are_problems(monkeypatch):
     assert checks["packages"]["advice"] == "pip install 'msgpack>=99.1'"
 
 
-def test_a_member_that_cannot_reach_another_is_a_problem():
+def test_doctor_reports_a_member_that_cannot_reach_another_member():
     a, b = ({"node": name, "name": name, "address": "h:1", "state": "alive", "link": "connected"} for name in "ab")
     check = doctor._check_member(a, {"members": [a, b | {"link": "no answer"}]}, [a, b])
     assert (check["status"], check["found"]) == ("problem", "a at h:1 sees b at h:1 as alive; link: no answer")
@@ -102,7 +102,7 @@ def test_a_member_that_cannot_reach_another_is_a_problem():
 
 
 @pytest.mark.slow
-def test_a_leave_when_command_that_cannot_run_is_reported():
+def test_doctor_reports_an_unrunnable_command_in_the_leave_when_option():
     lifecycle.start("default", {"num_cpus": 1, "store_bytes": 1 << 26, "leave_when": "no-such-curl | grep -q TRUE"})
     try:
         until(lambda: lifecycle.check_host()[-1]["name"] == "notice")
@@ -114,7 +114,7 @@ def test_a_leave_when_command_that_cannot_run_is_reported():
 
 
 @pytest.mark.slow
-def test_a_node_starts_without_the_variable_home():
+def test_a_node_starts_without_the_home_environment_variable():
     environment = {name: value for name, value in os.environ.items() if name not in ("HOME", "XDG_CACHE_HOME")}
     program = "import zmesh; print(zmesh.get(zmesh.remote(len).remote('ab')))"
     assert subprocess.check_output([sys.executable, "-c", program], env=environment, timeout=60) == b"2\n"
@@ -134,7 +134,7 @@ def test_a_missing_home_directory_gives_advice(tmp_path, monkeypatch):
         )
 
 
-def test_members_with_another_minor_version_of_python_are_a_warning(monkeypatch):
+def test_doctor_warns_about_members_with_another_minor_version_of_python(monkeypatch):
     common = {"name": "", "state": "alive", "link": "connected", "version": doctor.__version__}
     members = [common | {"node": node, "address": f"{node}:1", "python": "3.11.2"} for node in "ab"]
     monkeypatch.setattr(lifecycle, "ask_all", lambda *_: [(member, {"members": members}) for member in members])
@@ -158,7 +158,7 @@ def test_directories_that_a_node_cannot_use_are_reported(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_named_node_is_mentioned_and_its_own_limit_is_checked():
+def test_doctor_finds_a_node_with_a_custom_name_and_checks_its_open_file_limit():
     lifecycle.start("other", {"num_cpus": 1, "store_bytes": 1 << 26})
     try:
         resource.prlimit(rundir.find("other")["pid"], resource.RLIMIT_NOFILE, (1024, 1024))
@@ -168,7 +168,7 @@ def test_a_named_node_is_mentioned_and_its_own_limit_is_checked():
         lifecycle.stop("other")
 
 
-def test_a_failed_start_command_of_a_pool_is_a_warning():
+def test_doctor_warns_about_a_failed_start_command_of_an_autoscaling_pool():
     host = {"id": "spot-1", "state": "ordered", "said": ""}
     assert not doctor._check_pool({"name": "spot", "why": "", "members": [host]})
     (check,) = doctor._check_pool({"name": "spot", "why": "", "members": [host | {"said": "quota exceeded\n"}]})

@@ -25,7 +25,7 @@ def run(tmp_path: pathlib.Path) -> Run:
     return call
 
 
-def test_create_path_export_and_import_carry_a_key_to_another_host(run: Run) -> None:
+def test_a_created_key_can_be_exported_and_imported_on_another_host(run: Run) -> None:
     created = run("create")
     assert created.returncode == 0
     path = run("path").stdout.strip()
@@ -59,7 +59,7 @@ def test_errors_are_one_line_with_exit_code_2(run: Run) -> None:
     assert run("import", "--force", stdin=other).returncode == 0
 
 
-def test_rotate_and_finish(run: Run) -> None:
+def test_rotate_creates_a_new_key_and_finish_completes_the_rotation(run: Run) -> None:
     first = run("create").stdout.split()[1]
     rotated = run("rotate")
     assert first in rotated.stdout

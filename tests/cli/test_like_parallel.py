@@ -286,13 +286,13 @@ def dry_run(words: list[str], text: bytes) -> bytes:
 
 
 @pytest.mark.parametrize(("line", "text"), COMMANDS)
-def test_commands_are_those_of_gnu_parallel(workdir: Path, line: str, text: bytes) -> None:
+def test_generated_commands_match_gnu_parallel(workdir: Path, line: str, text: bytes) -> None:
     words = ["-k", "--dry-run", *words_of(line)]
     expected, _ = gnu(words, text)
     assert dry_run(words, text) == expected
 
 
-def test_results_have_the_same_directory_layout(workdir: Path, tmp_path: Path) -> None:
+def test_the_layout_of_the_results_directory_matches_gnu_parallel(workdir: Path, tmp_path: Path) -> None:
     for words in (["--header", ":", "echo", ":::", "b", "1", ":::", "a", "", "2"], ["echo", ":::", "x/y", "q" * 300]):
         trees = []
         for command in ("parallel", *ZMESH), (*ZMESH, "map"):
@@ -315,7 +315,7 @@ def node(workdir: Path) -> Iterator[None]:
 
 @pytest.mark.usefixtures("node")
 @pytest.mark.parametrize(("line", "text"), RUNS)
-def test_output_and_exit_code_are_those_of_gnu_parallel(line: str, text: bytes) -> None:
+def test_output_and_exit_code_match_gnu_parallel(line: str, text: bytes) -> None:
     words = words_of(line)
     result = subprocess.run([*ZMESH, "map", *words], input=text, capture_output=True, timeout=60)
     assert (result.stdout, result.returncode) == gnu(words, text), result.stderr
@@ -332,7 +332,7 @@ PIECES = st.sampled_from(
 @settings(
     max_examples=150, derandomize=True, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
-def test_commands_are_those_of_gnu_parallel_for_any_flags_and_arguments(
+def test_generated_commands_match_gnu_parallel_for_any_flags_and_arguments(
     workdir: Path, flags: str, command: list[str], arguments: list[str]
 ) -> None:
     # With -L, GNU parallel joins a line that ends in a blank with the next one.

@@ -70,7 +70,7 @@ def zmesh(*words: str, text: str = "", **options: Any) -> Any:
         (["--py", "asyncio.sleep(0, x)", "--shuf"], "a\n", "a\n"),
     ],
 )
-def test_python_for_each_line(words: list[str], text: str, out: str) -> None:
+def test_the_py_flag_evaluates_python_code_for_each_input_line(words: list[str], text: str, out: str) -> None:
     result = zmesh("map", "-k", *words, text=text)
     assert (result.stdout, result.stderr, result.returncode) == (out, "", 0)
 
@@ -172,7 +172,7 @@ def test_sys_exit_affects_only_its_input_line() -> None:
     assert (result.stdout, result.stderr, result.returncode) == ("a\nc\n", "zmesh: '3': SystemExit: 3\n", 1)
 
 
-def test_resume_skips_completed_blocks(tmp_path: Path) -> None:
+def test_resume_skips_completed_input_blocks(tmp_path: Path) -> None:
     log = ["--joblog", str(tmp_path / "log")]
     assert zmesh("map", "--pipe", "-N1", "-k", *log, "cat", text="1\n2\n").stdout == "1\n2\n"
     assert zmesh("map", "--pipe", "-N1", "-k", *log, "--resume", "cat", text="1\n2\n3\n").stdout == "3\n"
@@ -192,7 +192,7 @@ def test_a_truncated_log_line_does_not_count_as_a_job(tmp_path: Path) -> None:
     assert zmesh("map", "--joblog", "log", "--resume", "echo", ":::", "1", cwd=tmp_path).stdout == "1\n"
 
 
-def test_a_job_stays_failed_when_its_number_is_reused(tmp_path: Path) -> None:
+def test_a_failed_job_stays_failed_when_resume_reuses_its_sequence_number(tmp_path: Path) -> None:
     words = ["map", "--joblog", "log", "--results", "all.csv", "--resume", "echo {}; test {} = new", ":::"]
     zmesh(*words, "a", cwd=tmp_path)
     zmesh(*words, "new", "a", cwd=tmp_path)
@@ -213,7 +213,7 @@ def test_no_command_is_longer_than_the_system_allows(flag: str) -> None:
     assert (len(result.stdout.split()), result.stderr) == (20_000, "")
 
 
-def test_each_block_has_all_of_a_long_header() -> None:
+def test_a_long_header_is_repeated_in_full_in_each_input_block() -> None:
     text = "# a long header\n" * 6000 + "1\n2\n"
     assert zmesh("map", "--pipe", "--header", r"(#.*\n)*", "-N1", "wc -l", text=text).stdout == "6001\n6001\n"
 
@@ -226,13 +226,13 @@ def test_jobs_blocked_by_a_slow_reader_release_their_cpus() -> None:
         endless.stdout.close()
 
 
-def test_a_job_stays_completed_when_its_number_is_reused(tmp_path: Path) -> None:
+def test_a_completed_job_is_not_rerun_when_resume_reuses_its_sequence_number(tmp_path: Path) -> None:
     words = ["map", "-k", "--joblog", str(tmp_path / "log"), "--resume", "echo"]
     assert [zmesh(*words, text=text).stdout for text in ("a\n", "new\na\n", "new\na\n")] == ["a\n", "new\n", ""]
 
 
 @pytest.mark.parametrize("flags", [["echo {}; : {%}"], ["--pipe", "-N1", "cat; : {%}"]])
-def test_resume_skips_a_job_that_ran_in_another_slot(tmp_path: Path, flags: list[str]) -> None:
+def test_resume_skips_a_completed_job_even_if_its_slot_number_changes(tmp_path: Path, flags: list[str]) -> None:
     words = ["map", "-k", "--joblog", str(tmp_path / "log"), "--resume"]
     assert zmesh(*words, "-j2", *flags, text="a\nb\n").stdout == "a\nb\n"
     assert zmesh(*words, "-j1", *flags, text="a\nb\nc\n").stdout == "c\n"
@@ -249,13 +249,13 @@ def test_result_paths_may_contain_placeholders(tmp_path: Path) -> None:
     assert (tmp_path / "out/a.txt").read_text() == "x/a.b\n"
 
 
-def test_results_may_be_lines_of_json(tmp_path: Path) -> None:
+def test_results_can_be_saved_as_json_lines(tmp_path: Path) -> None:
     zmesh("map", "-k", "--results", "out.json", "echo {}; exit {}", ":::", "0", "3", cwd=tmp_path)
     rows = map(json.loads, (tmp_path / "out.json").read_text().splitlines())
     assert [(row["V"], row["Exitval"], row["Stdout"]) for row in rows] == [(["0"], 0, "0\n"), (["3"], 3, "3\n")]
 
 
-def test_py_imports_modules_from_the_current_directory(tmp_path: Path) -> None:
+def test_the_py_flag_imports_modules_from_the_current_directory(tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text("def twice(x): return 2 * x")
     assert zmesh("map", "--py", "mine.twice(x)", text="a\n", cwd=tmp_path).stdout == "aa\n"
 
@@ -291,7 +291,7 @@ def test_jobs_inherit_niceness_affinity_limits_and_descriptors(tmp_path: Path, l
     assert ours == theirs != b""
 
 
-def test_results_whose_name_ends_in_a_slash_are_folders(tmp_path: Path) -> None:
+def test_a_results_path_that_ends_in_a_slash_is_a_directory(tmp_path: Path) -> None:
     zmesh("map", "--results", "out/{}/", "echo", ":::", "a", cwd=tmp_path)
     assert (tmp_path / "out/a/stdout").read_text() == "a\n"
 
@@ -320,7 +320,7 @@ def test_resume_tolerates_added_and_removed_input_lines(tmp_path: Path) -> None:
     )
 
 
-def test_retry_failed_preserves_line_breaks_in_arguments(tmp_path: Path) -> None:
+def test_retrying_failed_jobs_preserves_line_breaks_in_arguments(tmp_path: Path) -> None:
     text = "two\nlines\0a\rb\0"
     command = ["--joblog", "log", "-k", "printf %s- {}; test -e there"]
     assert zmesh("map", "-0", *command, text=text, cwd=tmp_path).returncode == 2
@@ -330,7 +330,7 @@ def test_retry_failed_preserves_line_breaks_in_arguments(tmp_path: Path) -> None
     assert zmesh("map", "-0", "--resume", *command, text=text, cwd=tmp_path).stdout == ""
 
 
-def test_a_log_may_be_a_pipe() -> None:
+def test_the_joblog_can_be_written_to_a_pipe() -> None:
     command = ["bash", "-c", f"{ZMESH} map --joblog >(cat >&2) true ::: a"]
     log = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stderr
     assert re.fullmatch("Seq\t.*\n1\t.*\ttrue a\n", log), log
@@ -391,7 +391,7 @@ def test_cleanup_keeps_an_input_file_until_its_last_job_finishes(tmp_path: Path)
 
 
 @pytest.mark.usefixtures("other")
-def test_return_expands_patterns_keeps_modes_and_reports_missing_files(tmp_path: Path) -> None:
+def test_the_return_flag_expands_patterns_keeps_file_modes_and_reports_missing_files(tmp_path: Path) -> None:
     return_flags = ["--return", "*.sh", "--return", "folder", "--return", "absent", "--env", "make"]
     make = {
         "BASH_FUNC_make%%": "() { mkdir folder; touch folder/a $1.sh; chmod 700 $1.sh; }",
@@ -404,7 +404,7 @@ def test_return_expands_patterns_keeps_modes_and_reports_missing_files(tmp_path:
 
 
 @pytest.mark.usefixtures("other")
-def test_return_and_cleanup_preserve_originals_and_symlink_targets(tmp_path: Path) -> None:
+def test_the_return_and_cleanup_flags_preserve_originals_and_symlink_targets(tmp_path: Path) -> None:
     (tmp_path / "kept").mkdir()
     for name in ("s.txt", "kept/genome"):
         (tmp_path / name).write_text("old")
@@ -422,14 +422,14 @@ def test_an_older_copy_does_not_overwrite_a_returned_file(tmp_path: Path) -> Non
 
 
 @pytest.mark.usefixtures("other")
-def test_return_works_with_pipe(tmp_path: Path) -> None:
+def test_the_return_flag_works_with_the_pipe_flag(tmp_path: Path) -> None:
     words = ["--on", "other", "--wd", str(tmp_path / "there"), "--pipe", "-N1", "--return", "{#}.out", "cat > {#}.out"]
     zmesh("map", *words, text="a\nb\n", cwd=tmp_path)
     assert [(tmp_path / name).read_text() for name in ("1.out", "2.out")] == ["a\n", "b\n"]
 
 
 @pytest.mark.usefixtures("other")
-def test_trc_transfers_each_argument_of_a_job(tmp_path: Path) -> None:
+def test_the_trc_flag_transfers_the_file_of_each_argument_of_a_job(tmp_path: Path) -> None:
     (tmp_path / "out").mkdir()
     for name in "ab":
         (tmp_path / name).write_text(name)
@@ -477,7 +477,7 @@ def test_a_job_is_rerun_if_its_host_dies_with_unread_output(other: int, tmp_path
 
 
 @pytest.mark.usefixtures("other")
-def test_jobs_on_another_host_use_the_node_that_runs_them() -> None:
+def test_a_job_on_another_host_has_that_hosts_node_name_in_its_environment() -> None:
     assert zmesh("map", "--on", "other", "echo $ZMESH_NODE", ":::", "x").stdout == "other x\n"
 
 
@@ -492,7 +492,7 @@ def test_a_job_waits_for_its_process_substitutions(flags: list[str], tmp_path: P
 
 
 @pytest.mark.parametrize("flags", [[], ["--line-buffer"]])
-def test_a_tag_may_contain_the_slot_number(flags: list[str]) -> None:
+def test_an_output_tag_can_contain_the_job_slot_number(flags: list[str]) -> None:
     lines = zmesh("map", "-j2", *flags, "--tagstring", "gpu{%}", "echo {%}", text="a\nb\nc\n").stdout.splitlines()
     assert len(lines) == 3
     assert set(lines) <= {"gpu1\t1", "gpu2\t2"}
@@ -519,7 +519,7 @@ def test_jobs_get_slot_numbers_from_one_to_the_job_limit() -> None:
     assert set(slots) == {"1", "2"}
 
 
-def test_a_job_does_not_wait_for_the_next_line(tmp_path: Path) -> None:
+def test_a_job_runs_without_waiting_for_the_next_input_line(tmp_path: Path) -> None:
     with subprocess.Popen([ZMESH, "map", "echo"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as process:
         assert process.stdin is not None
         assert process.stdout is not None
@@ -529,7 +529,7 @@ def test_a_job_does_not_wait_for_the_next_line(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_short_jobs_do_not_wait_for_a_long_one_among_them(tmp_path: Path) -> None:
+def test_short_jobs_are_not_blocked_by_a_long_job(tmp_path: Path) -> None:
     command = "if [ {} = 150 ]; then until [ -e last ]; do sleep 0.01; done; fi; [ {} != 300 ] || touch last; echo {}"
     lines = "".join(f"{number}\n" for number in range(1, 301))
     assert zmesh("map", "-k", command, text=lines, cwd=tmp_path).stdout == lines
@@ -628,7 +628,7 @@ def test_map_can_be_nested(where: str) -> None:
 
 
 @pytest.mark.slow
-def test_map_inside_exec_uses_the_same_mesh() -> None:
+def test_zmesh_map_inside_zmesh_exec_uses_the_same_mesh() -> None:
     """`zmesh exec` holds no CPU, so a nested `zmesh map` needs no private node."""
     node = zmesh("status", "--json").stdout
     result = zmesh("exec", "default", "--", f"{ZMESH} map --py 'zmesh.get_runtime_context().get_node_id()' ::: 1")
@@ -658,7 +658,7 @@ def test_job_output_does_not_share_a_line_with_the_progress_bar() -> None:
     assert re.findall(r"(?:^|[\r\n])(out-.)\r\n", screen.replace("\x1b[K", "")) == ["out-0", "out-1"]
 
 
-def test_py_results_are_flushed_to_a_terminal_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_results_of_python_code_are_flushed_to_a_terminal_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
     leader, follower = pty.openpty()
     run = subprocess.Popen([ZMESH, "map", "-k", "--py", "time.sleep(int(x)) or x", ":::", "0", "99"], stdout=follower)
@@ -682,7 +682,7 @@ def test_waiting_for_free_memory_is_reported() -> None:
 
 
 @pytest.mark.slow
-def test_the_error_for_a_dead_node_gives_advice_for_the_shell(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_dead_node_error_advises_rerunning_the_command_not_calling_init(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZMESH_NODE", "mortal")
     zmesh("up")
     pid = json.loads(zmesh("status", "--json").stdout)["pid"]
@@ -702,7 +702,7 @@ def test_reading_arguments_from_a_terminal_prints_a_hint() -> None:
     assert b"from the terminal" in result.stderr
 
 
-def test_data_stays_in_the_mesh_until_it_is_dropped(tmp_path: Path) -> None:
+def test_a_file_stored_with_zmesh_put_is_available_until_zmesh_drop(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("some\ntext\n")
     name = zmesh("put", "file", cwd=tmp_path).stdout.strip()
     assert zmesh("cat", name, name).stdout == "some\ntext\n" * 2
@@ -758,7 +758,7 @@ def test_hosts_with_the_same_name_are_shown_by_address() -> None:
 
 @pytest.mark.parametrize("words", [["echo"], ["a{}b"], ["a{}b{}", "x"], ["{1}", "{}"], ["'x {}'", "c{.}"], ["{}{#}"]])
 @pytest.mark.parametrize("quoting", ["arguments", "words"])
-def test_length_of_predicts_how_much_an_argument_adds_to_a_command(words: list[str], quoting: str) -> None:
+def test_the_predicted_length_of_an_argument_matches_what_it_adds_to_a_command(words: list[str], quoting: str) -> None:
     template = Template(words, quoting=quoting, repeat=True)
     for argument in ("x", "a b", "it's", "", "long.name"):
         longer = len(template.fill([argument] * 2)) - len(template.fill([argument]))
@@ -769,7 +769,9 @@ def test_length_of_predicts_how_much_an_argument_adds_to_a_command(words: list[s
 @pytest.mark.parametrize(
     "records", [RecordFormat(), RecordFormat(start=b"3", end=b""), RecordFormat(lines=3), RecordFormat(end=b"\n1")]
 )
-def test_blocks_hold_whole_records_and_lose_nothing(tmp_path: Path, size: int, records: RecordFormat) -> None:
+def test_splitting_input_into_blocks_keeps_records_whole_and_loses_no_data(
+    tmp_path: Path, size: int, records: RecordFormat
+) -> None:
     text = b"".join(b"%d\n" % number for number in range(40)) + b"end"
     path = tmp_path / "text"
     path.write_bytes(text)
@@ -834,7 +836,7 @@ def test_a_job_is_rerun_if_its_output_is_lost_with_its_host(capfdbinary: pytest.
     assert b"job 2: the rest of its output is lost" in err
 
 
-def test_progress_fits_its_line() -> None:
+def test_the_progress_display_fits_the_line_width() -> None:
     for width in (10, 40, 80, 200):
         for total in (None, 7):
             assert len(describe(3, 1, total, 5.0, width)) <= width
@@ -842,7 +844,7 @@ def test_progress_fits_its_line() -> None:
 
 
 @pytest.mark.parametrize("results", ["out", "out/1/{}/"])
-def test_results_of_the_argument_dot_dot_stay_in_their_directory(tmp_path, results):
+def test_an_argument_of_two_dots_cannot_escape_the_results_directory(tmp_path, results):
     zmesh("map", "--results", results, "printf %s", ":::", "..", "\\..", cwd=tmp_path)
     saved = {str(path.parent.relative_to(tmp_path)): path.read_text() for path in tmp_path.rglob("stdout")}
     assert saved == {r"out/1/\..": "..", r"out/1/\\..": r"\.."}

@@ -27,7 +27,7 @@ def test_a_failed_start_closes_the_pipes(monkeypatch, owner, name):
     assert len(list(_system.open_descriptors())) <= before
 
 
-def test_a_job_with_a_high_descriptor_can_be_awaited_and_terminated(monkeypatch, request):
+def test_a_job_with_a_high_file_descriptor_number_can_be_awaited_and_terminated(monkeypatch, request):
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     request.addfinalizer(lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard)))
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, 2048), hard))

@@ -14,7 +14,7 @@ def test_a_block_size_of_zero_gives_one_record_per_block(tmp_path, records):
     assert list(islice(parts(str(path), 0, records), 5)) == [(0, 3), (3, 4)]
 
 
-def test_the_blocks_end_if_the_file_shrinks(tmp_path):
+def test_splitting_a_file_into_blocks_terminates_if_the_file_shrinks(tmp_path):
     path = tmp_path / "input"
     path.write_bytes(b"ab\n" * 4)
     ranges = parts(str(path), 1, RecordFormat())

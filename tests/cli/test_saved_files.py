@@ -32,12 +32,12 @@ def saved(tmp_path):
 
 
 @saved_in_every_way
-def test_hosts_files_are_decoded(saved, encode):
+def test_hosts_files_are_read_in_common_text_encodings(saved, encode):
     assert hosts.parse(saved(encode("ann # Büro, oben\n\n bob, me@cy,\n"))) == ["ann", "bob", "me@cy"]
 
 
 @pytest.mark.parametrize("name", ["conf/hosts", "Hosts.TXT", "~/no-such-hosts"])
-def test_a_missing_hosts_file_is_not_taken_for_a_host(name):
+def test_a_missing_hosts_file_is_not_treated_as_a_host_name(name):
     with pytest.raises(ConfigError, match="No such file"):
         hosts.parse(name)
 
@@ -47,7 +47,7 @@ def test_a_host_may_be_an_ssh_url():
 
 
 @saved_in_every_way
-def test_pool_files_are_decoded(saved, encode, monkeypatch):
+def test_pool_files_are_read_in_common_text_encodings(saved, encode, monkeypatch):
     monkeypatch.setattr(pools, "apply", lambda settings, node: settings)
     result = CliRunner().invoke(pool_commands.pool, ["apply", saved(encode('name = "Büro"\nmin = 1\nmax = 2\n'))])
     assert result.stdout == "pool Büro: 1 to 2 hosts\n"
@@ -57,7 +57,7 @@ def test_pool_files_are_decoded(saved, encode, monkeypatch):
 @pytest.mark.parametrize(
     ("name", "text"), [("S.YAML", "name: Büro\nn: 1\n"), ("s.Json", '{"name": "Büro",\n"n": 1}\n')]
 )
-def test_serve_config_files_are_decoded(saved, encode, name, text, monkeypatch):
+def test_serve_config_files_are_read_in_common_text_encodings(saved, encode, name, text, monkeypatch):
     pytest.importorskip("yaml")
     pytest.importorskip("uvicorn")
     configs = []
@@ -83,7 +83,7 @@ def test_key_files_are_decoded_even_with_wrapped_lines(saved, encode, tmp_path):
 
 
 @saved_in_every_way
-def test_dashboard_token_files_are_decoded(saved, encode):
+def test_dashboard_token_files_are_read_in_common_text_encodings(saved, encode):
     assert _token(saved(encode("0123456789abcdef\n"))) == "0123456789abcdef"
 
 
@@ -92,13 +92,13 @@ def arguments(path, **options):
 
 
 @saved_in_every_way
-def test_python_gets_lines_of_text_and_commands_get_bytes(saved, encode):
+def test_map_input_is_decoded_for_python_code_and_stays_bytes_for_shell_commands(saved, encode):
     content = encode("Köln\n\nUlm\n")
     assert arguments(saved(content), decoded=True) == ["Köln", "", "Ulm"]
     assert b"\n".join(map(os.fsencode, arguments(saved(content)))) == content.removesuffix(b"\n")
 
 
-def test_python_gets_text_between_other_delimiters(saved):
+def test_map_input_with_a_custom_delimiter_is_decoded_for_python_code(saved):
     assert arguments(saved("Köln;Ulm".encode("utf-16")), decoded=True, delimiter=b";") == ["Köln", "Ulm"]
 
 
@@ -108,7 +108,7 @@ def test_python_can_open_files_whose_names_are_not_utf8(saved, delimiter):
     assert arguments(saved(os.fsencode(name) + delimiter), decoded=True, delimiter=delimiter) == [name]
 
 
-def test_map_sends_no_module_with_an_excluded_file(tmp_path, monkeypatch):
+def test_map_does_not_upload_a_module_that_contains_a_gitignored_file(tmp_path, monkeypatch):
     (tmp_path / "package").mkdir()
     (tmp_path / ".gitignore").write_text("private.py\n*.pem\n")
     for number, name in enumerate(["public.py", "private.py", "package/__init__.py", "package/key.pem"]):
@@ -130,7 +130,7 @@ def test_map_skips_the_byte_order_mark_and_empty_lines_of_json_and_tables(text, 
     assert (result.returncode, result.stdout) == (0, b"1\n2\n")
 
 
-def test_python_refuses_compressed_input(saved):
+def test_map_with_python_code_rejects_compressed_input(saved):
     with pytest.raises(ConfigError, match="is compressed"):
         arguments(saved(gzip.compress(b"a\n")), decoded=True)
 
@@ -140,7 +140,7 @@ def test_json_lines_may_have_byte_order_marks_and_lone_surrogates():
     assert identity('\ufeff{"a":"é\\ud83d"}') == ('{"a": "é\\ud83d"}\n', "")
 
 
-def test_fields_beyond_the_header_warn_once(capsys):
+def test_rows_with_more_fields_than_the_header_warn_once(capsys):
     records = [["a", "1", ""], ['"b', 'c"', "2"], ["d", "3", "4"]]
     assert list(python._checked_records(Inputs(iter(records), ["name", "n"]))) == records
     assert capsys.readouterr().err.count("more fields than the header") == 1

@@ -65,7 +65,7 @@ def workdir(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
         subprocess.run(["zmesh", "down"], check=True, capture_output=True, timeout=60)
 
 
-def test_the_guide_has_its_pipelines() -> None:
+def test_example_pipelines_are_found_in_the_guide() -> None:
     assert len(COMMANDS) > 20
 
 

@@ -49,14 +49,14 @@ KEYS = {
 
 
 @pytest.mark.parametrize("command", KEYS)
-def test_json_has_the_keys_that_programs_read(command: str) -> None:
+def test_json_output_has_the_keys_that_scripts_rely_on(command: str) -> None:
     rows = json.loads(zmesh(command, "--json").stdout)
     assert rows
     assert all(set(KEYS[command].split()) <= set(row) for row in rows)
 
 
 @pytest.mark.slow
-def test_a_finished_program_is_still_visible() -> None:
+def test_tasks_of_a_finished_driver_are_still_listed() -> None:
     table = zmesh("tasks").stdout.splitlines()
     assert [line.split()[0] for line in table] == ["STATE", "FAILED", "FINISHED", "FINISHED"]
     assert "ZeroDivisionError: division by zero" in table[1]
