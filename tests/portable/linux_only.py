@@ -5,8 +5,8 @@ LINUX_ONLY = {
         "tests/test_linux.py",
         "tests/portable/test_mixed.py",
         "tests/portable/test_seam.py",
-        "tests/cli/test_doctor.py::test_old_versions_are_problems",
-        "tests/cli/test_doctor.py::test_a_named_node_is_mentioned_and_its_own_limit_is_checked",
+        "tests/cli/test_doctor.py::test_doctor_reports_outdated_versions",
+        "tests/cli/test_doctor.py::test_doctor_finds_a_node_with_a_custom_name_and_checks_its_open_file_limit",
     ),
     "they need the listener to hold a duplicate of each connection; see docs/start/platforms.md": (
         "tests/serve/test_http.py::test_connections_outlive_their_replica",

@@ -89,3 +89,12 @@ def test_a_dashboard_that_cannot_be_started_or_watched_is_retried(monkeypatch):
     dashboard.start(0.0)
     assert timers.set.call_count == log.call_count == 2
     child.terminate.assert_called_once()
+
+
+def test_a_client_that_cannot_be_watched_is_disconnected_with_the_reason(monkeypatch):
+    monkeypatch.setattr("zmesh._runtime.node.main.open_pidfd", no_descriptor)
+    node = Mock()
+    Node._watch_client(node, b"client")
+    peer, reason, _ = node.core.expel.call_args.args
+    assert peer == b"client"
+    assert "Too many open files" in reason

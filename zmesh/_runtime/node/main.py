@@ -541,7 +541,11 @@ class Node:
     def _watch_client(self, peer: PeerID) -> None:
         """Watch the process of a new client."""
         pid = self.core.clients.pid_of(peer)
-        fd = open_pidfd(pid) if pid else None
+        try:
+            fd = open_pidfd(pid) if pid else None
+        except OSError as error:  # without it, the client's resources would never be released
+            self.core.expel(peer, f"its process cannot be watched ({error.strerror}): raise `ulimit -n`", monotonic())
+            return
         if fd is not None:
             self._pidfds[peer] = fd
             self._watch.add(fd, lambda _: self._on_client_exit(peer))
