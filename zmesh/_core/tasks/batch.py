@@ -40,7 +40,7 @@ class Batch:
             self.size += sum(len(value) for _, value, _ in deps if type(value) is bytes) + len(args) + 64
 
     def _add_spec(self, spec: Spec, known: Known) -> None:
-        """Add a function, and make the worker drop those that this process no longer references."""
+        """Add a function to the message, and tell the worker to drop the functions that are no longer referenced."""
         base = spec.base if self._accepts_renamed else None
         if base is not None and base.index not in known:
             self._add_spec(base, known)

@@ -28,7 +28,8 @@ from zmesh._wire.messages import (
 )
 
 RUN_DECAY = 0.9  # the factor by which a function's peak run time decays with each run
-# The ERROR of a task that was cancelled in a worker's queue. The status CANCELLED is for tasks that had started.
+# The error for a task that was cancelled while queued in a worker. A task that had already started is reported with the
+# status CANCELLED instead.
 NOT_STARTED: Failure = ("TaskCancelledError", "it was cancelled before it started", {})
 
 
@@ -39,12 +40,12 @@ class WorkSpec:
 
     def __init__(self, record: Any) -> None:
         self.index, self.job, self.name, self.num_returns, self.options, self.digest, self.blob = record
-        self.peak_s: float | None = None  # decayed maximum of its run time here
-        self.longest_s = 0.0  # the longest run since the last Done
+        self.peak_s: float | None = None  # the decayed maximum of the function's run time in this worker
+        self.longest_s = 0.0  # the longest run time since results were last sent to the owner
         self.calls = 0
 
     def renamed(self, index: int, name: str) -> "WorkSpec":
-        """Return a copy with a new index and name, which has not run yet."""
+        """Return a copy with a new index and name, and without run time statistics."""
         return WorkSpec((index, self.job, name, self.num_returns, self.options, self.digest, self.blob))
 
     def ran(self, seconds: float) -> None:
@@ -79,10 +80,11 @@ class Running:
     seq: int
     attempt: int
     depth: int
-    # PackedArguments. `Arguments.localize` replaces remote ones with (segment, nbytes, producer, Copy) on this host, or
-    # with the Copy alone if the transfer has failed.
+    # The call's PackedArguments. If they are stored on another host, `Arguments.localize` replaces them with the local
+    # (segment, nbytes, producer, Copy), or with just the Copy if the transfer has failed.
     args: Any
-    deps: Sequence[Dependency]  # remote dependencies are replaced in the same way, with the Copy as their key
+    # `Arguments.localize` replaces each remote dependency with the (status, value, Copy) of its local copy.
+    deps: Sequence[Dependency]
 
     def __init__(self, victim: PeerID, specs: dict[int, WorkSpec], record: TaskRecord, started: float) -> None:
         if len(record) == TASK_FIELDS:
@@ -101,14 +103,14 @@ class Running:
         self.stopped: int | None = None  # END or CANCELLED if the stream must stop at its next yield
 
     def consumed(self, count: int) -> None:
-        """Record the total number of items that the reader has consumed, or ABANDONED if it is gone."""
+        """Record how many stream items the reader has consumed in total. A count of ABANDONED stops the stream."""
         if count == ABANDONED:
             self.stopped = END
         else:
             self.taken = max(self.taken, count)
 
     def may_yield(self) -> bool:
-        """Return whether back-pressure lets the stream continue. A stopped stream may, so that it can exit."""
+        """Return whether back-pressure lets the generator continue. Always true once stopped, so that it can exit."""
         ahead_max = self.spec.options.get("backpressure", 0)
         return self.stopped is not None or not ahead_max or self.items - self.taken < ahead_max
 

@@ -30,20 +30,22 @@ MEMORY_S = 60.0  # failures are forgotten this long after the last one, or after
 BLIND_HOSTS_MAX = 3
 TRIED_HOSTS_MAX = 5  # a task that has failed on this many hosts is assumed to be at fault itself
 # How long a failed task waits for a worker on another host: RETRY_WAIT_S normally, and LAST_WAIT_S before its last
-# retry. The last wait extends up to LAST_WAIT_MAX_S while the original host keeps failing and other hosts are running
-# the same function, or have succeeded with a function that fails on the original host.
+# retry. The last wait is extended, up to LAST_WAIT_MAX_S, if the original host appears faulty: either the function
+# keeps failing there while other hosts are running it, or some function keeps failing there and has succeeded
+# elsewhere.
 RETRY_WAIT_S, LAST_WAIT_S, LAST_WAIT_MAX_S = 2.0, 10.0, 600.0
 
 
 @dataclass(slots=True)
 class Streak:
-    """The failures of one function on one host since it last succeeded there."""
+    """The consecutive failures of one function on one host."""
 
     tasks: int = 0
     reason: str = ""
     # Whether some tasks failed with no retries left, so that they cannot be tried on another host for comparison.
     has_lost_tasks: bool = False
-    is_confirmed: bool = False  # another host has succeeded where this one failed
+    # Whether the function has succeeded on another host, which suggests that this host is at fault.
+    is_confirmed: bool = False
     avoid_s: float = 0.0  # how long the host was avoided the last time
     is_reported: bool = False
 
@@ -54,7 +56,7 @@ class History:
 
     streaks: dict[NodeID, Streak] = field(default_factory=dict)
     avoided: dict[NodeID, bool] = field(default_factory=dict)
-    failed_s: dict[NodeID, float] = field(default_factory=dict)  # when it last failed on each host
+    failed_s: dict[NodeID, float] = field(default_factory=dict)  # when the function last failed on each host
     succeeded: dict[NodeID, bool] = field(default_factory=dict)
     # Hosts that did not provide a worker in time for a task's last retry.
     occupied: dict[NodeID, bool] = field(default_factory=dict)
@@ -63,7 +65,7 @@ class History:
 
 @dataclass(slots=True)
 class Retry:
-    """An unresolved task that has failed."""
+    """A task that has failed at least once and is being retried."""
 
     task: Task
     hosts: dict[NodeID, bool] = field(default_factory=dict)  # the hosts on which the task has failed
@@ -71,7 +73,7 @@ class Retry:
 
 
 class HostFailures:
-    """Tracks one client's task failures by host, and acts as its queues' `host_filter` while any are recorded."""
+    """Tracks one client's task failures by host, and tells its task queues which hosts to avoid."""
 
     def __init__(self, node: NodeID, effects: list[Effect], timers: Timers, victim: Victim) -> None:
         self._node = node
@@ -80,7 +82,8 @@ class HostFailures:
         self._victim = victim
         self._histories: dict[str, History] = {}  # by the name of the function
         self._retries: dict[int, Retry] = {}  # by the seq of the task
-        self._suitable_hosts: dict[ShapeKey, list[NodeID]] = {}  # a cache, valid for `_totals`
+        # The cached results of `_suitable`; cleared when the members' resources change.
+        self._suitable_hosts: dict[ShapeKey, list[NodeID]] = {}
         self._totals: list[Shape] | None = None
 
     # The HostFilter interface.
@@ -102,7 +105,7 @@ class HostFailures:
         return history is not None and host in history.streaks
 
     def _untried(self, retry: Retry, history: History) -> dict[NodeID, bool]:
-        """Return the hosts that are worth trying for a task."""
+        """Return the candidate hosts for a task's retry, which exclude the hosts on which the task has failed."""
         if len(retry.hosts) >= TRIED_HOSTS_MAX:
             return {}
         is_blind = len(retry.hosts) < BLIND_HOSTS_MAX
@@ -114,7 +117,7 @@ class HostFailures:
         }
 
     def _suitable(self, spec: Spec) -> list[NodeID]:
-        """Return the hosts that have the resources for a function. Tasks of a placement group have no choice."""
+        """Return the hosts that have the resources for a function. The list is empty for placement group tasks."""
         if self._totals is not self._victim.totals:
             self._totals, self._suitable_hosts = self._victim.totals, {}
         hosts = self._suitable_hosts.get(spec.shape_key)
@@ -126,14 +129,14 @@ class HostFailures:
         return hosts
 
     def overrides_spreading(self, task: Task) -> bool:
-        """Return whether a SPREAD task must not be bound to one host, so that failing hosts can be avoided."""
+        """Return whether a SPREAD task skips round-robin placement, which could assign it to a failing host."""
         history = self._histories.get(task.spec.function_name)
         return history is not None and (task.seq in self._retries or bool(history.avoided))
 
     # Outcomes.
 
     def not_started(self, task: Task, host: NodeID, reason: str, now: float) -> bool:
-        """Record that a host could not load a task. Return whether to queue it again, for another host."""
+        """Record that a host could not load a task. Return whether the task should be requeued for another host."""
         is_repeated = task.seq in self._retries and host in self._retries[task.seq].hosts
         self.failed(task, host, reason, 1, now)
         retry = self._retries.get(task.seq)

@@ -1,4 +1,4 @@
-"""The states of the tasks that this process owns, with retries, time limits and cancellation, up to one outcome.
+"""The lifecycle of the tasks that this process owns: submission, retries, timeouts, cancellation and the result.
 
     WAITING --inputs ready--> QUEUED --sent--> LEASED --result, error, cancel--> RESOLVED
                                  ^------------- given back, retried ----'
@@ -115,7 +115,7 @@ class OwnedTasks:
         self.open += 1
 
     def submit(self, task: Task, now: float) -> None:
-        """Take a new task; it is queued when none of its dependencies is pending."""
+        """Register a new task, and queue it as soon as all its dependencies are ready."""
         self.open += 1
         spec = task.spec
         if spec.num_returns != 1:
@@ -172,7 +172,7 @@ class OwnedTasks:
                 task(now)
                 continue
             if task.state is not WAITING:
-                continue  # cancelled, or failed by another of its inputs
+                continue  # the task was cancelled, or has already failed because of another input
             assert task.inputs is not None
             task.inputs.missing -= 1
             if entry.status in FAILURE_STATUSES:
@@ -235,14 +235,14 @@ class OwnedTasks:
             self.entry_resolved(output, now)
 
     def _fail_dependent(self, task: Task, entry: Entry) -> None:
-        """An input failed, so the task fails with the same error."""
+        """Fail a task with the error of its failed input."""
         self.unhandled.mark_retrieved(entry)
         self.resolve(task, entry.status, entry.value)
 
     # Outcomes.
 
     def outcome(self, task: Task, result: Result, now: float) -> None:
-        """Handle the result of a leased task, or the late success of an earlier attempt."""
+        """Handle the result that a worker has sent for a task, which may be a late success of an earlier attempt."""
         _, attempt, status, value, inside = unpack_result(result)
         if status in (INLINE, STORED):
             if inside is not None:
@@ -251,7 +251,7 @@ class OwnedTasks:
                 self._owner.record_lineage(task, [task])
             self.resolve(task, status, value)
         elif attempt != task.attempt and status not in (MANY, END):
-            return  # a failure of an attempt that no longer counts
+            return  # ignore the failure of an earlier attempt
         elif status == MANY:
             self._many(task, value)
         elif status == END:
@@ -328,7 +328,8 @@ class OwnedTasks:
         if task.waiter is not None:
             Resolved.add(self._effects, task)
         if status in FAILURE_STATUSES:
-            self.unhandled.failed(task)  # must come first: an unreferenced value is freed below
+            # Track the error before `_references.resolved` below, which frees the value if it has no references.
+            self.unhandled.failed(task)
             if status == ERROR:
                 self._failure_callback(task)
         if task.share is not None or status == STORED:
@@ -356,7 +357,7 @@ class OwnedTasks:
     # Retries, deaths, time limits.
 
     def charged(self, task: Task) -> int:
-        """Return how many attempts of an unresolved task count against max_retries, besides the first."""
+        """Return how many of its `max_retries` an unresolved task has used."""
         # Out-of-memory kills have their own limit, and a host that leaves is not the task's fault.
         return task.attempt - self._oom_kills.get(task.seq, 0) - self._moves.get(task.seq, 0)
 
@@ -406,7 +407,7 @@ class OwnedTasks:
         """Retry or fail a task whose worker died while executing it. This counts as an attempt.
 
         Args:
-            reason: why the node killed it, "" if it did not.
+            reason: Why the node killed the worker, or "" if the node did not kill it.
             detail: A longer description of `reason`.
         """
         if task.cancelled:
@@ -455,7 +456,7 @@ class OwnedTasks:
         """Retry a call that may have been running when its actor died, or fail it with `failure`.
 
         Args:
-            final: the actor will not come back, so there is nothing to retry.
+            final: Whether the actor is permanently dead, in which case the call is not retried.
         """
         if task.cancelled:
             self._cancelled(task)
@@ -468,11 +469,14 @@ class OwnedTasks:
         self.announce(task, now)
 
     def _kill(self, worker: PeerID, seq: int, attempt: int, reason: str) -> None:
-        """Ask the worker's node to kill it if it still runs that attempt."""
+        """Ask a worker's node to kill the worker if it is still running this attempt of the task."""
         self._effects.append(Send(node_peer(worker[:NODE_ID_BYTES]), Kill(worker, seq, attempt, reason)))
 
     def limit_time(self, task: Task, now: float) -> None:
-        """Start the timeout of a task that was just sent. Such tasks are never batched, so it starts at once."""
+        """Start the timeout of a task that was just sent to a worker.
+
+        A task with a timeout is never batched, so it starts running as soon as it arrives.
+        """
         timeout_s = task.spec.timeout_s
         assert timeout_s is not None
         attempt = task.attempt
@@ -525,7 +529,7 @@ class OwnedTasks:
         return task if outputs and any(output is entry for output in outputs) else None
 
     def is_passed_on(self, entry: Entry) -> bool:
-        """Return whether a task waits for a pending entry as its argument, or another process may have its ref."""
+        """Return whether a pending object is an argument of a waiting task, or was shared with another process."""
         return id(entry) in self.dependents or (entry.share is not None and entry.share.promoted)
 
     def waiting(self) -> list[Task]:
@@ -535,7 +539,7 @@ class OwnedTasks:
 
     @staticmethod
     def waits_for(task: Task) -> str:
-        """Say why the task has no result yet, in words for the user."""
+        """Return a message for the user that explains why the task has no result yet."""
         spec: Spec = task.spec
         if task.state is WAITING:
             assert task.inputs is not None

@@ -78,7 +78,8 @@ class LineageRecord:
     # The node that stores each result that only borrowers still hold, by result index.
     remembered: dict[int, NodeID] = field(default_factory=dict)
     items: int = 0  # the number of items yielded, if the task is a stream
-    kept_items: Sequence[int] = ()  # the indexes that a replay must keep; it frees the others as they arrive
+    # The indexes of the stream items that a rerun must keep; all other items are freed as they arrive.
+    kept_items: Sequence[int] = ()
     children: int = 0  # how many inputs of other lineage records are results of this task
     rerun: Task | None = None  # the rerun in progress
     wanted: dict[int, list[Then]] = field(default_factory=dict)  # callbacks that wait for lost results, by index
@@ -113,7 +114,9 @@ class Lineage:
         self._nbytes = 0  # the total size of the records in `_runnable`
         self._finished_runs: list[tuple[LineageRecord, float]] = []  # finished reruns that await `_finish`
         self._is_finishing = False  # guards `_ended` against recursion
-        self._sought: dict[ObjectID, tuple[Entry, list[Then]]] = {}  # lost borrowed objects, requested from their homes
+        # Lost borrowed objects whose new location was requested from their owner's node, each with its waiting
+        # callbacks.
+        self._sought: dict[ObjectID, tuple[Entry, list[Then]]] = {}
 
     def __len__(self) -> int:
         return len(self._recipes)
@@ -140,7 +143,8 @@ class Lineage:
         else:
             self._keep(recipe, task)
             if recipe.nbytes > LINEAGE_BYTES_MAX:
-                self._evict(recipe)  # otherwise `_trim` would evict the older records before it reached this one
+                # Evict an oversized record first, or `_trim` would needlessly evict older records to make room for it.
+                self._evict(recipe)
             self._trim()
 
     def _keep(self, recipe: LineageRecord, task: Task) -> None:
@@ -238,7 +242,7 @@ class Lineage:
     def reconstruct(self, entry: Entry, location: Location, why: str, then: Then) -> None:
         """Reconstruct a stored entry whose data is no longer at `location`, and call `then` with the outcome.
 
-        By then, the entry has its new location or value. Nothing happens before the next tick.
+        On success, the entry has its new location or value when `then` runs. `then` is never called synchronously.
         """
         entry.refs += 1
 
@@ -254,7 +258,7 @@ class Lineage:
     def _reconstruct(self, entry: Entry, location: Location, why: str, then: Then, now: float) -> None:
         recipe = self._recipes.get(entry.seq)
         if entry.status != STORED or segment_key(entry.value) != segment_key(location):
-            then(None, now)  # it has already been reconstructed
+            then(None, now)  # the object has already been reconstructed
         elif recipe is None or recipe.entries.get(entry.index) is not entry:
             failure = self._lost(self._references.oid(entry), why, self._why_no_lineage(entry))
             streams = self._tasks.streams
@@ -364,7 +368,7 @@ class Lineage:
                 todo += prerequisites
         for current in started:
             assert current.rerun is not None
-            if current.rerun.status != PENDING:  # an input had failed
+            if current.rerun.status != PENDING:  # the rerun failed on submission, because one of its inputs had failed
                 self._ended(current, now)
 
     def _run(self, recipe: LineageRecord, now: float) -> None:
@@ -427,13 +431,17 @@ class Lineage:
                 self._adopt(recipe, index, results[index])
             for then in waiters:
                 then(failure, now)
-        self._tasks.unhandled.mark_retrieved(task)  # callers that wanted the value get its error
+        # Do not report a failed rerun as an unhandled error, because the waiters have been told above.
+        self._tasks.unhandled.mark_retrieved(task)
         for entry in [results[index] for index in recipe.kept_items] if recipe.items else results:
             self._references.drop(entry)
         self._drop_unused([recipe])
 
     def _also_lost(self, recipe: LineageRecord, wanted: dict[int, list[Then]]) -> list[int]:
-        """Return the other results that were stored on the same nodes. Restoring them in this run saves retries."""
+        """Return the indexes of the task's other results that were stored on the same nodes as the lost results.
+
+        Replacing them from this rerun avoids further reruns, each of which would use up a retry.
+        """
         entries = {index: entry for index, entry in recipe.entries.items() if entry.status == STORED}
         remote = [index for index, entry in entries.items() if self._locations.needs_transfer(entry)]
         nodes = {index: node_of(entries[index].value) for index in remote} | recipe.remembered
@@ -466,7 +474,10 @@ class Lineage:
     # Requests.
 
     def starved(self, task: Task, lost: list[LostArgument], now: float) -> None:
-        """Recover the arguments that a worker could not fetch, each (key, segment, producer), and requeue the task."""
+        """Recover the arguments that a worker could not fetch, and then requeue the task.
+
+        Each element of `lost` is (key, segment, producer).
+        """
         tried = {key if isinstance(key, bytes) else tuple(key): (segment, by) for key, segment, by in lost}
         inputs = task.inputs
         tickets = []
@@ -488,7 +499,7 @@ class Lineage:
         return ticket
 
     def missing(self, objects: list[Any], now: float) -> None:
-        """Recover owned objects that a borrower could not fetch, each (ObjectID, segment, producer)."""
+        """Recover owned objects that a borrower could not fetch. Each is given as (ObjectID, segment, producer)."""
         for oid, segment, producer in objects:
             _, seq, index = split_object_id(oid)
             recipe = self._recipes.get(seq)
@@ -529,7 +540,7 @@ class Lineage:
         self._effects.append(Send(node_peer(oid[:NODE_ID_BYTES]), Missing([(oid, segment, producer)])))
 
     def fetched(self, objects: list[Any], now: float) -> None:
-        """Handle a home node's reply with the new locations of lost objects, or their errors."""
+        """Handle a reply from an owner's node, which gives the new location or the error of each lost object."""
         for oid, status, value in objects:
             entry, waiters = self._sought.pop(oid, (None, []))
             if entry is not None:
@@ -538,7 +549,7 @@ class Lineage:
                 then(value if status == ERROR else None, now)
 
     def home_gone(self, node: NodeID) -> None:
-        """Search for replicas of the lost objects whose home node is gone."""
+        """Search for replicas of the lost objects whose owner's node is gone."""
         gone = [oid for oid in self._sought if oid[:NODE_ID_BYTES] == node]
         if gone:
             self._effects.append(Send(self._references.node, Seek(gone)))

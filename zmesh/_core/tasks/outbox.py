@@ -9,7 +9,7 @@ from zmesh._wire.messages import Done, Key, Result
 FLUSH_AGE_S = 0.002  # the longest that a result is buffered
 FLUSH_RESULTS_MAX = 128  # half a batch, so that the next batch is in flight while the other half runs
 FLUSH_BYTES_MAX = 256 * 1024
-STALL_S = 0.02  # a task that runs longer than this no longer holds back buffered results
+STALL_S = 0.02  # buffered results are sent once the current task has been running for this long
 
 
 class Outbox:

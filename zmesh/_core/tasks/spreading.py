@@ -31,7 +31,7 @@ class Spreading:
         me: The client's PeerID. It selects the first host, so that clients start on different ones.
         specs: The client's function specs. One is added for each host and function.
         victim: The client's task queues, and the resources of all members.
-        push: queues a task: (task, now, front).
+        push: Called with (task, now, front) to queue a task.
     """
 
     def __init__(
@@ -48,7 +48,7 @@ class Spreading:
         self._timer = 0
 
     def place(self, task: Task, now: float) -> None:
-        """Assign a host to a task that is about to be queued, unless it already has a live one."""
+        """Assign a host to a task that is about to be queued, unless its current host is still a suitable member."""
         round_robin = task.spec.round_robin
         assert round_robin is not None
         if task.spec.host not in self._hosts(round_robin):
@@ -57,7 +57,7 @@ class Spreading:
             self._timer = self._timers.set(now + REBALANCE_INTERVAL_S, self._rebalance)
 
     def _hosts(self, round_robin: RoundRobin) -> list[str]:
-        """Return the sorted node constraints of the nodes that have the resources to run a function."""
+        """Return the hosts that have the resources to run a function, as sorted node constraints."""
         totals = self._victim.totals
         if round_robin.totals is not totals:
             round_robin.totals = totals
@@ -148,7 +148,10 @@ class Spreading:
         self._victim.serve(now)
 
     def _is_idle(self, round_robin: RoundRobin, host: str, now: float) -> bool:
-        """Return whether a host is not known to be full, and has none of our SPREAD tasks of this resource shape."""
+        """Return whether a host is not marked as full, and has no queued or running SPREAD tasks from this client.
+
+        Only tasks with the same resource shape as this function are considered.
+        """
         spec = round_robin.specs.get(host)
         queue = None if spec is None else self._victim.queues.get(spec.shape_key)
         if self._full.get(host, now) > now:

@@ -4,8 +4,9 @@
            <--Consumed(n)----- the reader has consumed n items; back-pressure counts from there
            <--Consumed(-1)---- there is no reader left: the generator is closed where it yields next
 
-A retry starts at item 0. It learns at once how far the reader is; otherwise back-pressure would block both. Items whose
-bytes were lost with a node come again with the next attempt.
+A retry starts again at item 0. It is told the reader's position after its first item; otherwise back-pressure would
+pause the generator before it caught up with the reader. Items that were lost with a node are replaced when the retry
+yields them again.
 """
 
 from collections.abc import Callable, Iterable
@@ -53,11 +54,11 @@ class OwnedStreams:
         self._missed: dict[tuple[int, int], list[ReplayCallback]] = {}
 
     def begin(self, task: Task) -> None:
-        """A streaming task was submitted."""
+        """Register a newly submitted streaming task."""
         self._open[task.seq] = task
 
     def prepare_replay(self, task: Task, count: int, kept: Iterable[int]) -> None:
-        """Set up a new task that repeats a finished stream of `count` items. It has no reader to wait for."""
+        """Set up a task that reruns a finished stream of `count` items. It has no reader, so back-pressure is off."""
         task.outputs = [Entry(task.seq, index, refs=0) for index in range(count)]
         for index in kept:
             task.outputs[index].refs = 1
@@ -95,7 +96,7 @@ class OwnedStreams:
             Resolved.add(self._effects, task)
 
     def _replayed(self, task: Task, item: StreamItem) -> None:
-        """Handle an item that a retry has yielded again. It replaces the original only if that was on a lost node."""
+        """Handle an item that a retry has yielded again. Keep the new value only if the original's node was lost."""
         index, status, value, inside = item
         assert task.outputs is not None
         output = task.outputs[index]
@@ -113,7 +114,7 @@ class OwnedStreams:
             self._timers.set(0.0, lambda now, callback=callback: callback(replayed, now))  # type: ignore[misc]
 
     def await_item(self, item: Entry, location: Location, now: float, callback: ReplayCallback) -> bool:
-        """Register a callback for when a lost item is yielded again. Return False instead if that cannot happen."""
+        """Call `callback` when a retry yields a lost stream item again. Return False if no retry will yield it."""
         task = self._open.get(item.seq)
         if task is None:
             return False
@@ -149,7 +150,7 @@ class OwnedStreams:
                 self._gone.setdefault(task.seq, {})[node] = True
 
     def _begun(self, task: Task) -> None:
-        """Send the reader's position to an attempt that has just yielded its first item."""
+        """Tell the worker how many items the reader has consumed. Called on the first item of each attempt."""
         if is_abandoned(task):
             self._send_consumed(task, ABANDONED)
         elif task.seq in self._taken:
@@ -167,7 +168,7 @@ class OwnedStreams:
             self._send_consumed(task, count)
 
     def abandon(self, task: Task, taken: int) -> None:
-        """The reader of a stream is gone: free the items it did not take, and have the generator stop."""
+        """Free the unread items of a stream whose reader is gone, and tell the worker to stop the generator."""
         task.refs = 0
         assert task.outputs is not None
         for output in task.outputs[taken:]:

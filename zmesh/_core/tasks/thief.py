@@ -46,10 +46,12 @@ from zmesh._wire.messages.actors import BecomeActor
 # Seconds of work to prefetch. This covers two round trips on a busy host, yet few tasks have to be returned if one runs
 # long.
 CREDIT_S = 0.005
-REMOTE_CREDIT_S = 0.05  # the same for a remote task owner; covers the round trips of a LAN and a busy relay
-REMOTE_STALL_MAX_S = 5.0  # the longest that a remote owner's tasks wait behind a task that takes its usual time
-# How long after a Detach the worker may still start its first task. Any later, the node may have assigned this worker's
-# resources to another.
+# Seconds of work to prefetch from a task owner on another host; covers the round trips of a LAN and a busy relay.
+REMOTE_CREDIT_S = 0.05
+# The longest that a remote owner's tasks stay queued behind a running task, even if that task is usually this slow.
+REMOTE_STALL_MAX_S = 5.0
+# A worker that is detached before it has run any task may still start one within this time. After that, the node may
+# have assigned its resources to another worker.
 RUN_FIRST_S = 0.5
 LINKS_MAX = 64  # the limit on open connections to task owners; a worker usually serves only a few
 
@@ -101,9 +103,9 @@ class Attachment:
         self.victim_dead = False  # the task owner has died, so results are discarded
         self._specs: dict[int, WorkSpec] = {}
         self._digests: dict[bytes, int] = {}  # {function digest: the number of specs that use it}
-        self._ran: dict[int, WorkSpec] = {}  # the specs that have run since the last Done
+        self._ran: dict[int, WorkSpec] = {}  # the functions that have run since results were last sent, by spec index
         self._forgotten: list[WorkSpec] = []  # functions that the task owner no longer references
-        self._queue: deque[TaskRecord] = deque()  # task records not started, in the order they came
+        self._queue: deque[TaskRecord] = deque()  # tasks that have not started, in arrival order
         self._outbox = Outbox(effects, keeps)
         self._links: dict[PeerID, bool] = {}  # the task owners to which a connection is open
         self._arguments = Arguments(pulls)
@@ -162,8 +164,8 @@ class Attachment:
     def _give_back_closing(self, now: float) -> None:
         """Return the queued tasks to their owner.
 
-        If none of the owner's tasks has run here yet, keep the first, provided that it is allowed and able to start
-        now.
+        A worker that has not run any task for this owner keeps the first task, provided that the node's Detach allowed
+        this less than RUN_FIRST_S ago and the task has no remote arguments.
         """
         records = list(self._queue)
         may_keep = records and not self._has_run and now < self._keep_first_until
@@ -247,10 +249,10 @@ class Attachment:
                 break
         return False
 
-    # From the worker's own loop.
+    # Methods called by the worker's main loop.
 
     def next(self, now: float) -> Running | None:
-        """Return the next task to run, or None. Flush the buffered results first if they cannot wait for it."""
+        """Return the next task to run, or None. First send the buffered results if it would delay them too long."""
         record = self._arguments.next_ready(self.victim, self._queue) if self._queue else None
         if record is None:
             if self._outbox.due:
@@ -258,7 +260,8 @@ class Attachment:
             return None
         running = Running(self.victim, self._specs, record, now)
         spec = running.spec
-        if spec.peak_s is None and self._ran:  # the same function may just have run with other options
+        if spec.peak_s is None and self._ran:
+            # Without a run time estimate, use that of the previous task if it ran the same function with other options.
             last = next(reversed(self._ran.values()))
             spec.peak_s = last.peak_s if last.digest == spec.digest else None
         if self._outbox.due and self._outbox.cannot_wait(spec.peak_s, now):

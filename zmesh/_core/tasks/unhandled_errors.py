@@ -10,8 +10,9 @@ from zmesh._core.object_values import error_class
 from zmesh._core.records import WAITED, Creation, Entry, MethodCall, Task
 from zmesh._core.timers import Timers
 
-ACTOR_S = 1.0  # the time to retrieve a call's error after the actor's last handle is dropped
-# Errors that are not reported, because the user requested them or they end the program anyway.
+# After a dead actor's last handle is dropped, user code has this long to retrieve its error before it is reported.
+ACTOR_S = 1.0
+# Errors that are never reported as unhandled, because the user caused them deliberately or they end the job anyway.
 EXPECTED = (
     "TaskCancelledError",
     "TaskPlacementGroupRemovedError",
@@ -22,7 +23,7 @@ EXPECTED = (
 
 
 class UnhandledErrors:
-    """The failed tasks of one client whose errors the program may still retrieve."""
+    """The failed tasks of one client whose errors user code may still retrieve."""
 
     def __init__(self, effects: list[Effect], timers: Timers) -> None:
         self._effects = effects
@@ -36,7 +37,7 @@ class UnhandledErrors:
         self._reports_immediately = True
 
     def failed(self, task: Task) -> None:
-        """Track a failed task, and report its error at once if nothing can retrieve it."""
+        """Track a failed task. Report its error at once if no reference remains through which to retrieve it."""
         actor = _dead_actor(task)
         if actor and type(task) is not Creation:
             if not held(task):
@@ -61,7 +62,7 @@ class UnhandledErrors:
             self._report(_dead_actor(task) or task.seq)
 
     def actor_dropped(self, actor: str, now: float) -> None:
-        """The last handle of a dead actor is gone."""
+        """Schedule the report of a dead actor's unretrieved error, now that its last handle has been dropped."""
         if actor in self._tasks:
             self._timers.set(now + ACTOR_S, lambda then: self._report(actor))
 
@@ -91,12 +92,12 @@ class UnhandledErrors:
 
 
 def held(task: Task) -> bool:
-    """Whether a result of the task has a reference."""
+    """Return whether any result of the task is still referenced."""
     return any(output.refs for output in task.outputs) if task.outputs is not None else task.refs > 0
 
 
 def _dead_actor(task: Task) -> str | None:
-    """Return the ID of the actor if the error is that it has died, else None.
+    """Return the actor's ID if the task failed because an actor died, and None otherwise.
 
     The creation task and all calls have this error, so it is shown only once, and not at all if user code retrieved it
     from any of them.

@@ -1,8 +1,8 @@
 """Fails tasks that cannot run anywhere, because no node has their resources or their placement group is gone.
 
-A node may still join, so tasks that no node could run fail a moment later. Tasks of a removed or infeasible placement
-group fail immediately. Tasks that a former member could run stay queued, since it may be restarting, and the user is
-told why. Under Ray's semantics, so do all tasks that only lack a suitable node.
+Tasks that no node can run fail after a short grace period, in which a suitable node may still join. Tasks of a removed
+or infeasible placement group fail immediately. Tasks that a former member could run stay queued with a warning, since
+that member may be restarting. In Ray-compatible mode, all tasks that only lack a suitable node stay queued.
 """
 
 from collections.abc import Callable, Iterable
@@ -28,7 +28,7 @@ class Unschedulable:
     """Tracks the resource shapes that one client's tasks request but no node can provide.
 
     Args:
-        push: queues a task: (task, now, front).
+        push: Called with (task, now, front) to queue a task.
 
     Attributes:
         shapes: The error, as (class name, message), for the tasks of each infeasible resource shape.
@@ -50,7 +50,8 @@ class Unschedulable:
         self._push = push
         self.shapes: dict[ShapeKey, tuple[str, str]] = {}
         self.stays_pending: Callable[[], bool] = lambda: False
-        self._departed: list[Shape] = []  # the resources of former members that no other member has
+        # The total resources of each departed node that no current member can substitute for.
+        self._departed: list[Shape] = []
         self._explained: dict[ShapeKey, bool] = {}  # infeasible resource shapes that the user was warned about
 
     def add(self, key: ShapeKey, failure: tuple[str, str]) -> None:
@@ -74,7 +75,8 @@ class Unschedulable:
         key = shape_key(message.shape)
         if key in self._victim.queues:
             self._victim.refused(self._victim.queues[key])
-        if key in self._explained:  # the node repeats this whenever it is asked for workers
+        if key in self._explained:
+            # The user was already warned; the node sends Infeasible again for every request for workers.
             return
         self.shapes[key] = ("TaskUnschedulableError", message.text)
         self._timers.set(now + INFEASIBLE_GRACE_S, lambda then: self._fail(key, then))
@@ -103,7 +105,8 @@ class Unschedulable:
             self.shapes[key] = failure
             self._fail(key, now)
         elif queue is not None and queue.count:
-            self._victim.request_workers(queue, now)  # the bundles are now known, and they limit the workers
+            # Request workers again, because their maximum number depends on the group's bundles, which are now known.
+            self._victim.request_workers(queue, now)
 
     def _fail(self, key: ShapeKey, now: float) -> None:
         """Fail the queued tasks of a resource shape that is still infeasible."""
@@ -111,9 +114,9 @@ class Unschedulable:
         if failure is None or queue is None:
             return
         if key in self._explained:
-            return  # each task has set a timer, and the first one has dealt with all of them
+            return  # every queued task sets a timer, and an earlier timer has already handled the whole queue
         name, text = failure
-        # As in Ray, a task that is bound to one node, or to a group that was removed, fails in any case.
+        # As in Ray, a task that is pinned to one node, or whose placement group was removed, fails instead of waiting.
         needs = without_environment(queue.shape)
         may_return = any(provides(total, needs) for total in self._departed)
         waits = (may_return or self.stays_pending()) and not (group_of(queue.shape) or host_of(queue.shape))

@@ -1,10 +1,11 @@
 """The owner's side of work stealing: the task queues, which worker gets which task, and how many workers to request.
 
 The code calls the task owner the *victim*, and each of its workers a *thief*. Batches are sized by time: a worker gets
-as many tasks as should take `credit_s` seconds, judging by the decayed maximum of each function's run time. So short
-tasks travel in large batches, and few wait behind a long one. A function that has never run travels alone. In a long
-run of very short tasks, batches also have a minimum size, or every idle worker would cost one message for each task. A
-distant worker gets enough to stay busy for a round trip.
+as many tasks as should take `credit_s` seconds, judging by the decayed maximum of each function's run time. Short tasks
+are therefore sent in large batches, and few tasks wait behind a long one. Calls of a function whose run time is unknown
+are sent one at a time. In a long run of very short tasks, batches also have a minimum size, because each task would
+otherwise be sent to an idle worker in its own message. A remote worker gets enough tasks to stay busy for a network
+round trip.
 
 This module knows nothing of results, retries or references (_core/tasks/lifecycle.py, _core/objects/references.py).
 
@@ -33,7 +34,8 @@ from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
 from zmesh._wire.messages import STORED, Demand, Done, Shape, Work
 from zmesh._wire.schema import COUNT_MAX, SECONDS_MAX
 
-LEASED_TASKS_MAX = 512  # per worker: one batch running and one waiting, so that it is never idle between messages
+# The limit on tasks in flight to one worker: one batch running and one waiting, so that the worker never runs out.
+LEASED_TASKS_MAX = 512
 LOOK_AHEAD_MAX = 16  # how many queued tasks are searched for one that suits the worker's host
 # The delay before the node is told that fewer workers are needed, so that a loop of single calls sends no such updates.
 DEMAND_WINDOW_S = 0.1
@@ -42,18 +44,22 @@ QUEUE_REPORT_INTERVAL_S = 1.0  # the interval between reports of a non-empty que
 # peak run time if that is longer.
 RUN_EXPECTED_S = 60.0
 ACTORS_COUNTED_MAX = 1000  # how many queued tasks are examined when counting pending actors
-BURST_S = 0.01  # a queue that wants its workers back within this time does not release them early again
-MESSAGE_S = 0.0001  # about what it costs this process to send a batch and to receive its results
+# A queue that needs workers again this soon after releasing them early stops releasing its idle workers early.
+BURST_S = 0.01
+MESSAGE_S = 0.0001  # the approximate time that this process spends on sending one batch and receiving its results
 BATCH_MIN_S = 0.005  # a batch with less work than this is not worth its own message
 HOLD_S = 0.005  # the longest that an undersized batch is delayed while a worker is idle
-# The minimum batch size is at most the number of results so far divided by this, because the next tasks may be long.
+# The minimum batch size is capped at `TaskQueue.streak`, the number of recent results, divided by this value. Batches
+# thus grow gradually, in case the next tasks turn out to be long.
 STREAK_SHARE = 4
 ROUND_TRIP_MAX_S = 0.25  # a longer round trip is more likely due to a stalled process than to the network
-# A task that runs for more round trips than this is not sent early, because it might wait while another worker is idle.
+# Tasks that take longer than this many network round trips are not sent ahead to hide latency, because they might wait
+# in a busy worker while another worker is idle.
 ROUND_TRIPS_PER_TASK = 10
 # The factor by which a function's estimated minimum run time may grow per Done message, and the floor of that estimate.
 LEAST_GROWTH, RUN_MIN_S = 1.1, 1e-6
-PEAK_DECAY = 0.7  # applied to a function's peak run time per Done, so an outlier fades after a dozen messages
+# The factor applied to a function's peak run time for each Done message, so that an outlier fades after a dozen.
+PEAK_DECAY = 0.7
 
 
 class HostFilter(Protocol):
@@ -67,12 +73,12 @@ class HostFilter(Protocol):
 
 
 class Victim:
-    """An owner's task queues by resource shape, its attached workers, and the demand reported to the node.
+    """A client's task queues, one per resource shape. Requests workers from the node and sends them tasks.
 
     Args:
         node: PeerID of this host's node.
         effects: where messages to send are appended, in order.
-        leased: called with each task that has a time limit when it is sent.
+        leased: Called with (task, now) when a task that has a timeout is sent to a worker.
     """
 
     def __init__(
@@ -151,7 +157,10 @@ class Victim:
         return True
 
     def _hold(self, queue: TaskQueue, now: float) -> None:
-        """Delay the queued tasks while the last batch runs, as in Nagle's algorithm. That batch's worker takes them."""
+        """Delay the queued tasks while the previous batch is still running, as in Nagle's algorithm.
+
+        The worker that runs that batch receives them when it reports results. After HOLD_S, any idle worker does.
+        """
         thief = queue.thieves.get(queue.last_batch)
         if thief is not None and len(thief.leased) > 1 and queue.count and _is_rapid_stream(queue, self._head(queue)):
             self._timers.set(now + HOLD_S, lambda then: self._send_gathered(queue, then))
@@ -183,7 +192,7 @@ class Victim:
         self._timers.set(0.0, lambda now: self._renew(queue, now))
 
     def refused(self, queue: TaskQueue) -> None:
-        """Mark a queue as infeasible, so that it does not keep other queues from being reported to the node."""
+        """Mark a queue as infeasible, so that it no longer counts towards the limit on queues reported to the node."""
         queue.is_infeasible = True
         self._waiting.remove(queue)
 
@@ -249,7 +258,7 @@ class Victim:
 
     @staticmethod
     def answered(thief: Thief, done: Done, now: float) -> None:
-        """Count results, and measure the round trip if the worker was idle before."""
+        """Count a worker's results, and measure the network round trip if the tasks were sent while it was idle."""
         thief.queue.streak += len(done.results)
         if thief.sent_s is not None:
             ran_s = len(done.results) * max((longest_s for _, longest_s in done.timings), default=now - thief.sent_s)
@@ -267,7 +276,8 @@ class Victim:
             self.fill(thief, now)
             if self.host_filter is not None:  # the tasks now at the front may suit other idle workers
                 self._serve(queue, now)
-            elif queue.count and not queue.reported_workers:  # the request was withdrawn as this worker attached
+            elif queue.count and not queue.reported_workers:
+                # Request workers again if the previous request was withdrawn just as this worker attached.
                 self.request_workers(queue, now)
         elif not thief.leased:
             if (self._waiting.ranks or queue.blocked or queue.is_nested) and not queue.is_bursty:
@@ -278,7 +288,7 @@ class Victim:
             self._schedule_review(queue, now)
 
     def release_idle(self, now: float) -> None:
-        """Tell the node at once of all idle workers, because the next tasks are probably for other queues."""
+        """Release the idle workers to the node now, because the next tasks probably need other resources."""
         for queue in self._lingering.values():
             self._release(queue, now)
             queue.is_bursty, queue.released_s = False, -inf
@@ -333,8 +343,8 @@ class Victim:
         batch = Batch(thief.accepts_renamed)
         tasks = batch.tasks
         load_s, credit_s = thief.load_s, thief.credit_s
-        # Limit the worker to its share of the queue: the last call may have been short by chance, and more workers may
-        # attach.
+        # Give the worker at most an equal share of the queue, because the run time estimate may be too low and more
+        # workers may attach.
         share = -(-queue.count // max(1, queue.reported_workers, len(queue.thieves)))
         was_idle = not leased
         if queue.count:
@@ -480,8 +490,8 @@ class Victim:
         wanted = self._wanted(queue)
         if wanted > queue.peak:
             queue.peak = wanted
-        # In a long submission loop, report at 1, 2, ... 8, 12, 18, ... workers. The review after DEMAND_WINDOW_S
-        # reports the exact number.
+        # To limit messages during a long submission loop, update the request only at 1, 2, ... 8, 12, 18, ... workers.
+        # `_review` sends the exact number after DEMAND_WINDOW_S.
         reported = queue.reported_workers
         more = wanted > reported and (reported < 8 or wanted >= min(reported + reported // 2, queue.workers_max))
         if more or head.depth > queue.reported_depth or head.spec.priority > queue.reported_priority:
@@ -497,7 +507,7 @@ class Victim:
             self.request_workers(queue, now)
 
     def resend_demands(self, now: float) -> None:
-        """Resend all worker requests after a membership change, so that the node searches again."""
+        """Resend all worker requests after a membership change, so that the node looks for suitable hosts again."""
         for queue in self.queues.values():
             if queue.is_hidden:
                 continue
@@ -548,7 +558,8 @@ class Victim:
         spec = queue.spec
         assert spec is not None
         each_s = spec.siblings.peak_s if spec.peak_s is None and spec.siblings else spec.peak_s
-        if each_s is None:  # no call has finished, so use the elapsed time of the first
+        if each_s is None:
+            # No call has finished yet, so estimate the run time from how long the first call has been running.
             each_s = now - queue.first_s if queue.first_s is not None and queue.thieves else 0.0
         seconds = min(tasks * each_s, SECONDS_MAX)
         demand = Demand(spec.job, queue.shape, workers, depth, priority, spec.modules, tasks, seconds)
@@ -561,7 +572,7 @@ class Victim:
         queue.work_timer = self._timers.set(now + QUEUE_REPORT_INTERVAL_S, lambda then: self._report_queue(queue, then))
 
     def _report_queue(self, queue: TaskQueue, now: float) -> None:
-        """Report the amount of queued work even if the demand is unchanged, because autoscaling uses it."""
+        """Report the amount of queued work for the autoscaler, even if the number of workers needed is unchanged."""
         queue.work_timer = 0
         head = self._head(queue).seq if queue.count else 0
         if head != queue.head:
@@ -625,7 +636,7 @@ def _stalled_s(queue: TaskQueue, head: Task, now: float) -> float:
 
 
 def _actors_in(queue: TaskQueue) -> int:
-    """Count the queued actors that will keep their resources, unlike those that need them only to start."""
+    """Count the queued actors that hold their resources for their whole lifetime, not only during creation."""
     tasks = islice(chain.from_iterable(queue.levels.values()), ACTORS_COUNTED_MAX)
     creations = [task for task in tasks if type(task) is Creation and task.state is QUEUED]
     return sum(not task.spec.options.get("actor", {}).get("lent") for task in creations)
@@ -640,12 +651,15 @@ def _batch_min(queue: TaskQueue, spec: Spec) -> int:
 
 
 def _quickest_batch(count: int, spec: Spec) -> int:
-    """Return the batch size with which idle workers finish these calls soonest, counting the time to send to each."""
+    """Return the batch size that finishes `count` calls soonest, trading parallelism against the cost per message."""
     return int(sqrt(count * MESSAGE_S / max(spec.least_s, RUN_MIN_S)))
 
 
 def _is_rapid_stream(queue: TaskQueue, task: Task) -> bool:
-    """Return whether similar calls are likely to follow, and are too short to keep all workers busy unless batched."""
+    """Return whether more calls like this task are likely to follow, and are so short that they need batching.
+
+    Without batching, this process could not send such calls fast enough to keep all workers busy.
+    """
     is_dependent = task.inputs is not None and any(isinstance(dep, Task) or dep.index for dep in task.inputs.deps)
     return task.spec.least_s <= len(queue.thieves) * MESSAGE_S and not is_dependent
 

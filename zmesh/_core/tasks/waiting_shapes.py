@@ -1,9 +1,10 @@
-"""Limits how many resource shapes a client asks its node for at once, since each costs time in every round of matching.
+"""Limits how many resource shapes a client requests at once, since each one slows the node's scheduling passes.
 
-Queues that have tasks but no worker form *families* of shapes that differ only in their amounts. The node sees the most
-urgent queues of each family. It also sees the smallest, so that no task that would fit waits behind ones that do not,
-and the largest, for which a pool may have to start a host. If several amounts vary, there is no single smallest shape,
-and the minimal ones take turns.
+Queues that have tasks but no worker are grouped into *families*, whose resource shapes differ only in their amounts.
+The most urgent queues of each family are reported to the node. So is the queue with the smallest shape, so that a task
+that fits never waits behind tasks that do not, and the queue with the largest, for which the autoscaler may have to
+start a host. If several amounts vary, there is no single smallest shape, so the minimal shapes are reported in
+rotation.
 """
 
 import bisect
@@ -16,13 +17,14 @@ from zmesh._core.records import Task, TaskQueue
 from zmesh._core.shapes import ShapeKey
 from zmesh._core.timers import Timers
 
-# The node sees one urgent queue per CPU of the mesh from each family of resource shapes, within these bounds.
+# Bounds on how many of a family's most urgent queues are reported to the node. Within these bounds, the number equals
+# the number of CPUs in the mesh.
 WINDOW_MIN, WINDOW_MAX = 4, 64
 TURN_S = 1.0
 
 
 class Rank(NamedTuple):
-    """Sorts queues by the urgency of their first tasks."""
+    """A sort key that orders queues by their first task: highest priority, then deepest nesting, then oldest."""
 
     negated_priority: int
     negated_depth: int
@@ -39,7 +41,7 @@ class Family:
     by_size: list[ShapeKey] = field(default_factory=list)
     shown: dict[ShapeKey, None] = field(default_factory=dict)
     in_turn: list[ShapeKey] = field(default_factory=list)
-    is_changed: bool = False  # a timer is about to reselect the queues that the node sees
+    is_changed: bool = False  # whether a timer is set to choose again which queues are reported to the node
     turn_timer: int = 0
 
 
@@ -95,9 +97,9 @@ class WaitingShapes:
             del self._families[_names(queue)]
 
     def hidden_behind(self, queue: TaskQueue) -> int:
-        """Return the number of hidden queues per visible queue in this queue's family.
+        """Return the number of unreported queues per reported queue, among those with the same resource names.
 
-        The autoscaler and `zmesh status` count this number as additional tasks of the visible queue.
+        The autoscaler and `zmesh status` count this number as additional tasks of the reported queue.
         """
         family = self._families[_names(queue)] if queue.key in self.ranks else None
         return (len(family.queues) - len(family.shown)) // len(family.shown) if family and family.shown else 0
@@ -121,7 +123,9 @@ class WaitingShapes:
 
     def _next_turn(self, family: Family, now: float) -> None:
         family.turn_timer = 0
-        minimal: list[ShapeKey] = []  # the minimal shapes; a superset of them if more than two amounts vary
+        # Collect the resource shapes for which no smaller shape is waiting. If more than two amounts vary, some larger
+        # shapes may be included too.
+        minimal: list[ShapeKey] = []
         for key in family.by_size:
             if not (minimal and all(map(tuple.__le__, minimal[-1], key)) and not family.queues[minimal[-1]].avoid):
                 minimal.append(key)
