@@ -1,4 +1,4 @@
-"""The caller's side of actors: their locations and restarts, which calls may be sent, and the effects of a death.
+"""The caller's side of actors: locates them, sends them calls, and handles their restarts and deaths.
 
     unknown, starting --alive--> serving --worker dies--> restarting --alive--> serving ... --> dead
 
@@ -112,7 +112,8 @@ class ActorCalls:
         self._lineage = lineage
         self.outgoing = OutgoingCalls(effects, timers, references)
         self.known: dict[bytes, Actor] = {}  # owned actors by ID, borrowed ones by `actor_identity`
-        self.relocate: Callable[[Actor], None] | None = None  # starts a search that ends in `relocated` or `give_up`
+        # Starts looking up a detached actor's current ID; the lookup finishes by calling `relocated` or `give_up`.
+        self.relocate: Callable[[Actor], None] | None = None
         self.draining: dict[PeerID, bool] = {}  # workers that have not yet replied to `drain`
         self._moved: dict[bytes, ObjectID] = {}  # the last known ID of each detached actor, by its key
         self.serving: dict[PeerID, Actor] = {}  # actors, by the worker that runs them
@@ -158,7 +159,10 @@ class ActorCalls:
             self.relocated(actor, oid)
 
     def opened(self, call: MethodCall, handle: Entry) -> None:
-        """Register a new call. It holds the handle until it resolves, and keeps its position if order matters."""
+        """Register a new call, which keeps the actor's handle alive until the call resolves.
+
+        For a serial actor, the call is queued even before its arguments are ready, to preserve submission order.
+        """
         actor = call.actor
         if not actor.open:
             actor.handle = handle
@@ -185,7 +189,7 @@ class ActorCalls:
                 self._die(actor, _died(actor, KILLED, {}), now)  # stop sending calls without waiting for the exit
         elif no_restart and self._unstarted(creation):
             self._die(actor, _died(actor, KILLED, {}), now)
-        elif no_restart:  # not created yet; a worker may have received the task without starting it
+        elif no_restart:  # the actor is not running yet, but a worker may already have received its creation task
             self._tasks.cancel(creation, now, force=True, recursive=False)
 
     def _kill_worker(self, creation: Creation) -> None:
@@ -222,8 +226,8 @@ class ActorCalls:
     def ask_own_handle(self, actor: ObjectID) -> tuple[Entry, Entry]:
         """Obtain a counted handle to the actor that runs in this process.
 
-        The request goes to the owner, because the home node does not know an actor until a handle has left the owner's
-        process. Returns the entry, with one more reference, and a future for the owner's reply.
+        The request goes to the owner, because the owner's node does not know an actor until a handle has left the
+        owner's process. Returns the handle's entry, with its reference count incremented, and a future for the reply.
         """
         entry, ticket = self._references.borrow(actor, counted=True), self._tickets.ask()
         self._effects.append(Send(actor[:PEER_ID_BYTES], ShareActor(ticket.seq, actor)))
@@ -273,7 +277,7 @@ class ActorCalls:
             self._tasks.cancel(creation, now, force=False, recursive=False)
 
     def _unstarted(self, creation: Creation) -> bool:
-        """Return whether the creation task is not submitted yet. Others may already know the actor's ID or name."""
+        """Return whether the creation task has yet to be submitted. Other processes may already know the actor."""
         return creation.state is not RESOLVED and creation.seq not in self._tasks.many
 
     def dismiss(self, now: float) -> None:
@@ -310,7 +314,9 @@ class ActorCalls:
     def ready(self, creation: Creation, peer: PeerID, now: float) -> None:
         """Start sending calls to an actor whose constructor has finished."""
         actor = creation.actor
-        if creation.cancelled:  # Kill arrived before the worker started the task, and Cancel arrived too late
+        if creation.cancelled:
+            # The actor started despite being killed: Kill arrived before the creation task began, and Cancel after it
+            # ended.
             self._kill_worker(creation)
             self._die(actor, _died(actor, KILLED, {}), now)
             return
@@ -402,14 +408,14 @@ class ActorCalls:
         for identity, actor in list(self.known.items()):
             is_missing, home = actor.failure and actor.homeless, actor.oid[:NODE_ID_BYTES]
             if is_missing and (is_durable(actor.oid) or home in map(host_of, totals)):
-                del self.known[identity]  # the next call looks for it again
+                del self.known[identity]  # the next call will look the actor up again
         for actor in [actor for actor in self.known.values() if actor.missed]:
             actor.missed = False
-            actor.version -= 1  # makes the home node resend the current state
+            actor.version -= 1  # makes the owner's node resend the actor's current state
             self._query_state(actor)
 
     def node_gone(self, node: NodeID, why: str, now: float) -> None:
-        """Handle the loss of a node, both as the host of actors and as their home."""
+        """Handle the loss of a node, for the actors that ran on it and the actors whose owner ran on it."""
         for peer in [peer for peer in (*self.serving, *self._following) if peer.startswith(node)]:
             self.lost(peer, missed=True)
         text = f"the node {node.hex()} of the program that created it is gone: {why}"
@@ -455,7 +461,7 @@ class ActorCalls:
         self._die(actor, failure, now)
 
     def drain(self, actor: Actor, seconds: float) -> None:
-        """Ask a remote actor to finish its calls and save its state, because its owner's node (ours) is leaving."""
+        """Ask an actor on another host to finish its calls and save its state, because its owner's node is leaving."""
         if actor.peer and home_of(actor.peer) != self._references.node:
             self.draining[actor.peer] = True
             self._effects.append(Send(actor.peer, HostLeaves(seconds)))
@@ -554,7 +560,7 @@ class ActorCalls:
         return True
 
     def _given_back(self, actor: Actor, call: MethodCall, lost: list[LostArgument], now: float) -> None:
-        """Requeue a call whose arguments the actor could not fetch, and the later calls that it dropped with it."""
+        """Requeue a call whose arguments the actor could not fetch, and any later calls that the actor discarded."""
         for behind in self.outgoing.given_back(actor, call):
             if behind.cancelled:
                 self._tasks.interrupted(behind, None, now, final=True)
@@ -607,7 +613,7 @@ def _count_started(actor: Actor) -> int:
 
 
 def _may_have_run(failure: Outcome) -> Outcome:
-    """Return the failure of a call that may have begun in an actor that died."""
+    """Add `may_have_run` to the error of a call that may have started before its actor died."""
     status, value = failure
     if status != ERROR:
         return failure

@@ -1,4 +1,4 @@
-"""Takes over the references in a dead caller's calls, once the actor has unpacked their arguments."""
+"""Makes an actor the registered holder of the ObjectRefs that it received from a caller that has since died."""
 
 from zmesh._core.actors.server import ActorServer
 from zmesh._core.objects.borrowed_arguments import BorrowedArguments
@@ -6,7 +6,7 @@ from zmesh._wire.ids import PeerID
 
 
 class DeadCallers:
-    """The dead callers of one process."""
+    """Tracks an actor's dead callers until the ObjectRefs in their calls have been deserialized."""
 
     def __init__(self, server: ActorServer, borrowed: BorrowedArguments) -> None:
         self._server = server
@@ -14,12 +14,12 @@ class DeadCallers:
         self.waiting: dict[PeerID, bool] = {}  # dead callers with a call that is still unpacking its arguments
 
     def add(self, caller: PeerID) -> None:
-        """A caller is dead."""
+        """Record that a caller has died, and take over its references as soon as possible."""
         self.waiting[caller] = True
         self.count()
 
     def count(self) -> None:
-        """Register as the holder of each dead caller's references, once all its running calls have unpacked them."""
+        """Take over the references received from each dead caller whose running calls have all been deserialized."""
         for caller in [caller for caller in self.waiting if not self._server.unpacks(caller)]:
             del self.waiting[caller]
             self._borrowed.count_from_dead(caller)

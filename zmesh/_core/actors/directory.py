@@ -1,7 +1,7 @@
 """Tracks each actor's location at its owner's node, for callers that hold a handle but did not create the actor.
 
-The owner reports each change. Callers ask for a newer state than they know. Handles are counted like any other object,
-by _core/objects/directory.py, which reports when there is none left.
+The owner reports each state change. A caller sends the state version that it knows, and gets a reply once a newer one
+exists. _core/objects/directory.py counts handles like any other reference, and reports when no handle is left.
 """
 
 from collections.abc import Callable
@@ -22,7 +22,7 @@ class ActorRecord:
     """The latest state of an actor, as reported by its owner."""
 
     state: ActorState
-    # Callers that wait for the next state change, each with the (current) version that it knows.
+    # Callers that wait for the next state change, each with the state version that it already has.
     waiters: dict[PeerID, int] = field(default_factory=dict)
 
 
@@ -31,7 +31,7 @@ class ActorDirectory:
 
     Args:
         gone: Called with each actor that has died or has no handles left.
-        held: whether an actor has a handle that is counted here.
+        held: Returns whether this node has counted any handle to an actor.
     """
 
     def __init__(
@@ -48,7 +48,9 @@ class ActorDirectory:
             return
         actor_record = self._records.get(state.actor)
         if actor_record is None:
-            if state.first:  # otherwise the last handle was released before the owner learned of it
+            if state.first:
+                # Ignore later updates of an unknown actor: its last handle was released, and the owner does not know
+                # that yet.
                 self._records[state.actor] = ActorRecord(state)
         elif state.version > actor_record.state.version:
             self._change(actor_record, state)
@@ -62,7 +64,7 @@ class ActorDirectory:
             self._effects.append(Send(peer, actor_record.state))
 
     def query(self, peer: PeerID, oid: ObjectID, version: int) -> None:
-        """Send a caller the first state that is newer than `version`, now or when there is one."""
+        """Send a caller the actor's state as soon as that state is newer than `version`."""
         actor_record = self._records.get(oid)
         if actor_record is None:
             self._effects.append(Send(peer, ActorState(oid, ACTOR_DEAD, b"", _failure(oid, UNKNOWN))))
@@ -114,7 +116,7 @@ class ActorDirectory:
 
 
 def may_continue(failure: Outcome) -> bool:
-    """Return whether a durable actor with this failure may continue under another owner."""
+    """Return whether a detached actor that failed with this error may still fail over to another owner."""
     status, value = failure
     if status != ERROR:
         return False

@@ -21,8 +21,8 @@ class LastState:
     """Tracks an actor's preparation for the departure of its host.
 
     Attributes:
-        due: the host leaves, and the actor must save its state.
-        leaver: who announced that its host leaves, if any: the node, or the supervisor of a detached actor.
+        due: Whether the actor must save its state now, because the host is leaving.
+        leaver: The peer that announced its host's departure (the node, or a detached actor's supervisor), or None.
     """
 
     def __init__(self, server: "ActorServer", effects: list[Effect]) -> None:
@@ -58,7 +58,7 @@ class LastState:
         self._report()
 
     def call_finished(self) -> None:
-        """A call has finished while the host is leaving."""
+        """Handle a call that finished while the host is leaving. After the last such call, the state is saved."""
         if self._drain:
             self._server.flush()
             self._calls = [call for call in self._calls if call in self._server.running]

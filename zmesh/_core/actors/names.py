@@ -59,7 +59,7 @@ class Names:
     Args:
         node: This node's ID.
         members: the other living members.
-        alive: whether a client of this node lives.
+        alive: Returns whether a client of this node is alive.
         lost: Called with (namespace, name, actor) when a local actor has lost its name to another while this node was
             considered dead.
         homes: Returns the live nodes that can be homes, including this one. Remote clients' nodes cannot.
@@ -89,17 +89,19 @@ class Names:
         self._asked: dict[int, PendingRequest] = {}
         # Requests deferred because the name may exist but not have been reported to this node yet.
         self._waiting: list[tuple[PeerID, NameRequest]] = []
-        # An expiry timer for each recently departed member, whose names this node may become responsible for.
+        # Recently departed members, each with an expiry timer. Until the timer fires, names that the member managed may
+        # still be re-registered at this node.
         self._left: dict[NodeID, int] = {}
-        self._settle_timer = 0  # set while this node may be responsible for names not yet reported to it
+        # A timer that runs after joining other nodes, while they may still report existing names to this node.
+        self._settle_timer = 0
         self._requests = 0
-        # The nodes that could be responsible for names at the last membership change.
+        # The candidate nodes for managing names, as of the last membership change.
         self._known_homes: dict[NodeID, None] = {node: None}
         # Callbacks for this node's own requests, by request number.
         self._callbacks: dict[int, Callable[[Registration], None]] = {}
 
     def home(self, key: Key) -> NodeID:
-        """Return the node that decides which actor has a name."""
+        """Return the node that manages a name, chosen by rendezvous hashing."""
         return self._first(key, self._homes())
 
     def _first(self, key: Key, nodes: list[NodeID]) -> NodeID:
@@ -112,7 +114,7 @@ class Names:
     def take(
         self, namespace: str, name: str, owner: bytes, description: bytes, then: Callable[[Registration], None]
     ) -> None:
-        """Register a name on this node's own behalf. `then` receives the entry of the name's holder."""
+        """Register a name for this node rather than for a client. `then` receives the registration that won."""
         entry = Registration(namespace, name, owner, description)
 
         def on_reply(current: Registration) -> None:
@@ -131,7 +133,8 @@ class Names:
         """Handle a request from a local client, or from a node that considers this node responsible for the name."""
         key = (message.namespace, message.name)
         home = self.home(key)
-        if home != self._node:  # forwarding cannot loop, because each hop goes to a node that ranks higher
+        if home != self._node:
+            # Forwarding cannot loop, because each hop goes to a node that comes earlier in the name's rendezvous order.
             self._forward(peer, message, home)
         elif message.kind != NAME_DROP:
             self._decide(peer, message, key)
@@ -147,7 +150,10 @@ class Names:
         self._effects.append(Send(node_peer(home), NameRequest(request, *fields)))
 
     def _decide(self, peer: PeerID, message: NameRequest, key: Key) -> None:
-        """Look up or assign a name that this node manages. Defer the request if the name may not be reported yet."""
+        """Look up or assign a name that this node manages.
+
+        Shortly after a membership change, defer requests for unknown names, which another node may yet report.
+        """
         held, registers = self._entries.get(key), message.kind != NAME_FIND
         if registers and message.actor[:NODE_ID_BYTES] not in (self._node, *self._members()):
             return  # the actor's node is dead, or will ask again once the two nodes know each other
@@ -188,10 +194,12 @@ class Names:
         if asked is not None:
             self._reply(asked.requester, asked.message, current, asked.home)
         elif current and current.holder[:NODE_ID_BYTES] == self._node and not self._has_name(current.holder):
-            self._drop(current)  # the request was resent to another node, and its actor has since exited
+            # Release the name: this is a late reply to a request that was resent elsewhere, and the actor has since
+            # exited.
+            self._drop(current)
 
     def _has_name(self, actor: ObjectID) -> bool:
-        """Whether an actor of this node has a name, or is about to."""
+        """Return whether an actor of this node has a name, or a pending request for a name."""
         requests = [*(asked.message for asked in self._asked.values()), *(message for _, message in self._waiting)]
         return actor in self._ours or any(message.actor == actor for message in requests)
 
@@ -252,7 +260,7 @@ class Names:
         self._retry_waiting()
 
     def met(self, now: float) -> None:
-        """Treat unknown names as uncertain for SETTLE_S after joining or rejoining other nodes, which may hold them."""
+        """Defer requests for unknown names for SETTLE_S after joining other nodes, which may already use them."""
 
         def settled(then: float) -> None:
             del then

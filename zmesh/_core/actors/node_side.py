@@ -1,4 +1,4 @@
-"""Connects the actor directory, names and death notifications to the node."""
+"""The node's side of actors: handles messages about their state and names, and sends death notifications."""
 
 from collections.abc import Callable
 from typing import Any
@@ -30,9 +30,9 @@ class NodeActors:
     Args:
         node: This node's ID.
         matchmaking: The scheduler that manages this node's workers.
-        alive: whether a client lives, here or elsewhere.
+        alive: Returns whether a local or remote client is alive.
         members: the other living members.
-        held: whether an object that this node counts has a holder.
+        held: Returns whether any process still references an object whose references this node counts.
         name_lost: Called with (namespace, name, ID) when a local actor or placement group loses its name to another.
         homes: see Names.
     """
@@ -81,7 +81,7 @@ class NodeActors:
             self._effects.append(Send(peer, WorkerDied(message.worker, 0, 0, b"", 0, 0, "", "")))
 
     def freed(self, oid: ObjectID) -> None:
-        """An object has no holder left."""
+        """Tell the actor directory that an object, which may be an actor handle, has no references left."""
         self.directory.freed(oid)
 
     def client_gone(self, peer: PeerID) -> list[PeerID]:

@@ -46,7 +46,10 @@ class OutgoingCalls:
             self.send(actor)
 
     def _defer_for_batch(self, actor: Actor, now: float) -> bool:
-        """Return whether a call is part of a burst, and is held for batching. It never waits for a call to finish."""
+        """Return whether to delay a call until the next timer tick, so that a burst of calls is sent as one batch.
+
+        The delay never depends on an earlier call finishing.
+        """
         drained = (now - actor.burst_s) * SINGLY_PER_S  # a leaky bucket
         actor.burst, actor.burst_s = max(0.0, min(actor.burst, 2 * SENT_SINGLY_MAX) - drained) + 1, now
         if actor.burst <= SENT_SINGLY_MAX or len(actor.queue) >= BATCH_TASKS_MAX:
@@ -90,7 +93,7 @@ class OutgoingCalls:
                     break
                 queue.popleft()
                 if call.state is not QUEUED:
-                    continue  # resolved meanwhile
+                    continue  # the call was cancelled or has failed while it was queued
                 call.state = LEASED
                 call.thief = actor
                 sent[call.seq] = call
@@ -104,7 +107,10 @@ class OutgoingCalls:
         call.actor.sent.pop(call.seq, None)
 
     def given_back(self, actor: Actor, call: MethodCall) -> list[MethodCall]:
-        """Take back a call that did not start. For a serial actor, also requeue and return all later calls."""
+        """Mark a call that the actor could not start as unsent.
+
+        For a serial actor, also requeue the calls that were sent after it, and return those calls.
+        """
         behind: list[MethodCall] = []
         if actor.ordered:
             self._losses[actor.peer] = self._losses.get(actor.peer, 0) + 1
@@ -129,12 +135,12 @@ class OutgoingCalls:
         return unstarted
 
     def worker_gone(self, peer: PeerID) -> None:
-        """The process of an actor has ended."""
+        """Discard the state kept for an actor's worker that has exited."""
         self._losses.pop(peer, None)
 
     @staticmethod
     def waits_for(call: MethodCall) -> str:
-        """Say why a call was not sent yet."""
+        """Return a message for the user that explains why a call has not been sent yet."""
         actor = call.actor
         if actor.paused or actor.homeless:
             return f"{call.spec.name} waits for its actor to move to another host"

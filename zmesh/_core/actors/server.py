@@ -45,7 +45,8 @@ class Caller:
 
     def __init__(self) -> None:
         self.specs: dict[int, WorkSpec] = {}
-        self.lost = 0  # the number of LOST replies sent to it; compared with Call.lost
+        # The number of LOST replies sent to this caller; Call messages with a lower `lost` count are stale and ignored.
+        self.lost = 0
 
 
 class ConcurrencyGroup:
@@ -135,7 +136,7 @@ class ActorServer:
                 self._give_back(peer)
 
     def _give_back(self, peer: PeerID) -> None:
-        self.flush()  # otherwise the caller would take finished calls for ones that have not started
+        self.flush()  # send finished results first, or the caller would treat those calls as unstarted and resend them
         self._effects.append(Send(peer, CallsPaused([seq for caller, seq in self.running if caller == peer])))
 
     def _forget(self, peer: PeerID, caller: Caller, index: int) -> None:
@@ -197,8 +198,8 @@ class ActorServer:
     def caller_gone(self, peer: PeerID) -> None:
         """Drop a dead caller's queued calls and buffered results, and stop its streams.
 
-        A remote caller may call again if it was only partitioned. Its messages pass through the local node, as this
-        notification does.
+        Only local callers are remembered as dead, because a remote caller may just be partitioned and call again later.
+        Remote calls pass through the local node, as this notification does, so they arrive in order with it.
         """
         if peer[:NODE_ID_BYTES] == self._node_id:
             self._gone[peer] = True
@@ -221,7 +222,10 @@ class ActorServer:
         return any(running.victim == peer and not running.unpacked for running in self.running.values())
 
     def retire(self) -> None:
-        """Record that no more calls will arrive. Interrupt the cancelled calls, since no other call can be harmed."""
+        """Record that no more calls will arrive, and interrupt the running calls that were cancelled.
+
+        Interrupting them is safe now, because it cannot affect any other call.
+        """
         if not self.retired:
             self.retired = True
             cancelled = [running for running in self.running.values() if running.cancelled]
@@ -230,7 +234,7 @@ class ActorServer:
     # Methods called by the worker's own loop.
 
     def next(self, now: float) -> Running | None:
-        """Return the next call to start, or None. Flush the buffered results first if they cannot wait for it."""
+        """Return the next call to start, or None. First send the buffered results if it would delay them too long."""
         queued = False
         for group in self.groups.values():
             if group.queue:
