@@ -21,7 +21,8 @@ from zmesh._wire.messages import UNIT, Shape
 
 STRATEGIES = ("PACK", "SPREAD", "STRICT_PACK", "STRICT_SPREAD")
 STEPS_MAX = 5000  # backtracking steps before the search gives up
-STEP_NODES = 10  # a step examines every node: with more nodes than this, there are proportionally fewer steps
+# With more nodes than this, STEPS_MAX is scaled down in proportion, because each step examines every node.
+STEP_NODES = 10
 
 
 class Plan(NamedTuple):
@@ -61,7 +62,10 @@ def plan(
 
 
 def _may_fit(strategy: str, bundles: list[Shape], free: dict[NodeID, Shape], placed: list[NodeID]) -> bool:
-    """Return False if the bundles need more than is free in total, or if those of any one size cannot all fit."""
+    """Return False if the bundles certainly do not fit. This quick check runs before the search.
+
+    It compares the total amounts, and then counts how many bundles of each size the nodes could hold.
+    """
     needed: Shape = {}
     for shape in bundles:
         add_to(needed, shape)
@@ -200,7 +204,7 @@ def explain_infeasible(strategy: str, bundles: list[Shape], totals: dict[NodeID,
 
 
 def _fits_gpus(amounts: Counter[int], count: int) -> bool:
-    """Return False if the bundles certainly do not fit on `count` GPUs. `amounts` counts them by GPU amount."""
+    """Return False if the bundles certainly do not fit on `count` GPUs. `amounts` is {GPU amount: bundle count}."""
     count -= sum(amount // UNIT * bundles for amount, bundles in amounts.items())
     fractions = Counter({amount: bundles for amount, bundles in amounts.items() if 0 < amount < UNIT})
     larger = 0

@@ -67,7 +67,8 @@ class ClientGroups:
         self._groups: dict[bytes, Watched] = {}
         self._requests: dict[int, bytes] = {}  # the group that each pending request creates or removes
         self._moved: dict[bytes, NodeID] = {}  # the new coordinator of each detached group that has failed over
-        self.relocate: Callable[[bytes], None] | None = None  # starts a search that ends in `relocated` or REMOVED
+        # Starts looking up a detached group's new coordinator; the lookup calls `relocated` or marks the group REMOVED.
+        self.relocate: Callable[[bytes], None] | None = None
         self._lost: Failure | None = None  # the error for all waits, once the client's own node is gone
         self.stays_pending: Callable[[], bool] = lambda: False  # whether an infeasible group waits for more nodes
 
@@ -79,12 +80,13 @@ class ClientGroups:
         """Record that `node` is the new coordinator of a detached group."""
         self._moved[group] = node
         if group in self._groups:
-            if self._groups[group].state == GroupStatus.REMOVED:  # not removed, only unreachable
+            if self._groups[group].state == GroupStatus.REMOVED:
+                # The group was marked as removed only because its coordinator was unreachable.
                 self._groups[group].state = GroupStatus.RESCHEDULING
             self._effects.append(Send(node_peer(node), WatchGroup(group)))
 
     def _find_new_coordinator(self, group: bytes) -> bool:
-        """Start searching for a watched group's next coordinator. Returns False if it cannot have one."""
+        """Start looking up a group's new coordinator. Return False if the group cannot fail over."""
         watched = self._groups[group]
         if self.relocate is None or not is_durable(group) or watched.state == GroupStatus.REMOVED:
             return False
@@ -102,7 +104,7 @@ class ClientGroups:
         description: bytes = b"",
         nodes: Sequence[NodeID] = (),
     ) -> Entry:
-        """Request a new group. The entry resolves when the coordinator has accepted the request, or has died.
+        """Request a new group. Return a future that resolves when the coordinator has replied or died.
 
         If another group has the name, the error identifies it in the attribute `holder`.
         """
@@ -113,7 +115,7 @@ class ClientGroups:
         return ticket
 
     def remove(self, group: bytes, *, superseded: bool = False) -> Entry:
-        """Request a group's removal. The entry resolves when the coordinator has removed it, or has died."""
+        """Request a group's removal. Return a future that resolves when the coordinator has replied or died."""
         ticket = self._tickets.ask()
         self._requests[ticket.seq] = group
         self._effects.append(Send(node_peer(self.coordinator(group)), RemoveGroup(ticket.seq, group, superseded)))
@@ -226,11 +228,11 @@ class ClientGroups:
         return self.describe(group) if group else ""
 
     def is_ready(self, group: bytes) -> bool:
-        """Whether a watched group has its bundles."""
+        """Return whether all bundles of a subscribed placement group are reserved."""
         return self._groups[group].state == GroupStatus.CREATED
 
     def awaited(self) -> list[Entry]:
-        """Return the entries that wait for a group."""
+        """Return the pending futures that wait for a placement group to become ready."""
         return [entry for watched in self._groups.values() for entry, _ in watched.waiters]
 
     def awaited_by(self, entry: Entry) -> bytes:

@@ -54,12 +54,16 @@ RESERVE_WAIT_S = 0.5  # how long a reservation waits for running tasks; doubles 
 RESERVE_WAIT_MAX_S = 30.0
 RETRY_S = 0.05  # the base of the exponential backoff after a refusal; jitter shortens each delay by up to half
 RETRY_MAX_S = 1.0
-REPLY_TIMEOUT_S = 10.0  # an attempt fails if a node has not replied this long after its wait should have ended
-# The delay before a group that does not fit on the current nodes is marked infeasible, in which another node may join.
+# How long the coordinator waits for a node's reply, on top of the time that the node may wait for running tasks.
+REPLY_TIMEOUT_S = 10.0
+# A group that does not fit on the current nodes is marked infeasible after this delay, in case another node joins.
 GRACE_S = 1.0
-STUCK_S = 5.0  # a group that is incomplete for this long reports why, and yields its unused bundles to waiting groups
+# A group that still has unplaced bundles after this time reports the reason, and releases its unused bundles if other
+# groups are waiting.
+STUCK_S = 5.0
 WAITING_MAX = 4  # how many incomplete groups are gossiped, so that the autoscaler can start hosts for them
-SEARCHES_KEPT = 5  # cached searches per group: as many as one attempt runs
+# How many bin packing results are cached per group; one placement attempt runs up to this many searches.
+SEARCHES_KEPT = 5
 ENDED_MAX = 100  # how many removed groups remain in the placement group table
 
 PENDING, CREATED, RESCHEDULING, INFEASIBLE, REMOVED = GroupStatus
@@ -109,11 +113,12 @@ class Group:
     plan: dict[int, NodeID] = field(default_factory=dict)  # the node of each bundle in the current attempt
     # Whether each node of the current attempt has reserved its bundles. Empty between attempts.
     asked: dict[NodeID, bool] = field(default_factory=dict)
-    refused: dict[NodeID, bool] = field(default_factory=dict)  # nodes that failed an attempt since the last success
+    # Nodes that have refused a reservation or timed out since the last successful attempt.
+    refused: dict[NodeID, bool] = field(default_factory=dict)
     failures: int = 0
-    stuck_s: float | None = None  # since when its attempts have failed
+    stuck_s: float | None = None  # when the current series of failed placement attempts began
     created: bool = False  # whether all bundles have been placed at some point
-    timer: int = 0  # for the next attempt, or for the timeout of the current one
+    timer: int = 0  # the timer that starts the next placement attempt, or times out the current attempt
     grace_timer: int = 0
     watchers: dict[PeerID, bool] = field(default_factory=dict)  # the clients that subscribe to its state
     searches: list[tuple[Any, packing.Plan]] = field(default_factory=list)  # cached (input, outcome), oldest first
@@ -163,13 +168,16 @@ class GroupCoordinator:
         return {self._node: self._resources.total, **others}
 
     def name_holder(self, group: bytes) -> bytes:
-        """Return the ID under which a group's name is registered, which must begin with that of a live node."""
+        """Return the ID under which a group's name is registered: the group's ID with this node's ID as its prefix.
+
+        The name registry accepts only IDs that begin with the ID of a live node.
+        """
         return self._node + group[NODE_ID_BYTES:]
 
     # From clients.
 
     def create(self, peer: PeerID, m: CreateGroup, now: float) -> None:
-        """Create a group once its name is registered. The reply does not wait for its bundles."""
+        """Create a group once its name is registered. Reply without waiting for the bundles to be reserved."""
         if m.nodes and m.group in self._ended:  # a group that was removed here is failing over to this node again
             self._ended.remove(m.group)
             del self._groups[m.group]
@@ -200,7 +208,7 @@ class GroupCoordinator:
         return group in self._groups or group in self._naming
 
     def _named(self, peer: PeerID, m: CreateGroup, holder: bytes, now: float) -> None:
-        """Create the group if it is the `holder` of its name, and then handle the deferred requests."""
+        """Create the group unless another group has its name, then handle the requests that were deferred meanwhile."""
         waiting = self._naming.pop(m.group)
         if holder != self.name_holder(m.group):
             error = f"there is a placement group named {m.name!r} already: remove it, or use another name"
@@ -271,7 +279,7 @@ class GroupCoordinator:
         """Record a node's reservation, and commit the attempt once all its nodes have reserved."""
         group = self._groups.get(m.group)
         if group is not None and (node, m.epoch) in zip(group.nodes, group.epochs, strict=True):
-            return  # it is already committed
+            return  # this reservation is already committed
         if group is None or m.epoch != group.epoch or node not in group.asked:
             self._send(node, ReleaseBundles(m.group, m.epoch), now)
             return
@@ -289,7 +297,8 @@ class GroupCoordinator:
         if all(group.nodes):
             self._set_state(group, CREATED, "")
         else:
-            self._attempt(group, now)  # another node died meanwhile
+            # Some bundles are still unplaced, for example because their node died during this attempt.
+            self._attempt(group, now)
 
     def refused(self, node: NodeID, m: Refused, now: float) -> None:
         """Abort the attempt that a node has refused, and record that node's free resources."""
@@ -304,7 +313,7 @@ class GroupCoordinator:
             self._abort_attempt(group, now)
 
     def released(self, node: NodeID, m: BundlesReleased, now: float) -> None:
-        """A node has released unused bundles, which must be placed again."""
+        """Reschedule the unused bundles that a node has released."""
         group = self._groups.get(m.group)
         if group is None or group.state == REMOVED:
             return
@@ -316,14 +325,15 @@ class GroupCoordinator:
         self._attempt(group, now)
 
     def asked(self, node: NodeID, m: AskGroup, now: float) -> None:
-        """Reply to a node that asks for the outcome of its reservation, unless that is still undecided."""
+        """Tell a node whether to commit or release its reservation. Send nothing while the attempt is undecided."""
         group = self._groups.get(m.group)
         if group is not None and group.state != REMOVED:
             if m.epoch in group.epochs:
                 self._send(node, Commit(m.group, m.epoch), now)
                 return
             if m.epoch == group.epoch and node in group.asked:
-                self.reserved(node, Reserved(m.group, m.epoch), now)  # the query implies that it has reserved
+                # A node asks only after reserving, so treat its query as a Reserved message.
+                self.reserved(node, Reserved(m.group, m.epoch), now)
                 return
         self._send(node, ReleaseBundles(m.group, m.epoch), now)
 
@@ -337,7 +347,8 @@ class GroupCoordinator:
 
     def retry_waiting(self, now: float) -> None:
         """Try to place the waiting groups, because a member has joined or resources have become free."""
-        failed: Group | None = None  # planning for an equivalent group would fail too
+        # The last group that could not be placed; equivalent groups are skipped, since they would fail too.
+        failed: Group | None = None
         for group in list(self._incomplete.values()):
             if not (group.failures or group.asked or (failed is not None and _equivalent(group, failed))):
                 self._attempt(group, now)
@@ -363,7 +374,7 @@ class GroupCoordinator:
     # Attempts.
 
     def _capacities(self) -> tuple[dict[NodeID, Shape], dict[NodeID, Shape]]:
-        """Return the free resources of each member, and those that no bundle has reserved."""
+        """Return two tables by node: the currently free resources, and the resources that no bundle has reserved."""
         free: dict[NodeID, Shape] = {}
         unreserved: dict[NodeID, Shape] = {}
         for node, total in self._totals().items():
@@ -382,7 +393,7 @@ class GroupCoordinator:
             return
         views = self._capacities()
         placement: dict[int, NodeID] | None = None
-        # A node that has recently refused is asked again only if there is no plan without it.
+        # Prefer a placement that avoids the nodes that have recently refused a reservation.
         preferred = [{node: free for node, free in view.items() if node not in group.refused} for view in views]
         for view in (*preferred, *views):
             placement = placement or self._search(group, lost, view).nodes
@@ -402,7 +413,7 @@ class GroupCoordinator:
         return now - group.stuck_s >= STUCK_S
 
     def _others_wait(self, group: Group) -> bool:
-        """Return whether another group lacks resources of a kind that this one holds."""
+        """Return whether another placement group is waiting for a type of resource that this group has reserved."""
         held = {name: True for shape, node in zip(group.bundles, group.nodes, strict=True) if node for name in shape}
         rows = [row for rows in (self.waiting(), *self.waiting_elsewhere.values()) for row in rows]
         wanted = [shape for other, _, bundles in rows if other != group.id.hex() for shape, *_ in bundles]
@@ -429,11 +440,12 @@ class GroupCoordinator:
             ]
             self._send(node, Reserve(group.id, group.epoch, bundles, wait_s), now)
             available = self._loads.get(node, MemberLoad()).available
-            for _, shape in bundles:  # so that the next group's plan does not count on the same resources
+            # Deduct the bundles from the node's free resources, so that the next group's plan does not count on them.
+            for _, shape in bundles:
                 available |= {name: available.get(name, 0) - amount for name, amount in shape.items()}
 
     def _search(self, group: Group, lost: dict[int, Shape], free: dict[NodeID, Shape]) -> packing.Plan:
-        """Search for a plan. A waiting group retries often, so its recent searches are cached."""
+        """Find nodes for the unplaced bundles. Results are cached, because a waiting group retries often."""
         problem = (list(group.nodes), free)
         outcome = next((known for earlier, known in group.searches if earlier == problem), None)
         if outcome is None:
@@ -456,7 +468,7 @@ class GroupCoordinator:
         group.timer = self._timers.set(at, lambda then: self._attempt(group, then))
 
     def _check_feasibility(self, group: Group, lost: dict[int, Shape], now: float) -> None:
-        """Determine whether a group without a plan would fit on the members' total resources."""
+        """Decide whether a group that cannot be placed now is infeasible, or is only waiting for busy resources."""
         placement, certain = self._search(group, lost, {node: dict(total) for node, total in self._totals().items()})
         if placement is not None or not certain:
             self._mark_feasible(group)
@@ -468,7 +480,7 @@ class GroupCoordinator:
             group.grace_timer = self._timers.set(now + GRACE_S, lambda then: self._mark_infeasible(group))
 
     def _mark_feasible(self, group: Group) -> None:
-        """Record that the members may be able to hold a group, which is therefore only waiting."""
+        """Clear a group's INFEASIBLE state and its grace timer, because the group may fit on the current nodes."""
         self._timers.cancel(group.grace_timer)
         group.grace_timer = 0
         if group.state == INFEASIBLE:
@@ -539,7 +551,7 @@ class GroupCoordinator:
         return [group.name or group.id.hex() for group in groups if durable or not is_durable(group.id)]
 
     def describe(self) -> dict[str, Any]:
-        """Return the rows of the placement group table by ID, with amounts in the user's units."""
+        """Return the rows of the placement group table by group ID. Resource amounts are floats, such as 0.5 CPUs."""
         return {
             group.id.hex(): {
                 "placement_group_id": group.id.hex(),

@@ -32,13 +32,14 @@ from zmesh._wire.messages.groups import (
     WatchGroup,
 )
 
-FRESH_S = 0.02  # a worker attached this recently is not considered idle, because its work is still in flight
+# A worker assigned to a client this recently does not count as idle, because its first task may be in flight.
+FRESH_S = 0.02
 LEAVE_S = 2.0  # a worker that is still in a removed bundle after this time is killed, even if it is idle
-EVICT_S = 0.05  # the polling interval during eviction: an idle worker may have started a task in the meantime
+EVICT_S = 0.05  # how often workers in removed bundles are checked again, since an idle worker may have started a task
 
 
 class NodeGroups:
-    """The groups of one node, as coordinator and as participant.
+    """A node's placement groups: those that it coordinates, and those for which it holds bundles.
 
     Attributes:
         client_handlers, node_handlers: {message class: handler} for messages from clients and from nodes.
@@ -94,11 +95,11 @@ class NodeGroups:
         self._matchmaking.reserve(group, shape, grant, now)
 
     def cancel_request(self, group: bytes) -> None:
-        """Undo `request_resources`."""
+        """Cancel a group's pending `request_resources` call."""
         self._matchmaking.client_gone(group)
 
     def orphan_expired(self, now: float) -> None:
-        """Let tasks use the resources of bundles that no coordinator has taken over."""
+        """Schedule tasks on the resources of bundles that were released because their coordinator was not replaced."""
         self._matchmaking.match(now)
 
     def is_draining(self) -> bool:

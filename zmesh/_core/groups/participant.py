@@ -32,8 +32,8 @@ QUERY_INTERVAL_S = 5.0  # the interval at which the coordinator is asked about a
 class ReservationState(Enum):
     """The progress of a reservation."""
 
-    WAITING = auto()  # for tasks to release the resources
-    HELD = auto()  # reserved, but tasks may not run in it yet
+    WAITING = auto()  # waiting for running tasks to release the resources
+    HELD = auto()  # the resources are reserved, but tasks may not use them yet
     COMMITTED = auto()
 
 
@@ -49,7 +49,9 @@ class Reservation:
     shapes: dict[int, Shape]
     coordinator: NodeID  # b"" after the coordinator has died
     state: ReservationState = WAITING
-    timer: int = 0  # the timeout while WAITING, the next AskGroup while HELD, or the expiry of an orphan
+    # While WAITING, this timer ends the wait. While HELD, it sends the next AskGroup. After the coordinator has died,
+    # it releases the bundles.
+    timer: int = 0
 
 
 class ParticipantContext(Protocol):
@@ -62,13 +64,13 @@ class ParticipantContext(Protocol):
         """Call `grant` once the resources in `shape` are free."""
 
     def cancel_request(self, group: bytes) -> None:
-        """Undo `request_resources`."""
+        """Cancel a group's pending `request_resources` call."""
 
     def evict(self, now: float) -> None:
-        """Stop the work in bundles that were dropped."""
+        """Detach or kill the workers in removed bundles."""
 
     def orphan_expired(self, now: float) -> None:
-        """Handle the release of bundles that no coordinator has taken over."""
+        """Handle bundles that were released because their dead coordinator was not replaced in time."""
 
     def is_draining(self) -> bool:
         """Return whether this node has stopped accepting work."""
@@ -106,7 +108,10 @@ class GroupParticipant:
         self._context.request_resources(m.group, total, lambda then: self._granted(part, then), now)
 
     def _take_over(self, node: NodeID, m: Reserve, shapes: dict[int, Shape], now: float) -> bool:
-        """Transfer a group's committed bundles to a new coordinator that requests exactly those, or release them."""
+        """Transfer a group's committed bundles to its new coordinator, and return whether they were transferred.
+
+        If the request does not match those bundles exactly, release the former coordinator's reservations instead.
+        """
         former = [part for part in self._reservations.get(m.group, {}).values() if part.coordinator != node]
         held = {index: shape for part in former for index, shape in part.shapes.items()}
         if not former or held != shapes or any(part.state is not COMMITTED for part in former):
@@ -119,7 +124,7 @@ class GroupParticipant:
         return True
 
     def _granted(self, part: Reservation, now: float) -> None:
-        # This can fail even though enough is free in total, because free halves of two GPUs do not make a whole GPU.
+        # `hold` can fail even if enough is free in total, because free halves of two GPUs do not make a whole GPU.
         if not self._resources.hold(part.group, part.shapes):
             self._give_up(part, now)
             return
@@ -153,7 +158,7 @@ class GroupParticipant:
         self._context.send(part.coordinator, AskGroup(part.group, part.epoch), now)
 
     def commit(self, node: NodeID, group: bytes, epoch: int) -> None:
-        """Allow tasks to run in the bundles reserved under this epoch. Idempotent."""
+        """Allow tasks to run in the bundles that the placement attempt `epoch` has reserved. Idempotent."""
         part = self._reservations.get(group, {}).get(epoch)
         if part is not None and part.state is HELD and part.coordinator == node:
             self._timers.cancel(part.timer)
@@ -162,7 +167,7 @@ class GroupParticipant:
                 self._resources.open(group, index)
 
     def release(self, node: NodeID, m: ReleaseBundles, now: float) -> None:
-        """Release the reservation of one epoch, or all of the group's if the epoch is 0. Idempotent."""
+        """Release the bundles of one placement attempt, or all the group's bundles if `m.epoch` is 0. Idempotent."""
         parts = self._reservations.get(m.group, {}).values()
         self._drop([part for part in parts if m.epoch in (0, part.epoch) and part.coordinator in (node, b"")], now)
 
