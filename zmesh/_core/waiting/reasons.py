@@ -36,15 +36,19 @@ from zmesh._wire.messages.waiting import (
     Booked,
 )
 
-REPLY_TIMEOUT_S = 1.0  # the reply timeout; it also expires if user code in the peer never lets other threads run
+# How long to wait for the reply to a query. A live peer can also time out, if its user code holds the GIL.
+REPLY_TIMEOUT_S = 1.0
 INPUTS_MAX = 1000  # how many dependencies are searched for a running task
-NODES_MAX = 8  # nodes queried at once
+NODES_MAX = 8  # the maximum number of nodes to query about one wait
 CHAIN_MAX = 16  # the longest chain of forwarded queries
 
 
 @dataclass(slots=True)
 class Reason:
-    """Why a result is not ready. `how` is the kind of wait (_wire/messages/waiting.py); `cause` detects duplicates."""
+    """Why a result is not ready.
+
+    `how` is the kind of wait; see _wire/messages/waiting.py. Reasons with the same `cause` produce only one warning.
+    """
 
     text: str
     how: int = RUNS
@@ -141,7 +145,10 @@ class Reasons:
             self._ask_why(task.thief.peer, question, f"{sent}: it ", None, then, now)
 
     def runs(self, task: Task) -> bool:
-        """Whether a task or one of its dependencies is running. Ignores actor calls, as only the actor can tell."""
+        """Return whether a task or one of its dependencies is running.
+
+        Actor calls are ignored, because only the actor knows whether a call has started.
+        """
         todo: list[Entry] = [task]
         for entry in todo:  # the list grows during iteration
             maker = self._tasks.producer_of(entry)
@@ -171,7 +178,9 @@ class Reasons:
     def _explain_queued(self, task: Task, then: Then, now: float) -> None:
         spec = task.spec
         queue = self._victim.queues.get(spec.shape_key)
-        if queue is None:  # an actor whose name is being registered, so other processes may already know it
+        if queue is None:
+            # The actor's creation task is not queued until its name is registered, but other processes may already ask
+            # about it.
             then(Reason(f"{spec.name} is about to be created"), now)
             return
         impossible, group = self._unschedulable.shapes.get(queue.key), group_of(queue.shape)
@@ -285,7 +294,7 @@ class Reasons:
     # Queries and replies.
 
     def _ask_why(self, peer: PeerID, question: AskWhy, what: str, cause: Any, then: Then, now: float) -> None:
-        """Ask a process for a reason. If it does not reply, its node may know that it is suspended."""
+        """Ask a process why a result is not ready. If it does not reply, ask its node whether it is suspended."""
         if len(question.path) > CHAIN_MAX:
             then(Reason(f"{what}waits for a long chain of processes"), now)
             return
@@ -347,7 +356,10 @@ class Reasons:
 
 
 def _timeout_s(question: AskWhy | AskBooked) -> float:
-    """Return a query's timeout. It shrinks with each hop, so that a forwarding process is not blamed for a delay."""
+    """Return a query's timeout, which shrinks with each hop.
+
+    The last query of a chain thus times out first, so the unresponsive process is reported, not an intermediate one.
+    """
     hops = len(question.path) - 1 if isinstance(question, AskWhy) else 0
     return REPLY_TIMEOUT_S * 0.8 ** max(0, hops)
 

@@ -1,4 +1,4 @@
-"""Reports why a process has been waiting for a long time: one line per cause, and none while there is progress.
+"""Warns the user about long waits for results, once per cause. A wait whose tasks are running causes no warning.
 
 Each waiting thread or future registers itself in a table. A timer timestamps those that are still there after
 CHECK_INTERVAL_S. The awaited tasks are inspected only once a wait has become long.
@@ -15,7 +15,8 @@ from zmesh._core.waiting.reasons import Reason, Reasons
 from zmesh._wire.messages.waiting import DEADLOCK, STUCK, Notice
 
 CHECK_INTERVAL_S = 2.0
-CHECKS_BEFORE_INSPECTION = 3  # after the first inspection, another follows each time a wait's duration has doubled
+# A wait is first diagnosed after this many check intervals, and again each time that its duration has doubled.
+CHECKS_BEFORE_INSPECTION = 3
 ENTRIES_MAX = 1000  # how many of a waiter's tasks are checked for progress
 
 
@@ -48,7 +49,7 @@ class Stalls:
         self._reported: dict[Any, bool] = {}  # the causes that the user has already been warned about
 
     def watch(self, now: float) -> None:
-        """A thread or future has begun to wait."""
+        """Schedule a check for long waits, because a thread or future has begun to wait."""
         if not self.watching:
             self.watching = True
             self._timers.cancel(self._timer)
