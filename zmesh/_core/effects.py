@@ -89,7 +89,7 @@ class Template:
     """The initial state of a job's workers, which are forked from a process that has imported `modules`."""
 
     job: PeerID
-    cpus: int  # per worker; libraries choose their thread count when they are imported
+    cpus: int  # CPUs per worker, needed early because libraries choose their thread count when they are imported
     modules: list[str]
     config: dict[str, Any]  # the job's configuration, as in the Attach message
 
@@ -139,7 +139,7 @@ class Exit:
 
 @dataclass(slots=True)
 class Show:
-    """Print a worker's output, then pass this effect to OutputInputs.shown, because `node` awaits a confirmation.
+    """Print a worker's output. Then call OutputInputs.shown, which confirms to `node` that it was printed.
 
     `stream` is 1 (stdout) or 2 (stderr). `texts` contains (label, text) pairs; see _core/output/screen.py.
     """
@@ -152,7 +152,7 @@ class Show:
 
 @dataclass(slots=True)
 class ReadOutput:
-    """Resume reading a worker's `stream`, whose output has been shown. 0 means that no driver will show it."""
+    """Resume reading a worker's stdout (1) or stderr (2). `stream` is 0 if no driver will print the output."""
 
     worker: PeerID
     stream: int
@@ -244,7 +244,7 @@ class Joined:
 
 @dataclass(slots=True)
 class Post:
-    """Send one numbered frame to a node; see _core/links/reliable_link.py. It may be lost."""
+    """Send one numbered frame to a node. Delivery is not guaranteed; see _core/links/reliable_link.py."""
 
     node: NodeID
     epoch: int
@@ -258,7 +258,7 @@ class Post:
 
 @dataclass(slots=True)
 class PostAck:
-    """Acknowledge a node's frames; `missing` reports that the next one did not arrive. It may be lost."""
+    """Acknowledge a node's frames. `missing` reports that the next frame did not arrive. Delivery is not guaranteed."""
 
     node: NodeID
     epoch: int
@@ -333,7 +333,10 @@ class DropCopies:
 
 @dataclass(slots=True)
 class RunCommand:
-    """Run an autoscaling pool's command for one host, and report the result. The host is in `state` meanwhile."""
+    """Run the shell command that starts or stops a host of an autoscaling pool, and report the result.
+
+    `state` is the state of the host while the command runs.
+    """
 
     pool: str
     number: int

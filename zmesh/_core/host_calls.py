@@ -15,8 +15,8 @@ class HostCalls:
     """Callbacks into the runtime. The defaults describe an idle host without other members.
 
     Args:
-        pid: The PID of the node's process.
-        python: The minor version that local workers run, such as "3.11". Code pickled by another is rejected.
+        pid: The PID of the node process.
+        python: The Python version of local workers, such as "3.11". Code pickled by another version is rejected.
         black_box: Reads the shared-memory status record of the worker in a slot. Returns None if that worker has never
             run user code.
         label: the name of the function that the worker in a slot runs or ran last.
@@ -25,13 +25,13 @@ class HostCalls:
         has_segments: Whether any segment that a process produced is stored here.
         address: The address at which remote drivers can connect to this node, or None.
         announce: Gossips this node's load to all members: (load, now, urgent).
-        members: describes all members for the status.
+        members: Returns a description of each member, for the node's status report.
         tables: Returns the size of each internal table, for the node's status report.
         guests: Returns the load of each remote client's node whose traffic this node relays, by node ID. No other
             member receives those load reports.
         clock: The offset from the core's clock to Unix time.
         stacks: Reads the stacks of a local process, or of all for pid 0, and passes the rows to a callback.
-        is_stopped: whether a process here is suspended, by its pid.
+        is_stopped: Returns whether the local process with a given PID is suspended.
         is_output_blocked: whether a worker cannot print, because its driver has not been reading its output.
         recorded: Returns the rows that workers have recorded, and the number omitted: (query, clock, now).
         keep_metrics: Stores the metrics of a driver that is exiting.

@@ -1,4 +1,4 @@
-"""Accessors for the values of objects. Locations and failures stay the plain tuples that messages carry."""
+"""Helpers that unpack object locations and errors, which are plain tuples both in memory and in messages."""
 
 from typing import Any
 
@@ -14,13 +14,13 @@ def node_of(location: Location) -> NodeID:
 
 
 def segment_key(location: Location) -> tuple[int, PeerID]:
-    """Return (segment, producer), which is how messages about lost data name a location."""
+    """Return (segment, producer), the pair that identifies a location in messages about lost data."""
     segment, _, producer = location
     return segment, producer
 
 
 def split_arguments(args: StoredArguments) -> tuple[Location, int]:
-    """Return the location of a task's stored arguments, and their sequence number at the task's owner."""
+    """Return the location of task arguments that are in the object store, and the sequence number of that object."""
     segment, nbytes, producer, seq = args
     return (segment, nbytes, producer), seq
 

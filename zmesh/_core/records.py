@@ -25,13 +25,13 @@ from zmesh._wire.messages import INLINE, PENDING, HostFailure, Location, Shape
 Handles = dict[type[Any], Callable[[Any, PeerID, Any, float], None]]
 
 TaskID = tuple[PeerID, int]  # (owner, seq)
-ExitStatus = tuple[int | None, str | None, str]  # of a process: (exit code, signal name, description)
+ExitStatus = tuple[int | None, str | None, str]  # how a process exited: (exit code, signal name, description)
 
 
 class TaskState(IntEnum):
     """The state of a task at its owner; see _core/tasks/lifecycle.py."""
 
-    WAITING = 0  # for its dependencies
+    WAITING = 0  # waiting for its dependencies
     QUEUED = 1
     LEASED = 2  # sent to a worker or an actor
     RESOLVED = 3
@@ -41,14 +41,14 @@ class TaskState(IntEnum):
 WAITING, QUEUED, LEASED, RESOLVED = TaskState
 
 
-BUNDLE_TASKS_MAX = 1000  # concurrent tasks in one placement group bundle
+BUNDLE_TASKS_MAX = 1000  # the maximum number of concurrent tasks in one placement group bundle
 
 
 @dataclass(slots=True)
 class Siblings:
-    """The latest run time estimates of a function, shared by all specs that differ only in their options."""
+    """Run time estimates that are shared by all `.options()` variants of one remote function."""
 
-    name: str  # the name of the first spec
+    name: str  # the name of the first variant
     peak_s: float | None = None
     least_s: float = inf
 
@@ -56,8 +56,8 @@ class Siblings:
 class Spec:
     """A remote function together with one set of options. It is sent to each worker only once.
 
-    `peak_s` is the decayed maximum of its run time in seconds, None before the first result. `defined` has the
-    functions and classes of the script that travel with the function, by name.
+    `peak_s` is the decayed maximum of its run time in seconds, or None before the first result. `defined` holds the
+    functions and classes of the user's script that are pickled with the function, by name.
     """
 
     __slots__ = (
@@ -125,14 +125,16 @@ class Spec:
         self.priority = priority
         self.alone = max_retries == 0 or timeout_s is not None
         self.peak_s: float | None = None
-        self.least_s = inf  # the decayed minimum of what workers report, which is not inflated by a busy host
+        # A decayed minimum of the reported run times; unlike `peak_s`, a busy host does not inflate it.
+        self.least_s = inf
         self.siblings: Siblings | None = None
-        self.base: Spec | None = None  # the spec of which this one is a renamed copy
-        self.fallbacks = list(fallbacks)  # shapes to try in order if no node can provide this one
+        self.base: Spec | None = None  # the original spec, if this is a copy that differs only in its name
+        self.fallbacks = list(fallbacks)  # resource shapes to try in order if no node can provide `shape`
         self.made_at = made_at  # file:line of its first call
-        # Whether the function has returned a large result, which makes its call sites worth recording.
+        # Whether the function has ever returned a large result. If so, the file and line of its calls are recorded.
         self.stores = False
-        self.held = held  # entries of the refs that the function captured; each call holds them like arguments
+        # The objects whose ObjectRefs the function has captured; each call keeps them alive like its arguments.
+        self.held = held
         self.defined: dict[str, Any] = {}
         self.modules: list[str] = []  # the slow-to-import modules that the function refers to
         self.round_robin = RoundRobin(self) if SPREAD in shape else None
@@ -142,7 +144,7 @@ class Spec:
 
     @property
     def function_name(self) -> str:
-        """A name that is the same for all calls of the function, even if each has a `name` of its own."""
+        """The name shared by all calls of the function, even if each call sets its own `name` option."""
         return self.name if self.siblings is None else self.siblings.name
 
     def inherit_times(self) -> float | None:
@@ -160,7 +162,7 @@ class Spec:
         return spec
 
     def placed(self, index: int, host: str) -> "Spec":
-        """Return a copy of this spec with a new index, bound to the node constraint `host`."""
+        """Return a copy of this spec with a new index, whose tasks can run only on the node that `host` names."""
         spec = self._copy(index)
         spec.host = host
         spec.shape = self.shape | {host: 1}
@@ -177,16 +179,16 @@ class Spec:
 
 
 class RoundRobin:
-    """The round-robin state of a function with SPREAD scheduling. `base` is its spec without a host."""
+    """The round-robin state of a function with SPREAD scheduling. `base` is the spec that is not bound to a host."""
 
     __slots__ = ("base", "hosts", "last", "specs", "totals")
 
     def __init__(self, base: Spec) -> None:
         self.base = base
         self.last = ""  # the node constraint of the host that received the last call
-        self.hosts: list[str] = []  # the sorted node constraints of the hosts that can run it
+        self.hosts: list[str] = []  # the hosts that can run the function, as sorted node constraints
         self.totals: list[Shape] | None = None  # the member resources from which `hosts` was computed
-        self.specs: dict[str, Spec] = {}  # {node constraint: the spec bound to that host}
+        self.specs: dict[str, Spec] = {}  # a copy of the spec for each host, by node constraint
 
     def invalidate(self) -> None:
         """Invalidate the cached hosts and specs after the function's shape has changed."""
@@ -222,17 +224,18 @@ class Copy:
 
 
 class Share:
-    """The optional state of an entry that involves other processes, array views or copies."""
+    """Extra state of an object, allocated on demand, for example when the object is shared, mapped or copied."""
 
     __slots__ = ("clean", "copy", "holds", "inside", "made_at", "oid", "pins", "promoted", "readers", "sent")
 
     def __init__(self, oid: ObjectID | None = None) -> None:
         self.oid = oid  # set only if borrowed; an owned entry is identified by its seq and index
         self.promoted = oid is not None  # whether the object is registered with its owner's node
-        self.holds = 0  # this process's reference count at the home node
+        self.holds = 0  # how many references the owner's node has counted for this process
         self.pins = 0  # the number of live array views of the object in this process
         self.readers: dict[PeerID, bool] = {}  # workers that still use the object after their task has finished
-        self.inside: list[Entry] = []  # entries of refs inside the value, held until this one is freed
+        # The objects whose ObjectRefs are nested in this value; they stay alive until this object is freed.
+        self.inside: list[Entry] = []
         self.copy: Copy | None = None  # the local copy, if the data is remote
         self.clean = True  # False once a reader has died, after which the object's segment must not be reused
         self.made_at = ""  # file:line of the call that created the object; recorded only for large objects
@@ -275,17 +278,20 @@ WAITED = _Waited()
 
 @dataclass(slots=True)
 class Inputs:
-    """What a task needs besides its inline arguments."""
+    """The objects that a task needs, apart from the arguments that are sent inline."""
 
-    deps: list[Entry] = field(default_factory=list)  # top-level refs, in the order of their placeholders
-    held: list[Entry] = field(default_factory=list)  # nested refs, and the entry of large arguments
-    missing: int = 0  # deps that are still PENDING
+    # ObjectRefs passed directly as arguments, in the order of their placeholders in the serialized arguments.
+    deps: list[Entry] = field(default_factory=list)
+    # ObjectRefs nested in the arguments, and the object that stores the arguments if they are large.
+    held: list[Entry] = field(default_factory=list)
+    missing: int = 0  # the number of `deps` that are still PENDING
     starved: int = 0  # how often a worker has failed to fetch these inputs
-    refs: Sequence[Any] = ()  # ObjectRefs that keep these entries alive until the task is submitted and counts them
+    # ObjectRefs that keep the inputs alive until `submit` has incremented their reference counts.
+    refs: Sequence[Any] = ()
 
 
 class Task(Entry):
-    """A call this process submitted and owns, which is also the entry of its only result (num_returns=1)."""
+    """A task that this process has submitted. With num_returns=1, this is also the object entry of its result."""
 
     __slots__ = (
         "args",
@@ -318,12 +324,12 @@ class Task(Entry):
         self.thief: Thief | Actor | None = None  # the worker or actor to which the task was sent, while LEASED
         self.inputs: Inputs | None = None
         self.outputs: list[Entry] | None = None  # set unless num_returns is 1; grows while a stream runs
-        self.parent: TaskID | None = None  # the task that submitted it, in a worker
-        self.timer = 0  # the timer for timeout=, or 0
+        self.parent: TaskID | None = None  # the task that submitted this task; set only in workers
+        self.timer = 0  # the timer that enforces the `timeout` option, or 0
 
 
 class Handle(Entry):
-    """The entry of an owned actor, whose references are its handles. Its ObjectID is the ActorID."""
+    """The object entry that counts the handles to an actor owned by this process. Its ObjectID is the ActorID."""
 
     __slots__ = ("actor",)
 
@@ -392,8 +398,8 @@ class Actor:
         self.creation = creation  # set only in the owner
         self.own: Handle | None = None  # the entry that counts its handles; set only in the owner
         self.version = 0 if creation is not None else -1  # see messages.ActorState
-        self.peer: PeerID = b""  # its worker; empty unless it is known to be alive
-        self.paused = False  # `peer` takes no more calls, because the actor is about to move
+        self.peer: PeerID = b""  # the actor's worker; empty unless the actor is known to be alive
+        self.paused = False  # whether calls are held back because the actor is about to move to another host
         # Set while the node that manages a detached actor is unknown. Calls fail with this error if no such node is
         # found.
         self.homeless: Any = None
@@ -404,17 +410,18 @@ class Actor:
         self.sent: dict[int, MethodCall] = {}  # unanswered calls sent to `peer`, by seq, in the order sent
         self.specs: dict[int, ref[Spec]] = {}  # the specs sent to `peer`, by index
         self.how = ""  # how the actor's previous worker died, for error messages
-        self.last = 0  # seq of this process's last call that started in that worker; 0 if unknown
-        self.burst = 0.0  # level of the leaky bucket of recent calls, as of burst_s
+        self.last = 0  # the seq of this process's last call that started in the worker that died; 0 if unknown
+        self.burst = 0.0  # a leaky-bucket count of recent calls, used to detect bursts; last updated at `burst_s`
         self.burst_s = 0.0
-        self.gathering = False  # a timer is about to send what is queued
+        self.gathering = False  # whether a timer is set to send the queued calls as one batch
         self.is_deferring = False  # calls are being deferred, to be sent in one message
-        self.open = 0  # calls without a result
+        self.open = 0  # the number of calls that have no result yet
         self.handle: Entry | None = None  # keeps the actor alive while calls are pending
-        self.shared = False  # state changes are reported to the home node
-        self.retiring = False  # no handle is left
+        # Whether a handle has left this process, so that state changes must be reported to the owner's node.
+        self.shared = False
+        self.retiring = False  # whether all handles to the actor have been released
         self.kept: Handle | None = None  # an extra handle, held until the actor dies
-        self.timer = 0  # kills the actor if it does not retire in time
+        self.timer = 0  # the timer that kills the actor if it does not exit in time after being asked to
 
 
 class Thief:
@@ -442,7 +449,7 @@ class Thief:
         self, peer: PeerID, epoch: int, queue: "TaskQueue", credit_s: float, *, is_remote: bool = False
     ) -> None:
         self.peer = peer
-        self.is_remote = is_remote  # on another host
+        self.is_remote = is_remote  # whether the worker is on another host
         self.accepts_renamed = False  # see messages.Steal
         self.epoch = epoch
         self.queue = queue
@@ -451,10 +458,11 @@ class Thief:
         # HostFailure messages by task seq. The worker sends each just before the task's error.
         self.failures: dict[int, HostFailure] = {}
         self.load_s = 0.0  # the estimated total run time of the tasks in `leased`
-        self.round_trip_s: float | None = None  # the shortest measured; only for remote workers
-        # When work was sent to this worker while it was idle. Cleared by the first result.
+        # The shortest network round trip measured so far; only for remote workers.
+        self.round_trip_s: float | None = None
+        # When tasks were sent to this worker while it was idle, to measure the round trip. Cleared by the first result.
         self.sent_s: float | None = None
-        self.alone = False  # its current task must not be batched with others
+        self.alone = False  # whether the worker has a task that must not be batched with others
         self.paused = False  # the worker returned unstarted tasks, so it gets no more until its next Done message
         self.closing = False  # the worker has withdrawn its request for work, or has died
         self.specs: dict[int, ref[Spec]] = {}  # the specs sent to this worker, by index
@@ -508,7 +516,7 @@ class TaskQueue:
         # Tasks by priority. A cancelled task is removed only when it reaches the front.
         self.levels: dict[int, deque[Task]] = {}
         self.order: list[int] = []  # priorities, highest first
-        self.count = 0  # tasks in state QUEUED in all levels
+        self.count = 0  # the number of QUEUED tasks, over all priorities
         self.thieves: dict[PeerID, Thief] = {}
         self.idle: dict[PeerID, Thief] = {}  # idle local workers, served last in, first out
         self.idle_remote: dict[PeerID, Thief] = {}  # idle remote workers, served after the local ones
@@ -519,23 +527,26 @@ class TaskQueue:
         self.workers_max_totals: list[Shape] | None = None  # the member resources from which `workers_max` was computed
         # The number of results since the queue was last empty with all workers idle, or since a worker returned tasks.
         self.streak = 0
-        self.gathering = False  # a timer is about to send what is queued
+        self.gathering = False  # whether a timer is set to send the queued tasks as one batch
         self.last_batch: PeerID = b""  # the worker that was last sent several tasks at once
         self.reported_workers = 0  # the number of workers requested in the last Demand
         self.is_hidden = False  # the queue is not reported to the node yet; see waiting_shapes.py
         self.is_infeasible = False  # the node has replied that no node can provide these resources
-        self.is_nested = False  # its tasks were submitted by tasks, so other tasks may compete for its workers
+        # Whether the queued tasks were submitted by other tasks, which may compete with them for workers.
+        self.is_nested = False
         self.released_s = -inf  # when idle workers were last released without the usual delay
-        self.is_bursty = False  # the queue needed workers again right after such an early release
-        self.avoid: list[NodeID] = []  # hosts that may run none of the next tasks, as of the last Demand
+        self.is_bursty = False  # whether the queue needed workers again right after releasing its idle workers early
+        # Hosts that are excluded for all tasks at the front of the queue, as last reported to the node.
+        self.avoid: list[NodeID] = []
         self.reported_depth = 0
         self.reported_priority = 0
-        self.peak = 0  # the most workers that were useful since `timer` was set
-        self.timer = 0  # set while `reported_workers` may be too high
+        self.peak = 0  # the largest number of workers needed at once since `timer` was set
+        # The timer for the next check of whether `reported_workers` is still the number of workers needed.
+        self.timer = 0
         self.reported_tasks = 0  # the number of queued tasks in the last Demand
         self.work_timer = 0  # the timer for the next report of the queue's length
         self.head = 0  # seq of the task that was first in line when the work timer last fired; 0 if none
-        self.head_s = 0.0  # since when `head` has been first
+        self.head_s = 0.0  # when the task `head` was first seen at the front of the queue
         self.first_s: float | None = None  # when the first unbatched task was sent; used while run times are unknown
         self.spec: Spec | None = None  # the spec of the last task pushed, which identifies the job
 
@@ -559,11 +570,11 @@ class Executing:
 
 
 class ClientKind(StrEnum):
-    """The role of a node's client. Hello and the status of a node carry the plain string."""
+    """The role of a process that is connected to a node. Messages carry the role as a plain string."""
 
     DRIVER = "driver"
     WORKER = "worker"
-    OBSERVER = "observer"  # only reads the status
+    OBSERVER = "observer"  # a read-only client, such as `zmesh status`
     OWNER = "owner"  # a worker that owns detached actors, and counts as a job of its own
 
 
@@ -583,18 +594,19 @@ class ViewedArgument:
 
     def __init__(self, victim: PeerID) -> None:
         self.victim = victim
-        self.count = 0  # live views
-        self.kept = 0  # 1 once it has been listed in Done.kept, otherwise 0
+        self.count = 0  # the number of live array views
+        self.kept = 0  # 1 once the sender has been told (in Done.kept) that the argument is still in use, otherwise 0
 
 
 @dataclass(slots=True)
 class Limits:
     """A node's limits on its workers. Times are in seconds."""
 
-    worker_idle_s: float = 30.0  # an idle worker ends after this time
+    worker_idle_s: float = 30.0  # an idle worker exits after this time
     surplus_s: float = 2.0  # how long a client keeps idle workers, so that its next call costs only two messages
     slice_s: float = 0.05  # the minimum time that a worker stays with a client before another job may take it
-    fresh_s: float = 0.005  # like slice_s, but for an idle worker, so that its client has time to send it work
+    # The minimum time that an idle worker stays with a new client, so that the client has time to send it a task.
+    fresh_s: float = 0.005
     workers_max: int = 512
     zero_cpu_workers_max: int = 64  # the limit on workers for tasks that request no resources
     # How many workers of one kind may start at once, in addition to one per CPU. More would starve the node process.

@@ -7,7 +7,7 @@ _MASK = (1 << 64) - 1
 
 
 def hash64(data: bytes, start: int = 0xCBF29CE484222325) -> int:
-    """Return 64 bits that depend on all of `data` and on `start`: FNV-1a, then the finalizer of splitmix64."""
+    """Return a 64-bit hash of `data`, seeded with `start`. Uses FNV-1a, followed by the finalizer of splitmix64."""
     value = start
     for byte in data:
         value = ((value ^ byte) * 0x100000001B3) & _MASK

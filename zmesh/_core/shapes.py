@@ -1,4 +1,4 @@
-"""Resource shapes: the amounts that a task or actor requests, and how placement group bundles are named in them."""
+"""Helpers for resource shapes, the {resource name: amount} dicts that tasks and actors request."""
 
 from typing import Any
 
@@ -81,7 +81,7 @@ def is_bundle(shape: Any) -> bool:
 
 
 def outside_group(shape: Shape) -> Shape:
-    """Return a resource shape with plain resource names instead of those of its placement group."""
+    """Return a resource shape without its placement group: "CPU@<group>:0" becomes "CPU"."""
     bases = {name.partition("@")[0] if in_group(name) else name: amount for name, amount in shape.items()}
     return {base: amount for base, amount in bases.items() if base != BUNDLE}
 

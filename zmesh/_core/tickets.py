@@ -19,7 +19,7 @@ from zmesh._wire.messages.pools import PoolReply
 
 
 class Tickets:
-    """The open requests of one client."""
+    """The requests of one client that have not received a reply yet."""
 
     def __init__(self, effects: list[Effect]) -> None:
         self._effects = effects
@@ -55,7 +55,7 @@ class Tickets:
             self.resolve(ticket, status, value)
 
     def resolve(self, entry: Entry, status: int, value: Any) -> None:
-        """Resolve an entry that is not the result of a task of this process."""
+        """Set an entry's value or error and wake its waiter. Not for the results of this process's own tasks."""
         entry.status = status
         entry.value = value
         if entry.waiter is not None:

@@ -30,7 +30,7 @@ class Timers:
         return token
 
     def cancel(self, token: int) -> None:
-        """Forget the timer; a token that fired or was cancelled is ignored."""
+        """Cancel a timer. Does nothing if the timer has already fired or been cancelled."""
         if self._live.pop(token, None) is not None:
             _, first_token = self._heap[0]
             if first_token == token:
