@@ -1,4 +1,7 @@
-"""Releases the CPU of a task that waits for others. Most waits are too short for that, so there is a delay."""
+"""Releases the CPU of a task that is blocked in `get` or `wait`.
+
+The release is delayed, because most waits are too short to be worth it.
+"""
 
 from zmesh._core.actors.caller import ActorCalls
 from zmesh._core.actors.server import ActorServer
@@ -6,9 +9,11 @@ from zmesh._core.tasks.thief import Attachment
 from zmesh._core.tasks.victim import Victim
 from zmesh._core.timers import Timers
 
-BLOCK_AFTER_S = 0.002  # a longer wait releases the CPU; a shorter one is not worth the Blocked and Unblocked messages
-# The delay before releasing the CPU of a task that only calls actors. It is longer because more workers would slow the
-# calls down, and so make more tasks wait.
+# A task's CPU is released after it has waited this long. Shorter waits are not worth the cost of sending the Blocked
+# and Unblocked messages.
+BLOCK_AFTER_S = 0.002
+# Replaces BLOCK_AFTER_S for a task that only calls actors. It is longer because a released CPU starts more workers,
+# which slow the actor calls down and so cause even more tasks to block.
 CALL_WAIT_S = 0.01
 POLLING_S = 0.05  # the CPU stays released this long after a wait times out, in case the task is polling
 
@@ -21,7 +26,8 @@ class Blocking:
     ) -> None:
         self._actors = actors
         self._victim = victim
-        self.polling_timer = 0  # set while the CPU stays released after a wait
+        # Reclaims the CPU POLLING_S after a wait has timed out; 0 if the timer is not running.
+        self.polling_timer = 0
         self._timers = timers
         self._thief = thief
         self._server = server
@@ -42,7 +48,7 @@ class Blocking:
         return CALL_WAIT_S if self._actors.known and not self._victim.queues else BLOCK_AFTER_S
 
     def _lacks_workers(self) -> bool:
-        """Return whether the task has children that may need its CPU."""
+        """Return whether the task has queued child tasks that have no worker, and so may need its CPU."""
         return not self._server.groups and any(
             queue.count and not queue.thieves for queue in self._victim.queues.values()
         )

@@ -1,7 +1,8 @@
 """The state machine of a client, a process that submits tasks. Connects the components that drivers and workers share.
 
-The runtime calls the core under one lock, and performs the effects before it releases the lock. It calls a component
-directly if an operation involves only that one. This module only dispatches messages and events to the components.
+The runtime calls ClientCore under one lock, and performs the resulting effects (such as sending messages) before it
+releases the lock. For an operation that involves a single component, the runtime calls that component directly. This
+module only dispatches messages and events to the components.
 """
 
 from collections.abc import Callable
@@ -72,7 +73,10 @@ Input = Callable[[Any, PeerID, Any, float], None]  # (role or component, sender,
 
 
 def routes(**parts: Handles) -> dict[type[Any], tuple[str, Input]]:
-    """Return {message type: (attribute name of the component, handler)}. The name "" means the role itself."""
+    """Build a dispatch table that maps each message type to (component's attribute name, handler).
+
+    In such a table, the attribute name "" marks a handler that is a method of the core itself.
+    """
     return {message: (part, handle) for part, handles in parts.items() for message, handle in handles.items()}
 
 
@@ -83,7 +87,7 @@ class ClientCore:
         me: PeerID of this process.
         effects: the list to which effects are appended, in order; the runtime drains it.
         describe_status: turns a waitpid status into (exit code, signal name, text).
-        parent: see Submission.
+        parent: In a worker, returns the ID of the running task, which becomes the parent of the tasks that it submits.
     """
 
     def __init__(
@@ -100,7 +104,7 @@ class ClientCore:
         self.effects = effects
         self.timers = timers
         self.welcome: Welcome | None = None
-        self.lost: Any = None  # once the node is gone, the error with which everything fails
+        self.lost: Any = None  # the error that all operations fail with after the local node has died
         self.leaves_s: float | None = None  # the deadline of this host's graceful shutdown, if it has begun
         self.others_lack_files = False  # see MembersChanged
         self.specs = Specs()
@@ -215,7 +219,10 @@ class ClientCore:
         )
 
     def rename(self, me: PeerID) -> None:
-        """Change this core's PeerID. A worker inherits a core that the fork server has created in advance."""
+        """Change this process's PeerID in every component.
+
+        A new worker needs this because it inherits a ClientCore that the fork server created before forking.
+        """
         for part in (
             self,
             self.writers,
@@ -230,7 +237,7 @@ class ClientCore:
     # Inputs from the user's threads.
 
     def new_spec(self, job: PeerID, name: str, shape: dict[str, int], **options: Any) -> Spec:
-        """Register one function with one set of options."""
+        """Create and register a Spec, which describes a remote function together with its options."""
         spec = Spec(self.specs.next_index, job, short_name(name), shape, **options)
         self.specs.add(spec)
         failure = self.groups.need(shape, spec.shape_key)
@@ -313,7 +320,7 @@ class ClientCore:
             self.victim.serve(now)
 
     def _node_gone(self, peer: PeerID, message: NodeGone, now: float) -> None:
-        """Handle a member's death: retry our tasks that ran there, and treat what it stored as lost."""
+        """Handle another node's death: retry the tasks that were running on it, and treat its objects as lost."""
         del peer
         self.tasks.streams.node_gone(message.node)
         self.groups.node_gone(message.node, message.why, now)
@@ -358,7 +365,7 @@ class ClientCore:
         self.lineage.free_space()
         self.effects.append(Recycle([]))
 
-    # The interfaces TaskOwner and ReleaseListener.
+    # Methods that implement the TaskOwner and ReleaseListener protocols.
 
     def queue_task(self, task: Task, now: float, front: bool) -> None:
         """Queue a task or call whose dependencies are ready."""
@@ -384,7 +391,7 @@ class ClientCore:
             self.victim.forget(task)
 
     def actor_task_resolved(self, task: Task) -> None:
-        """Handle the resolution of an actor's creation task or method call."""
+        """Update an actor's state after its creation task or one of its method calls has finished or failed."""
         self.actors.ended(task)
 
     def record_lineage(self, task: Task, results: list[Entry]) -> None:
@@ -404,7 +411,7 @@ class ClientCore:
         self.tasks.unhandled.dropped(entry)
 
     def check(self) -> None:
-        """Verify the tables; for tests and the simulator."""
+        """Assert that the internal state is consistent. Used by tests and the simulator."""
         for part in (
             self.victim,
             self.references,

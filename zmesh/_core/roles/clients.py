@@ -1,4 +1,4 @@
-"""A node's registered local clients, and its knowledge of which remote clients are alive."""
+"""Tracks the clients (such as drivers and workers) registered with a node, and which remote clients are alive."""
 
 from typing import Any
 
@@ -18,7 +18,7 @@ MEMBERS_WINDOW_S = 0.05  # membership changes within this time share one message
 
 
 class Clients:
-    """The clients of one node.
+    """The registry of the client processes that one node knows.
 
     Attributes:
         local: The registered local clients.
@@ -50,7 +50,10 @@ class Clients:
     # Queries.
 
     def alive(self, peer: PeerID) -> bool:
-        """Whether a client is alive. A remote one is presumed alive until reported dead, and is watched from now on."""
+        """Return whether a client is alive.
+
+        A client on another node is presumed alive, and its node is asked to report when it dies.
+        """
         if peer[:NODE_ID_BYTES] == self._node:
             return peer in self.local
         return peer not in self.dead_elsewhere and self._remote_nodes.alive(peer)
@@ -78,7 +81,10 @@ class Clients:
         self._remote_configs.pop(job, None)
 
     def greet(self, peer: PeerID, message: Hello, worker: Worker | None, now: float) -> bool:
-        """Reply to a Hello, and return whether the client was accepted. `worker` is set if this node forked it."""
+        """Reply to a client's registration request (Hello), and return whether the client was accepted.
+
+        `worker` is the client's Worker record if this node forked the process, and None otherwise.
+        """
         refused = self._refusal(message, worker)
         if self._remote_nodes.totals and not refused:
             self._effects.append(Send(peer, self._members()))
@@ -113,7 +119,7 @@ class Clients:
         return ""
 
     def become_owner(self, worker: Worker, config: dict[str, Any]) -> None:
-        """Make a worker a job of its own, so that the detached actors that it owns outlive the original job."""
+        """Move a worker into a new job of its own, so that its detached actors outlive the job that created them."""
         self.local[worker.peer] = Client(ClientKind.OWNER, worker.pid, dict(config or self.config_of(worker.job)))
         worker.job = worker.victim = worker.peer
         # Stop waiting for the original driver to print this worker's output, because that driver may exit.
@@ -124,7 +130,7 @@ class Clients:
         self._leaves_s = now + seconds
         self._effects += [Send(peer, HostLeaves(seconds)) for peer in self.local]
 
-    # Members.
+    # Membership changes.
 
     def members_changed(self, now: float) -> None:
         """Schedule a MembersChanged for all local clients."""

@@ -16,7 +16,7 @@ from zmesh._wire.messages import KILL_JOB_ENDED, Ack, Blocked, EndJob, Kill, Sto
 
 
 class JobWorkers:
-    """The workers of one node."""
+    """Handles the state changes of a node's workers, and stops them on request, on low memory or at job exit."""
 
     def __init__(
         self,
@@ -68,13 +68,17 @@ class JobWorkers:
             self._matchmaking.unblocked(worker, now)
 
     def _kill(self, peer: PeerID, message: Kill, now: float) -> None:
-        """Kill a worker if it is still running the named attempt. Otherwise its result or death is being reported."""
+        """Kill a worker if it is still running the task attempt that the message names.
+
+        If it is not, the client is about to receive the task's result or a report of the worker's death.
+        """
         del now
         worker = self._matchmaking.workers.get(message.worker)
         box = self._host.executing(worker.slot) if worker is not None else None
         if worker is None or box is None or (box.owner, box.seq, box.attempt) != (peer, message.seq, message.attempt):
             return
-        if worker.victim == peer:  # otherwise the worker owns detached actors, and outlives its creator
+        # Do not kill a worker that now owns detached actors, because it must outlive the client that created it.
+        if worker.victim == peer:
             worker.reason = message.reason
             self._effects.append(KillProcess(worker.peer))
 
@@ -87,7 +91,7 @@ class JobWorkers:
             worker.pid = pid
 
     def short_of_files(self, why: str, now: float) -> None:
-        """Record a shortage of file descriptors, described by `why`, or its end if `why` is ""."""
+        """Pause starting workers because file descriptors are running out (`why` explains), or resume if it is ""."""
         before = self._memory_monitor.limit_files(why)
         if why and not before:
             self._effects.append(Warn(f"no more workers are started, as {why}"))
@@ -95,7 +99,7 @@ class JobWorkers:
             self._matchmaking.match(now)
 
     def memory(self, used: float, inspect: Inspect, now: float) -> None:
-        """Handle a sample of the fraction of memory in use."""
+        """Record the fraction of the host's memory in use, and stop or kill workers if it is too high."""
         if self._memory_monitor.sample(used):
             self._matchmaking.match(now)
         if used < min(self._memory_monitor.steady_at, self._memory_monitor.kill_at):
@@ -133,7 +137,10 @@ class JobWorkers:
         self._ack_if_done(peer)
 
     def _kill_late(self, job: PeerID, *, actors: bool) -> None:
-        """Kill an ending job's workers that still run tasks or, with `actors`, all of its remaining workers."""
+        """Kill the workers that are still running tasks after their job's shutdown grace period.
+
+        If `actors` is true, kill all of the job's remaining workers, including its actors.
+        """
         if job in self._ending:
             late = [worker for worker in self._workers_of(job) if actors or self._runs_task(worker)]
             for worker in late:

@@ -3,8 +3,9 @@
 It connects the components for resources, scheduling, objects, copies and leases, and notifies them when a process or
 member dies.
 
-Every input carries the current time, and the outputs are effects: messages to send, processes to fork or kill, segments
-to drop. The runtime calls a component directly if an operation involves only that one.
+Every input carries the current time, and the outputs are effects: messages to send, processes to fork or kill, and
+shared-memory segments to free. For an operation that involves a single component, the runtime calls that component
+directly.
 """
 
 import random
@@ -354,7 +355,7 @@ class NodeCore:
             self.clients.become_owner(worker, message.config)
 
     def _cancel_object(self, peer: PeerID, message: CancelObject, now: float) -> None:
-        """Forward a cancellation to the owner, to which the sender may have no connection."""
+        """Forward a cancellation to the task's owner, because the sender may have no direct connection to it."""
         del peer, now
         owner = message.object[:PEER_ID_BYTES]
         if owner in self.clients.local:
@@ -369,12 +370,14 @@ class NodeCore:
     # Client exits.
 
     def worker_ended(self, peer: PeerID, status: int, now: float, tail: str, reason: str) -> None:
-        """Handle a reaped worker. Its shared-memory status record must not have been reused or cleared yet.
+        """Clean up after a worker process has exited, and notify the clients that it served.
+
+        Call this before the worker's shared-memory status record is cleared or reused.
 
         Args:
             status: The status from waitpid.
             tail: The end of its stderr.
-            reason: "oom" if the kernel's OOM killer killed it. If this node killed it, that reason takes precedence.
+            reason: "oom" if the kernel's OOM killer killed the worker. Ignored if this node killed the worker itself.
         """
         worker = self.matchmaking.workers.get(peer)
         if worker is None:
@@ -416,14 +419,18 @@ class NodeCore:
         self.matchmaking.match(now)
 
     def _remote_client_gone(self, peer: PeerID, now: float) -> dict[PeerID, int]:
-        """Handle a remote client's death, and return the local clients that may have borrowed from it."""
+        """Handle a remote client's death. Return the local clients that may hold references received from it."""
         borrowers = self._client_died(peer, {})
         self.job_workers.job_ended(peer)
         self.groups.client_gone(peer, now)
         return borrowers
 
     def _client_died(self, peer: PeerID, borrowers: dict[PeerID, int]) -> dict[PeerID, int]:
-        """Notify everything affected by a client's death. Return how many DeathHandled each borrower will send."""
+        """Notify the components and workers that a client's death affects.
+
+        Return, for each process that may have borrowed references from the client, the number of DeathHandled
+        acknowledgements to expect from that process.
+        """
         self.evacuation.client_gone(peer)
         self.node_leases.client_gone(peer)
         self.offered_links.client_gone(peer)
@@ -486,7 +493,8 @@ class NodeCore:
         foreign = python if self.host.is_foreign(python) else ""
         if node != self.node and self.remote_nodes.up(node, total, foreign=foreign):
             if self.links.came_back(node):
-                # The member may not know that we declared it dead. Any message reveals the link's new epoch.
+                # The member may not know that this node declared it dead. Send an empty request, because any message
+                # carries the link's new epoch, from which the member finds out.
                 self._effects.append(Send(node_peer(node), WatchPeers([])))
                 self.actors.names.met(now)
             self.dead_holders.node_came_back(node)
@@ -506,7 +514,7 @@ class NodeCore:
             self._forget_member(node, why, now)
 
     def _cannot_reach(self, node: NodeID, now: float) -> None:
-        """Handle a live member that no route reaches. It can be informed only through gossip."""
+        """Reset the link to a member that is alive but unreachable, and inform the member through gossip."""
         why = f"cannot connect to {self._address_of(node)}"
         self.status.cannot_reach(node, why, now)
         self._restart_link(node, f"this host {why}", now)
@@ -542,7 +550,7 @@ class NodeCore:
         """Handle a member's gossiped load, including the connectivity problems that it reports."""
         if self.node in load.get("unreachable", ()) and self.detours.is_new_complaint(node, now):
             self._restart_link(node, f"it cannot connect to {self._address_of(self.node)}", now)
-        # Repeating is harmless: a driver prints identical notices only once.
+        # This notice is sent with every load report, which is harmless because a driver prints duplicates only once.
         if load.get("problem", "").startswith(NO_TRAFFIC):
             self._notify_programs(f"on node {node.hex()}, {load['problem']}")
         self.remote_work.load_changed(node, load, now)
@@ -565,7 +573,7 @@ class NodeCore:
         self.groups.node_gone(node, now)
         self.directory.node_died(node)
         holders = self.directory.holders_on(node)
-        # The dead node itself held references, on behalf of values that were lost with it.
+        # Release the references that the dead node itself held. They were nested in objects that were lost with it.
         if node_peer(node) in holders:
             holders.remove(node_peer(node))
             self.directory.holder_died(node_peer(node))
@@ -582,7 +590,7 @@ class NodeCore:
         self.matchmaking.match(now)
 
     def _peers_died(self, node: NodeID, message: PeersDied, now: float) -> None:
-        """Handle a member's report that its own clients have died, or that it has lost a third node and its clients."""
+        """Handle another node's report of dead clients, which ran either on that node or on a third node that died."""
         for peer in message.peers:
             if peer[:NODE_ID_BYTES] != node:
                 self.dead_holders.request(peer, node, back=message.back)
@@ -602,14 +610,14 @@ class NodeCore:
             self.directory.holder_died(peer)
         self.matchmaking.match(now)
 
-    # The interface SchedulingContext.
+    # Methods that implement the SchedulingContext protocol.
 
     def job_config(self, job: PeerID) -> dict[str, Any]:
         """Return the configuration that a job's workers inherit."""
         return self.clients.config_of(job)
 
     def pool_for_shape(self, shape: Shape) -> str | None:
-        """Return the name of a pool that could start a host for resources that no other member has."""
+        """Return the name of an autoscaling pool whose hosts provide `shape`, unless another node already does."""
         return None if self.remote_nodes.can_run(shape) else self.pools.could_serve(shape) or None
 
     def round_finished(self, now: float) -> None:
@@ -617,10 +625,10 @@ class NodeCore:
         self.stalled_programs.watch(now)
         self.remote_work.matched(now)
 
-    # The interface GroupContext.
+    # Methods that implement the GroupContext protocol.
 
     def is_client_alive(self, peer: PeerID) -> bool:
-        """Return whether a client is alive. A remote one is watched from now on."""
+        """Return whether a client is alive. If it is remote, also ask its node to report when it dies."""
         return self.clients.alive(peer)
 
     def is_draining(self) -> bool:
@@ -636,7 +644,7 @@ class NodeCore:
         self.actors.names.actor_gone(group)
 
     def pool_for_bundles(self, strategy: str, bundles: list[Shape]) -> str | None:
-        """Return the name of a pool whose hosts could hold these bundles."""
+        """Return the name of an autoscaling pool whose hosts could hold these placement group bundles."""
         return self.pools.could_hold(strategy, bundles) or None
 
     # Callbacks between components.
@@ -675,11 +683,11 @@ class NodeCore:
         }
 
     def segments_in_use(self) -> list[int]:
-        """Return the shared-memory segments that store shared objects."""
+        """Return the shared-memory segments that hold objects shared between processes."""
         return [*self.directory.segments_in_use(), *self.kept_segments]
 
     def check(self) -> None:
-        """Verify the tables; for tests and the simulator."""
+        """Assert that the internal state is consistent. Used by tests and the simulator."""
         for part in (
             self.resources,
             self.matchmaking,

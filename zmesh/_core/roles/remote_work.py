@@ -22,7 +22,7 @@ from zmesh._wire.messages.nodes import Demand, StateSaved
 
 
 class RemoteWork:
-    """Coordinates one node's offers, node leases and backlog announcements.
+    """Coordinates work stealing between this node and others: resource offers, leases and backlog announcements.
 
     Attributes:
         draining: This node is shutting down, and accepts no more remote work.
@@ -69,7 +69,7 @@ class RemoteWork:
         }
 
     def load_changed(self, node: NodeID, load: dict[str, Any], now: float) -> None:
-        """Handle a member's gossiped load."""
+        """Handle another node's load report, and offer that node resources if it has a backlog of tasks."""
         if node in self._remote_nodes.totals and node not in self._remote_nodes.foreign:
             self._groups.load_changed(node, load, now)
             if self._offers.backlog(node, load.get("backlog", ()), now):
@@ -110,7 +110,7 @@ class RemoteWork:
             self._matchmaking.match(now)
 
     def matched(self, now: float) -> None:
-        """After a scheduling round, let other nodes serve the unmet demand, and offer them the spare resources."""
+        """After a scheduling round, request missing workers from other nodes, and offer them any spare resources."""
         if not self._remote_nodes.totals:
             return
         self._node_leases.lend()
@@ -119,8 +119,8 @@ class RemoteWork:
                 self._offers.reply_to_lease(demand)
         self._offer(now)
         backlog = {(demand.job, demand.key): True for demand in self._matchmaking.own() if demand.overflow > 0}
-        # Announce the end of a backlog as urgently as its start. Until other nodes learn of the end, each wastes one of
-        # its few resource offers on this node.
+        # Announce immediately when a backlog clears, not only when it appears. A node may have only a few resource
+        # offers outstanding, and would waste one on this node until it learned that the backlog is gone.
         if not backlog.keys() <= self._announced.keys() or (self._announced and not backlog):
             self._announced = backlog
             self._host.announce(self._status.load(), now, True)
@@ -136,7 +136,7 @@ class RemoteWork:
             self._offers.withdraw()
 
     def drain(self, now: float) -> None:
-        """Stop accepting remote work, and return the tasks that have not started."""
+        """Stop accepting work from other nodes, and send their unstarted tasks back to the clients that own them."""
         self.draining = True
         self._saving = {worker.peer: True for worker in self._matchmaking.workers.values() if worker.state is SERVING}
         self._offers.withdraw()

@@ -1,4 +1,7 @@
-"""A node's reports: its load, which is gossiped, and its status on request. Amounts are in the user's units."""
+"""Builds a node's load report, which is gossiped, and its status report, which is sent on request.
+
+Total, available and held resources are reported as users write them (1.0 is one CPU), not in units of 1/10,000.
+"""
 
 from collections.abc import Callable
 from typing import Any
@@ -36,23 +39,24 @@ from zmesh._wire.messages.actors import SUPERVISORS
 from zmesh._wire.messages.nodes import HostAvoided
 from zmesh._wire.messages.waiting import AskBooked, Booked
 
-BACKLOG_SHAPES_MAX = 16  # resource shapes in a gossiped backlog
-WORK_MAX_S = 1e8  # cap on the reported seconds of work per resource shape
-WORK_SHAPES_MAX = 4  # resource shapes of queued work that are gossiped for the autoscaler
+BACKLOG_SHAPES_MAX = 16  # maximum number of entries in the backlog of a load report
+WORK_MAX_S = 1e8  # cap on the estimated run time that is reported for a task queue
+WORK_SHAPES_MAX = 4  # maximum number of task queues that a load report describes for the autoscaler
 REPLACED = "_"  # namespace prefix of replaceable actors, whose work continues elsewhere if this node leaves
 PROBLEM_BYTES_MAX = 200
 UNREACHABLE_MAX = 16
 NO_TRAFFIC = "no data is exchanged with"
-STALL_SHOWN_S = 10.0  # how long a traffic stall stays in the status; a lasting stall is reported again sooner
-# How long a member is gossiped as unreachable. This is below GIVE_UP_S in detours.py, so that the member treats the
-# repeats as one report.
+# How long the status shows a stalled connection. A stall that persists is reported again before this expires.
+STALL_SHOWN_S = 10.0
+# How long this node's gossip lists a member as unreachable. This is shorter than GIVE_UP_S in detours.py, so that the
+# member resets its link only once, although every heartbeat repeats the report.
 UNREACHABLE_S = 15.0
-NAMES_MAX = 8  # detached actors or groups that a shutdown warning names
+NAMES_MAX = 8  # maximum number of detached actors or placement groups listed in a shutdown warning
 
 
 @dataclass(slots=True)
 class QueuedWork:
-    """The queued tasks of one resource shape."""
+    """The number and estimated run time of queued tasks that request the same resources."""
 
     needs: Shape
     tasks: int = 0
@@ -61,10 +65,10 @@ class QueuedWork:
 
 @dataclass(slots=True)
 class StalledQueue:
-    """A queue whose next task is overdue."""
+    """A task queue whose next task should have started by now."""
 
     needs: Shape
-    seconds: float  # how long it has been overdue
+    seconds: float  # how long ago the next task should have started
     actors: int  # how many of its tasks create actors
 
 
@@ -125,7 +129,7 @@ class NodeStatus:
             self._avoided_timer = self._timers.set(now + seconds, lambda then: self._set_avoided("", 0.0, then))
 
     def cannot_reach(self, node: NodeID, why: str, now: float) -> None:
-        """Gossip for UNREACHABLE_S that this node cannot reach a member by any route."""
+        """List a member as unreachable in this node's load reports for the next UNREACHABLE_S seconds."""
 
         def expire(then: float) -> None:
             self._unreachable.pop(node, None)
@@ -134,7 +138,7 @@ class NodeStatus:
         self._timers.set(now + UNREACHABLE_S, expire)
 
     def note_stall(self, why: str, now: float) -> bool:
-        """Show in the status for a while that traffic with a member has stalled.
+        """Report in this node's status, for STALL_SHOWN_S seconds, that traffic with a member has stalled.
 
         Return True unless a stall was already being shown.
         """
@@ -155,7 +159,7 @@ class NodeStatus:
         return "".join(filter(str.isprintable, text.encode()[:PROBLEM_BYTES_MAX].decode(errors="ignore")))
 
     def load(self) -> dict[str, Any]:
-        """Return the load to gossip.
+        """Return the load report that this node gossips to the other nodes.
 
         The backlog lists placement groups first, because few nodes can serve them, and then the largest unmet demands.
         """
@@ -221,7 +225,7 @@ class NodeStatus:
         return [[queue.needs, queue.seconds, queue.actors] for queue in queues[:WORK_SHAPES_MAX]]
 
     def _kept(self) -> Shape:
-        """Return the resources that actors and bundles hold: queued tasks cannot count on these."""
+        """Return the resources held by actors and placement groups, which finishing tasks will not free."""
         kept = dict(self._resources.held)
         for worker in self._matchmaking.workers.values():
             if worker.state is SERVING and not worker.booked.blocked:
@@ -244,7 +248,7 @@ class NodeStatus:
         return programs + workers + len(self._resources.bundles)
 
     def _spared(self) -> dict[PeerID, bool]:
-        """Return the local detached-actor owner processes that need not keep this host running.
+        """Return the owner processes of detached actors that should not prevent the autoscaler from stopping this host.
 
         These own no actors, or only actors that can be replaced on another host.
         """
@@ -313,7 +317,7 @@ class NodeStatus:
         return ending(actors, self._groups.coordinator.detached(durable=is_last))
 
     def _ask_booked(self, peer: PeerID, m: AskBooked, now: float) -> None:
-        """Explain why a client's tasks wait: reply with the users of their resources, and any other obstacle."""
+        """Tell a client why its tasks are pending: who holds the resources that they need, and any other obstacle."""
         if m.process:
             pid = self._clients.pid_of(m.process)
             why = suspended_text(m.process, pid) if pid and self._host.is_stopped(pid) else ""
@@ -368,7 +372,7 @@ def ending(actors: list[dict[str, Any]], groups: list[str]) -> list[str]:
 
 
 def natural(shape: Shape) -> dict[str, float]:
-    """Return amounts in the user's units, omitting constraints and bundle resources."""
+    """Convert resource amounts from units of 1/10,000 to floats, omitting constraints and bundle resources."""
     return {name: amount / UNIT for name, amount in shape.items() if not is_constraint(name) and not in_group(name)}
 
 

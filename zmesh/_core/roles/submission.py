@@ -15,7 +15,7 @@ from zmesh._wire.messages import ERROR, Failure, Outcome
 
 
 class Submission:
-    """The submissions of one client.
+    """Creates and submits one client's tasks, actors and actor calls.
 
     Args:
         parent: In a worker, returns (owner, seq) of the task or call that is submitting.
@@ -103,7 +103,7 @@ class Submission:
     def call(
         self, actor: Actor, handle: Entry, spec: Spec, args: Any, inputs: Inputs | None, depth: int, now: float
     ) -> Task:
-        """Call a method of an actor; returns the call with one reference counted for each of its results."""
+        """Submit an actor method call and return it. Each of its results starts with one reference."""
         failure = (ERROR, self._refusal) if self._refusal is not None else actor.failure
         if failure is not None:
             refused = Task(next(self._seqs), spec, args, depth)

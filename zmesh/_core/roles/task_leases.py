@@ -41,7 +41,7 @@ from zmesh._wire.messages import (
     unpack_result,
 )
 
-DRAIN_S = 0.05  # how long a dead worker's last messages are awaited
+DRAIN_S = 0.05  # how long to wait for messages that a worker sent just before it died
 # Descriptions of the values of WorkerDied.reason that may be the host's fault.
 _HOST_CAUSES = {"": "", KILL_OOM: "it ran out of memory", KILL_TIMEOUT: "it exceeded its timeout"}
 
@@ -82,9 +82,9 @@ class TaskLeases:
         self._host_failures = host_failures
         self._push = push
         self._describe_status = describe_status
-        # For each worker whose crash is not yet counted against its host, the workers from that host that have asked
-        # for tasks since. They get none until the crash is counted. Otherwise a broken host would fail many more tasks
-        # during DRAIN_S.
+        # Maps each worker that has just crashed to the other workers on its host that have since asked for tasks. Their
+        # requests are delayed until the crash has been recorded as a host failure. Otherwise a broken host would fail
+        # many more tasks during DRAIN_S.
         self._crashed: dict[PeerID, list[Thief]] = {}
 
     # Messages from workers.
@@ -223,10 +223,13 @@ class TaskLeases:
                 self._victim.thief_gone(thief, now)
         self._effects.append(Send(peer, Unstolen(message.epoch)))
 
-    # Deaths.
+    # Worker and node deaths.
 
     def worker_died(self, peer: PeerID, message: WorkerDied, now: float) -> None:
-        """Await a dead worker's last results, then charge an attempt to its running task and requeue the rest."""
+        """Handle a worker's death, after waiting DRAIN_S for results that are still in transit.
+
+        The task that was running counts as a failed attempt. The worker's other tasks are requeued.
+        """
         del peer
         thief = self._victim.thieves.get(message.worker)
         if thief is not None:
@@ -277,7 +280,7 @@ class TaskLeases:
         self._victim.serve(now)
 
     def node_gone(self, node: NodeID, why: str, now: float) -> None:
-        """Retry the tasks leased to a dead node's workers. No report of what they were running will arrive."""
+        """Retry the tasks that were sent to a dead node's workers, without knowing which of them had started."""
         gone = [thief for thief in self._victim.thieves.values() if thief.peer[:NODE_ID_BYTES] == node]
         for thief in gone:
             self._victim.close(thief)

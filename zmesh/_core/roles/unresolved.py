@@ -8,7 +8,7 @@ from zmesh._core.tasks.victim import Victim
 
 
 class Unresolved:
-    """The unresolved tasks, calls and actors of one client. Cancelling them also updates the demand for workers."""
+    """Lists and cancels one client's unfinished tasks and actors, and lowers its worker requests to match."""
 
     def __init__(self, tasks: OwnedTasks, victim: Victim, actors: ActorCalls) -> None:
         self._tasks = tasks
@@ -23,7 +23,7 @@ class Unresolved:
         return leased + queued + self._actors.unresolved() + self._tasks.waiting()
 
     def calls(self) -> list[Task]:
-        """Return the calls of actors that have no result yet."""
+        """Return the actor method calls that have not finished."""
         return [task for task in self.all() if type(task) is MethodCall]
 
     def cancel(self, task: Task, now: float, *, force: bool = False, recursive: bool = True) -> None:

@@ -46,8 +46,9 @@ class WorkerCore(ClientCore):
         super().__init__(me, effects, timers, describe_status, parent=self._parent)
         self._attached = attached
         self._record: Callable[[Running, int, Any, float], None] = lambda running, status, value, now: None
-        self._current: TaskID | None = None  # (owner, seq) of the task or call that runs
-        self._current_here: Callable[[], TaskID | None] | None = None  # see `serve`
+        self._current: TaskID | None = None  # (owner, seq) of the running task or actor call
+        # Replaces `_current` in a concurrent actor: returns the call that the calling thread is running.
+        self._current_here: Callable[[], TaskID | None] | None = None
         self.thief = Attachment(
             self.node, effects, keeps=self._keeps, watched=lambda: self.borrowed.watched, pulls=self.pulls
         )
@@ -73,13 +74,13 @@ class WorkerCore(ClientCore):
         self._record = record
 
     def _parent(self) -> TaskID | None:
-        """Return (owner, seq) of the task or call that the calling thread runs: the parent of what it submits."""
+        """Return (owner, seq) of this thread's running task or call, which becomes the parent of new submissions."""
         return self._current if self._current_here is None else self._current_here()
 
     def _keeps(self, victim: PeerID) -> list[Key]:
-        """Before results are sent, report which workers have written output, and list the retained objects.
+        """Return the keys of the borrowed objects that this worker still uses, to be sent with results as Done.kept.
 
-        The returned keys, of the borrowed objects that this worker still uses, are sent as Done.kept.
+        Also tell the client which workers have printed output, so that it knows before the results arrive.
         """
         if self.writers.wrote or self.writers.number:
             wrote = self.writers.news_for(victim)
@@ -87,7 +88,7 @@ class WorkerCore(ClientCore):
                 self.effects.append(Send(victim, Wrote(list(wrote), list(wrote.values()))))
         return [] if self.borrowed.nothing else self.borrowed.keys_for(victim)
 
-    # From the worker's main thread.
+    # Methods called from the worker's main thread.
 
     def next(self, now: float) -> Running | None:
         """Return the task to run now, or None if there is none yet."""
@@ -106,7 +107,8 @@ class WorkerCore(ClientCore):
         self._current = None
         if self.blocking.polling_timer:
             self.blocking.end()
-        if not self.server.groups:  # otherwise this is the actor's creation task, which `serve` has recorded
+        # Do not record an actor's creation task here, because `serve` has already recorded it.
+        if not self.server.groups:
             self._record(running, status, value, now)
         self.thief.finished(status, value, inside, size, now)
         if not self.borrowed.nothing:
@@ -133,7 +135,7 @@ class WorkerCore(ClientCore):
         if running is not self.thief.running or not self.thief.victim_dead:
             self.nested.give(running.victim, running.seq, entries)
 
-    # From an actor's threads.
+    # Methods called from an actor's threads.
 
     def serve(
         self,
@@ -146,8 +148,8 @@ class WorkerCore(ClientCore):
         """Start serving calls, now that the running task has constructed an actor.
 
         Args:
-            lent: the resources that only the creation needed, which are released.
-            current_here: returns (caller, seq) of the call that the calling thread runs, if there are several at once.
+            lent: Resources that were needed only to construct the actor, and are now released.
+            current_here: For a concurrent actor, returns (caller, seq) of the call that the current thread is running.
         """
         self._current, self._current_here = None, current_here
         running = self.thief.running
@@ -198,7 +200,7 @@ class WorkerCore(ClientCore):
         self.server.end(failure, now)
         self.victim.serve(now)
 
-    # From the network.
+    # Handlers for messages from other processes.
 
     def receive(self, peer: PeerID, message: Any, now: float) -> None:
         """Dispatch one message; see ClientCore.receive."""
@@ -246,7 +248,7 @@ class WorkerCore(ClientCore):
         self.dead_callers.add(message.peer)
 
     def check(self) -> None:
-        """Verify the tables; for tests and the simulator."""
+        """Assert that the internal state is consistent. Used by tests and the simulator."""
         super().check()
         self.thief.check()
         self.server.check()

@@ -1,4 +1,4 @@
-"""Decides when a worker stops taking tasks, and when it can exit because nothing needs what it owns."""
+"""Shuts a worker down: it stops taking tasks, and exits once its own tasks and objects are no longer needed."""
 
 from typing import ClassVar
 
@@ -52,7 +52,7 @@ class WorkerExit:
         self.poll(now)
 
     def poll(self, now: float) -> None:
-        """Exit if shutdown has begun and nothing needs what this process owns."""
+        """Exit if shutdown has begun and the tasks and objects that this worker owns are no longer needed."""
         if not self.begun:
             return
         if self.job_ended:
@@ -64,13 +64,13 @@ class WorkerExit:
             self._effects.append(Exit())
 
     def stop(self, peer: PeerID, message: Stop, now: float) -> None:
-        """Handle Stop. A worker that is still needed refuses with WorkerFree."""
+        """Handle the node's request to exit. A worker that is still needed declines by replying with WorkerFree."""
         del peer
         if message.over:
             self._job_ends(now)
         elif self._thief.state in (FREE, CLOSING) and not self._tasks.open and self._nested.idle:
-            # Exit even while still CLOSING: the worker's client is unresponsive, and other tasks need the worker's
-            # GPUs.
+            # Exit even if the client has not yet confirmed the detach (CLOSING). In that case the client is
+            # unresponsive, and other tasks need this worker's GPUs.
             self.begin(now)
         elif self._thief.state is not CLOSING:
             self._effects.append(Send(self._node, WorkerFree(self._thief.epoch)))
