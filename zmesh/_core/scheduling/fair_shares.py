@@ -1,8 +1,9 @@
 """Divides a node's resources among jobs, and picks the workers to preempt for a job from another host.
 
-Each resource is shared max-min fairly among the jobs that want it. What does not divide evenly goes first to jobs of
-this host, then in an order that differs from node to node, so that it evens out over the mesh. Every move raises the
-smaller of two shares, or follows that order, so workers never go back and forth.
+Each resource is divided by max-min fairness among the jobs that want it. Any remainder goes first to jobs of this host,
+and then to other jobs in an order that differs from node to node, so that no job is favoured across the mesh. A worker
+moves between two jobs only if that raises the smaller share or follows this order, so workers never move back and
+forth.
 """
 
 from collections.abc import Callable, Collection
@@ -15,7 +16,7 @@ from zmesh._core.shapes import add_to
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
 from zmesh._wire.messages import Shape
 
-RANKS_MAX = 1024  # size of the cache of ranks
+RANKS_MAX = 1024  # maximum number of cached results of FairShares.rank
 
 
 class FairShares:
@@ -70,7 +71,7 @@ class FairShares:
         return [worker for worker in self._workers if _is_leaving(worker) and _uses_resources(worker)]
 
     def surplus(self) -> tuple[list[Worker], bool]:
-        """Return the attached workers that have no work, and whether more will be surplus once their tasks finish."""
+        """Return the idle workers that exceed their client's demand, and whether any busy workers also exceed it."""
         surplus: list[Worker] = []
         more = False
         for demand in self._demands:
@@ -138,7 +139,10 @@ class FairShares:
     def _donor(
         self, job: PeerID, name: str, usage: dict[PeerID, Shape], candidates: dict[PeerID, list[Worker]]
     ) -> Worker | None:
-        """Take a worker from the job that uses the most of a resource, unless its share would fall below `job`'s."""
+        """Pick a worker to preempt for `job`, from the job that uses the most of the resource `name`.
+
+        Return None if every other job would be left with a smaller share than `job` has now.
+        """
         own_share = (usage[job].get(name, 0), self.rank(job))
         for other in sorted(
             candidates, key=lambda program: (usage[program].get(name, 0), self.rank(program)), reverse=True

@@ -49,8 +49,10 @@ from zmesh._wire.messages.waiting import Infeasible
 
 IN_USE = "resources are in use"
 SEE_LOG = "see the node's log"
-NEXT_ACTOR_S = 0.002  # matching waits this long after a worker becomes an actor, so its owner can lower its demand
-AHEAD_MAX = 8  # workers forked in advance during a burst of actor creations, before resources are free
+# Delay before the next scheduling round after a worker becomes an actor. It gives the actor's owner time to lower its
+# request for workers.
+NEXT_ACTOR_S = 0.002
+AHEAD_MAX = 8  # maximum number of workers forked in advance while actors are being created in quick succession
 
 
 class SchedulingContext(Protocol):
@@ -60,7 +62,7 @@ class SchedulingContext(Protocol):
         """Return a job's configuration, which is sent to each worker that joins the job."""
 
     def pool_for_shape(self, shape: Shape) -> str | None:
-        """Return the name of a pool that could start a host for resources that no other member has."""
+        """Return the name of an autoscaling pool whose hosts provide `shape`, unless another node already does."""
 
     def round_finished(self, now: float) -> None:
         """Handle the end of a scheduling round."""
@@ -123,13 +125,13 @@ class Matchmaking:
         self.replacements = 0
         self.start_problem = ""  # why the latest workers could not start
 
-    # Demands.
+    # Clients' requests for workers (demands).
 
     def demand(self, client: PeerID, request: Demand, now: float, *, lease: int = 0) -> None:
         """Record how many workers of a resource shape a client could use, replacing its previous demand.
 
         Args:
-            lease: The number of the node lease if the client is remote. These numbers start at 1.
+            lease: The sequence number of the NodeLease if the client is on another node; 0 for a local client.
         """
         shape, workers = request.shape, request.workers
         key = shape_key(shape)
@@ -137,7 +139,7 @@ class Matchmaking:
         if demand is None:
             self._orders += 1
             demand = self.demands[client, key] = ClientDemand(client, request.job, dict(shape), key, self._orders)
-        if not demand.workers:  # a demand that starts from zero forgets earlier refusals
+        if not demand.workers:  # the client wanted no workers until now, so earlier refusals are out of date
             demand.refused = demand.no_room_sent = False
         demand.is_remote, demand.number = bool(lease), lease
         demand.workers, demand.depth, demand.priority = workers, request.depth, request.priority
@@ -160,7 +162,7 @@ class Matchmaking:
         self.match(now)
 
     def suspend(self, client: PeerID, now: float) -> None:
-        """Treat the demands of a client as zero, because it does not respond."""
+        """Set an unresponsive client's worker requests to zero, saving their values for `resume`."""
         for demand in self.own():
             if demand.client == client:
                 demand.workers, demand.suspended_workers = 0, demand.workers
@@ -169,7 +171,7 @@ class Matchmaking:
         self.match(now)
 
     def resume(self, client: PeerID, now: float) -> None:
-        """Undo `suspend`."""
+        """Restore the worker requests of a suspended client that responds again."""
         for demand in self.own():
             if demand.client == client:
                 demand.workers, demand.suspended_workers, demand.waits_for = demand.suspended_workers, 0, ""
@@ -193,14 +195,14 @@ class Matchmaking:
                 demand.surplus_timer = 0
 
     def _watch_surplus(self, demand: ClientDemand, now: float) -> None:
-        # Includes blocked workers, because they will resume.
+        # Count blocked workers too, because their tasks will resume.
         staying = sum(worker.state is ATTACHED for worker in demand.attached.values())
         if staying > max(0, demand.workers - demand.leased) and not demand.surplus_timer:
             until = now + self._limits.surplus_s
             demand.surplus_timer = self._timers.set(until, lambda then: self._detach_surplus(demand, then))
 
     def _detach_surplus(self, demand: ClientDemand, now: float) -> None:
-        """Detach the workers that are waiting for tasks and exceed their client's demand."""
+        """Detach idle workers from a client that has more workers than it requested."""
         demand.surplus_timer = 0
         for worker in list(demand.attached.values()):
             if demand.deficit >= 0:
@@ -231,7 +233,8 @@ class Matchmaking:
             self._unbook(worker)
             self._make_idle(worker, now)
         self.match(now)
-        if must_exit and worker.state is IDLE:  # the demand that this worker was kept for was given other GPUs
+        # The worker was not reused after all, because its next client was assigned other GPUs.
+        if must_exit and worker.state is IDLE:
             self.stop(worker)
 
     def _set_state(self, worker: Worker, state: WorkerState) -> None:
@@ -263,7 +266,8 @@ class Matchmaking:
     def stop(self, worker: Worker, *, over: bool = False) -> None:
         """Ask an idle worker to exit.
 
-        A worker that still owns something refuses with WorkerFree, unless `over` says that its job has ended.
+        A worker whose own tasks or objects are still in use declines with WorkerFree, unless its job has ended
+        (`over`).
         """
         self._set_state(worker, STOPPING)
         self._effects.append(Send(worker.peer, Stop(over)))
@@ -310,14 +314,14 @@ class Matchmaking:
         self._slots.sort(reverse=True)
 
     def client_gone(self, client: PeerID) -> list[Worker]:
-        """Forget a client's demands; returns the workers attached to it, for the caller to kill or detach."""
+        """Drop a departed client's worker requests. Return its workers, which the caller must kill or detach."""
         for demand in [demand for demand in self.demands.values() if demand.client == client]:
             demand.workers = demand.suspended_workers = demand.leased = demand.pending = 0
             self._forget_empty(demand)
         return [worker for worker in self.workers.values() if worker.victim == client]
 
     def recall(self, worker: Worker) -> None:
-        """Detach a worker from its client, without reserving it for a particular demand."""
+        """Detach a worker from its client, and make it available to any other client."""
         if worker.state is ATTACHED:
             self._detach(worker, None)
 
@@ -393,7 +397,10 @@ class Matchmaking:
     # Matching.
 
     def match(self, now: float) -> None:
-        """Assign workers to all demands that fit. Called after every change."""
+        """Run a scheduling round: assign workers to all requests that the free resources can satisfy.
+
+        Called whenever the requests, workers or resources change.
+        """
         while self._match_one(now):
             self._preemption.end_round()
         self._preemption.end_round()
@@ -431,7 +438,10 @@ class Matchmaking:
         return count
 
     def spare(self, surplus: Sequence[Worker] = ()) -> Shape:
-        """Return the unreserved free resources plus those of `surplus`; {} if only memory and constraints remain."""
+        """Return the resources to offer to other nodes: those free and unreserved, plus those of `surplus` workers.
+
+        Return {} if nothing is spare except memory and placement constraints.
+        """
         free = self._unpromised()
         for worker in surplus:
             add_to(free, worker.booked.shape)
@@ -439,7 +449,7 @@ class Matchmaking:
         return free if any(name != "memory" and not is_constraint(name) for name in free) else {}
 
     def own(self) -> list[ClientDemand]:
-        """Return the demands of this host's clients."""
+        """Return the worker requests of the clients on this host."""
         return [demand for demand in self.demands.values() if not demand.is_remote and demand.grant is None]
 
     def is_paused(self, now: float) -> bool:
@@ -447,11 +457,14 @@ class Matchmaking:
         return bool(self.start_problem) and now < self._paused_until
 
     def executes(self, worker: Worker) -> bool:
-        """Whether user code runs in a worker now."""
+        """Return whether a worker is currently running user code."""
         return self._host.executing(worker.slot) is not None
 
     def _match_one(self, now: float) -> bool:
-        """Serve one demand and return True. If none can be served yet, start or detach workers and return False."""
+        """Assign a worker or bundle resources to one pending request, and return True.
+
+        If no request can be served yet, start or detach workers to serve them later, and return False.
+        """
         reserved = self._reserved = {}
         unmet = []
         for demand in self.demands.values():
@@ -503,7 +516,10 @@ class Matchmaking:
         return False
 
     def _provide(self, demand: ClientDemand, wanted: int, expected: dict[Kind, int], now: float) -> int:
-        """Start or detach up to `wanted` workers for a demand that fits, and return how many it can expect."""
+        """Fork or reassign up to `wanted` workers for a demand whose resources are free.
+
+        Return the number of workers that the demand can expect.
+        """
         coming = 0
         while True:
             for kind in kinds_for(demand):
@@ -527,7 +543,7 @@ class Matchmaking:
         return starting >= self._resources.total.get("CPU", 0) // UNIT + self._limits.starting_extra
 
     def _claim(self, demand: ClientDemand, wanted: int, now: float) -> None:
-        """Detach surplus workers, and workers of jobs above their fair share, for a remote client's demand."""
+        """Free resources for a remote client by detaching unneeded workers and those of jobs above their fair share."""
         shares = self.fair_shares
         donors, count = shares.claim(demand.job, demand.needs, wanted, self._unpromised(), now, demand.priority)
         for worker in donors:
@@ -581,14 +597,14 @@ class Matchmaking:
         )
 
     def _more_workers(self, demand: ClientDemand, now: float) -> bool:
-        """Reassign a worker that has no task to a demand, or fork a new worker. Return False if neither is possible."""
+        """Get one more worker for a demand by reassigning an idle worker or forking. Return False if neither works."""
         parked = self._parked(demand, now)
         if parked is not None:
             self._detach(parked, demand)
         return parked is not None or self._fork(demand, now)
 
     def _fork(self, demand: ClientDemand, now: float) -> bool:
-        """Start a worker for a demand; False if none may be started."""
+        """Fork a worker for a demand. Return False if a limit, a shortage or recent start failures prevent it."""
         if self.is_paused(now):
             demand.waits_for = self.start_problem
             return False
@@ -613,7 +629,7 @@ class Matchmaking:
         return True
 
     def _parked(self, demand: ClientDemand, now: float) -> Worker | None:
-        """Return a compatible worker without a task that another demand of the same job can spare."""
+        """Return an idle, compatible worker that can be reassigned from another demand of the same job, or None."""
         for other in self.demands.values():
             for worker in other.attached.values() if other is not demand and other.job == demand.job else ():
                 needless = other.deficit < 0 or now - worker.attached_s >= self._limits.fresh_s
@@ -638,7 +654,7 @@ class Matchmaking:
         self._effects.append(Send(worker.peer, Detach(worker.victim, worker.epoch, run_first=run_first)))
 
     def _preempt_for(self, demand: ClientDemand, now: float) -> bool:
-        """Detach workers so that a demand will fit. Return whether any are now detaching for it."""
+        """Preempt workers to free the resources that a demand needs. Return whether any preemption is under way."""
         if self._preemption.coming(demand):
             return True
         chosen = self._preemption.choose(demand, now)
@@ -648,7 +664,7 @@ class Matchmaking:
         return bool(chosen)
 
     def check(self) -> None:
-        """Verify the tables; for tests and the simulator."""
+        """Assert that the internal state is consistent. Used by tests and the simulator."""
         for worker in self.workers.values():
             booked = worker.state in (ATTACHED, DETACHING, SERVING)
             assert booked == (worker.booking is not None) or (worker.state is STOPPING and worker.gpus), worker
@@ -681,5 +697,5 @@ def _dedicate(worker: Worker, demand: ClientDemand) -> None:
 
 
 def _is_compatible(worker: Worker, demand: ClientDemand) -> bool:
-    """Whether a used worker may serve a demand: it has the same job, environment and hardware."""
+    """Return whether a worker can be reused for a demand: job, runtime environment and hardware must match."""
     return worker.job == demand.job and worker.environment == demand.environment and worker.hardware == demand.hardware

@@ -6,8 +6,8 @@ retryable tasks; among these, tasks that use more than they requested; otherwise
 these it kills the newest, which loses the least work. Only a process's private memory (anonymous pages) is counted, not
 arrays in the object store.
 
-Idle workers are stopped first. Above STEADY_AT, the node asks them to exit. Above KILL_AT, it kills one that remains,
-if that frees more than killing the chosen task.
+Idle workers are stopped first. Above STEADY_AT, the node asks them to exit. Above KILL_AT, it kills the largest
+remaining idle worker instead of a task, if that frees more memory.
 
 Source: Ray's memory monitor, which kills the newest retriable task of the largest group.
 """
@@ -23,8 +23,8 @@ from zmesh._wire.messages import KILL_OOM, UNIT
 STEADY_AT = 0.8  # fraction of the total memory
 KILL_AT = 0.92
 KILL_PAUSE_S = 1.0  # minimum time between kills, so that the freed memory is measured before the next kill
-IDLE_BYTES_MIN = 64 << 20  # an idle worker that uses less is not worth stopping
-ROWS_MAX = 10  # tasks listed in an OutOfMemoryError
+IDLE_BYTES_MIN = 64 << 20  # an idle worker that uses less memory than this is not worth stopping
+ROWS_MAX = 10  # maximum number of tasks listed in an OutOfMemoryError
 
 
 @dataclass(slots=True)
@@ -66,7 +66,7 @@ class MemoryMonitor:
 
     @property
     def shortage(self) -> str:
-        """Why the node takes no new work, or ""."""
+        """A description of the memory or file descriptor shortage that blocks new work; "" if there is none."""
         return f"memory is low: {self.used:.0%} of it is in use" if self.used >= self.steady_at else self.files
 
     def limit_files(self, why: str) -> str:
@@ -100,7 +100,8 @@ class MemoryMonitor:
         idle_bytes = IDLE_BYTES_MIN
         for worker in workers:
             box = executing(worker.slot)
-            is_own_job = worker.job == worker.peer  # killing such a worker would kill the other workers of its job too
+            # A worker that owns detached actors forms its own job. Killing it would kill those actors too.
+            is_own_job = worker.job == worker.peer
             if box is not None and not worker.reason and worker.booking is not None and not is_own_job:
                 nbytes, function, retryable = inspect(worker.pid, worker.slot)
                 requested = worker.booking.shape.get("memory", 0) // UNIT
@@ -139,7 +140,7 @@ class MemoryMonitor:
         )
 
     def describe(self, victim: Usage, usages: list[Usage]) -> str:
-        """Return the text of an OutOfMemoryError: what each task used when the victim was chosen."""
+        """Return the message of an OutOfMemoryError, with a table of the running tasks' memory use."""
         lines = [
             f"was killed by its node because {self.used:.0%} of memory was in use (the limit is {self.kill_at:.0%}):",
             f"{'pid':>10} {'memory, MB':>12} {'memory=, MB':>12}  function",

@@ -30,13 +30,14 @@ class Offer:
     """The resources that another node last offered, minus those that have been leased since."""
 
     free: Shape
-    # Workers that a job could claim as its fair share, by (job, resources of one task).
+    # The number of workers that a job could get by preempting jobs above their fair share, keyed by (job, resources of
+    # one task).
     claimable: dict[tuple[PeerID, ShapeKey], int]
 
 
 @dataclass(slots=True)
 class Lease:
-    """The number of workers with which one remote node may serve one demand."""
+    """Permission for another node to run a local client's tasks on a given number of workers."""
 
     workers: int = 0
     pending: int = 0  # how many of `workers` are waiting for another job's task to finish
@@ -98,7 +99,7 @@ class NodeLeases:
                 self._use_offers(demand, self._rng.sample(list(self._offers), len(self._offers)))
 
     def revoke(self, demand: ClientDemand, thieves: Iterable[NodeID]) -> None:
-        """End the leases that these nodes have for a demand."""
+        """Cancel the leases that let these nodes' workers serve a demand."""
         for thief in thieves:
             lease = self._leases.get((demand.client, demand.key), {}).get(thief)
             if lease is not None:
@@ -129,7 +130,10 @@ class NodeLeases:
                 self._lease(demand, thief, workers)
 
     def _lease_to_required_node(self, demand: ClientDemand) -> None:
-        """Lease all unmet demand to the only node that can serve it, without an offer. That node may refuse."""
+        """Request all missing workers from the node that a demand is pinned to, without waiting for an offer.
+
+        That node may refuse.
+        """
         if demand.host in self._members and not (demand.refused or self._congested(demand.host)):
             self._lease(demand, demand.host, demand.overflow)
         elif SPREAD in demand.shape and not (demand.attached or demand.leased > demand.pending or demand.no_room_sent):
@@ -205,7 +209,10 @@ class NodeLeases:
             self._resize(demand, thief, lease, keeps, lease.pending)
 
     def delayed(self, thief: NodeID, demand: ClientDemand, workers: int) -> None:
-        """Handle LeasePending: these workers wait for tasks that may be long, so other nodes may replace them."""
+        """Handle LeasePending, which reports that some leased workers must first wait for another job's tasks.
+
+        Those tasks may run for long, so the same number of workers may be requested from other nodes.
+        """
         lease = self._leases.get((demand.client, demand.key), {}).get(thief)
         if lease is not None:
             demand.refused = demand.refused or (thief == demand.host and workers > 0)
@@ -230,7 +237,7 @@ class NodeLeases:
                 self._resize(demand, node, self._leases[key][node], 0, 0)
 
     def check(self, demands: list[ClientDemand]) -> None:
-        """Verify the tables; for tests and the simulator."""
+        """Assert that the internal state is consistent. Used by tests and the simulator."""
         for demand in demands:
             leases = self._leases.get((demand.client, demand.key), {}).values()
             assert demand.leased == sum(lease.workers for lease in leases), (demand, leases)
@@ -239,5 +246,5 @@ class NodeLeases:
 
 
 def lease_key(client: PeerID, shape: Shape) -> Key:
-    """Return the key of the demand that a lease stands for."""
+    """Return the key under which a client's demand for a resource shape, and its leases, are stored."""
     return client, shape_key(shape)

@@ -21,11 +21,11 @@ from zmesh._core.shapes import ShapeKey, in_group, shape_key
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
 from zmesh._wire.messages import FreeResources, LeasePending, ReduceNodeLease, Shape
 
-PARKED_AT_MAX = 3  # nodes at which this node has a pending offer at the same time
+PARKED_AT_MAX = 3  # maximum number of nodes with which this node has a resource offer outstanding
 # A backlog expires after this long, because the message that ends it may be lost. A node repeats an ongoing backlog
 # every 3 s.
 BACKLOG_EXPIRY_S = 10.0
-REVIEW_S = 1.0  # a backlog that is merely repeated leads to new offers at most this often
+REVIEW_S = 1.0  # minimum interval between recomputing offers when a node repeats an unchanged backlog
 SURPLUS_POLL_S = 0.1  # workers do not report finished tasks to the node, so it polls for idle ones
 
 NOTHING = FreeResources({}, [])
@@ -33,7 +33,7 @@ NOTHING = FreeResources({}, [])
 
 @dataclass(slots=True)
 class Backlog:
-    """The unmet demand that another node has announced."""
+    """The tasks for which another node has announced that it lacks resources."""
 
     entries: list[tuple[PeerID, Shape]]  # (job, resources of one task)
     needs_bundles: bool
@@ -49,7 +49,7 @@ class Offers:
         self._effects = effects
         self._matchmaking = matchmaking
         self._backlogs: dict[NodeID, Backlog] = {}  # in order of expiry
-        # Our pending offer at each node; None if it must be resent.
+        # The resource offer last sent to each node; None if it must be resent.
         self._parked: dict[NodeID, FreeResources | None] = {}
         self._used: dict[NodeID, bool] = {}  # the set of nodes that have sent a lease since our last offer to them
         self._updated_s = 0.0
@@ -57,8 +57,8 @@ class Offers:
     def backlog(self, victim: NodeID, entries: Sequence[tuple[Shape, int, PeerID]], now: float) -> bool:
         """Record a node's gossiped backlog, [(shape, workers, job), ...]. Return whether offers may change.
 
-        Expired backlogs are dropped here. No timer is needed: an expired backlog matters only if it keeps an offer from
-        another node, and that node repeats its own backlog, which calls this method.
+        Expired backlogs are dropped here rather than by a timer. An expired backlog does harm only if it takes up an
+        offer that another node needs, and that node's repeated announcements call this method.
         """
         before = self._backlogs.pop(victim, None)
         expired = list(takewhile(lambda node: self._backlogs[node].expiry_s <= now, self._backlogs))
@@ -86,7 +86,7 @@ class Offers:
     def update(self, now: float) -> None:
         """Send offers to the backlogged nodes whose jobs use the fewest CPUs here.
 
-        An offer at a node without a backlog stays pending as long as PARKED_AT_MAX allows.
+        Earlier offers to other nodes stay open, as long as there are at most PARKED_AT_MAX offers in total.
         """
         if not self._backlogs and not self._parked:
             return
@@ -158,7 +158,7 @@ class Offers:
         self._used.pop(victim, None)
 
     def reply_to_lease(self, demand: ClientDemand) -> None:
-        """Decline the part of a lease that this node cannot serve, and report the part that waits for running tasks."""
+        """Tell the requesting node how many leased workers this node cannot provide, or can provide only later."""
         victim = node_peer(demand.client[:NODE_ID_BYTES])
         workers = min(demand.overflow, demand.workers)
         if workers > 0:

@@ -1,9 +1,9 @@
 """Picks the workers to detach when blocked tasks resume and oversubscribe the node.
 
-A blocked task resumes even if other tasks are using its resources, so allocations can exceed the node's total. Attached
-workers take one task after another, so this would last until their queues are empty. If running tasks exceed the total
-after OVERBOOKED_S, the most recently attached workers are therefore detached when their current task finishes. Workers
-without a task stay: they cause no load, and may be needed when a task next blocks.
+A blocked task resumes even if other tasks are using its resources, so allocations can exceed the node's total. Workers
+keep their allocation from one task to the next, so the excess would last until their queues were empty. If running
+tasks still exceed the total after OVERBOOKED_S, the most recently attached workers are therefore detached when their
+current task finishes. Idle workers stay attached: they cause no load, and may be needed when a task next blocks.
 """
 
 from collections.abc import Callable, Collection
@@ -42,7 +42,7 @@ class Oversubscription:
         self._timer = 0
 
     def poll(self, now: float) -> None:
-        """Start the timer if the node is oversubscribed. Called when a blocked task resumes."""
+        """If the node is oversubscribed, schedule detaching the excess workers. Called when a blocked task resumes."""
         if not self._timer and any(amount < 0 for amount in self._available.values()):
             self._timer = self._timers.set(now + OVERBOOKED_S, self._shed)
 

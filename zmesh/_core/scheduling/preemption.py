@@ -1,6 +1,6 @@
-"""Picks the workers to detach for a demand that does not fit: those without work, then those of a larger job.
+"""Picks the workers to preempt when a request lacks resources: idle workers first, then those of a larger job.
 
-A newly attached worker stays with its client for a minimum time. Matching runs again when that time has passed.
+A newly attached worker stays with its client for a minimum time, after which another scheduling round runs.
 """
 
 from collections.abc import Callable, Collection
@@ -75,12 +75,12 @@ class Preemption:
         return self._survey
 
     def coming(self, demand: ClientDemand) -> bool:
-        """Whether workers that will free resources are already detaching for a demand."""
+        """Return whether workers are already being preempted to free resources for a demand."""
         bookings = [worker.booking for worker in demand.incoming.values()]
         return any(booking is not None and not booking.blocked and booking.shape for booking in bookings)
 
     def choose(self, demand: ClientDemand, now: float) -> list[Worker]:
-        """Return the workers to detach so that a demand fits, or [] if detaching cannot free enough."""
+        """Return the workers to preempt to free a demand's resources, or [] if preemption cannot free enough."""
         coming: Shape = {}
         chosen: list[Worker] = []
         for worker in [
@@ -99,12 +99,12 @@ class Preemption:
         return all(amount <= free(name) + coming.get(name, 0) for name, amount in shape.items())
 
     def _frees_needed(self, worker: Worker, shape: Shape, coming: Shape) -> bool:
-        """Whether a worker holds a resource of which `shape` needs more than is free or about to be freed."""
+        """Return whether a worker holds a resource that `shape` would still lack after `coming` is freed."""
         free, booked = self._resources.free, worker.booked.shape
         return any(booked.get(name) and amount > free(name) + coming.get(name, 0) for name, amount in shape.items())
 
     def _parked_candidates(self, demand: ClientDemand, now: float) -> list[Worker]:
-        """Return the attached workers without a task that their client does not need, then those of the same job."""
+        """Return idle workers to preempt: first those that their client does not need, then the demand's own job's."""
         survey = self._surveyed(now)
         surplus, of_same_job = [], []
         # Schedule a round for when the job's newly attached worker may be detached. There may be no other event to
@@ -151,7 +151,7 @@ class Preemption:
 
 
 def _can_spare(worker: Worker, demand: ClientDemand, survey: Survey) -> bool:
-    """Whether a job keeps its fair share without this worker. Otherwise it would claim the worker back."""
+    """Return whether a worker's job would keep its fair share without it, and so would not preempt it back."""
     theirs, mine = survey.usage[worker.job], survey.usage[demand.job]
     return worker.job == demand.job or any(
         not is_constraint(name) and theirs.get(name, 0) - amount > mine.get(name, 0)

@@ -15,18 +15,18 @@ from zmesh._wire.messages import PeersGone, Shape, WatchPeers
 
 
 class RemoteNodes:
-    """The other members, the remote clients that this node watches, and the watchers of local clients."""
+    """Tracks the other nodes' resources, and the subscriptions between nodes to reports of client deaths."""
 
     def __init__(self, node: NodeID, effects: list[Effect]) -> None:
         self._node = node
         self._effects = effects
         self.totals: dict[NodeID, Shape] = {}  # total resources of each live member
-        # Members with resources, which can keep state for others; excludes the nodes of remote clients.
+        # Like `totals`, but without the nodes of remote clients, which have no resources and store nothing for others.
         self.hosts: dict[NodeID, Shape] = {}
         # The Python version of each member that runs another minor version, and so cannot load our functions.
         self.foreign: dict[NodeID, str] = {}
-        self._watched: dict[NodeID, dict[PeerID, bool]] = {}  # the set of watched remote clients on each member
-        self._watchers: dict[PeerID, dict[NodeID, bool]] = {}  # the set of members that watch each local client
+        self._watched: dict[NodeID, dict[PeerID, bool]] = {}  # for each node, the clients whose death it must report
+        self._watchers: dict[PeerID, dict[NodeID, bool]] = {}  # for each local client, the nodes to notify of its death
 
     def up(self, node: NodeID, total: Shape, *, foreign: str = "") -> bool:
         """Record a live member and its total resources. Return whether anything has changed."""
@@ -44,7 +44,7 @@ class RemoteNodes:
 
     @property
     def usable(self) -> list[Shape]:
-        """The total resources of each member that can load our functions."""
+        """The total resources of each other node that runs a compatible Python version."""
         return [total for node, total in self.totals.items() if node not in self.foreign]
 
     def down(self, node: NodeID) -> list[PeerID]:
@@ -57,7 +57,7 @@ class RemoteNodes:
         return list(self._watched.pop(node, {}))
 
     def alive(self, peer: PeerID) -> bool:
-        """Whether a remote client is presumed alive. If it is, start watching it."""
+        """Return whether a remote client is presumed alive, and if so, ask its node to report when it dies."""
         node = peer[:NODE_ID_BYTES]
         if node not in self.totals:
             return False
@@ -68,7 +68,7 @@ class RemoteNodes:
         return True
 
     def known(self, peer: PeerID) -> bool:
-        """Whether a client of another node is watched, and not known to have ended."""
+        """Return whether this node has asked to be notified of a remote client's death, and is still waiting."""
         return peer in self._watched.get(peer[:NODE_ID_BYTES], ())
 
     def forget(self, peers: list[PeerID]) -> list[PeerID]:
@@ -76,7 +76,7 @@ class RemoteNodes:
         return [peer for peer in peers if self._watched.get(peer[:NODE_ID_BYTES], {}).pop(peer, False)]
 
     def watch(self, node: NodeID, peers: list[PeerID], is_alive: Callable[[PeerID], bool]) -> None:
-        """Register a member as a watcher of local clients. Those that are already dead are reported at once."""
+        """Subscribe another node to the deaths of these local clients. Clients already dead are reported at once."""
         gone = [peer for peer in peers if not is_alive(peer)]
         for peer in peers:
             if peer not in gone:
@@ -85,11 +85,14 @@ class RemoteNodes:
             self._effects.append(Send(node_peer(node), PeersGone(gone)))
 
     def watchers(self, peer: PeerID) -> list[NodeID]:
-        """Return the members that watch a local client."""
+        """Return the nodes that have asked to be notified when a local client dies."""
         return list(self._watchers.get(peer, ()))
 
     def client_ended(self, peer: PeerID) -> None:
-        """Report a local client's death to its watchers, after all of its possible borrowers have handled it."""
+        """Report a local client's death to the subscribed nodes.
+
+        Called once every process that may have borrowed references from the client has handled the death.
+        """
         for node in self._watchers.pop(peer, {}):
             self._effects.append(Send(node_peer(node), PeersGone([peer])))
 
@@ -112,7 +115,7 @@ class RemoteNodes:
         return missing
 
     def check(self) -> None:
-        """Verify the tables; for tests and the simulator."""
+        """Assert that the internal state is consistent. Used by tests and the simulator."""
         assert self._node not in self.totals
         assert all(node in self.totals for node in self.foreign)
         assert all(node in self.totals for node in self._watched)

@@ -15,8 +15,8 @@ from zmesh._wire.messages import UNIT, Shape
 
 ACTOR, TASK, PARENT, GROUP = "actor", "task", "parent", "group"  # a parent is a task that waits for others
 LONG_S = 5.0  # a task that has run for longer is not expected to finish soon
-ROWS_MAX = 32  # rows in one node's reply
-NAMES_MAX = 4  # resource users named in the message
+ROWS_MAX = 32  # maximum number of resource holders that one node reports
+NAMES_MAX = 4  # maximum number of resource holders named in the message to the user
 
 Row = list[Any]  # the fields of a ResourceUser, as in the message Booked
 
@@ -47,7 +47,10 @@ def rows(
     clients: Mapping[PeerID, Client],
     now: float,
 ) -> list[Row]:
-    """Return the users of these resources on this node. Idle workers are omitted, because they can be preempted."""
+    """Return a row for each holder of the resources in `needs` on this node.
+
+    Idle workers are omitted, because they can be preempted.
+    """
     users: list[ResourceUser] = []
 
     def add(kind: str, name: str, job: PeerID, shape: Shape, seconds: float) -> None:
@@ -93,7 +96,10 @@ def _scarcest(needs: Shape, totals: list[Shape], users: list[ResourceUser]) -> s
 
 
 def describe(needs: Shape, totals: list[Shape], replies: list[Row], job: PeerID) -> str:
-    """Return a message that names the users of the scarcest resource and suggests a remedy; "" if it has none."""
+    """Return a message that says who holds the scarcest resource in `needs`, and suggests a remedy.
+
+    Return "" if none of the needed resources is in use.
+    """
     users = [ResourceUser(*row) for row in replies]
     name = _scarcest(needs, totals, users)
     if not name:

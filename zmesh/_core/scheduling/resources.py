@@ -28,7 +28,7 @@ class Gpus:
         self.free = free
 
     def choose(self, amount: int) -> list[int] | None:
-        """Return the GPUs that would serve `amount`, or None if none are free."""
+        """Return the indices of the GPUs to allocate for `amount`, or None if too little is free."""
         if not amount:
             return []
         if amount < UNIT:
@@ -79,7 +79,7 @@ class Booking:
 
 @dataclass(slots=True, eq=False)
 class Bundle:
-    """One bundle of a group on this node."""
+    """A placement group bundle that is reserved on this node."""
 
     group: bytes
     index: int
@@ -201,7 +201,10 @@ class Resources:
         return booking
 
     def _move(self, booking: Booking, sign: int, *, gpu: bool) -> None:
-        """Charge (`sign` -1) or release (`sign` 1) either an allocation's GPUs or its other resources."""
+        """Subtract an allocation from the available resources (`sign` is -1), or add it back (`sign` is 1).
+
+        If `gpu` is true, only GPUs are updated; otherwise all other resources are.
+        """
         bundle = booking.bundle
         gone = bundle is not None and not bundle.open
         for name, amount in booking.shape.items():
@@ -324,7 +327,7 @@ class Resources:
         return bundle
 
     def _release_if_unused(self, bundle: Bundle) -> None:
-        """Release what a dropped bundle holds, if no task uses it."""
+        """Return a removed bundle's resources to the node, once no task runs in the bundle."""
         if bundle.users or self.bundles.get((bundle.group, bundle.index)) is bundle:
             return
         for name, amount in bundle.held.shape.items():
@@ -334,7 +337,7 @@ class Resources:
         self.release(bundle.held)
 
     def check(self) -> None:
-        """Verify the tables; for tests and the simulator."""
+        """Assert that the internal state is consistent. Used by tests and the simulator."""
         sums: Shape = {}
         for bundle in self._open():
             for base, amount in bundle.amounts.items():
@@ -354,7 +357,7 @@ class Resources:
 
 
 def amount_text(name: str, amount: int) -> str:
-    """Format an amount of a resource in the user's units, as in `CPU 0.5`."""
+    """Format a resource amount for a message to the user, as in `CPU 0.5`."""
     return f"memory {amount / UNIT / 1e9:.4g} GB" if name == "memory" else f"{name} {amount / UNIT:g}"
 
 

@@ -18,13 +18,14 @@ from zmesh._wire.messages import Stop, Unsteal
 from zmesh._wire.messages.waiting import Notice
 
 CHECK_INTERVAL_S = 1.0
-PROBE_AFTER_CHECKS, SUSPEND_AFTER_CHECKS = 2, 4  # consecutive checks without a message from the client
-SUSPENSION_CHECK_S = 5.0  # the system is asked this often whether a worker is suspended
+# A client is probed, and later treated as suspended, after this many consecutive checks without a message from it.
+PROBE_AFTER_CHECKS, SUSPEND_AFTER_CHECKS = 2, 4
+SUSPENSION_CHECK_S = 5.0  # interval between asking the operating system whether a worker process is suspended
 
 
 @dataclass(slots=True)
 class WatchedWorker:
-    """What the previous checks have found about an attached worker."""
+    """Whether a worker was stuck or suspended at the previous periodic check."""
 
     epoch: int
     examined_s: float
@@ -33,7 +34,7 @@ class WatchedWorker:
 
 
 class StalledPrograms:
-    """Checks the clients and workers of one node, as long as it has any demand."""
+    """Periodically looks for unresponsive clients and stuck workers, while any client has requested workers."""
 
     def __init__(self, host: HostCalls, effects: list[Effect], timers: Timers, matchmaking: Matchmaking) -> None:
         self._host = host
@@ -46,12 +47,12 @@ class StalledPrograms:
         self._workers: dict[PeerID, WatchedWorker] = {}
 
     def watch(self, now: float) -> None:
-        """Start the checks if there are demands."""
+        """Schedule the next check for unresponsive clients and stuck workers, if any client has requested workers."""
         if not self._timer and self._matchmaking.demands:
             self._timer = self._timers.set(now + CHECK_INTERVAL_S, self._check)
 
     def heard_from(self, client: PeerID, now: float) -> None:
-        """Record a demand or probe reply from a client, and restore its demands if they were suspended."""
+        """Record that a client is responsive, and restore its worker requests if they were suspended."""
         if self._silent_checks.pop(client, 0) >= SUSPEND_AFTER_CHECKS:
             self._matchmaking.resume(client, now)
 
@@ -67,7 +68,8 @@ class StalledPrograms:
         self._silent_checks = {client: self._silent_checks.get(client, 0) + 1 for client in wanting}
         for client, checks in self._silent_checks.items():
             if checks == PROBE_AFTER_CHECKS:
-                self._effects.append(Send(client, Unsteal(0)))  # clients of every release reply with Unstolen
+                # Unsteal serves as a ping, because clients of every zmesh version reply to it (with Unstolen).
+                self._effects.append(Send(client, Unsteal(0)))
             elif checks == SUSPEND_AFTER_CHECKS:
                 self._matchmaking.suspend(client, now)
 
@@ -92,5 +94,5 @@ class StalledPrograms:
 
 
 def suspended_text(peer: PeerID, pid: int) -> str:
-    """Tell the user that a process is suspended, and what to do."""
+    """Return a message that says that a process is suspended, and how to resume it."""
     return f"process {pid} on node {peer[:NODE_ID_BYTES].hex()} is suspended: resume it with `kill -CONT {pid}`"

@@ -13,7 +13,7 @@ from zmesh._wire.constraints import START_VARIABLES
 from zmesh._wire.ids import NodeID, PeerID
 from zmesh._wire.messages import UNIT, Shape
 
-AHEAD_S = 0.5  # actors of one demand that are created within this interval count as a burst
+AHEAD_S = 0.5  # actors created within this interval count as a burst, for which workers are forked in advance
 
 
 class WorkerState(StrEnum):
@@ -64,7 +64,7 @@ class Worker:
     detached_for: "ClientDemand | None" = None
     victims: dict[PeerID, bool] = field(default_factory=dict)  # the set of all clients that it has served
     is_waiting: bool = False  # its task is blocked in `get` or `wait`
-    is_stalled: bool = False  # see stalled_programs.py
+    is_stalled: bool = False  # the worker cannot make progress, so its resources are released (stalled_programs.py)
     reason: str = ""  # why the worker was killed
     detail: str = ""  # a longer explanation of `reason`
 
@@ -77,7 +77,7 @@ class Worker:
 
 @dataclass(slots=True)
 class ClientDemand:
-    """One client's demand for workers of one resource shape."""
+    """A client's request for a number of workers that each have the same resources."""
 
     client: PeerID
     job: PeerID
@@ -98,7 +98,7 @@ class ClientDemand:
     surplus_timer: int = 0
     is_remote: bool = False  # the client is remote, and the demand comes from a node lease
     number: int = 0  # the sequence number of the node lease, if the client is remote
-    leased: int = 0  # remote workers for which this node has granted leases
+    leased: int = 0  # the number of workers that other nodes have been asked to provide
     pending: int = 0  # how many of `leased` are waiting for other jobs' tasks to finish
     promised: int = 0  # workers still needed, for which this node has reserved resources
     delayed: int = 0  # for a remote client: how many of `promised` are waiting for other jobs' tasks to finish
@@ -108,15 +108,15 @@ class ClientDemand:
     modules: Sequence[str] = ()  # the modules that the queued functions refer to
     tasks: int = 0  # tasks queued at the client, excluding running ones
     seconds: float = 0.0  # estimated total run time of the queued tasks
-    stalled_s: float = 0.0  # how long the start of the next queued task is overdue
+    stalled_s: float = 0.0  # how long ago the next queued task should have started
     actors: int = 0  # queued actors, which will keep their resources for life; reported only while stalled
-    # Set if the demand reserves bundles instead of workers; called when they fit.
+    # Set only when reserving placement group bundles instead of workers. Called once their resources are free.
     grant: Callable[[float], None] | None = None
     environment: str = field(init=False)  # the runtime environment that its workers are dedicated to
     hardware: Hardware = field(init=False)  # the hardware that its workers are dedicated to
     needs: Shape = field(init=False)  # `shape` without the runtime environment
     host: NodeID = field(init=False)  # the node that the demand is pinned to, if any
-    refused: bool = False  # the node `host` had no capacity for the last lease
+    refused: bool = False  # the node that the demand is pinned to could not provide the workers last requested
     no_room_sent: bool = False  # NoRoom has been sent to the client
 
     def __post_init__(self) -> None:
@@ -153,7 +153,7 @@ class WorkerIndex:
         return (worker for workers in self._kinds.values() for worker in workers.values())
 
     def add(self, worker: Worker) -> None:
-        """Add a worker, whose kind must not change until it is discarded."""
+        """Add a worker. Its job, runtime environment and hardware must not change while it is in the index."""
         self._kinds.setdefault(_kind_of(worker), {})[worker.peer] = worker
 
     def discard(self, worker: Worker) -> None:
@@ -163,7 +163,7 @@ class WorkerIndex:
             del self._kinds[kind]
 
     def of_kind(self, kind: Kind) -> dict[PeerID, Worker]:
-        """Return the workers of a kind, in the order in which they were added."""
+        """Return the workers with this (job, runtime environment, hardware), in insertion order."""
         return self._kinds.get(kind, {})
 
 
@@ -172,7 +172,7 @@ def _kind_of(worker: Worker) -> Kind:
 
 
 def kinds_for(demand: ClientDemand) -> list[Kind]:
-    """Return the kinds of workers that may serve a demand, the best first."""
+    """Return the WorkerIndex keys of the workers that can serve a demand, in order of preference."""
     own = (demand.job, demand.environment, demand.hardware)
     return [own] if needs_own_start(demand) else [own, None]
 
@@ -192,7 +192,8 @@ def template_of(
         preload: The modules that all workers of the node preload.
         demand: None if the driver requests workers in advance.
     """
-    if demand is not None and demand.hardware.has_gpus:  # an import could read the GPU list before it is set
+    # Preload nothing for GPU workers, because an import could read CUDA_VISIBLE_DEVICES before it is set.
+    if demand is not None and demand.hardware.has_gpus:
         return None
     named = config.get("preload")
     wanted = [*preload, *(named if isinstance(named, list | tuple) else ()), *(demand.modules if demand else ())]
