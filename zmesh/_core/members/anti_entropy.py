@@ -1,4 +1,4 @@
-"""Recovers lost gossip: nodes compare their tables, and contact members that were declared dead.
+"""Recovers lost gossip: nodes compare their member tables, and contact members that were declared dead.
 
 A digest summarizes the member table: it has a fingerprint for each of the table's 256 buckets. The receiver replies
 with its rows of the buckets that differ, and gets the sender's rows in return. Two tables therefore converge, however
@@ -77,12 +77,12 @@ class AntiEntropy:
         self._sender.send(node, address, Rows(self._sender.cluster, me, batch_rows, batch_buckets, answer, False))
 
     def sync_soon(self, now: float) -> None:
-        """Schedule a table comparison, to recover what was published before a new subscription took effect."""
+        """Schedule a member table comparison, to recover gossip sent before a new subscription took effect."""
         if not self._sync_timer:
             self._sync_timer = self._timers.set(now + self._rng.uniform(0.3, 0.8), self.compare)
 
     def compare(self, now: float) -> None:
-        """Compare tables with a random live member."""
+        """Start comparing member tables with a random live member, by sending it a digest."""
         del now
         self._timers.cancel(self._sync_timer)
         self._sync_timer = 0
@@ -100,7 +100,7 @@ class AntiEntropy:
             self._sender.send(node, self._members[node].row.address, self.digest())
 
     def contact_seed(self, seeds: list[Address], now: float) -> None:
-        """Send a digest to a random seed address that has no live member."""
+        """Send a member table digest to a random seed address at which no live member is known."""
         del now
         others = [seed for seed in seeds if self._members.at(seed) is None]
         if others:

@@ -28,7 +28,7 @@ class Pulse:
 
     heard_s: float
     seq: int = 0
-    gap_s: float = 1.0  # mean interval between messages
+    gap_s: float = 1.0  # mean interval between the member's messages
     spread_s: float = 0.1  # mean deviation of the interval from `gap_s`
     ping: int = 0  # number of the outstanding ping, or 0
     guest: bool = False  # a remote client's node, which is ignored when this node judges its own connectivity
@@ -42,7 +42,7 @@ class Suspicion:
     seq: int  # the last sequence number received from the suspect by the node that first suspected it
     since_s: float
     accusers: dict[NodeID, bool] = field(default_factory=dict)
-    refused: bool = False  # some node's connection attempt was refused
+    refused: bool = False  # some node found the suspect's port closed
     timer: int = 0
 
 
@@ -57,7 +57,7 @@ class FailureDetector:
         self._false_alarms: dict[NodeID, float] = {}  # when each former suspect turned out to be alive
         # Times of recent event loop lags.
         self._lags: deque[float] = deque(maxlen=limits.overload_factor_max * limits.false_alarms_per_step)
-        self.receiving_s = 0.0  # when this node last had recent messages from at least half of its publishers
+        self.receiving_s = 0.0  # when this node was last hearing from at least half of the members that it monitors
 
     # Heartbeats.
 
@@ -81,7 +81,7 @@ class FailureDetector:
         self.pulses.pop(node, None)
 
     def published(self, node: NodeID, seq: int, now: float) -> bool:
-        """Record a member's publication. Return whether its sequence number shows that earlier ones were lost."""
+        """Record a gossip message from a member. Return whether a gap in sequence numbers shows lost messages."""
         pulse = self.pulses.get(node)
         if pulse is None or not seq:
             return False
@@ -94,29 +94,32 @@ class FailureDetector:
         return lost
 
     def check_reception(self, now: float) -> None:
-        """Record whether at least half of the monitored members have sent recently. Called once per heartbeat."""
+        """Update `receiving_s` if this node has recently heard from at least half of the members that it monitors.
+
+        Called once per heartbeat.
+        """
         recent = now - 1.6 * self._limits.heartbeat_s
         heard = [pulse.heard_s >= recent for pulse in self.pulses.values() if not pulse.guest]
         if 2 * sum(heard) >= len(heard):
             self.receiving_s = now
 
     def rx_age(self, now: float) -> float:
-        """Return the seconds since this node was last receiving from at least half of its publishers."""
+        """Return the seconds since this node was last hearing from at least half of the members that it monitors."""
         return max(0.0, now - self.receiving_s)
 
     def deaf(self, now: float) -> bool:
-        """Whether this node receives so little that the fault may be in its own connectivity."""
+        """Return whether this node hears from so few members that its own network connection may be at fault."""
         return self.rx_age(now) > self._limits.deaf_s
 
     def may_accuse(self, now: float) -> bool:
-        """Whether this node may suspect others.
+        """Return whether this node may report silent members as suspected of being dead.
 
-        It may not when most publishers have gone silent, because its own connectivity is then the likely cause. After
-        `alone_s` it assumes that it is partitioned, and may suspect them again.
+        If most monitored members go silent, this node's own connection is the likely cause, so it withholds such
+        reports. After `alone_s` it assumes a network partition, and resumes them.
         """
         age = self.rx_age(now)
         if sum(not pulse.guest for pulse in self.pulses.values()) <= 1:
-            return True  # there is no second publisher to compare with
+            return True  # with one monitored member, there is no way to tell which side is at fault
         return age <= self._limits.withhold_suspicion_s or age > self._limits.alone_s
 
     def silent(self, now: float) -> list[NodeID]:
@@ -168,7 +171,7 @@ class FailureDetector:
     # Suspicion.
 
     def suspect(self, node: NodeID, inc: int, seq: int, now: float) -> Suspicion:
-        """Begin to suspect a member."""
+        """Record that a member is suspected of being dead, and return the new record."""
         suspicion = self.suspicions[node] = Suspicion(inc, seq, now)
         return suspicion
 

@@ -12,7 +12,7 @@ from zmesh._wire.ids import NodeID
 
 
 class GossipSender:
-    """The gossip that one node sends.
+    """Numbers, rate-limits and sends one node's gossip messages.
 
     Attributes:
         seq: The sequence number of the latest publication.
@@ -81,10 +81,10 @@ class GossipSender:
         self._has_left = True
 
     def check(self) -> None:
-        """Verify the tables; for tests and the simulator."""
+        """Assert that the internal state is consistent. Used by tests and the simulator."""
         self._rumours.check()
 
 
 def rumour_of(row: Row) -> list[Any]:
-    """Wrap a member's row in a gossip update that names no accusing node."""
+    """Wrap a member table row in a gossip update, leaving the fields that describe a suspicion empty."""
     return [ROW, row.packed(), b"", 0, False]

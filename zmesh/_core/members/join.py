@@ -31,7 +31,7 @@ class Joiner:
         self._effects = effects
         self._timers = timers
         self._seeds: list[Address] = []
-        self._referral_timer = 0  # for contacting an address from a Busy reply
+        self._referral_timer = 0  # delays the join request to an address that a Busy reply suggested
         self.joined = False
 
     def start(self, seeds: list[Address], now: float) -> None:
@@ -71,7 +71,8 @@ class Joiner:
     def refused(self, message: JoinRefused) -> None:
         """Report that a member has refused this node's Join."""
         if message.to == self._members.me.node and not self.joined:
-            # A member that sends no version uses protocol 1. Its refusal names no release, so build the text here.
+            # A member that sends no version speaks protocol 1, whose refusal does not say which zmesh versions differ.
+            # Build that message locally instead.
             why = message.why if message.version else different_release(__version__, FIRST_VERSION)
             self._effects.append(Joined(refused=why))
 

@@ -1,6 +1,6 @@
 """The parameters of the membership protocol, with their sources.
 
-docs/internals/gossip.md explains how they fit.
+docs/internals/gossip.md explains how they relate to each other.
 """
 
 from zmesh._base.dataclass import dataclass
@@ -18,12 +18,14 @@ class GossipLimits:
     # Updates queued within this time are published together. Source: in simulation, an update reaches 10,000 nodes in 5
     # rounds of 20 ms.
     coalesce_s: float = 0.02
-    # Large enough for the load reports sent with one heartbeat, since the receiver's cost is mostly per frame.
+    # Maximum size of a gossip frame. All load reports sent with a heartbeat should fit in one, because the receiver's
+    # cost depends mostly on the number of frames.
     frame_bytes_max: int = 8000
-    queue_max: int = 4096  # gossip updates waiting to be published. Source: Serf's queue cap
-    # Gossip updates that one node may publish, so that a burst cannot starve heartbeats. Source: memberlist #159.
+    queue_max: int = 4096  # maximum number of gossip updates waiting to be published. Source: Serf's queue cap
+    # Rate limit on a node's gossip updates, so that a burst cannot starve heartbeats. Source: memberlist #159.
     rumours_per_s: float = 200.0
-    row_bytes_max: int = 1000  # so that a row fits in a frame. Source: memberlist allows 512 B of meta
+    # Maximum size of a member table row, which must fit in a frame. Source: memberlist allows 512 B of metadata.
+    row_bytes_max: int = 1000
     load_bytes_max: int = 600
     load_news_s: float = 1.0  # a node publishes urgent load reports at most five times in this interval
     load_changes_per_s: float = 8.0  # mesh-wide limit on the average rate of non-urgent load broadcasts
@@ -32,43 +34,49 @@ class GossipLimits:
     # How many announcements of unmet demand a node forwards at a time for the same job and resource shape.
     backlogs_passed_on: int = 3
     load_floods: int = 2  # a major change of load is broadcast this many times, because PUB may drop a message
-    # Nodes take turns to broadcast their load; a minor change is sent in only one of this many turns.
+    # Nodes take turns to broadcast their load. A node with only minor changes broadcasts once in this many turns.
     minor_change_turns: int = 32
 
     # The partial view: the members whose gossip a node subscribes to.
-    view_all: int = 12  # up to this many members, each subscribes to all others
+    view_all: int = 12  # in a mesh of up to this many members, each node subscribes to all others
     # In a larger mesh, each node subscribes to log2 N plus this many members. Source: HyParView's log n + c.
     view_extra: int = 4
-    shuffle_s: float = 30.0  # interval for replacing a random member of the view; PUB has no other randomness
+    # Interval between replacing one subscription at random. PUB/SUB gossip has no other source of randomness.
+    shuffle_s: float = 30.0
     shuffle_jitter: float = 0.5
 
     # Suspicion.
     silence_s: float = 3.0  # a member is pinged after at least this much silence, which is three heartbeats
-    # Standard deviations above the mean heartbeat interval. Source: Chen, Toueg, Aguilera 2002, as a normal tail.
+    # A member counts as silent when its heartbeat is this many standard deviations later than the mean. Source: Chen,
+    # Toueg, Aguilera 2002, assuming normally distributed intervals.
     silence_sigmas: float = 4.0
-    ping_s: float = 0.5  # Source: memberlist ProbeTimeout, LAN
+    ping_s: float = 0.5  # how long to wait for the reply to a ping. Source: memberlist ProbeTimeout, LAN
     # The minimum suspicion timeout is this times log10 N. Source: memberlist's SuspicionMult is 4, but 3 also survives
     # a 5 s network outage.
     suspicion_s: float = 3.0
     suspicion_max_factor: float = 6.0  # Source: memberlist SuspicionMaxTimeoutMult
-    # A suspicion's timeout reaches its minimum when this many other nodes confirm it. Source: memberlist SuspicionMult
-    # - 2.
+    # A suspicion's timeout reaches its minimum when this many other nodes confirm it. Source: memberlist uses
+    # SuspicionMult minus 2.
     confirmations: int = 2
-    small_mesh_members: int = 3  # a mesh of up to this size needs no confirmations
+    small_mesh_members: int = 3  # in a mesh of up to this size, no other node needs to confirm a suspicion
     # Suspicion timeout of a remote client's node, which may be changing networks or finding a new relay.
     guest_s: float = 25.0
     fast_s: float = 1.0  # suspicion timeout if a connection was refused and another node confirms
     vouch_s: float = 1.0  # minimum interval between reports that the same suspect is alive
-    deaf_s: float = 3.0  # a node that misses most of its publishers for this long suspects its own connectivity
-    withhold_suspicion_s: float = 2.0  # after missing most publishers for this long, a node stops suspecting others
-    # After missing most publishers for this long, a node assumes that it is partitioned: the others have declared it
-    # dead by then.
+    # If most monitored members are silent for this long, a node assumes that its own connection may be at fault.
+    deaf_s: float = 3.0
+    # If most monitored members are silent for this long, a node stops reporting members as suspected.
+    withhold_suspicion_s: float = 2.0
+    # If most monitored members are silent for this long, a node assumes a network partition. The other nodes have
+    # declared it dead by then.
     alone_s: float = 8.0
-    health_max: int = 8  # Source: Lifeguard, memberlist AwarenessMaxMultiplier
-    false_alarm_s: float = 20.0  # how long a false alarm or an event loop lag is remembered
+    # The worst local health score. Source: Lifeguard, memberlist AwarenessMaxMultiplier.
+    health_max: int = 8
+    false_alarm_s: float = 20.0  # how long a mistaken suspicion or an event loop lag counts as a sign of overload
     false_alarms_per_step: int = 3  # this many false alarms or lags indicate overload, and add 1 to the timeout factor
     overload_factor_max: int = 4  # maximum factor by which false alarms and lags lengthen the timeouts
-    # A new member's grace period is this times the size of the mesh. Source: 13 s stalls at 128 nodes.
+    # A silent new member is not declared dead for this many seconds per node in the mesh. Source: stalls of 13 s were
+    # seen with 128 nodes.
     grace_per_member_s: float = 0.5
     grace_max_s: float = 60.0
     lag_s: float = 0.25  # an event loop delay above this worsens the node's health score
@@ -82,7 +90,7 @@ class GossipLimits:
     ask_s: float = 1.0  # minimum interval between digests to a member whose gossip was missed
     redial_s: float = 10.0  # interval for contacting a dead member. Source: Serf ReconnectInterval 30 s, shortened
     seed_s: float = 30.0  # interval for contacting a seed. Source: Serf
-    restart_s: float = 900.0  # after a seed has gone, it is tried more often for this time
+    restart_s: float = 900.0  # how long to keep retrying a departed seed frequently, in case it restarts
     restart_retry_s: float = 0.5  # interval between attempts to reach a departed seed, across the whole mesh
     # How long a dead member's address is kept for reconnecting. Source: Serf ReconnectTimeout 24 h.
     dead_s: float = 86_400.0
@@ -95,12 +103,13 @@ class GossipLimits:
     join_retry_max_s: float = 10.0
     join_backoff: float = 1.5
     join_jitter_s: float = 5.0
-    join_jitter_per_member_s: float = 0.005  # 1,000 nodes joining one seed cost it 3 s of CPU
-    # Joins served per window. Source: memberlist #158, which set a limit of 128 after 3,000 concurrent ones proved
-    # fatal.
+    # Maximum random delay before retrying a join, per node in the mesh. Serving 1,000 joins costs a seed 3 s of CPU.
+    join_jitter_per_member_s: float = 0.005
+    # Maximum number of join requests served per `push_pull_window_s`. Source: memberlist #158, which set a limit of 128
+    # after 3,000 concurrent joins proved fatal.
     push_pulls_max: int = 32
     push_pull_window_s: float = 0.5
     busy_addresses: int = 3
-    rows_bytes_max: int = 48 * 1024  # per message; the gossip sockets accept 64 KiB
+    rows_bytes_max: int = 48 * 1024  # member table rows are split into messages of about this size; the limit is 64 KiB
     leave_s: float = 1.0  # Source: Serf LeavePropagateDelay
     leave_times: int = 3

@@ -1,9 +1,9 @@
 """The load of each member, which it reports with every heartbeat, and immediately if it is urgent.
 
-A heartbeat reaches the subscribers of a node. If not all members subscribe, load reports are also flooded through the
-mesh: the start and the end of a backlog (unmet demand for workers) at once, and other changes at a limited rate, in one
-batch with each heartbeat. Flooding a change of every member costs the square of their number, so *minor* changes, on
-which no decision depends, wait much longer.
+A heartbeat reaches only a node's subscribers. If not all members subscribe, load reports are also flooded through the
+mesh. The start and the end of a backlog (unmet demand for workers) are flooded at once. Other changes are rate-limited,
+and sent in one batch with each heartbeat. Flooding a change from each of N members costs O(N^2) messages, so *minor*
+changes, on which no decision depends, wait much longer.
 
 When a job has nested tasks, most members have a backlog. A node forwards only a few backlogs at a time for each job and
 resource shape. An idle node still learns of enough of them, and a node's traffic does not grow with the mesh. For each
@@ -23,11 +23,14 @@ from zmesh._wire.gossip import packed_bytes, parse_load
 from zmesh._wire.ids import NodeID
 
 SCHEDULING_FIELDS = ("backlog", "available", "held", "problem", "unreachable")
-AUTOSCALING_FIELDS = ("pools", "work", "stalled", "kept", "groups")  # unused unless the mesh has a pool
+AUTOSCALING_FIELDS = ("pools", "work", "stalled", "kept", "groups")  # used only if the mesh has an autoscaling pool
 
 
 def _major_part(load: dict[str, Any]) -> list[Any]:
-    """Return the part of a load report that other nodes base decisions on, and the used MiB of the store."""
+    """Return the load report fields whose changes are broadcast promptly.
+
+    These are the fields that other nodes base decisions on, and the object store usage in MiB.
+    """
     used_bytes, *_ = load.get("store", [0])
     part = [used_bytes >> 20, *map(load.get, SCHEDULING_FIELDS)]
     if load.get("pools"):
@@ -90,7 +93,8 @@ class Loads:
             if packed_bytes(load) <= limits.load_bytes_max:
                 break
             load = {name: value for name, value in load.items() if name not in dropped}
-        # This happens on a node with many custom resources.
+        # With many custom resources, the report may be too large even with one backlog entry. Omit the resource
+        # amounts.
         if packed_bytes(load | {"backlog": backlog[:1]}) > limits.load_bytes_max:
             load = {name: value for name, value in load.items() if name not in ("available", "held")}
         while backlog and packed_bytes(load) > limits.load_bytes_max:
@@ -118,7 +122,7 @@ class Loads:
             self._floods_due = self._limits.load_floods
 
     def flood(self, seq: int, now: float) -> None:
-        """Forward the batched loads, and flood this node's load, numbered `seq`, if it is due."""
+        """Forward the batched load reports of other members, and broadcast this node's own report if it is due."""
         limits = self._limits
         if self.own.get("backlog") and now - self._published_s >= limits.backlog_repeat_s:
             self._published_s = now
@@ -139,7 +143,7 @@ class Loads:
         self._batch.clear()
 
     def take(self, node: NodeID, load: dict[str, Any], seq: int, now: float) -> bool:
-        """Store the load from a member's publication `seq`. Return whether it was valid and new."""
+        """Store the load report that a member sent in its message `seq`. Return whether it was valid and new."""
         member = self._members.get(node)
         if member is None or not member.alive or member.load_seq >= seq:
             return False
@@ -166,7 +170,7 @@ class Loads:
             self._batch[node] = (seq, load, False)
 
     def catch_up(self, node: NodeID, now: float) -> None:
-        """After a member's heartbeat, forward the start or end of its backlog if that has not been done."""
+        """If a member's heartbeat shows that its backlog has started or ended, forward that change once."""
         member = self._members[node]
         behind = bool(member.load.get("backlog")) != (node in self._backlogs)
         if behind and self._forward_backlog(node, member.load_seq, member.load, now):

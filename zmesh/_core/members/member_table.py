@@ -32,7 +32,9 @@ def _canonical(value: Any) -> str:
 
 
 def merge(row: Row, other: Row) -> Row:
-    """Return the winner of two rows of a member: LEFT, else the higher incarnation, else the worse state.
+    """Return whichever of two rows for the same member takes precedence.
+
+    A LEFT row wins. Otherwise the higher incarnation wins, and then the state that is closer to DEAD.
 
     Only a faulty node produces different rows with the same incarnation and state. The tie is still broken
     deterministically, so that all tables agree.
@@ -44,7 +46,7 @@ def merge(row: Row, other: Row) -> Row:
 
 
 def bucket_of(node: NodeID) -> int:
-    """Return a member's bucket in the digest."""
+    """Return the hash bucket that a member falls into in the member table's digest."""
     return (int.from_bytes(node, "big") * 0x9E3779B97F4A7C15 & _WORD) >> 56
 
 
@@ -91,7 +93,7 @@ _EMPTY = BaseTable([])
 
 
 class Members(Mapping[NodeID, Member]):
-    """All members but this node. Dead ones, and those that left, stay until they are forgotten."""
+    """The table of all other members, by node ID. Dead and departed members stay until `forget` removes them."""
 
     def __init__(self, me: Row, base: BaseTable | None = None) -> None:
         self._base = base or _EMPTY
@@ -255,7 +257,7 @@ class Members(Mapping[NodeID, Member]):
         return b"".join([word.to_bytes(FINGERPRINT_BYTES, "big") for word in self.buckets])
 
     def differing(self, digest: bytes) -> list[int]:
-        """Return the buckets in which another digest differs."""
+        """Return the hash buckets in which another node's digest differs from this table's."""
         mine, width = self.digest(), FINGERPRINT_BYTES
         if mine == digest:
             return []

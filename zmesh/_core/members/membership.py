@@ -75,13 +75,13 @@ class Membership:
     """The membership state machine of one node.
 
     Args:
-        me: our own row, ALIVE.
+        me: This node's own member table row, in the state ALIVE.
         cluster: 8 bytes that name the mesh; messages of another mesh are dropped.
         base: rows that many nodes of one simulation share.
         heard_load: called with (node, load, now) when a member reports a newer load.
 
     Attributes:
-        members: {node: Member} of all others, also of dead ones that may come back.
+        members: The table of all other members, including dead ones, which may come back.
         loads: the loads that members have reported.
     """
 
@@ -126,7 +126,7 @@ class Membership:
         self._joiner = Joiner(self._sender, self.members, self._limits, rng, effects, timers)
         self._anti_entropy = AntiEntropy(self._sender, self.members, self._limits, rng, timers)
         self._seeds: list[Address] = []
-        self._joined_at: Address | None = None  # the address of the member that answered first
+        self._joined_at: Address | None = None  # the address of the first member to accept our join request
         self._gone = False
         self._push_pulls: dict[NodeID, bool] = {}  # the set of joining nodes that were just sent the member table
         self._newcomers: list[NodeID] = []  # members added by the message that is being handled
@@ -155,11 +155,11 @@ class Membership:
         return [self.me, *(member.row for member in self.members.values() if member.alive)]
 
     def is_suspect(self, node: NodeID) -> bool:
-        """Whether a member is suspected now."""
+        """Return whether a member is currently suspected of being dead."""
         return node in self.detector.suspicions
 
     def deaf(self, now: float) -> bool:
-        """Whether this node has stopped receiving from most of its publishers."""
+        """Return whether this node has stopped hearing from most of the members that it monitors."""
         return bool(self.detector.pulses) and self.detector.deaf(now)
 
     @property
@@ -186,7 +186,7 @@ class Membership:
         self._joiner.start(self._seeds, now)
 
     def replace_seeds(self, seeds: list[Address]) -> None:
-        """Use other seeds, because their names resolve differently than at the start."""
+        """Replace the seed addresses, after the seeds' host names have resolved to different addresses."""
         self._seeds = list(seeds)
         self._joiner.replace_seeds(self._seeds)
 
@@ -204,7 +204,7 @@ class Membership:
             self.detector.unwatch(self.me.relay)
             self.set_meta(self.me.meta | {"relay": relay}, now)
         self.detector.watch(relay, now)
-        # Recover the gossip that was missed without a relay.
+        # Compare member tables with the relay, to recover the gossip that this node missed while it had no relay.
         self._sender.send(relay, GUEST_ADDRESS, self._anti_entropy.digest())
 
     def set_meta(self, meta: dict[str, Any], now: float) -> None:
@@ -212,7 +212,7 @@ class Membership:
         self._renew(self.me.inc + 1, self.me.state, now, _VERSION | meta)
 
     def sync(self, now: float) -> None:
-        """Compare tables with a few members at once: they may have missed what this node published."""
+        """Compare member tables with a few random members now, in case they missed this node's gossip."""
         for _ in range(SYNC_MEMBERS):
             self._anti_entropy.compare(now)
 
@@ -257,7 +257,8 @@ class Membership:
             self._sender.beat(self.detector.rx_age(now), self.loads.own)
             if self._has_partial_view:
                 self.loads.flood(self._sender.seq, now)
-                self._sender.flush(now)  # with the heartbeat, so that subscribers wake up once
+                # Send the updates together with the heartbeat, so that subscribers wake up only once.
+                self._sender.flush(now)
             for node in self.detector.silent(now):
                 self._suspicions.probe(node, now)
 
@@ -274,7 +275,7 @@ class Membership:
             self.detector.lagged(now)
 
     def _renew(self, inc: int, state: int, now: float, meta: dict[str, Any]) -> None:
-        """Update this node's row with a new incarnation, and flood it."""
+        """Update this node's member table row with a new incarnation number, and gossip it to all members."""
         me = self.me
         self.members.set_me(Row(me.node, min(inc, INC_MAX), state, me.name, me.host, me.port, meta))
         self._sender.spread_row(Urgency.ALIVE, self.me, now)
@@ -316,7 +317,7 @@ class Membership:
             self.loads.catch_up(sender, now)
 
     def _published(self, sender: NodeID, seq: int, now: float) -> None:
-        """Treat a publication as evidence that its sender is alive, and recover any that were missed."""
+        """Treat a gossip message as evidence that its sender is alive, and recover any earlier ones that were lost."""
         lost = self.detector.published(sender, seq, now)
         if lost:
             self._anti_entropy.ask(sender, now)
@@ -408,7 +409,7 @@ class Membership:
                 self._suspicions.accused(guest, self.me.node, 0, False, now)
 
     def _replace_at(self, row: Row, now: float) -> None:
-        """If a new member has the address of a known one, the node was restarted: declare the old one dead."""
+        """If a new member has the same address as a known member, assume a restart and declare the old member dead."""
         if row.alive and not row.relay:
             before = self.members.at(row.address)
             if before is not None and before != row.node and row.node not in self.members:
@@ -423,7 +424,7 @@ class Membership:
             self._warn("Join")
         elif message.major != GOSSIP_MAJOR:
             self._refuse(message, different_release(row.meta.get("version", ""), __version__))
-        elif sender in self._push_pulls:  # repeated requests pile up while a seed is overloaded
+        elif sender in self._push_pulls:  # ignore duplicate join requests, which pile up while a seed is overloaded
             return
         elif len(self._push_pulls) >= self._limits.push_pulls_max:
             ask = [list(self.members[node].row.address) for node in self.view._nodes][: self._limits.busy_addresses]
@@ -463,7 +464,7 @@ class Membership:
             address = member.row.address
         if message.answer and address is not None:
             self._anti_entropy.send_rows(sender, address, list(message.buckets), answer=False)
-        # A sender that is still unknown has an incompatible protocol version.
+        # If the sender is still not in the member table, its protocol version is incompatible, so the join has failed.
         if not message.more and member is not None and self._joiner.answered():
             self._joined_at = address
             self._anti_entropy.sync_soon(now)
@@ -473,7 +474,8 @@ class Membership:
         if row is None or row.node != sender:
             self._warn("Digest")
             return
-        # Do not reply: a remote client would take a reply as acceptance, although its Join is refused.
+        # Ignore a digest from an incompatible protocol version. A remote client would mistake a reply for acceptance of
+        # its join request.
         if row_major(row) != GOSSIP_MAJOR:
             return
         known = self.members.get(sender)
@@ -496,7 +498,7 @@ class Membership:
             self._suspicions.forget(node)
 
     def _contact_seed(self, now: float) -> None:
-        """Try a seed, in case this node lost all members."""
+        """Contact a seed node, so that this node can rejoin the mesh if it has lost contact with all members."""
         if self._joiner.joined:
             self._anti_entropy.contact_seed(self._seeds, now)
 
@@ -541,7 +543,7 @@ class Membership:
             self._suspicions.acquit(sender, pulse.seq, now)
 
     def check(self) -> None:
-        """Verify the tables; for tests and the simulator."""
+        """Assert that the internal state is consistent. Used by tests and the simulator."""
         self.members.check()
         self._sender.check()
         if not self._gone:

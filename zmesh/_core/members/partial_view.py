@@ -18,7 +18,7 @@ from zmesh._wire.ids import NodeID
 
 
 class PartialView:
-    """The publishers that this node subscribes to.
+    """Maintains the set of members whose gossip this node subscribes to.
 
     Args:
         watch, unwatch: Called when a publisher is added to or removed from the view.
@@ -81,7 +81,7 @@ class PartialView:
             self.drop(node)
 
     def fit(self, now: float) -> None:
-        """Restore the view's target size after members have joined or left."""
+        """Add or drop subscriptions to reach the target number, after members have joined or left."""
         size = self.size
         if size == self._members.living:
             if len(self._nodes) < size:
@@ -100,7 +100,7 @@ class PartialView:
             self._add(self._another(), now)
 
     def _another(self) -> NodeID:
-        """Return a random member outside the view. The caller ensures that one exists."""
+        """Return a random member that this node does not subscribe to. The caller ensures that one exists."""
         node = self._members.pick(self._rng, self._new)
         assert node is not None
         return node
@@ -109,9 +109,10 @@ class PartialView:
         self.drop(self._rng.choice([node for node in self._nodes if node != self._ring]))
 
     def welcome(self, nodes: list[NodeID], now: float) -> None:
-        """Subscribe to a sample of new members, so that they get their share of subscribers before any shuffle.
+        """Subscribe to a random sample of new members, so that they have subscribers without waiting for `shuffle`.
 
-        They are sampled as a batch. Added one by one, most would be evicted by the next as soon as they were connected.
+        The members are sampled as a batch. If they were added one by one, most new subscriptions would be replaced as
+        soon as they had connected.
         """
         size, living = self.size, self._members.living
         if 0 < size < living:
@@ -126,7 +127,7 @@ class PartialView:
         self.fit(now)
 
     def shuffle(self, now: float) -> None:
-        """Replace one random member of the view, if the mesh is larger than the view."""
+        """Replace one subscription at random, unless this node subscribes to all members."""
         if 0 < self.size < self._members.living:
             node = self._another()
             self._drop_one()

@@ -49,7 +49,7 @@ class Suspicions:
         self._connecting_s: dict[NodeID, float] = {}  # when each member joined or last changed its key
 
     def connecting(self, node: NodeID, now: float) -> None:
-        """Note that a member is new, or has a new key. It may be silent for a while, as it opens its connections."""
+        """Start the grace period of a member that is new or has a new key, and may be silent while it connects."""
         self._connecting_s[node] = now
 
     def probe(self, node: NodeID, now: float) -> None:
@@ -115,7 +115,10 @@ class Suspicions:
         self._sender.spread(Urgency.SUSPECT, (row.node, accuser), rumour, now)
 
     def _is_stale(self, node: NodeID, seq: int, now: float) -> bool:
-        """Whether an accusation predates recent evidence of life. Late copies would otherwise be flooded again."""
+        """Return whether a report that a member seems dead is older than recent proof that it is alive.
+
+        Without this check, delayed copies of the report would be gossiped again.
+        """
         alive_seq, then = self._acquitted.get(node, (0, now))
         return seq < alive_seq and now - then < self._limits.false_alarm_s * self._detector.overload_factor(now)
 
@@ -136,7 +139,10 @@ class Suspicions:
         self._died(self._members[node].row, now, why)
 
     def _is_due(self, node: NodeID, suspicion: Suspicion, now: float) -> bool:
-        """Whether a timed-out suspicion has also outlasted a new member's grace period and any overload extension."""
+        """Return whether a member whose suspicion has timed out may now be declared dead.
+
+        The declaration is postponed during a new member's grace period, and while this node is overloaded.
+        """
         members = self._members.living + 1
         grace_s = min(self._limits.grace_max_s, members * self._limits.grace_per_member_s)
         if node in self._connecting_s and now - self._connecting_s[node] < grace_s:
@@ -148,13 +154,13 @@ class Suspicions:
     # Evidence that a suspect is alive.
 
     def clear(self, node: NodeID) -> None:
-        """Cancel a member's suspicion without changing its row."""
+        """Stop suspecting a member, without changing its state in the member table."""
         suspicion = self._detector.clear(node)
         if suspicion is not None:
             self._timers.cancel(suspicion.timer)
 
     def acquit(self, node: NodeID, seq: int, now: float) -> None:
-        """Mark a suspect as alive again, on the evidence of its publication `seq`."""
+        """Mark a suspected member as alive again, because its gossip message `seq` has been received."""
         self.clear(node)
         self._acquitted[node] = (seq, now)
         self._detector.false_alarm(node, now)
@@ -163,7 +169,7 @@ class Suspicions:
             self._members.put(row.at(row.inc, ALIVE), now)
 
     def vouch(self, node: NodeID, now: float) -> None:
-        """Gossip that this node has recently heard from a suspect, and prompt the suspect to refute."""
+        """Gossip that this node has recently heard from a suspected member, and prompt it to deny being dead."""
         pulse = self._detector.pulses[node]
         if now - self._vouched.get(node, -1e9) < self._limits.vouch_s:
             return
