@@ -1,9 +1,9 @@
 """Routes around a missing connection between two members, and gives up on a member that no route reaches.
 
 A member counts as alive as long as any node hears from it, so gossip does not detect a firewall between one pair of
-hosts. Frames that find no connection therefore go through a third member, each direction on its own. The reliable link
-needs no change for that: it tolerates lost, repeated and reordered frames. Nothing confirms that a relay works, except
-that the link stops retransmitting, so another relay is picked at random while retransmissions continue.
+hosts. Without a direct connection, frames are therefore relayed through a third member, chosen separately for each
+direction. The reliable link tolerates the lost, repeated and reordered frames that may result. The only sign that a
+relay works is that retransmissions stop, so another relay is picked at random while they continue.
 """
 
 import random
@@ -31,7 +31,7 @@ class Outage:
 
 
 class Detours:
-    """The members to which one node has no connection.
+    """Chooses a relay for each member to which this node has no direct connection.
 
     Args:
         hosts: the other members, excluding the nodes of remote clients.
@@ -69,7 +69,7 @@ class Detours:
             outage.relay, outage.chosen_s = self._rng.choice(others or usable or [b""]), now
 
     def repeated(self, node: NodeID, now: float) -> None:
-        """Handle a retransmission by either side: the relay may be losing frames, so try another when due."""
+        """Handle a retransmission by either side. The relay may be losing frames, so replace it after NEXT_RELAY_S."""
         outage = self._outages.get(node)
         if outage is not None and now - outage.chosen_s >= NEXT_RELAY_S:
             self._choose(outage, now)

@@ -34,11 +34,13 @@ Parcel = tuple[int, int, int, bool, PeerID, PeerID, bytes]  # epoch, seq, ack, m
 LinkName = bytes  # identifies a direct link at the remote node: LINK_NAME followed by the token
 LINK_NAME = b"\x03"
 LINK_NAME_BYTES = len(LINK_NAME) + TOKEN_BYTES
-# The limit is per driver, because each link uses 4 of the driver's 1024 file descriptors. Further nodes are reached
+# Maximum number of direct links per driver, since each uses 4 of its 1024 file descriptors. Further nodes are reached
 # through the driver's own node.
 DIRECT_LINKS_MAX = 64
-HELD_MAX = 1024  # frames buffered before the Switch; further ones are dropped, and the sender retransmits them
-HELD_BYTES_MAX = 9 * 1024 * 1024  # size limit for those buffered frames: a link's window plus one fragment
+# Maximum number of frames buffered until the Switch message arrives. Further frames are dropped, and the sender
+# retransmits them.
+HELD_MAX = 1024
+HELD_BYTES_MAX = 9 * 1024 * 1024  # maximum size of the buffered frames: a link's send window plus one fragment
 
 
 def carry(token: bytes, effect: Post | PostAck) -> Carry:
@@ -61,10 +63,10 @@ def take(links: Links, name: bytes, message: Carry, now: float) -> None:
 
 @dataclass(slots=True)
 class DirectLink:
-    """One direct link, as either side sees it."""
+    """The state that the driver and the remote node each keep for a direct link."""
 
     token: bytes
-    switched: bool = False  # the peer's Switch has arrived
+    switched: bool = False  # the peer's Switch message has arrived, so it now sends on the direct link
     held: list[Parcel] = field(default_factory=list)  # frames that arrived before the Switch, in sequence order
     held_bytes: int = 0
     last_held_seq: int = 0
@@ -137,7 +139,7 @@ class DirectLinks:
             self._effects.append(SendByNode(node_peer(effect.node), carry(link.token, effect)))
 
     def switch(self, peer: PeerID, message: Switch, now: float) -> None:
-        """Handle the node's Switch by delivering the buffered frames."""
+        """Deliver the buffered frames, as the node's Switch message shows that all earlier messages have arrived."""
         link = self._link(peer[:NODE_ID_BYTES], message.token)
         if link is not None:
             for parcel in link.take_held():
@@ -178,7 +180,7 @@ class DirectLinks:
         self.links.forget(node)
 
     def check(self) -> None:
-        """Verify the tables; for tests and the simulator."""
+        """Assert that the internal state is consistent. Used by tests and the simulator."""
         self.links.check()
         assert len(self._links_by_peer) <= DIRECT_LINKS_MAX
         assert all(node in self._links_by_peer for node in self.open)
@@ -223,13 +225,13 @@ class OfferedLinks:
             self._effects.append(Send(client, OfferDirectLink(link.token, *address)))
 
     def switch(self, client: PeerID, message: Switch, now: float) -> None:
-        """Handle the client's Switch: reply with our own, and deliver the buffered frames."""
+        """Move a client's traffic to its direct link: reply to its Switch message, and deliver the buffered frames."""
         link = self._links_by_peer.get(client)
         if link is None or link.token != message.token or link.switched:
             return
         name = LINK_NAME + link.token
-        # Queue the Switch on the link to the driver's node now. A Send effect would be routed later, after `names` has
-        # changed.
+        # The Switch must travel through the driver's node, so queue it on that link now. A Send effect would be routed
+        # after `names` has changed, and so would take the direct link.
         self._links.send(client[:NODE_ID_BYTES], self._me, client, encode(Switch(link.token)), now)
         self.names[client] = name
         for parcel in link.take_held():
@@ -276,6 +278,6 @@ class OfferedLinks:
             self._links.forget(name)
 
     def check(self) -> None:
-        """Verify the tables; for tests and the simulator."""
+        """Assert that the internal state is consistent. Used by tests and the simulator."""
         assert len(self._links_by_peer) == len(self._clients)
         assert all(self._clients[name] == client for client, name in self.names.items())

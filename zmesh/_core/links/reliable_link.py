@@ -22,7 +22,7 @@ from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
 
 WINDOW_BYTES = 8 * 1024 * 1024  # limit on unacknowledged bytes; enough for a 50 ms round trip at 160 MB/s
 FRAGMENT_BYTES = 1024 * 1024  # limits head-of-line blocking by a large frame
-CONGESTED_BYTES = 32 * 1024 * 1024  # a link with more unsent bytes than this is given no further work
+CONGESTED_BYTES = 32 * 1024 * 1024  # no further work is assigned to a node while its link has more unsent bytes
 ACK_DELAY_S = 0.02  # an acknowledgement waits this long for a reply to piggyback on
 ACK_FRAMES = 64
 ACK_BYTES = WINDOW_BYTES // 8
@@ -37,7 +37,7 @@ ROUND_TRIP_GAIN = 1 / 8  # weight of a new sample. Source: RFC 6298
 REDIAL_RESENDS = 3
 REDIAL_RESENDS_MAX = 12
 RESEND_FRAMES = 16  # a timeout retransmits this many of the oldest frames, plus the newest
-CLOSED_MAX = 256  # links of dead nodes that are remembered, in case they come back
+CLOSED_MAX = 256  # maximum number of dead nodes whose link epochs are remembered, in case they come back
 
 
 @dataclass(slots=True)
@@ -64,14 +64,14 @@ class Link:
     unsent_bytes: int = 0
     unacked_bytes: int = 0
     delivered: int = 0  # the last sequence number received in order
-    last_ack_sent: int = 0  # the last acknowledgement sent
-    owed_bytes: int = 0  # bytes received since that acknowledgement
+    last_ack_sent: int = 0
+    owed_bytes: int = 0  # bytes received since the last acknowledgement was sent
     fragments: list[bytes] = field(default_factory=list)
-    gap_reported: bool = False  # the current gap has been reported to the sender
+    gap_reported: bool = False  # the sender has been told that the frame after `delivered` is missing
     ack_timer: int = 0
-    resend_timer: int = 0  # set while anything is unacknowledged, and a while after
+    resend_timer: int = 0  # runs while frames are unacknowledged, and is usually left to expire afterwards
     progress_s: float = 0.0  # when the current retransmission timeout began
-    backoff_s: float = 0.0  # the timeout after a retransmission, until the next progress
+    backoff_s: float = 0.0  # the doubled timeout after a retransmission; reset to 0 when a frame is acknowledged
     stalled_s: float = 0.0  # when the current series of retransmissions began
     resends: int = 0  # retransmissions since the last progress or reconnection
     redial_after: int = REDIAL_RESENDS
@@ -104,8 +104,8 @@ class Links:
         self._links: dict[NodeID, Link] = {}
         self._closed: dict[NodeID, bool] = {}  # the set of nodes whose links have ended, oldest first
         self._early: dict[NodeID, bool] = {}  # the set of unknown nodes whose frames were dropped, oldest first
-        # The initial epoch of new links. It exceeds every epoch that a forgotten link used, because that link's node
-        # may return.
+        # The initial epoch of new links. It is higher than any epoch used by a discarded link, so that frames of that
+        # link are ignored if its node returns.
         self._epoch = 0
 
     def _link(self, node: NodeID) -> Link:
@@ -160,7 +160,8 @@ class Links:
         link.resend_timer = 0
         due = link.progress_s + self._timeout_s(link)
         if link.open and link.unacked and now < due - 1e-6:
-            # There was progress since the timer was set. Rearming it here is cheaper than doing so for every frame.
+            # The deadline has moved since the timer was set. Rearming the timer here is cheaper than on every
+            # acknowledgement.
             link.resend_timer = self._timers.set(due, lambda then: self._on_resend_timer(link, then))
         elif link.open and link.unacked:
             self.resends += 1
@@ -323,7 +324,7 @@ class Links:
         return not before
 
     def ended(self, node: NodeID) -> bool:
-        """Whether that member is known to be dead."""
+        """Return whether the link to a node was closed because the node was declared dead."""
         return node in self._closed
 
     def forget(self, node: NodeID) -> None:
@@ -341,7 +342,7 @@ class Links:
         link.unacked.clear()
 
     def check(self) -> None:
-        """Verify the tables; for tests and the simulator."""
+        """Assert that the internal state is consistent. Used by tests and the simulator."""
         assert list(self._closed) == [node for node in self._closed if not self._links[node].open]
         assert len(self._closed) <= CLOSED_MAX
         for link in self._links.values():

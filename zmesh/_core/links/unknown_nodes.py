@@ -1,7 +1,7 @@
 """Buffers clients' messages for unknown nodes for a while, because gossip may still announce those nodes.
 
 A client can learn of a process on a new host from a third process, before its own node knows that host. If the node
-treated the new host as dead, live objects would become errors.
+treated the new host as dead, objects on that host would wrongly be reported as lost.
 """
 
 from collections.abc import Callable
@@ -11,12 +11,14 @@ from zmesh._core.timers import Timers
 from zmesh._wire.ids import NodeID, PeerID
 from zmesh._wire.messages import NodeGone
 
-DISCOVERY_TIMEOUT_S = 5.0  # gossip reaches all members within a second, and anti-entropy repairs losses within a few
+# How long to wait for gossip to announce an unknown node. Gossip reaches all members within a second, and lost updates
+# are recovered within a few seconds.
+DISCOVERY_TIMEOUT_S = 5.0
 FRAMES_MAX = 1000  # total buffered frames; beyond this, the sender gets NodeGone
 
 
 class UnknownNodes:
-    """Frames for nodes that one node does not know yet.
+    """Buffers frames that are addressed to nodes that this node does not know yet.
 
     Args:
         send: Called with (source, to, frame, now) to forward a frame once its node is known.
@@ -62,10 +64,11 @@ class UnknownNodes:
         return self._buffered.pop(node, [])
 
     def _report_gone(self, source: PeerID, node: NodeID) -> None:
-        # The client may have had a NodeGone already, but learned of an object on that node only afterwards.
+        # Send NodeGone even if the client has received one before, because it may since have learned of another object
+        # on that node.
         self._effects.append(Send(source, NodeGone(node, "it is not a member of the mesh")))
 
     def check(self) -> None:
-        """Verify the tables; for tests and the simulator."""
+        """Assert that the internal state is consistent. Used by tests and the simulator."""
         assert list(self._buffered) == list(self._expiry_timers)
         assert all(self._buffered.values())
