@@ -1,9 +1,9 @@
 """Tracks the references and array views that arrived as task or call arguments and are still in use in this process.
 
-The *sender* of a task or call holds its arguments until it finishes. The worker lists those that it still uses in
-Done.kept, and the sender then registers the worker as their holder. If the sender dies first, or that registration is
-lost with it, the worker registers itself. The node waits for this before it releases the sender's references
-(_core/objects/dead_holders.py), so the objects always have a holder.
+The process that sends a task or actor call (the *sender*) keeps the arguments alive until the task finishes. The worker
+then lists the arguments that it still uses in Done.kept, and the sender registers the worker as their holder. If the
+sender dies before that registration arrives, the worker registers itself. The node waits for this before it releases
+the sender's references (_core/objects/dead_holders.py), so the objects always have a holder.
 """
 
 from collections.abc import Iterator
@@ -23,7 +23,7 @@ OF_TASK: PeerID = b""  # a placeholder for the sender of the running or most rec
 
 
 class BorrowedArguments:
-    """The arguments that one process still uses.
+    """The task and actor call arguments that this process has received and still references.
 
     Args:
         node: PeerID of this host's node.
@@ -60,7 +60,7 @@ class BorrowedArguments:
         self._uncounted.pop(oid, None)
 
     def freed(self, oid: ObjectID) -> None:
-        """This process does not need a borrowed object any longer."""
+        """Stop tracking a borrowed object, because this process has dropped its last reference."""
         self._uncounted.pop(oid, None)
         self._reported.pop(oid, None)
 
@@ -79,7 +79,10 @@ class BorrowedArguments:
         return view_key
 
     def view_closed(self, view_key: Key) -> None:
-        """Close an array view. After the last view of an object listed in Done.kept, notify the owner or its node."""
+        """Record that an array view of an argument was deleted.
+
+        If this was the object's last view and it outlived its task, notify the object's owner or the owner's node.
+        """
         if isinstance(view_key, Copy):
             self._pulls.drop(view_key)
             return
@@ -98,7 +101,7 @@ class BorrowedArguments:
 
     @property
     def watched(self) -> list[PeerID]:
-        """The senders that still expect an Unpin message, and whose connections must therefore stay open."""
+        """The senders whose arguments are still mapped here. Their connections must stay open for the Unpin message."""
         return list(dict.fromkeys(view.victim for key, view in self._views.items() if not isinstance(key, bytes)))
 
     # Reports to senders and to the owners' nodes.
@@ -113,7 +116,7 @@ class BorrowedArguments:
         keys: list[Any] = []
         for view_key, view in self._views.items():
             if view.victim != sender:
-                continue  # this view is reported with the results for its own sender
+                continue  # the view belongs to another sender's task, and is reported to that sender
             if isinstance(view_key, bytes):
                 if not view.kept:
                     self._hold_reporter.wake()
@@ -147,7 +150,7 @@ class BorrowedArguments:
     # Senders that die.
 
     def sender_died(self, sender: PeerID) -> None:
-        """Stop sending Unpin to a dead sender. Existing views remain valid."""
+        """Skip future Unpin messages to a task sender that has died. Views of its arguments remain valid."""
         for view_key, view in self._views.items():
             if view.victim == sender and not isinstance(view_key, bytes):
                 view.kept = 0

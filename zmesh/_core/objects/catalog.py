@@ -14,13 +14,14 @@ ROWS_MAX = 1000  # the maximum rows per process, largest objects first, so that 
 
 
 class Catalog:
-    """Stored objects of one process."""
+    """The objects that one process owns in the object store."""
 
     def __init__(self) -> None:
-        self._stored: dict[tuple[int, int], tuple[Entry, Spec | None]] = {}  # {(seq, index): (entry, its spec)}
+        # (entry, spec of the task that produced it), by (task sequence number, result index).
+        self._stored: dict[tuple[int, int], tuple[Entry, Spec | None]] = {}
 
     def add(self, entry: Entry, spec: Spec | None) -> None:
-        """Add an owned entry with a stored value. `spec` belongs to the task that produced it, if any."""
+        """Add an owned object that is in the object store. `spec` describes the task that produced it, if any."""
         self._stored[entry.seq, entry.index] = (entry, spec)
         if spec is not None:
             spec.stores = True
@@ -31,15 +32,15 @@ class Catalog:
         return spec
 
     def remove(self, entry: Entry) -> None:
-        """Remove an entry whose value is gone."""
+        """Remove an object that was freed, or whose value is being replaced."""
         self._stored.pop((entry.seq, entry.index), None)
 
     def entries(self) -> list[Entry]:
-        """Return all stored entries."""
+        """Return the entries of all objects in the catalog."""
         return [entry for entry, _ in self._stored.values()]
 
     def rows(self, lent: Iterable[Entry], oid: Callable[[Entry], ObjectID]) -> list[Any]:
-        """Return the rows of an Objects message.
+        """Return one row for each of the ROWS_MAX largest objects, for the reply to ListObjects.
 
         Args:
             lent: Owned entries that other processes may refer to.

@@ -32,9 +32,8 @@ from zmesh.exceptions import RemoteProtocolError
 
 # The longest that a dead client's references are kept while an earlier client's death is still being handled.
 CYCLE_WAIT_S = 1.0
-REMOTE_CYCLE_WAIT_S = (
-    30.0  # the same limit for a dead borrower on another node; longer than a live node can stay silent
-)
+# The same limit when the other dead client was on another node; longer than a live node can stay silent.
+REMOTE_CYCLE_WAIT_S = 30.0
 
 
 def lends(frame: bytes) -> bool:
@@ -125,7 +124,7 @@ class DeadHolders:
         self._timers.set(0.0, begin)
 
     def remote_client_died(self, client: PeerID, borrowers: dict[PeerID, int]) -> None:
-        """Handle a remote client's death. Its node waits until the clients of this node have acknowledged it."""
+        """Handle the death of another node's client. Reply to that node once all local `borrowers` have confirmed."""
         for dead, holder in self._dead.items():
             # The client's node may not have known that `dead` had died, so the two could wait for each other.
             if client in holder.borrowers:
@@ -133,7 +132,11 @@ class DeadHolders:
         self._begin(client, DeadHolder(borrowers, final=False, requesters={client[:NODE_ID_BYTES]: True}))
 
     def request(self, client: PeerID, node: NodeID, *, back: bool) -> None:
-        """Handle a request for DeathHandled from a node that declared the client's node dead; `back` withdraws it."""
+        """Handle a request from `node` to confirm the death of a client whose whole node has died.
+
+        The reply, DeathHandled, is sent once this node also considers the client's node dead and all local borrowers
+        have confirmed. `back` cancels the request, because the client's node has reappeared.
+        """
         holder = self._dead.get(client)
         if back:
             self._withdraw(client, node)
@@ -146,11 +149,11 @@ class DeadHolders:
             self._reply(client, node)
 
     def node_died(self, node: NodeID, borrowers: dict[PeerID, dict[PeerID, int]], holders: list[PeerID]) -> None:
-        """A member is dead, with all its clients.
+        """Handle the death of another node and all of its clients.
 
         Args:
             borrowers: For each dead client, its possible local borrowers and the number of replies due from each.
-            holders: those of its clients for which references are counted here.
+            holders: The dead clients that hold references to objects owned on this node.
         """
         for dead, holder in list(self._dead.items()):
             holder.requesters.pop(node, None)
@@ -232,7 +235,11 @@ class DeadHolders:
             self._remove_borrower(dead)
 
     def _cycle_of(self, client: PeerID, holder: DeadHolder) -> list[PeerID]:
-        """Return a dead client and those it waits for, if all are dead and wait only for each other; otherwise []."""
+        """Return the dead clients whose references can now be released together.
+
+        These are `client` and all the borrowers that it waits for, directly or indirectly. The list is empty if any of
+        them still waits for a live process, or has a wait that another node must resolve.
+        """
         visited = {client: True}
         todo = [holder]
         while todo:

@@ -1,4 +1,4 @@
-"""Objects that several processes hold: the value of each, its holders, and the clients that wait for the value.
+"""A node's table of shared objects: their values, their reference counts, and the clients that wait for them.
 
 A node is the *home* of the objects owned by processes on its host, wherever their data is stored. It keeps one
 reference count per holder. Messages from different clients are not ordered, so a Release may arrive before the Hold
@@ -32,7 +32,7 @@ from zmesh._wire.messages import (
 )
 from zmesh._wire.messages.objects import Forget, Missing, Remember
 
-Holder = bytes  # a PeerID, or the ObjectID of a value that contains the object
+Holder = bytes  # what holds a reference: a process (PeerID), or an object whose value contains the reference (ObjectID)
 
 
 @dataclass(slots=True)
@@ -49,14 +49,14 @@ class Record:
 
 
 class Directory:
-    """The objects of one node.
+    """The values and reference counts of the shared objects whose owners run on this node.
 
     Args:
         node: This node's ID.
         evacuation: Tracks objects copied here from departing nodes (_core/store/evacuation.py).
-        reconciliation: told of each change of a count (_core/objects/reconciliation.py).
+        reconciliation: Is notified of each reference count change (_core/objects/reconciliation.py).
         remote_references: Holds nested references to objects owned elsewhere (_core/objects/remote_references.py).
-        alive: whether a peer is a living client, of this node or, as far as is known, of another.
+        alive: Returns whether a client of this or another node is alive, as far as this node knows.
         reserve: Reserves bytes in the store; returns False if it is full.
         release: Frees bytes that were reserved.
         freed: called with each object that has no holder left.
@@ -165,7 +165,7 @@ class Directory:
 
     @staticmethod
     def _is_update(record: Record, status: int, value: Any) -> bool:
-        """Return whether an owner's Resolve brings the first value, or a replacement for lost data."""
+        """Return whether a value reported by the owner is the object's first value or replaces lost data."""
         if record.status == STORED:
             return status == INLINE or (status == STORED and segment_key(value) != segment_key(record.value))
         return record.status == PENDING
@@ -191,7 +191,7 @@ class Directory:
         record.status, record.value = ERROR, ("ObjectLostError", text, {})
 
     def remember(self, peer: PeerID, oids: list[ObjectID]) -> None:
-        """Arrange to send Forget to the owner, which is releasing these objects, once they have no holders."""
+        """Arrange to send Forget to the owner once these objects have no holders, so that it can drop their lineage."""
         unknown = [oid for oid in oids if oid not in self._records]
         self._remembered |= dict.fromkeys([oid for oid in oids if oid in self._records], True)
         if unknown:
@@ -203,7 +203,7 @@ class Directory:
             self._effects.append(Send(peer, Fetched([(oid, record.status, record.value)])))
 
     def hold(self, peer: PeerID, request: int, holders: list[tuple[ObjectID, PeerID]]) -> None:
-        """Increment the count of each (object, holder) pair."""
+        """Increment the reference count of each (object, holder) pair. Reply with Ack if `request` is nonzero."""
         error = ""
         for oid, holder in holders:
             record = self._records.get(oid)
@@ -330,7 +330,10 @@ class Directory:
                 self._reply(oid, record)
 
     def node_died(self, node: NodeID) -> None:
-        """Remove a lost node's waiters, and fail the objects stored only there whose owners are dead too."""
+        """Handle another node's death: stop replying to its clients, and mark unrecoverable objects as lost.
+
+        An object is unrecoverable if its only copy was on that node and its owner is dead too.
+        """
         for oid, record in list(self._records.items()):
             for waiter in [waiter for waiter in record.waiters if waiter[:NODE_ID_BYTES] == node]:
                 del record.waiters[waiter]
@@ -340,7 +343,7 @@ class Directory:
                 record.status, record.value = ERROR, ("ObjectLostError", text, {})
 
     def holders_on(self, node: NodeID) -> list[PeerID]:
-        """Return the holders on a node, which may include the node itself."""
+        """Return the processes on `node`, including the node process, that hold references counted here."""
         holders = {holder: True for record in self._records.values() for holder in record.holders}
         return [holder for holder in holders if len(holder) == PEER_ID_BYTES and holder[:NODE_ID_BYTES] == node]
 
@@ -376,12 +379,12 @@ class Directory:
         """Overwrite a wrong reference count. Return False if the object is unknown and the new count is not zero."""
         record = self._records.get(oid)
         if record is not None:
-            record.clean = False  # its use in the meantime is unknown, so the segment must not be reused
+            record.clean = False  # the object may have had uncounted readers, so its segment must not be reused
             self._count(oid, record, holder, holds - record.holders.get(holder, 0))
         return record is not None or not holds
 
     def location_of(self, oid: ObjectID) -> Location | None:
-        """Return the location of an object, or None if it is not a stored object."""
+        """Return an object's location, or None if the object is unknown or not in the object store."""
         record = self._records.get(oid)
         return record.value if record is not None and record.status == STORED else None
 
@@ -400,7 +403,7 @@ class Directory:
         return [(oid, value) for oid, value in stored if node_of(value) == node]
 
     def held_elsewhere(self) -> list[ObjectID]:
-        """Return the objects that clients on other hosts hold, and those inside of them."""
+        """Return the objects that processes on other hosts reference, and all objects nested in their values."""
         held = {oid: True for oid, record in self._records.items() if any(map(self._is_remote, record.holders))}
         todo = list(held)
         while todo:

@@ -1,4 +1,4 @@
-"""Periodically reports this process's references to the owners' nodes, so that a lost count is detected.
+"""Periodically reports this process's reference counts to the owners' nodes, so that lost updates are detected.
 
     holder --HoldsChecksum--> home    a checksum of all its holds at that home
            <-Recount---------         the home's checksum differs, or there was no report
@@ -56,7 +56,7 @@ def hold(effects: list[Effect], holders: Iterable[tuple[ObjectID, PeerID]], requ
 
 
 class HoldReporter:
-    """The holder's side of reference count reconciliation.
+    """Reports one process's reference counts to the owners' nodes, which compare them with their own counts.
 
     Args:
         held: Returns (object ID, reference count) for everything that the owners' nodes should count.
@@ -69,10 +69,10 @@ class HoldReporter:
         self._timers = timers
         self._held = held
         self._gone: dict[NodeID, int] = {}  # the number of reports still to skip for each lost node
-        self._timer = 0  # 0 if, at the last report, nothing was held and no node was being skipped
+        self._timer = 0  # the timer of the next report; 0 while there is nothing to report
 
     def wake(self) -> None:
-        """Start the periodic reports, unless they are already running."""
+        """Start the periodic reference count reports, unless they are already running."""
         if not self._timer:
             self._timer = self._timers.set(0.0, self._schedule_report)
 
@@ -96,7 +96,7 @@ class HoldReporter:
         self._effects.append(Send(home, AllHolds(theirs)))
 
     def home_gone(self, node: NodeID) -> None:
-        """Pause the reports to a node that is gone."""
+        """Pause the reference count reports to a node that has died or left."""
         self._gone[node] = SKIPPED_REPORTS
         self.wake()
 

@@ -1,6 +1,6 @@
 """Lists all objects of a node: it asks its clients for what they own, and adds what only the node knows.
 
-A client that does not answer in time is left out; the directory still knows the objects that it shares.
+If a client does not reply in time, only the objects that it has registered with the node are listed.
 """
 
 from collections.abc import Mapping
@@ -21,7 +21,8 @@ from zmesh._wire.messages.objects import ListObjects, Objects
 
 REPLY_TIMEOUT_S = 1.0  # the timeout for a busy client's reply
 STATES = {PENDING: "pending", INLINE: "inline", STORED: "memory", FAILED: "failed", ERROR: "lost"}
-STORED_STATES: dict[str | None, str] = {None: "elsewhere", "resident": "memory", "lost": "lost"}  # by Residency
+# The state to display for each Residency of a segment; None means that the segment is not on this node.
+STORED_STATES: dict[str | None, str] = {None: "elsewhere", "resident": "memory", "lost": "lost"}
 
 
 @dataclass(slots=True)
@@ -66,7 +67,7 @@ class Listing:
         return {peer: client.pid for peer, client in self._clients.items() if client.kind is not ClientKind.OBSERVER}
 
     def request(self, peer: PeerID, message: ListObjects, now: float) -> None:
-        """Handle a request for the list by querying all clients."""
+        """Handle a ListObjects request by asking every local client for the objects that it owns."""
         self._numbers += 1
         number = self._numbers
         pending = self._requests[number] = _ListRequest(peer, message.request, dict.fromkeys(self._owner_pids(), True))
@@ -101,7 +102,8 @@ class Listing:
             }
         for oid, status, value, count in self._directory.counted():
             handle = status == INLINE and not value  # actor handles are counted like objects, but have no data
-            if oid not in rows and not handle:  # its owner is dead, or busy
+            # The owner did not list the object, for example because it is dead or busy.
+            if oid not in rows and not handle:
                 rows[oid] = self._row(oid, status, *size_and_segment(status, value)) | {
                     "owner_pid": pids.get(oid[:PEER_ID_BYTES]),
                     "function": "",

@@ -23,7 +23,7 @@ Reconstruct = Callable[[Entry, Location, str, Callable[[Failure | None, float], 
 
 
 class Locations:
-    """The locations of one client's objects.
+    """Fetches, replicates and relocates the data of the objects that one client references.
 
     Args:
         reconstruct: Called with (entry, location, reason for the loss, callback) to reconstruct an object.
@@ -48,12 +48,12 @@ class Locations:
         return entry.share is None or entry.share.copy is None or entry.share.copy.status != STORED
 
     def location(self, entry: Entry) -> Outcome:
-        """Return (STORED, local location) or (ERROR, failure) for an entry after `localize`."""
+        """Return the outcome of `localize` for an object: (STORED, location on this host) or (ERROR, failure)."""
         copy = entry.share.copy if entry.share is not None else None
         return (entry.status, entry.value) if copy is None else (copy.status, copy.value)
 
     def localize(self, entries: list[Entry]) -> Entry | None:
-        """Start copying stored entries to this host. Return None if there is nothing to wait for.
+        """Start copying remote objects to this host. Return None if there is nothing to wait for.
 
         Otherwise return a future that resolves when every copy has arrived or failed; `location` says which.
         """
@@ -88,7 +88,7 @@ class Locations:
 
     def _fetch_finished(self, entry: Entry, copy: Copy, then: Callable[[], None]) -> None:
         if entry.share is None or entry.share.copy is not copy:
-            self._fetch(entry, then)  # its location has changed in the meantime
+            self._fetch(entry, then)  # the object has moved during the transfer, so fetch it from its new location
         elif is_lost(copy.status, copy.value):
             self._reconstruct(
                 entry,
@@ -104,11 +104,11 @@ class Locations:
             self._fetch(entry, then)
             return
         if entry.share is not None and entry.share.copy is not None:
-            entry.share.copy.value = failure  # for `location` to return
+            entry.share.copy.value = failure  # `location` returns this error to the caller
         then()
 
     def recover(self, entry: Entry, why: str) -> Entry:
-        """Recover an entry whose local segment is gone. Return a future that resolves with the outcome."""
+        """Reconstruct an object whose local segment is gone. Return a future that reports success or the error."""
         ticket = self._tickets.ask()
 
         def on_done(failure: Failure | None, now: float) -> None:
@@ -120,14 +120,14 @@ class Locations:
 
     @staticmethod
     def adopt_copy(entry: Entry) -> Any:
-        """Make the local copy the entry's location. Return the error if copying failed."""
+        """Point an entry at the local copy of its data. Return the error if the transfer failed, otherwise None."""
         copy = entry.share.copy if entry.share is not None else None
         if copy is not None and copy.status == STORED:
-            entry.value = copy.value  # pinned as long as this process needs the entry
+            entry.value = copy.value  # the copy stays pinned until the entry is freed
         return copy.value if copy is not None and copy.status == ERROR else None
 
     def when_local(self, entries: list[Entry], then: Callable[[], None]) -> None:
-        """Copy stored entries to this host, without reconstruction. Call `then` when all have arrived or failed.
+        """Copy remote objects to this host, without reconstructing lost ones. Call `then` when all transfers end.
 
         `then` is called immediately if there is nothing to wait for. The caller must hold the entries.
         """
@@ -150,7 +150,10 @@ class Locations:
     # Replication and relocation.
 
     def replicate(self, entry: Entry, copies: int) -> Entry:
-        """Replicate a shared entry on `copies` hosts in total. The future gives (count, reason for any shortfall)."""
+        """Replicate a shared object on `copies` hosts in total.
+
+        Returns a future for a pair: the number of hosts that have the object, and the reason if that is too few.
+        """
         ticket = self._tickets.ask()
         home, oid = self._references.node, self._references.oid(entry)
         self._effects.append(Send(home, Replicate(ticket.seq, oid, copies)))
@@ -181,7 +184,7 @@ class Locations:
             self._references.drop(inner)
 
     def _take_from(self, recomputed: Entry) -> list[Entry]:
-        """Untrack an entry whose value is moving to another, and return its nested references."""
+        """Remove a recomputed entry's catalog row and local copy, then detach and return its nested references."""
         self._references.catalog.remove(recomputed)
         self._without_copy(recomputed)
         inside = recomputed.share.inside if recomputed.share is not None else []
@@ -202,11 +205,14 @@ class Locations:
         entry.status, entry.value = status, value
         if copy is not None:
             waiters, copy.waiters = copy.waiters, []
-            for waiter in waiters:  # the dropped copy would never notify them
+            for waiter in waiters:  # wake the waiters now, because the cancelled transfer will never complete
                 waiter(copy)
 
     def reclaim(self, oid: ObjectID) -> Entry:
-        """Reacquire an owned result that only borrowers still held. Return a borrowed entry with one reference."""
+        """Take a new reference to a result that this process owns and had released, but that borrowers kept alive.
+
+        Returns an entry with one reference, which is tracked like that of a borrowed object.
+        """
         hold(self._effects, [(oid, self._references.me)])
         return self._references.borrow(oid, counted=True)
 
@@ -236,7 +242,7 @@ class ClientEvacuation:
             return
         entries = self._references.start_evacuation(node)
         for entry in entries:
-            entry.refs += 1  # so that the transfer is reported even if user code drops the ref meanwhile
+            entry.refs += 1  # keep the object alive until the transfer ends, even if user code deletes its ref
         self._locations.when_local(entries, lambda: self._reply(node, entries))
 
     def node_gone(self, node: NodeID) -> None:

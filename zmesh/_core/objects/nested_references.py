@@ -61,10 +61,10 @@ class NestedReferences:
     # References that leave this process inside a value.
 
     def promote(self, entries: list[Entry]) -> Entry | None:
-        """Register entries with the node, unless they already are. Return None if there is nothing to wait for.
+        """Register owned objects with the node, so that other processes can borrow them.
 
-        Otherwise return a future for the node's reply. A value that contains the references must not be sent before the
-        future resolves.
+        Returns a future for the node's reply, or None if all are already registered. A value that contains references
+        to these objects must not be sent before the future resolves.
         """
         references = self._references
         objects = []
@@ -91,14 +91,14 @@ class NestedReferences:
         return ticket
 
     def _pending_promotion(self, entries: list[Entry]) -> Entry | None:
-        """Return the future of the latest pending registration of any of these entries, started by another thread."""
+        """If another thread is already registering any of these objects, return the future of the latest request."""
         for request in reversed(self._promoting):
             if any(pending is entry for pending in self._promoting[request] for entry in entries):
                 return self._tickets.of(request)
         return None
 
     def give(self, victim: PeerID, seq: int, entries: list[Entry]) -> None:
-        """Hold the references nested in an outgoing result until the task's owner has registered for them."""
+        """Keep the references inside an outgoing result alive until the task's owner is registered as their holder."""
         for entry in entries:
             entry.refs += 1
         self._given.setdefault((victim, seq), deque()).append(list(entries))
@@ -108,12 +108,12 @@ class NestedReferences:
         self._release_given(victim, seq, last=False)
 
     def take_back(self, victim: PeerID, seq: int) -> None:
-        """Undo the task's latest `give`, because that result will not be sent."""
+        """Release the references that the task's latest `give` call kept alive, as that result will not be sent."""
         self._release_given(victim, seq, last=True)
 
     def _release_given(self, victim: PeerID, seq: int, *, last: bool) -> None:
         groups = self._given.get((victim, seq))
-        if groups:  # otherwise the task's owner has died, and these were already released
+        if groups:  # there are none if the task's owner has died, because `victim_died` has released them
             for entry in groups.pop() if last else groups.popleft():
                 self._references.drop(entry)
             if not groups:
@@ -133,9 +133,10 @@ class NestedReferences:
         entry.need_share().inside += [self._references.borrow(oid, counted=True) for oid in oids]
 
     def claim(self, thief: PeerID, seq: int) -> None:
-        """Register for the references that arrived with a result, then let the worker release its own.
+        """Register this process as a holder of the references inside a result, then tell the worker to release them.
 
-        A discarded late result has none to register, but takes the same path so that the replies stay in order.
+        A result that arrived late and was discarded has no references to register. It takes the same path, so that the
+        replies to the worker stay in order.
         """
         arrived, self._arrived = self._arrived, []
         self._count_and_reply([(oid, self._references.me) for oid in arrived], thief, Taken(seq))
@@ -162,7 +163,8 @@ class NestedReferences:
     ) -> None:
         request = self._tickets.number()
         homes = hold(self._effects, holders, request)
-        if not homes:  # still make a round trip: the peer's earlier references must be counted before this reply
+        if not homes:
+            # Wait for a round trip to the node anyway, so that this reply does not overtake earlier ones to the peer.
             homes = [self._references.node]
             self._effects.append(Send(self._references.node, Hold(request, [])))
         self._owed[peer] = self._owed.get(peer, 0) + 1
@@ -172,7 +174,7 @@ class NestedReferences:
         """Reply to the peer, now that every node has acknowledged the new references or is gone."""
         left = self._owed.pop(peer, 0) - 1
         if left < 0:
-            return  # the node is gone
+            return  # the local node has died, and `lose` has discarded the pending replies
         self._effects.append(Send(peer, reply))
         if left:
             self._owed[peer] = left
@@ -216,11 +218,16 @@ class NestedReferences:
         return self._references.borrow(oid, counted=new), new
 
     def claim_inside(self, value: Entry, extracted: list[Entry]) -> None:
-        """Register for references extracted from a borrowed value, and hold the value until that is acknowledged."""
+        """Register this process as a holder of the references extracted from a borrowed value.
+
+        The value is kept alive until the owners' nodes acknowledge, because until then it keeps those objects alive.
+        """
         self._hold_until_counted([value], [(self._references.oid(entry), self._references.me) for entry in extracted])
 
     def kept(self, peer: PeerID, keys: list[Any], needed: list[Entry]) -> None:
-        """Register a worker for the objects in its Done.kept. Call this before its tasks release their inputs.
+        """Register a worker as a holder of the arguments that it still uses after its tasks have finished (Done.kept).
+
+        Call this before the inputs of those tasks are released.
 
         Args:
             needed: The inputs of those tasks. They keep alive the nested objects that the worker extracted, which may
@@ -249,7 +256,8 @@ class NestedReferences:
         for value in values:
             value.refs += 1
 
-        def counted() -> None:  # errors are ignored: fetching an object that was already freed fails later
+        def counted() -> None:
+            # Error replies are ignored here. If an object was already freed, the error is raised when it is fetched.
             for value in values:
                 self._references.drop(value)
 

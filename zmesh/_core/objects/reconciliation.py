@@ -30,15 +30,17 @@ from zmesh._wire.ids import PEER_ID_BYTES, ObjectID, PeerID
 from zmesh._wire.messages.objects import AllHolds, HoldsChecksum, Recount, Uncounted
 
 POLL_INTERVAL_S = 10.0
-CONFIRM_AFTER_S = 5.0  # reports closer than this count as one, since nodes and holders have independent timers
+# The minimum time between the two reports that confirm a mismatch. Reports can arrive close together, because nodes and
+# holders have independent timers.
+CONFIRM_AFTER_S = 5.0
 
 
 @dataclass(slots=True)
 class Mismatch:
     """A reference count on which a holder and the owner's node disagree."""
 
-    reported: int  # by the holder
-    counted: int  # by the owner's node
+    reported: int  # the count according to the holder
+    counted: int  # the count according to the owner's node
     since_s: float  # when this pair of counts was first seen
 
 
@@ -46,7 +48,7 @@ class Reconciliation:
     """The node's side of reference count reconciliation.
 
     Args:
-        alive: whether a peer is known to live.
+        alive: Returns whether a process is known to be alive.
         counts: Returns a holder's reference counts, by object ID.
         recount: Called with (object, holder, count) to set a reference count. Returns False if there is no such object.
     """
@@ -96,13 +98,13 @@ class Reconciliation:
             self._timer = self._timers.set(0.0, self._schedule_poll)
 
     def holder_gone(self, holder: PeerID) -> None:
-        """A holder is dead, and nothing is counted for it any more."""
+        """Discard the checksum and mismatches of a dead process whose references are being released."""
         self._totals.pop(holder, None)
         self._has_reported.pop(holder, None)
         self._mismatches.pop(holder, None)
 
     def check_total(self, holder: PeerID, total: int) -> None:
-        """A holder reports the checksum of what it holds."""
+        """Compare a holder's reference count checksum with this node's. If they differ, request the full counts."""
         self._has_reported[holder] = True
         if total == self._totals.get(holder, 0):
             self._mismatches.pop(holder, None)

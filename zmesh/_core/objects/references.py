@@ -41,20 +41,24 @@ from zmesh._wire.messages.objects import ListObjects, Objects, Seek
 
 
 class ReleaseListener(Protocol):
-    """Is notified when this process releases its last reference to an object."""
+    """Callbacks for when this process releases its last reference to an object."""
 
     def entry_freed(self, entry: Entry, value: Any) -> None:
         """Handle the release of an owned entry that was in the object store or registered with the node."""
 
     def handle_released(self, oid: ObjectID, *, own: bool) -> None:
-        """Handle the release of any borrowed object or, with `own`, of an owned actor that the node does not count."""
+        """Handle the release of a reference that may be an actor handle.
+
+        This is called for every borrowed object, and with `own=True` for an owned actor whose handle is not registered
+        with the node.
+        """
 
     def failure_dropped(self, entry: Entry) -> None:
         """Handle the release of an owned entry that has an error."""
 
 
 class References:
-    """The entries of one client.
+    """One client's table of owned and borrowed objects, with their local reference counts.
 
     Args:
         me: PeerID of this process, which is part of the ID of each object that it owns.
@@ -63,7 +67,7 @@ class References:
 
     Attributes:
         seqs: Sequence numbers for this process's tasks and `put` values.
-        catalog: stored objects of this process.
+        catalog: The objects that this process owns in the object store.
         hold_reporter: Periodically reports this process's reference counts to the owners' nodes.
         borrowed: The references that arrived with other processes' tasks and calls.
     """
@@ -95,7 +99,7 @@ class References:
     # References and views in this process.
 
     def drop(self, entry: Entry) -> None:
-        """One reference to the entry is gone; free it if it was the last."""
+        """Decrement an entry's reference count, and free the entry if nothing else uses it."""
         entry.refs -= 1
         assert entry.refs >= 0, "an entry lost more references than it had"
         if not entry.refs:
@@ -113,7 +117,7 @@ class References:
         self.free_if_unused(entry)
 
     def free_if_unused(self, entry: Entry) -> None:
-        """Free the entry, and what its value contained, unless something still needs it."""
+        """Free an entry that has no references, views or readers left, and release the references nested in it."""
         todo = [entry]
         while todo:
             entry = todo.pop()
@@ -205,7 +209,7 @@ class References:
         return entry
 
     def give_value(self, entry: Entry, status: int, value: Any, spec: Spec | None = None) -> None:
-        """Resolve an owned entry. `spec` belongs to the task that produced it, if any."""
+        """Set the value or error of an owned object. `spec` describes the task that produced it, if any."""
         entry.status = status
         entry.value = value
         if entry.waiter is not None:
@@ -225,7 +229,7 @@ class References:
             self.free_if_unused(entry)
 
     def report(self, entry: Entry) -> None:
-        """Send the current value of a shared, owned entry to the local node."""
+        """Send the current value of an owned object to the local node, which serves it to borrowers."""
         inside = [self.oid(inner) for inner in entry.share.inside] if entry.share is not None else []
         self.report_value(self.oid(entry), entry.status, entry.value, inside)
 
@@ -251,7 +255,7 @@ class References:
         return (entry.seq, entry.index)
 
     def arguments(self, task: Task) -> tuple[PackedArguments, list[Dependency]]:
-        """Return the arguments and dependencies of a task as Work and Call carry them."""
+        """Return a task's arguments and dependencies in the format of the Work and Call messages."""
         deps: list[Dependency] = []
         if task.inputs is not None:
             for entry in task.inputs.deps:
@@ -294,7 +298,7 @@ class References:
         """Return the entry of a reference that arrived inside a value, with its reference count incremented.
 
         Args:
-            counted: the node was told to count this process as a holder.
+            counted: Whether the owner's node is being told to count this process as a holder.
             caller: The sender of the actor call that carried the reference; empty for a task.
         """
         owner, seq, index = split_object_id(oid)
@@ -318,7 +322,7 @@ class References:
     def borrow_again(self, oid: ObjectID) -> Entry | None:
         """Add a reference to a borrowed object if this process is already a registered holder; otherwise return None.
 
-        This is the common case of `borrow` for a value with thousands of refs, and needs no bookkeeping.
+        This is a fast path of `borrow`, for values that contain thousands of refs.
         """
         entry = self._borrowed.get(oid)
         if entry is None or entry.share is None or not entry.share.holds or oid.startswith(self.me):
@@ -357,7 +361,10 @@ class References:
         yield from self.borrowed.held()
 
     def uncounted(self, oids: list[ObjectID]) -> list[Entry]:
-        """Handle objects that a node has freed although this process holds them. Return the failed entries."""
+        """Handle objects that a node has freed although this process still references them.
+
+        Borrowed objects whose value has not arrived fail with ObjectLostError. Returns their entries.
+        """
         failed = []
         for oid in oids:
             self.borrowed.uncounted(oid)
@@ -389,16 +396,21 @@ class References:
         return share.copy
 
     def start_evacuation(self, node: NodeID) -> list[Entry]:
-        """Return the owned entries to evacuate from a departing node, except shared ones, which our node copies.
+        """Return the owned objects that this process must copy from a departing node.
 
-        Results that arrive from that node later are copied here immediately.
+        Objects that are registered with the local node are omitted, because that node copies them.
+
+        Results that are stored on the departing node after this call are copied to this host as soon as they arrive.
         """
         self._leavers[node] = True
         stored = [entry for entry in self.catalog.entries() if self._is_stored_on(entry, {node: True})]
         return [entry for entry in stored if entry.share is None or not entry.share.promoted]
 
     def node_gone(self, node: NodeID) -> None:
-        """Drop a lost node's readers, and search for replicas of the pending objects that were owned there."""
+        """Handle a lost node by unpinning the objects that its workers were reading.
+
+        Also search for replicas of the borrowed objects that were owned there and whose values have not arrived.
+        """
         self._leavers.pop(node, None)
         self.readers_died(node)
         sought = [oid for oid, entry in self._borrowed.items() if oid.startswith(node) and entry.status == PENDING]
@@ -415,7 +427,7 @@ class References:
 
     @property
     def idle(self) -> bool:
-        """Whether no other process may refer to an object that this process owns."""
+        """Whether all owned objects that were passed to other processes have been freed."""
         return not self._lent
 
     def check(self) -> None:

@@ -29,7 +29,7 @@ class RemoteReferences:
         return [oid for oid in inside if oid[:NODE_ID_BYTES] != self._node]
 
     def added(self, inside: list[ObjectID]) -> None:
-        """Record the references in a newly registered value. Its owner increments their counts for this node."""
+        """Record the references nested in a newly registered value. Its owner sends the Hold on this node's behalf."""
         for oid in self._remote(inside):
             self._held[oid] = self._held.get(oid, 0) + 1
             self._wake()
@@ -44,12 +44,15 @@ class RemoteReferences:
                 self._held[oid] = holds - 1
 
     def refused(self, inside: list[ObjectID]) -> None:
-        """Release the references in a rejected value, for which its owner has already sent a Hold."""
+        """Release the references nested in a value that this node did not store, to cancel its owner's Hold."""
         for oid in self._remote(inside):
             self._release(oid, clean=True)
 
     def vouch(self, inside: Iterable[ObjectID]) -> None:
-        """Report our counts for these references, because the process that should have registered them has died."""
+        """Send this node's reference counts for these objects to their owners' nodes.
+
+        The process that should have registered the references has died, possibly before it did so.
+        """
         by_home: dict[NodeID, dict[ObjectID, int]] = {}
         for oid in inside:
             if oid in self._held:

@@ -7,7 +7,7 @@ The *home* node, which is the node of the object's owner, chooses the members th
 any node can later compute which members to ask. A replica whose home is gone has no reference count. When its space is
 needed, it is spilled like any object and deleted ORPHAN_S later, or deleted at once if spilling is impossible.
 
-A node that leaves passes on the objects that other hosts hold, and its replicas that have no home.
+A departing node copies to other nodes the objects that other hosts reference, and the replicas whose home is gone.
 
 Source: rendezvous hashing, Thaler and Ravishankar 1998.
 """
@@ -35,8 +35,8 @@ from zmesh._wire.messages.objects import (
     SmallReplica,
 )
 
-# How long replicas whose owner's node is gone are kept after the store fills up. A job that has lost a host needs them
-# at just that time.
+# How long a replica whose owner's node is gone (an orphan) is kept after the store fills up. It is not deleted at once,
+# because a job that has just lost a host needs its replicas to recover.
 ORPHAN_S = 3600.0
 # The size limit for inline values inherited from departed nodes. Beyond it, the oldest are dropped.
 SMALL_BYTES_MAX = 64 << 20
@@ -49,7 +49,7 @@ ASK_MAX = 8
 class ReplicatedObject:
     """The record of an object's replicas, kept by the owner's node."""
 
-    location: Location | None  # None if the object is not stored
+    location: Location | None  # None if the object is not in the object store
     wanted: int
     nodes: dict[NodeID, bool] = field(default_factory=dict)  # whether each chosen node has confirmed its replica
     failed: dict[NodeID, str] = field(default_factory=dict)  # the error of each node that failed to make a replica
@@ -65,7 +65,7 @@ class Search:
 
 
 class Replicas:
-    """One node's part in replication: it places replicas of its own objects, stores others', and searches for them.
+    """Replicates this node's objects, stores replicas for other nodes, and finds replicas after a node is lost.
 
     Args:
         copies: This host's copies of remote objects.
@@ -117,7 +117,7 @@ class Replicas:
         self._fill(oid, replicated)
 
     def leave(self, objects: list[ObjectID]) -> None:
-        """Before this node exits, hand these objects and all orphaned replicas over to other hosts."""
+        """Before this node exits, copy these objects, and the replicas whose owner's node is gone, to other hosts."""
         locations = {oid: self._copies.location_of(oid) for oid, requester in self._kept.items() if not requester}
         small = dict(self._small)
         for oid in objects:
@@ -132,7 +132,9 @@ class Replicas:
             replicated.wanted = max(1, replicated.wanted)
             if location is None or oid in self._kept or node_of(location) not in self._members:
                 self._fill(oid, replicated)
-            else:  # copy it here first: the storing host cannot copy from itself, and frees the data when we leave
+            else:
+                # Copy the data here first. The host that stores it frees it when this node leaves, and cannot fetch a
+                # replica from itself.
                 self._fetching[oid] = True
                 self._copies.keep(oid, *location)
 
@@ -142,7 +144,10 @@ class Replicas:
         return not self._fetching and all(all(replicated.nodes.values()) for replicated in self._replicated.values())
 
     def count_copied(self) -> tuple[int, int]:
-        """After `leave`, return how many large or unfinished objects were and were not copied to another host."""
+        """After `leave`, return how many objects were copied to another host, and how many were not.
+
+        Inline values and errors are not counted.
+        """
         copied = sum(any(replicated.nodes.values()) for replicated in self._replicated.values())
         return copied, len(self._replicated) - copied
 
@@ -162,7 +167,7 @@ class Replicas:
         """Handle a member's reply to KeepReplica. If `why` reports an error, try another member."""
         replicated = self._replicated.get(oid)
         if replicated is None or node not in replicated.nodes:
-            return  # freed meanwhile; DropReplica takes care of the copy
+            return  # the object was freed meanwhile, and the DropReplica already sent deletes this replica
         if why:
             del replicated.nodes[node]
             replicated.failed[node] = why
@@ -216,7 +221,10 @@ class Replicas:
             self._copies.drop(oid)
 
     def free_space(self, now: float, *, can_spill: bool) -> None:
-        """Drop orphaned replicas from a full store: after ORPHAN_S, or at once if spilling is impossible."""
+        """Free space in a full store by deleting the replicas whose owner's node is gone.
+
+        Each is deleted ORPHAN_S after its space was first needed, or at once if spilling is impossible.
+        """
         for oid in [oid for oid, counted in self._kept.items() if not counted]:
             if not can_spill or now - self._crowded_s.setdefault(oid, now) >= ORPHAN_S:
                 self.drop(oid)
@@ -270,7 +278,10 @@ class Replicas:
     # Members.
 
     def node_gone(self, node: NodeID) -> None:
-        """Replace the replicas on a lost node, orphan those kept for it, and stop waiting for its replies."""
+        """Handle a lost node: recreate the replicas that it stored, and stop waiting for its replies.
+
+        The local replicas that it had requested are marked as orphans, which `free_space` may delete.
+        """
         for oid, replicated in list(self._replicated.items()):
             replicated.failed.pop(node, None)
             if replicated.nodes.pop(node, None) is not None:
@@ -289,7 +300,7 @@ class Replicas:
 
 
 def _size(outcome: Outcome) -> int:
-    """Return roughly how many bytes it takes to keep a (status, value)."""
+    """Estimate the memory, in bytes, that an inline value or error occupies."""
     _, value = outcome
     return 256 + len(value)
 
