@@ -18,7 +18,7 @@ from zmesh._wire.messages import ERROR, PENDING, STORED, Location, Pulled
 
 FULL_TRIES = 5  # attempts to find space for a copy; each waits about a second
 FULL_PAUSE_S = 0.2
-UNUSED_S = 30.0  # how long an unused copy is cached: the next task of the same map will probably need it
+UNUSED_S = 30.0  # how long an unused copy is cached, since later tasks often take the same argument
 SCAN_INTERVAL_S = 0.1  # the minimum time between two scans of all copies
 
 
@@ -34,7 +34,7 @@ class HostCopy:
     users: dict[PeerID, int] = field(default_factory=dict)  # the number of unreleased requests per client; never 0
     waiting: dict[PeerID, bool] = field(default_factory=dict)
     clean: bool = True  # False once a reader has died, after which the segment must not be reused
-    unused_s: float = 0.0  # when it became unused
+    unused_s: float = 0.0  # when the last user released the copy
     tries: int = 1
 
 
@@ -42,7 +42,7 @@ class Copies:
     """One node's cache of remote objects. It emits FetchCopy and DropCopies, and replies to clients with Pulled.
 
     Args:
-        node: PeerID of the node itself, which may be a user like any client.
+        node: PeerID of the node process, which can request copies just as clients do.
         reachable: whether a node is a member.
         copied: Called with (object, error or "") when a copy requested with `keep` has arrived or failed.
     """
@@ -68,7 +68,7 @@ class Copies:
         return len(self._copies)
 
     def pull(self, peer: PeerID, objects: list[Any], now: float) -> None:
-        """Handle a client's request for copies. Each gets a reply once it has arrived or failed."""
+        """Handle a client's request for local copies of remote objects. Reply as each transfer succeeds or fails."""
         del now
         for oid, segment, nbytes, producer in objects:
             self._use(peer, oid, segment, nbytes, producer)
@@ -80,7 +80,8 @@ class Copies:
     def _use(self, peer: PeerID, oid: ObjectID, segment: int, nbytes: int, producer: PeerID) -> None:
         copy = self._copies.get(oid)
         if copy is None or copy.status == ERROR:
-            # Retry a failed copy, since the object may have moved. Its earlier users must still release it.
+            # Retry a failed transfer, since the object may have moved. Keep the use counts, because the clients that
+            # requested the failed copy will still release it.
             users = copy.users if copy is not None else {}
             copy = self._copies[oid] = HostCopy(segment, nbytes, producer, users=users)
             # Fetch from the node that wrote the object or, if that node has left, from the owner's node.
@@ -136,7 +137,7 @@ class Copies:
             self._effects.append(FetchCopy(oid, copy.segment, copy.nbytes, copy.producer))
 
     def release(self, peer: PeerID, objects: list[Any], now: float) -> None:
-        """Release a client's use of these copies."""
+        """Decrement a client's use count of each of these copies."""
         for oid, clean in objects:
             copy = self._copies.get(oid)
             if copy is not None and peer in copy.users:
@@ -158,7 +159,7 @@ class Copies:
         return copy.value if copy is not None and copy.status == STORED else None
 
     def drop(self, oid: ObjectID) -> None:
-        """Undo `keep`. If no client uses the copy, delete it at once, since the object is freed or lost."""
+        """Release a copy requested with `keep`, because the object is freed or lost. Delete it if no client uses it."""
         copy = self._copies[oid]
         del copy.users[self._node]
         copy.waiting.pop(self._node, None)
@@ -173,11 +174,11 @@ class Copies:
                 self._remove_user(copy, peer, now)
 
     def stored_objects(self) -> list[ObjectID]:
-        """Return the objects of which there is a copy."""
+        """Return the IDs of the remote objects that have a complete copy on this host."""
         return [oid for oid, copy in self._copies.items() if copy.status == STORED]
 
     def free_space(self) -> None:
-        """The store is full: drop every copy without users."""
+        """Delete every cached copy that is not in use. Called when the store is full."""
         self._drop([oid for oid, copy in self._copies.items() if not copy.users and copy.status != PENDING])
 
     def _schedule_expiry(self, unused_s: float) -> None:

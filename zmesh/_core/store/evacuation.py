@@ -29,14 +29,14 @@ class EvacuationRound:
     objects: dict[ObjectID, bool] = field(default_factory=dict)  # shared objects that are still being copied
     moved: int = 0
     lost: int = 0
-    why: str = ""  # the reason for the first loss
+    why: str = ""  # the error of the first object that could not be copied
 
 
 @dataclass(slots=True)
 class LeaveReport:
-    """The outcome for the objects stored only on this node, reported to the command that stopped it.
+    """How many objects a departing node has moved and lost, for the command that stopped the node.
 
-    `notes` are whole sentences about what was lost, or may be.
+    `notes` are messages for the user about objects that were, or may have been, lost.
     """
 
     moved: int = 0
@@ -45,7 +45,7 @@ class LeaveReport:
 
 
 class Evacuation:
-    """One node's part in evacuation, both when it leaves and when another member does.
+    """Coordinates the copying of objects off a departing node, which may be this node or another.
 
     Args:
         copies: This host's copies of remote objects.
@@ -91,7 +91,7 @@ class Evacuation:
         return self._asked is not None and not self._asked
 
     def report(self, ours: int) -> LeaveReport:
-        """Return the outcome so far. `ours` is the number of this node's own objects that are also lost."""
+        """Return the numbers of objects moved and lost so far. `ours` counts the lost objects owned on this node."""
         totals = self._report
         notes = list(totals.notes)
         if ours:
@@ -106,7 +106,7 @@ class Evacuation:
     # The nodes that stay.
 
     def leaving(self, node: NodeID, objects: list[tuple[ObjectID, Location]]) -> None:
-        """A member is about to leave.
+        """Start copying objects from a node that has announced its departure, and tell local clients to do the same.
 
         Args:
             objects: (object, location) of the objects that are stored on that member and owned on this node.
@@ -130,7 +130,7 @@ class Evacuation:
         """Handle a shared object stored on another node: copy it at once if that node is leaving or has left."""
         node = node_of(location)
         if node in self._rounds and oid not in self._evacuated:
-            self._rounds[node].objects[oid] = True  # a result that arrived shortly before the Leaving message
+            self._rounds[node].objects[oid] = True  # the evacuation in progress must also wait for this late result
         if node in self._leavers or node not in self._members:
             self._evacuate(oid, location)
 

@@ -25,7 +25,7 @@ class KeptSegments:
         return len(self._homes)
 
     def free(self, segment: int) -> None:
-        """The object in a segment is gone."""
+        """Stop tracking a segment whose object was freed."""
         self._homes.pop(segment, None)
 
     def node_gone(self, node: NodeID) -> None:

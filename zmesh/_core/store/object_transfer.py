@@ -1,10 +1,10 @@
 """Object transfer between hosts: which chunk is requested from which node, and which receivers a node serves.
 
-The receiver asks for a window of chunks at a time, which bounds the flow. It asks again for a chunk that does not come,
-at another node if need be. A chunk is written in place, so a second arrival changes nothing. A node sends an object to
-FANOUT receivers and refers others to those: each receiver serves what it has so far. So a broadcast becomes a tree, in
-which all links are busy at once. While a source delivers fast, the window widens, and chunks are spread over several
-connections, each with its own thread for encryption. _runtime/network/bulk.py has the sockets.
+The receiver requests a window of chunks at a time, which provides flow control. It repeats a request that times out, at
+another node if necessary. Chunks are written in place, so a duplicate is harmless. A node sends an object to FANOUT
+receivers and redirects further receivers to those, which serve the chunks that they have so far. A broadcast thus
+becomes a tree in which all links are busy at once. While a source is fast, the window widens, and chunks are spread
+over several connections, each with its own thread for encryption. _runtime/network/bulk.py has the sockets.
 
 Source: pipelined trees for broadcast, e.g. Johnsson and Ho 1989; receiver-driven flow as in NDP, SIGCOMM 2017.
 """
@@ -21,10 +21,11 @@ from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID
 
 CHUNK_BYTES = 1024 * 1024  # a large frame would delay all those behind it, because libzmq encrypts one at a time
 WINDOW_CHUNKS = 16  # outstanding chunk requests per transfer
-FAST_WINDOW_CHUNKS = 64  # the same from a fast source: 800 MB/s at a round trip of 80 ms
+FAST_WINDOW_CHUNKS = 64  # the window for a fast source; enough for 800 MB/s at a round trip of 80 ms
 FAST_BYTES, FAST_S = 8 * CHUNK_BYTES, 0.25  # a source is fast if it delivers this many bytes within this time
-ORIGIN_WINDOW_BYTES = 64 * CHUNK_BYTES  # the bytes in flight from one node; further transfers are queued
-TRANSFER_BYTES_MIN = CHUNK_BYTES // 2  # a transfer counts as at least this much, which limits their number to 128
+ORIGIN_WINDOW_BYTES = 64 * CHUNK_BYTES  # the limit on bytes in flight from one node; further transfers are queued
+# Each transfer counts as at least this many bytes in flight, so at most 128 run at once from one node.
+TRANSFER_BYTES_MIN = CHUNK_BYTES // 2
 FANOUT = 2
 GONE = "the node that stores it is gone"
 CHUNK_TIMEOUT_S = 5.0  # a source that delivers no chunk for this long has timed out
@@ -34,7 +35,7 @@ FORGET_S = 60.0  # an object's list of receivers is dropped after this long with
 
 @dataclass(slots=True)
 class Ask:
-    """Request a chunk of the producer's `segment` from `node`. `insist` forbids a referral to another node."""
+    """Request a chunk of an object from `node`. With `insist`, that node must not redirect to another."""
 
     node: NodeID
     oid: ObjectID
@@ -72,15 +73,15 @@ class Transfer:
     received_s: float = 0.0  # when the last chunk came
     insist: bool = False
     full: bool = False  # a source has the object on disk, but no space to restore it
-    received_bytes: int = 0  # bytes received
+    received_bytes: int = 0
     chunks: dict[int, bool] = field(default_factory=dict)  # the offsets received
-    why: str = ""  # why the producer's node could not serve it
+    why: str = ""  # the error from the node that produced the object, kept while the owner's node is tried
     has_stalled: bool = False
     queued: bool = True  # waiting until fewer bytes are in flight from the origin node
 
     @property
     def window_bytes(self) -> int:
-        """The share of the origin's window that this transfer occupies while it runs."""
+        """The bytes that this transfer counts towards ORIGIN_WINDOW_BYTES while it runs."""
         return max(TRANSFER_BYTES_MIN, min(self.nbytes, WINDOW_CHUNKS * CHUNK_BYTES))
 
 
@@ -102,7 +103,10 @@ class Rate:
 
 
 class Receiver:
-    """The transfers to this host, over at most `lanes` connections to each source. Effects: Ask and Finished."""
+    """Schedules the object transfers to this host, by emitting Ask and Finished effects.
+
+    It uses at most `lanes` connections to each source.
+    """
 
     def __init__(self, effects: list[Any], *, reachable: Callable[[NodeID], bool], lanes: int = 1) -> None:
         self._lanes = cycle(range(lanes))
@@ -129,7 +133,7 @@ class Receiver:
         self._start_queued(transfer.origin, now)
 
     def _release(self, transfer: Transfer, now: float) -> None:
-        """Take a transfer out of its origin's queue or window, and start those that then fit."""
+        """Remove a queued or running transfer from its origin node, and start the queued transfers that now fit."""
         origin = self._origins[transfer.origin]
         if transfer.queued:
             del origin.queue[transfer.oid]
@@ -151,7 +155,7 @@ class Receiver:
             self._ask(transfer, now)
 
     def _ask(self, transfer: Transfer, now: float) -> None:
-        # Request the first chunk alone, because the reply may be a referral to another node.
+        # Request the first chunk alone, because the reply may redirect the transfer to another node.
         fast = transfer.source in self._rates and now < self._rates[transfer.source].fast_until_s
         window = (FAST_WINDOW_CHUNKS if fast else WINDOW_CHUNKS) if transfer.received_bytes or transfer.insist else 1
         while not transfer.queued and transfer.wanted and len(transfer.asked) < window:
@@ -213,7 +217,10 @@ class Receiver:
             self._switch_source(transfer, node, now)
 
     def refused(self, node: NodeID, oid: ObjectID, why: str, now: float, *, full: bool = False) -> None:
-        """A node does not have the object, or, if `full`, cannot bring it back from disk."""
+        """Handle a source's refusal by trying another source, or failing the transfer if there is none.
+
+        With `full`, the source has the object on disk but no memory to restore it. Otherwise it lacks the object.
+        """
         transfer = self.transfers.get(oid)
         if transfer is not None and node == transfer.source:
             transfer.full = transfer.full or full
@@ -239,7 +246,7 @@ class Receiver:
             self._give_up(transfer, GONE, now)
 
     def _give_up(self, transfer: Transfer, why: str, now: float) -> None:
-        """Try the owner's node, which may have a copy, after the origin has failed. Otherwise fail."""
+        """After the origin node has failed, try the owner's node, which may have a copy, or else fail the transfer."""
         home = transfer.oid[:NODE_ID_BYTES]
         if transfer.origin != home and self._reachable(home):
             transfer.why = why
@@ -285,7 +292,7 @@ class Receiver:
     def _stalled(self, transfer: Transfer, now: float) -> bool:
         if not transfer.asked or now - transfer.received_s <= CHUNK_TIMEOUT_S:
             return False
-        # On a slow link the source may still be sending earlier requests. Repeating this one would only add to them.
+        # On a slow link the source may still be serving earlier requests, and a retry would only lengthen its queue.
         requested_s, arrived_s = self._last_chunk.get(transfer.source, (0.0, -inf))
         return now - arrived_s > CHUNK_TIMEOUT_S or requested_s > min(transfer.asked.values())
 

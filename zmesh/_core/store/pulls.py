@@ -23,19 +23,19 @@ class Pulls:
         self._node = node
         self._effects = effects
         self._copies: dict[ObjectID, Copy] = {}
-        self.lost: Failure | None = None  # the failure of every pull, once the node is gone
+        self.lost: Failure | None = None  # the error with which all requests fail once the local node is gone
 
     def is_remote(self, location: Location) -> bool:
-        """Return whether the data at a location must be pulled before it is read.
+        """Return whether this process must request the data at a location from its node (Pull) before reading it.
 
-        That applies to remote data, and to the local node's own segments: those are copies, which are pinned only while
-        a client has pulled them.
+        That applies to remote data, and also to segments that the local node wrote. Those hold cached copies, which the
+        node may delete unless a client has requested them.
         """
         _, _, producer = location
         return producer[:NODE_ID_BYTES] != self._node[:NODE_ID_BYTES] or producer == self._node
 
     def want(self, oid: ObjectID, location: Location) -> Copy:
-        """Return the copy and increment its use count. Request it from the node if necessary."""
+        """Return the local copy of a remote object and increment its use count. Request it from the node if needed."""
         copy = self._copies.get(oid)
         if copy is None or copy.status == ERROR:  # retry a failed copy, since the object may have moved
             copy = self._copies[oid] = Copy(oid, location)
@@ -61,7 +61,7 @@ class Pulls:
             Send.merge(self._effects, self._node, ReleaseCopies([(copy.oid, True)]))
 
     def pulled(self, objects: list[Any]) -> None:
-        """Apply the node's reply: a location or an error for each copy."""
+        """Handle the node's reply to Pull, which has a local location or an error for each requested object."""
         for oid, status, value in objects:
             copy = self._copies.get(oid)
             if copy is not None and copy.status == PENDING:
@@ -75,7 +75,7 @@ class Pulls:
             waiter(copy)
 
     def lose_node(self, error: Failure) -> None:
-        """Fail all pending and future pulls, because the local node is gone."""
+        """Fail all pending and future requests for copies, because the local node is gone."""
         self.lost = error
         for copy in list(self._copies.values()):
             if copy.status == PENDING:

@@ -8,10 +8,10 @@ SPARE_S = 30.0  # a spare segment is released after this time without reuse
 
 
 class RecycledSegments:
-    """The spare segments of one node.
+    """The unused segments that a node keeps for future copies of remote objects.
 
     Args:
-        bytes_max: The limit on their total size.
+        bytes_max: The limit on the total size of these segments.
         drop: Returns a segment to the store.
     """
 

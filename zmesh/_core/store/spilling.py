@@ -23,21 +23,24 @@ from zmesh._wire.ids import PeerID
 from zmesh._wire.messages.store import FULL, GONE, SPILL
 
 SPILL_ABOVE = 0.8  # the fraction of the store above which cold segments are spilled, so that the next request fits
-PLENTY_BELOW = 0.7  # the fraction of the store up to which clients get segments in advance
+PLENTY_BELOW = 0.7  # below this fraction of the store's capacity, clients get extra segments in advance
 FULL_WAIT_S = 1.0  # a request that does not fit is refused after this time without progress
-# The same timeout for a new segment while the disk has space. It is longer because a segment that was granted beyond
-# the capacity is about to be spilled.
+# Replaces FULL_WAIT_S for the allocation of a new segment while the disk has space. It is longer because any segment
+# that was granted beyond the capacity is about to be spilled, which frees memory.
 NEW_WAIT_S = 10.0
-REFUSE_S = 0.1  # the interval between consecutive refusals
+REFUSE_S = 0.1  # the minimum time between refusing one overdue request for space and the next
 UNMAP_TIMEOUT_S = 0.3  # the timeout for a reply to AskUnmap; a late reply still counts
-BUSY_S = 0.25  # the delay before retrying a busy segment; it backs off unless a request is waiting for space
+# The delay before trying again to spill a segment that was in use. It doubles each time, up to BUSY_MAX_S, but the
+# initial delay applies while a request is waiting for space.
+BUSY_S = 0.25
 BUSY_MAX_S = 60.0
 DISK_RETRY_S = 0.5  # the pause in writing after a disk error
 POLL_INTERVAL_S = 0.05
-# The disk counts as hung if a write takes longer than DISK_HANGS_S plus the time for its bytes at the slow rate.
+# The disk counts as hung if a write takes longer than DISK_HANGS_S + size / SLOW_DISK_BYTES_PER_S.
 DISK_HANGS_S, SLOW_DISK_BYTES_PER_S = 25.0, 2e6
 WANTED_MAX = 256  # the maximum number of segments being spilled at once
-# The pause between two passes over the busy segments, per segment beyond WANTED_MAX. A pass takes less than this.
+# Limits the CPU time spent on rescanning in-use segments: each one beyond WANTED_MAX adds this much to the pause
+# between scans. Scanning a segment takes less time than this.
 ROUND_S = 1e-4
 
 
@@ -46,8 +49,8 @@ class Residency(StrEnum):
 
     RESIDENT = "resident"  # in memory, and possibly also on disk
     SPILLED = "spilled"  # only on disk
-    READING = "reading"  # being restored, or waiting for the space for that
-    LOST = "lost"  # its file is unreadable
+    READING = "reading"  # being restored from disk, or waiting for memory to be restored into
+    LOST = "lost"  # the spill file is unreadable
 
 
 RESIDENT, SPILLED, READING, LOST = Residency
@@ -57,7 +60,7 @@ Then = Callable[[str, str], None]  # called with ("", "") on success, otherwise 
 
 @dataclass(slots=True)
 class AskUnmap:
-    """Ask a process to unmap these segments; it answers `closed` or `busy` for each."""
+    """Ask a process to unmap these segments. Pass its reply for each to `Spilling.closed` or `Spilling.busy`."""
 
     peer: PeerID
     segments: list[int]
@@ -73,7 +76,7 @@ class WriteOut:
 
 @dataclass(slots=True)
 class Evict:
-    """Free the memory of a segment whose file is complete."""
+    """Free the memory of a segment that has been written to disk."""
 
     segment: int
 
@@ -101,20 +104,20 @@ class SegmentState:
     """The spilling state of one segment."""
 
     size: int
-    nbytes: int  # the bytes that hold the object; equal to `size` until that is known
+    nbytes: int  # the size of the object in the segment; equal to `size` until the writer reports it
     mappers: dict[PeerID, bool] = field(default_factory=dict)
     state: Residency = RESIDENT
-    held: int = 0  # pin count: it is being filled, or the node needs it in memory
+    held: int = 0  # pin count; nonzero while the segment is being filled or the node needs it in memory
     wanted: bool = False  # selected for spilling
     asked_s: float = 0.0
     writing: bool = False
-    dropped: bool = False  # freed while it was being written or read
-    on_disk: int = 0  # bytes reserved for its file
-    has_file: bool = False  # the file is complete
+    dropped: bool = False  # the segment was freed while it was being spilled or restored
+    on_disk: int = 0  # disk bytes reserved for the spill file
+    has_file: bool = False  # the spill file is completely written
     busy_until: float = 0.0
     busy_s: float = BUSY_S
-    opens: list[tuple[PeerID, Then]] = field(default_factory=list)  # processes waiting for it to be restored
-    request: int = 0  # the pending request for space to restore it, or 0
+    opens: list[tuple[PeerID, Then]] = field(default_factory=list)  # processes waiting for the segment to be restored
+    request: int = 0  # the number of the pending request for memory to restore the segment, or 0
     why_lost: str = ""
 
     def due_s(self, *, is_waiting: bool) -> float:
@@ -128,7 +131,7 @@ class _Waiter:
     since: float
     peer: PeerID
     then: Then
-    copies: bool = False  # the requester accepts a private copy instead of waiting for busy segments
+    copies: bool = False  # the requester accepts a private copy instead of waiting until in-use segments can be spilled
 
 
 class Spilling:
@@ -155,11 +158,13 @@ class Spilling:
         self._candidates: OrderedDict[int, SegmentState] = OrderedDict()  # eligible for spilling, coldest first
         # Segments in memory that may also have a spill file, which can be deleted to free disk space.
         self._redundant: OrderedDict[int, SegmentState] = OrderedDict()
-        self._busy: dict[int, SegmentState] = {}  # segments that were in use at the last AskUnmap
-        self._busy_due_s = self._busy_due_if_waiting_s = inf  # when the first busy segment may be retried
+        # Segments that could not be spilled at the last try, usually because they were in use.
+        self._busy: dict[int, SegmentState] = {}
+        # The earliest time to retry any segment in `_busy`: normally, and while a request is waiting for space.
+        self._busy_due_s = self._busy_due_if_waiting_s = inf
         self._round_s = 0.0  # the earliest start of the next pass over the busy segments
         self._wanted: dict[int, SegmentState] = {}  # selected for spilling, or being written
-        self._waiters: dict[int, _Waiter] = {}  # {number: request}, the oldest first
+        self._waiters: dict[int, _Waiter] = {}  # pending requests for space, by number, oldest first
         self._numbers = 0
         self._progress_s = 0.0
         self._disk_error = ""  # the last disk error; cleared by a successful write
@@ -179,11 +184,11 @@ class Spilling:
         return self.used_bytes + nbytes <= self.capacity_bytes * PLENTY_BELOW
 
     def trimmed(self) -> None:
-        """Processes were just asked to free memory."""
+        """Clear `wants_trim`, because processes have just been asked to release their cached segments."""
         self.wants_trim = False
 
     def reserve(self, nbytes: int, now: float) -> bool:
-        """Reserve bytes outside any segment, and return whether that succeeded.
+        """Reserve store capacity for data that is not in a segment, such as an inline value. Return True on success.
 
         The capacity may be exceeded while there are segments that can be spilled.
         """
@@ -201,7 +206,7 @@ class Spilling:
         return not self._all_in_use(now)
 
     def release(self, nbytes: int, now: float) -> None:
-        """Undo a `reserve`."""
+        """Return the capacity that `reserve` has taken."""
         assert nbytes <= self.used_bytes, "more released than reserved"
         self._freed(nbytes, now)
 
@@ -235,7 +240,7 @@ class Spilling:
         self._grant(now)
 
     def _grant(self, now: float) -> None:
-        """Grant the requests that fit, in the order they came."""
+        """Grant the waiting requests for space that now fit, oldest first."""
         while self._waiters:
             number, waiter = next(iter(self._waiters.items()))
             if self.used_bytes + waiter.nbytes <= self.capacity_bytes or self._may_overcommit(waiter, now):
@@ -256,8 +261,9 @@ class Spilling:
         if self.used_bytes > self.capacity_bytes:
             return False
         if self._disk_error or self._quota_error:
-            return not waiter.peer  # restoring a segment frees its disk space
-        return bool(waiter.peer) and self._all_in_use(now)  # a new segment has no readers, so it is spilled next
+            return not waiter.peer  # allow only restores, since restoring a segment frees its disk space
+        # Allow only new segments, since those have no readers and can be spilled next.
+        return bool(waiter.peer) and self._all_in_use(now)
 
     def _all_in_use(self, now: float) -> bool:
         """Return whether every segment in memory is pinned or was recently reported busy."""
@@ -276,12 +282,12 @@ class Spilling:
         self._spill_as_needed(now)
 
     def state(self, segment: int) -> Residency | None:
-        """Return where a segment's bytes are, or None if it is unknown."""
+        """Return whether a segment is in memory, on disk, being restored or lost; None for an unknown segment."""
         cell = self._cells.get(segment)
         return None if cell is None else cell.state
 
     def reusable(self, segment: int, peer: PeerID) -> bool:
-        """Return whether a process may rewrite a segment: it is resident, mapped by it, and not being spilled."""
+        """Return whether `peer` may overwrite a segment: it is in memory, mapped by `peer`, and not being spilled."""
         cell = self._cells.get(segment)
         return cell is not None and cell.state is RESIDENT and peer in cell.mappers and not cell.wanted
 
@@ -369,10 +375,10 @@ class Spilling:
             then(why, text)
 
     def restored(self, segment: int, error: str, now: float, *, damaged: bool = True) -> None:
-        """Handle the end of a ReadBack. Afterwards, `state` returns the outcome.
+        """Handle a finished or failed restore from disk. Afterwards, `state` returns the outcome.
 
         Args:
-            error: why it failed, or "".
+            error: Why the restore failed, or "" on success.
             damaged: Whether the file is permanently unreadable. Otherwise the error was a lack of memory.
         """
         cell = self._cells[segment]
@@ -382,8 +388,8 @@ class Spilling:
         elif not error:
             cell.state = RESIDENT
             if not cell.opens or not all(peer for peer, _ in cell.opens):
-                # A reader without a mapping will soon request the next chunk. This also keeps the segment from being
-                # evicted by the same call that restores it.
+                # Delay spilling the segment again. A reader that does not map it, such as a transfer to another host,
+                # will soon request the next chunk. Without the delay, this very call could evict the segment.
                 cell.asked_s, cell.busy_until = now, now + BUSY_S
             if self._disk_error:
                 self._drop_file(segment, cell)
@@ -412,7 +418,7 @@ class Spilling:
             self._spill_if_unmapped(segment, cell, now)
 
     def busy(self, peer: PeerID, segment: int, now: float) -> None:
-        """A process cannot unmap a segment: it has views of it, or is still writing it."""
+        """Postpone spilling a segment, because a process still has views of it or is still writing it."""
         cell = self._cells.get(segment)
         if cell is not None and cell.wanted and peer in cell.mappers:
             self._back_off(segment, cell, now)
@@ -425,7 +431,7 @@ class Spilling:
         cell.busy_s = min(2 * cell.busy_s, BUSY_MAX_S)
 
     def process_gone(self, peer: PeerID, now: float) -> None:
-        """A process is gone, with all its mappings and requests."""
+        """Discard the mappings and pending requests of a process that has exited or disconnected."""
         for number in [number for number, waiter in self._waiters.items() if waiter.peer == peer]:
             del self._waiters[number]
         for segment, cell in list(self._resident.items()):
@@ -440,7 +446,10 @@ class Spilling:
         self._grant(now)
 
     def drop(self, segment: int, now: float) -> bool:
-        """Free a segment. Return False if I/O is in progress; keep its memory and file until `state` is None."""
+        """Free a segment, and return whether its memory and spill file can be released now.
+
+        If a spill or restore is in progress, the caller must keep both until `state` returns None.
+        """
         cell = self._cells[segment]
         if cell.request:
             self.withdraw(cell.request)
@@ -469,7 +478,7 @@ class Spilling:
     # Choosing segments to spill.
 
     def _spill_as_needed(self, now: float) -> None:
-        """Select as many of the coldest segments as must be spilled, and ask their processes to unmap them."""
+        """Select segments to spill, least recently used first, and ask their processes to unmap them."""
         self._again_s = None
         if not self.disk_bytes_max or len(self._wanted) > WANTED_MAX // 2:
             return
@@ -516,7 +525,7 @@ class Spilling:
         self._busy_due_if_waiting_s = min(self._busy_due_if_waiting_s, cell.due_s(is_waiting=True))
 
     def _next_round_s(self, *, is_waiting: bool) -> float:
-        """Return when to go through the busy segments again."""
+        """Return when to check again whether the segments that were in use can be spilled."""
         due_s = self._busy_due_if_waiting_s if is_waiting else self._busy_due_s
         return max(due_s, self._round_s) if self._busy else inf
 
@@ -549,7 +558,7 @@ class Spilling:
         return True
 
     def _spill_if_unmapped(self, segment: int, cell: SegmentState, now: float) -> None:
-        """Write a selected segment once no process maps it, or evict it at once if its file exists."""
+        """Spill a selected segment if no process maps it. If it already has a spill file, just free its memory."""
         if not cell.wanted or cell.mappers or cell.writing or cell.held:
             return
         if cell.has_file:
@@ -563,7 +572,7 @@ class Spilling:
             self._orders.append(WriteOut(segment, cell.nbytes))
 
     def wrote(self, segment: int, file_bytes: int, error: str, now: float) -> None:
-        """Handle the end of a WriteOut. If `error` is set, there is no file."""
+        """Handle a finished or failed write of a segment to disk. If `error` is set, no spill file was created."""
         cell = self._cells[segment]
         cell.writing = False
         if cell.dropped:
@@ -592,7 +601,7 @@ class Spilling:
     # Timeouts and polling.
 
     def due(self, now: float) -> float | None:
-        """Return when to call `poll`, if nothing happens before."""
+        """Return the time at which `poll` must next be called, or None if no call is needed."""
         if self._waiters or self._wanted:
             return now + POLL_INTERVAL_S
         return self._again_s
@@ -614,8 +623,8 @@ class Spilling:
             if now - max(waiter.since, self._progress_s) >= (new_wait_s if waiter.peer else FULL_WAIT_S)
         ]
         if overdue:
-            # Refuse one at a time, because the refused process may release what the others are waiting for. For the
-            # same reason, prefer one that maps segments.
+            # Refuse one request at a time, because the refused process may then release the memory that the others are
+            # waiting for. For the same reason, prefer a process that has segments mapped.
             number, waiter = next((request for request in overdue if self._maps_segments(*request)), overdue[0])
             del self._waiters[number]
             self._progress_s = max(self._progress_s, now - FULL_WAIT_S + REFUSE_S)
@@ -634,7 +643,10 @@ class Spilling:
                 waiter.then(SPILL, f"the spill directory has not completed a write for {waited_s:.0f} s")
 
     def _maps_segments(self, number: int, waiter: _Waiter) -> bool:
-        """Return whether a waiting process maps segments. If so it uses them, since all were asked to unmap."""
+        """Return whether the process behind a request for space has any segments mapped.
+
+        Such segments are in use, because the process has already been asked to unmap all that it can.
+        """
         peers = [waiter.peer] if waiter.peer else []
         peers += [peer for cell in self._cells.values() if cell.request == number for peer, _ in cell.opens]
         return any(peer in cell.mappers for peer in peers for cell in self._resident.values())
