@@ -11,13 +11,13 @@ from zmesh._base.dataclass import dataclass
 from zmesh._runtime.store.protocol import SlotsReply
 
 LEASES_MAX = 4096  # the maximum number of segment locations that a reader caches
-OPEN_MAX = 32  # a reader that has this many arenas open forgets its cached leases
+OPEN_MAX = 32  # with this many arena files open, a reader clears its location cache so that unused files are closed
 
 
 class Descriptor(io.FileIO):
     """A file that is closed when its last reference is deleted."""
 
-    __del__ = io.FileIO.close  # without a ResourceWarning
+    __del__ = io.FileIO.close  # close silently; FileIO's own finalizer would emit a ResourceWarning
 
 
 class MappedArena:
@@ -35,7 +35,7 @@ class MappedArena:
 
     @functools.cached_property
     def shared(self) -> Any:
-        """The mapping for writers."""
+        """The shared, writable mapping of the file, through which objects are written."""
         return _system.map_shared(self.file.fileno(), self._size)
 
     @functools.cached_property
@@ -58,11 +58,11 @@ class Slot:
 
 
 class Arenas:
-    """The arenas and read leases of one client. Not thread-safe.
+    """One client's open arenas (files of many segments) and cached segment locations. Not thread-safe.
 
     Attributes:
         leases: The leased slots by segment ID, oldest first.
-        lifeline: The write end of the pipe that leases.py describes, once there is one.
+        lifeline: Empty, or the write end of a pipe that tells the node that mappings still exist; see leases.py.
     """
 
     def __init__(self) -> None:
@@ -71,7 +71,7 @@ class Arenas:
         self.lifeline: list[Descriptor] = []
 
     def slots(self, reply: SlotsReply, file: Descriptor) -> dict[int, Slot]:
-        """Return the slots that the node has leased, by segment. `file` is their arena."""
+        """Return the location of each segment in the node's reply, by segment ID. `file` contains the segments."""
         arena = self._open.get(reply.arena)
         if arena is None:
             if len(self._open) >= OPEN_MAX:  # cached leases may be keeping arenas alive that the node has closed

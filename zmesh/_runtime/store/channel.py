@@ -21,14 +21,14 @@ if TYPE_CHECKING:
 
 CHANNEL_TIMEOUT_S = 60.0  # a node that does not reply within this time is considered dead
 _MESSAGE_BYTES_MAX = 64 * 1024
-_SEGMENTS_MAX = 2048  # segments in one message, up to 19 bytes each
+_SEGMENTS_MAX = 2048  # the maximum number of segments per message; each takes up to 19 bytes
 
 T = TypeVar("T")
 RawReply = tuple[list[Any], list[int]]  # (fields, descriptors); protocol.py decodes the fields
 
 
 class Channel:
-    """A client's end of the channel. Thread-safe: one of the waiting threads reads the replies for all of them.
+    """A connection to the segment server. Thread-safe: one waiting thread at a time reads the replies for all threads.
 
     A reply can be slow if a segment is on disk or the store is full, but it does not delay other requests.
     """
@@ -36,7 +36,9 @@ class Channel:
     def __init__(self, path: str, peer: PeerID) -> None:
         self._path = path
         self._peer = peer
-        self._lock = threading.RLock()  # entered directly: an interrupt in `Condition.__enter__` would leak it
+        # Use `with self._lock`, not `with self._condition`: a KeyboardInterrupt inside `Condition.__enter__` would
+        # leave the lock held.
+        self._lock = threading.RLock()
         self._condition = threading.Condition(self._lock)
         self._opening = threading.Lock()
         self._closed = False
@@ -45,7 +47,7 @@ class Channel:
         self._replies: dict[int, RawReply | None] = {}  # by request number; None until the reply arrives
         self.socket: Any = None  # None before `open`
         self.capacity_bytes = 0  # capacity of the store; 0 before `open`
-        self.packed_bytes_max = 0  # segments up to this size are packed into arenas; 0 with a zmesh 0.2.0 node
+        self.packed_bytes_max = 0  # segments up to this size share files (arenas); 0 if the node runs zmesh 0.2.0
 
     def begin(self, peer: PeerID) -> None:
         """Set the PeerID under which this process connects."""
@@ -55,7 +57,7 @@ class Channel:
         """Connect to the node, unless already connected.
 
         Raises:
-            NodeDiedError: no node listens there.
+            NodeDiedError: No node is listening on the socket, or the channel was closed.
         """
         with self._opening:
             if self.capacity_bytes:
@@ -75,7 +77,8 @@ class Channel:
                 fields, _ = self._request(protocol.HelloRequest(self._peer))
                 hello = protocol.decode_hello_reply(fields)
                 self.packed_bytes_max = hello.packed_bytes_max
-                self.capacity_bytes = hello.capacity_bytes  # last, because it marks the channel as open
+                # Set last, because a nonzero value marks the channel as open.
+                self.capacity_bytes = hello.capacity_bytes
             except BaseException:  # including KeyboardInterrupt; the next call connects again
                 channel.close()
                 raise
@@ -110,7 +113,7 @@ class Channel:
             ) from error
         finally:
             self._replies.pop(number, None)
-            self._stop_reading(number)  # if `_wait` was interrupted
+            self._stop_reading(number)  # an interrupted `_wait` may have left this thread as the reader
 
     def _wait(self, number: int) -> None:
         """Read one reply, for any request, or wait while another thread reads."""
@@ -124,7 +127,7 @@ class Channel:
         self._stop_reading(number)
 
     def _stop_reading(self, number: int) -> None:
-        """Hand the socket over if this request's thread is the reader. Safe to repeat after an interrupt."""
+        """Let another thread read the socket, if this request's thread was reading it. Idempotent."""
         if self._reader == number:
             with self._lock:
                 self._condition.notify_all()
@@ -148,7 +151,7 @@ class Channel:
                 self.socket.send(protocol.encode_request(0, notice))
 
     def notify_in_batches(self, notice_type: Callable[[list[T]], protocol.Notice], segments: list[T]) -> None:
-        """Send as many notices as these segments need, and none for an empty list."""
+        """Send a list of segments in one-way messages of at most _SEGMENTS_MAX each. An empty list sends nothing."""
         for start in range(0, len(segments), _SEGMENTS_MAX):
             self.notify(notice_type(segments[start : start + _SEGMENTS_MAX]))
 
@@ -171,7 +174,10 @@ class Channel:
 
 
 def receive(channel: "socket.socket") -> tuple[bytes, list[int], int]:
-    """Return (message, descriptors, flags). socket.recv_fds ignores flags, so children would inherit descriptors."""
+    """Receive one message, and return (data, descriptors, flags).
+
+    This avoids socket.recv_fds, which ignores the close-on-exec flag, so subprocesses would inherit the descriptors.
+    """
     import socket
 
     data, extra, flags, _ = channel.recvmsg(_MESSAGE_BYTES_MAX, socket.CMSG_LEN(4), _system.RECEIVE_FLAGS)

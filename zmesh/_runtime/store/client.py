@@ -1,4 +1,4 @@
-"""Shared memory of a host, as a client uses it. The node's side is in server.py.
+"""The client side of a host's shared-memory object store. The node's side is in server.py.
 
 A segment is a range of shared memory that its producer fills: a file of its own if it is large, otherwise a slot in one
 of the node's arenas. Each reader maps it copy-on-write, so its changes are private. Descriptors travel over one AF_UNIX
@@ -38,10 +38,10 @@ from zmesh.exceptions import (
     StoreFullError,
 )
 
-MAPPINGS_MAX = 64  # unused mappings that a process keeps for the next object in the same segment
-MAPPINGS_SHARE = 4  # they cover at most capacity / 4
-FULL_WAIT_S = 1.0  # time for other processes to release the unused segments that they cache
-DESCRIPTORS_WANTED = 65_536  # a driver has a connection to each of its workers
+MAPPINGS_MAX = 64  # the maximum number of mappings that a process caches for later reads of the same segments
+MAPPINGS_SHARE = 4  # cached mappings cover at most 1/4 of the store's capacity
+FULL_WAIT_S = 1.0  # how long an allocation waits in a full store for other processes to release cached segments
+DESCRIPTORS_WANTED = 65_536  # the open-file limit to request, since a driver has a connection to each of its workers
 BATCH_SLABS_MAX, BATCH_BYTES_MAX = 32, 2 << 20  # limits on the segments requested from the node at once
 # A batch is also limited to a quarter of the number of same-size segments that the process has requested so far.
 BATCH_SHARE = 4
@@ -78,11 +78,11 @@ class Store:
 
     Args:
         channel_path: the socket of the node's SegmentServer.
-        peer: PeerID of this process; empty if `begin` is called with it, after a fork.
+        peer: PeerID of this process. Leave it empty to set it later, after a fork, with `begin`.
         lazy: connect at the first request. Most workers never make one.
 
     Raises:
-        NodeDiedError: in calls that ask the node: it has died.
+        NodeDiedError: in any call that contacts the node, if the node has died.
         LocalProtocolError: in any call in a forked child, which must not write the memory of its parent.
         NotRunningError: in any call after `close`.
     """
@@ -99,8 +99,9 @@ class Store:
         self._unmaps = 0  # number of calls to `unmap`
         self._recent: OrderedDict[int, Mapping] = OrderedDict()  # the latest mapping of each segment, in LRU order
         self._recent_bytes = 0
-        self._allocating: dict[int, range] = {}  # pending allocations, by their first segment
-        self._unmapped: dict[int, None] = {}  # own segments that hold an object but are no longer mapped here
+        self._allocating: dict[int, range] = {}  # the ID ranges of allocations in progress, by first ID
+        # Segments that this process wrote and has unmapped, but that still hold an object.
+        self._unmapped: dict[int, None] = {}
         # Views that were deleted here but may be alive in a forked child. This is a heap with the newest view on top:
         # (-fork count when the view was created, tie-breaker, on_unpin, pin).
         self._inherited: list[tuple[int, int, Callable[[], None], _Pin]] = []
@@ -163,7 +164,7 @@ class Store:
         return slabs[0]
 
     def _batch_size(self, size: int) -> int:
-        """Return how many segments to ask the node for. Lock held."""
+        """Return how many segments of this size to request from the node at once. Requires the lock."""
         if size > min(self._channel.packed_bytes_max, BATCH_BYTES_MAX):
             return 1
         needed = self._requested.get(size, 0)
@@ -180,11 +181,11 @@ class Store:
         self._channel.notify_in_batches(protocol.UnregisterNotice, unused)
 
     def commit(self, slab: Slab, nbytes: int) -> None:
-        """Record that the first `nbytes` of a slab hold an object."""
+        """Record that an object of `nbytes` has been written to a segment, which may now be spilled."""
         slab.written = nbytes
 
     def recycle(self, segment: int) -> None:
-        """Keep a segment that has no readers for the next allocation. Segments of other processes are ignored."""
+        """Cache a segment that has no readers left, for reuse by `allocate`. Ignore segments of other processes."""
         with self._lock:
             slab = self._slabs.get(segment)
             if self._error is not None:
@@ -200,7 +201,7 @@ class Store:
         self._channel.notify_in_batches(protocol.UnregisterNotice, [segment])
 
     def discard(self, segment: int) -> None:
-        """Forget a segment that must not be written again. The node keeps it until it drops the object."""
+        """Stop tracking a segment that must not be reused. The node keeps the segment until its object is freed."""
         with self._lock:
             slab = self._slabs.get(segment)
             if slab is not None and not slab.free:
@@ -222,7 +223,7 @@ class Store:
         return sum([slab.size for slab in slabs])
 
     def _forget(self, slabs: list[Slab]) -> list[Slab]:
-        """Remove free slabs from the table, and return them. Lock held."""
+        """Remove these free segments from `_slabs`, and return them. Requires the lock."""
         return [self._slabs.pop(slab.segment) for slab in slabs]
 
     def _unregister(self, slabs: list[Slab]) -> None:
@@ -233,7 +234,7 @@ class Store:
                 _system.free_pages(slab.memory)
 
     def unmap(self, segments: list[int]) -> None:
-        """Unmap segments that the node has dropped or wants to spill, and report which are still in use."""
+        """Unmap segments that the node has freed or wants to spill, and tell the node which are still in use."""
         closed: list[tuple[int, int]] = []
         busy, free = [], []
         with self._lock:
@@ -272,7 +273,7 @@ class Store:
         return any(segment in segments for segments in self._allocating.values())
 
     def _create(self, segments: range, size: int, nbytes: int, wait_s: float) -> list[Slab]:
-        """Create the first of these segments, and as many more as the node grants. Return their slabs."""
+        """Create and map the first of these segments, and as many of the others as the node grants."""
         try:
             if size <= self._channel.packed_bytes_max:
                 request = protocol.AllocateRequest(segments.start, size, len(segments))
@@ -302,7 +303,7 @@ class Store:
     def _request_space(
         self, request: protocol.Request, fd: int | None, size: int, nbytes: int, wait_s: float
     ) -> tuple[protocol.RegisteredReply | protocol.SlotsReply, list[int]]:
-        """Repeat a request until the node grants it, and return the reply and its descriptors."""
+        """Send an allocation request, retrying for `wait_s` while the store is full. Return (reply, descriptors)."""
         deadline, pause = time.monotonic() + wait_s, 0.002
         while True:
             fields, fds = self._channel.request(request, fd)
@@ -380,12 +381,13 @@ class Store:
             pins.clear()  # the traceback keeps this frame alive, which would keep the segment pinned
             raise
         if mapping.is_copy:
-            pins[0] = _Pin()  # a copy need not pin the segment, which may be spilled
+            pins[0] = _Pin()  # a private copy does not read the segment, so unpin it to allow spilling
         fork_count = forks.count()
 
         def release() -> None:
             try:
-                # Restore before unpinning, because an unpinned slot may be reused for another object at once.
+                # Undo the reader's writes before unpinning, because unpinned memory may be reused for another object at
+                # once.
                 mapping.restore()
             finally:
                 if forks.newest() > fork_count:
@@ -421,7 +423,10 @@ class Store:
             raise self._exhausted_error(error, nbytes) from None
 
     def _map_slot(self, slot: Slot) -> Mapping:
-        """Map a slot through its arena's mapping, or separately if another reader is using that range. Lock held."""
+        """Return a copy-on-write mapping of a segment that is part of an arena file. Requires the lock.
+
+        This reuses the mapping of the whole file, unless another reader is using the same range of it.
+        """
         arena = slot.arena
         if arena.private is None or slot.offset in arena.lent:
             mapping = self._own_mappings.map(arena.file.fileno(), slot.size, slot.offset)
@@ -451,8 +456,8 @@ class Store:
             slots = self._slots(reply, fds)
             _check_size(segment, reply.size, nbytes)
             with self._lock:
-                # The node also leases neighbouring segments. Those are not pinned, so `unmap` may have released them
-                # already.
+                # The reply also locates neighbouring segments. Those are not pinned, so cache them only if no `unmap`
+                # call, which may have released them, ran during the request.
                 self._arenas.remember(slots if unmaps == self._unmaps else {segment: slots[segment]})
                 return self._map_slot(slots[segment])
         with _received_file(fds) as file:
@@ -494,7 +499,7 @@ class Store:
         self._channel.close()
 
     def _leave(self) -> None:
-        """Release this process's leases on all segments that it is not using. Lock held."""
+        """Tell the node that this process is done with all segments except those still in use. Requires the lock."""
         if self._channel.packed_bytes_max:
             known = itertools.chain(list(self._pins), self._slabs, *self._allocating.values())
             if busy := list(filter(self._is_busy, known)):
@@ -503,7 +508,7 @@ class Store:
             self._channel.notify(protocol.LeaveNotice())
 
     def _extend_leases(self) -> None:
-        """Make the leases last as long as the mappings of this process and of its forked children. Takes no lock."""
+        """Ask the node to keep the leased memory while this process or a forked child maps it. Takes no lock."""
         if self._channel.packed_bytes_max and self._channel.socket.fileno() >= 0 and not self._arenas.lifeline:
             try:
                 read_end, write_end = os.pipe()
@@ -515,7 +520,7 @@ class Store:
             os.close(read_end)
 
     def _unpin_inherited(self) -> None:
-        """Unpin the views that only forked children could still read, once those have exited. Lock held."""
+        """Unpin deleted views once the forked children that inherited them have exited. Requires the lock."""
         newest = forks.newest() if self._inherited else 0
         # A view is released once no child that was forked after its creation is alive.
         while self._inherited:
@@ -563,7 +568,7 @@ def _lost_error(segment: int, reason: str) -> ObjectLostError:
 
 
 def _unpin(keep_alive: Mapping, on_unpin: Callable[[], None], pid: int) -> None:
-    """Call `on_unpin` when the last view was deleted. Runs during a garbage collection: no locks."""
+    """Call `on_unpin`, except in a forked child. This runs as a view's finalizer, so it must not take locks."""
     if os.getpid() == pid:
         on_unpin()
 

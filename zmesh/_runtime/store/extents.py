@@ -18,13 +18,17 @@ from zmesh._runtime.host import descriptors
 
 ARENA_BYTES_MIN = 32 << 20
 PACKED_BYTES_MIN = 1 << 20  # segments up to this size are always packed into arenas
-OWN_FILES_SHARE, OWN_FILES_MAX = 8, 4096  # larger segments use at most 1/8 of the descriptors, up to 4,096
+# Segments that have their own file may use 1/8 of the open-file limit, and at most 4,096 descriptors.
+OWN_FILES_SHARE, OWN_FILES_MAX = 8, 4096
 FREE_STEP_BYTES = 16 << 20  # bytes freed at a time, so that the node stays responsive
 
 
 @dataclass(slots=True, eq=False)
 class Arena:
-    """A sparse file of equal slots. Their size is a power of two; the unused part of one costs no memory."""
+    """A sparse file divided into equal slots, each for one segment.
+
+    The slot size is a power of two. The unused part of a slot takes no memory.
+    """
 
     number: int
     fd: int
@@ -35,7 +39,7 @@ class Arena:
 
 @dataclass(slots=True, eq=False)
 class Extent:
-    """A range of a file, which is released when this object is deleted, in any thread."""
+    """The byte range of a file that holds one segment. Deleting this object, in any thread, releases the range."""
 
     fd: int
     offset: int
@@ -59,13 +63,14 @@ def _keep(extent: Extent) -> None:
 
 
 class Extents:
-    """The allocator of one node. Loop thread only.
+    """Allocates the shared memory for a node's segments. Use it only from the node's event loop thread.
 
     Args:
         close: Closes a descriptor. It is called from any thread.
 
     Attributes:
-        packed_bytes_max: Segments up to this size are packed. A full store has few larger ones.
+        packed_bytes_max: Segments up to this size share files (arenas). It is high enough that a store full of larger
+            segments needs few descriptors.
     """
 
     def __init__(self, capacity_bytes: int, close: Callable[[int], None]) -> None:
@@ -77,7 +82,7 @@ class Extents:
         self.released: deque[tuple[Arena, int]] = deque()  # (arena, offset) of the slots to free
 
     def allocate(self, size: int) -> Extent:
-        """Return a new extent, without pages. Raises OSError if it needs a file that cannot be created."""
+        """Reserve a file range of `size` bytes, without allocating pages. Raises OSError if creating a file fails."""
         if size > self.packed_bytes_max:
             return self.new_file(size)
         slot_bytes = 1 << max(16, (size - 1).bit_length())
@@ -101,16 +106,16 @@ class Extents:
         return Arena(next(self._numbers), fd, size, slot_bytes, list(reversed(range(0, size, slot_bytes))))
 
     def new_file(self, size: int) -> Extent:
-        """Return an extent that is a whole file."""
+        """Create a shared-memory file of `size` bytes, and return an extent that covers all of it."""
         return self.adopt(_create(size), size)
 
     def adopt(self, fd: int, size: int) -> Extent:
-        """Take over the descriptor of a file."""
+        """Wrap an open file in an extent, which closes `fd` when it is deleted."""
         close = self._close
         return Extent(fd, 0, size, lambda: close(fd))
 
     def free_some(self) -> None:
-        """Return the memory of some released slots to the system."""
+        """Return the memory of released slots to the operating system, about FREE_STEP_BYTES per call."""
         freed = 0
         while self.released and freed < FREE_STEP_BYTES:
             arena, offset = self.released.popleft()

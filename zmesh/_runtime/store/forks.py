@@ -22,7 +22,7 @@ def watch() -> None:
 
 
 def count() -> int:
-    """Return the number of forks so far. Any thread, without locks."""
+    """Return the number of forks so far. Thread-safe, and takes no lock."""
     return _count
 
 
@@ -34,7 +34,7 @@ def newest() -> int:
         for end in ends:
             poll.register(end, select.POLLHUP)  # macOS reports POLLHUP only if asked
         for end, _ in poll.poll(0):
-            if _children.pop(ends[end], None) is not None:  # else another thread has closed it
+            if _children.pop(ends[end], None) is not None:  # None if another thread has already closed this pipe
                 os.close(end)
     return max(list(_children), default=0)
 

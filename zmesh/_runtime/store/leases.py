@@ -17,26 +17,30 @@ from zmesh._wire.ids import PeerID
 
 RECALL_DELAY_S = 0.02  # requests to unmap wait this long, so that one message can carry many segments
 RETRY_S = 1.0  # time between unmap requests for a segment that is still in use, and between checks of a pipe
-PIPE_MISSING = -1  # the client may outlive its connection, but the node has no pipe to watch: its leases never end
+# Stands in for the pipe of a client that may have mappings after it disconnects, but sent no pipe to watch. The leases
+# of such a client never end.
+PIPE_MISSING = -1
 
 
 @dataclass(slots=True, eq=False)
 class Lessee:
-    """The leases of one connection."""
+    """The shared-memory slots that one client connection may access (its leases)."""
 
     peer: PeerID = b""
     extents: dict[int, Extent] = field(default_factory=dict)  # by segment
-    recalled: set[int] = field(default_factory=set)  # dropped segments that the client has not yet been asked to unmap
-    refused: set[int] = field(default_factory=set)  # dropped segments that the client has reported as busy
+    # Freed segments that the client may still map, and must be asked to unmap.
+    recalled: set[int] = field(default_factory=set)
+    # Freed segments that the client could not unmap because it still uses them. It is asked again after RETRY_S.
+    refused: set[int] = field(default_factory=set)
     kept: set[int] = field(default_factory=set)  # segments that the client will still use after its LeaveNotice
     pipe: int | None = None  # read end of the pipe that stays open while the client has mappings, or PIPE_MISSING
 
 
 class Leases:
-    """The leases of one node. Loop thread only.
+    """Keeps each shared-memory slot allocated while a client may access it. Use it only from the node's event loop.
 
     Args:
-        unmap: Asks a process to give up segments.
+        unmap: Asks a process to unmap segments.
 
     Attributes:
         due: When to call `poll`.
@@ -51,13 +55,13 @@ class Leases:
         self.due = inf
 
     def grant(self, lessee: Lessee, segment: int, extent: Extent) -> None:
-        """Let a client use a slot."""
+        """Give a client a lease on a segment, which keeps the segment's memory allocated."""
         if segment not in lessee.extents:
             self._lessees.setdefault(segment, []).append(lessee)
         lessee.extents[segment] = extent
 
     def end(self, lessee: Lessee, segment: int) -> None:
-        """End a lease, if there is one."""
+        """End a client's lease on a segment, if it has one."""
         if lessee.extents.pop(segment, None) is not None:
             self._lessees[segment].remove(lessee)
             if not self._lessees[segment]:
@@ -69,14 +73,14 @@ class Leases:
             del lessee.extents[segment]
 
     def recall(self, segment: int, now: float) -> None:
-        """Schedule a request to unmap a dropped segment, which clients may still be reading."""
+        """Schedule unmap requests to the clients that may still be reading a freed segment."""
         for lessee in self._lessees.get(segment, ()):
             lessee.recalled.add(segment)
             self._to_recall.add(lessee)
             self.due = min(self.due, now + RECALL_DELAY_S)
 
     def refuse(self, lessee: Lessee, segment: int, now: float) -> None:
-        """Record that a client still uses a dropped segment."""
+        """Record that a client could not unmap a freed segment, and schedule another request."""
         if segment in lessee.extents:
             lessee.refused.add(segment)
             self._to_recall.add(lessee)
@@ -104,7 +108,7 @@ class Leases:
         self.due = min(self.due, self._retry_s)
 
     def poll(self, now: float) -> None:
-        """Send the requests that are due, and check the pipes."""
+        """Send the unmap requests that are due, and end the leases of disconnected clients whose mappings are gone."""
         if now < self.due:
             return
         if now >= self._retry_s:

@@ -32,10 +32,10 @@ class Mapping:
     """A copy-on-write mapping of a segment. The segment stays pinned as long as views of the mapping exist.
 
     Attributes:
-        size: bytes.
+        size: the size of the segment, in bytes.
         memory: copy-on-write, page-aligned; stays mapped while any view of it exists.
         offset: where the segment begins in `memory`.
-        arena: the arena, if the segment is packed.
+        arena: the file that the segment shares with others, if any.
         is_reused: whether later readers will get the same `memory`.
         is_copy: whether `memory` is independent of the segment.
         used: whether a reader has views of it, so that no other reader may get it.
@@ -58,7 +58,7 @@ class Mapping:
         self.used, self.since, self.faults = True, monotonic(), page_faults()
 
     def restore(self) -> None:
-        """Prepare for the next reader: drop the written pages. Any thread, without locks."""
+        """Undo a reader's writes, so that the next reader sees the original data. Takes no lock; safe in any thread."""
         # A count of zero means that the system does not count page faults.
         if self.is_reused and (not self.faults or self.faults != page_faults()):
             skip_check = self.size < CHECK_BYTES_MIN or monotonic() - self.since < CHECK_S_PER_BYTE * self.size

@@ -31,7 +31,7 @@ class RegisterRequest:
 
 @dataclass(slots=True)
 class AllocateRequest:
-    """Create and lease up to `count` packed segments with consecutive IDs. Reply: SlotsReply or NoSpaceReply."""
+    """Allocate up to `count` segments with consecutive IDs in one shared file. Reply: SlotsReply or NoSpaceReply."""
 
     first: int
     size: int
@@ -43,12 +43,14 @@ class OpenRequest:
     """Open a segment for reading. Reply: FileReply, SlotsReply or OpenFailedReply."""
 
     segment: int
-    accepts_slots: bool  # False if either side is 0.2.0, which has no arenas; a packed segment is then copied
+    # Whether the reply may be a SlotsReply. False if either side runs zmesh 0.2.0; a segment that shares its file with
+    # others is then sent as a copy.
+    accepts_slots: bool
 
 
 @dataclass(slots=True)
 class UnregisterNotice:
-    """The producer has dropped these segments, which have no readers."""
+    """The client that created these segments asks the node to free them. They have no readers."""
 
     segments: list[int]
 
@@ -161,7 +163,7 @@ class RegisteredReply:
 
 @dataclass(slots=True)
 class SlotsReply:
-    """Leases on segments of one size in one arena, whose descriptor is attached."""
+    """Grants access to equally sized segments in one shared file (arena), whose descriptor is attached."""
 
     size: int
     arena: int
@@ -179,7 +181,7 @@ class FileReply:
 
 @dataclass(slots=True)
 class NoSpaceReply:
-    """The store cannot take another segment."""
+    """The store has no space for the requested segment."""
 
     used_bytes: int
     capacity_bytes: int

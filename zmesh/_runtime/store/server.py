@@ -1,6 +1,6 @@
 """The node's side of shared memory: the segments, store accounting, and the channel to clients.
 
-client.py is the other side. The core decides when a segment is dropped.
+The client side is in client.py. The node's state machine decides when a segment is freed.
 """
 
 import contextlib
@@ -35,8 +35,9 @@ from zmesh._runtime.store.spill_files import SpillDisk, Spilled, restore
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages.store import FULL, GONE
 
-NEIGHBOURS_MAX = 32  # segments in one reply
-# After finding that every in-memory segment is in use, the node serves private copies for this long.
+NEIGHBOURS_MAX = 32  # the maximum number of segments in one SlotsReply
+# After a segment could not be opened because the store was full, the node sends private copies of spilled segments for
+# this long, instead of trying to free space for them.
 COPY_PERIOD_S = 1.0
 SMALL_SHARE = 1000  # a segment counts as small if this many of its size fit in the store
 
@@ -52,13 +53,13 @@ class Unavailable(enum.Enum):
 class _PendingSegment:
     """A new segment that is waiting for space."""
 
-    request: int  # identifies this wait in the store's memory accounting
+    request: int  # the number returned by `Spilling.request_space`, used to cancel the request
     producer: PeerID
 
 
 @dataclass(slots=True, eq=False)
 class _Segment:
-    extent: Extent | None  # None while its bytes are on disk only
+    extent: Extent | None  # None while the segment is spilled
     size: int
     producer: PeerID
     file: Spilled | None = None
@@ -75,7 +76,7 @@ class _Connection:
 
 
 class SegmentServer:
-    """Serves the shared memory of a node. Loop thread only; never waits, never raises.
+    """Serves a node's shared memory to its clients. Runs only in the node's event loop, and never blocks or raises.
 
     Poll `filenos()` for reading and call `handle`. Only processes of the same user are served. A client that sends an
     invalid request is disconnected. A client's segments outlive it until the core calls `drop`. If spilling is enabled,
@@ -112,12 +113,12 @@ class SegmentServer:
         self._copies_until_s = 0.0
         self._orders: list[Order] = []
         self.ledger = Spilling(capacity_bytes, disk_bytes_max if disk is not None else 0, self._orders)
-        self._segments: dict[int, _Segment] = {}  # {id: segment}
+        self._segments: dict[int, _Segment] = {}  # by segment ID
         # Segment IDs by the process that created them; no entry is empty.
         self._produced: dict[PeerID, dict[int, None]] = {}
         self._pending: dict[int, _PendingSegment] = {}  # by segment
         self._connections: dict[int, _Connection] = {}  # {descriptor: client}
-        self.accept_error = ""  # why the last accept failed, if it left the listener readable
+        self.accept_error = ""  # the error of the last `accept`, if it failed and left the connection queued
         self._listener = _system.message_socket()
         self._listener.setblocking(False)
         self._listener.bind(path)
@@ -137,17 +138,17 @@ class SegmentServer:
         return fits
 
     def release(self, nbytes: int) -> None:
-        """Undo a `reserve`."""
+        """Return the capacity that `reserve` has taken."""
         self.ledger.release(nbytes, monotonic())
         self._run_orders()
 
     def create(
         self, size: int, producer: PeerID, callback: Callable[[int, Extent | str], None], *, mapped: bool = False
     ) -> None:
-        """Create a segment for the node itself, without pages. It stays in memory until `fill`.
+        """Create a segment for the node to write, without allocating pages. It is not spilled before `fill` is called.
 
         Args:
-            callback: called with (segment, its extent) or (0, the reason), immediately or when there is space.
+            callback: called with (segment ID, extent) once there is space, or with (0, error message) on failure.
             mapped: whether `producer` maps it and responds to `unmap`.
         """
         segment = int.from_bytes(os.urandom(8)) >> 1  # below 2**63
@@ -183,7 +184,7 @@ class SegmentServer:
         self._run_orders()
 
     def reuse(self, segment: int) -> Extent:
-        """Take an unused segment of the node for its next object. It stays in memory until `fill`."""
+        """Return the extent of a spare segment for the node to overwrite. It is not spilled before `fill` is called."""
         self.ledger.hold(segment)
         return self._extent_of(segment)
 
@@ -214,7 +215,7 @@ class SegmentServer:
         self._run_orders()
 
     def drop(self, segments: Collection[int]) -> None:
-        """Forget segments. Their pages are freed after their last reader. Unknown segments are ignored."""
+        """Remove segments from the store, ignoring unknown IDs. Their memory is freed once no reader maps it."""
         for segment in segments:
             self._run_orders()  # pending spill or restore operations may involve this segment
             record = self._segments.pop(segment, None)
@@ -243,7 +244,7 @@ class SegmentServer:
         return list(self._produced.get(peer, ()))
 
     def drop_unused_of(self, peer: PeerID, used: Collection[int]) -> None:
-        """Drop a dead producer's pending requests, and those of its segments that hold no object."""
+        """Cancel a dead process's pending requests, and free the segments that it created, except those in `used`."""
         for connection in self._connections.values():
             connection.has_exited = connection.has_exited or connection.peer == peer
         self.ledger.process_gone(peer, monotonic())
@@ -298,11 +299,11 @@ class SegmentServer:
             self._disk.read(record.file, record.extent, done)
 
     def disk_filenos(self) -> list[int]:
-        """Return what to poll besides `filenos`; call `disk_done` when it is readable."""
+        """Return the descriptors that signal finished disk I/O. Call `disk_done` when one is readable."""
         return [] if self._disk is None else [self._disk.fileno()]
 
     def disk_done(self) -> None:
-        """Handle the results of finished writes and reads."""
+        """Handle the spills and restores that the disk thread has finished."""
         assert self._disk is not None
         self._disk.run_callbacks()
         self._run_orders()
@@ -315,7 +316,7 @@ class SegmentServer:
         return None if due == inf else due
 
     def poll(self) -> None:
-        """Handle the timeouts of memory accounting and of leases, and free released memory."""
+        """Run the timers for spilling and leases, and return released memory to the operating system."""
         self.ledger.poll(monotonic())
         self._run_orders()
         self._leases.poll(monotonic())
@@ -374,7 +375,7 @@ class SegmentServer:
         self._connections.pop(fd).socket.close()
         closed_by_node = bool(data) or connection.is_cut_off
         if closed_by_node and not connection.has_exited and connection.lessee.pipe is None:
-            connection.lessee.pipe = PIPE_MISSING  # the process may still be reading its slots
+            connection.lessee.pipe = PIPE_MISSING  # the process may still be reading its segments, so never free them
         self._leases.disconnect(connection.lessee, monotonic())
         if connection.peer:
             self._on_disconnect(connection.peer)
@@ -443,7 +444,7 @@ class SegmentServer:
                 raise ValueError("the request is not allowed in this state")
 
     def _unregister(self, connection: _Connection, segments: list[int]) -> None:
-        """Drop segments whose producer knows that they have no readers."""
+        """Free segments at the request of the client that created them, which knows that they have no readers."""
         produced = self._produced.get(connection.peer, {})
         for segment in segments:
             self._leases.end(connection.lessee, segment)
@@ -469,7 +470,7 @@ class SegmentServer:
         self._when_space_is_free(connection, number, segment, size, add)
 
     def _allocate(self, connection: _Connection, number: int, first: int, size: int, count: int) -> None:
-        """Give a client a slot, and up to `count` in all with consecutive IDs if memory is plentiful."""
+        """Allocate one segment for a client, or up to `count` with consecutive IDs if the store has plenty of space."""
         segments = range(first, first + min(count, NEIGHBOURS_MAX))
         if size > self._extents.packed_bytes_max or any(segment in self._segments for segment in segments):
             raise ValueError("not a new segment for an arena")
@@ -519,7 +520,7 @@ class SegmentServer:
         self._reply(connection, number, protocol.SlotsReply(extent.size, arena.number, arena.size, offsets), [arena.fd])
 
     def _with_neighbours(self, first: int, peer: PeerID) -> dict[int, Extent]:
-        """Return a segment and those that were allocated with it, which its reader is likely to want next."""
+        """Return the extents of a segment and of the next ones in its batch, which the reader may need next."""
         extents = {first: self._extent_of(first)}
         for segment in range(first + 1, first + NEIGHBOURS_MAX) if self.ledger.has_plenty(0) else ():
             if segment not in self._segments or self.ledger.state(segment) != RESIDENT:
@@ -531,7 +532,7 @@ class SegmentServer:
         return extents
 
     def _open(self, connection: _Connection, number: int, segment: int, *, accepts_slots: bool) -> None:
-        """Send a segment, after restoring it from disk if necessary. Send a copy if the store is full."""
+        """Reply to an OpenRequest, restoring the segment from disk if needed. Send a copy if the store is full."""
 
         def opened(failure: str, detail: str) -> None:
             record = self._segments.get(segment)

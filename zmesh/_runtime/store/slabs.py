@@ -1,4 +1,4 @@
-"""The segments that a process has created, and which of them it keeps for later objects."""
+"""Size classes and free lists for the segments (slabs) that a process creates and reuses for later objects."""
 
 import mmap
 from typing import Any
@@ -9,7 +9,7 @@ from zmesh._runtime.host.steps import in_steps
 from zmesh._runtime.store.arenas import Slot
 
 SLAB_BYTES_MIN = 64 * 1024
-FREE_SLABS_MAX = 1024  # unused segments that a process caches; further ones are released to the node
+FREE_SLABS_MAX = 1024  # the maximum number of unused segments that a process caches; the rest are released to the node
 # Above this many bytes of cached free segments, a process releases some whenever it creates a segment.
 FREE_BYTES = 256 << 20
 
@@ -27,8 +27,8 @@ def allocate_pages(fd: int, memory: Any, start: int, size: int) -> None:
 def segment_size(nbytes: int, capacity: int) -> int:
     """Return the size of a segment for `nbytes` in a store of `capacity` bytes.
 
-    That is its size class, which lets later objects reuse the segment. A value that is large for the store is rounded
-    up only to a page: there the unused part of a class could decide whether it fits.
+    The size is normally rounded up to a size class, so that later objects can reuse the segment. Above an eighth of the
+    capacity it is rounded up only to a page, because the padding could keep the value from fitting in the store.
     """
     size = class_bytes(nbytes)
     if size <= capacity // 8:
@@ -53,7 +53,7 @@ class Slab:
         size: bytes of its size class.
         memory: its mapping.
         view: (size,) bytes, writable, page-aligned, shared with all readers.
-        slot: its location, if it is packed.
+        slot: its location in an arena file, or None if it has its own file.
         written: bytes of the object in it; 0 while it is being written.
         free: whether it is available for a new object.
     """
@@ -75,7 +75,7 @@ class FreeSlabs:
         self._count = 0
 
     def keep(self, slab: Slab) -> bool:
-        """Keep a slab whose object is gone, and return True; False if there are too many."""
+        """Add a segment to the free list. Return False, without adding it, if the list is full."""
         if self._count >= FREE_SLABS_MAX:
             return False
         slab.free, slab.written = True, 0
@@ -84,12 +84,12 @@ class FreeSlabs:
         return True
 
     def take(self, size: int) -> Slab | None:
-        """Return the slab of this size that was used last; None if there is none."""
+        """Remove and return the most recently freed segment of this size, or None if there is none."""
         free = self._by_size.get(size)
         if not free:
             return None
         slab = free[-1]
-        del free[-1]  # not `pop`: a signal handler can run after a call, and the slab would be lost
+        del free[-1]  # avoid `pop()`: a signal handler could raise right after that call, and leak the slab
         slab.free = False
         self._count -= 1
         return slab
@@ -109,9 +109,10 @@ class FreeSlabs:
         return slabs
 
     def surplus(self, size: int) -> list[Slab]:
-        """Remove and return the slabs to release in exchange for `size` bytes of new ones.
+        """Remove and return about `size` bytes of free segments, to offset a new allocation of that size.
 
-        One slab of each size is kept, so a program that alternates between sizes does not need fresh pages.
+        Only the excess over FREE_BYTES is removed. One segment of each size is always kept, so a program that
+        alternates between sizes does not need fresh pages.
         """
         spare = [free for free in self._by_size.values() if len(free) > 1]
         wanted = min(size, sum(free[0].size * (len(free) - 1) for free in spare) - FREE_BYTES)

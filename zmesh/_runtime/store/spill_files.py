@@ -1,10 +1,10 @@
-"""Segments on disk. A helper thread writes and reads them, so that the loop of the node never waits for a disk.
+"""Spill files. A helper thread writes and reads them, so that the node's event loop never blocks on the disk.
 
 The files have no names, so none is left behind if the node is killed, and no other process can open them. Many segments
 share one file, because a node can have more objects than descriptors. Dropping a segment punches a hole in its file.
 If a segment cannot be read, only its object is lost. _core/store/spilling.py decides which segments are written.
-Uncompressed data is copied inside the kernel, on Linux. Compressed data is a sequence of blocks [size, bytes], raw if
-they do not shrink.
+On Linux, uncompressed data is copied inside the kernel. Compressed data is a sequence of blocks, each with a size
+header. A block that compression does not shrink is stored uncompressed.
 """
 
 import contextlib
@@ -23,18 +23,18 @@ from zmesh._runtime.host.mailbox import Mailbox
 from zmesh._runtime.store.extents import Extent
 
 BLOCK_BYTES = 1024 * 1024
-STEP_BYTES = 16 * 1024 * 1024  # bytes that one call copies
-FILE_BYTES = 1 << 30  # a file of this size receives no more segments
+STEP_BYTES = 16 * 1024 * 1024  # the maximum number of bytes copied per system call
+FILE_BYTES = 1 << 30  # once a spill file reaches this size, further segments go to a new file
 FREE_SHARE = 0.05  # share of the file system that stays free. Source: Ray spills until a disk is 95 % full
 
-_HEADER = struct.Struct("<IB")  # number of bytes that follow; 1 if they are compressed
+_HEADER = struct.Struct("<IB")  # block header: the block's size in bytes, then 1 if it is compressed or 0 if not
 _NO_MEMORY = (errno.ENOMEM, errno.ENOSPC, errno.EMFILE, errno.ENFILE)
 _PAGE_BYTES = 4096  # holes punched in a file are aligned to this size
 
 
 @dataclass(slots=True, eq=False)
 class Spilled:
-    """The bytes of one segment on disk: a part of a file."""
+    """The location of one segment's data within a spill file."""
 
     fd: int
     start: int  # offset in the file
@@ -44,11 +44,11 @@ class Spilled:
 
 
 class DamagedError(OSError):
-    """The contents of a file are damaged."""
+    """A spill file is truncated or corrupt."""
 
 
 class SpillDisk:
-    """Writes segments to files in one directory and reads them back. Loop thread only.
+    """Spills segments to files in one directory and restores them. Use it only from the node's event loop thread.
 
     When `fileno` is readable, call `run_callbacks`: it calls the `done` functions of finished jobs.
 
@@ -71,11 +71,18 @@ class SpillDisk:
         self._closed = False
 
     def write(self, extent: Extent, nbytes: int, done: Callable[[Spilled | None, str], None]) -> None:
-        """Copy the first `nbytes` of a segment to disk. `done` gets (location, "") or (None, the error)."""
+        """Spill the first `nbytes` of a segment to disk, in the helper thread.
+
+        Calls `done(location, "")` on success, or `done(None, error_message)` on failure.
+        """
         self._submit(self._writes, lambda: self._write(extent, nbytes, done))
 
     def read(self, source: Spilled | Extent, extent: Extent, done: Callable[[str, bool], None]) -> None:
-        """Fill a segment. `done` gets the error, "" if there is none, and whether the file is damaged."""
+        """Copy a segment's data from its spill file, or from another extent, into `extent`, in the helper thread.
+
+        Calls `done(error, damaged)` afterwards. `error` is "" on success. `damaged` is True if the source is
+        unreadable, and False on success or if memory ran out.
+        """
         self._submit(self._reads, lambda: self._read(source, extent, done))
 
     def drop(self, spilled: Spilled) -> None:
@@ -120,7 +127,7 @@ class SpillDisk:
                     return
                 job = self._reads.popleft() if self._reads else self._writes.popleft()
             job()
-            del job  # the job would keep its shared memory allocated
+            del job  # otherwise the finished job would keep its segment's memory allocated while this thread waits
 
     def _write(self, extent: Extent, nbytes: int, done: Callable[[Spilled | None, str], None]) -> None:
         spilled, error = None, ""
@@ -149,7 +156,7 @@ class SpillDisk:
     def _drop(self, spilled: Spilled) -> None:
         self._files[spilled.fd] -= 1
         if self._files[spilled.fd]:
-            # On a file system without holes, the space is freed only with the file's last segment.
+            # If the file system cannot punch holes, the space is freed only when the file's last segment is dropped.
             _system.punch_hole(spilled.fd, spilled.start, _round_to_pages(spilled.file_bytes))
             return
         del self._files[spilled.fd]
@@ -169,7 +176,10 @@ class SpillDisk:
 
 
 def restore(source: Spilled | Extent, extent: Extent, directory: str) -> tuple[str, bool]:
-    """Fill an extent, and return (the error or "", whether the source is damaged). It moves the file position."""
+    """Copy a segment's data from `source` into `extent`. This changes the file position of `extent.fd`.
+
+    Returns the error message ("" on success), and whether the failure was due to an unreadable source.
+    """
     if isinstance(source, Extent):
         source = Spilled(source.fd, source.offset, source.size, source.size, compressed=False)
     try:  # all pages are written, so they need not be allocated first

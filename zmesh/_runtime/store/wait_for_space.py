@@ -11,7 +11,7 @@ from typing import TypeVar
 
 from zmesh.exceptions import StoreFullError, TaskError
 
-SPACE_TIMEOUT_S = 4.0  # arguments that can never fit also wait this long
+SPACE_TIMEOUT_S = 4.0  # how long to retry, even if the arguments are too large ever to fit in the store
 PAUSE_MIN_S, PAUSE_MAX_S = 0.02, 0.4
 
 T = TypeVar("T")
