@@ -1,4 +1,4 @@
-"""Drives one client core under one lock. A waiting thread polls the sockets, or else a background thread does.
+"""Runs a client's state machine (core) under one lock. A waiting thread, or else a background thread, does the I/O.
 
 Three rules, each with a test that fails without it (tests/runtime/reactor/test_reactor.py):
 
@@ -80,7 +80,7 @@ class Reactor:
         node_pidfd: a pidfd of the node, readable when it has died; None if there is none.
         describe_node_death: returns the error message for a node that has died.
         blocking: in a worker, is notified when the running task starts and stops waiting.
-        on_background: called with the time whenever the background thread leads; returns when to call it again.
+        on_background: Called with the time before each poll by the background thread. Returns when to call it again.
     """
 
     def __init__(
@@ -103,7 +103,7 @@ class Reactor:
         self.holder = 0  # ident of the thread that holds the lock
         self.dropped: deque[Entry] = deque()  # objects for which a ref was deleted; finalizers append them
         self.unpinned: deque[Callable[[], None]] = deque()  # callbacks for deleted views, from finalizers
-        self._nudged_for_drop = False  # the sleeping thread was woken, and no thread has polled since
+        self._nudged_for_drop = False  # the polling thread has already been woken to process `dropped`
         self.last_pump = 0.0
         self.poll_interval_s = POLL_INTERVAL_S
         self._watch_s = WATCH_S
@@ -119,7 +119,7 @@ class Reactor:
         self._front_wake = self._back_wake = -1  # wake-up descriptors; -1 until `start`
         self._front_poll, self._back_poll = poll_of(), poll_of()
         self._registered: list[int] = []
-        self._loop_poll: Any = None  # `_front_poll` with the descriptor of an event loop; see `sleep_for_event_loop`
+        self._loop_poll: Any = None  # like `_front_poll`, but also watches an event loop; see `sleep_for_event_loop`
         self._back_gate = threading.Lock()
         self._back_gate.acquire()
         self._back_parked = False
@@ -162,7 +162,9 @@ class Reactor:
 
     @contextmanager
     def turn(self) -> Iterator[float]:
-        """Give the core an input, `with reactor.turn() as now: ...`, and carry out the effects.
+        """Hold the lock while the caller updates the state machine, then execute the resulting effects.
+
+        Use it as `with reactor.turn() as now: ...`.
 
         Calls on the fast path, such as `submit`, do the same without this context manager.
 
@@ -195,14 +197,15 @@ class Reactor:
             self.pump(now, everything=False)
 
     def pump(self, now: float, *, everything: bool = True, one: bool = False, some: bool = False) -> None:
-        """Read the sockets, feed the core and carry out its effects, until nothing is left. Under the lock.
+        """Pass received messages to the state machine and execute its effects until none are left. Requires the lock.
 
         Args:
             everything: read all sockets. Otherwise read only those that this process has sent on or that a poll found
                 readable; the others will still wake a sleeping thread.
             one: read one frame per socket, which is usually all there is. Any more are read before a thread sleeps.
-            some: read a limited number of frames per socket, because a fast writer may never let it become empty.
-                Ignored while a leader sleeps. Before a thread sleeps, it repeats this until no socket is touched.
+            some: read a limited number of frames per socket, because a fast sender may never let it become empty.
+                Ignored while a foreground thread is blocked polling. A thread repeats this until the sockets are
+                drained before it blocks.
         """
         self.pumps += 1
         self._nudged_for_drop = False
@@ -232,12 +235,13 @@ class Reactor:
                     self.sockets.take_seen(self.deliver)
                 else:
                     self.sockets.drain_touched(self.deliver)
-                # Every socket returned EAGAIN, and only a send could consume a new event.
+                # Stop if there is nothing to send: the sockets have been read, and only a send could consume one of
+                # ZeroMQ's edge-triggered events.
                 if not effects and not self.dropped and not self.unpinned:
                     break
         except Exception as error:  # a bug in zmesh: waiting threads must get an error rather than hang
             self._fail(error)
-        self.last_pump = monotonic()  # not `now`: a long poll must not make the next one due at once
+        self.last_pump = monotonic()  # read the clock again, or a long poll would make the next one due at once
         leading = self._leading
         if leading is not None and leading.sleeping:
             is_satisfied = leading.condition is not None and leading.condition()
@@ -248,7 +252,7 @@ class Reactor:
                 self._wake(follower)
 
     def pump_between_calls(self, now: float) -> None:
-        """Poll the sockets in a loop of submissions, and decide when to do so again. Under the lock."""
+        """Poll the sockets between two task submissions, and adapt `poll_interval_s`. Requires the lock."""
         self.pump(now)
         self.poll_interval_s = min(max(POLL_INTERVAL_S, POLL_SHARE * (self.last_pump - now)), POLL_INTERVAL_MAX_S)
 
@@ -283,7 +287,7 @@ class Reactor:
                     self._wake(waiter)
 
     def _wake(self, waiter: Waiter) -> None:
-        """Wake a thread that sleeps in `wait`, unless it is this one."""
+        """Wake the thread that is blocked in `wait` on this waiter."""
         if waiter is self._leading:
             send_wakeup(self._front_wake, 1)
         elif waiter.gate is not None:
@@ -291,7 +295,7 @@ class Reactor:
             waiter.gate.release()
 
     def drop_finalized(self) -> None:
-        """Drop the references and views that finalizers have queued. Under the lock."""
+        """Release the references and views that finalizers have queued. Requires the lock."""
         drop = self.core.references.drop
         dropped = self.dropped
         while dropped:
@@ -311,7 +315,7 @@ class Reactor:
             self.core.effects.clear()
 
     def nudge(self) -> None:
-        """Wake the thread that sleeps on the sockets. Takes no lock, so finalizers and signal handlers may call it."""
+        """Wake the thread that is polling the sockets. Takes no lock, so finalizers and signal handlers may call it."""
         if self._closed or self._error is not None:
             return
         if self._leader == _FOREGROUND:
@@ -326,7 +330,7 @@ class Reactor:
             self.nudge()
 
     def check_usable(self) -> None:
-        """Check that this reactor works.
+        """Raise an error if this reactor can no longer be used.
 
         Raises:
             NotRunningError: it was closed.
@@ -374,7 +378,7 @@ class Reactor:
     # Waiting.
 
     def wait_until(self, waiter: Waiter, condition: Callable[[], bool], *, in_task: bool = False) -> None:
-        """Drive the sockets until `condition` is true. It is called under the lock after each poll."""
+        """Process messages until `condition()` is true. The condition is evaluated under the lock after each poll."""
         waiter.condition = condition
         self.wait(waiter, None, in_task=in_task)
 
@@ -386,7 +390,7 @@ class Reactor:
         in_task: bool = False,
         prepare: Callable[[], None] | None = None,
     ) -> bool:
-        """Drive the sockets until the waiter is satisfied; False if the deadline (monotonic seconds) came first.
+        """Process messages until the waiter is satisfied. Return False if the monotonic `deadline` passes first.
 
         Args:
             prepare: called first, under the lock, to register the waiter.
@@ -414,7 +418,8 @@ class Reactor:
                         self._task_waits += 1
                         task_blocked = True
                     if slept or self.core.effects or self.dropped or self.unpinned:
-                        # One frame per socket is enough: any others wake this thread at once.
+                        # Reading one frame per socket is enough here, because the rest are read before this thread
+                        # blocks.
                         self.pump(now, everything=False, one=True)
                     now = self._pump_until_idle(waiter, now, deadline)
                     if waiter.satisfied or self._is_signalled() or (deadline is not None and now >= deadline):
@@ -430,7 +435,8 @@ class Reactor:
                         self._until = until = min(self.core.timers.soonest_s, until)
                     slept = True
                     self.holder = 0
-                self.raise_signal()  # a signal deferred since the check above would not end the sleep
+                # Handle any signal that was deferred since the check above, because it would not interrupt the sleep.
+                self.raise_signal()
                 if is_leader:
                     self._sleep(self._front_poll, self._front_wake, until)
                 else:
@@ -450,10 +456,12 @@ class Reactor:
         return waiter.satisfied
 
     def sleep_for_event_loop(self, waiter: Waiter, fd: int, deadline: float) -> bool:
-        """Sleep once for an event loop, unless its waiter's condition holds. Return whether `fd` may be readable.
+        """Block on behalf of an event loop until the sockets or `fd` have input, or the deadline passes.
+
+        Does not block if the waiter's condition already holds. Returns whether `fd` may be readable.
 
         Args:
-            fd: the loop's descriptor, the same in every call. Releasing the waiter's gate makes it readable.
+            fd: the loop's descriptor, the same in every call. `waiter.gate.release()` makes it readable.
         """
         me = threading.get_ident()
         with self.lock:
@@ -559,7 +567,8 @@ class Reactor:
         ready = dict(events or poll.poll(None if until is None else max(0.0, (until - monotonic()) * 1000)))
         if in_foreground:
             self._last_full = self.last_pump = now = monotonic()
-            # A wake-up by an event loop's own clients does not predict how soon the mesh replies.
+            # If the event loop's own I/O ended the wait, do not busy-poll next time: the duration says nothing about
+            # how soon zmesh messages arrive.
             self.spinning.waited(inf if loop_fd in ready else now - started_s)
         for fd in ready:
             if fd == wake:
@@ -571,7 +580,7 @@ class Reactor:
         return ready
 
     def _register(self) -> None:
-        """Create poll objects for the current sockets. Under the lock."""
+        """Create poll objects for the current sockets. Requires the lock."""
         self._registered = self.sockets.descriptors()
         if self._node_pidfd is not None:
             self._registered.append(self._node_pidfd)
@@ -617,7 +626,8 @@ class Reactor:
                 continue
             ready = self._sleep(self._back_poll, self._back_wake, until)
             if self.unpinned and self._watch_s == WATCH_S and ready.keys() == {self._back_wake}:
-                # A list of arrays may still be being deleted; wait, so that one message frees them all.
+                # Another thread may be partway through deleting many arrays. Wait, so that one message releases them
+                # all.
                 sleep(FULL_POLL_INTERVAL_S)
             with self.lock:
                 self.holder = me
@@ -644,7 +654,7 @@ class Reactor:
         if started:
             self._thread.join(timeout=5)
         until = monotonic() + 1.0
-        while self._leader == _FOREGROUND and monotonic() < until:  # waiting threads leave one after the other
+        while self._leader == _FOREGROUND and monotonic() < until:  # let blocked threads return from `wait` first
             sleep(0.001)
         self.sockets.close(linger_ms)
         in_main = threading.current_thread() is threading.main_thread()

@@ -16,7 +16,8 @@ from zmesh import _system
 SPIN_S, SPIN_MAX_S = 0.0001, 0.0006
 SHORT_WAIT_S = 0.0006
 COUNT_INTERVAL_S = 0.02  # time between counts of the runnable threads; counting is too slow to do for every round trip
-IO_THREADS = 1  # ZeroMQ's I/O threads run briefly in each round trip, and do not make a machine busy
+# Runnable threads allowed beyond the CPU count, because ZeroMQ's I/O thread runs briefly in each round trip.
+IO_THREADS = 1
 
 
 class Spinning:
@@ -32,12 +33,12 @@ class Spinning:
         self._cpus = cpus
         self._enabled = usable_cpus > 1
         self._count_running = count_running
-        self._spin_s = 0.0  # how long the next wait polls; 0 if the last one was not short
+        self._spin_s = 0.0  # how long the next wait busy-polls; 0 if the last wait took SHORT_WAIT_S or more
         self._counted_s = -COUNT_INTERVAL_S  # when the runnable threads were last counted
         self._is_overloaded = False
 
     def seconds(self, now: float) -> float:
-        """Return how long a wait that begins now should poll."""
+        """Return how many seconds a wait that begins now should busy-poll before it blocks."""
         if not self._spin_s:
             return 0.0
         if now - self._counted_s >= COUNT_INTERVAL_S:
@@ -50,6 +51,6 @@ class Spinning:
         self._enabled = False
 
     def waited(self, seconds: float) -> None:
-        """Record how long a wait took."""
+        """Set the next wait's busy-polling time from the duration of the wait that has just ended."""
         short = self._enabled and seconds < SHORT_WAIT_S
         self._spin_s = min(SPIN_MAX_S, max(SPIN_S, 2 * seconds)) if short else 0.0

@@ -6,7 +6,7 @@ from zmesh._runtime.reactor.reactor import Reactor
 
 
 class ViewPin:
-    """Releases the pin of one view at most once.
+    """Unpins the object behind one array view, at most once.
 
     If a signal handler raises during `Store.view`, the view's finalizer may or may not be registered. The caller must
     then release the pin, and the finalizer may release it again. Only the first release has an effect.

@@ -9,7 +9,8 @@ from zmesh._core.records import WAITED, Entry
 from zmesh._wire.messages import ERROR, FAILED
 
 SIGNAL_S = 0.5  # the longest sleep, because a signal that arrives just before a sleep does not interrupt it
-IDLE_S = 60.0  # replaces SIGNAL_S for an idle worker, and for an event loop, which has a wake-up socket for signals
+# The longest sleep of an idle worker, or of an event loop, which signals wake through a socket.
+IDLE_S = 60.0
 _native_poll = select.poll
 
 
@@ -53,9 +54,9 @@ class Callback:
     """Calls a function when one object is ready, without blocking a thread.
 
     Args:
-        call: called under the lock with the entry when that resolves. It must only pass the entry on.
-        waits: a table that lists this callback until then; see _core/waiting/stalls.py.
-        future: the future that `call` serves, if any. Once that is cancelled, this does not count as a wait.
+        call: Called under the lock with the object's entry. It must only hand the entry over, such as to a queue.
+        waits: A table of pending waits, which lists this callback until it runs; see _core/waiting/stalls.py.
+        future: The future that `call` completes, if any. Once it is cancelled, `is_awaited` ignores this callback.
     """
 
     __slots__ = ("_call", "_waits", "future")
@@ -104,7 +105,7 @@ def is_awaited(entry: Entry) -> bool:
 
 
 def poll_of(*fds: int, native: bool = False) -> "select.poll":
-    """Return an object with which a thread sleeps until one of these descriptors is readable.
+    """Return a poll object that watches these descriptors for input.
 
     Args:
         native: do not use the replacement that gevent may have installed, which lets other greenlets run.
