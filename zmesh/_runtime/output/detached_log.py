@@ -13,7 +13,7 @@ LOG_BYTES_MAX = 4 << 20  # the log is rotated at this size, and one old file is 
 
 
 class DetachedLog:
-    """A log of two files at most, since the run directory is in memory.
+    """A rotating log that is limited to two files, because the run directory is in memory.
 
     Args:
         directory: run directory of the node.
@@ -25,7 +25,7 @@ class DetachedLog:
         self._screen = Screen()
 
     def show(self, effect: Show) -> None:
-        """Write output of a worker."""
+        """Append a worker's output to the log."""
         texts = [
             self._screen.show((effect.worker, effect.stream, escape_unprintable(label)), text)
             for label, text in effect.texts

@@ -1,6 +1,6 @@
 """The node's ends of its workers' output pipes. Each is read only as fast as the driver prints its contents.
 
-A pipe that is not read fills up, and then the worker waits. Loop thread only.
+A pipe that is not read fills up, which blocks the worker's writes. Use this module only from the node's event loop.
 """
 
 import os
@@ -47,14 +47,14 @@ class _Flush:
 
 
 class Outputs:
-    """The output of all workers of a node.
+    """Forwards the stdout and stderr of a node's workers to their drivers.
 
     Args:
-        poller: the descriptors on which the node's loop sleeps.
+        poller: The poller of the node's event loop.
         timers: the timers of the node.
         function: returns the name of the function that a worker runs or ran last.
-        send: sends lines to the driver; returns whether a ReadOutput for them will follow.
-        effects: the effects of the node.
+        send: Sends lines to the driver. Returns whether a ReadOutput effect will acknowledge them.
+        effects: The node's effect queue, to which replies to flush requests are appended.
     """
 
     def __init__(
@@ -90,7 +90,10 @@ class Outputs:
             self._poller.remove(stream.fd)
 
     def _read(self, stream: _Stream) -> None:
-        """Read a pipe. The function's name must be looked up before reading: see LogStream.feed."""
+        """Read a pipe and forward its text, labelled with the name of the function that the worker is running.
+
+        The name must be looked up before the read; see LogStream.feed.
+        """
         name = self._function(stream.worker)
         try:
             data = os.read(stream.fd, PIPE_BYTES)
@@ -108,7 +111,10 @@ class Outputs:
             self._stop_reading(stream)
 
     def is_blocked(self, worker: PeerID) -> bool:
-        """Return whether a pipe is full because the driver has stopped printing. Its pages may be only half used."""
+        """Return whether one of a worker's pipes is full because the driver has stopped printing.
+
+        A pipe counts as full at half its capacity, because the kernel may leave each of its pages half empty.
+        """
         return any(
             not stream.is_acknowledged
             and monotonic() - stream.sent_s >= STALLED_AFTER_S
@@ -139,7 +145,10 @@ class Outputs:
             self._start_reading(stream)
 
     def flush(self, effect: fx.FlushOutput) -> None:
-        """Send these workers' pending output, then the reply. Each stream waits until earlier text is acknowledged."""
+        """Forward the pending output of `effect.workers`, and then send the reply `effect.then`.
+
+        Each stream first waits until the driver has acknowledged the text that was already sent.
+        """
         flush = _Flush(0, effect.then)
         for worker in effect.workers:
             for stream in self._streams.get(worker, ()):

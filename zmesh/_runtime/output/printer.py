@@ -1,4 +1,4 @@
-"""Prints the output of tasks in a thread of its own, so that only this thread waits for a slow reader."""
+"""Prints task output in a dedicated thread, so that a slow consumer of stdout or stderr blocks no other thread."""
 
 import contextlib
 import io
@@ -23,7 +23,7 @@ POLL_INTERVAL_MS = 200  # how often a thread that waits for a slow reader checks
 
 
 class Printer:
-    """Prints output in the order in which it is given.
+    """Prints task output on the driver's stdout and stderr, in the order in which it was queued.
 
     Args:
         shown: called in the printing thread with each effect whose output was printed.
@@ -42,7 +42,7 @@ class Printer:
         notebook.watch()
 
     def put(self, effect: fx.Show) -> None:
-        """Queue output for printing. Any thread. Does not wait."""
+        """Queue output for printing, without blocking. May be called from any thread."""
         with self._change:
             self._pending += 1
         self._queue.put(effect)
@@ -51,12 +51,12 @@ class Printer:
             self._thread.start()
 
     def wait(self, until: float | None = None) -> bool:
-        """Wait until all is printed, or until `until` (monotonic seconds). Return whether all is printed."""
+        """Wait until all queued output is printed. Return False if the monotonic deadline `until` passes first."""
         with self._change:
             return self._change.wait_for(lambda: not self._pending, None if until is None else until - monotonic())
 
     def end_line(self, until: float | None = None) -> None:
-        """Terminate a task's partial line, because the driver may print next. Waits like `wait`."""
+        """End a task's partial line, because the driver may print next. Block until that is printed, or `until`."""
         if self.begun:
             for stream in (1, 2):
                 self.put(fx.Show(stream, [], b"", b""))
@@ -128,7 +128,8 @@ class Printer:
             # context names another cell. Only one thread at a time can be in a context, so this one gets a copy.
             context.copy().run(_write, stream, text)
             return
-        if not text.isascii() and getattr(stream, "errors", None) == "strict":  # print unknown characters as escapes
+        # Escape characters the stream cannot encode.
+        if not text.isascii() and getattr(stream, "errors", None) == "strict":
             text = text.encode(stream.encoding, "backslashreplace").decode(stream.encoding)
         try:
             poll = select.poll()
@@ -144,7 +145,8 @@ class Printer:
                     return
             end = start + _writable_bytes(stream.fileno()) // size
             if end < len(text):
-                end = text.rfind("\n", start, end) + 1 or end  # whole lines, as other threads print too
+                # Split at a newline, so that other threads' output does not land in the middle of a line.
+                end = text.rfind("\n", start, end) + 1 or end
             _write(stream, text[start:end])
             start = end
 
@@ -167,5 +169,5 @@ def _writable_bytes(fd: int) -> int:
         return sys.maxsize
     if not stat.S_ISFIFO(mode):
         return select.PIPE_BUF
-    # Pages of a pipe may be half full, since a write may begin a new page.
+    # Count unread bytes twice: a write may begin a new page, so the pipe's pages may be only half full.
     return max(select.PIPE_BUF, _system.pipe_capacity(fd) - 2 * _system.unread_bytes(fd))

@@ -40,7 +40,7 @@ class UnhandledErrorReport:
         )
 
     def close(self) -> None:
-        """Report how many further errors there were."""
+        """Log how many repeats of each reported error were suppressed."""
         for (function, kind), count in self._repeats.items():
             if count:
                 self._log(

@@ -19,7 +19,9 @@ from zmesh._core.output.lines import mark
 from zmesh._core.output.writers import Writers
 
 UNFINISHED_BYTES_MAX = 64 * 1024  # a longer unfinished line is written at once
-LINGER_S = 60.0  # the longest wait for the node to read the pipes, because a subprocess may never stop writing
+# The timeout for the node to drain an exiting worker's pipes. It is needed because a subprocess may never stop writing
+# to them.
+LINGER_S = 60.0
 LINGER_POLL_INTERVAL_S = 0.001
 _IOLBF = 1  # line buffering, see setvbuf(3)
 
@@ -53,7 +55,7 @@ class _Lines(io.RawIOBase):
         return self._fd
 
     def write(self, data: Any) -> int:
-        """Accept all of `data`. Blocks while the pipe is full."""
+        """Write the complete lines in `data`, and buffer the rest. Blocks while the pipe is full."""
         unfinished, key = self._output.unfinished, (self._fd, get_ident())
         text = unfinished.pop(key, b"") + bytes(data)
         if not text.endswith(b"\n") and len(text) < UNFINISHED_BYTES_MAX:
@@ -75,7 +77,7 @@ class _Lines(io.RawIOBase):
 
 
 class WorkerOutput:
-    """stdout and stderr of a worker.
+    """Replaces a worker's sys.stdout and sys.stderr with streams that write whole lines to the node's pipes.
 
     Args:
         writers: Is notified of every write.
@@ -91,7 +93,7 @@ class WorkerOutput:
 
     def open(self) -> None:
         """Replace sys.stdout and sys.stderr of this process."""
-        self._pipes = [os.dup(1), os.dup(2)]  # a task may redirect descriptors 1 and 2
+        self._pipes = [os.dup(1), os.dup(2)]  # duplicated, because a task may redirect descriptors 1 and 2
         self._stdout = self._stderr = None
         self.restore()
         _buffer_by_line()
@@ -142,7 +144,7 @@ class WorkerOutput:
     def linger(self) -> None:
         """Wait until the node has read the output of this process, which is about to end.
 
-        Otherwise many short-lived workers would leave more and more output to a driver that prints slowly.
+        Otherwise a series of short-lived workers could queue unlimited output for a driver that prints slowly.
         """
         for _, thread in list(self.unfinished):
             self.finish_lines(thread)
