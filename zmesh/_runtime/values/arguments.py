@@ -1,4 +1,4 @@
-"""Packs the arguments of a call: a pickled (args, kwargs), in which placeholders stand for refs."""
+"""Serializes a call's arguments as a pickled (args, kwargs), with a placeholder for each top-level ObjectRef."""
 
 import _thread
 import signal
@@ -12,11 +12,11 @@ from zmesh._runtime.values import serialization
 _NO_KEYWORDS: dict[str, Any] = {}
 _dumps = serialization.dumps_plain
 
-NONE = _dumps(None)  # the result of a function that returns nothing
+NONE = _dumps(None)  # the pickled result of a function that returns None
 
 
 class Placeholder:
-    """Stands for the value of dependency `index` among a call's arguments."""
+    """Marks where to insert the value of the call's ObjectRef argument number `index`."""
 
     __slots__ = ("index",)
 
@@ -31,20 +31,20 @@ _PLAIN = frozenset((int, float, str, bool, bytes, type(None), Placeholder))
 
 
 def pack_plain(args: tuple[Any, ...]) -> bytes | None:
-    """Return the packed arguments, or None if plain pickle is not enough.
+    """Pickle arguments that are all built-in scalars or placeholders. Return None if there is any other type.
 
-    It is enough if no argument can hold a ref, a buffer or a user-defined class.
+    Other types need full serialization, because they may contain refs, buffers or user-defined classes.
     """
     return _dumps((args, _NO_KEYWORDS)) if _PLAIN.issuperset(map(type, args)) else None
 
 
 def pack_plain_value(value: Any) -> bytes | None:
-    """Return the packed result, or None if plain pickle is not enough."""
+    """Pickle a result that is a built-in scalar. Return None for other types, which need full serialization."""
     return _dumps(value) if type(value) in _PLAIN else None
 
 
 def defer_signal(number: int, frame: FrameType | None) -> bool:
-    """Resend a signal that interrupted a zmesh finalizer, where Python would only print the handler's exception.
+    """Resend a signal that arrived during a zmesh finalizer, where Python would ignore the handler's exception.
 
     Args:
         frame: the frame of the main thread that the signal has interrupted.
@@ -63,7 +63,7 @@ def defer_signal(number: int, frame: FrameType | None) -> bool:
 
 
 def fill(values: tuple[Any, ...], dependencies: list[Any]) -> tuple[Any, ...]:
-    """Replace placeholders by the values of their dependencies."""
+    """Replace each placeholder with the value of the ObjectRef argument that it stands for."""
     return tuple([dependencies[value.index] if type(value) is Placeholder else value for value in values])
 
 

@@ -44,7 +44,7 @@ _ALWAYS_IMPORTABLE = ("zmesh.", "cloudpickle.")  # module prefixes that skip clo
 _SET_BY_CACHE = ("__wrapped__", "cache_parameters", "__annotate__")
 _NOTHING_KNOWN: Mapping[str, Any] = {}
 
-# Names under which stored pickles refer to these functions.
+# Keep these aliases: existing pickles on disk refer to the functions by these names.
 _make_class, _make_lazy, _open_temporary = classes.make_class, reducers.make_cached_property, reducers.open_temporary
 
 
@@ -94,7 +94,7 @@ def split(value: Any, buffer_callback: Any) -> tuple[bytes, list[Any]]:
 
 @contextlib.contextmanager
 def join(left_out: list[Any]) -> Iterator[None]:
-    """Let this thread unpickle what `split` returned."""
+    """Within this block, let this thread load a pickle from `split`, given the functions and classes it omitted."""
     before, THREAD.left_out = THREAD.left_out, left_out
     try:
         yield
@@ -123,14 +123,14 @@ def _register_by_value_modules() -> None:
 
 @functools.cache
 def _with_cloudpickle(mixin: type) -> Any:
-    """Return the pickler class. cloudpickle is slow to import, and few processes need it."""
+    """Combine a mixin with cloudpickle's pickler. The import is lazy, as it is slow and few processes need it."""
     import cloudpickle
 
     return type(mixin.__name__, (mixin, cloudpickle.Pickler), {})
 
 
 class _Pickler:
-    """The methods that are added to cloudpickle's pickler."""
+    """A mixin for cloudpickle's pickler that customizes how functions, classes and exceptions are pickled."""
 
     def __init__(
         self,
@@ -145,8 +145,8 @@ class _Pickler:
         self._captured = captured
         self._reducer = reducer
         self._pool = THREAD.pool if reducer is None else None
-        # Set once a function such as a lambda is pickled. Its callees must share its globals, so their cached pickles
-        # cannot be used.
+        # True once this pickle contains a function that cannot be looked up by name, such as a lambda. The functions
+        # that it calls must share its globals dict, so they cannot be loaded from separate, cached pickles.
         self._shares = False
         # What to pickle in place of each globals dict when sending to pool workers, by the id() of the dict.
         self._namespaces: dict[int, Call] = {}
@@ -272,7 +272,7 @@ class _Pickler:
 
 
 class _Versioner(_Pickler):
-    """Pickles a variable to compute its digest. Globals and class attributes are omitted, as each has its own."""
+    """Pickles a value to compute its digest. Omits globals and class attributes, which have their own digests."""
 
     def _reduce_definition(self, value: Any, name: str) -> Any:
         reduced = self._cloudpickle(value)
@@ -323,7 +323,7 @@ def _is_always_importable(definition: Any, name: str) -> bool:
 
 
 def _subclasses_of(bases: list[type[Any]], captured: CapturedGlobals | None) -> list[type[Any]]:
-    """Return the script's classes that derive from these, so that `__subclasses__()` finds them in the worker too."""
+    """Return the script's subclasses of `bases`, to be sent so that `__subclasses__()` finds them in the worker."""
     descendants: list[type[Any]] = []
     todo = [cls for cls in bases if cls.__module__.partition(".")[0] not in sys.stdlib_module_names]
     for cls in todo:
@@ -341,7 +341,7 @@ def _subclasses_of(bases: list[type[Any]], captured: CapturedGlobals | None) -> 
 
 
 def _set_class_state(cls: type[Any], state: tuple[Any, dict[str, Any], dict[str, bytes] | None, Any]) -> None:
-    """Set the attributes of a received class. The defining process keeps its own, which may be newer."""
+    """Set the attributes of an unpickled class, unless this process defined the class and may have newer values."""
     attributes, members, versions, registered = state
     if classes.is_received(cls):
         classes.note_sent(cls, attributes)
@@ -361,8 +361,8 @@ def _fill_class(cls: type[Any], state: tuple[Any, Any, dict[str, dict[str, Any]]
     _set_class_state(cls, (attributes, members, None, ()))
 
 
-# Capsules. Pickling a class by value is slow, and its instances are often sent in large numbers, so the class is
-# pickled once and the bytes are reused.
+# Cached pickles (`Capsule`). Pickling a class by value is slow, and its instances are often sent in large numbers, so
+# the class is pickled once and the bytes are reused.
 
 
 def _new_capsule(definition: Any) -> Capsule:
@@ -443,7 +443,7 @@ def _are_equal(first: Any, second: Any, seen: set[tuple[int, int]]) -> bool:
 
 
 def _reduce_cached(cached: Any) -> Any:
-    """Return how to pickle a function with functools.cache or lru_cache: with an empty cache."""
+    """Return a reduce tuple that recreates a `functools.cache` or `lru_cache` function with an empty cache."""
     if cached.__module__ != "__main__" and _is_bound(cached):
         return NotImplemented
     limits = cached.cache_parameters()

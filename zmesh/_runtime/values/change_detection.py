@@ -1,8 +1,8 @@
 """Detects that a function's variables have changed since it was pickled, so that it is pickled again.
 
-Each call compares the variables to which the function and its helpers refer by identity, and their contents with
-snapshots (snapshots.py). In a notebook, where modules are edited too, each function is pickled again at its first
-call in a cell. If the bytes are the same, workers notice nothing.
+Before each remote call, the variables that the function and its helpers use are checked: by identity to detect
+reassignment, and against snapshots (snapshots.py) to detect mutation. In a notebook, where modules are edited too, each
+function is pickled again at its first call in a cell. An unchanged pickle has no effect on workers.
 """
 
 import abc
@@ -34,15 +34,16 @@ _UNDEFINED = object()
 
 
 class CapturedGlobals:
-    """The parts of the script that are pickled with a function.
+    """Tracks the globals, closures and classes that were pickled with a function, to detect later changes.
 
     Args:
-        previous: The record that this one replaces. Variables that it saw modified in place are always compared.
+        previous: The tracker of the function's previous pickle. Variables that it found mutated are compared before
+            every call, however long that takes.
 
     Attributes:
         defined: The functions and classes that workers define in `__main__`, by name.
         used: The globals to which the function refers, directly or through other functions.
-        refs: The ObjectRefs in the pickle. A ref that `__reduce__` created has no other holder.
+        refs: The ObjectRefs in the pickle, kept alive here because a `__reduce__` method may have just created them.
         since: A cheap first check: while `since.over` is False, `outdated` need not be called.
     """
 
@@ -127,11 +128,11 @@ class CapturedGlobals:
                 self.add_value(f"{module.__name__}.{name}", value)
 
     def add_base(self, cls: type[Any]) -> None:
-        """Track a class whose subclasses are pickled with it."""
+        """Watch a class for new subclasses, which must be pickled with it."""
         self._watch(lambda: type.__subclasses__(cls))
 
     def add_globals(self, namespace: Mapping[str, Any], names: Iterable[str]) -> None:
-        """Track variables, including those that are not defined yet or are still builtins."""
+        """Watch these names for reassignment and mutation, even if the namespace does not define them yet."""
         for name in names:
             value = namespace.get(name, _UNDEFINED)
             self._bindings[id(namespace), name] = namespace, name, value
@@ -145,14 +146,14 @@ class CapturedGlobals:
             self._values[id(value)] = name, value
 
     def _watch(self, read: Callable[[], Collection[Any]], names: Iterable[str] = ()) -> None:
-        """Track objects by identity. Those that have a name are also tracked for changes in place."""
+        """Watch whether `read()` keeps returning the same objects. Those named by `names` are watched for mutation."""
         objects = tuple(read())
         self._readings.append((read, objects))
         for name, value in zip(names, objects, strict=False):
             self.add_value(name, value)
 
     def is_constant(self) -> bool:
-        """Return whether none of the values can be changed in place."""
+        """Return whether all captured values are immutable."""
         return not self._values
 
     def complete(self) -> None:
@@ -166,7 +167,7 @@ class CapturedGlobals:
             self.since = self._cell
 
     def outdated(self, exactly: bool = False) -> bool:
-        """Return whether the function must be pickled again. With `exactly`, values are compared at any cost."""
+        """Return whether the function must be pickled again. `exactly` lifts the time limit on comparing values."""
         if self._cell.over or sys.path != PROCESS.import_path:
             return True
         if exactly and any(_outline(function) != outline for function, outline in self._functions):
@@ -191,7 +192,8 @@ class CapturedGlobals:
 def _outline(function: types.FunctionType) -> tuple[Any, ...]:
     """Return a function's code and whether it has defaults, attributes and filled closure cells.
 
-    Only the parts that exist at pickling time are watched, so a change in this outline reveals new ones.
+    Defaults, attributes and cells are watched only if they existed at pickling time. Comparing this summary detects
+    those that were added later.
     """
     has_defaults = bool(function.__defaults__ or function.__kwdefaults__)
     return function.__code__, has_defaults, len(vars(function)), *map(_is_set, function.__closure__ or ())
@@ -273,7 +275,7 @@ def edited_modules() -> dict[str, int]:
             mtime_ns = os.stat(_file_of(name, sys.modules.get(name))).st_mtime_ns
             if PROCESS.module_mtimes.setdefault(name, mtime_ns) != mtime_ns:
                 edited[name] = mtime_ns + PROCESS.reimport_counts.get(name, 0)
-    return edited | PROCESS.module_versions  # a worker passes on the versions that it was given
+    return edited | PROCESS.module_versions  # a worker also forwards the versions that it received
 
 
 def _file_of(name: str, module: Any) -> str:

@@ -1,10 +1,11 @@
 """Rebuilds a class that is pickled by value: first an empty class, then its attributes, which may refer to it.
 
-The attributes already hold the effects of the script's `__init_subclass__` hooks, metaclasses and enum constructors, so
-these do not run again. That also makes the class keywords unnecessary, which Python does not record.
+The script's `__init_subclass__` hooks, metaclasses and enum constructors do not run again, because the pickled
+attributes already include their effects. The class keyword arguments, which Python does not record, are thus not
+needed.
 
-A process has one class for each cloudpickle tracking ID (its identity), so a class that returns to the process that
-defined it is the original.
+A process has one class object for each cloudpickle tracking ID (called `identity` here). Unpickling a class in the
+process that defined it therefore returns the original class.
 """
 
 import contextlib
@@ -69,7 +70,7 @@ def recipe_of(cls: type[Any], arguments: tuple[Any, ...], body: dict[str, Any]) 
     # NamedTuple defines `__slots__` itself.
     if declared is not None and typing.NamedTuple not in vars(cls).get("__orig_bases__", ()):
         names = namespace["__slots__"] = (declared,) if isinstance(declared, str) else tuple(declared)
-        # Creating the class also creates its slots. A descriptor that has replaced one since must be pickled.
+        # Slot descriptors are recreated with the class, so pickle only the attributes that have replaced them.
         attributes |= {name: vars(cls)[name] for name in names if name in vars(cls) and name[:2] != "__"}
         attributes = {
             name: value for name, value in attributes.items() if getattr(value, "__objclass__", None) is not cls
@@ -218,7 +219,7 @@ def attributes_of(cls: type[Any]) -> dict[str, Any]:
 
 
 def note_sent(cls: type[Any], names: Iterable[str]) -> None:
-    """Record which attributes of a received class came from its sender, rather than from code in this process."""
+    """Record which attributes of a class came from a pickle, as opposed to being added by code in this process."""
     PROCESS.sent_attributes.setdefault(cls, set()).update(names)
 
 
@@ -227,7 +228,7 @@ def set_attributes(cls: type[Any], attributes: dict[str, Any], keep: Container[s
 
     Args:
         keep: attributes that are left as they are.
-        replace: also remove the attributes that code here has added.
+        replace: also remove the attributes that code in this process has added.
     """
     current, metaclass, is_changed = vars(cls), _importable(type(cls)), False
     for name in current.keys() - attributes.keys() - PROCESS.received_classes[cls]:

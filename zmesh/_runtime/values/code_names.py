@@ -1,4 +1,4 @@
-"""Which global names the code of a function uses, including the functions and classes that it defines."""
+"""Finds the global names that a function's bytecode uses, including in nested functions and classes."""
 
 import contextlib
 import functools
@@ -11,7 +11,7 @@ from typing import Any
 CODES_MAX = 4096
 
 _LAZY_IMPORT = getattr(types, "LazyImportType", None)
-_PANDAS = {"query", "eval"}  # methods that take names of variables in a string
+_PANDAS = {"query", "eval"}  # pandas methods whose string argument can refer to a variable as `@name`
 _VARIABLE = r"(?<!\w)@([^\W\d]\w*)"
 _GLOBAL_OPERATIONS = ("LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL", "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS")
 
@@ -42,7 +42,7 @@ def global_names(code: types.CodeType) -> tuple[str, ...]:
 
 
 def assigned_names(code: types.CodeType) -> list[str]:
-    """Return the globals that code itself assigns."""
+    """Return the globals that a code object assigns, not counting its nested functions."""
     import dis
 
     return [instruction.argval for instruction in dis.get_instructions(code) if instruction.opname == "STORE_GLOBAL"]
@@ -67,7 +67,7 @@ def resolve_lazy_imports(namespace: dict[str, Any], names: Collection[str], code
     for pending in list(vars(sys)["lazy_modules"]) if modules else ():
         package, *path = pending.split(".")
         if package in modules and path and (code is None or _mentions(code, path[0])):
-            with contextlib.suppress(AttributeError, ImportError):  # the task reports this if it needs the module
+            with contextlib.suppress(AttributeError, ImportError):  # a task that needs the module will raise the error
                 functools.reduce(getattr, path, sys.modules.get(package))
                 lazy.append(pending)
     return bool(lazy)

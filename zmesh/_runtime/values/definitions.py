@@ -1,8 +1,8 @@
-"""The functions and classes of the script that arrive in one pickle, and which of them a worker currently uses.
+"""Tracks the script's functions and classes that each pickle defines, and switches a worker between these sets.
 
-Each remote function has a private copy of the script's variables that it uses. Functions make that easy: every pickle
-gives them their own globals. A class exists once per process, however, and so do the names in `__main__`. They are
-therefore switched: `install` gives them the state that belongs to the function that is about to run.
+Each remote function has a private copy of the script's variables that it uses. For globals this is automatic, because
+every pickle creates its own globals dict. Class attributes and the names in `__main__`, however, exist only once per
+process. Before a remote function runs, `install` therefore swaps in that function's versions of them.
 """
 
 import weakref
@@ -33,7 +33,7 @@ def _acquire(definitions: Definitions, cls: type[Any], attributes: dict[str, Any
 
 
 def load(read: Callable[[], T], *, is_private: bool) -> tuple[T, Definitions]:
-    """Call a function that unpickles, and return its result with what it defined. Thread-safe; runs user code."""
+    """Call `read` to unpickle a value. Return the value and the definitions it loaded. Thread-safe; runs user code."""
     outer = THREAD.loading
     definitions = THREAD.loading = Definitions(is_private=is_private)
     try:
@@ -48,9 +48,10 @@ def is_loading_private() -> bool:
 
 
 def run_with(definitions: Definitions | None) -> None:
-    """Activate the script definitions of a task or trial. Unpickling an instance then leaves its class unchanged.
+    """Activate the classes and functions that were pickled with the task or trial that is about to run.
 
-    With None, each instance that arrives updates the state of its class. Actors need that, because they are long-lived.
+    While they are active, unpickling an instance does not overwrite its class's attributes. With None, every unpickled
+    instance updates its class, which actors need because they are long-lived.
     """
     PROCESS.running = definitions
     if definitions is not None:
@@ -58,7 +59,7 @@ def run_with(definitions: Definitions | None) -> None:
 
 
 def step(function: Callable[..., object], *arguments: Any) -> None:
-    """Call a function now, and again whenever the definitions that this thread is unpickling are installed."""
+    """Call a function, and record the call so that `install` repeats it for the pickle that is being loaded."""
     if THREAD.loading is not None:
         THREAD.loading.steps.append((function, arguments))
     function(*arguments)
@@ -103,7 +104,7 @@ def _is_in_use(cls: type[Any]) -> bool:
 
 
 def _release(cls: type[Any]) -> None:
-    """Save a class's attributes in the definitions that currently own it, and clear the owner."""
+    """Deactivate the current version of a class, saving its attributes so that `install` can restore them."""
     owner = _owner_of(cls)
     if owner is not None:
         owner.classes[cls] = classes.attributes_of(cls)

@@ -35,7 +35,7 @@ def reduce_error(error: Any) -> Any:
         # tblib, which dask imports, registers functions that drop attributes of built-in errors.
         changed = cls in copyreg.dispatch_table and cls.__module__ == "builtins" and issubclass(cls, BaseException)
         return error.__reduce_ex__(5) if changed else NotImplemented
-    # The attributes come last, as one of them may be the error itself.
+    # Set the attributes after creating the exception, because an attribute may refer to the exception itself.
     return bare, (cls, arguments(error)), attributes_of(error), None, None, restore
 
 

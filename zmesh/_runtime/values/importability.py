@@ -35,7 +35,7 @@ def is_by_value(module: types.ModuleType) -> bool:
 
 
 def extensions() -> dict[str, str]:
-    """Return the files of loaded extension modules that can be neither imported nor pickled by value, by name."""
+    """Return {module name: file} for loaded extension modules that an import would not find."""
     unimportable()
     return dict(PROCESS.extensions)
 

@@ -1,4 +1,4 @@
-"""The module `__main__` of a worker: it has the functions and classes of the script that arrived with tasks.
+"""Manages a worker's `__main__` module, which holds the script's functions and classes that tasks have sent.
 
 Workers do not import the script. Its functions and classes arrive by value (by_value.py), and are defined here under
 their names. So code that looks them up by name works in tasks as in the script: pickle, joblib and multiprocessing.
@@ -50,7 +50,7 @@ def names() -> dict[str, Any]:
 
 
 def adopt(definition: Any, define: Callable[[str, Any], None]) -> None:
-    """Bind a remote function or actor class in `__main__`, although the driver binds that name to its wrapper."""
+    """Bind the undecorated function or class of a task or actor to its name in the worker's `__main__`."""
     name = getattr(definition, "__qualname__", None)
     if PROCESS.main is None or not name or getattr(definition, "__module__", None) != "__main__":
         return
@@ -66,8 +66,8 @@ def settle(module: str, settings: dict[str, Any]) -> None:
     """Import a module and, in a worker, apply the driver's assignments to its globals. Thread-safe.
 
     Args:
-        settings: the driver's scalar globals, by name. A value that has not changed there is not applied,
-            because the module's own code may have changed it in this worker, for example to open a connection.
+        settings: the driver's scalar globals, by name. Only values that the driver has changed are applied, because the
+            module's own code may have reassigned the others in this worker, for example to open a connection.
     """
     is_new = module not in sys.modules
     namespace = vars(importlib.import_module(module))

@@ -2,7 +2,7 @@
 
 pickle finds a different object under their name, so they would be pickled by value, each with its own copy of the
 module's globals. Instead, the receiver imports the module and unwraps what it finds. All functions in one process then
-share the globals, as they do in the driver. The driver's current values of scalar globals are sent along.
+share the globals, as they do in the driver. The pickle includes the driver's current values of scalar globals.
 
 Source: `__wrapped__`, https://docs.python.org/3/library/functools.html#functools.update_wrapper
 """
@@ -21,15 +21,17 @@ _WRAPPERS_MAX = 32
 
 
 def reduce_wrapped(definition: Any, captured: CapturedGlobals | None) -> tuple[Any, ...] | None:
-    """Return how to pickle a function or class whose name is bound to a wrapper of it, or None for any other.
+    """Return a reduce tuple that imports and unwraps a decorated function or class, or None if that does not apply.
 
-    The globals that are sent along are recorded in `captured`.
+    The tuple includes the scalar module globals that the definition uses. They are also added to `captured`, so that
+    reassigning one causes the function to be pickled again.
     """
     module = sys.modules.get(definition.__module__)
     if module is None or definition.__module__ == "__main__":
         return None
     if ray_mode.has_semantics() and definition.__module__.partition(".")[0] != "zmesh":
-        return None  # Ray sends these by value, with the current values of all the globals that they use
+        # Ray pickles decorated functions and classes by value, with all the globals that they use.
+        return None
     try:
         candidate = operator.attrgetter(definition.__qualname__)(module)
     except AttributeError:

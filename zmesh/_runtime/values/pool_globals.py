@@ -1,8 +1,9 @@
-"""The script's variables in a worker of an Executor or Pool: one set for all calls, as in `multiprocessing`.
+"""Keeps one copy of the script's globals in each Executor or Pool worker, shared by calls as in `multiprocessing`.
 
-A variable arrives with every function that uses it, together with a version: a digest of its value in the driver. It
-replaces the worker's value only if the version differs from the last one, so what calls store in a variable stays until
-the driver changes it. What the initializer has set or changed stays for good. Class attributes count as variables.
+A variable is sent with every function that uses it, together with a version: a digest of its value in the driver. The
+worker's value is replaced only when the version changes, so a value that a call assigns persists until the driver
+changes that variable. Variables that the initializer sets or mutates are never replaced. Class attributes follow the
+same rules.
 """
 
 from collections.abc import Callable, Mapping
@@ -23,7 +24,7 @@ def _merge(scope: Scope, values: dict[str, Any], versions: dict[str, bytes]) -> 
             if name not in keep:
                 scope.target[name] = value
             elif main_module.is_defined(name, value) and name in scope.values:
-                # Keep the name bound to the function that stays in use, so that pickle can find it by name.
+                # Unpickling bound this name to a new copy. Rebind it to the copy in use, so that pickle finds that one.
                 main_module.define(name, scope.values[name])
     else:
         scope.versions = versions  # a class always arrives with all its attributes
@@ -64,7 +65,7 @@ def namespace(key: Any, initial: dict[str, Any]) -> dict[str, Any]:
 
 
 def fill_function(function: Any, state: tuple[Any, Any, dict[str, Any], dict[str, bytes]]) -> None:
-    """Set the state of a function, and merge the globals that it uses."""
+    """Set an unpickled function's state and globals. A pool worker takes only the globals that the driver changed."""
     setter, own, values, versions = state
     setter(function, own)
     scope = PROCESS.pool_scopes.get(id(function.__globals__))
@@ -86,7 +87,7 @@ def fill_class(cls: type[Any], attributes: dict[str, Any], versions: dict[str, b
 
 
 def known_to_caller() -> Mapping[str, Any] | None:
-    """Return the classes that the pool's driver already has, by name, so results need not carry worker globals."""
+    """In a pool worker, return the driver's classes by name. Results refer to them by name, without worker globals."""
     if not PROCESS.is_pool_worker:
         return None
     return {

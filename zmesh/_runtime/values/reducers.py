@@ -1,4 +1,4 @@
-"""How to pickle values for which pickle and cloudpickle fail, or make a copy that behaves differently."""
+"""Pickle reducers for values that pickle and cloudpickle reject or copy incorrectly."""
 
 import copyreg
 import functools
@@ -93,7 +93,7 @@ def reduce_singleton(value: Any, *, stored: bool) -> Any:
     """Return how to pickle a global generator or a module's sentinel by name; NotImplemented for other values.
 
     Args:
-        stored: the pickle is for a file, where a generator keeps its state.
+        stored: the pickle will be saved to a file, so a random generator is pickled with its state, not by name.
     """
     if stored and is_global_generator(value):
         return NotImplemented

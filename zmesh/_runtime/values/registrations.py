@@ -1,7 +1,7 @@
-"""Recreates in the receiver what other libraries have registered about a class of the script.
+"""Repeats a script class's registrations with `abc`, JAX and pydantic in the process that unpickles the class.
 
-None of them has a public way to read it, so this module reads their private tables. Without a registration there is no
-error: `isinstance` is False, or `jax.tree.map` skips the arrays of an object.
+These libraries have no public API for reading registrations, so this module reads their private tables. A missing
+registration would fail silently: `isinstance` would be False, or `jax.tree.map` would skip an object's arrays.
 """
 
 import abc
@@ -13,7 +13,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
-# A function, and the arguments to pass to it after the class.
+# (function, arguments): `function(cls, *arguments)` registers a class.
 Registration = tuple[Callable[..., object], tuple[Any, ...]]
 
 _TREES = "jax._src.tree_util"
@@ -29,7 +29,7 @@ def registrations_of(cls: type[Any]) -> list[Registration]:
     return registrations
 
 
-# Abstract base classes. One that is pickled by value already includes its virtual subclasses.
+# Abstract base classes. Only importable ABCs need this: an ABC pickled by value includes its virtual subclasses.
 
 
 def virtual_subclasses(base: type[Any]) -> "set[weakref.ref[type[Any]]]":
@@ -86,7 +86,7 @@ def register_pytree(cls: type[Any], function: str, arguments: tuple[Any, ...]) -
 
 
 def complete_model(cls: Any) -> None:
-    """Resolve a pydantic model's forward references now, as its first use would, since they name script classes."""
+    """Resolve a pydantic model's forward references before pickling, as workers may lack the classes they name."""
     if vars(cls).get("__pydantic_complete__") is False and hasattr(cls, "model_rebuild"):
         cls.model_rebuild(raise_errors=False, _parent_namespace_depth=0)
 

@@ -4,8 +4,8 @@ A value is pickled once (protocol 5). Its buffers, such as the data of arrays, a
 are copied once, into a message (`to_inline`) or a shared segment (`write_segment`). They come back as writable views of
 private memory. _runtime/store has the segments; the core counts the refs inside a value.
 
-    inline    the pickle stream itself (it starts with 0x80), or a head (it starts with 0x00), the stream, the buffers
-    segment   a head, the stream, the buffers
+    inline    the pickle stream itself (starts with 0x80), or a header (starts with 0x00), the stream, the buffers
+    segment   a header, the stream, the buffers
 
 Source: PEP 574 (out-of-band data); sizes and speeds in docs/internals/segments.md.
 """
@@ -49,13 +49,13 @@ _CLASS = b"\x94\x93\x94"  # follows the name of a class in a pickle: MEMOIZE, ST
 
 @dataclass(slots=True)
 class Packed:
-    """A pickled value with its buffers, which are not copied yet.
+    """A pickle stream, and zero-copy views of its out-of-band buffers.
 
     Attributes:
         data: the pickle stream.
         buffers: flat views of the value's own memory, in the order of the stream; valid while the value is unchanged.
         refs: the ObjectRefs inside the value, in order; one that occurs twice may be listed once.
-        nbytes: len(data) and the bytes of all buffers.
+        nbytes: the total size of `data` and the buffers.
     """
 
     data: bytes
@@ -80,7 +80,7 @@ def note_ref(ref: Any) -> None:
 
 
 def current_pickle() -> object | None:
-    """Return an object that identifies the pickle zmesh is making in this thread, or None if it is making none."""
+    """Return a token that identifies this thread's current serialization call, or None outside of one."""
     return THREAD.ref_lists[-1] if THREAD.ref_lists else None
 
 
@@ -153,7 +153,7 @@ def _dump(
 
     Args:
         refs: collects the ObjectRefs in the value.
-        pickle_buffers: collects the buffers; None: they become part of the stream.
+        pickle_buffers: collects the out-of-band buffers. If None, buffers are copied into the pickle stream.
     """
     buffer_callback = None if pickle_buffers is None else pickle_buffers.append
     try:
@@ -181,7 +181,7 @@ def _dump(
 
 
 class _ErrorPickler(pickle.Pickler):
-    """Pickles errors so that they can be unpickled, at any depth of a value."""
+    """A pickler that supports exceptions with custom constructors, however deeply they are nested in a value."""
 
     def reducer_override(self, value: Any) -> Any:
         """Return how to pickle an error."""
@@ -303,7 +303,7 @@ def dumps_function(function: Any, what: str = "", captured: CapturedGlobals | No
 
 
 def dumps_error(error: BaseException) -> tuple[bytes, list[Any]]:
-    """Pickle an error, and return (bytes, refs in it). Thread-safe; runs user code; raises whatever that raises."""
+    """Return an exception's pickle and the refs inside it. Thread-safe; runs user code, whose exceptions propagate."""
     refs: list[Any] = []
     THREAD.ref_lists.append(refs)
     try:
@@ -328,7 +328,7 @@ def write_segment(packed: Packed, target: memoryview) -> None:
 
     Args:
         packed: the buffers must not have changed since the value was pickled.
-        target: (>= segment_bytes(packed),) bytes, writable, starting at a multiple of 64.
+        target: a writable, 64-byte aligned buffer of at least `segment_bytes(packed)` bytes.
     """
     offset = 0
     for part in (_head(packed), packed.data):
@@ -368,13 +368,13 @@ def _load(view: memoryview, align: int) -> Any:
 
 
 class _Thawing(pickle.Unpickler):
-    """Makes arrays writable that were read-only when pickled, such as views of pandas or of `bytes`.
+    """Unpickles read-only arrays, such as views of pandas data or of `bytes`, as writable arrays.
 
-    The flag protected the sender's memory, which the receiver does not share.
+    The read-only flag only protected the sender's memory, which the receiver does not share.
     """
 
     def find_class(self, module: str, name: str) -> Any:
-        """Replace the function that makes an array from a buffer."""
+        """Wrap NumPy's `_frombuffer` so that it creates writable arrays."""
         loader = super().find_class(module, name)
         return functools.partial(_thawed, loader) if name == "_frombuffer" else loader
 
@@ -424,15 +424,15 @@ def _split(view: memoryview, align: int) -> tuple[memoryview, list[memoryview], 
 def find_unpicklable(value: Any, what: str) -> tuple[str, str]:
     """Return (path, reason) of the part of a value that cannot be pickled. Never raises; runs user code.
 
-    For example ("args[0].lock", "cannot pickle ... object"). It searches containers, attributes, slots, closures and
-    the globals of functions, in 6 levels and 2,000 objects at most. At a limit it names the innermost object that
-    fails.
+    An example result is ("args[0].lock", "cannot pickle ... object"). The search covers containers, attributes, slots,
+    closures and function globals. It stops at 6 levels or 2,000 objects, and then reports the innermost unpicklable
+    object found so far.
     """
     failed: set[int] = {id(value)}
     seen: dict[int, Any] = {id(value): value}  # visited objects, kept alive so that their id() is not reused
 
     def descend(value: Any, path: str, reason: str, depth: int) -> tuple[str, str] | None:
-        """Return the part of `value` that fails; None if it fails only because of a part that is searched elsewhere."""
+        """Return (path, reason) of the unpicklable part, or None if the failing parts have already been visited."""
         if depth == _SEARCH_DEPTH_MAX:
             return path, reason
         elsewhere = False
@@ -518,7 +518,7 @@ def _parts_of_function(function: types.FunctionType, path: str) -> Iterator[tupl
 def _parts_of_state(value: Any, path: str) -> Iterator[tuple[str, Any]]:
     cls: Any = type(value)
     if cls.__getstate__ is not object.__getstate__:
-        state = value.__getstate__()  # what is pickled, which may leave attributes out
+        state = value.__getstate__()  # a custom `__getstate__` may exclude attributes from the pickle
     else:
         state = getattr(value, "__dict__", None)
         for base in cls.__mro__:

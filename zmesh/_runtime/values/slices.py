@@ -18,11 +18,12 @@ SLACK_BYTES = 1024  # unused buffer bytes that are always tolerated
 
 
 def reducers() -> DispatchTable:
-    """Return the reducers for the libraries that are imported."""
+    """Return pickle reducers for Arrow arrays and torch tensors, if those libraries have been imported."""
     module_count = len(sys.modules)
     if module_count != PROCESS.slice_module_count:
         PROCESS.slice_reducers = PROCESS.slice_reducers | _find_reducers()
-        PROCESS.slice_module_count = module_count  # last, so that no other thread skips the scan too early
+        # Update the count last, so that another thread cannot skip the scan and see an incomplete table.
+        PROCESS.slice_module_count = module_count
     return PROCESS.slice_reducers
 
 
@@ -44,7 +45,7 @@ def _find_reducers() -> DispatchTable:
 
 
 def _reduce(compact: Callable[[Any], Any], value: Any) -> Any:
-    """Reduce a value, compacting it only if it is being sent. Change detection also calls this, and needs no copy."""
+    """Return a reduce tuple for a compact copy of a slice. Pickles made only for change detection skip the copy."""
     return (compact(value) if THREAD.ref_lists else value).__reduce_ex__(2)  # both libraries ignore the protocol here
 
 

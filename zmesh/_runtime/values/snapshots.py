@@ -21,7 +21,7 @@ from zmesh._base.log import Log
 from zmesh._runtime.values import main_module, reducers
 
 CHEAP_S = 0.00025  # a value that takes less time than this to compare is compared before every call
-BUDGET_S = 1.0  # the time that comparisons of a more expensive value may take in a burst of calls
+BUDGET_S = 1.0  # total time allowed for comparing a slower value during a burst of remote calls
 BUDGET_SHARE = 0.2  # the comparison budget is refilled by this fraction of the elapsed time
 EXACT_BYTES_MAX = 1 << 20  # a snapshot keeps this many bytes of a pickle, and only a CRC-32 of each later chunk
 PLAIN_BYTES_MAX = 16 * 1024  # built-in containers up to this size are compared without a custom pickler
@@ -54,7 +54,7 @@ _log = Log("zmesh")
 
 
 def is_constant(value: Any) -> bool:
-    """Return whether no change in place can alter what a worker receives for this value."""
+    """Return whether a value needs no snapshot, because it is immutable or is compared by identity."""
     cls = type(value)
     if cls is tuple or cls is frozenset:
         return all(map(is_constant, value))
@@ -82,10 +82,10 @@ def _wrapped_by(handle: Any) -> Any:
 
 
 class Snapshot:
-    """The state of a value at one time. Thread-safe; runs user code.
+    """A pickled copy of a value, used to detect later mutation. Thread-safe; runs user code.
 
     Args:
-        name: what the script calls the value, for the warning.
+        name: the variable's name in the script, used in the warning about slow comparisons.
     """
 
     __slots__ = ("_budget_s", "_compared_at", "_cost_s", "_plain", "_record", "_warned", "name", "value")
@@ -129,7 +129,7 @@ class Snapshot:
         return differs
 
     def differs(self) -> bool:
-        """Compare the value now, whatever that costs. One that cannot be pickled counts as changed."""
+        """Return whether the value has changed, ignoring the time limit. An unpicklable value counts as changed."""
         before = self._record
         now = None if before is None else _record_of(self.value, before.size)
         return before is None or now is None or now.parts != before.parts
@@ -146,10 +146,10 @@ class Snapshot:
 
 
 class _Record:
-    """The file to which a value is pickled for comparison.
+    """A file-like object that collects a value's pickle for later comparison.
 
     Attributes:
-        identities: objects that are compared by `id()`. They are kept alive, so that no other object reuses it.
+        identities: objects that are compared by `id()`, kept alive so that their IDs are not reused.
         is_plain: the value consists of built-in containers, numbers and strings only.
     """
 

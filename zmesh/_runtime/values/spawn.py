@@ -32,7 +32,7 @@ class _Spec(importlib.machinery.ModuleSpec):
 
 
 class _Name(str):
-    """The name that multiprocessing pickles for a spawned process. Unpickling it fills `__main__` there.
+    """A module name that, when multiprocessing unpickles it in a spawned process, populates that `__main__`.
 
     Source: get_preparation_data and _fixup_main_from_name in CPython's Lib/multiprocessing/spawn.py
     """
@@ -40,13 +40,13 @@ class _Name(str):
     __slots__ = ()
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # The new process unpickles this before it has the import path, so this sets the path first.
+        # multiprocessing unpickles the name before it sets the child's `sys.path`, so set the path before importing.
         boot = "__import__('sys').path.__setitem__(slice(None), path) or __import__(us, fromlist='x').receive(names)"
         return builtins.eval, (boot, {"path": list(sys.path), "us": __name__, "names": _packed_names()})
 
 
 def _packed_names() -> bytes:
-    """Return the pickled contents of `__main__`, without what cannot be pickled, e.g. functions that refer to refs."""
+    """Pickle the contents of `__main__`, skipping unpicklable items such as functions that capture ObjectRefs."""
     defined = {name: definition for name, definition in main_module.names().items() if name[:2] != "__"}
     try:
         return by_value.dumps(defined)
@@ -60,7 +60,7 @@ def _packed_names() -> bytes:
 
 
 def receive(packed: bytes) -> str:
-    """Fill `__main__` in a process that multiprocessing has spawned from a worker. Return its name."""
+    """Populate `__main__` in a process that multiprocessing has spawned from a worker, and return "__main__"."""
     install_main()
     for name, definition in pickle.loads(packed).items():
         main_module.define(name, definition)

@@ -19,7 +19,7 @@ CapsuleContent = tuple[bytes, bytes, str]  # (digest, pickle, qualified name): t
 
 
 class Pool:
-    """The workers of one Executor, as the destination of pickles. See pool_globals.py.
+    """Identifies the Executor whose workers will load a pickle. See pool_globals.py.
 
     Attributes:
         initialized: (id() of a namespace, name) of the globals that its initializer assigns. Those that cannot be
@@ -31,7 +31,7 @@ class Pool:
 
 
 class Capsule:
-    """A function or class of the script that is pickled once for many values, until it changes.
+    """The cached pickle of a script's function or class, reused until the function or class changes.
 
     Attributes:
         content: None if the pickle cannot be reused, so the definition is pickled with each value.
@@ -50,10 +50,10 @@ class Definitions:
     """The functions and classes that one pickle defined. See definitions.py.
 
     Attributes:
-        is_private: They belong to one remote function or trial, and share nothing with earlier pickles.
-        steps: The calls that define their names in `__main__`, and set their variables in modules and in a pool worker.
+        is_private: The definitions belong to one remote function or trial, and share nothing with earlier pickles.
+        steps: The calls that `install` repeats, to bind names in `__main__` and set module and pool worker globals.
         names: The names that private definitions have in `__main__`.
-        classes: The attributes of each class, saved for the time when other definitions are installed.
+        classes: The attributes of each class, saved so that they can be restored after other definitions were active.
     """
 
     __slots__ = ("__weakref__", "classes", "is_private", "names", "steps")
@@ -70,7 +70,7 @@ class Scope:
 
     Attributes:
         pinned: The variables that the initializer has set or modified.
-        versions: The digest with which each variable last arrived.
+        versions: The digest of each variable's value as the driver last sent it.
     """
 
     def __init__(self, target: dict[str, Any] | type[Any]) -> None:
@@ -117,7 +117,7 @@ class ProcessState:
         self.module_specs: dict[str, ModuleSpec | None] = {}  # each import and reload replaces the spec
         self.module_mtimes: dict[str, int] = {}  # each file's modification time when first seen, in nanoseconds
         self.reimport_counts: dict[str, int] = {}
-        # The versions of edited modules that this worker has reloaded, or has not imported yet.
+        # The latest version received for each edited module, so that a worker reloads the module once per version.
         self.module_versions: dict[str, int] = {}
 
         # classes.py
@@ -132,7 +132,7 @@ class ProcessState:
         # definitions.py
         self.running: Definitions | None = None  # the definitions of the running task or trial
         self.class_owners: WeakKeyDictionary[type[Any], ReferenceType[Definitions]] = WeakKeyDictionary()
-        self.pool_classes: WeakSet[type[Any]] = WeakSet()  # see `leave_to_pool`
+        self.pool_classes: WeakSet[type[Any]] = WeakSet()  # classes whose attributes pool_globals.py manages
 
         # main_module.py and spawn.py
         self.main: ModuleType | None = None  # None in a driver, which keeps its own `__main__`

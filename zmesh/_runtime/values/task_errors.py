@@ -1,6 +1,6 @@
 """Packs exceptions of tasks in the worker, and builds the TaskError that `get` raises.
 
-msgpack [type name, text, function, pid, traceback text, arguments, pickled exception or None]
+A packed error is a msgpack list: [type name, message, function, pid, traceback, argument types, pickle or None].
 """
 
 import linecache
@@ -115,7 +115,7 @@ def _combined(cause: BaseException) -> TaskError:
 
 
 class _Combined(TaskError):
-    """The first base of `TaskError(cls)`. It overrides the hooks of `cls` that would get in the way."""
+    """The first base class of `TaskError(cls)`. It bypasses hooks in `cls` that could block subclassing or raising."""
 
     def __init_subclass__(cls) -> None:
         """Skip the hook of the user's class, which may require keywords, register subclasses or refuse them."""
@@ -148,7 +148,7 @@ def _task_error_class(cls: type[BaseException]) -> type[TaskError]:
 
 
 def _reduce_task_error(error: TaskError, _: object) -> tuple[Any, ...]:
-    """Return how to pickle a TaskError: as the bytes for `unpack_error`, which never fails."""
+    """Pickle a TaskError as a call to `unpack_error`, so that unpickling works even if the cause cannot be loaded."""
     pickled = None if error.cause is None else _pickled_error(error.cause)
     details = [str(error), error.function, error.pid, error.traceback_text, ""]
     return unpack_error, (msgpack.packb([type(error.cause).__qualname__, *details, pickled]),)
@@ -157,7 +157,7 @@ def _reduce_task_error(error: TaskError, _: object) -> tuple[Any, ...]:
 def _pickled_error(error: BaseException) -> bytes | None:
     try:
         data, refs = serialization.dumps_error(error)
-    except BaseException:  # the `__reduce__` of the class may raise anything; the error of the task matters more
+    except BaseException:  # a failure in the exception's `__reduce__` must not hide the task's own error
         return None
     return None if refs or len(data) > ERROR_PICKLE_BYTES_MAX else data
 
@@ -203,7 +203,7 @@ def _arguments_of(error: BaseException) -> str:
     names = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
     try:
         return clip(", ".join(f"{name}: {_describe_argument(values[name])}" for name in names if name in values), 400)
-    except BaseException:  # a `__len__` of the user may raise anything
+    except BaseException:  # a user-defined `__len__` may raise anything
         return ""
 
 
