@@ -27,7 +27,8 @@ from zmesh.exceptions import GetTimeoutError, MeshError, PendingCallsLimitExceed
 if TYPE_CHECKING:
     from zmesh._runtime.session.interface import SessionInterface
 
-KILLED_MAX = 1000  # killed actors that a process remembers, because their names are freed with a short delay
+# How many killed actors a process remembers. Lookups must skip them, because their names stay registered briefly.
+KILLED_MAX = 1000
 NAME_ATTEMPTS_MAX = 150  # retries while a dead actor or placement group still holds a name; about 12 s in total
 
 
@@ -35,8 +36,8 @@ class Actors:
     """The actors of one session.
 
     Args:
-        session: the session; it packs values and waits.
-        namespace: see `set_namespace`.
+        session: the session, used to serialize arguments and wait for replies.
+        namespace: the default namespace for actor names.
         detached: the class that creates detached actors.
     """
 
@@ -44,8 +45,8 @@ class Actors:
         self._session = session
         self.namespace = namespace
         self.detached: Detached = detached(session)
-        self._killed: deque[bytes] = deque(maxlen=KILLED_MAX)  # actors killed by this process whose names may remain
-        self._event_loop_thread: int | None = None  # see `batch_calls_per_iteration`
+        self._killed: deque[bytes] = deque(maxlen=KILLED_MAX)  # recently killed actors, which name lookups skip
+        self._event_loop_thread: int | None = None  # ID of the thread that batches its actor calls, if any
         # Cached task specs of actor methods, by (class, method, options, retries, number of returns).
         self.specs: dict[Any, Spec] = {}
 
@@ -58,11 +59,11 @@ class Actors:
         self._event_loop_thread = threading.get_ident() if enabled else None
 
     def create(self, spec: Spec, args: tuple[Any, ...], kwargs: dict[str, Any], *, name: str, ordered: bool) -> Handle:
-        """Create an actor, and return its first handle's entry with one reference counted. Does not block.
+        """Create an actor without blocking. Return its handle's object entry, to which the caller owns one reference.
 
         Raises:
             SerializationError: an argument cannot be pickled.
-            StoreFullError: large arguments do not fit.
+            StoreFullError: large arguments do not fit into the object store.
         """
         payload, inputs = self.pack(spec, args, kwargs)
         session, core = self._session, self._session.core
@@ -88,13 +89,13 @@ class Actors:
 
         Args:
             called: (namespace, name).
-            description: the Description for handles of processes that find the actor by its name.
+            description: the class metadata from which `get_actor` builds a handle in other processes.
             detached: the actor outlives this job. See detached.py.
             here: a detached actor should run on this node.
 
         Returns:
-            (entry of a handle of the actor that has the name, its description, whether this call created it). A
-            reference to the actor is counted in either case.
+            (the named actor's object entry, its description, whether this call created the actor). The caller owns one
+            reference to the entry, whether the actor is new or not.
 
         Raises:
             SerializationError, StoreFullError: as `create`.
@@ -180,7 +181,7 @@ class Actors:
         return entry
 
     def find(self, namespace: str, name: str) -> tuple[Entry, Any] | None:
-        """Return (entry, description) of the actor with this name, with a reference counted; None if there is none."""
+        """Look up a named actor. Return (object entry, description), or None. The caller owns one reference."""
 
         def look_up() -> tuple[Entry, Any] | None:
             holder = self.ask_name(NAME_FIND, namespace, name)
@@ -238,7 +239,7 @@ class Actors:
         """Call a method, and return a ref, refs or a generator for its results: see `handles_of`. Does not block.
 
         Raises:
-            PendingCallsLimitExceededError: `pending_max` calls of this process have no result yet.
+            PendingCallsLimitExceededError: this process already has `pending_max` unfinished calls to the actor.
             SerializationError, StoreFullError: as `create`.
             MeshError: the session was shut down, or belongs to the process this one was forked from.
         """
@@ -255,7 +256,8 @@ class Actors:
                 in_event_loop = reactor.holder == self._event_loop_thread
                 if in_event_loop:
                     core.actors.outgoing.defer(actor, now)
-                if not full:  # create refs under the lock, so that Ctrl-C cannot separate a call from its refs
+                # Create the refs while Ctrl-C is deferred. A call that was submitted without refs would never be freed.
+                if not full:
                     task = core.submission.call(actor, handle, spec, payload, inputs, session.depth, now)
                     handles = ObjectRef(task, session) if spec.num_returns == 1 else handles_of(task, session)
                 if now - reactor.last_pump > POLL_INTERVAL_S and not in_event_loop:  # the event loop polls by itself
@@ -334,6 +336,6 @@ class Actors:
 
 
 def _unpacked(description: bytes) -> Any:
-    """Unpack a Description. The class name that precedes it is only used in node status reports."""
+    """Deserialize a named actor's class metadata, skipping the class name prefix that status reports use."""
     _, _, packed = description.partition(b"\0")
     return serialization.unpack_inline(packed)

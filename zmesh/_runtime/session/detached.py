@@ -45,9 +45,9 @@ NAME = "DetachedActors"  # the name of the hidden owner actor in errors and stat
 ARGUMENTS_BYTES_MAX = 32 * 1024
 # Size limit for the arguments and files in an actor's replicated creation request, which three hosts hold in memory.
 ORDER_BYTES_MAX = 256 << 20
-BOOKING_TIMEOUT_S = 5.0  # how long the owner waits for resources to be allocated to a new actor
-ARGUMENTS_TIMEOUT_S = 5.0  # how long to wait for the size of arguments that tasks are still computing
-HOSTS_QUERIED_MAX = 16  # hosts that are asked for their free resources
+BOOKING_TIMEOUT_S = 5.0  # how long the owner actor waits for a new actor's resources to be allocated
+ARGUMENTS_TIMEOUT_S = 5.0  # how long to wait for pending arguments, in order to check their size
+HOSTS_QUERIED_MAX = 16  # the most hosts to query for free resources when placing a detached actor
 
 
 def new_key(called: tuple[str, str], *, durable: bool) -> bytes:
@@ -56,7 +56,7 @@ def new_key(called: tuple[str, str], *, durable: bool) -> bytes:
 
 
 def name_hash(called: tuple[str, str]) -> bytes:
-    """Return the byte that decides which hosts hold the records for a (namespace, name)."""
+    """Return a one-byte hash of (namespace, name), which selects the hosts that replicate that name's records."""
     return bytes([zlib.crc32("\0".join(called).encode()) & 0xFF])
 
 
@@ -73,7 +73,7 @@ def records_of(session: "SessionInterface") -> "Records":
 
 
 def suitable_hosts(shapes: Sequence[Shape], totals: Sequence[Shape]) -> tuple[list[NodeID], dict[str, float]]:
-    """Return the hosts that could satisfy the first feasible resource request, and that request's amounts."""
+    """Find the first resource request that some host can satisfy. Return those hosts and the requested resources."""
     for shape in map(without_environment, shapes):
         hosts = [
             host_of(total) for total in totals if total and all(amount_of(n, total) >= a for n, a in shape.items())
@@ -87,7 +87,8 @@ class Owner:
     """Creates and owns detached actors, in a dedicated process."""
 
     def __init__(self) -> None:
-        # If memory runs out, the kernel kills workers first. Killing this one frees little and ends all its actors.
+        # Workers are normally the OOM killer's first choice. Opt out, because killing this process would free little
+        # memory and stop all of its detached actors.
         _system.set_oom_score(0)
         self._session = active.require()
         self._session.environments.forget_program()
@@ -95,7 +96,8 @@ class Owner:
     def keep_group(self, order: dict[str, Any]) -> None:
         """Replicate the record of a detached placement group that this node coordinates.
 
-        This is done here because, unlike a driver, this process has no runtime_env that would be inherited.
+        The driver delegates this to the owner actor, so that the actors that store the record do not inherit the
+        driver's runtime_env.
         """
         records_of(self._session).add(order["group"], order, [], [])
 
@@ -103,7 +105,7 @@ class Owner:
         """Create an actor, or find the one that already has its name. Blocks until the name is registered.
 
         Args:
-            order: see Detached.create.
+            order: the creation request, as built by `Detached.create`.
             deps: the arguments that are refs.
             held: the refs inside arguments, and those to which the class refers.
 
@@ -147,7 +149,8 @@ class Owner:
                 records_of(session).add(ref.binary(), order | {"config": session.environments.job_config}, deps, held)
             except MeshError as error:
                 warnings.append(f"the detached actor {name!r} cannot move to another node if its own stops: {error}")
-        # Wait until the actor has its resources, so that the driver does not count on them for its next actor.
+        # Wait until the actor's resources are allocated. Otherwise the driver could see them as free, and choose this
+        # host for its next detached actor too.
         if created and order.get("fits_now"):
             creation, deadline = handle.actor.creation, time.monotonic() + BOOKING_TIMEOUT_S
             while creation is not None and creation.state == QUEUED and time.monotonic() < deadline:
@@ -187,7 +190,8 @@ class Detached:
         self._session = session
         self._lock = threading.Lock()
         self._owners: dict[NodeID, Handle] = {}
-        self.relocating: set[Actor | bytes] = set()  # actors and groups being located; guarded by the reactor's lock
+        # Detached actors and placement groups whose new node is being looked up. Guarded by the reactor's lock.
+        self.relocating: set[Actor | bytes] = set()
         session.core.actors.relocate = session.core.groups.relocate = self._relocate
 
     def _relocate(self, lost: Actor | bytes) -> None:
@@ -197,7 +201,7 @@ class Detached:
 
     @property
     def is_in_mesh(self) -> bool:
-        """Whether there are, or may be, other hosts."""
+        """Whether the cluster can have other hosts, as opposed to being a single node private to this driver."""
         information = self._session.information
         return bool(information.get("relay") or not information.get("private", True))
 
@@ -231,7 +235,7 @@ class Detached:
         payload, inputs = session.actors.pack(spec, *self._put_large_arguments(args, kwargs))
         inputs = inputs or Inputs()
         shapes = [spec.shape, *spec.fallbacks]
-        drain = spec.options["actor"].get("drain") if self.is_in_mesh else None  # None for the actors of libraries
+        drain = spec.options["actor"].get("drain") if self.is_in_mesh else None  # None for library-internal actors
         home = session.groups.persistent_node()
         node = home
         if drain:
@@ -240,8 +244,8 @@ class Detached:
                 node = home  # an owner on this node can at least restart the actor if the actor's host dies
         elif namespace.startswith("_"):
             node = host_of(spec.shape) or home
-        # Prefer the owner's node, so that the actor depends on only one node. Others are fallbacks if it lacks
-        # resources.
+        # Try the owner actor's node first, so that only one node's failure can stop the actor. Fall back to other nodes
+        # if that node lacks the resources.
         shape, *fallbacks = [shapes[0] | _constraint_for(node), *shapes] if here and node == home else shapes
         spec_fields = {
             name: getattr(spec, name) for name in ("name", "options", "digest", "blob", "max_retries", "priority")
@@ -270,7 +274,7 @@ class Detached:
         return ref._entry, holder_description, created
 
     def _can_record(self, node: NodeID, inputs: Inputs) -> bool:
-        """Return whether an owner actor on `node` is sure to be able to replicate a request with these arguments."""
+        """Return whether `node` can replicate the actor's creation request, given its version and the argument size."""
         if inputs.deps:
             self._session.wait(inputs.deps, len(inputs.deps), ARGUMENTS_TIMEOUT_S)
         if any(entry.status == PENDING for entry in inputs.deps):
@@ -317,7 +321,7 @@ class Detached:
             return self._owners[node]
 
     def new_owner(self, node: NodeID) -> Handle:
-        """Start an actor to own detached actors, and return its handle with one reference counted."""
+        """Start an actor that owns detached actors. Return its handle, to which the caller owns one reference."""
         # A unique environment constraint forces a fresh worker process, which has run none of the job's tasks.
         shape = _constraint_for(node) | {f"{ENVIRONMENT}{NAME}": 1}
         plan = {"places": {"": 1}, "async": False, "lent": {}, "name": ""}
@@ -328,14 +332,14 @@ class Detached:
     def _put_large_arguments(
         self, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Replace large arguments by refs, so that all of them fit into a message."""
+        """Put large arguments into the object store and pass refs instead, so that the call fits into one message."""
         limit = ARGUMENTS_BYTES_MAX // max(1, len(args) + len(kwargs))
 
         def inline_or_put(value: Any) -> Any:
             try:
                 small = isinstance(value, ObjectRef) or serialization.pack(value, "an argument").nbytes <= limit
             except SerializationError:
-                return value  # packing the whole call raises a better error
+                return value  # serializing the whole call will raise an error that names the argument
             return value if small else self._session.values.put(value)
 
         return tuple(map(inline_or_put, args)), {name: inline_or_put(value) for name, value in kwargs.items()}

@@ -21,7 +21,8 @@ from zmesh._runtime.values import change_detection, importability
 if TYPE_CHECKING:
     from zmesh._runtime.session.interface import SessionInterface
 
-_packing = threading.Lock()  # if two threads stored the same package, one of the two objects would be freed
+# Prevents two threads from storing the same zip package, as one copy would be freed while tasks still need it.
+_packing = threading.Lock()
 
 
 class Environments:
@@ -38,7 +39,7 @@ class Environments:
         self.job_config: dict[str, Any] = {}  # in a worker: the settings inherited from its driver
         # This process's runtime_env as users see it. The mapping is replaced, never modified in place.
         self.here: Mapping[str, Any] = {}
-        self._for_workers: Any = None  # `here` as workers receive it; see `describe` in _options/environments.py
+        self._for_workers: Any = None  # the same runtime_env in wire format; see `envs.describe`
         self._program: dict[str, Any] = {}  # in a worker: the driver's `program_package()`
         self._inherited_context: Any = None  # in a worker: the driver's `task_context()` for the running task
         # In a driver: (process state, the `task_context()` computed for it).
@@ -62,7 +63,7 @@ class Environments:
         Args:
             context, program, for_workers: from the running task's options. None for `program` or `for_workers` keeps
                 the current value.
-            here: `for_workers` in the form for users.
+            here: the same runtime_env as `for_workers`, in the format that users see.
         """
         self._inherited_context = context
         if program is not None:
@@ -107,9 +108,9 @@ class Environments:
             return self._packed((path, module), archives.files_of(path, module=module, excludes=excludes))
 
     def task_context(self) -> Any:
-        """Return the directory, arguments and environment for tasks of a function that is registered now.
+        """Return the driver's current working directory, `sys.argv` and environment variables, for new tasks.
 
-        None if they have not changed since the driver started: workers have these already.
+        Return None if nothing has changed since the driver connected, because workers already have the initial values.
         """
         if not self.began:
             return self._inherited_context
@@ -136,8 +137,9 @@ class Environments:
     def program_package(self) -> dict[str, Any]:
         """Return the task options for hosts that lack the driver's directory, or have an outdated copy.
 
-        "program" is (digest, ObjectID, directory) of its package, and "fingerprint" describes the files. There are none
-        if no other hosts run the job's tasks, or the directory is empty. For "modules", see outdated_modules.py.
+        "program" is the (digest, ObjectID, path) of the zipped directory, and "fingerprint" summarizes its files. Both
+        are omitted if no other hosts run the job's tasks, or the directory is empty. For "modules", see
+        outdated_modules.py.
         """
         if not (self._remote_workers or (self.began and self._session.core.others_lack_files)):
             return self._program

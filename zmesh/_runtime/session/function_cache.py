@@ -1,4 +1,4 @@
-"""Pickles a function once for all its sets of options, as long as nothing that it captures changes."""
+"""Caches a function's pickle across `.options()` variants, until a value that the function captures changes."""
 
 import sys
 from typing import Any
@@ -15,14 +15,14 @@ CACHED_BYTES_MAX = 1 << 20  # larger pickles are not cached, because the cache k
 
 @dataclass(slots=True)
 class PickledFunction:
-    """A function as workers receive it."""
+    """A pickled function, with the data needed to tell whether the pickle is still up to date."""
 
     blob: bytes
     digest: bytes
     captured: CapturedGlobals
     modules: list[str]  # the slow-to-import packages that the function uses
     retry_classes: Any
-    context: tuple[Any, ...]  # what the pickle depends on besides the captured globals
+    context: tuple[Any, ...]  # the by-value and edited modules at pickling time; a change invalidates the pickle
     siblings: Siblings
 
 

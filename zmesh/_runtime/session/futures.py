@@ -1,4 +1,4 @@
-"""Futures for refs. One thread resolves them, so that the user's callbacks never run under the lock."""
+"""Futures for ObjectRefs. A dedicated thread completes them, so user callbacks never run under the reactor's lock."""
 
 import threading
 from collections.abc import Callable
@@ -27,14 +27,14 @@ class Futures:
         self._actions: SimpleQueue[Callable[[], None] | None] | None = None  # created on first use
 
     def of(self, ref: ObjectRef[Any], *, read: bool = True) -> "Future[Any]":
-        """Return a future for a ref's value. Without `read`, its result is None and only signals readiness."""
+        """Return a future for a ref's value. If `read` is False, the future only signals readiness and yields None."""
         from concurrent.futures import Future
 
         session = self._session
         future: Future[Any] = Future()
 
         def resolved(_: Entry) -> None:
-            # The lambda refers to `ref`, so the object lives until its value was read.
+            # The lambda captures `ref`, which keeps the object alive until its value has been read.
             self.settle_later(future, lambda: session.values.read(ref._entry) if read else None)
 
         self.call_when_ready(ref._entry, resolved, future=future)
@@ -44,7 +44,7 @@ class Futures:
     def call_when_ready(
         self, entry: Entry, call: Callable[[Entry], None], *, closely: bool = True, future: Any = None
     ) -> None:
-        """Call `call`, under the lock, when an entry has its value or error.
+        """Call `call(entry)` under the reactor's lock once the object has a value or an error.
 
         Args:
             closely: make the background thread poll the sockets frequently, because the caller does not poll them.
@@ -64,7 +64,7 @@ class Futures:
             stalls.watch(monotonic())
 
     def settle_later(self, future: "Future[Any]", action: Callable[[], Any]) -> None:
-        """Schedule `settle` in the futures thread. The caller holds the lock."""
+        """Queue `action` for the futures thread, which completes `future` with its result. Needs the reactor's lock."""
         if self._actions is None:
             from queue import SimpleQueue
 

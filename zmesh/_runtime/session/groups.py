@@ -26,7 +26,7 @@ class Groups:
     def __init__(self, session: "SessionInterface") -> None:
         self._session = session
         self._core, self._reactor = session.core, session.reactor
-        self._warned = False  # see warn_if_private
+        self._warned = False  # whether `warn_if_private` has logged its warning
 
     def create(
         self, name: str, strategy: str, bundles: list[dict[str, int]], *, detached: bool = False, own: bool = False
@@ -79,7 +79,7 @@ class Groups:
         return group
 
     def _live_group(self, holder: bytes) -> dict[str, Any] | None:
-        """Return a group's status row, or None if it no longer exists. `holder` is as in `NameHolder.id`."""
+        """Return a placement group's status, or None if it is gone. `holder` is its managing node's ID plus its key."""
         status = self._session.status()
         node, key = holder[:NODE_ID_BYTES].hex(), holder[NODE_ID_BYTES:].hex()
         if node != status["node"]:
@@ -115,7 +115,7 @@ class Groups:
         return node
 
     def only_host(self, shape: Shape) -> NodeID | None:
-        """Return the node that holds all bundles a resource request may use, or None if there is no single node."""
+        """Return the node on which a placement group request must run, or None unless its bundles are on one node."""
         group = group_of(shape)
         row = self._live_group(self.coordinator(group) + group[NODE_ID_BYTES:])
         nodes = row["bundles_to_node_id"] if row is not None else {}
@@ -124,7 +124,7 @@ class Groups:
         return bytes.fromhex(hosts.pop()) if len(hosts) == 1 else None
 
     def persistent_node(self) -> NodeID:
-        """Return the node for detached actors and groups: the driver's own, or a mesh member for a remote client."""
+        """Return the default node for detached actors and groups: the driver's, or a mesh member for remote clients."""
         relay = self._session.information.get("relay")
         if not relay:
             return self._core.node[:NODE_ID_BYTES]

@@ -1,4 +1,4 @@
-"""What the components of a session, and its refs, may use of the session and of each other. For type checking only.
+"""Protocols through which a session's components and ObjectRefs call each other. For type checking only.
 
 `Session` creates its components, and they call back into it. They depend on these protocols instead of on `Session`,
 so imports in this package run in one direction. The implementing classes document the methods.
@@ -20,7 +20,7 @@ from zmesh._runtime.values import change_detection
 from zmesh._wire.ids import NodeID, PeerID
 from zmesh._wire.messages import Shape
 
-Ref: TypeAlias = Any  # an ObjectRef; object_ref.py depends on this module
+Ref: TypeAlias = Any  # stands for ObjectRef, which cannot be imported here without a cycle
 
 
 class ValuesInterface(Protocol):

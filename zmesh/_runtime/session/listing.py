@@ -13,7 +13,7 @@ TIMEOUT_S = 5.0
 
 
 def list_objects(session: Session) -> list[dict[str, Any]]:
-    """Return a dict for each object, the largest first; see zmesh.util.state. Waits 1 s if a process is busy."""
+    """Return a dict per object, largest first; see zmesh.util.state. A busy process delays the result by 1 s."""
     status = session.status()
     if "store" not in status:
         return []  # local mode has no shared memory

@@ -2,11 +2,11 @@
 
 
 class NameHolder:
-    """The actor or placement group that has a name.
+    """The actor or placement group that is registered under a name.
 
     Attributes:
         id: The actor's ObjectID, or the ID of the group's coordinator followed by the group's key.
-        description: What a handle needs to know about it, serialized.
+        description: The serialized metadata for building a handle: an actor's class description or a group's bundles.
     """
 
     __slots__ = ("description", "id")

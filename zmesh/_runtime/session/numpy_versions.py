@@ -17,7 +17,7 @@ _SYMPTOMS = ("named 'numpy.", "module 'numpy", "BitGenerator", "SeedSequence")
 
 
 def add_note(error: BaseException, session: "SessionInterface", of_program: str = "") -> None:
-    """Name the versions of NumPy in the mesh, if they differ and may be the cause of this error.
+    """Add a note to an exception that lists the hosts' NumPy versions, if a mismatch may have caused it.
 
     Args:
         of_program: the driver's NumPy version, if this is a worker.

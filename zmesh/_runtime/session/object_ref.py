@@ -20,7 +20,7 @@ T = TypeVar("T", covariant=True)  # covariant, so an ObjectRef[int] is also an O
 Item = TypeVar("Item")
 
 
-class ActorExit(SystemExit):  # so that it propagates out of an asyncio task
+class ActorExit(SystemExit):  # a SystemExit, because asyncio tasks let that propagate out of the event loop
     """Raised by `zmesh.actor.exit_actor()` to stop the actor. User code must not catch it."""
 
 
@@ -53,7 +53,7 @@ class ObjectRef(Generic[T]):
         self._entry = entry
 
     def __del__(self) -> None:
-        # May run in any thread, during a garbage collection, while the session's lock is held: it must not wait.
+        # Only queue the release: the garbage collector may call this in any thread, even one that holds the lock.
         try:
             entry = self._entry
         except AttributeError:  # Ctrl-C interrupted __init__
@@ -131,8 +131,8 @@ class ObjectRef(Generic[T]):
     __getstate__ = __reduce__  # keeps `find_unpicklable` from descending into the session
 
     if TYPE_CHECKING:
-        # A call of a generator function returns an ObjectRefGenerator. Type checkers see an ObjectRef[Iterator]
-        # instead, so for them such a ref can be iterated over.
+        # Calling a generator task returns an ObjectRefGenerator, but type checkers infer ObjectRef[Iterator]. These
+        # stubs make them accept iteration over that type.
         def __iter__(self: "ObjectRef[Iterator[Item]]") -> "Iterator[ObjectRef[Item]]": ...
         def __next__(self: "ObjectRef[Iterator[Item]]") -> "ObjectRef[Item]": ...
         def __aiter__(self: "ObjectRef[Iterator[Item]]") -> "AsyncIterator[ObjectRef[Item]]": ...

@@ -1,7 +1,7 @@
 """This process's connection to a mesh, which sends requests and waits for replies. Thread-safe.
 
-The public functions call its parts: values, tasks, actors and others. All rules about tasks and references are in
-_core/. _runtime/connect/ finds or starts the node.
+The public API calls the session's components, such as `values`, `tasks` and `actors`. The logic for tasks and reference
+counting is in _core/. _runtime/connect/ finds or starts the node.
 """
 
 import os
@@ -41,14 +41,16 @@ from zmesh.exceptions import GetTimeoutError, LocalProtocolError
 
 _log = Log("zmesh.session")
 
-EXPLAIN_TIMEOUT_MIN_S = 1.0  # errors for shorter timeouts skip the slow step of asking other processes for the cause
+# A GetTimeoutError asks other processes why the object is not ready only if the timeout was at least this long, because
+# asking is slow.
+EXPLAIN_TIMEOUT_MIN_S = 1.0
 
 
 class Session:
     """The session of a driver or worker.
 
     Args:
-        core: state and decisions of this process.
+        core: this process's state machine.
         reactor: drives the core and its sockets.
         store: shared memory of this host.
         job: PeerID of the driver for which this process works; in a driver its own.
@@ -56,7 +58,7 @@ class Session:
         began: directory, arguments and environment of the driver when it started, as `job_config` returns them; None
             in a worker.
         remote_workers: workers on other hosts may run tasks of this job.
-        log_to_driver: print what tasks print.
+        log_to_driver: whether to print the output of tasks in the driver.
     """
 
     def __init__(
@@ -81,8 +83,8 @@ class Session:
         self.group: Any = None  # the placement group that captures child tasks; see `enter`
         self.dropped: deque[Entry] = reactor.dropped
         self.nudge, self.nudge_for_drop = reactor.nudge, reactor.nudge_for_drop
-        self.closed = False  # True also in a forked child, which must connect again
-        self.ending: list[Callable[[], None]] = []  # hooks that stop endless calls at exit; see `end_calls`
+        self.closed = False  # also set in a forked child, which needs a session of its own
+        self.ending: list[Callable[[], None]] = []  # exit hooks that stop remote calls that would never return
         self._task_thread = 0  # ident of a worker's main thread
         # The `Stalls.waits` record of each thread whose last wait timed out, by thread ID. The thread's next wait
         # reuses the record, so that stall detection treats a loop of short waits as one long wait.
@@ -99,7 +101,7 @@ class Session:
         self.output = TaskOutput(self, wanted=log_to_driver)
 
     def end_calls(self) -> None:
-        """Run the hooks that stop endless calls, before this process waits for its pending calls at exit."""
+        """Run the hooks that stop never-ending remote calls, which would otherwise keep this process from exiting."""
         while self.ending:
             self.ending.pop()()
 
@@ -109,7 +111,7 @@ class Session:
         """Check that the session is still usable. Takes no lock, because a forked child may inherit it locked.
 
         Raises:
-            MeshError: the session was shut down, or this process was forked from the one that has it.
+            MeshError: the session was shut down, or was inherited through a fork.
         """
         if self.closed:
             self.reactor.check_usable()
@@ -143,9 +145,10 @@ class Session:
         """Wait for the objects and return their values. If any of them fails, raise the earliest error.
 
         Raises:
-            GetTimeoutError: not all were ready in time; the message says what the first of them waits for.
+            GetTimeoutError: some objects were not ready in time. The message explains why the first one is pending.
         """
-        deadline = monotonic() + timeout if timeout else None  # a timeout of 0 still waits for remote data
+        # With a timeout of 0, objects that are ready on other hosts are still fetched, without a deadline.
+        deadline = monotonic() + timeout if timeout else None
         pending = [entry for entry in entries if entry.status == PENDING]
         if len(pending) == 1 and len(entries) == 1 and timeout is None:
             self._wait_one(pending[0])
@@ -326,7 +329,7 @@ class Session:
             self.core.unresolved.cancel_all(now)
 
     def status(self, timeout: float | None = 10.0, node: str = "", *, brief: bool = False) -> dict[str, Any]:
-        """Return the status of the node of this host, or of the member with the ID `node`. See NodeStatus.brief."""
+        """Return the status of the local node, or of the node with hex ID `node`. For `brief`, see NodeStatus.brief."""
         self.reactor.check_usable()
         with self.reactor.lock:
             ticket = self.core.ask_status(bytes.fromhex(node) if node else None, brief=brief)
@@ -384,7 +387,7 @@ class Session:
 
         Args:
             depth: the nesting level of the tasks that it submits.
-            group: the placement group that captures them, or None: see zmesh/_options/tasks.py.
+            group: the placement group that its child tasks inherit, or None. See zmesh/_options/tasks.py.
         """
         self.depth, self.group = depth, group
 

@@ -54,7 +54,7 @@ class Streams:
         return outputs[index]
 
     def item_future(self, task: Task, index: int) -> "Future[Entry | None]":
-        """Return a future for what `next_item` returns. No thread waits meanwhile."""
+        """Like `next_item`, but return a future instead of blocking a thread."""
         from concurrent.futures import Future
 
         future: Future[Entry | None] = Future()
@@ -104,7 +104,8 @@ class Streams:
     def completion(self, task: Task) -> ObjectRef[None]:
         """Return a ref that becomes ready when the task of a stream ends.
 
-        It holds an error if the task was cancelled or lost, but not if it raised an exception: that is its last item.
+        The ref holds an error if the task was cancelled or lost. An exception that the generator raises is delivered as
+        the stream's last item instead.
         """
         _, none, _, _ = self._session.values.pack(None, "the end of a stream")
         with self._reactor.turn():
@@ -120,9 +121,9 @@ class Streams:
         return ObjectRef(entry, self._session)
 
     def abandon(self, task: Task, taken: int) -> None:
-        """Release a stream whose reader was deleted. Called by a finalizer, so it takes no lock.
+        """Release a stream whose ObjectRefGenerator was deleted. Called by a finalizer, so it takes no lock.
 
-        This closes the generator. Under Ray's semantics it runs to its end instead, unless it has backpressure.
+        The remote generator is closed. With `ray_semantics`, it runs to completion instead, unless it has backpressure.
         """
         keeps_running = self._session.has_ray_semantics() and not task.spec.options.get("backpressure")
 

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from zmesh._runtime.output.printer import Printer
     from zmesh._runtime.session.interface import SessionInterface
 
-FLUSH_TIMEOUT_S = 1.0  # how long `get` waits for task output, whose consumer may be slow
+FLUSH_TIMEOUT_S = 1.0  # the longest that `get` waits for task output to be printed, since stdout may block
 QUIET_S = 5.0  # at exit, stop waiting for a node that has been silent for this long
 
 
@@ -41,7 +41,7 @@ class TaskOutput:
         return self._lazy_printer
 
     def show(self, effect: fx.Show) -> None:
-        """Print some output of a task. Requires the lock."""
+        """Queue a chunk of task output for printing. The caller must hold the reactor's lock."""
         if not self._enabled:
             self._core.output.shown(effect)
         else:
@@ -52,7 +52,7 @@ class TaskOutput:
             self._core.output.shown(effect)
 
     def flush_finished(self, deadline: float | None) -> None:
-        """Wait until the output of finished tasks was printed, for FLUSH_TIMEOUT_S at most."""
+        """Wait up to FLUSH_TIMEOUT_S for the output of finished tasks to be printed."""
         if not self._enabled:
             self._core.writers.take()
             return
@@ -64,7 +64,7 @@ class TaskOutput:
         self._printer.end_line(until)
 
     def end_line(self) -> None:
-        """Terminate a task's partial line, because the driver is resuming and may print."""
+        """Print a newline if task output ended mid-line, so that the driver's next output starts on its own line."""
         if self._lazy_printer is not None and self._lazy_printer.begun:
             self._lazy_printer.end_line(monotonic() + FLUSH_TIMEOUT_S)
 

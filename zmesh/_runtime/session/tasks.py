@@ -18,9 +18,11 @@ from zmesh.exceptions import LocalProtocolError
 if TYPE_CHECKING:
     from zmesh._runtime.session.interface import SessionInterface
 
-# Recent specs outlive their RemoteFunction, so that `f.options(...).remote()` does not resend `f` each time.
+# Limits of the LRU cache of task specs. The cache keeps a spec alive after its RemoteFunction is garbage collected, so
+# that `f.options(...).remote()` does not resend `f` each time.
 RECENT_MAX, RECENT_BYTES_MAX = 256, 16 << 20
-IMPORT_DEPTH_MAX = 8  # task depth at which a module that submits its own task on import is assumed to recurse
+# From this task nesting depth on, a module that submits its own task on import is rejected as infinite recursion.
+IMPORT_DEPTH_MAX = 8
 
 
 class Tasks:
@@ -49,7 +51,7 @@ class Tasks:
 
         Args:
             previous: the captured globals of its last registration.
-            cache: shared by the registrations of this function with other options.
+            cache: the function's pickle cache, shared by all of its `.options()` variants.
 
         Returns:
             Its spec, which is shared by equal functions with equal options, and its captured globals.
@@ -74,7 +76,7 @@ class Tasks:
         spec_key = (pickled.digest, key, session.job, repr(context))
         with self._reactor.lock:
             spec = self._specs.get(spec_key)  # the local variable keeps the spec alive in the weak dictionary
-        # Only a new spec needs the package of the driver's files, and listing those files takes milliseconds.
+        # Zip the driver's source files only for a new task spec, because even listing them takes milliseconds.
         if spec is None:
             sent = {**environments.program_package(), "place": context}
             options["options"] = options.get("options", {}) | {
@@ -124,7 +126,7 @@ class Tasks:
         return spec
 
     def _mark_recent(self, spec: Spec) -> None:
-        """Make a spec the most recent one, and drop the oldest ones beyond the limits. Requires the lock."""
+        """Mark a task spec as most recently used, and evict the oldest if the cache is full. Requires the lock."""
         recent = self._recent
         if spec in recent:
             del recent[spec]
@@ -152,7 +154,7 @@ class Tasks:
 
         Raises:
             SerializationError: an argument cannot be pickled.
-            StoreFullError: large arguments do not fit.
+            StoreFullError: large arguments do not fit into the object store.
         """
         session, reactor, core = self._session, self._reactor, self._core
         payload: Any = None if kwargs else calls.pack_plain(args)
@@ -166,14 +168,14 @@ class Tasks:
                 reactor.holder = threading.get_ident()
                 now = monotonic()
                 task = core.submission.submit(spec, payload, inputs, session.depth, now)
-                # Refs are created under the lock, so that Ctrl-C cannot separate a task from its refs.
+                # Create the refs while Ctrl-C is deferred. A task that was submitted without refs would never be freed.
                 handles = ObjectRef(task, session) if spec.num_returns == 1 else handles_of(task, session)
                 if task.spec.stores:
                     task.need_share().made_at = calls.call_site()
                 if now - reactor.last_pump > reactor.poll_interval_s:
                     reactor.pump_between_calls(now)
                 elif core.effects or (core.timers.soonest_s <= now and reactor.has_sleeper):
-                    reactor.send_out(now)  # also wakes a sleeping thread, which would miss a new timer
+                    reactor.send_out(now)  # also wakes the polling thread, so that it sees any new timer
             finally:
                 reactor.holder = 0
         if reactor.signalled is not None:
@@ -192,7 +194,7 @@ def _refuse_endless_import(function: Any) -> None:
 
 
 def with_captured(spec: Spec, inputs: Inputs | None) -> Inputs:
-    """Add the objects that a function has captured to those that its task keeps alive."""
+    """Add the ObjectRefs that a function captured to a task's inputs, to keep them alive until the task finishes."""
     if inputs is None:
         return Inputs(held=list(spec.held))
     inputs.held = [*spec.held, *inputs.held]

@@ -1,8 +1,9 @@
-"""How a session turns values into bytes and back: small ones inline, large ones in shared memory.
+"""Stores and reads a session's values: small ones inline in messages, large ones in shared memory.
 
-The sender of a task holds the refs in its arguments until the task finishes (_core/objects/references.py). A ref inside
-a value that this process borrowed is registered at its home node here, before the value can be released
-(_core/objects/nested_references.py). Copies on other hosts: _core/objects/locations.py, _core/objects/replicas.py.
+The submitter of a task holds the refs in its arguments until the task finishes (_core/objects/references.py). When this
+process reads a borrowed value, it registers each nested ref with its owner's node before the outer value can be
+released (_core/objects/nested_references.py). For copies on other hosts, see _core/objects/locations.py and
+_core/objects/replicas.py.
 """
 
 import threading
@@ -31,13 +32,13 @@ INLINE_BYTES_MAX = 64 * 1024
 
 
 class _Reading(threading.local):
-    """While a thread reads a borrowed value, `entries` collects the entries of the refs inside it."""
+    """Collects the nested ObjectRefs that a thread finds while deserializing a value that another process owns."""
 
     entries: list[Entry] | None = None
 
 
 class _Entries(list[Entry]):
-    """A list of object entries that keeps their refs alive, as nothing else holds a ref created by `__reduce__`."""
+    """Object entries that keep their ObjectRefs alive. A ref created during pickling would otherwise be freed."""
 
     def __init__(self, refs: list[ObjectRef[Any]]) -> None:
         super().__init__([ref._entry for ref in refs])
@@ -57,17 +58,18 @@ class Values:
         self._core, self._reactor, self._store = session.core, session.reactor, session.store
         self._reading = _Reading()
         self.borrows = 0  # the number of refs that have been deserialized from values and functions
-        self._last_replication: tuple[int, int] | None = None  # (requested, created) copies of the last replicated put
+        # (copies requested, copies made) for the last `put` with replicas, used to suppress repeated warnings.
+        self._last_replication: tuple[int, int] | None = None
 
     # Serializing and storing values.
 
     def put(self, value: Any, replicas: int = 1) -> ObjectRef[Any]:
-        """Store a value and return its ref. With `replicas`, wait until that many hosts have it, or as many as can.
+        """Store a value and return its ref. Wait until `replicas` hosts have a copy, or as many hosts as possible.
 
         Raises:
             ArgumentError: the value is itself a ref.
             SerializationError: the value cannot be pickled.
-            StoreFullError: the value does not fit.
+            StoreFullError: the value does not fit into the object store.
         """
         if isinstance(value, ObjectRef):
             raise ArgumentError(
@@ -80,7 +82,8 @@ class Values:
             site = calls.call_site() if status == STORED else ""
             with reactor.lock:
                 try:
-                    reactor.holder = threading.get_ident()  # defers Ctrl-C until there is a ref that frees the entry
+                    # Defer Ctrl-C until the ObjectRef exists. An object stored without a ref would never be freed.
+                    reactor.holder = threading.get_ident()
                     owned = True
                     entry = self._core.references.put(status, packed, inside, site)
                     ref: ObjectRef[Any] = ObjectRef(entry, self._session)
@@ -113,7 +116,7 @@ class Values:
     def pack(
         self, value: Any, what: str, *, inline: bool = True, known: Mapping[str, Any] | None = None
     ) -> tuple[int, Any, list[Entry], int]:
-        """Return (status, value for the wire, entries of refs inside, size in a message in bytes).
+        """Serialize a value. Return (INLINE or STORED, its bytes or location, nested refs' entries, message bytes).
 
         Args:
             inline: small values may be sent in messages. If False, they go to shared memory too.
@@ -130,10 +133,11 @@ class Values:
         return STORED, self._write_segment(packed), inside, 64
 
     def pack_call(self, spec: Spec, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Inputs | None]:
-        """Pack arguments with refs, keywords or large values. A ref that is itself an argument becomes a placeholder.
+        """Serialize call arguments of any kind, replacing each top-level ObjectRef with a placeholder.
 
         Returns:
-            (payload, the entries that the task needs and those that it holds; None if there are none).
+            (payload, inputs). `inputs` lists the objects that the task waits for or keeps alive, or is None if it has
+            none.
         """
         self._reactor.check_usable()
         deps: list[ObjectRef[Any]] = []
@@ -175,7 +179,7 @@ class Values:
         return payload, Inputs([ref._entry for ref in deps], held, refs=(*deps, *packed.refs))
 
     def _write_segment(self, packed: serialization.Packed) -> tuple[int, int, PeerID]:
-        """Copy a packed value into shared memory, and return (segment, bytes, producer)."""
+        """Copy a serialized value into shared memory, and return (segment ID, size, this process's ID)."""
         nbytes = serialization.segment_bytes(packed)
         slab = self._store.allocate(nbytes)
         try:
@@ -187,7 +191,7 @@ class Values:
         return (slab.segment, nbytes, self._core.me)
 
     def export(self, entry: Entry) -> tuple[int, bytes]:
-        """Return (status, serialized value) of a resolved entry, without deserializing it.
+        """Return (status, serialized value) of a ready object, without deserializing it.
 
         Raises:
             MeshError: the value is lost, or does not fit into this host's store.
@@ -228,7 +232,7 @@ class Values:
     # Reading values.
 
     def read(self, entry: Entry) -> Any:
-        """Return the value of a resolved entry, or raise its error. The caller may change the value."""
+        """Return the value of a ready object, or raise its error. The caller may safely mutate the value."""
         status = entry.status
         if status == INLINE:
             if entry.share is None or entry.share.oid is None:
@@ -301,7 +305,7 @@ class Values:
                 )
 
     def _borrowed(self, entry: Entry, read: Callable[[], Any]) -> Any:
-        """Read a value that another process owns. The refs in it are registered, even if reading fails halfway."""
+        """Read a value that another process owns, and register as a borrower of its nested refs even if that fails."""
         reading = self._reading
         before = reading.entries
         nested: list[Entry] = []

@@ -1,7 +1,7 @@
 """Makes a loop `ready, refs = zmesh.wait(refs)` fast: each call checks only the refs that are new.
 
 Checking n refs in each of n calls would take quadratic time. So the list of pending refs that `wait` returns carries a
-WaitLoop, which their entries notify when they resolve. If that list is passed in again, unchanged or with refs
+WaitLoop, which is notified as each object becomes ready. If that list is passed in again, unchanged or with refs
 appended, the old refs need not be checked.
 """
 
@@ -34,7 +34,7 @@ class RestList(list[Any]):
 
 
 class WaitLoop:
-    """Waits repeatedly for the refs of one list. While one thread uses it, `wait` returns None in others.
+    """Tracks which refs of a list are ready across `wait` calls. Concurrent calls from other threads return None.
 
     Args:
         session: the session of the refs.
@@ -49,7 +49,7 @@ class WaitLoop:
         self._numbers: list[int] = []  # the sequence number of each ref; ascending, for binary search
         self._number_of: dict[int, int] = {}  # each ref's sequence number, by the id() of its entry
         self._next = 0
-        self._ready: list[int] = []  # heap: numbers of the refs that have a value or an error
+        self._ready: list[int] = []  # a heap of the sequence numbers of the ready refs
         self._add(refs)
 
     def _add(self, refs: list[ObjectRef[Any]]) -> None:
@@ -114,7 +114,7 @@ class WaitLoop:
             heappush(self._ready, number_of[id(resolved.popleft())])
 
     def _take(self, count: int) -> list[ObjectRef[Any]]:
-        """Remove the first `count` ready refs from the list, and return them in its order."""
+        """Remove and return the first `count` ready refs, in the order of the caller's list."""
         taken = []
         for _ in range(min(count, len(self._ready))):
             index = bisect_left(self._numbers, heappop(self._ready))
