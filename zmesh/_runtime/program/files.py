@@ -64,7 +64,8 @@ def program_root() -> str:
     main = sys.modules.get("__main__")
     script = os.path.abspath(getattr(main, "__file__", None) or "")
     started_by_path = getattr(main, "__spec__", None) is None and os.path.isfile(script)
-    if not started_by_path or is_below(script, sys.prefix):  # the script of an installed command, such as pytest
+    # Either there is no script, or it is an installed command such as pytest.
+    if not started_by_path or is_below(script, sys.prefix):
         return cwd
     script_directory = os.path.dirname(script)
     return (
@@ -83,7 +84,8 @@ class ProgramFiles:
     """The directories that a worker has inherited from its driver. Main thread only."""
 
     def __init__(self) -> None:
-        self._files = _system.file_view_id()  # read once, for all workers that are forked later
+        # Identifies the file system that this process sees. It is read once, and inherited by forked workers.
+        self._files = _system.file_view_id()
         self._context: dict[str, Any] = {}
         self._added: list[str] = []  # paths that were added to sys.path
         # (the driver's directory, its copy on this host).

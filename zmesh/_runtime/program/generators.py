@@ -1,4 +1,4 @@
-"""Gives each worker its own random numbers, although it is a fork of a process that has already imported modules."""
+"""Reseeds random number generators in forked workers, which would otherwise all produce the same numbers."""
 
 import contextlib
 import gc
@@ -37,7 +37,7 @@ def watching_imports() -> Iterator[list[str]]:
     """Record the random number generators that imports create without a seed, for `reseed`.
 
     Yields:
-        The installed modules that generate an ID, such as a UUID, which all forks would share.
+        A list that collects the installed modules that generate a random ID on import, which all forks would share.
     """
     urandom, seed = os.urandom, random.Random.seed
     with_ids: list[str] = []
@@ -48,7 +48,8 @@ def watching_imports() -> Iterator[list[str]]:
         drawn, caller = urandom(size), sys._getframe(1)
         # A module may keep a reference to this wrapper and call it after it has been uninstalled.
         if os.urandom is noting_urandom:
-            if size == 16 and caller.f_code is random.SystemRandom.getrandbits.__code__:  # as NumPy draws its seeds
+            # NumPy seeds its generators with `SystemRandom.getrandbits(128)`.
+            if size == 16 and caller.f_code is random.SystemRandom.getrandbits.__code__:
                 entropies.add(int.from_bytes(drawn))
             else:
                 with_ids.extend(_importing_module(caller))
@@ -73,7 +74,7 @@ def watching_imports() -> Iterator[list[str]]:
 
 
 def _importing_module(frame: FrameType | None) -> list[str]:
-    """Return a list with the installed module whose import runs this frame; empty if none or if in HARMLESS_IDS."""
+    """Return [name] of the installed module being imported in this call stack, or [] if none or in HARMLESS_IDS."""
     while frame is not None and frame.f_code.co_name != "<module>":
         frame = frame.f_back
     if frame is None or not is_installed(frame.f_code.co_filename):

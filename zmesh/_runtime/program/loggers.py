@@ -17,7 +17,8 @@ _configured: list[str] = []  # the loggers that have the driver's configuration
 def state() -> dict[str, Any]:
     """Return {name: [level, propagate, handlers]} for the loggers that are configured. The root's name is "".
 
-    A handler is [file or name of a stream, level, format, format of dates, style]. Other handlers are left out.
+    Each handler is [file path or stream name, level, format, date format, style]. Only handlers that write to a file,
+    stdout or stderr are included.
     """
     global _latest
     latest = _latest
@@ -27,7 +28,7 @@ def state() -> dict[str, Any]:
 
 
 class _Snapshot:
-    """Caches the result of `state` and its inputs, because libraries such as torch create hundreds of loggers."""
+    """The cached logging configuration. Rebuilding it is slow, as libraries such as torch add hundreds of loggers."""
 
     def __init__(self) -> None:
         self._registry = logging.root.manager.loggerDict.copy()
@@ -85,7 +86,7 @@ def take_over(config: dict[str, Any], *, elsewhere: bool) -> None:
 
     Args:
         config: what `state` returned in the driver.
-        elsewhere: the driver runs on another host, so its files are not here.
+        elsewhere: the driver runs on another host, so its file handlers are redirected to stderr.
     """
     for name in {*_configured, *config}:
         logger = logging.getLogger(name)
@@ -116,7 +117,7 @@ class _ProgramHandler(logging.StreamHandler[Any]):
         self.setFormatter(logging.Formatter(form, dates, style, validate=False))
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Write a record, unless a module that this worker has imported has given the logger a handler."""
+        """Write a record, unless this is a non-root logger that also has its own handler, which would duplicate it."""
         if self._logger is logging.root or all(
             isinstance(handler, _ProgramHandler) for handler in self._logger.handlers
         ):

@@ -6,7 +6,7 @@ from typing import Any
 
 
 class Cell:
-    """One run of a cell. `over` is True when another run has begun."""
+    """One execution of a notebook cell. `over` becomes True when the next one starts."""
 
     __slots__ = ("context", "over")
 

@@ -1,8 +1,8 @@
 """Detects whether this host's directory at the driver's path is shared with the driver or is an outdated copy.
 
 A shared directory must be used in place, because tasks write their results there. Its files may have changed since the
-driver zipped them, so a difference alone does not show that a directory is a copy. A shared one also has the same
-inode number, and each difference in it is newer than everything that the driver saw.
+driver zipped them, so a difference alone does not show that a directory is a copy. The directory counts as shared if it
+has the same inode number as the driver's, and every differing file changed after the newest file that was zipped.
 """
 
 import os
@@ -23,7 +23,7 @@ class Fingerprint(NamedTuple):
 
 
 def fingerprint(root: str, names: Sequence[str]) -> Fingerprint:
-    """Summarize some files of a directory."""
+    """Return a fingerprint of the named files in `root`, computed from their metadata."""
     stats = [_stat(os.path.join(root, name)) for name in names]
     metadata = digest_of(repr([(stat.st_size, stat.st_mtime_ns) for stat in stats]).encode())
     packed = zlib.compress(os.fsencode("\0".join(names)))
@@ -31,7 +31,7 @@ def fingerprint(root: str, names: Sequence[str]) -> Fingerprint:
 
 
 def files_to_compare(root: str, theirs: Fingerprint) -> list[str]:
-    """Return the files to compare by content with the driver's. Usually the metadata shows that none need it."""
+    """Return the files whose contents must be compared with the driver's, because metadata cannot settle it."""
     names = os.fsdecode(zlib.decompress(theirs.names)).split("\0")
     ours = fingerprint(root, names)
     if ours.metadata == theirs.metadata:
@@ -51,7 +51,7 @@ def differing_files(root: str, package: str, names: Iterable[str]) -> list[str]:
 
 
 def link_other_entries(root: str, copy: str) -> None:
-    """In a copy of the package, add symlinks to the files that only this host has, such as large data sets."""
+    """Symlink the files that exist only in `root`, such as large data sets, into the copy of the driver's files."""
     for name in os.listdir(root):
         source, target = os.path.join(root, name), os.path.join(copy, name)
         if os.path.isdir(target) and os.path.isdir(source):

@@ -1,9 +1,9 @@
 """Imports heavy modules once on each host, in a process from which workers are forked.
 
-`import torch` takes seconds and 150 MB in each process. A driver tells its node to which heavy packages its functions
-refer (`heavy_modules`). A child forkserver imports them (`preload_modules`) and then forks the workers.
-This is automatic for installed packages only. The user's own modules may open a connection or seed a generator when
-they are imported, which each worker must do for itself.
+`import torch` takes seconds and 150 MB in each process. A driver tells its node which heavy packages its functions use
+(`heavy_modules`). A child forkserver imports them (`preload_modules`) and then forks the workers. This is automatic for
+installed packages only. The user's own modules may open a connection or seed a generator when they are imported, which
+each worker must do for itself.
 """
 
 import contextlib
@@ -34,7 +34,7 @@ DISPENSABLE_THREADS = ("polars-ooc-clea", "jemalloc_bg_thd")
 
 
 def heavy_modules(values: Iterable[Any]) -> list[str]:
-    """Return the slow-to-import packages that these values need: those that contain or define them.
+    """Return the slow-to-import packages that these modules, functions, classes and objects come from.
 
     For a value from one of the user's modules, the whole module is searched. A class, object or function can declare
     `__preload__`: the names of modules that it imports later, and values that it will receive.
@@ -81,7 +81,7 @@ def preload_modules(order: dict[str, Any]) -> bool:
     are ignored here, because the worker raises the error.
 
     Args:
-        order: {"modules": names, "cpus": of each worker, "config": what `program_context` returned, or {}}.
+        order: {"modules": module names, "cpus": CPUs per worker, "config": the driver's `program_context()` or {}}.
     """
     if order["config"]:
         ProgramFiles().take_over(order["config"])

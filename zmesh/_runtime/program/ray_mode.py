@@ -1,7 +1,7 @@
 """Two settings that workers inherit from their driver: whether `import ray` gives zmesh, and Ray's semantics.
 
-The stand-in is a directory with a module `ray` and its metadata. First on the import path, it is all that `import`,
-`importlib.metadata`, pip and subprocesses need, and it hides an installed Ray.
+The `ray` stand-in is a directory that contains a module named `ray` and its package metadata. Putting it first on the
+import path makes `import`, `importlib.metadata`, pip and subprocesses find zmesh instead of an installed Ray.
 """
 
 import contextlib
@@ -41,7 +41,7 @@ def stand_in_first(paths: list[str]) -> list[str]:
 
 
 def keep_stand_in(variables: dict[str, str]) -> dict[str, str]:
-    """Return the environment variables with the `ray` stand-in, if in use, first on any PYTHONPATH among them."""
+    """Return these environment variables with the `ray` stand-in first on PYTHONPATH, if both are in use."""
     if "PYTHONPATH" not in variables or not is_standing_in():
         return variables
     others = [path for path in variables["PYTHONPATH"].split(os.pathsep) if path]
@@ -75,12 +75,12 @@ def set_semantics(value: bool | None) -> None:
 
 
 def has_semantics() -> bool:
-    """Return whether Ray's behaviour applies where zmesh differs on purpose."""
+    """Return whether `ray_semantics` is on, which makes zmesh follow Ray where the two normally differ."""
     return is_standing_in() if _semantics is None else _semantics
 
 
 def allows_pickled_refs() -> bool:
-    """Return whether any pickler may pickle refs and actor handles, as in Ray. They then live until shutdown."""
+    """Return whether user code may pickle refs and actor handles, as in Ray. Their objects then live until shutdown."""
     return (has_semantics() or is_standing_in()) and not getattr(_thread_state, "is_durable", False)
 
 

@@ -1,7 +1,7 @@
 """What tasks inherit from their driver's process: environment variables, arguments and logging.
 
-Workers start with their node's environment. On the driver's host, they also get the variables with which the driver was
-started. On every host, they get the changes that it has made since.
+Workers start with their node's environment variables. On the driver's host, they also get those with which the driver
+was started. On every host, they get the changes that the driver has since made to `os.environ`.
 """
 
 import os
@@ -30,7 +30,7 @@ _replaced: dict[bytes, bytes | None] = {}
 
 
 def process_state() -> dict[str, Any]:
-    """Return the state of this process, for `take_over` in a worker."""
+    """Return the driver's `sys.argv`, environment variables and logging settings, for `take_over` in a worker."""
     arguments = [os.fsencode(str(argument)) for argument in getattr(sys, "argv", ())]
     return {
         "argv": arguments,
@@ -41,7 +41,7 @@ def process_state() -> dict[str, Any]:
 
 
 def library_variables() -> dict[bytes, bytes]:
-    """Return environment variables for library settings made in code, without which unpickling would lose data."""
+    """Return environment variables that pass library settings on to workers, such as JAX's 64-bit mode."""
     config = getattr(sys.modules.get("jax"), "config", None)
     return {_JAX_X64: b"1"} if getattr(config, "jax_enable_x64", False) else {}
 
@@ -75,7 +75,7 @@ def compare_with(pid: int) -> None:
 
 def logging_state() -> dict[str, Any]:
     """Return the driver's logging configuration. See `loggers.state`."""
-    if "logging" not in sys.modules:  # then nothing is configured, and the import would slow down startup
+    if "logging" not in sys.modules:  # logging cannot be configured yet, and importing it would slow down startup
         return {"": [_WARNING, True, []]}
     from zmesh._runtime.program import loggers
 
