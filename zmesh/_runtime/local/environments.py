@@ -17,7 +17,7 @@ class LocalEnvironments(Environments):
     """`Environments` for local mode. Directories are not zipped, because tasks run in this process."""
 
     def enter(self, runtime_env: dict[str, Any]) -> None:
-        """Set up the environment of init(), until `leave`."""
+        """Apply the runtime_env that was passed to `init()`, until `leave` is called."""
         self._refuse_pip(runtime_env)
         self._until_left = contextlib.ExitStack()
         self._until_left.enter_context(self.inside(runtime_env))

@@ -1,7 +1,7 @@
 """The single-threaded mesh of local mode: runs the state machines of a node and its workers while the driver waits.
 
-There are no other processes, sockets or threads: a message is a frame in a list. User code runs in the thread that
-called zmesh, above that call on the stack. So breakpoints, prints and profilers work as in any function.
+There are no other processes, sockets or threads: messages pass through in-memory queues. Tasks run inside the driver's
+call to zmesh, in the same thread, so breakpoints, prints and profilers work as in any function.
 """
 
 import logging
@@ -39,7 +39,7 @@ _log = logging.getLogger("zmesh.local")
 
 
 class LocalLinks(ClientSockets):
-    """Replaces the sockets of a client."""
+    """An in-memory message queue that replaces the sockets of the driver or a worker."""
 
     def __init__(self, me: PeerID, mesh: "LocalMesh") -> None:  # without super().__init__(), which opens sockets
         self.inbox: deque[tuple[PeerID, bytes]] = deque()
@@ -184,7 +184,7 @@ class LocalMesh:
         self._roles[peer] = role
 
     def post(self, source: PeerID, to: PeerID, frame: bytes) -> None:
-        """Send a frame. It is lost if the receiver has ended."""
+        """Queue a message for a peer, or drop it if the peer has exited."""
         if to in self._roles:
             self._roles[to].inbox.append((source, frame))
 
@@ -201,7 +201,7 @@ class LocalMesh:
                 pass
 
     def step(self) -> bool:
-        """Run one step of user code, if any is ready. Return whether there was one."""
+        """Run one ready task, actor call, generator step or callback. Return False if nothing was ready."""
         with self.lock:
             for worker in self.entered:
                 worker.lend()
@@ -213,7 +213,7 @@ class LocalMesh:
         return step is not None
 
     def run(self) -> None:
-        """Run user code until no step is ready."""
+        """Run tasks, actor calls and callbacks until none is ready."""
         while self.step():
             pass
 
@@ -222,7 +222,7 @@ class LocalMesh:
         return threading.active_count() == 1 and all(worker.is_stuck() for worker in self._workers.values())
 
     def _add_missing_resources(self) -> bool:
-        """Add the resources that pending tasks lack to the only node. Return whether a task can now start."""
+        """Give the node whatever resources pending tasks are waiting for. Return whether a task can now start."""
         matchmaking, resources = self.node.matchmaking, self.node.resources
         can_start = False
         for demand in list(matchmaking.demands.values()):
@@ -251,7 +251,7 @@ class LocalMesh:
         self.join(effect.peer, LocalClient(links, worker.reactor))
 
     def remove_worker(self, peer: PeerID, status: int) -> None:
-        """Remove a worker. Code that it runs may finish, but its result is dropped."""
+        """Remove a worker. Its running task may still finish, but the result is discarded."""
         worker = self._workers.pop(peer, None)
         if worker is not None:
             del self._roles[peer]

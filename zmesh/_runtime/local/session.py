@@ -39,7 +39,7 @@ from zmesh.exceptions import LocalProtocolError, TaskError
 
 POLL_INTERVAL_S = 0.001  # how often the driver checks for work while it waits for a timeout or its other threads
 STUCK_S = 2.0  # a wait that can never finish raises an error after this time
-AHEAD_MAX = 100  # unread items after which a generator is paused, because it may be infinite
+AHEAD_MAX = 100  # a generator task pauses after this many unread items, because it may be infinite
 
 T = TypeVar("T")
 
@@ -212,7 +212,7 @@ class LocalValues(Values):
 
 
 class LocalTasks(Tasks):
-    """See Tasks. Functions are not pickled, so tasks see what a test has patched."""
+    """`Tasks` for local mode. Functions are not pickled, so a test's mocks and patches also apply inside tasks."""
 
     _session: LocalSession
 
@@ -257,7 +257,7 @@ class LocalDetached(Detached):
         ordered: bool,
         here: bool,
     ) -> tuple[Entry, bytes, bool]:
-        """See Detached.create. The actor lives on without handles."""
+        """Like `Detached.create`. The actor stays alive after its last handle is deleted."""
         del here
         actors = self._session.actors
         handle = actors.prepare(spec, args, kwargs, name=spec.name, ordered=ordered)

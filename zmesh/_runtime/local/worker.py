@@ -1,6 +1,6 @@
-"""A worker in the driver's thread. It runs its tasks in steps, which the mesh schedules.
+"""A local-mode worker, which runs in the driver's thread one step at a time, as `LocalMesh` schedules it.
 
-Tasks that its code submits and objects that it puts belong to the driver, as both share one process.
+The driver owns the tasks and objects that this worker's tasks create, because both share one process.
 """
 
 import asyncio
@@ -61,7 +61,7 @@ class LocalWorker(Worker):
                 self.core.timers.tick(now + BLOCK_AFTER_S)
 
     def take(self) -> Callable[[], None] | None:
-        """Return a step of user code that can run now, or None."""
+        """Return a callable that runs the next task, actor call or generator step, or None if nothing is ready."""
         core, now = self.core, monotonic()
         for stream in self._streams:
             running, values = stream
@@ -146,7 +146,7 @@ class LocalWorker(Worker):
     # Overrides of behaviour that assumes a separate worker process.
 
     def stream(self, running: Running, values: Iterator[Any]) -> Outcome:
-        """Queue a generator. Each item is a separate step."""
+        """Queue a generator task, so that the mesh advances it one item at a time between other tasks."""
         self._streams.append((running, items_of(running, values)))
         return UNFINISHED
 
@@ -210,10 +210,10 @@ class LocalActor(ActorProcess):
         return self._worker.running or self.creation
 
     def run_until_exit(self, definition: ActorDefinition, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Outcome:
-        """Create the instance and return. The calls are later steps, which `take` provides."""
-        # The public function is deprecated since Python 3.14, where the private one was added.
+        """Construct the actor and return at once. The mesh runs its method calls later, through `take`."""
+        # Python 3.14 deprecates `get_event_loop_policy`, so use its private equivalent where that exists.
         policy: Any = getattr(asyncio.events, "_get_event_loop_policy", asyncio.get_event_loop_policy)()
-        before = getattr(policy._local, "_loop", None)  # get_event_loop() would create one
+        before = getattr(policy._local, "_loop", None)  # `get_event_loop()` would create a loop if none is set
         try:
             return self.construct(definition, args, kwargs) or UNFINISHED
         finally:
@@ -263,10 +263,10 @@ class LocalLoop(ActorLoop):
     def step(self) -> Outcome:
         """Run the event loop until it has nothing ready to run."""
         self._serving = True
-        self._next_timer_s = 0.0  # `_sleep` sets the real time
+        self._next_timer_s = 0.0  # `_sleep` replaces this with the next timer's deadline
         try:
             self._loop.run_forever()
-        except SystemExit as error:  # raised by a callback, or by a task that belongs to no call
+        except SystemExit as error:  # raised by a callback or a background asyncio task, outside any actor call
             self._actor.exit(error)
         finally:
             self._serving = self.is_running = False
@@ -278,7 +278,7 @@ class LocalLoop(ActorLoop):
         super()._send_results()
 
     def close(self) -> None:
-        """Cancel the remaining coroutines, as Python would warn of them."""
+        """Close the event loop. Pending asyncio tasks are cancelled first, so that Python does not warn about them."""
         for task in asyncio.all_tasks(self._loop):
             task.cancel()
         with _without_running_loop():
