@@ -30,7 +30,9 @@ def driver() -> Driver:
     return Driver()
 
 
-def test_handle_that_an_actor_requests_to_itself_is_registered_before_the_reply(driver: Driver) -> None:
+def test_owner_confirms_an_actors_request_for_its_own_handle_only_after_the_node_counts_the_handle(
+    driver: Driver,
+) -> None:
     handle = driver.actor()
     oid = driver.core.references.oid(handle)
     driver.receive(W, a.ShareActor(5, oid))
@@ -45,7 +47,7 @@ def test_handle_that_an_actor_requests_to_itself_is_registered_before_the_reply(
     assert [type(e.message) for e in driver.core.effects if isinstance(e, Send)] == [m.Hold]
 
 
-def test_wait_reason_during_name_registration_is_pending_creation(driver: Driver) -> None:
+def test_actor_waiting_for_name_registration_is_reported_as_about_to_be_created(driver: Driver) -> None:
     spec = driver.core.new_spec(D, "A", CPU, num_returns=-1, options={"max_calls": 1})
     handle = driver.core.submission.new_actor(spec, b"x", None, 0, name="A", ordered=True)
     driver.receive(W, AskWhy(5, driver.core.references.oid(handle), 0, [W]))
@@ -265,7 +267,7 @@ def test_an_actor_is_killed_whatever_state_it_is_in(driver: Driver) -> None:
     assert "killed" in driver.call(serving).value[1]
 
 
-def test_actor_creation_does_not_request_a_replacement_worker(driver: Driver) -> None:
+def test_driver_requests_no_further_worker_once_its_actor_is_created(driver: Driver) -> None:
     driver.made(driver.create())
     for _ in range(3):
         driver.pass_time(DEMAND_WINDOW_S)
@@ -365,7 +367,7 @@ def test_pending_call_keeps_the_actor_handle_alive(driver: Driver) -> None:
     assert driver.take_sent(a.Retire, W)
 
 
-def test_finished_process_stops_its_unshared_actors(driver: Driver) -> None:
+def test_finishing_process_stops_its_unshared_actors_after_their_last_call(driver: Driver) -> None:
     """They retire after their last call. Shared and borrowed actors are unaffected."""
     own, shared, theirs = driver.actor(), driver.create(), driver.borrow()
     driver.core.nested.promote([shared])
@@ -587,7 +589,7 @@ def test_name_lookup_goes_to_the_node_and_registers_a_handle(driver: Driver) -> 
 # The actor's half.
 
 
-def test_results_are_flushed_when_nothing_is_left_to_run() -> None:
+def test_actor_batches_short_results_until_its_call_queue_is_empty() -> None:
     server = Server()
     server.called(1, 2, 3)
     server.finish(server.next())
@@ -598,7 +600,7 @@ def test_results_are_flushed_when_nothing_is_left_to_run() -> None:
     assert server.done() == [(D, [1, 2, 3])]
 
 
-def test_results_do_not_wait_for_a_long_call() -> None:
+def test_actor_sends_finished_results_before_starting_a_call_that_may_be_slow() -> None:
     server = Server()
     server.called(1, 2, 3)
     server.finish(server.next())
@@ -691,7 +693,7 @@ def test_cancel_drops_a_queued_call_and_interrupts_one_that_runs() -> None:
     assert not server.core.cancel(D, m.Cancel(7, 0, False), 0.0)
 
 
-def test_calls_fail_after_exit_and_are_ignored_before_creation() -> None:
+def test_actor_fails_calls_after_its_exit_and_ignores_calls_before_its_creation() -> None:
     server = Server()
     server.called(1)
     server.core.end((m.ERROR, ("ActorDiedError", "over", {})), 0.0)
@@ -821,7 +823,7 @@ def test_actor_dies_with_its_owner_and_is_forgotten_with_its_last_handle() -> No
     assert home.told() == [(OTHER, a.NoHandles(home.oid))]
 
 
-def test_an_actor_whose_owner_died_before_its_handle_was_counted_is_forgotten() -> None:
+def test_node_forgets_an_actor_whose_owner_dies_before_any_handle_is_registered() -> None:
     home = Home()
     home.held = False
     home.core.client_gone(OTHER)

@@ -92,7 +92,7 @@ def test_ready_ref_resolves_when_the_group_is_created(client: Client) -> None:
     assert client.ready().status == m.INLINE, "and at once from then on"
 
 
-def test_dropped_ready_ref_is_not_kept(client: Client) -> None:
+def test_group_creation_does_not_resolve_a_ready_ref_that_was_dropped(client: Client) -> None:
     entry = client.ready()
     client.core.references.drop(entry)
     client.ready()
@@ -139,7 +139,7 @@ def test_an_infeasible_group_may_become_feasible(client: Client) -> None:
     assert "some reason" in hopeless.value[1]
 
 
-def test_coordinator_death_fails_waits_and_completes_removal(client: Client) -> None:
+def test_coordinator_death_fails_the_groups_ready_ref_and_completes_a_pending_removal(client: Client) -> None:
     entry = client.ready()
     ticket = client.core.groups.remove(GROUP)
     assert client.take_sent(COORDINATOR)[-1] == g.RemoveGroup(ticket.seq, GROUP)
@@ -172,7 +172,7 @@ def test_task_killed_by_group_removal_is_not_retried(client: Client) -> None:
     assert task.value[0] == "TaskPlacementGroupRemovedError"
 
 
-def test_invalid_or_unrequested_group_state_is_harmless(client: Client) -> None:
+def test_client_tolerates_invalid_or_unrequested_placement_group_updates(client: Client) -> None:
     client.state("CREATED")
     client.task()
     client.state("CREATED", bundles=[5, {"CPU": "x"}])

@@ -571,7 +571,7 @@ def test_subscribers_are_notified_when_the_placement_search_gives_up(monkeypatch
 
 
 @pytest.mark.parametrize("is_taken_over", [True, False])
-def test_the_bundles_of_a_detached_group_wait_for_another_coordinator(is_taken_over):
+def test_detached_bundles_are_released_after_coordinator_death_unless_another_node_takes_over(is_taken_over):
     net, group = Net(3), NODES[0] + DURABLE_MARK + b"group"
     net.create(CPU, CPU, CPU, strategy="SPREAD", group=group, job=b"")
     net.run(1.0)

@@ -154,7 +154,7 @@ def test_both_sides_fall_back_to_the_old_route_while_disconnected() -> None:
 
 
 @pytest.mark.parametrize("token", [b"", b"another.", b"x" * 8])
-def test_messages_of_another_direct_link_are_ignored(token: bytes) -> None:
+def test_direct_link_ignores_messages_with_the_wrong_token(token: bytes) -> None:
     driver, node, _ = opened()
     carry = Carry(token, 0, 1, 0, False, DRIVER, WORKER, b"work")
     node.half.carried(DRIVER, carry, 0.0)

@@ -109,7 +109,7 @@ def test_frames_from_an_unknown_node_are_delivered_once_it_is_known() -> None:
     assert pair.sides[B].got == [b"first", b"second"], "asked for at once"
 
 
-def test_frames_arrive_once_in_order_and_one_acknowledgement_is_enough() -> None:
+def test_lossless_link_delivers_frames_in_order_without_retransmission() -> None:
     pair = Pair()
     for frame in frames(50):
         pair.send(frame)
@@ -196,7 +196,7 @@ def resends_until_acknowledged(side, node, sent_s, delay_s):
 
 
 @pytest.mark.parametrize("delay_s", [0.6, 1.2, 1.9])
-def test_late_acknowledgements_on_some_links_lengthen_the_timeout_of_all(delay_s):
+def test_late_acknowledgements_on_some_links_raise_the_retransmission_timeout_of_all_links(delay_s):
     side = Side()
     resends = [resends_until_acknowledged(side, b"%8d" % number, 10.0 * number, delay_s) for number in range(20)]
     assert resends[0] > 0

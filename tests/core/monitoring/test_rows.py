@@ -67,7 +67,7 @@ def test_functions_beyond_the_row_limit_are_aggregated_without_losing_counts() -
     assert next(row for row in rows if row.function == "f999").total_s == 999
 
 
-def test_merging_runs_of_several_workers_keeps_failures_and_the_newest() -> None:
+def test_merging_task_histories_over_the_row_limit_keeps_failed_and_recent_runs() -> None:
     def worker(pid: int, clock: float, records: list[Run]) -> Row:
         return WorkerRuns(ProcessIdentity(b"n" * 8, pid, b"w" * 16, b"j" * 16), b"", clock, {}, packed(records), {})
 
@@ -78,7 +78,7 @@ def test_merging_runs_of_several_workers_keeps_failures_and_the_newest() -> None
     assert more == 16
 
 
-def test_a_million_submission_times_are_accurate_to_one_step_in_bounded_memory() -> None:
+def test_submission_times_of_a_million_tasks_are_approximated_in_bounded_memory() -> None:
     times, now = SubmissionTimes(), 0.0
     for seq in range(1, 1_000_000, 50):
         if now >= times.due_s:

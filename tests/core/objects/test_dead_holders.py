@@ -77,7 +77,7 @@ def test_refs_of_a_dead_client_are_kept_until_those_of_its_dead_borrower_are_rel
     assert node.released == [W, D]
 
 
-def test_refs_of_a_driver_that_dies_right_after_its_worker_are_released_with_the_workers(node: Node) -> None:
+def test_refs_of_a_dead_driver_are_kept_until_the_death_of_its_worker_is_acknowledged(node: Node) -> None:
     """The worker may have passed the program's references to a remote actor that is still registering them."""
     node.all.client_died(W, {D: 1}, [F])
     node.all.client_died(D, {W2: 1})

@@ -77,7 +77,7 @@ class Harness:
         return effects
 
 
-def test_freeing_a_value_that_never_fit_does_not_increase_free_space() -> None:
+def test_freeing_a_value_that_was_rejected_as_too_large_does_not_increase_free_space() -> None:
     harness = Harness(capacity=5)
     harness.directory.promote(A, 7, [(OID, PENDING, None, [])])
     harness.directory.resolve([(OID, INLINE, b"too long", [])])
@@ -295,7 +295,9 @@ def test_missing_segment_stays_in_use_until_the_owner_replaces_it(harness: Harne
     assert harness.free == 1000
 
 
-def test_owner_is_asked_once_for_lost_data_and_all_waiters_get_the_reply(harness: Harness) -> None:
+def test_node_asks_the_owner_once_about_a_lost_object_and_sends_the_new_location_to_all_waiters(
+    harness: Harness,
+) -> None:
     oid = lose(harness)
     harness.directory.missing(C, [(oid, 7, AWAY[2])])
     harness.directory.fetch(B, [oid])

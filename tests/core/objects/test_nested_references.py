@@ -46,7 +46,7 @@ def test_borrowed_value_is_held_until_extracted_references_are_registered(driver
     assert driver.core.borrowed.nothing
 
 
-def test_owner_becomes_a_borrower_of_its_released_object_found_inside_a_borrowed_value(driver: Driver) -> None:
+def test_owner_borrows_its_own_released_object_after_finding_its_ref_in_a_borrowed_value(driver: Driver) -> None:
     references = driver.core.references
     own = driver.core.references.put(m.INLINE, b"v", [])
     driver.core.nested.promote([own])
@@ -110,7 +110,7 @@ def test_client_sends_refcount_checksums_periodically_and_full_counts_on_request
     assert driver.take_sent(HOME) == [AllHolds([(BOX, 1)])]
 
 
-def test_ref_to_an_object_that_its_node_freed_fails_if_pending_and_sends_no_release(driver: Driver) -> None:
+def test_client_fails_pending_refs_and_sends_no_release_when_the_node_reports_them_as_freed(driver: Driver) -> None:
     references = driver.core.references
     pending, known = borrowed(driver), borrowed(driver, INNER)
     references.fetched([(INNER, m.INLINE, b"v")])
@@ -151,7 +151,7 @@ def test_arguments_are_held_until_references_kept_by_the_worker_are_registered(d
     ]
 
 
-def test_arguments_are_released_when_the_home_of_a_nested_reference_dies(driver: Driver) -> None:
+def test_task_arguments_are_released_when_the_node_that_counts_a_nested_ref_dies(driver: Driver) -> None:
     box = borrowed(driver)
     box.status, box.value = m.INLINE, b"box"
     task = driver.submit(inputs=Inputs([box]))
@@ -175,7 +175,7 @@ def test_worker_death_is_acknowledged_after_its_returned_references_are_register
     assert m.DeathHandled(W) in driver.take_sent(NODE)
 
 
-def test_worker_death_is_acknowledged_if_the_home_of_a_returned_reference_dies(driver: Driver) -> None:
+def test_worker_death_is_acknowledged_if_the_node_that_counts_a_returned_ref_dies(driver: Driver) -> None:
     task = driver.submit()
     driver.steal()
     driver.done(task, inside=[INNER])

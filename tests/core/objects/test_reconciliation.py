@@ -195,7 +195,7 @@ def test_dead_reference_holders_get_no_reconciliation_messages(harness: Harness)
     assert harness.timers.next_deadline() is None, "there is nobody to look after"
 
 
-def test_objects_that_contain_refs_are_not_asked_for_refcount_reports(harness: Harness) -> None:
+def test_refcount_reconciliation_skips_holders_that_are_objects_rather_than_processes(harness: Harness) -> None:
     harness.reconciliation.changed(X, Y, 1)
     harness.pass_time()
     harness.pass_time()

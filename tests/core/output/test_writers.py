@@ -46,7 +46,7 @@ def test_worker_is_flushed_again_only_if_its_output_version_is_newer_or_unknown(
     assert writers.take() == [B, OTHER]
 
 
-def test_take_returns_the_workers_with_new_output_and_clears_the_unseen_flag() -> None:
+def test_collecting_the_workers_with_new_output_clears_the_unseen_flag() -> None:
     writers = Writers(ME)
     writers.add([A, B], [1, 1])
     assert writers.unseen

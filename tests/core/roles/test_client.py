@@ -117,7 +117,7 @@ def test_retryable_exception_is_retried_up_to_max_retries(driver: Driver) -> Non
 
 
 @pytest.mark.parametrize("how", ["result", "cancelled", "retryable", "death", "give-back"])
-def test_cancelled_task_resolves_with_any_outcome_from_its_worker(driver: Driver, how: str) -> None:
+def test_cancelled_task_ends_as_cancelled_unless_its_worker_returns_a_result(driver: Driver, how: str) -> None:
     task = driver.submit()
     driver.steal()
     driver.core.unresolved.cancel(task, driver.now, force=True)
@@ -334,7 +334,7 @@ def test_timeout_starts_at_dispatch_and_kill_is_repeated_until_the_task_ends(dri
     assert not [message for message in driver.take_sent(NODE) if isinstance(message, m.Kill)]
 
 
-def test_worker_that_leaves_a_client_is_forgotten_after_returning_all_its_tasks(driver: Driver) -> None:
+def test_client_forgets_a_departing_worker_once_it_has_returned_its_unstarted_tasks(driver: Driver) -> None:
     """Work and Unsteal cross in flight. No Done follows, so a leftover record would count as busy forever."""
     driver.steal()
     task = driver.submit()
@@ -820,7 +820,7 @@ def test_references_in_a_result_for_a_dead_caller_are_released_only_once(worker:
 
 
 @pytest.mark.parametrize("owner", [D, W2], ids=["program", "actor"])
-def test_child_actor_waits_for_its_owner_to_stop_it_at_driver_exit(owner: bytes) -> None:
+def test_at_job_end_a_child_actor_keeps_running_while_its_owner_is_alive(owner: bytes) -> None:
     """Both get Stop at the same time, while calls may still be in flight."""
     worker = Worker()
     worker.attach(victim=owner)
@@ -869,7 +869,7 @@ def test_array_views_that_outlive_their_task_are_reported_and_later_released(wor
     assert released == [(object_id(W2, 9), 1, True), (object_id(W2, 5), 1, True)]
 
 
-def test_closing_a_view_of_a_dead_clients_object_sends_nothing(worker: Worker) -> None:
+def test_worker_sends_no_release_for_an_array_view_whose_owner_has_died(worker: Worker) -> None:
     key = worker.core.borrowed.view_opened(D, (4, 0))
     assert worker.core.borrowed.keys_for(D) == [(4, 0)]
     assert worker.core.borrowed.watched == [D]

@@ -48,7 +48,7 @@ def test_only_as_many_workers_are_forked_as_the_cpus_allow(host: Host) -> None:
     assert len(host.start_workers()) == 2
 
 
-def test_workers_for_small_resource_requests_start_in_batches_without_asking_other_nodes():
+def test_workers_for_fractional_cpu_tasks_start_in_batches_without_spillover_to_other_nodes():
     host = Host(cpus=2, starting_extra=3)
     host.driver()
     host.demand(40, {"CPU": m.UNIT // 20})
@@ -183,7 +183,7 @@ def test_idle_worker_does_not_count_as_oversubscription(host: Host) -> None:
     assert host.take_sent(child) == []
 
 
-def test_worker_that_is_no_longer_needed_after_unblocking_is_eventually_unassigned(host: Host) -> None:
+def test_resumed_worker_is_eventually_unassigned_if_its_client_has_no_more_tasks(host: Host) -> None:
     (worker,) = attached(host)
     host.core.receive(worker, m.Blocked(), host.now)
     host.demand(0)  # like a lease that was returned while the worker was blocked
@@ -369,7 +369,7 @@ def test_tasks_that_request_no_resources_have_a_separate_worker_limit() -> None:
     assert "without resources" in host.core.status.all()["demands"][0]["waits_for"]
 
 
-def test_idle_attached_worker_of_the_same_job_is_reused_before_forking() -> None:
+def test_idle_worker_is_reclaimed_from_the_driver_for_a_nested_task_instead_of_forking() -> None:
     host = Host(cpus=4)
     host.driver()
     (first,) = attached(host)
@@ -426,7 +426,7 @@ def test_driver_with_another_python_version_is_refused() -> None:
     assert not host.take_sent(OTHER)[0].refused, "one may look"
 
 
-def test_no_tasks_go_between_nodes_on_different_pythons(host: Host) -> None:
+def test_nodes_with_different_python_versions_do_not_exchange_tasks(host: Host) -> None:
     far, near = b"f" * 8, b"g" * 8
     many = {"CPU": 8 * m.UNIT}
     host.core.member_up(far, many, 0.0, "3.12")
@@ -552,7 +552,7 @@ def test_worker_cannot_register_as_a_driver(host: Host) -> None:
     assert welcome.refused == "this node did not start a worker with that ID"
 
 
-def test_request_for_workers_cannot_change_its_job(host: Host) -> None:
+def test_client_cannot_change_the_job_id_of_its_request_for_workers(host: Host) -> None:
     attached(host)
     host.core.receive(DRIVER, m.Demand(OTHER, CPU, 1), host.now)
     host.core.check()

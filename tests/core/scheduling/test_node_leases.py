@@ -68,5 +68,5 @@ def test_shutdown_warning_names_a_limited_number_of_detached_actors_and_groups()
     )
 
 
-def test_the_labels_of_a_node_are_read_from_its_constraints() -> None:
+def test_node_labels_are_parsed_from_resource_names_with_the_label_prefix() -> None:
     assert labels({"CPU": 1, "label:zone": 1, "label:zone=a": 1, "spread": 1}) == {"zone": "a"}

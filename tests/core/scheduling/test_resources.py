@@ -33,7 +33,7 @@ def test_reserved_resources_are_not_available() -> None:
     assert not resources.fits({"CPU": 2 * UNIT}, {"CPU": 1})
 
 
-def test_local_mode_node_adds_the_resources_that_it_lacks() -> None:
+def test_local_mode_adds_missing_resources_to_satisfy_a_request() -> None:
     resources = Resources({"CPU": UNIT})
     shape = {"CPU": 3 * UNIT, "GPU": 2 * UNIT, "disk": 1, "node:00": 1}
     resources.grow(shape)

@@ -135,7 +135,7 @@ def test_object_is_not_requested_from_a_dead_node() -> None:
     assert answer.objects[0][1] == ERROR
 
 
-def test_a_copy_that_comes_too_late_is_dropped() -> None:
+def test_object_copy_is_dropped_if_no_client_wants_it_when_it_arrives() -> None:
     harness = Harness()
     harness.copies.fetched(OID, COPY, "", 0.0)
     assert harness.take_sent() == [DropCopies([OID], clean=True)]

@@ -139,7 +139,7 @@ def test_spilling_starts_above_the_threshold_without_a_waiting_request() -> None
     assert harness.store.due(0.0) is not None
 
 
-def test_busy_segment_is_skipped_for_the_next_coldest() -> None:
+def test_spilling_skips_a_segment_in_use_and_tries_the_next_least_recently_used() -> None:
     harness = full()
     harness.ask("new", 60, peer=b"")
     assert harness.take_orders() == [AskUnmap(A, [1])]
@@ -200,7 +200,7 @@ def test_spilling_does_not_wait_for_an_unresponsive_process() -> None:
     assert harness.take_orders() == [WriteOut(1, 40)]
 
 
-def test_new_segment_overcommits_a_store_whose_segments_are_all_in_use_and_is_spilled_next() -> None:
+def test_full_store_overcommits_if_all_segments_are_in_use_and_then_spills_the_new_segment() -> None:
     """Otherwise a program that keeps all its arrays could neither put another nor have a task return one."""
     harness = full()
     harness.ask("new", 60)
@@ -217,7 +217,7 @@ def test_new_segment_overcommits_a_store_whose_segments_are_all_in_use_and_is_sp
     assert len(harness.replies) == 1
 
 
-def test_reader_that_accepts_a_private_copy_does_not_wait_for_busy_segments() -> None:
+def test_full_store_immediately_refuses_a_restore_if_the_reader_can_use_a_private_copy() -> None:
     harness = one_on_disk()
     harness.store.open(1, B, 0.0, lambda why, text: harness.replies.append((1, why, text)), copies=True)
     harness.take_orders()
@@ -395,7 +395,7 @@ def test_segment_stays_on_disk_if_there_is_no_space_to_restore_it() -> None:
     assert harness.store.state(1) == SPILLED
 
 
-def test_a_damaged_file_loses_that_object_only() -> None:
+def test_a_damaged_spill_file_does_not_affect_other_objects() -> None:
     harness = one_on_disk()
     harness.store.drop(2, 0.0)
     harness.open(1)
@@ -453,7 +453,7 @@ def test_pinned_segment_stays_in_memory() -> None:
 
 
 @pytest.mark.parametrize("when", ["waiting", "reading", "writing", "spilled"])
-def test_dropped_segment_leaks_nothing(when: str) -> None:
+def test_segment_dropped_at_any_stage_of_spilling_or_restoring_frees_its_memory_and_disk_space(when: str) -> None:
     harness = full() if when == "writing" else one_on_disk()
     if when == "reading":
         harness.store.drop(2, 0.0)
@@ -552,7 +552,7 @@ def test_files_of_restored_segments_are_deleted_to_free_disk_space() -> None:
     assert harness.take_orders() == [DropFile(1), AskUnmap(A, [3])]
 
 
-def test_reserve_overcommits_while_segments_can_be_spilled() -> None:
+def test_reservation_may_exceed_store_capacity_only_if_segments_can_be_spilled() -> None:
     harness = full()
     assert harness.store.reserve(30, 0.0)
     assert harness.take_orders() == [AskUnmap(A, [1])]

@@ -116,7 +116,7 @@ def whole(net: Net, name: bytes) -> bool:
     return net.ended.get(name) == "" and len(net.here[name]) == -(-net.nbytes // CHUNK_BYTES)
 
 
-def test_one_receiver_gets_each_chunk_once_within_its_window() -> None:
+def test_single_receiver_gets_each_chunk_once_and_limits_its_outstanding_requests() -> None:
     net = Net(1, 40)
     net.start(net.names[0])
     net.run()

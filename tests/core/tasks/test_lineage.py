@@ -232,7 +232,7 @@ def test_one_rerun_restores_all_results_lost_with_the_same_node(owner: Owner) ->
     assert not owner.core.lineage
 
 
-def test_rerun_reports_the_new_location_of_another_return_value_that_only_borrowers_hold(owner: Owner) -> None:
+def test_reconstructing_one_return_value_also_updates_the_location_of_a_borrowed_sibling(owner: Owner) -> None:
     _, outputs = pair(owner)
     first, second = outputs
     oid = owner.oid(second)
@@ -361,7 +361,7 @@ def test_released_result_can_be_reconstructed_while_borrowers_hold_it(owner: Own
     assert not owner.core.lineage
 
 
-def test_rerun_borrows_an_input_that_only_borrowers_still_hold(owner: Owner) -> None:
+def test_reconstruction_reuses_an_input_that_the_owner_dropped_but_a_borrower_still_holds(owner: Owner) -> None:
     first = owner.result()
     oid = owner.oid(first)
     second = owner.result(first)

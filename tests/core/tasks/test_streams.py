@@ -75,7 +75,7 @@ def test_stream_without_backpressure_sends_no_acknowledgements(driver: Driver) -
     assert driver.take_sent(W) == []
 
 
-def test_abandoned_generator_is_stopped_without_an_item_count_check(driver: Driver) -> None:
+def test_abandoned_stream_stops_its_generator_and_ends_without_an_error(driver: Driver) -> None:
     task = begin(driver)
     item(driver, task, 0)
     driver.core.tasks.streams.abandon(task, 0)
@@ -200,7 +200,7 @@ def test_worker_stops_a_stream_whose_owner_is_dead(worker: Worker) -> None:
     assert running.stopped == m.CANCELLED
 
 
-def test_a_call_that_streams_ends_when_it_is_cancelled_or_its_caller_is_dead() -> None:
+def test_streaming_actor_call_stops_when_it_is_cancelled_or_its_caller_dies() -> None:
     for end in ("cancel", "death"):
         server = Server()
         server.called(1)
