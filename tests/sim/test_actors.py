@@ -90,7 +90,7 @@ def test_restarts_preserve_call_order_and_resend_retryable_calls(seed: int, loss
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_without_retries_no_call_starts_twice_whatever_dies(seed: int) -> None:
+def test_without_retries_no_actor_call_starts_twice_when_workers_are_killed(seed: int) -> None:
     sim = Simulation(seed)
     driver = sim.driver("d")
     rng = random.Random(seed)
@@ -258,7 +258,7 @@ def test_call_waiting_for_its_argument_blocks_later_calls(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_streams_of_calls_survive_restarts(seed: int) -> None:
+def test_streaming_call_yields_each_item_once_across_an_actor_restart(seed: int) -> None:
     sim = Simulation(seed)
     driver = sim.driver("d")
     handle = sim.create(driver, ACTOR, restarts=-1)

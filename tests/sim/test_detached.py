@@ -119,7 +119,7 @@ def test_detached_actor_outlives_its_driver_and_is_callable_from_every_host(seed
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_creator_killed_at_any_time_leaves_a_working_actor_or_none(seed: int) -> None:
+def test_detached_actor_creation_is_atomic_if_the_creator_is_killed_at_a_random_time(seed: int) -> None:
     rng = random.Random(seed)
     sim = Simulation(seed, hosts=1 + seed % 2)
     creator = sim.driver("maker")

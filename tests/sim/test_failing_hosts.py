@@ -32,7 +32,7 @@ def test_a_broken_host_is_avoided_reported_and_used_again_after_its_repair(seed,
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_long_tasks_keep_their_last_attempt_for_the_healthy_host(seed):
+def test_long_tasks_do_not_exhaust_their_retries_on_a_broken_host(seed):
     assert Mesh(seed, {OTHER: "crashes"}).statuses(8, program("work", seconds=100), 410) == [m.INLINE] * 8
 
 
@@ -109,7 +109,7 @@ def test_traffic_is_routed_through_the_only_node_that_reaches_both_sides_of_a_pa
 
 
 @pytest.mark.parametrize("defect", ["raises", "cannot load"])
-def test_a_long_queue_of_failing_tasks_waits_only_once_for_a_host_that_stays_full(defect):
+def test_failing_tasks_do_not_each_wait_for_a_healthy_host_that_stays_full(defect):
     mesh = Mesh(0, {NODE: defect})
     mesh.create(mesh.program, program("actor", lends=False), cpus=2, node=OTHER)
     mesh.run(1.0)

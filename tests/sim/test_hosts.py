@@ -87,7 +87,7 @@ def test_tasks_of_a_host_that_dies_run_again(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_without_retries_nothing_starts_twice_though_its_host_dies(seed: int) -> None:
+def test_without_retries_no_task_starts_twice_when_its_host_dies(seed: int) -> None:
     sim = Simulation(seed, hosts=2)
     driver = sim.driver("d")
     spec = sim.spec(driver, max_retries=0)

@@ -126,7 +126,7 @@ def test_silent_remote_client_is_declared_dead_after_half_a_minute(with_relay: b
 
 
 @pytest.mark.parametrize(("size", "most"), [(2, 8), (3, 8), (10, 9), (100, 13)])
-def test_silent_host_is_declared_dead_within_the_bound_for_the_mesh_size(size: int, most: float) -> None:
+def test_silent_host_is_declared_dead_within_a_time_limit_that_depends_on_mesh_size(size: int, most: float) -> None:
     mesh = ready(3, size)
     victim = mesh.nodes[size // 2]
     mesh.crash(victim)
@@ -171,7 +171,7 @@ def test_member_survives_a_four_second_pause_and_rejoins_after_a_one_minute_paus
 
 
 @pytest.mark.parametrize("size", [2, 6, 20])
-def test_both_sides_of_a_partition_continue_and_merge(size: int) -> None:
+def test_partitioned_mesh_splits_in_two_and_merges_after_the_partition_heals(size: int) -> None:
     mesh = ready(7, size)
     left, right = mesh.nodes[: size // 2], mesh.nodes[size // 2 :]
     mesh.block(left, right)
@@ -548,7 +548,7 @@ def test_metadata_change_reaches_all_members_and_oversized_load_report_is_trunca
         assert all(o.core.members[node.name].load == expected for o in others)
 
 
-def test_event_loop_lag_degrades_local_health_which_recovers_over_time() -> None:
+def test_event_loop_lag_worsens_the_failure_detectors_health_score_only_temporarily() -> None:
     mesh = ready(26, 3)
     node = mesh.nodes[0].core
     for _ in range(20):

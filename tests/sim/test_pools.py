@@ -110,7 +110,7 @@ def test_last_node_can_leave_a_mesh_that_has_a_pool() -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_last_node_that_can_stop_hosts_stops_them_before_it_leaves(seed: int) -> None:
+def test_last_node_able_to_manage_a_pool_stops_the_pools_hosts_before_leaving(seed: int) -> None:
     cloud = Cloud(seed, 2)
     cloud.ask("seed0", **POOL, least=3)
     cloud.run(cloud.rng.uniform(1.0, 60.0))  # the hosts may still be booting
@@ -124,7 +124,7 @@ def test_last_node_that_can_stop_hosts_stops_them_before_it_leaves(seed: int) ->
     all_is_well(cloud)
 
 
-def test_hosts_leave_by_themselves_when_no_node_can_stop_them() -> None:
+def test_pool_hosts_leave_the_mesh_after_all_nodes_able_to_manage_the_pool_die() -> None:
     cloud = Cloud(1)
     cloud.ask("seed0", **POOL, least=3)
     cloud.run(60.0)
@@ -236,7 +236,7 @@ def test_a_host_whose_stop_command_fails_stays_listed_until_it_is_stopped(remove
 
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("case", ["stop fails", "removed", "dead"])
-def test_hosts_without_a_node_are_stopped_after_the_leader_and_followers_die(case, seed):
+def test_leftover_pool_hosts_are_stopped_even_after_the_pools_leader_and_followers_die(case, seed):
     cloud = Cloud(seed, 7 if seed % 2 else 3)
     cloud.ask("seed0", **POOL | {"least": 1})
     cloud.run(100.0)

@@ -75,7 +75,7 @@ def messages_per_node(scenario, seed, hosts):
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
 @pytest.mark.parametrize("seed", SEEDS)
-def test_scenario_passes_with_forty_nodes(scenario, seed):
+def test_each_scaling_scenario_completes_on_forty_nodes(scenario, seed):
     assert messages_per_node(scenario, seed, SMALL) > 0
 
 

@@ -85,7 +85,7 @@ def test_worker_death_charges_a_retry_only_to_the_running_task(seed: int, lossy:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_without_retries_no_task_starts_twice_whatever_dies(seed: int) -> None:
+def test_without_retries_no_task_starts_twice_when_workers_are_killed(seed: int) -> None:
     sim = Simulation(seed)
     driver = sim.driver("d")
     spec = sim.spec(driver, max_retries=0)
@@ -307,7 +307,7 @@ def test_timed_out_task_is_killed_and_retried_then_fails() -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_streams_give_each_item_once_in_order_though_workers_die(seed: int) -> None:
+def test_stream_yields_each_item_once_in_order_despite_worker_deaths(seed: int) -> None:
     sim = Simulation(seed)
     driver = sim.driver("d")
     spec = sim.spec(driver, num_returns=-1, max_retries=-1)

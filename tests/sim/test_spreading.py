@@ -163,7 +163,7 @@ def test_tasks_queued_behind_a_long_task_move_to_idle_hosts(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_task_runs_on_the_first_host_freed_by_an_actor_if_actors_fill_all_hosts(seed: int) -> None:
+def test_spread_task_runs_on_the_first_host_to_become_free_when_actors_fill_all_hosts(seed: int) -> None:
     """Tasks of the same shape ran there before. Replies to their demands must not affect the next task."""
     sim, driver = mesh(seed, 3)
     spec = spread(driver)

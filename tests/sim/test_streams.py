@@ -13,7 +13,7 @@ SEEDS = range(15)
 
 @pytest.mark.parametrize("cuts", [0.0, 0.2])
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_reader_gets_each_item_once_though_workers_and_hosts_die(seed: int, cuts: float) -> None:
+def test_stream_yields_each_item_once_despite_worker_and_host_deaths(seed: int, cuts: float) -> None:
     sim = Simulation(seed, hosts=4, cpus=1)
     sim.cuts = cuts
     driver = sim.driver("d")

@@ -67,7 +67,7 @@ def test_wait_explanation_in_a_large_mesh_says_that_it_covers_only_some_nodes():
     assert "short waits for CPU 1: on 8 of 10 nodes, 8 of 8 CPUs are held by actors" in reported
 
 
-def test_task_queued_behind_long_tasks_warns_unless_they_run_the_same_function(sim: Simulation) -> None:
+def test_waiting_behind_long_tasks_causes_a_warning_only_if_they_run_a_different_function(sim: Simulation) -> None:
     driver = sim.driver("d")
     long = [sim.submit(driver, sim.spec(driver), program("work", seconds=200.0)) for _ in range(4)]
     sim.run_until(lambda: len(sim.starts) == 2, 5.0)
