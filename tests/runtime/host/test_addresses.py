@@ -41,7 +41,7 @@ def test_a_seed_name_resolves_to_all_its_addresses_except_this_node(join: str, e
 @pytest.mark.parametrize(
     ("host", "join"), [("10.1.0.2", "10.1.0.2"), ("other", "10.1.0.9"), ("0.0.0.0", "127.0.0.1"), ("::1", "::1")]
 )
-def test_a_node_is_not_its_own_seed_when_its_address_is_numeric(host, join):
+def test_a_node_excludes_its_own_ip_address_and_port_from_its_seeds(host, join):
     assert addresses.seeds([(join, 26990)], host, 26990) == []
     assert addresses.seeds([(join, 26980)], host, 26990) == [(join, 26980)]
 

@@ -13,7 +13,9 @@ def test_an_accelerator_type_can_be_given_as_a_resource() -> None:
     assert total["accelerator_type:TPU-V4"] == 10_000
 
 
-def test_a_node_finds_a_free_port_even_if_all_ports_are_claimed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_finds_a_free_port_even_if_other_sockets_hold_all_advisory_port_locks(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Any user of the host may bind an abstract name."""
     monkeypatch.setattr(machine, "PORTS", range(26100, 26130, 10))
     held = [socket.socket(socket.AF_UNIX) for _ in machine.PORTS]

@@ -58,7 +58,7 @@ def test_a_reader_can_remove_another_ready_descriptor() -> None:
     second.close()
 
 
-def test_replace_swaps_the_whole_set_of_descriptors() -> None:
+def test_poller_reads_only_the_new_descriptors_after_its_set_is_replaced() -> None:
     poller, pipes = Poller(), [Pipe() for _ in range(3)]
     seen: list[int] = []
     poller.replace({pipe.fd: pipe for pipe in pipes[:2]}, seen.append)
@@ -69,7 +69,7 @@ def test_replace_swaps_the_whole_set_of_descriptors() -> None:
         pipe.close()
 
 
-def test_replace_keeps_a_descriptor_number_that_another_reader_has_reused() -> None:
+def test_replacing_the_polled_set_keeps_a_descriptor_number_that_another_reader_has_reused() -> None:
     # A library closes a socket of the set. Before the next `replace`, the pipe of a new process reuses its number.
     poller, gone, stays = Poller(), Pipe(), Pipe()
     seen: list[int] = []
@@ -85,7 +85,7 @@ def test_replace_keeps_a_descriptor_number_that_another_reader_has_reused() -> N
     stays.close()
 
 
-def test_replace_registers_a_new_socket_that_reuses_a_descriptor_number():
+def test_replacing_the_polled_set_registers_a_new_socket_that_reuses_a_descriptor_number():
     poller, gone, seen = Poller(), Pipe(), []
     poller.replace({gone.fd: gone}, seen.append)
     gone.close()

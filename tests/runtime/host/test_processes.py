@@ -437,7 +437,7 @@ def test_a_failed_fork_is_reported_as_a_worker_exit(tmp_path: pathlib.Path) -> N
 
 
 @pytest.mark.slow
-def test_a_burst_of_spawns_is_not_taken_for_the_death_of_the_forkserver(node: StandIn, tmp_path: pathlib.Path) -> None:
+def test_a_forkserver_with_a_full_request_socket_is_not_considered_dead(node: StandIn, tmp_path: pathlib.Path) -> None:
     """A suspended forkserver simulates a slow one: its socket fills up, and the remaining requests are queued."""
     count = 400
     for slot in range(count):
@@ -633,7 +633,9 @@ def test_stop_reports_what_the_node_is_waiting_for(home: pathlib.Path, monkeypat
     processes.reap(node.pid)
 
 
-def test_stop_reports_a_slow_node_that_gives_no_reason_only_after_a_delay(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stop_waits_before_reporting_a_node_that_gives_no_reason_for_its_slow_shutdown(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     progress: list[str] = []
     monkeypatch.setattr(processes, "monotonic", lambda: 0.0)
     report_progress = processes._progress_reporter(None, progress.append)

@@ -149,7 +149,9 @@ def test_node_name_can_be_taken_during_a_liveness_probe() -> None:
             thread.join()
 
 
-def test_a_lock_on_a_replaced_file_is_not_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_directory_creation_fails_if_another_node_recreates_the_directory_before_it_is_locked(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """The last owner removes the directory and the next one makes it again, between our open and our flock."""
     path = pathlib.Path(rundir.base()) / "swap"
     path.mkdir(mode=0o700)

@@ -23,7 +23,7 @@ def no_descriptor(*args):
     raise OSError(errno.EMFILE, "Too many open files")
 
 
-def test_only_output_that_cannot_be_written_is_lost(tmp_path, monkeypatch):
+def test_job_log_keeps_other_lines_when_opening_or_writing_its_file_fails(tmp_path, monkeypatch):
     logs, job, pwrite = job_logs.JobLogs(str(tmp_path)), bytes(16), os.pwrite
     with monkeypatch.context() as patch:
         patch.setattr(job_logs, "_File", no_descriptor)
@@ -79,7 +79,7 @@ def test_command_fails_if_its_process_cannot_be_monitored(monkeypatch):
     then.assert_called_once_with(126, "[Errno 24] Too many open files")
 
 
-def test_a_dashboard_that_cannot_be_started_or_watched_is_retried(monkeypatch):
+def test_dashboard_start_is_retried_if_its_process_cannot_be_spawned_or_monitored(monkeypatch):
     child, timers, log = Mock(), Mock(), Mock()
     monkeypatch.setattr(socket, "create_server", Mock())
     monkeypatch.setattr(processes, "start_dashboard", Mock(side_effect=[BlockingIOError(), child]))
@@ -91,7 +91,7 @@ def test_a_dashboard_that_cannot_be_started_or_watched_is_retried(monkeypatch):
     child.terminate.assert_called_once()
 
 
-def test_a_client_that_cannot_be_watched_is_disconnected_with_the_reason(monkeypatch):
+def test_a_client_whose_process_cannot_be_monitored_is_disconnected_with_the_reason(monkeypatch):
     monkeypatch.setattr("zmesh._runtime.node.main.open_pidfd", no_descriptor)
     node = Mock()
     Node._watch_client(node, b"client")

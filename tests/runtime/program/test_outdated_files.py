@@ -22,7 +22,7 @@ def outdated(root, package, theirs):
     return differing_files(root, package, files_to_compare(root, theirs))
 
 
-def test_later_changes_in_a_shared_directory_do_not_make_it_outdated(project, tmp_path):
+def test_a_directory_shared_with_the_driver_is_not_considered_outdated_after_later_edits(project, tmp_path):
     package, theirs = shutil.copytree(project, tmp_path / "package"), fingerprint(project, NAMES)
     assert files_to_compare(project, theirs) == []
     (project / "model.py").write_text("edited")

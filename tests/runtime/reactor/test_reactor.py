@@ -58,7 +58,7 @@ def test_thread_that_consumes_a_socket_event_wakes_the_waiting_thread(mesh: Any)
             thread.join()
 
 
-def test_an_error_inside_the_lock_does_not_swallow_the_next_ctrl_c(mesh: Any) -> None:
+def test_ctrl_c_still_works_after_an_exception_under_the_reactor_lock(mesh: Any) -> None:
     with pytest.raises(ZeroDivisionError), mesh.reactor.turn():
         raise ZeroDivisionError
     with pytest.raises(KeyboardInterrupt):
@@ -158,7 +158,7 @@ def test_event_loop_traffic_does_not_enable_busy_waiting(mesh: Any, loop_fd: int
 
 
 @pytest.mark.parametrize("by_mesh", [True, False])
-def test_an_event_loop_wakes_while_another_thread_sleeps_on_the_sockets(
+def test_an_event_loop_wakes_while_another_thread_is_blocked_polling_the_sockets(
     mesh: Any, loop_fd: int, *, by_mesh: bool
 ) -> None:
     """It wakes when its own descriptor is readable, or when its condition becomes true."""
@@ -189,7 +189,7 @@ def test_an_event_loop_wakes_while_another_thread_sleeps_on_the_sockets(
 
 
 @pytest.mark.slow
-def test_finalizers_inside_the_lock_never_wait_for_it(mesh: Any) -> None:
+def test_garbage_collection_under_the_reactor_lock_does_not_deadlock(mesh: Any) -> None:
     """A collection at nearly every allocation, with refs and views in cycles: a lock in a finalizer would deadlock."""
 
     class Cycle:

@@ -3,7 +3,7 @@
 from zmesh._core.timers import Timers
 
 
-def test_soonest_deadline_tracks_set_cancelled_and_fired_timers() -> None:
+def test_earliest_deadline_is_updated_when_timers_are_set_cancelled_or_fired() -> None:
     timers = Timers()
     tokens = [timers.set(deadline, lambda now: None) for deadline in (3.0, 1.0, 2.0)]
     seen = [timers.soonest_s]

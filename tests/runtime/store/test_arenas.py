@@ -94,7 +94,7 @@ def run_random_operations(node, rng):
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("ZMESH_SEEDS", "6"))))
-def test_random_operations_change_no_array_and_leak_no_memory(tmp_path, monkeypatch, seed):
+def test_random_store_operations_neither_corrupt_arrays_nor_leak_memory(tmp_path, monkeypatch, seed):
     rng = random.Random(seed)
     for limit in rng.sample(SMALL_LIMITS, 3):
         monkeypatch.setattr(*limit)
@@ -104,7 +104,7 @@ def test_random_operations_change_no_array_and_leak_no_memory(tmp_path, monkeypa
         until(lambda: allocated_bytes(node) == 0)
 
 
-def test_surviving_array_keeps_only_its_own_part_of_an_arena_allocated(tmp_path, monkeypatch):
+def test_arena_frees_all_memory_except_that_of_an_array_still_in_use(tmp_path, monkeypatch):
     with serving(tmp_path, monkeypatch) as node:
         alice = connect(node, ALICE)
         locations = [put(alice, np.full(9000, number)) for number in range(50)]
@@ -141,7 +141,7 @@ print(array.min(), array.max())
 """
 
 
-def test_the_child_of_a_killed_reader_keeps_its_array(tmp_path, monkeypatch):
+def test_the_child_of_a_killed_reader_can_still_read_an_inherited_array(tmp_path, monkeypatch):
     with serving(tmp_path, monkeypatch) as node:
         alice = connect(node, ALICE)
         location, unread = (put(alice, np.full(9000, 7)) for _ in range(2))
@@ -194,5 +194,5 @@ assert [array[-1] for array in zmesh.get([make.remote(n) for n in range(count)])
 
 
 @pytest.mark.parametrize("case", [(1500, 70_000, 2**30), (1500, 70_000, 90_000_000), (300, 1_100_000, 2**30)])
-def test_descriptors_do_not_limit_the_number_of_objects(case):
+def test_the_open_file_limit_does_not_cap_the_number_of_objects(case):
     subprocess.run([sys.executable, "-c", MANY, *map(str, case)], check=True, timeout=2 * HANGS_S)

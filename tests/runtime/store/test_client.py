@@ -190,7 +190,9 @@ def test_recycled_segment_is_rewritten_and_read_through_the_same_mapping(alice: 
     assert (array == 2).all()
 
 
-def test_pages_that_were_only_read_stay_mapped(alice: Store, bob: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unmodified_pages_stay_mapped_between_reads_of_an_object(
+    alice: Store, bob: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Mapping them again is much slower than checking whether any was written."""
     location = put(alice, np.ones(500_000))
 
@@ -215,7 +217,7 @@ def test_pages_that_were_only_read_stay_mapped(alice: Store, bob: Store, monkeyp
 
 
 @pytest.mark.parametrize(("faults", "expects_check"), [(1, False), (0, True)])
-def test_check_for_written_pages_is_skipped_without_page_faults(
+def test_check_for_modified_pages_is_skipped_if_no_page_fault_occurred(
     alice: Store, bob: Store, monkeypatch: pytest.MonkeyPatch, faults: int, expects_check: bool
 ) -> None:
     """A count of zero means that the system does not count faults, so the check must run."""
@@ -251,7 +253,7 @@ def test_most_recently_freed_segment_is_reused_first(alice: Store) -> None:
     assert alice.allocate(200_000) is not slabs[0]
 
 
-def test_no_array_changes_while_a_reader_holds_it(alice: Store, bob: Store) -> None:
+def test_later_puts_do_not_overwrite_an_array_that_a_reader_holds(alice: Store, bob: Store) -> None:
     location = put(alice, np.full(100_000, 7))
     array = get(bob, location)
     later = [put(alice, np.full(100_000, number)) for number in range(10)]

@@ -224,7 +224,9 @@ def test_slow_restore_does_not_delay_other_requests(slow: tuple[SpillingNode, Sl
     assert results == [0, 0]
 
 
-def test_segment_dropped_during_its_restore_is_lost(slow: tuple[SpillingNode, SlowDisk, Store]) -> None:
+def test_read_raises_object_lost_if_the_segment_is_freed_while_being_restored(
+    slow: tuple[SpillingNode, SlowDisk, Store],
+) -> None:
     node, disk, alice = slow
     locations = put_many(alice, 40)
     failed: list[Any] = []

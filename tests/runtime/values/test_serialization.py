@@ -134,7 +134,7 @@ def test_arrays_from_a_segment_are_views_of_it() -> None:
 
 
 @pytest.mark.parametrize("through", [inline, segment])
-def test_arrays_arrive_writable_also_if_they_were_read_only(through: Any) -> None:
+def test_read_only_arrays_are_writable_after_deserialization(through: Any) -> None:
     array = np.asfortranarray(np.arange(12).reshape(3, 4))
     array.flags.writeable = False
     frozen, empty, plain = through([array, np.frombuffer(b""), np.arange(3)])
@@ -184,7 +184,7 @@ def test_refs_inside_a_value_are_collected_in_order() -> None:
     assert pack({"a": refs[2], "b": [refs[0], np.arange(3), refs[1]]}).refs == [refs[2], refs[0], refs[1]]
 
 
-def test_a_retry_with_cloudpickle_collects_refs_once() -> None:
+def test_falling_back_to_cloudpickle_does_not_collect_a_ref_twice() -> None:
     ref = Ref(1)
     packed = pack([ref, np.arange(3), lambda: None])
     assert packed.refs == [ref]

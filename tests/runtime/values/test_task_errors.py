@@ -287,7 +287,7 @@ def test_raised_exception_with_a_custom_init_is_preserved() -> None:
     assert (type(again), again.needed, again.detail) == (type(keyed), 4, "b")
 
 
-def test_an_error_may_be_part_of_a_result() -> None:
+def test_an_exception_nested_in_a_return_value_survives_serialization() -> None:
     local = local_class_error()
     assert repr(inline([1, local])) == repr([1, local])
 
@@ -416,7 +416,7 @@ def test_frames_of_zmesh_are_left_out_of_the_traceback() -> None:
     assert "_runtime/values/serialization.py" not in str(result.__cause__)
 
 
-def test_an_error_raised_by_zmesh_alone_keeps_its_frames() -> None:
+def test_traceback_keeps_zmesh_frames_if_it_has_no_user_frames() -> None:
     try:
         exec(compile("1 / 0", serialization.__file__, "exec"))
     except ZeroDivisionError as error:
@@ -490,7 +490,7 @@ def test_stop_async_iteration_still_ends_an_async_for_loop():
     assert isinstance(round_trip(StopAsyncIteration()), StopAsyncIteration)
 
 
-def test_an_error_whose_class_cannot_be_subclassed_is_raised_as_itself():
+def test_an_error_whose_class_cannot_be_subclassed_is_raised_unwrapped():
     pydantic = pytest.importorskip("pydantic")
     with pytest.raises(pydantic.ValidationError) as caught:
         pydantic.TypeAdapter(int).validate_python("many")

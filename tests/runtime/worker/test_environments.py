@@ -179,7 +179,7 @@ def test_a_lock_file_that_is_deleted_during_the_wait_is_recreated(root: pathlib.
     assert (root / "a.lock").read_text() == "1"
 
 
-def test_request_during_a_build_does_not_wait_for_the_cache_entry_to_be_unused(root: pathlib.Path) -> None:
+def test_concurrent_requests_for_a_new_cache_entry_do_not_deadlock_on_its_lock(root: pathlib.Path) -> None:
     """Each cache holds its shared lock until all requests have returned."""
     for round_ in range(40):
         caches = [Cache(str(root)) for _ in range(4)]

@@ -142,7 +142,7 @@ def test_heavy_packages_imported_by_user_modules_are_found_for_preloading(
     assert sum(name.startswith("numpy.") for name in sys.modules) >= HEAVY_MODULES
 
 
-def test_installed_zmesh_does_not_itself_need_a_preloading_forkserver(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_zmesh_itself_is_not_counted_as_a_heavy_module_to_preload(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(zmesh, "__file__", "/env/lib/site-packages/zmesh/__init__.py")
     assert sum(name.startswith("zmesh.") for name in sys.modules) >= HEAVY_MODULES
     assert heavy_modules([zmesh]) == []
