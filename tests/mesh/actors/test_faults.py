@@ -78,7 +78,7 @@ def logged_calls(path: pathlib.Path) -> list[int]:
     return [int(line) for line in path.read_text().split()] if path.exists() else []
 
 
-def test_an_actor_name_survives_the_death_of_its_home_node_and_is_later_released(
+def test_an_actor_name_survives_the_death_of_the_node_that_stores_it_and_can_be_reused_later(
     hosts: list[lifecycle.RunningNode], tmp_path: pathlib.Path
 ) -> None:
     ids = {node.id: node for node in hosts}

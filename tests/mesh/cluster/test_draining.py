@@ -131,7 +131,7 @@ def test_refs_that_tasks_returned_survive_one_drain_after_another(nodes):
 
 
 @pytest.mark.slow
-def test_a_returned_ref_survives_the_drain_of_its_owners_node_if_its_data_is_on_the_readers_host(nodes):
+def test_a_returned_ref_with_local_data_stays_readable_after_its_owners_node_is_drained(nodes):
     first, second = nodes.start(), nodes.start()
     nodes.await_members(first, 2)
     zmesh.init(first.name)

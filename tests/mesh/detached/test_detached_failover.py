@@ -63,7 +63,7 @@ def test_an_actor_moves_with_its_arguments_and_files_and_a_drain_does_not_count_
         zmesh.get_actor("kept")
 
 
-def test_draining_the_creating_node_keeps_actor_state_and_revives_no_dead_actor(nodes, programs):
+def test_draining_the_creators_node_neither_resets_live_actors_nor_restarts_dead_ones(nodes, programs):
     server, desk = nodes.start(num_cpus=2), nodes.start(num_cpus=0)
     code = """
 Counter.options(name="plain", lifetime="detached").remote()
@@ -183,7 +183,7 @@ def test_refs_nested_in_a_constructor_argument_survive_the_death_of_the_actors_h
     assert get(kept.read.options(max_task_retries=-1).remote()) == 50_000.0
 
 
-def test_a_new_actor_is_not_tied_to_a_draining_host(nodes, programs, tmp_path):
+def test_a_detached_actor_created_during_a_drain_runs_on_a_host_that_joins_later(nodes, programs, tmp_path):
     desk, leaving = nodes.start(num_cpus=0), nodes.start(num_cpus=2)
     zmesh.init(desk.name)
     busy = tmp_path / "busy"

@@ -59,7 +59,7 @@ def alarm() -> Iterator[Callable[[float], Any]]:
 
 
 @pytest.mark.slow
-def test_ctrl_c_interrupts_a_wait_that_is_about_to_sleep(
+def test_ctrl_c_is_not_missed_if_it_arrives_just_before_get_blocks(
     alarm: Callable[[float], Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A signal that arrives between the last signal check and the sleep must still wake the thread."""

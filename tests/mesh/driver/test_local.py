@@ -107,7 +107,7 @@ def test_an_error_has_the_frames_of_its_task() -> None:
     assert frames == [("test_an_error_has_the_frames_of_its_task", None), ("halve", 21)]
 
 
-def test_the_code_under_test_may_call_init_and_shutdown(mesh: Any) -> None:
+def test_init_and_shutdown_inside_a_test_mesh_leave_that_mesh_running(mesh: Any) -> None:
     ref = add.remote(1, 1)
     with zmesh.init(num_cpus=3, namespace="its own"):
         assert zmesh.get(add.remote(1, ref)) == 3

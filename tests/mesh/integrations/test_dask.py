@@ -181,7 +181,7 @@ class FileTarget:
         chunk.tofile(self.folder / str(index[0].start))
 
 
-def test_a_shuffle_has_each_row_once_if_a_worker_dies_while_writing(tmp_path):
+def test_a_shuffle_neither_loses_nor_duplicates_rows_if_a_worker_dies_while_writing(tmp_path):
     import dask.bag
 
     def group(number):

@@ -75,7 +75,9 @@ def work(rng: random.Random, failed: list[BaseException]) -> None:
 
 
 @pytest.mark.parametrize("where", ["one host", "two hosts", "a guest"])
-def test_every_value_survives_a_random_workload(nodes: Nodes, tmp_path: pathlib.Path, where: str) -> None:
+def test_values_stay_intact_under_a_random_workload_with_spilling(
+    nodes: Nodes, tmp_path: pathlib.Path, where: str
+) -> None:
     for _ in range(1 if where == "one host" else 2):
         nodes.start(store_bytes=STORE_BYTES, num_cpus=2, spill_directory=str(tmp_path))
     if where != "one host":

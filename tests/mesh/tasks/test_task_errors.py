@@ -103,7 +103,7 @@ def test_a_cancellation_is_a_task_error_only_if_the_task_had_started(kind, tmp_p
     assert isinstance(caught.value.cause, TaskCancelledError)
 
 
-def test_constructing_the_type_of_a_task_error_with_a_new_message_uses_that_message():
+def test_a_task_errors_class_can_be_instantiated_with_a_new_message():
     with pytest.raises(ValueError, match="invalid literal") as caught:
         zmesh.get(zmesh.remote(lambda: int("x")).remote())
     assert str(type(caught.value)("with context")) == "with context"

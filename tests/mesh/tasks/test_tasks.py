@@ -477,7 +477,7 @@ def test_gpu_fractional_and_custom_resource_requests_run_and_infeasible_requests
     assert zmesh.get([same.options(num_cpus=0).remote(i) for i in range(20)]) == list(range(20))
 
 
-def test_a_driver_with_workers_keeps_running_while_the_node_is_suspended(mesh: Any) -> None:
+def test_tasks_keep_running_on_assigned_workers_while_the_node_process_is_suspended(mesh: Any) -> None:
     zmesh.get([same.remote(i) for i in range(1000)])
     os.kill(mesh.information["pid"], signal.SIGSTOP)
     try:
@@ -528,7 +528,7 @@ def test_refs_can_be_awaited_and_converted_to_futures(mesh: Any) -> None:
         zmesh.remote(lambda: 1 / 0).remote().future().result(timeout=60)
 
 
-def test_the_background_thread_does_not_sleep_for_long_while_futures_wait(
+def test_the_background_thread_polls_frequently_while_futures_are_pending(
     mesh: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The calling thread does not poll the sockets for a future, so a long sleep would delay every `await`."""

@@ -426,7 +426,7 @@ def test_stop_iteration_in_a_mapped_function_raises_instead_of_truncating_the_re
     """)
 
 
-def test_an_object_that_only_claims_to_be_a_module_does_not_break_pickling(run):
+def test_a_fake_module_object_in_sys_modules_does_not_break_pickling(run):
     """The `lib` of a cffi module is such an object; importing cryptography.x509 puts one into sys.modules."""
     run("""
         import sys, types
@@ -481,7 +481,7 @@ def test_a_process_spawned_by_a_task_can_spawn_its_own_child(run):
     """)
 
 
-def test_a_global_that_the_initializer_assigns_may_be_unpicklable_in_the_script(run):
+def test_an_unpicklable_global_is_allowed_if_the_executors_initializer_reassigns_it(run):
     run("""
         import sqlite3, threading
 
