@@ -34,7 +34,7 @@ def shared_cluster() -> Iterator[Cluster]:
         yield cluster
 
 
-def test_hosts_join_steal_work_and_exchange_arrays(shared_cluster: Cluster) -> None:
+def test_hosts_of_a_mesh_share_tasks_and_exchange_arrays(shared_cluster: Cluster) -> None:
     ids = [shared_cluster.node_id(host) for host in range(3)]
     assert shared_cluster.ask(1, "print(json.dumps(work_on(3, 10)))") == sorted(ids)
     code = """
@@ -91,7 +91,7 @@ def test_map_jobs_of_a_dead_host_are_rerun_and_logged(three: Cluster) -> None:
     assert sorted(row[0] for row in rows if row[6] == "0") == list("123456")
 
 
-def test_eight_hosts_share_work_and_an_array_and_survive_three_failures() -> None:
+def test_tasks_reading_one_array_on_eight_hosts_finish_although_three_nodes_are_killed() -> None:
     with Cluster(8, store="100M") as cluster:
         cluster.start()
         pids = [cluster.pid(host) for host in (0, 5, 6)]

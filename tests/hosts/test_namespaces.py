@@ -172,7 +172,7 @@ def test_each_host_has_a_clock_of_its_own(hosts: Hosts) -> None:
     assert now[2] - now[1] > 50_000
 
 
-def test_the_environment_omits_zmesh_variables_and_shares_the_configuration(
+def test_a_simulated_host_inherits_no_zmesh_env_vars_and_uses_the_given_config_directory(
     tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("ZMESH_NODE", "ours")

@@ -25,7 +25,7 @@ zmesh.init()
 """
 
 
-def test_learners_use_a_remote_gpu_share_batches_and_survive_the_loss_of_its_host():
+def test_learners_can_use_a_remote_gpu_and_data_parallel_training_survives_a_host_failure():
     with Cluster(2, store="100M") as cluster:
         cluster.up(0)
         cluster.up(1, 0, "--num-gpus", "1")

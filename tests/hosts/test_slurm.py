@@ -92,7 +92,7 @@ def test_the_batch_script_runs_its_program_once_on_a_mesh_of_all_hosts(site):
 
 
 @pytest.mark.parametrize("script", [RAY_START, RAY_SYMMETRIC_RUN], ids=["start", "symmetric-run"])
-def test_a_batch_script_for_ray_runs_on_all_hosts_and_ends_by_itself(site, script):
+def test_a_ray_sbatch_script_runs_tasks_on_all_hosts_and_exits(site, script):
     _, folder, run = site
     (folder / "ray.sh").write_text(f"{RAY_PREAMBLE}{script}echo finished\n")
     (folder / "ray_program.py").write_text(RAY_PROGRAM)
