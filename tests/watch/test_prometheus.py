@@ -78,7 +78,7 @@ def test_counters_continue_when_a_node_restarts_with_the_same_name():
     assert shown == [8, 10, 11, 11, 12, 32]
 
 
-def test_series_limit_always_omits_the_same_complete_series():
+def test_metrics_over_the_series_limit_are_dropped_whole_regardless_of_update_time():
     rows = [
         MetricSample("histogram", name, "", part, {}, 1.0, float(at))
         for at, name in enumerate(["c", "zmesh_serve", "b", "a"])
