@@ -468,7 +468,7 @@ def test_commands_handle_a_deleted_working_directory(tmp_path: pathlib.Path) -> 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("closed", ["<&- >&- 2>&-", "<&-", ">&- 2>&-"])
-def test_a_node_starts_whichever_standard_streams_are_closed(closed: str) -> None:
+def test_a_node_starts_even_if_standard_streams_are_closed(closed: str) -> None:
     """Some supervisors close them, so the next files that are opened reuse descriptors 0 to 2."""
     result = subprocess.run(["bash", "-c", f"{' '.join(ZMESH)} up {closed}"], timeout=60, check=False)
     assert result.returncode == 0
@@ -514,7 +514,7 @@ def test_stack_shows_a_worker_that_holds_the_gil(tmp_path: pathlib.Path) -> None
         ("key import </bin/sh", 2, "zmesh: this is not a key: "),
     ],
 )
-def test_closed_full_or_binary_streams_give_at_most_one_line_of_error(
+def test_closed_full_or_binary_standard_streams_cause_at_most_a_one_line_error(
     line: str, code: int, text: str, request: pytest.FixtureRequest
 ) -> None:
     if line.startswith("map"):

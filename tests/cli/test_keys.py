@@ -41,7 +41,7 @@ def test_a_created_key_can_be_exported_and_imported_on_another_host(run: Run) ->
     assert run("export", home="b").stdout == exported.stdout
 
 
-def test_errors_are_one_line_with_exit_code_2(run: Run) -> None:
+def test_key_command_errors_print_one_line_and_exit_with_code_2(run: Run) -> None:
     run("create")
     run("create", home="b")
     other = run("export", home="b").stdout

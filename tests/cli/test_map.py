@@ -415,7 +415,7 @@ def test_the_return_and_cleanup_flags_preserve_originals_and_symlink_targets(tmp
 
 
 @pytest.mark.usefixtures("other")
-def test_an_older_copy_does_not_overwrite_a_returned_file(tmp_path: Path) -> None:
+def test_the_return_flag_does_not_overwrite_a_newer_local_file_with_an_older_one(tmp_path: Path) -> None:
     jobs = ["printf whole > a.out", "printf half > a.out; touch -d '1 minute ago' a.out"]
     zmesh("map", "--on", "other", "--wd", "there", "-j1", "--return", "*.out", ":::", *jobs, cwd=tmp_path)
     assert [(tmp_path / name).read_text() for name in ("a.out", "there/a.out")] == ["whole", "half"]

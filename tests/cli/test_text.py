@@ -94,7 +94,7 @@ class FakeWatch:
         return [{"pid": 7, "number": 1}, {"pid": 8, "number": 1}]
 
 
-def test_debuggers_are_numbered_across_workers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_debug_command_gives_debuggers_of_different_workers_distinct_numbers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zmesh.watch.watch.Watch", FakeWatch)
     debuggers = json.loads(CliRunner().invoke(debug, ["--json"]).output)
     assert [(debugger["pid"], debugger["number"]) for debugger in debuggers] == [(7, 1), (8, 2)]
