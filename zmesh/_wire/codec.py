@@ -30,7 +30,10 @@ def plain_type(kind: Any) -> type[Any]:
 
 
 class Codec:
-    """The codec for one kind of link, given its messages as {code: class}. Each class is inspected on first use."""
+    """Encodes and decodes one set of message classes, given by code.
+
+    The field names and types of each class are looked up on first use, and cached.
+    """
 
     def __init__(self, classes: dict[int, type[Any]]) -> None:
         self._classes = classes
@@ -39,7 +42,7 @@ class Codec:
         self._types: dict[type[Any], tuple[type[Any], ...]] = {}  # field types of each message class
 
     def learn_all(self) -> None:
-        """Inspect all classes now, so that forks of this process share the result."""
+        """Cache the fields of all message classes now, so that forked processes inherit the cache."""
         for cls in self._classes.values():
             if cls not in self._fields:
                 self._learn(cls)
@@ -58,7 +61,7 @@ class Codec:
         except KeyError:
             self._learn(cls)
             fields = self._fields[cls]
-        # Packer is not thread-safe: every caller holds the lock of the sockets the frame is for.
+        # The shared Packer is not thread-safe, so callers must hold the lock that guards their sockets.
         return _pack(fields(message))  # type: ignore[no-any-return]
 
     def decode(self, frame: bytes) -> Any:

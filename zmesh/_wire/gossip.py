@@ -20,7 +20,9 @@ GOSSIP_MINOR = 0  # sent for display only: older minor versions ignore the addit
 
 ALIVE, SUSPECT, DEAD, LEAVING, LEFT = 0, 1, 2, 3, 4
 
-INC_MAX = 2**32 - 2  # a member suspected at the largest u32 could not increment its incarnation to refute that
+# The largest incarnation number. A member refutes a suspicion by incrementing the number, which must still fit in 32
+# bits.
+INC_MAX = 2**32 - 2
 BUCKETS = 256
 FINGERPRINT_BYTES = 8
 TEXT_MAX = 255
@@ -39,7 +41,10 @@ LOAD = 2  # [LOAD, NodeID, seq, load, urgent]: a change of load, for nodes that 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Row:
-    """An entry of the membership table. Immutable, so it can be shared. Only the member itself increments `inc`."""
+    """An entry of the membership table. It is immutable, so it can be shared.
+
+    `inc` is the member's incarnation number, which only that member increments.
+    """
 
     node: NodeID
     inc: int
@@ -61,12 +66,15 @@ class Row:
 
     @property
     def relay(self) -> bytes:
-        """For a remote client's node, which accepts no connections, the member that forwards its traffic; else b""."""
+        """The member that forwards traffic for this node, if it is a remote client's node; otherwise b"".
+
+        Such a node needs a relay because it accepts no connections.
+        """
         relay: bytes = self.meta.get("relay", b"")
         return relay
 
     def at(self, inc: int, state: int) -> "Row":
-        """Return the same member in another incarnation or state."""
+        """Return a copy of this row with the given incarnation number and state."""
         return Row(self.node, inc, state, self.name, self.host, self.port, self.meta)
 
     def packed(self) -> tuple[Any, ...]:
@@ -269,7 +277,8 @@ def parse_row(raw: Any, bytes_max: int, known: Callable[[NodeID], Row | None] = 
     """Parse a row from its wire format. Returns None if a field is invalid.
 
     Args:
-        known: returns a member's last known row. Most received rows repeat it, and need not be validated again.
+        known: Returns a member's last known row. Most received rows have the same name, address and metadata, which
+            then need not be validated again.
     """
     # Ignore extra trailing fields, which a newer minor version may add.
     if not _sequence(raw) or len(raw) < 7:
@@ -320,7 +329,7 @@ def _records(*checks: Check, extensible: bool = False) -> Check:
 
 
 def _is_job(value: Any) -> bool:
-    """Whether a value is a valid job ID for a backlog entry. The ID is empty for tasks in a placement group."""
+    """Whether a value is a valid job ID in a node's report of queued work. Placement group tasks use an empty ID."""
     return type(value) is bytes and len(value) in (0, PEER_ID_BYTES)
 
 

@@ -18,7 +18,8 @@ PEER_ID_BYTES = 16
 TOKEN_BYTES = PEER_ID_BYTES - NODE_ID_BYTES
 OBJECT_ID_BYTES = 28
 ACTOR_INDEX = 1
-# Key prefixes. A durable actor or group has a replicated record, from which another host can recreate it.
+# Prefixes of the random key in the ID of a detached actor or placement group. "Durable" means that its record is
+# replicated, so that another host can recreate it.
 DETACHED_MARK, DURABLE_MARK = b"\x3f\xd7\xa0", b"\x3f\xd7\xa1"
 
 # The annotation is the length that a message field must have; see zmesh/_wire/schema.py.
@@ -36,7 +37,7 @@ def node_peer(node: NodeID) -> PeerID:
 
 
 def home_of(identifier: ObjectID | PeerID) -> PeerID:
-    """Return the PeerID of an object's home node, or of the node on a process's host."""
+    """Return the PeerID of the node that a process, or an object's owner, belongs to."""
     return node_peer(identifier[:NODE_ID_BYTES])
 
 
@@ -65,7 +66,7 @@ def split_object_id(oid: ObjectID) -> tuple[PeerID, int, int]:
 
 
 def detached_key(identifier: bytes) -> bytes:
-    """Return the key in the ID of a detached actor or placement group, and b"" for any other ID."""
+    """Return the random key in the ID of a detached actor or placement group, or b"" for any other ID."""
     key = (
         identifier[NODE_ID_BYTES:]
         if len(identifier) == PEER_ID_BYTES
@@ -75,7 +76,7 @@ def detached_key(identifier: bytes) -> bytes:
 
 
 def is_durable(identifier: bytes) -> bool:
-    """Return whether the actor or placement group with this ID may continue on another node when its own is gone."""
+    """Return whether this actor or placement group can be recreated on another node after its node is gone."""
     return detached_key(identifier).startswith(DURABLE_MARK)
 
 

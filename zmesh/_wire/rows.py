@@ -28,14 +28,14 @@ class ProcessIdentity(NamedTuple):
 
 
 class Run(NamedTuple):
-    """The fields of the binary record in runs.py. Times are the monotonic seconds of the worker's host."""
+    """One execution of a task, decoded from the binary record in runs.py. Times use the host's monotonic clock."""
 
     owner: PeerID
     seq: int
     started_at: float
     ended_at: float
     busy_s: float  # time in user code
-    calls: int = 1  # more than 1 if short runs were merged
+    calls: int = 1  # more than 1 if several short runs were merged into this record
     error_position: int = 0
     function: int = 0  # the index of the function's name in the worker's name table
     attempt: int = 0
@@ -59,7 +59,7 @@ def _are_runs(value: Any) -> bool:
 
 
 def _is_number(value: Any) -> bool:
-    return type(value) in (float, int)  # NaN too: a gauge may hold a loss that has diverged
+    return type(value) in (float, int)  # NaN is valid, e.g. in a gauge of a training loss that has diverged
 
 
 def _dict_of(key_type: type, item_type: type) -> Check:
@@ -71,8 +71,8 @@ def _dict_of(key_type: type, item_type: type) -> Check:
 
 Identity = Annotated[ProcessIdentity, tuple[NodeID, Count, PeerID, PeerID]]
 TaskKey = tuple[PeerID, Size]  # (owner, seq)
-# A WAITING task lacks arguments. A SENT task is at a worker, and may be running. Only an actor reports RUNNING, for the
-# calls that it is executing. A node accepts any string.
+# A WAITING task's arguments are not ready. A SENT task has been sent to a worker, and may be running. Only an actor
+# reports RUNNING, for the calls that it is executing. Validation accepts any string.
 PendingState = Annotated[Literal["WAITING", "QUEUED", "SENT", "RUNNING"], str]
 
 
@@ -84,7 +84,7 @@ class Row:
     TIMESTAMPS: ClassVar[tuple[str, ...]] = ()  # the fields that `shifted` converts
 
     def pack(self) -> tuple[Any, ...]:
-        """Return the wire form."""
+        """Return this row in its wire format, (kind, *fields)."""
         return _packer(self.KIND)(self)
 
     def copy(self) -> Self:
@@ -112,7 +112,7 @@ class ProcessRow(Row):
 
 @dataclass(slots=True)
 class FunctionStats(Row):
-    """The counters of one function. `runs` counts the runs that have ended, with any outcome."""
+    """The task statistics of one function. `runs` counts the executions that have ended, with any outcome."""
 
     KIND = "function"
     function: str
@@ -160,7 +160,7 @@ class WorkerRuns(ProcessRow):
     clock: Time  # the offset from the times in `data` to the requester's clock
     functions: Annotated[dict[int, str], _dict_of(int, str)]  # {Run.function: name}
     data: Annotated[bytes, _are_runs]
-    # Error texts by Run.error_position; key 0 describes the worker's death.
+    # Error messages, keyed by Run.error_position. If the worker died, key 0 has the cause.
     errors: Annotated[dict[int, str], _dict_of(int, str)]
 
 
@@ -236,16 +236,21 @@ class StackDump(Row):
 
 @dataclass(slots=True)
 class PendingGroup(Row):
-    """The tasks of one function that wait for the same thing. `since`, `owner` and `seq` describe one of them."""
+    """The pending tasks of one function that wait for the same resources, actor or arguments.
+
+    `since`, `owner` and `seq` describe one representative task.
+    """
 
     KIND = "open"
     TIMESTAMPS = ("since",)
     function: str
     state: PendingState
     count: Size
-    needs: str  # for RUNNING calls, the node stores the actor's node ID and pid here, separated by a space
+    # What the tasks are waiting for. For RUNNING actor calls, this field instead holds the actor's node ID and pid,
+    # separated by a space.
+    needs: str
     reason: str
-    wait_kind: Count  # see messages/waiting.py
+    wait_kind: Count  # whether the awaited work is running, stuck or deadlocked; see messages/waiting.py
     since: Time
     owner: PeerID
     seq: Size
@@ -323,7 +328,7 @@ class CallSite(Row):
 
 @dataclass(slots=True)
 class WaitReason(Row):
-    """What the object in the query's "object" filter is waiting for."""
+    """The reason why the object in the query's "object" filter is not ready."""
 
     KIND = "why"
     reason: str
@@ -332,7 +337,7 @@ class WaitReason(Row):
 
 @dataclass(slots=True)
 class Dependents(Row):
-    """The tasks of one function that wait for the object of a WaitReason. `task` is one of them."""
+    """The tasks of one function that take the queried object as an argument. `task` is one of these tasks."""
 
     KIND = "next"
     function: str
@@ -365,7 +370,7 @@ class StackSamples(ProcessRow):
 
 @dataclass(slots=True)
 class ActorReport(Row):
-    """A status record that an actor has published, such as one of a job manager's jobs."""
+    """A status record that an actor has published. For example, a job manager publishes one for each job."""
 
     KIND = "told"
     topic: str

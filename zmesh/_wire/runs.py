@@ -26,7 +26,7 @@ def error_parts(text: str) -> tuple[str, str, str, str]:
 
 
 def matches_function(name: str, function: str) -> bool:
-    """Return whether `name` matches the filter `function`, or is a method of that class. "" matches everything."""
+    """Return whether `name` equals `function`, or is a method of a class with that name. "" matches every name."""
     return not function or name == function or name.startswith(f"{function}.")
 
 

@@ -9,9 +9,10 @@
     X | Y             either
     Annotated[X, y]   bytes: of length y; int: in the range y; otherwise y is a predicate or a stricter type
 
-A node receives frames from any process of its user, and none of them may crash it. `checked` (zmesh/_wire/codec.py)
-rejects a malformed message before a core sees it, so a message is never partially applied. Clients skip this
-validation: they receive messages only from their own node and their own job, and it would slow down every task.
+Any process of the same user can send frames to a node, and no frame may crash the node. `checked`
+(zmesh/_wire/codec.py) rejects a malformed message before any handler runs, so a message is never partially applied.
+Clients skip this validation: they receive messages only from their own node and their own job, and it would slow down
+every task.
 """
 
 from collections.abc import Callable
@@ -42,7 +43,7 @@ def message(code: int, registry: dict[int, type[Any]] = MESSAGES) -> Callable[[t
     def declare(cls: type[T]) -> type[T]:
         assert code not in registry, f"{code} is the code of {registry[code].__name__}"
         declared = registry[code] = dataclass(slots=True)(cls)
-        declared.CODE = code  # for the codec
+        declared.CODE = code  # the codec writes this as the first item of the frame
         return declared
 
     return declare
@@ -106,7 +107,7 @@ def _row(checks: list[Check]) -> Check:
     def check(value: Any) -> bool:
         if type(value) is not tuple or len(value) != count:
             return False
-        # A message may have thousands of rows, and a generator expression is much slower.
+        # A plain loop is much faster than all() with a generator, and a message may have thousands of rows.
         for index in range(count):  # noqa: SIM110  # see above
             if not checks[index](value[index]):
                 return False
@@ -121,7 +122,7 @@ Empty = Literal[b""]
 Nothing = tuple[()]
 Count = Annotated[int, range(COUNT_MAX + 1)]
 Size = Annotated[int, range(AMOUNT_MAX + 1)]  # in bytes
-Segment = Annotated[int, range(1 << 64)]  # the ID of a shared memory segment, chosen by its producer
+Segment = Annotated[int, range(1 << 64)]  # the ID of a shared-memory segment, chosen by the process that writes it
 Location = tuple[Segment, Size, PeerID]  # the location of an object's data: (segment, nbytes, producer)
 
 
@@ -137,8 +138,8 @@ Shape = Annotated[dict[str, int], is_shape]  # amounts of resources by name, in 
 Failure = tuple[str, str, dict[str, Any]]  # a system error: (class in zmesh.exceptions, message, attributes)
 Outcome = tuple[int, Any]  # (status, value)
 
-# The status of an object determines the form of its value. Like all codes in messages, statuses are plain constants
-# rather than an enum: they are copied between frames and entries for every task, without conversion.
+# The status of an object determines the form of its value. Like all codes in messages, statuses are plain integers
+# rather than an enum, so that they can be copied between messages and object records without a conversion per task.
 PENDING = 0  # the value is None
 INLINE = 1  # the value is bytes from _runtime/values/serialization.py
 STORED = 2  # the value is a Location

@@ -17,7 +17,7 @@ _CELLS = SERIES_BYTES // 8  # 8-byte cells per entry
 
 
 class SeriesTable:
-    """The writer for one process's table. The caller must hold a lock.
+    """Writes one process's table of metric series. Not thread-safe: the caller must hold a lock.
 
     Args:
         memory: a zero-filled buffer of TABLE_BYTES bytes.
@@ -62,7 +62,7 @@ class SeriesTable:
 
 
 def read_series(table: bytes, clock: float) -> list[MetricSample]:
-    """Return a sample of each series that was set.
+    """Return the current value of each metric series that has been updated at least once.
 
     Args:
         table: the used part of the table's memory.

@@ -2,7 +2,7 @@
 
 from zmesh._version import __version__
 
-# Releases with the same major version of the protocol form a mesh and serve each other's drivers.
+# Nodes and drivers of different releases can work together if they have the same major protocol version.
 PROTOCOL_MAJOR = 2
 FIRST_VERSION = "0.1.0.dev0"  # assumed for releases that use protocol 1, whose handshakes carry no version
 

@@ -6,7 +6,7 @@ from typing import Annotated, Any
 from zmesh._wire.ids import NodeID, ObjectID
 from zmesh._wire.schema import Count, Size, message, validator_for
 
-_TIME_MAX = 1e12  # seconds since 1970, and sums of seconds
+_TIME_MAX = 1e12  # the upper limit for Unix timestamps and total durations, in seconds
 
 
 def _is_time(value: Any) -> bool:
@@ -21,7 +21,7 @@ def _are_filters(value: Any) -> bool:
 
 Time = Annotated[float, _is_time]
 
-# The value type of each filter. Other filters are ignored, since a newer release may send them.
+# The value type of each query filter. Unknown filters are ignored, since a newer release may send them.
 _FILTER_TYPES: dict[str, Any] = {
     "actor": bytes,
     "before": Annotated[float, lambda value: type(value) in (float, int)],  # only output printed before this time
@@ -32,7 +32,7 @@ _FILTER_TYPES: dict[str, Any] = {
     "object": ObjectID,
     "pid": int,
     "seconds": float,  # the duration of a profile
-    "seen": int,  # the characters of a debugger's output that the requester already has
+    "seen": int,  # how many characters of a debugger's output the requester already has
     "state": str,
     "task": bytes,
     "tasks": bytes,  # concatenated task IDs
@@ -48,7 +48,7 @@ def invalid_filter(filters: dict[str, Any]) -> str | None:
 
 
 def _are_rows(value: Any) -> bool:
-    from zmesh._wire.rows import is_packed_row  # most clients never need the row classes
+    from zmesh._wire.rows import is_packed_row  # imported lazily: most clients never need the row classes
 
     return type(value) in (tuple, list) and all(map(is_packed_row, value))
 

@@ -127,7 +127,8 @@ class Objects:
     """
 
     request: int
-    objects: Annotated[list[Any], list[_Listed]]  # a node's dicts go only to clients, which do not validate
+    # Only a client's reply is validated. A node replies with dicts, but only to clients, which skip validation.
+    objects: Annotated[list[Any], list[_Listed]]
 
 
 # Reconciliation of reference counts between an object's home node and the processes that hold references:
@@ -176,7 +177,7 @@ class HoldAtLeast:
     objects: list[tuple[ObjectID, Count]]
 
 
-# Lost objects: _core/tasks/lineage.py.
+# Messages for reconstructing lost objects; see _core/tasks/lineage.py.
 
 
 @message(80)
@@ -206,7 +207,7 @@ class Forget:
     objects: list[ObjectID]
 
 
-# Replicas: _core/objects/replicas.py.
+# Messages for replicating objects to other hosts; see _core/objects/replicas.py.
 
 
 @message(83)

@@ -15,9 +15,10 @@ MANY = 7  # the value has a ReturnValue for each of several results
 ITEM = 8  # the value is a StreamItem; the task continues
 END = 9  # a stream has finished; the value is its number of items
 LOST = 10  # the value has a LostArgument for each argument that could not be fetched
-ABANDONED = -1  # used only in Consumed.count, to say that the stream's reader is gone
+ABANDONED = -1  # a special value of Consumed.count: the stream's reader is gone
 
-# Identifies an object that a worker retains: an ObjectID if the node counts its references, otherwise (seq, index).
+# Identifies an object that a worker still uses: by ObjectID if a node counts the object's references, and otherwise by
+# (task sequence number, result index).
 Key = ObjectID | tuple[int, Count]
 Attempt = tuple[int, Count]  # (seq, attempt)
 
@@ -39,7 +40,7 @@ ReturnValue = tuple[int, Any, list[ObjectID]]  # (status, value, nested referenc
 StreamItem = tuple[int, int, Any, list[ObjectID]]  # (index, status, value, nested references)
 LostArgument = tuple[Key, Segment, PeerID]  # (key, segment, producer)
 
-# For searching queues without unpacking each record.
+# Field getters, for searching a queue of task records without unpacking each record.
 seq_of: Callable[[TaskRecord | Result], int] = itemgetter(0)
 attempt_of: Callable[[TaskRecord], Attempt] = itemgetter(0, 1)
 spec_index_of: Callable[[TaskRecord], int] = itemgetter(2)
@@ -117,7 +118,7 @@ class Work:
     """
 
     specs: list[Any]
-    # Not validated, because only nodes validate messages and they never read these records.
+    # The task records are not validated: only nodes validate messages, and nodes never read these records.
     tasks: list[Annotated[TaskRecord, Any]]
 
 

@@ -5,7 +5,7 @@ from typing import Annotated, Any
 from zmesh._wire.ids import ObjectID, PeerID
 from zmesh._wire.schema import Count, Empty, Shape, message
 
-# The kinds of waits, as in Because.how.
+# The values of Because.how, which say whether the awaited work is making progress.
 RUNS = 0  # the work is in progress
 STUCK = 1  # the work cannot finish soon
 DEADLOCK = 2  # the process that started the query reports the deadlock to the user
