@@ -7,13 +7,13 @@ disappear when it is killed, and a node that is restarted begins at zero. Nodes 
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
-FUNCTIONS_MAX = 50  # functions with their own label; the rest are summed
+FUNCTIONS_MAX = 50  # functions that get their own Prometheus label value; the rest are summed under OTHERS
 OTHERS = "others"
-SERIES_MAX = 20_000  # per node; above this, series that the node no longer reports are dropped
+SERIES_MAX = 20_000  # if a node has more metric series than this, those that it no longer reports are dropped
 
 
 class Counters:
-    """The counter values of earlier scrapes. Not thread-safe."""
+    """Remembers the values of earlier Prometheus scrapes, so that counters never decrease. Not thread-safe."""
 
     def __init__(self) -> None:
         self._labelled: set[str] = set()
@@ -31,7 +31,10 @@ class Counters:
                 del table[node]
 
     def identify(self, node: str, node_id: str) -> None:
-        """Note the ID of a node. If it has changed, the new node's counts are added to those of the old one."""
+        """Record the ID of the node with this label.
+
+        A changed ID means that the node has restarted. Its counters then continue from their values before the restart.
+        """
         previous, self._ids[node] = self._ids.get(node, node_id), node_id
         if previous == node_id:
             return
@@ -41,13 +44,13 @@ class Counters:
         self._series[node] = {key: ({}, returned) for key, (_, returned) in self._series.get(node, {}).items()}
 
     def label(self, functions: Iterable[str]) -> None:
-        """Assign permanent labels to functions, until the limit is reached."""
+        """Give each function its own Prometheus label value, permanently, until FUNCTIONS_MAX functions have one."""
         for name in functions:
             if name != OTHERS and len(self._labelled) < FUNCTIONS_MAX:
                 self._labelled.add(name)
 
     def of_functions(self, node: str, counter: str, counts: Mapping[str, float]) -> dict[str, float]:
-        """Convert the per-function counts that a node reports to counter values, by function label."""
+        """Convert the per-function counts that a node reports to values that never decrease, by function label."""
         last = self._functions.setdefault(node, {}).setdefault(counter, {})
         for name in filter(self._labelled.__contains__, counts):
             last[name] = max(last.get(name, 0), counts[name])
@@ -59,14 +62,17 @@ class Counters:
     def of_series(
         self, node: str, series: Mapping[Any, Mapping[str, float]], *, is_complete: bool
     ) -> dict[Any, dict[str, float]]:
-        """Return a node's user-defined counters and histograms as {series: {part: value}}, including exited processes.
+        """Return a node's user-defined counters and histograms, adjusted so that they never decrease.
+
+        The result is {series: {part: value}}, where a part is a histogram's bucket or sum, or "" for a counter. It
+        includes the counts of processes that have exited.
 
         Args:
             node: The label of the node.
             series: The values that the node reported.
             is_complete: Whether all processes responded. If not, missing counts keep their last values.
         """
-        # For each series: the values that the node last reported, and the values returned for them.
+        # For each series: the values that the node last reported, and the adjusted values that were last exported.
         previous = self._series.get(node, {})
         current = dict(previous)
         if is_complete:
@@ -76,12 +82,13 @@ class Counters:
         for key, parts in series.items():
             reported, returned = previous.get(key, ({}, {}))
             growth = {part: parts.get(part, 0.0) - reported.get(part, 0.0) for part in {**returned, **parts}}
-            # Ignore "sum", which can decrease because observations may be negative.
+            # Check whether any count has decreased. A histogram's "sum" is exempt: observations may be negative.
             if any(change < 0 for part, change in growth.items() if part != "sum"):
                 if not is_complete:
                     continue
                 growth = {part: max(0.0, change) for part, change in growth.items()}
-            elif returned == reported:  # no count has ever decreased, so avoid the rounding errors of adding increments
+            # If no count has ever decreased, export the reported values: adding increments causes rounding errors.
+            elif returned == reported:
                 current[key] = parts, dict(parts)
                 continue
             current[key] = parts, {part: returned.get(part, 0.0) + change for part, change in growth.items()}

@@ -11,8 +11,8 @@ from zmesh._wire.rows import LogChunk, of_type
 from zmesh.watch._grep import matches
 from zmesh.watch.schema import LogLine
 
-LINES_MAX = 5000  # per reply
-PAGES_MAX = 64  # replies requested from one node
+LINES_MAX = 5000  # the maximum number of lines in one reply from a node
+PAGES_MAX = 64  # the maximum number of pages of output requested from one node
 
 
 def read_lines(

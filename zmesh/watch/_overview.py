@@ -24,13 +24,15 @@ from zmesh._wire.runs import DIED, FAILED, RUN, RUNS
 from zmesh.watch._tasks import task_id
 from zmesh.watch.schema import FailureRow, FunctionRow, Now, Part, Wait
 
-SPENT_S = 60.0  # window of the CPU time breakdown
+SPENT_S = 60.0  # the CPU time breakdown covers this many seconds
 LANES_S = 30.0
-RATE_S = 5.0  # window of the task rate
+RATE_S = 5.0  # the task completion rate is averaged over this many seconds
 LANES_MAX, RUNS_MAX = 64, 20_000
-# Less idle time than this, in core-seconds, is not reported as starvation, because workers take a moment to start.
+# CPU time that was idle while tasks waited is reported only above this many core-seconds, because workers take a moment
+# to start.
 STARVED_MIN_S = 0.5
-BEHIND = "run other calls of it"  # marks a wait reason in which only other calls of the same function are ahead
+# This phrase occurs in the wait reason of a task that is queued only behind other calls of the same function.
+BEHIND = "run other calls of it"
 WAITS_MAX, FAILURES_MAX, FUNCTIONS_MAX = 50, 20, 50
 
 
@@ -68,7 +70,7 @@ def _longest_running(rows: Sequence[Row]) -> dict[str, tuple[float, int]]:
 
 
 def _count_running_calls(rows: Sequence[Row]) -> Counter[str]:
-    """Return the number of running calls of each actor method. Workers record these only when they finish."""
+    """Return the number of running calls of each actor method. Workers' run records have only finished calls."""
     counts: Counter[str] = Counter()
     for group in of_type(PendingGroup, rows):
         if group.state == "RUNNING":
@@ -90,7 +92,9 @@ def wait_rows(rows: Sequence[Row], now: float) -> list[Wait]:
             )
         elif isinstance(row, PendingGroup) and row.state != "RUNNING":
             count = row.count
-            if row.state == "SENT":  # a task that was sent to a worker starts soon, but a call may queue in its actor
+            # A task that was sent to a worker starts soon, so it does not count as waiting. An actor call counts until
+            # it runs, because it may be queued inside the actor.
+            if row.state == "SENT":
                 count = count - running[row.function] if row.needs.startswith("actor ") else 0
             if count > 0:
                 waits.append(_describe_wait(row, count, longest, now))
@@ -157,7 +161,8 @@ def function_rows(rows: Sequence[Row], cpus: float) -> list[FunctionRow]:
         else:
             row["waiting" if group.state == "WAITING" else "queued"] += group.count
     for row in by_name.values():
-        row["queued"] = max(0, row["queued"] - row["running"])  # owners also report the running tasks, as SENT
+        # Owners report running tasks as SENT, so those were also counted as queued above.
+        row["queued"] = max(0, row["queued"] - row["running"])
         remaining = row["queued"] + row["waiting"]
         if row["mean_s"] and (remaining or row["running"]):
             parallelism = max(1, row["running"]) if remaining else max(1.0, cpus)
@@ -166,7 +171,7 @@ def function_rows(rows: Sequence[Row], cpus: float) -> list[FunctionRow]:
 
 
 def running_calls(rows: Iterable[Row], now: float) -> list[WorkerRuns]:
-    """Return the running actor calls as runs. Nodes learn about these calls only when they finish."""
+    """Build run records for the actor calls in progress, which workers record only once they have finished."""
     calls = []
     for group in of_type(PendingGroup, rows):
         if group.state == "RUNNING":
@@ -205,7 +210,10 @@ def _seconds(rows: Iterable[Row], since: float, now: float) -> dict[str, float]:
 
 
 def spent(rows: Sequence[Row], waits: list[Wait], cpus: float, now: float) -> dict[str, Any]:
-    """Break down the CPU time of the last minute. The parts add up to at least the available core-seconds."""
+    """Break down the last minute's CPU time into time per function, idle while tasks waited, and otherwise idle.
+
+    The parts add up to at least the available core-seconds.
+    """
     seconds = _seconds(rows, now - SPENT_S, now)
     used = sum(seconds.values())
     parts: list[Part] = [
@@ -224,7 +232,7 @@ def spent(rows: Sequence[Row], waits: list[Wait], cpus: float, now: float) -> di
 
 
 def lanes(rows: Iterable[Row], names: Mapping[str, str], since: float, now: float) -> dict[str, Any]:
-    """Return one timeline lane of runs per worker. If there are too many, workers with failures are preferred."""
+    """Return a timeline of task runs for each of up to LANES_MAX workers, preferring workers with failures."""
     functions: dict[str, int] = {}
     workers: dict[tuple[str, int], list[list[Any]]] = {}  # runs in the format of `Now.lanes`, by (node, pid)
     failures: Counter[tuple[str, int]] = Counter()
@@ -251,7 +259,7 @@ def lanes(rows: Iterable[Row], names: Mapping[str, str], since: float, now: floa
 def overview(
     rows: Sequence[Row], silent: list[str], members: list[dict[str, Any]], *, version: str, now: float, since: float
 ) -> Now:
-    """Assemble the overview.
+    """Build the overview that `zmesh top` and the dashboard show.
 
     Args:
         rows: FunctionStats, FailureGroup, WorkerRuns, PendingGroup, HostInfo and DebugSession rows.
@@ -259,7 +267,7 @@ def overview(
         members: The members, as listed by `zmesh.status()`.
         version: The zmesh version.
         now: The current Unix time.
-        since: Lanes include only runs that finished after this time.
+        since: The worker timelines include only runs that finished after this time.
     """
     names = {member["node"]: member["name"] for member in members}
     living = [member for member in members if member["state"] in ("alive", "suspect", "leaving")]

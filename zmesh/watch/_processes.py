@@ -1,4 +1,4 @@
-"""Converts the raw rows from nodes and owners to rows about workers, actors, jobs, pools, hosts and debuggers."""
+"""Converts monitoring replies to the public dicts for workers, actors, jobs, pools, hosts and debuggers."""
 
 import json
 from collections import Counter
@@ -23,7 +23,7 @@ from zmesh.watch.schema import ActorRow, HostRow, JobRow, PoolRow, WorkerRow
 
 
 def worker_rows(rows: Sequence[Row], names: Mapping[str, str]) -> list[WorkerRow]:
-    """Return the workers: busy ones first, longest-running first."""
+    """Return the workers, starting with the one whose task has run longest. Idle workers come last."""
     workers: list[WorkerRow] = [
         {
             "node": row.process.node.hex(),
@@ -51,7 +51,8 @@ def actor_rows(rows: Sequence[Row], names: Mapping[str, str]) -> list[ActorRow]:
             oldest_by_worker[task.worker] = task
     actors: list[ActorRow] = []
     for row in of_type(ActorInfo, rows):
-        # If no node lists the worker, its ID still contains its node, and the actor's ID contains its owner.
+        # If no node reported the actor's worker, take the node from the worker's ID, and use the owner in the actor's
+        # ID as the job.
         process = workers.get(row.worker, ProcessIdentity(row.worker[:8], pid=0, peer=b"", job=row.actor[:16]))
         call = oldest_by_worker.get(row.worker)
         actors.append(

@@ -1,27 +1,30 @@
-"""Caches the runs of the last minute between queries, so that each run is transferred only once."""
+"""Caches the task runs of the last minute between queries, so that each run is transferred only once."""
 
 from zmesh._base.dataclass import dataclass
 from zmesh._wire.rows import ProcessIdentity, WorkerRuns
 from zmesh._wire.runs import ENDED_AT, ENDED_OFFSET, OUTCOME_OFFSET, RUN_BYTES, RUNS
 
-_KEY_BYTES = 32  # owner, sequence number and start time, which identify a run
+_KEY_BYTES = 32  # a run record's first bytes identify it: owner, sequence number and start time
 
 
 @dataclass(slots=True)
 class _CachedWorker:
-    header: WorkerRuns  # its `data` is not used
+    header: WorkerRuns  # the worker's identity, clock offset and function names; `header.data` is unused
     runs: dict[bytes, bytes]  # encoded runs, keyed by their first _KEY_BYTES
 
 
 class RecentRuns:
-    """The recent runs of one mesh."""
+    """A cache of one mesh's recent task runs, by worker."""
 
     def __init__(self) -> None:
         self.since = 0.0  # all runs that finished up to this time are cached
         self._workers: dict[ProcessIdentity, _CachedWorker] = {}
 
     def add(self, rows: list[WorkerRuns], since: float, now: float) -> list[WorkerRuns]:
-        """Add the rows of a query for runs after `self.since`, and return all cached runs after `since`."""
+        """Cache the newly fetched `rows`, and return all cached runs that ended after `since`. Older runs are dropped.
+
+        `rows` must come from a query that covers all runs after `self.since`.
+        """
         for cached in self._workers.values():
             for key in [key for key, run in cached.runs.items() if run[OUTCOME_OFFSET] == RUNS]:
                 del cached.runs[key]  # if the task is still running, the new rows contain it again
@@ -31,7 +34,7 @@ class RecentRuns:
             cached.header.functions = cached.header.functions | row.functions
             for offset in range(0, len(row.data), RUN_BYTES):
                 run = row.data[offset : offset + RUN_BYTES]
-                # An entry that merges several short runs moves to the end when it grows.
+                # A record of merged short runs may have grown. Reinsert it, to keep the runs ordered by end time.
                 cached.runs.pop(run[:_KEY_BYTES], None)
                 cached.runs[run[:_KEY_BYTES]] = run
         self.since = now

@@ -140,7 +140,7 @@ def _pending_row(row: PendingTask, names: Mapping[str, str], workers: Mapping[by
 
 
 def _failed_row(row: FailedTask) -> TaskRow:
-    """Return the row of a task that failed without a run."""
+    """Return the row of a task that failed without running."""
     owner, seq = row.task
     return {
         "task_id": task_id(owner, seq),

@@ -198,7 +198,7 @@ class _SeriesKey(NamedTuple):
 
 
 class _Series(NamedTuple):
-    """One user-defined series on one node. A histogram has one value per bucket, plus its sum."""
+    """One user-defined metric series on one node. A histogram has one value per bucket, plus its sum."""
 
     kind: str
     name: str
@@ -284,8 +284,11 @@ def _warn_once(text: str) -> None:
 
 
 def _labels(kind: str, name: str, tags: dict[str, str], node: str) -> dict[str, str]:
-    """Return the tags of a user's series together with its node, without losing any."""
-    if name.startswith("zmesh_"):  # zmesh's own libraries put the node ID in this tag; replace it with the node name
+    """Return the Prometheus labels of a user-defined series: its tags, plus a label for the node.
+
+    A label whose name is reserved or already taken gets a prefix, so that no tag is lost.
+    """
+    if name.startswith("zmesh_"):  # zmesh's libraries put the node ID in the "node" tag; export the name instead
         return tags | {"node": node}
 
     def unused(label: str, prefix: str) -> str:

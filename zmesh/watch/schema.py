@@ -13,8 +13,8 @@ FINISHED, FAILED, CANCELLED, DIED = 0, 1, 2, 3  # outcomes of a run, as listed i
 class TaskRow(TypedDict):
     """One task or actor call. Consecutive short runs are combined into one row with a `count` above 1."""
 
-    task_id: str  # 48 digits, as `ref.task_id()`
-    attempt: int  # 0 is the first
+    task_id: str  # 48 hexadecimal digits, as returned by `ref.task_id()`
+    attempt: int  # 0 for the first attempt
     name: str
     function: str
     state: State
@@ -54,8 +54,8 @@ class FailureRow(TypedDict):
     last_s: float
     nodes: list[str]  # NodeIDs
     node_names: list[str]
-    error: str  # one traceback
-    task_id: str  # the task with that traceback
+    error: str  # the traceback of the latest failure
+    task_id: str  # the task that failed most recently
 
 
 class WorkerRow(TypedDict):
@@ -66,9 +66,9 @@ class WorkerRow(TypedDict):
     pid: int
     state: str  # as in `zmesh.status()`
     function: str  # the current or most recent function
-    task_id: str  # the current task; "" if it is idle
-    since_s: float | None  # when that task started
-    memory: int  # private bytes
+    task_id: str  # the current task; "" if the worker is idle
+    since_s: float | None  # when the current task started
+    memory: int  # bytes of memory that are not shared with other processes
     job: str
 
 
@@ -84,7 +84,7 @@ class ActorRow(TypedDict):
     pid: int
     job: str
     restarts: int
-    calls: int  # the owner's calls that have not finished
+    calls: int  # the number of unfinished calls from the actor's owner
     runs: str  # the method that has been running longest
     since_s: float | None
     why: str  # the cause of death
@@ -101,7 +101,7 @@ class HostRow(TypedDict):
     link: str  # the state of the connection to this member
     since_s: float | None  # when its node started
     idle_s: float | None  # how long it has been idle; None while it is busy
-    last_words: str  # why a member did not report
+    last_words: str  # why the member's statistics are missing; "" if it responded
     problem: str  # why the host gets less work than its resources allow
     cpus: float
     cpus_busy: float  # reserved CPUs
@@ -110,7 +110,9 @@ class HostRow(TypedDict):
     store: int
     store_used: int
     spilled: int  # bytes of objects on disk
-    history: dict[str, Any]  # {"step_s": 1.0, "cpu": [0..1], "memory": [0..1], "store": [0..1], "net": [bytes/s]}
+    # Recent load, sampled every "step_s" seconds. "cpu", "memory" and "store" are lists of fractions from 0 to 1, and
+    # "net" is a list of bytes per second.
+    history: dict[str, Any]
     deaths: dict[str, int]  # numbers of workers that died during a task, by reason: exit, signal, oom or timeout
     workers: list[WorkerRow]
 
@@ -153,7 +155,7 @@ class PoolRow(TypedDict):
     min: int
     max: int
     states: dict[str, int]  # numbers of hosts, by state: ordered, up, leaving or stopping
-    said: str  # the last output of a failed command
+    said: str  # the output of the latest failed start or stop command
     why: str  # what currently prevents the mesh from starting or stopping hosts
 
 
@@ -164,7 +166,7 @@ class SearchRow(TypedDict):
     ended: int  # trials that finished successfully
     failed: int
     running: int
-    planned: int | None  # None if the search runs until a limit is reached
+    planned: int | None  # the total number of trials; None if the search runs until a limit is reached
     metric: str  # "" if the search has no objective
     mode: str  # min or max
     best: float | None
@@ -205,7 +207,7 @@ class Wait(TypedDict):
 
     count: int
     function: str
-    what: str  # what the tasks are waiting for, e.g. "slot 1"
+    what: str  # what the tasks are waiting for, e.g. the resource request "CPU 1"
     why: str  # the reason for the wait, as a sentence
     holder: str  # the function that holds the resource; "" if unknown
     since_s: float | None
@@ -238,12 +240,15 @@ class Now(TypedDict):
     nodes: dict[str, int]  # {"alive": 3, "total": 3}
     cpus: dict[str, float]  # {"busy": 5.5, "total": 8.0}
     memory: dict[str, int]  # {"used": bytes, "total": bytes}
-    tasks: dict[str, float]  # {"per_s", "done", "failed", "running", "queued", "waiting"}
+    # Tasks finished per second ("per_s"), and the counts "done", "failed", "running", "queued" and "waiting".
+    tasks: dict[str, float]
     rest_s: float | None
     queued_work_s: float
-    spent: dict[str, Any]  # {"span_s": 60.0, "core_s": 480.0, "parts": [Part]}: the parts add up to core_s
-    # {"from_s", "to_s", "functions": [name], "more": workers left out, "rows": [{"node", "node_name", "pid",
-    #   "runs": [[started_s, ended_s or None, index in functions, outcome, count, task_id]]}]}; one row per worker
+    # The CPU time breakdown, e.g. {"span_s": 60.0, "core_s": 480.0, "parts": [Part]}. The parts add up to "core_s".
+    spent: dict[str, Any]
+    # The worker timelines from "from_s" to "to_s". "functions" lists function names, and "more" counts omitted workers.
+    # "rows" has one dict per worker, with "node", "node_name", "pid" and "runs". Each run is [started_s, ended_s or
+    # None, index in "functions", outcome, count, task_id].
     lanes: dict[str, Any]
     waits: list[Wait]
     failures: list[FailureRow]  # up to 20, newest first

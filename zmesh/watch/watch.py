@@ -58,15 +58,15 @@ from zmesh.watch.metrics import families
 from zmesh.watch.schema import Family, NextRow, Now, TaskRow
 
 MEMBERS_TTL_S = 1.0  # how long the member list is cached
-SUBMISSIONS_MAX = 1000  # tasks whose submission time is requested from their owners
+SUBMISSIONS_MAX = 1000  # a query asks owners for the submission times of at most this many tasks
 OVERLAP_S = 0.5  # consecutive queries overlap by this much, because a run may be recorded during a query
-# A busy host may read a task's output this long after the task has ended; including the next task's lines is better
-# than losing some.
+# Output up to this long after a task has ended is attributed to that task, because a busy node may read it late. This
+# may include lines of the next task, which is better than losing lines.
 LATE_S = 0.2
-ROWS_MAX = 100_000  # rows searched for a filter that nodes cannot apply themselves
-TRACE_MAX = 200_000  # runs in a trace
+ROWS_MAX = 100_000  # the maximum number of rows fetched for a filter that nodes cannot apply themselves
+TRACE_MAX = 200_000  # the maximum number of task runs in a timeline; also the row limit of most other queries
 ACTOR_ID_SUFFIX = bytes((0, 0, 0, 1))  # an actor's ID is its creation task's ID followed by this
-SHORT_MAX = 10_000  # runs searched to expand a short ID
+SHORT_MAX = 10_000  # the maximum number of task runs searched to expand a short ID
 
 
 class Watch:
@@ -109,7 +109,7 @@ class Watch:
     # Members.
 
     def members(self) -> list[dict[str, Any]]:
-        """Return one dict per member, as in `zmesh.status()`. A private node lists only itself.
+        """Return one dict per member, as in `zmesh.status()`. A node that is private to one driver lists only itself.
 
         Members that share a name are named by their address instead.
         """
@@ -158,7 +158,7 @@ class Watch:
             )
             peers = [run.owner for row in of_type(WorkerRuns, result.rows) for run in iter_runs(row.data)]
             for row in of_type(ProcessRow, result.rows):
-                peers += [row.process.peer, row.process.job]  # workers submit tasks, too
+                peers += [row.process.peer, row.process.job]  # a short ID may refer to a task that a worker submitted
             return [peer.hex() for peer in peers]
 
         return expand_id(text, programs)
@@ -176,7 +176,7 @@ class Watch:
         """Return the overview. Given the previous result's cursor, the worker timelines contain only newer runs."""
         cursor_s = _parse_cursor(cursor)
         what = _kinds(FunctionStats, FailureGroup, WorkerRuns, PendingGroup, HostInfo, DebugSession)
-        with self._overview_lock:  # serialized, because each run is fetched only once
+        with self._overview_lock:  # one query at a time, because each fetches only the runs that are not cached yet
             now = time()
             oldest = now - _overview.SPENT_S
             since = max(oldest, self._recent.since - OVERLAP_S)
@@ -289,7 +289,7 @@ class Watch:
                     "why": [why],
                 }
         for actor in self.actors(limit=10_000)["rows"]:
-            if actor["actor_id"][:48] == what[:48]:  # also matches its creation task
+            if actor["actor_id"][:48] == what[:48]:  # the ID of the actor's creation task matches too
                 return {
                     "id": actor["actor_id"],
                     "kind": "actor",
@@ -512,7 +512,8 @@ class Watch:
         )
         selected = self._select_nodes(node)
         with contextlib.ExitStack() as locks:
-            for node_id in sorted(selected):  # an older reply must not be counted after a newer one
+            # Allow one scrape per node at a time, so that an older reply is never counted after a newer one.
+            for node_id in sorted(selected):
                 locks.enter_context(self._scraping.setdefault(node_id, threading.Lock()))
             results = self._observer.query_each(selected, what, limit=TRACE_MAX)
             rows = {node_id: result.rows for node_id, result in results.items()}
