@@ -1,4 +1,4 @@
-"""The parts of a client's core that monitoring reads."""
+"""The components of a client that are read to answer monitoring queries."""
 
 from zmesh._base.dataclass import dataclass
 from zmesh._core.actors.caller import ActorCalls
@@ -11,7 +11,7 @@ from zmesh._core.waiting.reasons import Reasons
 
 @dataclass(slots=True)
 class ClientParts:
-    """The sources of a client's reports on its tasks and actors."""
+    """The components that hold the state of a client's tasks and actors."""
 
     tasks: OwnedTasks
     victim: Victim

@@ -1,7 +1,8 @@
 """A client's replies to monitoring queries: its pending tasks and calls, why they wait, and its actors.
 
-Tasks that wait for the same thing form one row with a count. The row shows the reason for its first task. Finding that
-reason may involve other processes, as in `zmesh.explain`, so it is done only in response to a query.
+Tasks that wait for the same resources, actor or arguments form one row with a count. The row shows why its first task
+is waiting. Finding that reason may involve other processes, as in `zmesh.explain`, so it is done only in response to a
+query.
 """
 
 from collections.abc import Callable, Hashable, Iterable, Iterator
@@ -41,11 +42,13 @@ from zmesh._wire.rows import (
 )
 from zmesh._wire.runs import matches_function
 
-COUNTED_MAX = 10_000  # tasks counted per queue; counts for a longer queue are extrapolated from its two ends
-EXPLAINED_MAX = 8  # a query looks up the reason for waiting for at most this many groups of tasks
-REASON_TTL_S = 3.0  # how long a reason is cached
-REASONS_TIMEOUT_S = 0.6  # reasons that take longer to find are omitted from the reply
-LISTED_MAX = 100_000  # tasks scanned for matches with a filter
+# At most this many tasks are counted per queue. Counts for a longer queue are extrapolated from its first and last
+# tasks.
+COUNTED_MAX = 10_000
+EXPLAINED_MAX = 8  # the maximum number of task groups whose wait reason is looked up per query
+REASON_TTL_S = 3.0  # how long a task group's wait reason is cached
+REASONS_TIMEOUT_S = 0.6  # a wait reason that takes longer to find is omitted from the reply
+LISTED_MAX = 100_000  # the maximum number of pending tasks that are checked against a query's filters
 _STATES_BY_FILTER = {
     "": (WAITING, QUEUED, LEASED),
     "WAITING": (WAITING,),
@@ -57,7 +60,7 @@ _STATE_NAMES: dict[int, PendingState] = {WAITING: "WAITING", QUEUED: "QUEUED", L
 
 @dataclass(slots=True)
 class _Wait:
-    """Rows whose tasks wait for the same thing. They all show the reason of `representative`, if there is one."""
+    """Groups of tasks with a common cause for waiting. The reason is looked up only for the task `representative`."""
 
     representative: Task | None
     rows: list[PendingGroup]
@@ -68,7 +71,7 @@ class ClientReports:
 
     Args:
         failures: the errors of the client's tasks that never ran.
-        process: provides the data that only the runtime has.
+        process: callbacks that provide this process's metrics, actor status, debugger sessions and profiles.
         running: returns the actor calls that are running in this process.
     """
 
@@ -111,7 +114,7 @@ class ClientReports:
             self._fill_in_reasons(waits, lambda: reply(rows, more), now)
 
     def _immediate_rows(self, query: Query) -> tuple[list[Row], int]:
-        """Return the requested rows that need no other process, and the number of tasks omitted."""
+        """Return the requested rows that are available without asking another process, and the omitted task count."""
         rows: list[Row] = []
         more = 0
         if ActorInfo.KIND in query.what:
@@ -137,7 +140,7 @@ class ClientReports:
         return rows, more
 
     def _explain(self, oid: ObjectID, then: Callable[[Reason, float], None], now: float) -> None:
-        """Determine what an object or actor that this client owns is waiting for."""
+        """Find out why an object or actor that this client owns is not ready, and pass the reason to `then`."""
         _, seq, index = split_object_id(oid)
         task = next((task for task in self._pending_tasks() if task.seq == seq), None) if not index else None
         if task is None:
@@ -231,7 +234,7 @@ class ClientReports:
             for spec, count in counts.items()
         ]
 
-    # Single tasks.
+    # Rows for individual tasks.
 
     def _matching_tasks(self, filters: dict[str, Any]) -> Iterator[Task]:
         """Yield the pending tasks that match the filters. Scans at most LISTED_MAX, unless filtering by task ID."""
@@ -239,7 +242,7 @@ class ClientReports:
         states = _STATES_BY_FILTER.get(str(filters.get("state", "")), ())
         for task in self._pending_tasks() if task_id else islice(self._pending_tasks(), LISTED_MAX):
             if type(task) is Creation and task.actor.peer:
-                continue  # the actor is alive, and is listed with the actors
+                continue  # the actor has been created, so its creation task is not listed as pending
             id_matches = task_id is None or self.me + task.seq.to_bytes(8, "big") == task_id
             if id_matches and matches_function(task.spec.name, function) and task.state in states:
                 yield task
@@ -335,10 +338,13 @@ class ClientReports:
             state = "RESTARTING" if creation.attempt else "PENDING_CREATION"
         return ActorInfo(actor.oid, actor.name, actor.called, state, actor.peer, creation.attempt, actor.open, cause)
 
-    # Reasons.
+    # Looking up why tasks are waiting.
 
     def _fill_in_reasons(self, waits: dict[Hashable, _Wait], then: Callable[[], None], now: float) -> None:
-        """Set the reasons of the largest groups. Calls `then` once, when all are known or after REASONS_TIMEOUT_S."""
+        """Look up why the largest groups of tasks are waiting, and store the reasons in their rows.
+
+        Calls `then` once, when all reasons are known or after REASONS_TIMEOUT_S.
+        """
         tasks = {key: wait.representative for key, wait in waits.items() if wait.representative is not None}
         largest = sorted(tasks, key=lambda key: -sum(row.count for row in waits[key].rows))[:EXPLAINED_MAX]
         if not largest:
@@ -375,7 +381,7 @@ def _matches_filters(row: PendingTask | FailedTask, filters: dict[str, Any]) -> 
 
 
 class _PendingReply:
-    """A reply that is held back until a number of reasons have arrived."""
+    """A query reply that is delayed until `missing` wait reasons have been looked up."""
 
     def __init__(self, missing: int, send: Callable[[], None]) -> None:
         self._missing = missing
@@ -383,7 +389,7 @@ class _PendingReply:
         self.is_sent = False
 
     def callback_for(self, rows: list[PendingGroup]) -> Callable[[Reason], None]:
-        """Return the callback that receives the reason for these rows."""
+        """Return a callback that stores a wait reason in these rows, and sends the reply if no other is missing."""
 
         def set_reason(reason: Reason) -> None:
             for row in rows:

@@ -18,7 +18,10 @@ if TYPE_CHECKING:
 
 
 class ClientMonitoring:
-    """Receives one client's monitoring queries, and records the failures that could not be reconstructed later."""
+    """Receives one client's monitoring queries.
+
+    It also records tasks that fail without running, because those leave no other trace for a later query.
+    """
 
     def __init__(self, me: PeerID, effects: list[Effect], timers: Timers, parts: ClientParts) -> None:
         self.me = me
@@ -36,7 +39,10 @@ class ClientMonitoring:
         self._create_reports = create_reports
 
     def set_process_calls(self, process: ProcessCalls) -> None:
-        """Set the source of the data that only the runtime has. Must be called before the first query."""
+        """Set the callbacks for this process's metrics, actor status, debugger sessions and profiles.
+
+        Must be called before the first query.
+        """
         self.process = process
 
     def set_running_calls(self, running: Callable[[], Iterable[Running]]) -> None:

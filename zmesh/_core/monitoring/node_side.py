@@ -31,14 +31,14 @@ FAN_OUT = 32
 REPLY_TIMEOUT_S = 1.0  # the timeout for a client's reply; the client may be busy
 SKIP_LATE_CLIENT_S = 10.0  # a client that timed out is skipped for this long, or until it replies
 PROFILE_S_MAX = 60.0
-EXPLAIN_TIMEOUT_S = 2.0  # the timeout if the client has to query other processes itself
-LEVEL_TIMEOUT_S = 0.5  # added to the timeout for each level of the tree below a node
-SKEW_S = 2.0  # smaller clock differences between hosts are not corrected
+EXPLAIN_TIMEOUT_S = 2.0  # the timeout for a wait reason, since the client may have to ask other processes
+LEVEL_TIMEOUT_S = 0.5  # added to a query's timeout for each level of nodes that it is forwarded through
+SKEW_S = 2.0  # clock skew between hosts is corrected only if it exceeds this
 FORWARDED_LIMIT_MIN = 50  # each node may return this many rows per kind, however many nodes are queried
-QUERIES_MAX = 256  # concurrent queries; further ones get an empty reply
+QUERIES_MAX = 256  # the maximum number of concurrent queries; further queries are refused
 _CLIENT_KINDS = [cls.KIND for cls in CLIENT_ROWS]
 TASK_ID_BYTES = PEER_ID_BYTES + 8  # the length of a task ID: owner and sequence number
-_STACKS = bytes(1)  # a placeholder peer in `waiting`, while the node itself collects stack traces
+_STACKS = bytes(1)  # a fake peer ID in _PendingQuery.waiting, which delays the reply until stack traces are read
 
 
 @dataclass(slots=True)
@@ -75,7 +75,8 @@ class NodeMonitoring:
     """Handles the monitoring queries of one node.
 
     Args:
-        clients: returns the live clients that own tasks, with their pids. Given True, it includes idle workers.
+        clients: returns the pids of the live clients that own tasks, by PeerID. If its argument is True, idle workers
+            are included.
     """
 
     def __init__(
@@ -97,7 +98,7 @@ class NodeMonitoring:
         self._late: dict[PeerID, float] = {}  # the time until which each timed-out client is skipped
 
     def handle_query(self, peer: PeerID, message: Query, now: float) -> None:
-        """Start a query: read the local records, and forward it to clients and other nodes."""
+        """Start a query: read this host's worker records, and forward the query to clients and other nodes."""
         refusal = self._refusal(message)
         if refusal is not None:
             self._effects.append(Send(peer, QueryReply(message.request, [], 0, [refusal])))
@@ -112,7 +113,8 @@ class NodeMonitoring:
         pending = self._pending[number] = _PendingQuery(peer, message, clock, {}, rows, more, [])
         client_kinds = [kind for kind in message.what if kind in _CLIENT_KINDS]
         if client_kinds:
-            # Idle workers are woken only for the actors that they own: detached ones, and those of finished tasks.
+            # Query idle workers only when listing actors. An idle worker can still own detached actors, and actors that
+            # its finished tasks created.
             living = self._clients(ActorInfo.KIND in client_kinds)
             self._late = {client: until for client, until in self._late.items() if client in living and until > now}
             tasks = message.filters.get("tasks", b"")  # only a task's owner knows its submission time
@@ -135,7 +137,8 @@ class NodeMonitoring:
             *([guest] for guest in self._host.guests()),
         ]:
             pending.waiting[node_peer(first)] = f"node {first.hex()}"
-            limit = max(FORWARDED_LIMIT_MIN, message.limit // FAN_OUT)  # avoids sorting 32 full-size replies here
+            # Divide the row limit among the subtrees, so that this node need not sort FAN_OUT full-size replies.
+            limit = max(FORWARDED_LIMIT_MIN, message.limit // FAN_OUT)
             query = Query(number, list(message.what), message.filters, message.since, limit, clock + now, others)
             self._effects.append(Send(node_peer(first), query))
         if StackDump.KIND in message.what:
@@ -150,7 +153,10 @@ class NodeMonitoring:
             self._reply(number, now)
 
     def _refusal(self, query: Query) -> str | None:
-        """Return why a query cannot be served, if it cannot. Everything after this check trusts the filters' types."""
+        """Return the reason for refusing a query, or None to accept it.
+
+        The types of the filter values are validated only here; later code relies on that.
+        """
         if len(self._pending) >= QUERIES_MAX:
             return f"node {self._node.hex()} has too many monitoring requests"
         name = invalid_filter(query.filters)
@@ -168,7 +174,7 @@ class NodeMonitoring:
         if pending is None or pending.waiting.pop(peer, None) is None:
             return
         rows = unpack_rows(message.rows)
-        if peer[NODE_ID_BYTES:].strip(b"\0"):  # a client of this host, which has the same monotonic clock
+        if peer[NODE_ID_BYTES:].strip(b"\0"):  # the sender is a local client, which shares this node's monotonic clock
             location = f"{self._node.hex()} {self._clients(True).get(peer, 0)}"
             rows = [row.shifted(pending.clock) for row in rows if row.KIND in _CLIENT_KINDS]
             for group in of_type(PendingGroup, rows):
@@ -183,7 +189,8 @@ class NodeMonitoring:
     def _reply(self, number: int, now: float) -> None:
         pending = self._pending.pop(number)
         self._timers.cancel(pending.timer)
-        # Skip the clients that timed out for a while. Entries that are not clients are removed by a later query.
+        # For SKIP_LATE_CLIENT_S, later queries skip the clients that timed out. Nodes that timed out are added to this
+        # table too, but a later query removes them.
         self._late |= dict.fromkeys(pending.waiting, now + SKIP_LATE_CLIENT_S)
         rows, more = merge(pending.rows, pending.query.limit)
         silent = [*pending.silent, *map(_late, pending.waiting.values())]

@@ -1,4 +1,7 @@
-"""Records tasks that failed without running, which only their owner knows: they were unschedulable or lost a node."""
+"""Records tasks that failed without running, e.g. because they were unschedulable or a node died.
+
+Only a task's owner knows about such a failure.
+"""
 
 from collections import deque
 from collections.abc import Iterator
@@ -46,7 +49,7 @@ class OwnFailures:
         return iter(self._kept)
 
     def note(self, task: Task) -> None:
-        """Record a task's error that was not raised by its own code."""
+        """Record a task that failed with a system error, if the error is one of NOT_RUN."""
         error_type, message = task.value[:2]
         if error_type in NOT_RUN and len(self._unstamped) < KEPT_MAX:
             spec = task.spec

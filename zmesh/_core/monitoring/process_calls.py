@@ -1,4 +1,4 @@
-"""The interface through which a client's core gets monitoring data from its process."""
+"""Callbacks through which a client's I/O-free state machine gets monitoring data from its process."""
 
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
@@ -16,7 +16,8 @@ class ProcessCalls:
     """Callbacks that provide monitoring rows. The defaults report nothing.
 
     Args:
-        metrics: returns this process's user-defined metrics, in wire form. A worker's are read by its node instead.
+        metrics: returns this process's user-defined metrics, in wire form. Workers do not use it, because the node
+            reads their metrics from shared memory.
         actor_reports: returns the status that the actors in this process publish.
         debug: passes input to a task that is paused in the debugger, and returns a row for each paused task.
         profile: samples this process's stacks for a while, then passes the rows to the callback.

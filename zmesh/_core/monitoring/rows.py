@@ -21,13 +21,13 @@ from zmesh._wire.rows import (
 from zmesh._wire.runs import DIED, ENDED_AT, ENDED_OFFSET, FAILED, FUNCTION_OFFSET, OUTCOME_OFFSET, RUN_BYTES, RUNS
 from zmesh._wire.schema import AMOUNT_MAX
 
-FUNCTIONS_MAX = 256  # functions with their own counters in a reply; the rest are summed under OTHERS
-NODES_MAX = 8  # nodes listed per failure
+FUNCTIONS_MAX = 256  # the maximum number of functions listed in a reply; the rest are summed under OTHERS
+NODES_MAX = 8  # the maximum number of nodes listed for a group of failures
 OTHERS = "others"
 
 
 def merge(rows: Iterable[Row], limit: int) -> tuple[list[Row], int]:
-    """Merge equivalent rows, without modifying them. Returns at most `limit` of each kind, and the number omitted."""
+    """Merge equivalent rows into new ones. Returns at most `limit` rows of each kind, and the number omitted."""
     by_class: dict[type[Row], list[Row]] = {}
     for row in rows:
         by_class.setdefault(type(row), []).append(row)
@@ -115,11 +115,12 @@ def _merge_metrics(rows: list[MetricSample], limit: int) -> tuple[list[MetricSam
         total = merged.get(key)
         if total is None:
             merged[key] = row.copy()
-        else:  # a float, because a sum of integers could become too large to encode
+        else:  # sum as floats, because an integer sum could become too large for msgpack
             total.value = row.value if row.metric_type == "gauge" else total.value + float(row.value)
             total.updated_at = row.updated_at
     kept = list(merged.values())
-    if len(kept) > limit:  # omit the same series each time, and never a part of a histogram
+    # Truncate in a fixed order, so that every query omits the same series. Histograms are kept or omitted whole.
+    if len(kept) > limit:
         kept.sort(key=_series_order)
         first_omitted = _series_order(kept[limit])
         kept = [row for row in kept[:limit] if _series_order(row) != first_omitted]
@@ -187,7 +188,7 @@ def pick(
         task: owner and seq of a single task, packed as in a run. A merged run matches only its first task.
     """
     count = len(data) // RUN_BYTES
-    column = data[OUTCOME_OFFSET::RUN_BYTES]  # a strided slice is cheap
+    column = data[OUTCOME_OFFSET::RUN_BYTES]  # the outcome byte of each record; cheaper than unpacking the records
     chosen: Iterable[int] = range(count)
     if task:
         chosen = [at // RUN_BYTES for at in _find_all(data, task) if at % RUN_BYTES == 0]

@@ -1,9 +1,12 @@
-"""Approximate submission times of a client's tasks. They are sampled, because a million tasks may be pending."""
+"""Approximate submission times of a client's tasks.
+
+Only a sample of the tasks gets a timestamp, because a million tasks may be pending.
+"""
 
 from bisect import bisect_right
 
 STEP_S = 0.05  # tasks submitted within this interval share a timestamp
-STEPS_MAX = 4096  # with more samples than this, every second one in the older half is dropped
+STEPS_MAX = 4096  # above this many timestamps, the older half is thinned out by dropping every other timestamp
 
 
 class SubmissionTimes:
@@ -15,7 +18,7 @@ class SubmissionTimes:
         self._times: list[float] = []
 
     def note(self, seq: int, now: float) -> None:
-        """Note that this task is submitted now."""
+        """Record that task `seq` was submitted at time `now`."""
         self._seqs.append(seq)
         self._times.append(now)
         self.due_s = now + STEP_S
