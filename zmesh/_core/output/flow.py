@@ -1,7 +1,8 @@
 """Forwards worker output to the driver, with flow control.
 
-At most one Log per stream is in flight: the node resumes reading only when the driver has displayed it. A slow reader
-therefore slows the writer, and at most one Log is buffered. The pipes are in _runtime/output/pipes.py.
+At most one Log message per stream is in flight: the node resumes reading the worker's pipe only when the driver has
+displayed that message. A slow driver therefore slows the worker, and at most one Log is buffered. The pipes are in
+_runtime/output/pipes.py.
 """
 
 from collections.abc import Callable
@@ -15,11 +16,11 @@ from zmesh._wire.messages.output import Flush, Flushed, Log, Shown
 
 
 class OutputFlow:
-    """The output of one node's workers.
+    """Forwards the output of one node's workers to their drivers.
 
     Args:
         alive: returns whether a local or remote client is alive.
-        watchers: returns the members that hold any state for a client of this node.
+        watchers: returns the other nodes that track a given local client, and so may have workers of its job.
     """
 
     def __init__(

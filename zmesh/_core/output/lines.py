@@ -4,7 +4,7 @@ A worker writes a marker into its output when it switches functions, and when a 
 `mark`. The end of stderr is kept for the error that reports the worker's death.
 """
 
-MARK = b"\x00\x1dzmesh:"  # does not occur in text, and is very unlikely in binary data
+MARK = b"\x00\x1dzmesh:"  # starts a marker; never occurs in text, and is very unlikely in binary data
 _BETWEEN, _END = b"\x1d", b"\x1d\x00"
 LINE_BYTES_MAX = 1024 * 1024  # a longer line is cut into pieces of this size
 TAIL_BYTES_MAX = 4 * 1024
@@ -15,14 +15,14 @@ Text = tuple[str, bytes]  # (function, lines); the last line may continue in the
 def mark(before: str, after: str) -> bytes:
     """Return a marker that attributes the preceding output to function `before`, and what follows to `after`.
 
-    It is needed only if the pipe has unread output; see _runtime/output/worker_streams.py. If both names are equal, the
-    marker flushes the partial line.
+    A marker is needed only if the pipe has unread output; see _runtime/output/worker_streams.py. If both names are
+    equal, the marker flushes the partial line.
     """
     return MARK + before.encode(errors="replace") + _BETWEEN + after.encode(errors="replace") + _END
 
 
 class LogStream:
-    """One output stream of one worker."""
+    """Splits one worker's stdout or stderr into lines."""
 
     def __init__(self) -> None:
         self._name = ""
@@ -33,8 +33,8 @@ class LogStream:
         """Process data from the pipe, and return the text to display, grouped by function.
 
         Args:
-            name: the function that the worker ran just before the read. It wrote the text, unless a mark says
-            otherwise.
+            name: the function that the worker ran just before the read. The text is attributed to it, unless a marker
+                says otherwise.
         """
         shown: list[Text] = []
         first, *others = data.split(MARK)
@@ -72,12 +72,12 @@ class LogStream:
         self._partial += data[ended:]
         while len(self._partial) > LINE_BYTES_MAX:
             cut = LINE_BYTES_MAX
-            while self._partial[cut] & 0xC0 == 0x80 and cut > LINE_BYTES_MAX - 4:  # in the midst of a UTF-8 character
+            while self._partial[cut] & 0xC0 == 0x80 and cut > LINE_BYTES_MAX - 4:  # do not split a UTF-8 character
                 cut -= 1
             shown.append((name, self._partial[:cut] + b"\n"))
             self._partial = self._partial[cut:]
         if self._partial.endswith(b"\r"):
-            shown += self.rest()  # a progress bar update
+            shown += self.rest()  # show a progress bar update without waiting for a newline
 
     def _finish_line(self, shown: list[Text]) -> None:
         if self._partial:

@@ -15,7 +15,7 @@ from zmesh._wire.messages.tasks import Wrote
 
 
 class OutputReader:
-    """The output of workers, as one client reads it."""
+    """Requests, displays and acknowledges worker output for one client."""
 
     def __init__(self, effects: list[Effect], tickets: Tickets, writers: Writers) -> None:
         self._effects = effects
@@ -32,7 +32,7 @@ class OutputReader:
         return ticket
 
     def flush_written(self) -> list[Entry]:
-        """Request the output of all workers known to have written any. Returns one `flush` result per node."""
+        """Request the pending output of all workers known to have printed. Returns one `flush` result per node."""
         nodes: dict[PeerID, list[PeerID]] = {}
         for worker in self._writers.take():
             nodes.setdefault(node_peer(worker[:NODE_ID_BYTES]), []).append(worker)

@@ -8,11 +8,15 @@ from zmesh._wire.ids import PeerID
 Writer = tuple[PeerID, int, str]  # (worker, stream, prefix of its lines)
 
 ERASED = "\r\x1b[K"  # clears the current line. Source: ECMA-48, "erase in line"
-BARS_MAX = 1024  # unfinished progress bars that are tracked; an evicted one may finish as an empty line
+# The maximum number of unfinished progress bars that are tracked. An evicted bar may end up as an empty line.
+BARS_MAX = 1024
 
 
 class Screen:
-    """A file or pipe. The updates of a progress bar are separated by carriage returns until another writer prints."""
+    """Formats worker output for a file or pipe.
+
+    The updates of a progress bar are separated by carriage returns until another writer prints.
+    """
 
     def __init__(self) -> None:
         self.last: Writer | None = None  # the writer of the last line, if that line is unterminated
@@ -30,7 +34,7 @@ class Screen:
         return begin + text[:-1].replace("\n", f"\n{prefix}").replace("\r", f"\r{prefix}") + text[-1:]
 
     def end(self) -> str:
-        """Return the string that closes the open line, if any, so that something else can be printed."""
+        """Return a newline if the last line is unterminated, so that the next output starts on its own line."""
         last, self.last = self.last, None
         return "" if last is None else "\n"
 
@@ -74,5 +78,5 @@ class Terminal(Screen):
 
 
 def _state(line: str) -> str:
-    """Return the last state of a progress bar."""
+    """Return the latest update of a progress bar, whose updates are separated by carriage returns."""
     return line.rstrip("\r").rpartition("\r")[2]

@@ -1,8 +1,8 @@
 """Tracks the workers with output that may not be displayed yet, so that output can be shown before results.
 
-Before it sends results, a worker reports its own output and that of the workers whose results it received. Nothing is
-sent if nothing was printed. Each worker numbers its writes, so that actors that call each other do not forward the same
-notification forever.
+Before a worker sends results, it tells the client which workers have printed: itself, and any whose results it
+received. Nothing is sent if nothing was printed. Each worker's output has a version number, so that actors that call
+each other do not forward the same notification forever.
 """
 
 from collections.abc import Sequence
@@ -10,7 +10,9 @@ from itertools import chain, repeat
 
 from zmesh._wire.ids import PeerID
 
-KNOWN_MAX = 1024  # writers and notified clients that are tracked; eviction only delays output, and never loses it
+# The maximum number of workers, and of notified clients, that are tracked. Evicting an entry can delay output, but
+# never loses it.
+KNOWN_MAX = 1024
 
 
 class Writers:
@@ -22,21 +24,24 @@ class Writers:
 
     def __init__(self, me: PeerID) -> None:
         self.me = me
-        self.wrote = False  # this process has written since the last call of `news_for`
-        self.unseen = False  # some worker has written since the last call of `take`
-        self._latest: dict[PeerID, int] = {}  # number of the latest update about each worker, oldest first
-        self._last_sent: dict[PeerID, int] = {}  # number of the latest update sent to each client
-        # The version of each worker's latest known write, oldest first. `take` does not clear this.
+        self.wrote = False  # whether this process has printed since the last call of `news_for`
+        self.unseen = False  # whether any worker has printed since the last call of `take`
+        self._latest: dict[PeerID, int] = {}  # `self.number` when each worker last printed, oldest first
+        self._last_sent: dict[PeerID, int] = {}  # `self.number` when each client was last notified
+        # The latest known version number of each worker's output, oldest first. `take` does not clear this.
         self._versions: dict[PeerID, int] = {}
         self._own_version = 0
-        self.number = 0  # the number of the latest update
+        self.number = 0  # incremented whenever a worker is reported to have new output
 
     def note(self) -> None:
         """Record that this process has produced output. May be called from any thread."""
         self.wrote = True
 
     def add(self, workers: Sequence[PeerID], versions: Sequence[int]) -> None:
-        """Note that these workers have written something. A version that is missing or 0 always counts as new."""
+        """Record that these workers have printed, ignoring output versions that are already known.
+
+        A version that is missing or 0 always counts as new.
+        """
         for worker, version in zip(workers, chain(versions, repeat(0)), strict=False):
             if 0 < version <= self._versions.get(worker, 0):
                 continue
@@ -51,7 +56,7 @@ class Writers:
             self._latest.pop(oldest, None)
 
     def news_for(self, victim: PeerID) -> dict[PeerID, int]:
-        """Return {worker: version} for the workers that have written since this client was last notified."""
+        """Return {worker: output version} for the workers that have printed since `victim` was last notified."""
         if self.wrote:
             self.wrote = False
             self._own_version += 1
@@ -65,7 +70,7 @@ class Writers:
         return {worker: self._versions[worker] for worker, number in self._latest.items() if number > last_sent}
 
     def take(self) -> list[PeerID]:
-        """Return and clear the list of writers, whose output is about to be displayed."""
+        """Return and forget the workers that have printed. The caller is about to display their output."""
         self.unseen = False
         workers = list(self._latest)
         self._latest.clear()
