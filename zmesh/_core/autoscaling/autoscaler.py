@@ -38,8 +38,10 @@ REPLICAS = 3
 ACK_TIMEOUT_S = 20.0  # a live follower that acknowledges nothing for this long is replaced
 STOP_RETRY_S = 60  # a failed stop command is retried until it succeeds; each failure adds this to the delay
 STOP_FAILURES_MAX = 10  # the delay stops growing after this many failures
-SEEDS = 3  # members that a new host is told to join
-TERM = 1 << 20  # a new leader advances the version to the next multiple, so its predecessor's messages are stale
+SEEDS = 3  # the number of member addresses that a new host is given to join the mesh
+# A new leader rounds the pool record's version up to the next multiple of TERM, so that records from the previous
+# leader are rejected as stale.
+TERM = 1 << 20
 CUT_OFF = "waiting: most members of the last 10 minutes are gone, so this part of the mesh may be partitioned"
 UNSTOPPED = "the stop command fails, so hosts may still cost money. It is retried until it succeeds"
 _OUTPUT_CHARS_MAX = 200
@@ -80,19 +82,20 @@ class Autoscaler:
         self._guest = guest
         self._clock = clock
         self.known: dict[str, Pool] = {}
-        # Latest record version that a member has, by (pool, member).
+        # The latest version of a pool's record that a member has, by (pool name, member).
         self._acked_versions: dict[tuple[str, NodeID], int] = {}
         # For each pool, the summary that was sent to all members, and the version at which that summary last changed.
         self._summaries: dict[str, tuple[Pool, int]] = {}
         # When the wait for a member's acknowledgement began, by (pool, member).
         self._unacked_s: dict[tuple[str, NodeID], float] = {}
-        # The host state for which this node has already run a command, by (pool, host number).
+        # The host state for which a start or stop command was already run, by (pool name, host number). This prevents
+        # running the command twice.
         self._begun: dict[tuple[str, int], str] = {}
         self._busy_s: dict[NodeID, float] = {}  # when each member was last seen running work
         self._seen_s: dict[NodeID, float] = {}  # when each member was last seen alive
         self._waits_s: dict[str, float] = {}  # when each pending placement group began to wait
         self._is_leaving = False
-        self._unstopped: dict[str, bool] = {}  # hosts whose stop command has failed since this node began to leave
+        self._unstopped: dict[str, bool] = {}  # hosts whose stop command has failed during this node's shutdown
         self._timer = 0
         # If a pool started this host: the last time that a node able to stop the host was alive.
         self._stoppable_s = 0.0
@@ -104,7 +107,7 @@ class Autoscaler:
         self.client_handlers: dict[type[Any], Callable[[PeerID, Any, float], None]] = {PoolRequest: self._request}
 
     def could_serve(self, needs: Shape) -> str:
-        """Return the name of a pool whose hosts could run a task with these needs, or ""."""
+        """Return the name of a pool whose hosts have the resources in `needs`, or "" if there is no such pool."""
         fit = (
             pool.name for pool in self.known.values() if pool.most and not pool.removed and slots(pool.resources, needs)
         )
@@ -165,7 +168,7 @@ class Autoscaler:
             self._effects.append(Send(node_peer(node), known))
             return
         if self._node in message.keepers and not (known is not None and self._node in known.keepers):
-            self._timers.cancel(self._timer)  # a new follower switches to the shorter interval
+            self._timers.cancel(self._timer)  # this node has become a follower, so it must review the pool more often
             self._timer = 0
         self.known[message.name] = message
         self._summaries.pop(message.name, None)
@@ -192,7 +195,7 @@ class Autoscaler:
         return now - self._unacked_s.get((pool.name, node), now) >= ACK_TIMEOUT_S
 
     def _resend_record(self, pool: Pool, now: float) -> None:
-        """Send the record again to followers whose reply is overdue, because a link that is reset loses messages."""
+        """Resend a pool's record to followers that have not acknowledged it, since a link reset loses messages."""
         for node in self._unacked_followers(pool):
             if self._unacked_s.setdefault((pool.name, node), now) < now:
                 self._effects.append(Send(node_peer(node), pool))
@@ -212,7 +215,10 @@ class Autoscaler:
         return next((node for node in pool.keepers if self._lives(node)), b"") == self._node
 
     def _eligible_leaders(self, pool: Pool, statuses: list[MemberStatus]) -> list[NodeID]:
-        """Return the live members that may lead a pool: they have the labels in `where`, and no pool started them."""
+        """Return the live members that may lead a pool.
+
+        A leader must have the labels in `pool.where`, and must not itself have been started by a pool.
+        """
         return [
             status.node
             for status in statuses
@@ -236,7 +242,9 @@ class Autoscaler:
         ]
         keepers = [self._node, *list(dict.fromkeys(others))[: REPLICAS - 1]]
         version = (pool.version // TERM + 1) * TERM if took_over else pool.version + 1
-        if not pool.number:  # the host counter is new or was lost with its replicas, so seed it from the clock
+        # The pool is new, or its host counter was lost with the leader and all followers. Start the counter from the
+        # clock, to avoid reusing a host name.
+        if not pool.number:
             pool = dataclasses.replace(pool, number=int(self._clock() + now) % 10**9)
         why = UNSTOPPED if any(host.failures for host in _hosts(pool)) else ""
         pool = self.known[pool.name] = dataclasses.replace(pool, keepers=keepers, version=version, why=why)
@@ -258,7 +266,7 @@ class Autoscaler:
             now + (REVIEW_INTERVAL_S if is_replica else BYSTANDER_INTERVAL_S), self._review_pools
         )
         statuses = self._members()
-        members = self._track_members(statuses, now)  # on every node, because any of them may become the leader
+        members = self._track_members(statuses, now)  # every node tracks members, since any may become the leader
         self._leave_if_forgotten(statuses, now)
         self.publish_summaries()
         if not statuses or not statuses[0].is_active or self._may_be_partitioned(now):
@@ -309,7 +317,10 @@ class Autoscaler:
         ]
 
     def _leave_if_forgotten(self, statuses: list[MemberStatus], now: float) -> None:
-        """Leave the mesh if this is an idle pool host, and its pool has had no eligible leader for DEAD_S."""
+        """Leave the mesh if a pool started this host, the host is idle, and no node remains that could stop it.
+
+        The pool must have had no eligible leader for DEAD_S.
+        """
         pool = self.known.get(statuses[0].pool_name) if statuses else None
         if pool is None or self._eligible_leaders(pool, statuses):
             self._stoppable_s = now
@@ -321,7 +332,9 @@ class Autoscaler:
         orphaned = [known for known in self.known.values() if not any(map(self._lives, known.keepers))]
         for pool in [known for known in orphaned if known.hosts or not known.removed]:
             first = min(self._eligible_leaders(pool, statuses), default=b"")
-            if first == self._node:  # back off, because hosts ordered by the previous leader may still join
+            # Setting `failed_s` delays starting new hosts, because hosts that the previous leader started may still
+            # join.
+            if first == self._node:
                 self._change(dataclasses.replace(pool, failed_s=int(now + self._clock())), statuses, now)
             elif first and self._acked_versions.get((pool.name, first), -1) < pool.version:
                 self._effects.append(Send(node_peer(first), pool))
@@ -352,7 +365,9 @@ class Autoscaler:
         return members
 
     def _may_be_partitioned(self, now: float) -> bool:
-        """Whether most members of the last ten minutes are gone.
+        """Return whether this node may be on the minority side of a network partition.
+
+        That is assumed if most members seen in the last ten minutes are gone.
 
         In an even split, the side with the lowest node ID stays active.
         """
@@ -362,7 +377,7 @@ class Autoscaler:
         return bool(recent) and (half or 2 * len(living) < len(recent))
 
     def publish_summaries(self) -> None:
-        """Send a summary of each pool that this node leads to all members, so they know its resources and leader."""
+        """Send all members a summary of each pool that this node leads, with the pool's resources and leader."""
         others = self._others()
         for key in [(name, node) for name, node in self._acked_versions if node not in others]:
             del self._acked_versions[key]
@@ -394,7 +409,7 @@ class Autoscaler:
                 self._effects.append(RunCommand(pool.name, host.number, host.state, text))
 
     def _expand_placeholders(self, text: str, pool: Pool, host: Host) -> str:
-        """Return a command with its placeholders replaced; other braces stay."""
+        """Substitute {up}, {id} and {host} in a start or stop command. Other braces are left unchanged."""
         name = f"{pool.name}-{host.number}"
         statuses = self._members()
         allowed = self._eligible_leaders(pool, statuses)
@@ -432,7 +447,7 @@ class Autoscaler:
         ]
 
     def abandoned(self) -> list[str]:
-        """Return the hosts that no node can stop once this one has gone."""
+        """Return the names of the pool hosts that no other node could stop after this node exits."""
         pools = self._pools_without_successor(self._members())
         return [f"{pool.name}-{host.number}" for pool in pools for host in _hosts(pool)]
 
@@ -444,7 +459,7 @@ class Autoscaler:
         return any(host not in self._unstopped for host in self.abandoned())
 
     def leave(self) -> None:
-        """Begin a graceful shutdown. The next review asks hosts to leave if no other node could stop them."""
+        """Begin a graceful shutdown. The next periodic review drains the hosts that no other node could stop."""
         self._is_leaving = True
 
     def hurry(self, now: float) -> None:
@@ -460,7 +475,7 @@ class Autoscaler:
             self._run_commands(self.known[pool.name], now)
 
     def check(self) -> None:
-        """Verify the tables; for tests and the simulator."""
+        """Assert that each pool's host numbers are unique; for tests and the simulator."""
         for pool in self.known.values():
             numbers = [host.number for host in _hosts(pool)]
             assert len(dict.fromkeys(numbers)) == len(numbers), "host numbers must be unique"
@@ -471,7 +486,10 @@ def _hosts(pool: Pool) -> list[Host]:
 
 
 def _summary(pool: Pool) -> Pool:
-    """Return the pool record for ordinary members. It lists only hosts that are leaving, stopping or dead."""
+    """Return the shortened pool record for members other than the leader and its followers.
+
+    It lists only hosts that are leaving, stopping or dead.
+    """
     hosts = _hosts(pool)
     going = [host for host in hosts if host.state in (LEAVING, STOPPING) or (host.state == UP and host.error)]
     return dataclasses.replace(pool, hosts=[*going], number=0, came_s=0.0, failed_s=0, version=0)

@@ -15,7 +15,10 @@ ReportedGroup = tuple[str, str, Sequence[tuple[Shape, int]]]
 
 @dataclass(slots=True)
 class MemberStatus:
-    """One member of the mesh. `total`, `available` and `kept` are in the user's units, such as {"CPU": 4.0}."""
+    """The state and load of one member of the mesh.
+
+    `total`, `available` and `kept` are floats, such as {"CPU": 4.0}, rather than the scheduler's fixed-point integers.
+    """
 
     node: NodeID
     name: str
@@ -25,7 +28,7 @@ class MemberStatus:
     total: Mapping[str, float]
     available: Mapping[str, float]  # empty until a new member has reported its load
     kept: Mapping[str, float]  # resources held by actors and placement group bundles
-    store_bytes: int  # the used part of its object store
+    store_bytes: int  # bytes in use in the member's object store
     is_busy: bool
     work: Sequence[Work]
     stalls: Sequence[Stall]
@@ -64,7 +67,7 @@ class MemberStatus:
 
 
 def parse_members(rows: Iterable[Mapping[str, Any]]) -> list[MemberStatus]:
-    """Convert the members of a status report."""
+    """Convert the member dicts of a node's status report to MemberStatus records."""
     return [_parse_member(row) for row in rows]
 
 

@@ -1,8 +1,9 @@
 """The scaling policy: a pure function from the leader's view of the mesh to the hosts that a pool should have.
 
-A host is worth starting only for work that will remain when it has booted. If `W` seconds of work are queued, `C` slots
-are available or starting, and a host boots in `B` seconds, then W - C x B seconds remain for new hosts. A stalled queue
-has no such estimate, so it gets a host once it has waited for one boot time.
+A host is worth starting only for work that will remain when it has booted. If `W` seconds of work are queued, running
+and booting hosts can run `C` tasks at once, and a host boots in `B` seconds, then W - C x B seconds remain for new
+hosts. A stalled queue, in which no task starts, has no such estimate. It gets a host once it has waited as long as a
+host takes to boot.
 
 _core/autoscaling/autoscaler.py chooses the leader, and replicates each decision before it takes effect.
 """
@@ -20,21 +21,22 @@ from zmesh._wire.messages import Shape
 from zmesh._wire.messages.pools import LEAVING, ORDERED, STOPPING, UP, HostState, Pool
 
 LATE_FACTOR = 3  # a host that has not joined within this multiple of `boot_s` is stopped
-DEAD_S = 600.0  # a host that has been dead this long is stopped; until then it may only be partitioned
-MIN_WORK_PER_SLOT_S = 60.0  # minimum work per slot that justifies a new host, however fast it boots
-STALL_MIN_S = 5.0  # a shorter stall may be over already, as gossip takes time
+DEAD_S = 600.0  # a host is stopped only after appearing dead this long, since it may just be partitioned
+# A new host must have at least this much work for each task that it can run in parallel, however fast it boots.
+MIN_WORK_PER_SLOT_S = 60.0
+STALL_MIN_S = 5.0  # shorter queue stalls are ignored, since they may have ended before gossip reports them
 
 
 class Host(NamedTuple):
-    """A host of a pool, as in HostRow."""
+    """One host of a pool: a HostRow tuple with named fields."""
 
     number: int
     state: HostState
-    since_s: int  # Unix time
+    since_s: int  # the Unix time at which the host entered this state
     node: NodeID = b""
-    machine: str = ""  # the value of `{host}` in its commands
+    machine: str = ""  # the value of `{host}` in the start and stop commands
     error: str = ""  # the output of a failed command, or another problem
-    failures: int = 0  # failed attempts to stop it
+    failures: int = 0  # how often the stop command has failed
 
 
 class Work(NamedTuple):
@@ -48,7 +50,7 @@ class Work(NamedTuple):
 class Stall(NamedTuple):
     """A queue in which no task has started for a while.
 
-    `actors` counts the queued actors, which will hold their resources for life.
+    `actors` counts the queued actors, which will hold their resources until they exit.
     """
 
     needs: Shape
@@ -65,13 +67,13 @@ class Group(NamedTuple):
 
 
 class Member(NamedTuple):
-    """The leader's view of a member."""
+    """A member of the mesh, as the scaling policy sees it."""
 
     node: NodeID
     name: str
     alive: bool
     total: Shape
-    idle_s: float = 0.0  # how long it has had no tasks or actors
+    idle_s: float = 0.0  # how long the member has had no tasks or actors
     dead_s: float = 0.0
     store_bytes: int = 0
     free: Shape = {}  # noqa: RUF012  # unbooked resources; never mutated
@@ -79,13 +81,13 @@ class Member(NamedTuple):
 
 
 def slots(total: Shape, needs: Shape) -> int:
-    """Return how many tasks with these needs fit in `total` at once, or 0 if they need no resources."""
+    """Return how many tasks that each request `needs` fit in the resources `total`; 0 if they request nothing."""
     wanted = {name: amount for name, amount in needs.items() if amount and name != SPREAD}
     return min((amount_of(name, total) // amount for name, amount in wanted.items()), default=0)
 
 
 def _slots_for_tasks(member: Member, needs: Shape) -> int:
-    """Return how many tasks fit in the resources that a member's actors and bundles do not hold."""
+    """Return how many tasks fit on a member, excluding the resources held by actors and placement groups."""
     return slots({name: max(0, amount - member.kept.get(name, 0)) for name, amount in member.total.items()}, needs)
 
 
@@ -103,9 +105,10 @@ def review(
 
     Args:
         members: All members of the mesh, including dead ones.
-        work, stalls, groups: The demand that no other pool will serve.
+        work, stalls, groups: The queued tasks, stalled queues and pending placement groups that no other pool will
+            serve.
         wall_s: The Unix time.
-        closing: Make all hosts leave, and order no new ones.
+        closing: Make all hosts leave, and start no new ones.
     """
     named = {member.name: member for member in members if not member.alive}
     named |= {member.name: member for member in members if member.alive}
@@ -125,7 +128,7 @@ def review(
             host = host._replace(state=STOPPING, since_s=wall_s)
         elif host.state == UP:
             host = host._replace(error="" if is_alive else "its node is dead")
-        # A live host in the STOPPING state has joined after its timeout, and is kept after all.
+        # Mark a host that has joined as UP, even if it joined late and was about to be stopped.
         if is_alive and member is not None and host.state in (ORDERED, STOPPING):
             host = host._replace(state=UP, since_s=wall_s, node=member.node, error="", failures=0)
         hosts.append(host)
@@ -201,7 +204,10 @@ def _hosts_for_work(
 
 
 def _for_stalls(pool: Pool, hosts: list[Host], stalls: Sequence[Stall], boot_s: float, wall_s: int) -> int:
-    """Return the number of hosts for stalled queues: enough for their actors, or one to measure task run times."""
+    """Return how many hosts to start for stalled queues.
+
+    That is enough hosts for the queued actors. If only tasks are queued, it is one host, to measure their run times.
+    """
     patience_s = max(boot_s, STALL_MIN_S)
     if any(host.state == UP and wall_s - host.since_s <= patience_s for host in hosts):
         return 0  # a host has just joined, and may be about to take the stalled work
@@ -214,9 +220,10 @@ def _for_stalls(pool: Pool, hosts: list[Host], stalls: Sequence[Stall], boot_s: 
 
 
 def hosts_for(group: Group, pool: Pool, members: Sequence[Member], coming: int, boot_s: float) -> int:
-    """Return how many hosts a placement group needs beyond the `coming` ones, or 0 if this pool cannot help.
+    """Return how many more hosts a placement group needs, or 0 if this pool cannot help.
 
-    Resources that are in use count as available until the group has waited for one boot time.
+    `coming` is the number of hosts that are already booting. Resources that are in use count as available until the
+    group has waited for `boot_s`.
     """
     late = group.waited_s > boot_s
     existing = {member.node: member.free if late else member.total for member in members if member.alive}
@@ -230,7 +237,8 @@ def hosts_for(group: Group, pool: Pool, members: Sequence[Member], coming: int, 
     least = max(coming, _hosts_at_least(group, pool, existing))
     if least > most or not is_enough(most):
         return 0
-    # Planning is slow, so add one host now and leave the rest to the next review.
+    # Searching for a placement is slow. If the lower bound is not enough, request just one host more, and let the next
+    # periodic review add any others.
     return least - coming if is_enough(least) else least + 1 - coming
 
 
