@@ -1,1 +1,1 @@
-"""Run recording, profiling, debugging and monitoring queries. See docs/internals/monitoring.md."""
+"""Records task runs, profiles and debugs workers, and sends monitoring queries. See docs/internals/monitoring.md."""

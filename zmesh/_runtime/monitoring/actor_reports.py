@@ -1,4 +1,4 @@
-"""The status that this process's actors publish for monitoring tools, such as a job manager's jobs."""
+"""Status records that this process's actors publish for monitoring tools, e.g. the state of each submitted job."""
 
 from zmesh._wire.rows import ActorReport, Row
 

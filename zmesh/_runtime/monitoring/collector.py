@@ -14,10 +14,9 @@ from zmesh._wire.messages import INLINE
 from zmesh._wire.messages.monitoring import Query, QueryReply
 from zmesh._wire.rows import Row, unpack_rows
 
-# A query's row limit is divided among the subtrees of nodes only if it exceeds this; each subtree may return at least
-# this many rows.
+# A query's row limit is divided among the subtrees of nodes, but no subtree's share is reduced below this.
 SUBTREE_LIMIT_MIN = 1000
-SLACK_S = 0.5  # added to the nodes' own timeout, for the time in transit
+SLACK_S = 0.5  # added to the nodes' query timeout, to allow for network latency
 
 
 @dataclass(slots=True)
@@ -49,7 +48,9 @@ def query(
     since: float = 0.0,
     limit: int = 100,
 ) -> QueryResult:
-    """Return the members' merged rows. Waits 1.5 s for busy processes, or 0.5 s longer with more than 32 members.
+    """Query the members, and return their merged rows.
+
+    Waits up to 1.5 s for busy processes, or 0.5 s longer with more than 32 members.
 
     Args:
         members: Node IDs in hexadecimal.
@@ -66,7 +67,10 @@ def query(
 def _send_queries(
     session: Session, subtrees: list[list[NodeID]], what: list[str], filters: dict[str, Any], since: float, limit: int
 ) -> list[QueryReply | None]:
-    """Query each subtree through its first node. Returns the replies, with None for each that timed out."""
+    """Send a query to the first node of each list, which forwards it to the rest of that list.
+
+    Returns one reply per list, or None in place of a reply that timed out.
+    """
     tickets = []
     with session.reactor.lock:
         for root, *others in subtrees:

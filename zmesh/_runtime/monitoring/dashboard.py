@@ -21,7 +21,7 @@ RESTART_DELAY_MAX_S = 60.0
 
 
 class DashboardProcess:
-    """Supervises the dashboard process. Loop thread only.
+    """Supervises the dashboard process. Use only from the node's event loop thread.
 
     Attributes:
         address: The dashboard's URL, including its token.
@@ -33,7 +33,7 @@ class DashboardProcess:
         Args:
             name: The name of this node, which the dashboard connects to.
             port: The port to listen on, at 127.0.0.1.
-            poller, timers: Those of the node's event loop.
+            poller, timers: The poller and timers of the node's event loop.
             log: Writes a line to the node's log.
 
         Raises:

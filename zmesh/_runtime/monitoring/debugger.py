@@ -16,7 +16,7 @@ from zmesh._core.tasks.execution import Running
 from zmesh._wire.ids import NODE_ID_BYTES, PeerID
 from zmesh._wire.rows import DebugSession, ProcessIdentity, Row
 
-OUTPUT_MAX = 256 * 1024  # characters kept per session
+OUTPUT_MAX = 256 * 1024  # characters of pdb output kept per debugging session
 SESSIONS_MAX = 64
 
 
@@ -110,7 +110,7 @@ class Debugger:
         self.job = job
 
     def open(self, *args: Any, **kwargs: Any) -> Any:
-        """Pause the caller of `breakpoint()` at its next line, and wait for input. Any thread."""
+        """Pause the caller of `breakpoint()` at its next line, and wait for input. May be called from any thread."""
         if os.environ.get("PYTHONBREAKPOINT"):  # the user has chosen another debugger, or none
             return sys.__breakpointhook__(*args, **kwargs)
         import pdb
@@ -142,7 +142,9 @@ class Debugger:
         return None
 
     def handle_query(self, filters: dict[str, Any]) -> list[Row]:
-        """Pass a query's input to pdb, and return a row for each open session and for the selected one.
+        """Pass a query's input to pdb, and return a row for each open debugging session.
+
+        The session that the query selects is included even if it has ended.
 
         Args:
             filters: "worker" and "number" select a session, and only its row contains output. "seen" is the number of

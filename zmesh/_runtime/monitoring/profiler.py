@@ -1,4 +1,4 @@
-"""A sampling profiler. A thread in the worker reads all stacks at 100 Hz, so it needs no tracer and no root access."""
+"""A sampling profiler. A thread in the worker reads all stacks at 100 Hz, without ptrace or root access."""
 
 import os
 import sys
@@ -16,7 +16,7 @@ from zmesh._wire.rows import ProcessIdentity, Row, StackSamples
 
 SAMPLE_INTERVAL_S = 0.01
 SECONDS_MAX = 60.0
-STACKS_MAX = 2000  # distinct stacks per profile; further ones are dropped
+STACKS_MAX = 2000  # the maximum number of distinct stacks per profile; further stacks are dropped
 DEPTH_MAX = 100
 _PACKAGE_DIR = os.path.dirname(os.path.abspath(exceptions.__file__)) + os.sep
 
@@ -63,7 +63,10 @@ class Profiler:
 
 
 def _stack(frame: FrameType | None) -> str:
-    """Return the frames of user code, and the entry frame of each call into zmesh; "" if there is no user code."""
+    """Format a stack for a profile, or return "" if it has no user code.
+
+    zmesh's own frames are omitted, except for those that user code called directly.
+    """
     lines: list[str] = []
     zmesh_entry, has_user_code = "", False
     while frame is not None and len(lines) < DEPTH_MAX:
@@ -78,6 +81,6 @@ def _stack(frame: FrameType | None) -> str:
             lines.append(line)
             has_user_code = has_user_code or code.co_filename != threading.__file__
         else:
-            zmesh_entry = line  # included only if its caller is user code
+            zmesh_entry = line  # a zmesh frame is kept only if user code called it
         frame = frame.f_back
     return "\n".join(reversed(lines)) if has_user_code else ""

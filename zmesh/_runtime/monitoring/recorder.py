@@ -48,19 +48,20 @@ from zmesh._wire.runs import ENDED_AT, ENDED_OFFSET, FAILED, FINISHED, RUN, RUN_
 from zmesh._wire.series import SERIES_BYTES, TABLE_BYTES, read_series
 
 SHORT_S = 0.001  # consecutive runs of one function that are shorter than this are merged
-BURST_S = 0.1  # the longest time span of a merged entry
-STREAK = 16  # runs that stay separate before merging begins, so that ten calls are listed as ten runs
+BURST_S = 0.1  # the longest time span that one entry of merged runs may cover
+STREAK = 16  # merging starts only after this many consecutive runs, so that a few calls are listed individually
 DURATIONS_S = (0.001, 0.01, 0.1, 0.5, 1.0, 5.0, 15.0, 60.0, 300.0, 900.0, 1800.0, 3600.0)  # bounds of the histogram
 
 RUNS_MAX = 4096
 NAMES_MAX, NAME_BYTES = 512, 128
-COUNTED = 127  # functions with their own counters
+COUNTED = 127  # the number of functions that are counted separately; the rest share one set of counters
 FAILURES_MAX, FAILURE_BYTES = 16, 4096
 TEXTS_BYTES, TEXT_BYTES_MAX = 64 * 1024, 4000
 
 _HEAD_BYTES = 256
 _WRITTEN, _COUNTED, _CHANGES, _NAMES, _TEXTS = range(5)  # indexes of 8-byte cells in the header
-_JOB, _ACTOR, _HISTOGRAM = 48, 64, 96  # byte offsets of a PeerID, the creation task's owner and seq, and 13 cells
+# Byte offsets in the header: the job ID, the owner and seq of the actor's creation task, and the 13 histogram buckets.
+_JOB, _ACTOR, _HISTOGRAM = 48, 64, 96
 _COUNTER = struct.Struct("=QQQQdd")  # runs, failed, cancelled, died, seconds, longest
 # The fields of Failure, with the function stored as an index and the text as its length.
 _FAILURE = struct.Struct("=QddQ16sHH")
@@ -73,7 +74,7 @@ _SERIES_AT = _TEXTS_AT + TEXTS_BYTES
 RECORDER_BYTES = -(-(_SERIES_AT + TABLE_BYTES) // mmap.PAGESIZE) * mmap.PAGESIZE  # mappings are page-aligned
 _SERIES_READ = 16  # metric series fetched by one read
 _LENGTH = struct.Struct("=I")
-_FIRST_READ_RUNS = 128  # usually enough for all runs since the previous query
+_FIRST_READ_RUNS = 128  # run records in the first read; usually enough for all runs since the previous query
 _READ_TRIES = 100
 _POSITION_MASK = 0xFFFFFFFF  # Run.error_position has 32 bits, and wraps around
 
@@ -81,7 +82,10 @@ Record = Callable[[Running, int, Any, float], None]
 
 
 class Recorders:
-    """One node's file, with a region per worker slot. It is created before the fork server, so workers inherit it."""
+    """The in-memory file in which a node's workers record their task runs, with one region per worker slot.
+
+    It is created before the fork server, so workers inherit it.
+    """
 
     def __init__(self, fd: int | None = None) -> None:
         self._fd = _system.memory_file("zmesh-recorders") if fd is None else fd
@@ -111,13 +115,13 @@ class Recorders:
         return Recorder(self._regions[slot])
 
     def reader(self, slot: int) -> "Recording":
-        """Return a live view of this slot's recording. Node only."""
+        """Return a live view of what the worker in this slot has recorded. Called in the node."""
         fd, start = self._fd, slot * RECORDER_BYTES
         return Recording(lambda at, size: os.pread(fd, size, start + at))
 
 
 class Recorder:
-    """Writes one worker's region. Not thread-safe: callers hold the lock of the worker's core."""
+    """Records one worker's task runs in shared memory. Not thread-safe: callers hold the lock of the worker's core."""
 
     def __init__(self, memory: mmap.mmap) -> None:
         self._memory = memory
@@ -138,12 +142,12 @@ class Recorder:
         self._memory[_JOB : _JOB + len(job)] = job
 
     def became_actor(self, creation: Running) -> None:
-        """Record that this worker hosts the actor that this task creates."""
+        """Record that this worker now hosts an actor. `creation` is the actor's creation task."""
         self._memory[_ACTOR : _ACTOR + 16] = creation.victim
         self._numbers[(_ACTOR + 16) // 8] = creation.seq
 
     def _create_record_function(self) -> Record:
-        """Return the function that records a run, given the run, its result's status and value, and the time.
+        """Return `record(running, status, value, now)`, which records a task run that has ended.
 
         The overhead matters only for short runs, which usually follow another short run of the same function. That case
         updates just three numbers. The state is in a closure because its variables are faster than attributes.
@@ -165,9 +169,9 @@ class Recorder:
                 busy += took
                 times[cell] = now  # Run.ended_at
                 times[cell + 1] = busy  # Run.busy_s
-                numbers[cell + 2] = count  # Run.calls; the upper half is Run.error_position, which stays 0
+                numbers[cell + 2] = count  # Run.calls; also writes 0 to the adjacent 32-bit Run.error_position
                 return
-            if status == LOST:  # the task never started
+            if status == LOST:  # an argument could not be fetched, so the task never started
                 return
             if merging is not None:
                 add(function, FINISHED, count, busy, written)
@@ -193,7 +197,10 @@ class Recorder:
                 add(function, outcome, 1, took, written)
 
         def add(function: int, outcome: int, count: int, busy: float, written: int) -> None:
-            """Add the newest entry to the counters, under the sequence lock. The entry must have stopped growing."""
+            """Add the newest ring entry to its function's counters, under the sequence lock.
+
+            No further runs may be merged into that entry.
+            """
             cell = _COUNTERS_AT // 8 + min(function, COUNTED) * _COUNTER.size // 8
             mean = busy / count
             numbers[_CHANGES] += 1
@@ -224,7 +231,7 @@ class Recorder:
     # Failures.
 
     def _record_error(self, running: Running, function: int, status: int, value: Any, now: float) -> int:
-        """Record an error. Returns its position in the ring of texts plus one, since 0 means no error."""
+        """Record a task's error. Returns its offset in the traceback ring buffer plus one, since 0 means no error."""
         error_type, traceback, arguments = (value[0], value[1], "") if status == ERROR else describe_error(value)
         location = last_line(traceback)
         text = _clip(f"{error_type}\0{location}\0{arguments}\0", TEXT_BYTES_MAX // 2)
@@ -274,7 +281,7 @@ class Failure:
 
 
 class Recording:
-    """Reads one worker's region, while the worker is running or after it has exited.
+    """Reads one worker's recorded runs, failures and metrics, while the worker is running or after it has exited.
 
     Args:
         read: Given an offset and a size, returns those bytes of the region.
@@ -284,7 +291,7 @@ class Recording:
         self._read = read
 
     def snapshot(self) -> "Recording":
-        """Return a copy that stays valid when the region is reused. Only the used sections are copied."""
+        """Return a copy that stays valid when another worker reuses the memory. Only the used sections are copied."""
         written, names = self._cell(_WRITTEN), self._cell(_NAMES)
         pieces = [(0, self._read(0, _NAMES_AT + names * NAME_BYTES))]
         pieces.append((_RUNS_AT, self._read(_RUNS_AT, min(written, RUNS_MAX) * RUN_BYTES)))
@@ -364,8 +371,8 @@ class Recording:
     def counters(self) -> tuple[dict[str, FunctionStats], list[int]]:
         """Return each function's counters, and the number of runs in each histogram bucket.
 
-        For merged runs, `longest_s` considers only their mean. If all _READ_TRIES copies overlap with an update, the
-        last one is used, and may include only part of that update.
+        For merged runs, `longest_s` considers only their mean. The read is retried if the worker updates the counters
+        meanwhile. After _READ_TRIES attempts the last read is used, and may include only part of an update.
         """
         for _ in range(_READ_TRIES):
             changes = self._cell(_CHANGES)
@@ -390,7 +397,7 @@ class Recording:
         return by_name, histogram
 
     def failures(self) -> list[Failure]:
-        """Return one entry for each kind of failure."""
+        """Return one Failure for each combination of function, exception class and line."""
         if not self._cell(_TEXTS):
             return []
         names, failures = self.names(), []

@@ -1,4 +1,4 @@
-"""This process's table of user-defined metrics. In a worker, the table is part of the recorder."""
+"""This process's table of user-defined metrics. A worker keeps the table in memory that it shares with its node."""
 
 import os
 from typing import Any
@@ -12,13 +12,13 @@ _pid = 0
 
 
 def use(memory: Any) -> None:
-    """Store the table in this memory. A worker calls this before its first task, so that its node can read it."""
+    """Store the metrics table in `memory`. A worker passes memory that its node can read, before its first task."""
     global _table, _memory, _pid
     _table, _memory, _pid = SeriesTable(memory), memory, os.getpid()
 
 
 def of_process() -> SeriesTable:
-    """Return this process's table. The caller must hold the lock in zmesh/util/metrics.py."""
+    """Return this process's metrics table. The caller must hold the lock in zmesh/util/metrics.py."""
     if _table is None or _pid != os.getpid():
         use(bytearray(TABLE_BYTES))
     assert _table is not None
