@@ -23,7 +23,7 @@ class _Command:
 
 
 class Commands:
-    """The running commands of one node. Loop thread only."""
+    """The shell commands that one node is running. Use only from the node's event loop thread."""
 
     def __init__(self, poller: Poller, timers: Timers) -> None:
         self._poller = poller
@@ -39,7 +39,7 @@ class Commands:
         output = -1
         process: processes.Child | None = None
         try:
-            # A file rather than a pipe, which the command's background processes would keep open.
+            # Capture the output in a file, because the command's background processes would keep a pipe open.
             output = _system.memory_file("zmesh-command")
             process = processes.start_command(text, output)
             pidfd = _system.watch_process(process.pid)

@@ -11,7 +11,7 @@ COMMAND_TIMEOUT_S = 60.0  # a command that takes longer is killed
 
 
 def run_for_pool(effect: RunCommand, commands: Commands, autoscaler: Autoscaler, log: Callable[[str], None]) -> None:
-    """Run one command for one host. `log` writes a failure to the node's log."""
+    """Run a pool's start or stop command for one host. `log` writes a failure to the node's log."""
 
     def on_exit(code: int, output: str) -> None:
         if code:

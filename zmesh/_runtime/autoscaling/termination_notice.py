@@ -14,7 +14,7 @@ _CANNOT_RUN = (126, 127)  # the exit codes of a shell for "not executable" and "
 
 
 class TerminationNotice:
-    """Polls for a termination notice. Loop thread only.
+    """Polls for the cloud's notice that this host will be terminated. Use only from the node's event loop thread.
 
     Args:
         command: A shell command that exits with code 0 if this host is about to be terminated.
@@ -40,7 +40,8 @@ class TerminationNotice:
         if code == 0:
             self._leave()
             return
-        # Output also means failure: a pipeline has the exit code of its last command, even if another is missing.
+        # Treat any output as a sign that the command is broken. A shell pipeline has the exit code of its last command,
+        # so a missing program earlier in the pipeline shows only as an error message.
         if (code < 0 or code in _CANNOT_RUN or output) and code not in self._logged:
             self._logged.add(code)
             self._log(f"zmesh node: --leave-when failed with exit code {code}, so a notice may be missed: {output!r}")
