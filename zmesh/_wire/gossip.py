@@ -97,7 +97,7 @@ GOSSIP: dict[int, type[Any]] = {}
 
 @message(0, GOSSIP)
 class Heartbeat:
-    """Published every second. `seq` numbers all publications of a node.
+    """Published every second to show that the sender is alive. `seq` numbers all messages that a node publishes.
 
     `rx_age` is how long the sender has been hearing from fewer than half of the members that it subscribes to.
     """
@@ -150,9 +150,9 @@ class JoinRefused:
 
 @message(4, GOSSIP)
 class Busy:
-    """The seed is serving too many joins.
+    """The reply to Join from a seed that is handling too many join requests.
 
-    `ask` has `[host, port]` of other members, and `members` is the size of the mesh.
+    `ask` has `[host, port]` of other members to try, and `members` is the size of the mesh.
     """
 
     cluster: bytes
@@ -165,7 +165,7 @@ class Busy:
 class Rows:
     """The sender's member table rows in these hash buckets.
 
-    `answer` requests the receiver's rows; `more` announces further parts.
+    With `answer`, the receiver should reply with its own rows. `more` means that further Rows messages follow.
     """
 
     cluster: bytes
@@ -178,7 +178,10 @@ class Rows:
 
 @message(6, GOSSIP)
 class Digest:
-    """An 8-byte fingerprint for each of the 256 buckets of the member table. The reply is Rows of those that differ."""
+    """An 8-byte fingerprint for each of the 256 hash buckets of the member table.
+
+    The reply is Rows, for the buckets whose fingerprints differ.
+    """
 
     cluster: bytes
     node: NodeID
@@ -199,7 +202,7 @@ class Ping:
 
 @message(8, GOSSIP)
 class Pong:
-    """The reply to Ping. `seq` is that of the node's latest publication."""
+    """The reply to Ping. `seq` is the sequence number of the sender's latest published message."""
 
     cluster: bytes
     node: NodeID

@@ -22,16 +22,19 @@ NameEntry = tuple[str, str, bytes, bytes]  # (namespace, name, ActorID or GroupI
 
 @message(67)
 class BecomeActor:
-    """Worker to node: the worker runs an actor until it exits, and releases the resources in `shape`."""
+    """Worker to node: the worker now hosts an actor, until it exits.
+
+    It releases the resources in `shape`, which were needed only to create the actor.
+    """
 
     shape: Shape
 
 
 @message(68)
 class Follow:
-    """Caller to an actor's node: notify the caller and that worker of each other's death.
+    """Caller to an actor's node: if the caller or the actor's `worker` dies, notify the other.
 
-    The reply is WorkerDied if the worker is gone, and otherwise Followed. Calls are sent only after that.
+    The reply is WorkerDied if the worker is gone, and otherwise Followed. The caller sends calls only after Followed.
     """
 
     worker: PeerID
@@ -39,7 +42,7 @@ class Follow:
 
 @message(69)
 class CallerGone:
-    """Node to an actor's worker: that caller is dead, and the results of its calls are not needed."""
+    """Node to an actor's worker: the caller `peer` has died, so the results of its calls are not needed."""
 
     peer: PeerID
 
@@ -68,8 +71,9 @@ class Retire:
 class ActorState:
     """Owner to the actor's home node, and home node to callers that asked: the actor's location.
 
-    `version` is twice the number of restarts, plus 1 while it is alive at `peer`. It is 2^62 once it is dead; `failure`
-    is then the `[status, value]` of every call. `first` marks the first message about this actor.
+    `version` is twice the number of restarts, plus 1 while the actor is alive at `peer`. The version is 2^62 once the
+    actor is dead; `failure` is then the `[status, value]` of every call. `first` marks the first message about this
+    actor.
     """
 
     actor: ObjectID
@@ -100,7 +104,8 @@ class KillActor:
 
     With `no_restart`, the actor is not restarted.
 
-    `superseded` means that a partition has left two instances of a detached actor, and callers should find the other.
+    `superseded` means that a partition has left two instances of a detached actor, and callers should switch to the
+    surviving instance.
     """
 
     actor: ObjectID
@@ -110,7 +115,7 @@ class KillActor:
 
 @message(102)
 class ShareActor:
-    """Actor to its owner: have the home node count the actor as a holder of its own handle.
+    """Actor to its owner: ask the owner's node to count the actor's handle to itself as a reference.
 
     The reply is ActorShared.
     """
@@ -142,10 +147,11 @@ class CallsPaused:
 
 @message(76)
 class NameRequest:
-    """Client to its node, which forwards it to the name's home: register (0), look up (1) or release (2) a name.
+    """Client to its node: register (kind 0), look up (1) or release (2) the name of an actor or placement group.
 
-    A node reports its registered names to a new home with kind 3. The reply is NameReply, except for kind 2. The empty
-    namespace is for placement groups, whose coordinator sends the request.
+    The node forwards the request to the node responsible for that name. When another node becomes responsible, names
+    are registered there again with kind 3. The reply is NameReply, except for kind 2. The empty namespace is for
+    placement groups, whose coordinator sends the request.
     """
 
     request: int
@@ -158,7 +164,10 @@ class NameRequest:
 
 @message(77)
 class NameReply:
-    """The reply to NameRequest, by the same route: `[namespace, name, ActorID, description]`, or `[]` if unused."""
+    """The reply to NameRequest, sent back through the same nodes.
+
+    `found` is `[namespace, name, ActorID, description]`, or `[]` if the name is not registered.
+    """
 
     request: int
     found: NameEntry | Nothing

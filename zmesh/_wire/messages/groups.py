@@ -89,9 +89,9 @@ class GroupState:
 
 @message(58)
 class Reserve:
-    """Coordinator to participant: reserve all of these `[index, shape]`, or none. The reply is Reserved or Refused.
+    """Coordinator to participant: reserve all of these bundles, given as `[index, shape]`, or none of them.
 
-    The participant may wait up to `patience_s` for tasks to release resources.
+    The participant may wait up to `patience_s` for tasks to release resources. The reply is Reserved or Refused.
     """
 
     group: GroupID
@@ -127,7 +127,7 @@ class Commit:
 
 @message(62)
 class ReleaseBundles:
-    """Coordinator to participant: release the bundles of that epoch, or with 0, all bundles of the group."""
+    """Coordinator to participant: release the bundles of reservation `epoch`, or all of the group's if it is 0."""
 
     group: GroupID
     epoch: int
@@ -146,7 +146,7 @@ class AskGroup:
 
 @message(142)
 class ReleaseUnused:
-    """Coordinator to participant: release the reservations of this incomplete group in which nothing runs."""
+    """Coordinator to participant: the group is only partly placed, so release its reservations that are idle."""
 
     group: GroupID
 

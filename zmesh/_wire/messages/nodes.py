@@ -67,7 +67,7 @@ class HostLeaves:
 
 @message(126)
 class StateSaved:
-    """Worker to node: the reply to HostLeaves. Its actor has saved its state, or has none."""
+    """Worker to node: the reply to HostLeaves. The worker's actor has saved its state, or has no state to save."""
 
 
 @message(113)
@@ -123,7 +123,7 @@ class Attach:
 class Detach:
     """Node to worker: stop taking tasks from the client `victim`. A `dead` client will not reply to an Unsteal.
 
-    With `run_first`, a worker that has run nothing in this attachment keeps the first task that is on its way.
+    With `run_first`, a worker that has run nothing since Attach still runs the first task that was already sent to it.
     """
 
     victim: PeerID
@@ -134,16 +134,19 @@ class Detach:
 
 @message(7)
 class WorkerFree:
-    """Worker to node: the attachment `epoch` has ended, and none of its tasks is running. Also rejects a Stop."""
+    """Worker to node: the worker has stopped serving the client of Attach `epoch`, and runs none of its tasks.
+
+    A worker also sends this message to reject a Stop.
+    """
 
     epoch: int
 
 
 @message(8)
 class Blocked:
-    """Worker to node and the task's owner: the task has waited for BLOCK_AFTER_S.
+    """Worker to node and the task's owner: the running task has been blocked on other tasks for BLOCK_AFTER_S.
 
-    Its resources, except GPUs, may be reused.
+    Other tasks may use its resources meanwhile, except GPUs.
     """
 
 
@@ -154,9 +157,9 @@ class Unblocked:
 
 @message(15)
 class Stop:
-    """Node to worker: exit, because the worker is idle or its slot is needed.
+    """Node to worker: exit, because the worker is idle or must make room for another worker.
 
-    A worker that owns objects replies with WorkerFree.
+    A worker that owns objects refuses, by replying with WorkerFree.
 
     With `over`, the job has finished, so the worker exits regardless. An actor first completes its pending calls.
     """
@@ -251,7 +254,10 @@ class MembersChanged:
 
 @message(38)
 class NodeGone:
-    """Node to client: that member has died with all its processes and objects, or stopped if `why` is "it left"."""
+    """Node to client: the member `node` is gone, with all its processes and objects.
+
+    `why` is "it left" after a graceful shutdown; otherwise the member has died.
+    """
 
     node: NodeID
     why: str
@@ -272,10 +278,10 @@ class FreeResources:
 
 @message(40)
 class NodeLease:
-    """Backlogged node to offering node: assign up to `workers` workers in total to `client`. The latest wins.
+    """Backlogged node to offering node: assign up to `workers` workers in total to `client`.
 
-    This is a Demand on behalf of a remote client. `config` is the job's configuration, as in Attach. `number` is a
-    sequence number.
+    This is a Demand on behalf of a client on another node. Each lease replaces the previous one. `config` is the job's
+    configuration, as in Attach. `number` is a sequence number.
     """
 
     client: PeerID
@@ -303,7 +309,10 @@ class ReduceNodeLease:
 
 @message(128)
 class LeasePending:
-    """Offering node to backlogged node: how many workers of a lease wait for other jobs' tasks. The latest wins."""
+    """Offering node to backlogged node: this many leased `workers` must wait for other jobs' tasks to finish.
+
+    Each message replaces the previous one.
+    """
 
     client: PeerID
     shape: Shape
@@ -312,7 +321,7 @@ class LeasePending:
 
 @message(42)
 class WatchPeers:
-    """Node to node: request notice when one of these clients exits. Those that already have are reported at once."""
+    """Node to node: ask to be notified when any of these clients exits. Past exits are reported immediately."""
 
     peers: list[PeerID]
 
@@ -330,7 +339,8 @@ class PeersDied:
 
     The receiver sends DeathHandled for each, once its own clients have handled the death.
 
-    They are clients of the sender, or of a node that it has lost contact with; `back` means that the node is alive.
+    The clients belong to the sender, or to a node that the sender has lost contact with. `back` withdraws the report,
+    because that node has reappeared.
     """
 
     peers: list[PeerID]
@@ -339,7 +349,10 @@ class PeersDied:
 
 @message(129)
 class HostAvoided:
-    """Client to any node: the client avoids that node, which shows `reason` in its status for `seconds`."""
+    """Client to any node: the client avoids running tasks on that node.
+
+    The node shows `reason` in its status for `seconds`.
+    """
 
     reason: str
     seconds: float

@@ -73,9 +73,10 @@ class Resolve:
 
 @message(19)
 class Hold:
-    """Client to home node: add a reference to the object for each of these peers. Ack follows unless `request` is 0.
+    """Client to home node: add one reference for each `[ObjectID, holder]`. Ack follows unless `request` is 0.
 
-    Until then the sender, or the sender of the result that contained it, keeps the object alive.
+    Until the reference is counted, the object is kept alive by the sender, or by the worker whose result contained the
+    reference.
     """
 
     request: int
@@ -159,7 +160,10 @@ class AllHolds:
 
 @message(94)
 class Uncounted:
-    """Home node to holder: the holder has twice reported these objects, which no longer exist. They are not counted."""
+    """Home node to holder: these objects no longer exist, so the holder's references to them are not counted.
+
+    Sent after the holder has reported those references twice.
+    """
 
     objects: list[ObjectID]
 
@@ -194,7 +198,7 @@ class Missing:
 class Remember:
     """Owner to home node: the owner drops its references to these results, but keeps their lineage.
 
-    Forget follows when they have no holder left.
+    Forget follows when no process references the results any more.
     """
 
     objects: list[ObjectID]

@@ -50,7 +50,7 @@ class Pool:
 
 @message(122)
 class PoolKept:
-    """Node to node: the reply to Pool."""
+    """Node to node: acknowledges that the sender has stored this version of a Pool record."""
 
     name: str
     version: int
@@ -58,12 +58,12 @@ class PoolKept:
 
 @message(123)
 class LeaveMesh:
-    """Node to node: this host is no longer needed, and should leave gracefully."""
+    """Node to node: the receiver's host is no longer needed, and should leave the mesh gracefully."""
 
 
 @message(124)
 class PoolRequest:
-    """Client to node: apply these settings, which are those of Pool. Without a `name`, list all pools."""
+    """Client to node: create, update or remove a pool; the fields are as in Pool. Without a `name`, list all pools."""
 
     request: int
     name: str = ""
@@ -81,7 +81,10 @@ class PoolRequest:
 
 @message(125)
 class PoolReply:
-    """Node to client: the fields of each Pool that it knows. `ask` names the leader; `error` says why there is none."""
+    """Node to client: the reply to PoolRequest. `pools` has the fields of each Pool.
+
+    If `ask` is set, the client must send its request to that node, the leader. `error` says why there is no leader.
+    """
 
     request: int
     pools: list[Any]

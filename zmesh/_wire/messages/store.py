@@ -12,7 +12,7 @@ FULL, SPILL, GONE = "full", "spill", "lost"  # why a request fails: store full, 
 class FreeSegments:
     """Client to node: free these shared-memory segments, given as `[producer, segment, clean]`.
 
-    They have no reader, and the sender cannot reuse them itself.
+    No process is reading the segments, and the sender cannot reuse them itself.
     """
 
     segments: list[tuple[PeerID, Segment, bool]]
@@ -32,7 +32,10 @@ class Trim:
 
 @message(64)
 class Unmap:
-    """Node to client: unmap these segments for spilling unless they are in use, and reply on the segment channel."""
+    """Node to client: unmap these shared-memory segments, unless they are in use, so that they can be spilled.
+
+    The client replies on the segment channel.
+    """
 
     segments: list[int]
 
@@ -63,16 +66,19 @@ class Pulled:
 
 @message(47)
 class ReleaseCopies:
-    """Client to its own node: the client no longer needs the copies of these `[ObjectID, clean]`."""
+    """Client to its own node: the client no longer needs the local copies of these remote objects.
+
+    `objects` has `[ObjectID, clean]`, with `clean` as in Release.
+    """
 
     objects: list[tuple[ObjectID, bool]]
 
 
 @message(51)
 class Leaving:
-    """Node to members, and each of those to its clients: `node` is leaving, so copy the objects that are still needed.
+    """Node to members, which forward it to their clients: `node` is leaving, so copy any needed objects from it.
 
-    Evacuated follows when that is done.
+    The reply, Evacuated, follows when the copying is done.
     """
 
     node: NodeID

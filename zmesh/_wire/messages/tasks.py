@@ -157,7 +157,7 @@ class Unsteal:
 
 @message(31)
 class Unstolen:
-    """Client to worker: no work will follow for `epoch`."""
+    """Client to worker: the reply to Unsteal. No more tasks will be sent for the request `epoch`."""
 
     epoch: int
 
@@ -205,7 +205,7 @@ class Unpin:
 class Taken:
     """Client to worker: the references inside a result or stream item of task `seq` are now counted for the client.
 
-    The worker can therefore drop its own.
+    The worker can therefore drop its own references to those objects.
 
     One Taken is sent for each value that contained references, in the order of those values.
     """
@@ -217,7 +217,8 @@ class Taken:
 class Wrote:
     """Worker to client, before a Done: these workers have printed something since the last such message.
 
-    `versions` has a number for each worker, which grows with its output. The client ignores a version that it knows.
+    `versions` has a number for each worker, which increases when the worker prints. The client ignores versions that it
+    has already seen.
     """
 
     workers: list[PeerID]
@@ -226,7 +227,10 @@ class Wrote:
 
 @message(130)
 class HostFailure:
-    """Worker to client, ahead of a task's error: the host may be the cause. Unless `started`, the task did not run."""
+    """Worker to client, before a task's error: the error may be a fault of the host rather than of the task.
+
+    `started` says whether the task began to run.
+    """
 
     seq: int
     started: bool

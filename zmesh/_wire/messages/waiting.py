@@ -31,7 +31,7 @@ class NoRoom:
 class AskBooked:
     """Client to node: ask which tasks and actors hold the resources in `shape`, which the client is waiting for.
 
-    With `process`, it asks instead why that process of the node does not respond.
+    With `process`, the client asks instead why that process on the node does not respond.
     """
 
     request: int
