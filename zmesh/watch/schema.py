@@ -284,7 +284,7 @@ class Source(Protocol):
         """
 
     def task(self, task_id: str) -> dict[str, Any]:
-        """Return a TaskRow plus "attempts" ([TaskRow]), "why" ([str]) and "logs" ([LogLine]), or {} if unknown."""
+        """Return a TaskRow plus "attempts" ([TaskRow]), "why" ([str]) and "next" ([NextRow]), or {} if unknown."""
 
     def failures(self, *, limit: int = 100) -> dict[str, Any]:
         """Return {"rows": [FailureRow], "more": int}, newest first."""
