@@ -1,8 +1,9 @@
 """Prevents connections from other hosts from taking the last file descriptors of a node.
 
-A connection needs a descriptor before its other end is authenticated, and libzmq accepts all connections. When few are
-left, the node closes the oldest of the recent connections. If a member is among them, it connects again, and its link
-loses nothing. Closing the port for a while would make members believe that this node is dead.
+A connection needs a descriptor before its other end is authenticated, and libzmq accepts all connections. When few
+descriptors are left, the node closes recently accepted connections, oldest first. If one belongs to a member, that
+member reconnects and retransmits, so no message is lost. Closing the port for a while would make members believe that
+this node is dead.
 """
 
 import contextlib
@@ -19,10 +20,11 @@ from zmesh._runtime.network.monitors import open_monitor, read_event
 
 
 def guard(port: Any) -> None:
-    """Watch a socket that will be bound to a TCP port, in a thread that ends with the socket."""
+    """Protect a socket from connection floods until it is closed. Call this before binding it to a TCP port."""
     events = open_monitor(port, zmq.EVENT_ACCEPTED | zmq.EVENT_ACCEPT_FAILED | zmq.EVENT_MONITOR_STOPPED)
-    recent_s = port.handshake_ivl / 1000 + 1  # an older connection is authenticated, or libzmq has closed it
-    # This needs its own thread, because a flood can exhaust the descriptors while the loop is busy.
+    # By this age, a connection has either been authenticated or been closed by libzmq.
+    recent_s = port.handshake_ivl / 1000 + 1
+    # Monitor in a separate thread, because a flood can exhaust the descriptors while the event loop is busy.
     threading.Thread(target=_watch, args=(events, recent_s), name="zmesh-accept", daemon=True).start()
 
 

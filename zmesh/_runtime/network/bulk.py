@@ -1,4 +1,4 @@
-"""Transfers object data between hosts. It has its own thread and sockets, so control messages never wait behind it.
+"""Transfers object data between hosts, on a separate thread and sockets so that control messages are not delayed.
 
 bulk_server.py sends slices of a mapped segment with copy=False, and bulk_receiver.py receives directly into one. This
 module runs both in the *bulk thread*, which exchanges calls with the node's loop thread through two queues.
@@ -29,7 +29,8 @@ from zmesh._runtime.store.extents import Extent
 from zmesh._wire.ids import NodeID, ObjectID
 
 CHECK_INTERVAL_S = 1.0  # time between checks for overdue chunks and idle mappings
-# The maximum number of I/O threads, and of connections to one node; libzmq encrypts each connection in a single thread.
+# The maximum number of I/O threads, and of parallel connections (lanes) to one node. Several connections are faster
+# because libzmq encrypts each in a single thread.
 LANES_MAX = 8
 
 
@@ -68,12 +69,12 @@ class Bulk:
 
     @property
     def sent_bytes(self) -> int:
-        """The object data sent to other hosts, before compression."""
+        """The number of object bytes sent to other hosts, before compression."""
         return self._bulk_server.sent_bytes
 
     @property
     def received_bytes(self) -> int:
-        """The object data received from other hosts, after decompression."""
+        """The number of object bytes received from other hosts, after decompression."""
         return self._bulk_receiver.received_bytes
 
     def is_blocked(self, node: NodeID) -> bool:
@@ -89,10 +90,10 @@ class Bulk:
         self._to_loop.run_pending()
 
     def add_member(self, node: NodeID, address: Address, key_id: str, *, guest: bool = False) -> None:
-        """Record the base address and server key of a node, or that it belongs to a remote client.
+        """Record a node's address and server key ID. `guest` marks a remote client's node.
 
-        This does not wake the thread, which would stall a node that joins a large mesh. The thread empties its queue
-        before it does anything else, and at least every CHECK_INTERVAL_S during a transfer.
+        The transfer thread is not woken, because one wake-up per member would stall a node that joins a large mesh. The
+        thread empties its queue before it does anything else, and at least every CHECK_INTERVAL_S during a transfer.
         """
         tunnelled = guest or self._is_guest
         self._to_bulk.stage(lambda: self._bulk_receiver.add_member(node, address, key_id, tunnelled=tunnelled))
@@ -111,19 +112,19 @@ class Bulk:
     def fetch(
         self, oid: ObjectID, segment: int, nbytes: int, origin: NodeID, extent: Extent, local_segment: int
     ) -> None:
-        """Copy an object from `segment` on the node that produced it into `local_segment`, whose memory is `extent`."""
+        """Start fetching an object from `segment` on the node `origin` into `local_segment`, located at `extent`."""
         self._to_bulk.put(lambda: self._bulk_receiver.fetch(oid, segment, nbytes, origin, extent, local_segment))
 
     def drop(self, oid: ObjectID) -> None:
-        """Stop serving a dropped copy of an object, because its segment may be reused for another object."""
+        """Stop serving a local copy that has been freed, because its segment may be reused for another object."""
         self._to_bulk.put(lambda: self._bulk_receiver.drop(oid))
 
     def forget(self, local_segment: int) -> None:
-        """Unmap a segment of this node that was dropped."""
+        """Unmap a local segment that the store has freed."""
         self._to_bulk.put(lambda: self._segments.forget_segment(local_segment))
 
     def unmap(self, segments: list[int], callback: Callable[[list[int], list[int]], None]) -> None:
-        """Unmap segments. `callback` is called in the loop thread with (unmapped, still in use)."""
+        """Unmap idle segments, then call `callback(unmapped, still_in_use)` in the event loop thread."""
         self._to_bulk.put(lambda: self._unmap(segments, callback))
 
     def set_keys(self, keys: list[CurveKeys]) -> None:
@@ -135,21 +136,21 @@ class Bulk:
         self._to_bulk.put(lambda: self._rekey(key))
 
     def close(self) -> None:
-        """Stop the thread, and wait for it."""
+        """Stop the transfer thread, and wait for it to exit."""
         self._to_bulk.put(self._stop)
         self._thread.join(timeout=5.0)
         if not self._thread.is_alive():
             self._to_bulk.close()
             self._to_loop.close()
 
-    # The bulk thread.
+    # The methods below run in the transfer thread.
 
     def _run(self) -> None:
         try:
             self._serve()
         except Exception as error:
             self.failure = f"object transfer has failed ({type(error).__name__}: {error})"
-            self._to_loop.put(lambda: None)  # wakes the loop
+            self._to_loop.put(lambda: None)  # wake the event loop, so that it notices the failure
             sys.excepthook(type(error), error, error.__traceback__)
         for oid in list(self._segments.objects):
             self._segments.forget(oid)

@@ -1,12 +1,12 @@
-"""The messages of object transfer. The first byte of each is its kind.
+"""The wire format of object transfer messages. The first byte of each message is its type.
 
     receiver to server   REQUEST, object, segment, offset, length, whether a referral is forbidden
     server to receiver   CHUNK, object, offset, whether it is compressed | the data
                          REFERRAL, object, NodeID of another node that serves it
                          ERROR or STORE_FULL, object, the error message
 
-They normally use the bulk sockets. If one side is a remote client's node or the bulk port is blocked, they are
-*tunnelled* through the control sockets instead.
+These messages normally use the object transfer sockets. If one side is a remote client's node or the transfer port is
+blocked, they are *tunnelled* through the control sockets instead.
 """
 
 import struct
@@ -16,7 +16,7 @@ from zmesh._core.store.object_transfer import CHUNK_BYTES
 from zmesh._wire.ids import OBJECT_ID_BYTES
 
 FRAME_BYTES_MAX = 2 * CHUNK_BYTES
-MESSAGES_MAX = 32  # messages read from one socket before the others have their turn
+MESSAGES_MAX = 32  # maximum number of messages read from one socket before moving on to the next
 
 REQUEST, CHUNK, REFERRAL, ERROR, STORE_FULL = b"R", b"C", b"S", b"E", b"F"
 

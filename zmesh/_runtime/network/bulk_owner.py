@@ -15,13 +15,16 @@ class BulkOwner(Protocol):
     """The node-side callbacks that object transfer uses. All are called in the event loop thread."""
 
     def open_object(self, oid: ObjectID, segment: int, callback: OpenCallback) -> None:
-        """Find the data of a requested object, now or later. `segment` is its segment on the producer's host."""
+        """Locate an object's data and pass it to `callback`, possibly after this call returns.
+
+        `segment` is the ID of the object's segment on the host that produced it.
+        """
 
     def tunnel(self, node: NodeID, frames: tuple[bytes, ...]) -> None:
         """Send a message to another node's transfer thread through the control sockets."""
 
     def on_transfer_finished(self, oid: ObjectID, error: str, store_full: bool) -> None:
-        """Handle the end of a fetch. `error` is "" on success; `store_full` is whether a full store caused it."""
+        """Handle the end of a fetch. `error` is "" on success; `store_full` means that it failed for lack of space."""
 
     def on_port_blocked(self, address: Address) -> None:
         """Report that the object transfer port of the member with this base address cannot be reached."""

@@ -22,7 +22,7 @@ from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID
 
 
 class _TunnelledMessage:
-    """The frames of a tunnelled message, with the methods of a socket that the receiver uses."""
+    """Wraps a message that arrived through the control sockets, so that it can be read like a ZeroMQ socket."""
 
     def __init__(self, frames: list[bytes]) -> None:
         self._frames = frames
@@ -47,7 +47,7 @@ class _TunnelledMessage:
 
 
 class BulkReceiver:
-    """The receiving half of object transfer. Bulk thread only.
+    """The receiving half of object transfer. Use it only from the transfer thread.
 
     Args:
         lanes: The maximum number of connections to one node.
@@ -55,7 +55,7 @@ class BulkReceiver:
         to_loop: The call queue of the loop thread.
 
     Attributes:
-        received_bytes: The object data received, after decompression.
+        received_bytes: The number of object bytes received, after decompression.
         own_key: This node's server key, which is also tried for members whose key this node lacks.
         sockets_changed: Whether the result of `sockets` has changed since its last call.
     """
@@ -87,7 +87,7 @@ class BulkReceiver:
         # Nodes reached through the control sockets: remote clients' nodes, or every member if this is a remote client's
         # node.
         self._tunnelled: dict[NodeID, bool] = {}
-        # Members reached through the control sockets until their transfer port responds.
+        # Members whose transfer port is unreachable. Requests to them use the control sockets until it responds.
         self._blocked: dict[NodeID, bool] = {}
         self._links: dict[tuple[NodeID, int], Dialled] = {}  # connections, by (node, connection index)
         self._effects: list[Ask | Finished] = []
@@ -99,7 +99,7 @@ class BulkReceiver:
         """Record or update how to reach a member."""
         if tunnelled:
             self._tunnelled[node] = True
-            if node in self._addresses:  # a remote client's node may now use a different relay
+            if node in self._addresses:  # a remote client may have switched relays, so repeat pending requests
                 self._receiver.reconnected(node, monotonic())
         same_key = self._key_ids.get(node, key_id) == key_id
         self._addresses[node], self._key_ids[node] = address, key_id
@@ -119,7 +119,7 @@ class BulkReceiver:
         """Replace the keys of the mesh."""
         old_keys, self._keys = self._keys, {key.id: key for key in keys}
         for node, key_id in list(self._key_ids.items()):
-            # The member announced this key before this node had it, so the connection used the wrong key.
+            # Reconnect if this node has only now received the member's key: the old connection used a wrong key.
             if key_id in self._keys and key_id not in old_keys:
                 self._hang_up(node)
                 self._receiver.reconnected(node, monotonic())
@@ -129,7 +129,7 @@ class BulkReceiver:
         return node in self._blocked
 
     def sockets(self) -> dict[Any, tuple[NodeID, int]]:
-        """Return the sockets to poll, each with the (node, lane) to pass to `read` when it is readable."""
+        """Return the sockets to poll, each with the (node, connection index) to pass to `read` when it is readable."""
         self.sockets_changed = False
         return {socket: key for key, link in self._links.items() for socket in (link.socket, link.monitor)}
 
@@ -170,7 +170,7 @@ class BulkReceiver:
     def fetch(
         self, oid: ObjectID, segment: int, nbytes: int, origin: NodeID, extent: Extent, local_segment: int
     ) -> None:
-        """Start copying an object from its producer's `segment` into `local_segment`, whose memory is `extent`."""
+        """Start fetching an object from `segment` on the node `origin` into `local_segment`, located at `extent`."""
         try:
             self._segments.expect(oid, nbytes, extent, local_segment)
         except OSError as error:
@@ -184,7 +184,7 @@ class BulkReceiver:
         self._segments.forget(oid)
 
     def check_timeouts(self, now: float) -> None:
-        """Retry overdue chunks, and report a source that has stopped sending."""
+        """Request overdue chunks again, and report a node that has stopped sending chunks."""
         self._receiver.poll(now)
         if silent := self._receiver.silent_sources(now):
             self._to_loop.put(lambda: self._owner.on_source_silent(silent[0]))
@@ -246,7 +246,8 @@ class BulkReceiver:
         self._receive(node, link.socket)
         if link.read_events():
             self._blocked.pop(node, None)
-            # Only a reconnection loses requests: before the first handshake, they wait in the socket.
+            # Repeat requests only after a reconnection. Requests made before the first handshake were queued in the
+            # socket, not lost.
             if link.handshakes > 1:
                 self._receiver.reconnected(node, monotonic())
 
@@ -305,7 +306,8 @@ class BulkReceiver:
         self._receiver.arrived(node, oid, offset, monotonic())
         if mapped.parked:
             self._bulk_server.serve_parked(oid, mapped, offset)
-        if mapped.extent is not None:  # a small object, whose view is the shared receive buffer
+        # A small object's view is the shared receive buffer, which the next object will overwrite, so do not keep it.
+        if mapped.extent is not None:
             self._segments.forget(oid)
 
 

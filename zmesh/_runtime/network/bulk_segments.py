@@ -1,7 +1,8 @@
-"""The memory of the objects that the bulk thread receives or serves.
+"""Manages the memory mappings of objects that are being received from or sent to other hosts.
 
 Segments stay mapped between transfers, because receiving into a fresh mapping is several times slower. An object of one
-chunk is read and written through its descriptor instead, which costs less than mapping it. Bulk thread only.
+chunk is read and written through its descriptor instead, which costs less than mapping it. Only the transfer thread may
+use this module.
 """
 
 import os
@@ -18,29 +19,31 @@ from zmesh._wire.ids import ObjectID
 
 KEEP_MAPPED_S = 30.0  # a served object stays mapped for this time after the last request
 SERVED_MAPS_MAX = 256  # the maximum number of served objects that stay mapped
-DESTINATIONS_MAX = 4096  # segments that stay mapped for the next object that is received
-# A served object counts as in use for this long after a request, and may then be spilled. With a longer time, served
-# objects would fill the store, and no others could be restored from disk to be served.
+DESTINATIONS_MAX = 4096  # maximum number of segments that stay mapped so that later fetches can reuse them
+# An object cannot be spilled for this long after another host requested a chunk of it. The time is short because such
+# objects could otherwise fill the store, leaving no room to restore other requested objects from disk.
 IN_USE_S = 0.1
 
 
 @dataclass(slots=True, eq=False)
 class Mapped:
-    """The bytes of an object that is being received, or served."""
+    """The memory and transfer state of an object that is being received from or sent to other hosts."""
 
     view: memoryview
     nbytes: int
     received: dict[int, bool] | None  # the offsets of the chunks received so far; None if the object is complete
     used_s: float
-    segment: int  # its segment on this host
+    segment: int  # ID of the local segment that holds the object
     parked: list[ChunkRequest] = field(default_factory=list)  # requests for chunks that have not arrived yet
     compress: bool = False
     served: int = 0  # number of chunks sent
-    original: bool = False  # produced on this host, so this node knows every node that fetches it
-    extent: Extent | None = None  # the destination of a small object, for which `view` is only a receive buffer
+    # Whether the object was produced on this host, in which case this node knows every node that fetches it.
+    original: bool = False
+    # For a single-chunk object, where to write the data once it has arrived in the temporary buffer `view`.
+    extent: Extent | None = None
 
     def store(self) -> None:
-        """Write a small object, which has arrived in `view`, to its segment."""
+        """Copy a single-chunk object from the receive buffer to its segment. Do nothing for larger objects."""
         done = 0
         while self.extent is not None and done < self.nbytes:
             done += os.pwrite(self.extent.fd, self.view[done:], self.extent.offset + done)
@@ -56,14 +59,14 @@ class Segments:
     def __init__(self) -> None:
         self.objects: dict[ObjectID, Mapped] = {}
         self._destinations: dict[int, memoryview] = {}  # writable views of this node's segments, by ID
-        # Views of clients' segments, each with the time of its last use, by segment ID.
+        # Read-only views of the segments that are being served, each with the time of its last use, by segment ID.
         self._sources: dict[int, tuple[memoryview, float]] = {}
         self._buffer = memoryview(bytearray(CHUNK_BYTES))  # holds a small object until it is written to its segment
         self._served: deque[tuple[ObjectID, int]] = deque()  # (object, segment) in the order they were mapped
 
     @property
     def can_expire(self) -> bool:
-        """Whether `expire` may have work to do later."""
+        """Whether any mappings exist that `expire` may need to release later."""
         return bool(self.objects or self._sources)
 
     def expire(self, now: float) -> None:
@@ -81,7 +84,7 @@ class Segments:
         """Prepare a segment of this node to receive an object.
 
         Raises:
-            OSError: there is no memory for it.
+            OSError: the segment's memory cannot be allocated.
         """
         if extent.size <= CHUNK_BYTES:
             self.objects[oid] = Mapped(self._buffer[:nbytes], nbytes, {}, monotonic(), segment, extent=extent)
@@ -110,7 +113,10 @@ class Segments:
         return view
 
     def served(self, oid: ObjectID, mapped: Mapped) -> None:
-        """Keep a large object mapped for further requests, in place of the oldest one. Forget a small object."""
+        """Cache a large object's mapping for further requests, evicting the oldest mapping if the cache is full.
+
+        Single-chunk objects are not cached.
+        """
         if mapped.nbytes > CHUNK_BYTES:
             self._served.append((oid, mapped.segment))
             if len(self._served) > SERVED_MAPS_MAX:
@@ -127,11 +133,11 @@ class Segments:
     # Releasing.
 
     def forget(self, oid: ObjectID) -> None:
-        """Drop an object. Its segment stays mapped."""
+        """Stop tracking an object, but keep its segment mapped."""
         self.objects.pop(oid, None)
 
     def forget_segment(self, segment: int) -> None:
-        """Unmap a segment of this node that was dropped."""
+        """Unmap a local segment that the store has freed."""
         self._destinations.pop(segment, None)
 
     def unmap(self, segments: list[int]) -> tuple[list[int], list[int]]:

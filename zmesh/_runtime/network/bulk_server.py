@@ -22,8 +22,10 @@ from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID
 
 SAMPLE_BYTES = 32 * 1024
 SAMPLE_EVERY = 16  # compressibility is sampled once in this many chunks
-COMPRESS_BELOW = 0.6  # compress if a sample shrinks below this ratio; lz4 is as fast as the encryption that it saves
-TUNNEL_ID = b"\x04"  # precedes the NodeID of a client whose requests are tunnelled, in place of ROUTING_ID
+# Compress if a sample shrinks below this ratio. Compressing with lz4 takes about as long as the encryption that it
+# saves.
+COMPRESS_BELOW = 0.6
+TUNNEL_ID = b"\x04"  # replaces the ROUTING_ID prefix for a node whose requests arrive through the control sockets
 STORE_FULL_MESSAGE = (
     "it is on the disk of a host whose store is full, so it cannot be read. Raise --store-memory on that host"
 )
@@ -32,14 +34,14 @@ _MORE = int(zmq.SNDMORE | zmq.DONTWAIT)
 
 
 class BulkServer:
-    """The serving half of object transfer. Bulk thread only, unless a method says otherwise.
+    """The serving half of object transfer. Use it only from the transfer thread, unless a method says otherwise.
 
     Args:
         port: The port to bind, or None for a remote client's node.
         to_loop, to_bulk: The call queues of the loop thread and the bulk thread.
 
     Attributes:
-        sent_bytes: The object data sent, before compression.
+        sent_bytes: The number of object bytes sent, before compression.
 
     Raises:
         ConfigError: The port is in use.
@@ -65,7 +67,8 @@ class BulkServer:
         self._owner = owner
         self._to_loop, self._to_bulk = to_loop, to_bulk
         self._server = Server()
-        self._opening: dict[ObjectID, list[ChunkRequest]] = {}  # requests that wait for the loop thread
+        # Chunk requests that are waiting for the event loop thread to locate their object.
+        self._opening: dict[ObjectID, list[ChunkRequest]] = {}
         self.router: Any = None
         self._bind(key)
 
@@ -73,7 +76,7 @@ class BulkServer:
         router = tune(self._context.socket(zmq.ROUTER), self._host, wire.FRAME_BYTES_MAX)
         router.router_mandatory = True
         router.router_handover = True
-        router.sndhwm = router.rcvhwm = 0  # the receivers' requests already bound the data in flight
+        router.sndhwm = router.rcvhwm = 0  # no queue limit is needed, as receivers limit their outstanding requests
         secure_server(router, key)
         if self._port is None:
             router.bind("inproc://nobody")
@@ -92,7 +95,7 @@ class BulkServer:
         rebind(lambda: self._bind(key))
 
     def remove_member(self, node: NodeID) -> None:
-        """Stop referring clients to a dead node."""
+        """Stop redirecting chunk requests to a node that has died."""
         self._server.node_gone(node)
 
     def check_timeouts(self, now: float) -> None:
@@ -106,7 +109,7 @@ class BulkServer:
     # Requests.
 
     def read_requests(self) -> None:
-        """Handle some of the requests that are waiting in the socket."""
+        """Read and handle up to MESSAGES_MAX chunk requests from the socket."""
         for _ in range(wire.MESSAGES_MAX):
             try:
                 frames = self.router.recv_multipart(DONTWAIT, copy=False)
@@ -115,7 +118,7 @@ class BulkServer:
             if not self._authenticator.admits(frames[-1]):
                 continue
             client, frame = frames[0].bytes, frames[-1].bytes
-            # The last byte is the connection index.
+            # A valid routing ID consists of the prefix, a NodeID and one byte for the connection index.
             if len(frames) == 2 and len(client) == len(ROUTING_ID) + NODE_ID_BYTES + 1:
                 self._on_request(client, frame)
 
@@ -149,7 +152,8 @@ class BulkServer:
             else:
                 mapped.parked.append(request)
             return
-        # Remote clients' nodes serve no other node, so they take no part in referrals.
+        # Redirect the request to another node that has fetched the object, if possible. Remote clients' nodes are
+        # excluded, because they cannot pass the object on to other nodes.
         if not request.forbids_referral and mapped.original and client[:1] == ROUTING_ID:
             parent = self._server.parent(client[len(ROUTING_ID) : -1], oid, monotonic())
             if parent is not None:
@@ -169,7 +173,8 @@ class BulkServer:
     def _on_opened(
         self, oid: ObjectID, segment: int, extent: Extent | Unavailable, waiting: list[ChunkRequest], *, original: bool
     ) -> None:
-        if self._opening.get(oid) is not waiting:  # the transfer that was to fill this segment has failed
+        # `fail_requests` has already answered these requests, because fetching the object to this host failed.
+        if self._opening.get(oid) is not waiting:
             return
         del self._opening[oid]
         view = self._segments.read(segment, extent) if isinstance(extent, Extent) else None
@@ -213,7 +218,7 @@ class BulkServer:
         self.sent_bytes += request.length
         header = wire.CHUNK_HEADER.pack(wire.CHUNK, oid, request.offset, mapped.compress)
         payload = lz4.block.compress(chunk, store_size=False) if mapped.compress else chunk
-        # A small object may be in the receive buffer, which the next one overwrites, so ZeroMQ must copy it.
+        # Have ZeroMQ copy a small object: it may be in the shared receive buffer, which the next object overwrites.
         self._send(request.client, header, payload, copy=mapped.nbytes <= CHUNK_BYTES)
 
     def _send_status(self, client: bytes, kind: bytes, oid: ObjectID, body: bytes) -> None:
@@ -221,7 +226,8 @@ class BulkServer:
 
     def _send(self, client: bytes, *frames: bytes | memoryview, copy: bool = True) -> None:
         if client[:1] == TUNNEL_ID:
-            copies = tuple(map(bytes, frames))  # the memory may be reused before the loop thread sends them
+            # Copy the frames, because their memory may be reused before the event loop thread sends them.
+            copies = tuple(map(bytes, frames))
             self._to_loop.stage(lambda: self._owner.tunnel(client[1:], copies))
             return
         with contextlib.suppress(zmq.ZMQError):

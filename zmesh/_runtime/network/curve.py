@@ -4,7 +4,7 @@ The authenticator handles the ZAP requests of all sockets in one context. It den
 requests. libzmq accepts every connection if there is no ZAP handler, so each received message must also carry the
 User-Id that the authenticator assigned to its connection.
 
-Sources: RFC 27 (ZAP), RFC 26 (CurveZMQ); "fails open": curve_server.cpp of libzmq 4.3.5.
+Sources: RFC 27 (ZAP), RFC 26 (CurveZMQ); for the behaviour without a handler, curve_server.cpp of libzmq 4.3.5.
 """
 
 from typing import Any
@@ -24,7 +24,7 @@ _readable = zmq.backend.zmq_poll
 
 @dataclass(slots=True, frozen=True)
 class CurveKeys:
-    """Two key pairs in Z85, derived from one secret; see keyring.py."""
+    """The server and client CURVE key pairs, Z85-encoded, that are derived from one mesh key; see keyring.py."""
 
     id: str
     server_public: bytes
@@ -43,7 +43,7 @@ class CurveKeys:
 
 
 def curve_keys(key_id: str, server_secret: bytes, client_secret: bytes) -> CurveKeys:
-    """Return the key pairs of two 32-byte secrets."""
+    """Derive the server and client key pairs from their 32-byte secrets."""
     server, client = (z85.encode(secret) for secret in (server_secret, client_secret))
     return CurveKeys(key_id, zmq.curve_public(server), server, zmq.curve_public(client), client)
 
@@ -52,7 +52,7 @@ def check_library() -> None:
     """Check that libzmq can authenticate connections.
 
     Raises:
-        ConfigError: it has no CURVE, or is older than 4.3.5.
+        ConfigError: libzmq lacks CURVE support, or is older than 4.3.5.
     """
     if not zmq.has("curve") or zmq.zmq_version_info() < (4, 3, 5):
         raise ConfigError(
@@ -82,7 +82,7 @@ class ZapAuthenticator:
         return descriptor
 
     def serve(self) -> bool:
-        """Reply to all pending ZAP requests. Return False, which tells the caller's loop that none is left."""
+        """Answer all pending authentication (ZAP) requests. Always return False, meaning that no more are waiting."""
         item = [(self._socket, _IN)]
         while _readable(item, 0):
             request = self._socket.recv_multipart(_DONTWAIT)
@@ -99,7 +99,7 @@ class ZapAuthenticator:
         return False
 
     def admits(self, frame: Any) -> bool:
-        """Return whether the key of the connection that a frame came over is still accepted."""
+        """Return whether a frame's sender authenticated with a key that is still accepted."""
         try:
             known = frame.get("User-Id") in self._accepted.values()
         except zmq.ZMQError:  # the connection has no User-Id, so it was never authenticated
@@ -108,7 +108,7 @@ class ZapAuthenticator:
         return known
 
     def close(self) -> None:
-        """Close immediately."""
+        """Close the authenticator's socket immediately."""
         self._socket.close()
 
 

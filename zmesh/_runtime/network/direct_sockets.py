@@ -1,7 +1,7 @@
-"""The direct links of a driver to nodes of other hosts: a DEALER with CURVE to the control port of each.
+"""A driver's direct connections to remote nodes: one CURVE-encrypted DEALER socket to each node's control port.
 
-_core/links/direct_links.py decides which frames they carry. If a driver cannot read the key of the mesh, or not reach a
-node, its messages go through its own node. Not thread-safe: the caller holds the reactor's lock.
+_core/links/direct_links.py decides which frames they carry. If a driver cannot read the key of the mesh, or cannot
+reach a node, its messages go through its own node. Not thread-safe: the caller holds the reactor's lock.
 """
 
 import contextlib
@@ -31,7 +31,7 @@ _readable = zmq.backend.zmq_poll
 
 
 class DirectSockets:
-    """The connections of one driver.
+    """One driver's connections to remote nodes, which bypass its local node.
 
     Args:
         core: manages the direct links, and receives their events.
@@ -75,7 +75,7 @@ class DirectSockets:
         return [curve_keys(key.id, key.server_secret.reveal(), key.client_secret.reveal()) for key in ring.keys]
 
     def _connect(self, effect: fx.DialNode, attempt: int) -> None:
-        """Connect with the next key. The keyring is read each time, as keys may have been rotated."""
+        """Connect to a node with the key that `attempt` selects. The key file is reread, as keys may have rotated."""
         self._close(effect.node)
         keys = self._keys()
         if not keys:
@@ -144,7 +144,7 @@ class DirectSockets:
                 self._core.acknowledged(node, token, *ack, monotonic())
 
     def _read_events(self, effect: fx.DialNode, dialled: Dialled) -> None:
-        """Read the events of a connection."""
+        """Handle the successful and failed handshakes that a connection's monitor reports."""
         item = [(dialled.monitor, _IN)]
         while not dialled.monitor.closed and _readable(item, 0):
             event, _ = read_event(dialled.monitor, _DONTWAIT)
@@ -157,16 +157,16 @@ class DirectSockets:
                 self._on_handshake_failed(effect, dialled)
 
     def _on_handshake_failed(self, effect: fx.DialNode, dialled: Dialled) -> None:
-        """Handle a failed handshake: the node may use another key."""
+        """Count a failed handshake. After FAILURES_MAX failures, try the next key, as the node may be using that."""
         dialled.failures += 1
         if dialled.failures < FAILURES_MAX:
             return
         if dialled.attempt >= KEYS_MAX and effect.node not in self._core.open:
-            self._hang_up(effect.node)  # no key matches, and the link was never used
+            self._hang_up(effect.node)  # give up: every key has failed, and this link has never been used
         else:
             self._connect(effect, dialled.attempt + 1)
 
     def close(self) -> None:
-        """Close everything immediately."""
+        """Close all direct connections immediately."""
         for node in list(self._dialled):
             self._close(node)

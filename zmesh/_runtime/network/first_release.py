@@ -1,6 +1,6 @@
-"""Recognizes nodes and drivers of the first release (commit b710b078), so that both sides can name their versions.
+"""Detects nodes and drivers of zmesh's first release (commit b710b078), to report the version mismatch clearly.
 
-That release identifies connections differently and drops the handshake of later ones without a reply. Its drivers
+That release identifies connections differently and drops the handshake of later releases without a reply. Its drivers
 connect to a member with a *knock*, `[0, protocol]`, to which the member replies `[1, node, members, refusal]`.
 """
 
@@ -17,7 +17,7 @@ from zmesh._runtime.network.link_frames import GOSSIP
 from zmesh._wire.ids import TOKEN_BYTES, NodeID
 from zmesh._wire.versions import FIRST_VERSION, PROTOCOL_MAJOR, incompatible
 
-SEED_ID = b"\x04"  # precedes the NodeID on a connection to a node that is not a member
+SEED_ID = b"\x04"  # the routing ID prefix that the first release uses when connecting to a node that is not a member
 _PROGRAM_ID = b"\x02\xff"  # prefix of the routing ID of a first-release driver
 _KNOCK = msgpack.packb((0, 1, b""))
 
@@ -31,7 +31,10 @@ def refusal_of(sender: bytes, frames: list[bytes], me: NodeID) -> bytes | None:
 
 
 class Probe:
-    """Sends a first-release connection request to unresponsive seeds. Only first-release members reply to it."""
+    """Detects whether an unresponsive `--join` address runs zmesh's first release.
+
+    It sends a connection request in that release's format, to which only first-release members reply.
+    """
 
     def __init__(self, context: Any, endpoints: dict[str, Address], keys: list[CurveKeys]) -> None:
         self._sockets: list[Any] = []
@@ -47,7 +50,7 @@ class Probe:
                     socket.send_multipart((GOSSIP, msgpack.packb((0, PROTOCOL_MAJOR))), zmq.DONTWAIT)
 
     def has_reply(self) -> bool:
-        """Return whether a seed has replied. Does not wait."""
+        """Return whether any probed address has replied, without blocking."""
         return any(socket.poll(0) for socket in self._sockets)
 
     def close(self) -> None:

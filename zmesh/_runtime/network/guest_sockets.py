@@ -1,8 +1,8 @@
 """The connection of a remote client's node (a *guest*) to the mesh member that forwards its messages (its *relay*).
 
 Such a node accepts no connections. GuestSockets has the same methods as MeshSockets. Only the base port of one member
-must be reachable. If the relay dies, another member takes its place, and links send unacknowledged messages again. Loop
-thread only. Never waits.
+must be reachable. If the relay dies, another member takes its place, and links send unacknowledged messages again. All
+methods run in the event loop thread, and none blocks.
 """
 
 import contextlib
@@ -42,8 +42,8 @@ from zmesh._runtime.network.tcp import CONNECT_MS, endpoint, process_events, rec
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID
 
 RELAY_TIMEOUT_S = 3.0  # time for a member to respond before the next one is tried
-PAUSE_S = 0.5  # pause after all members were tried
-CLOSE_LINGER_MS = 200  # time for the last message to be sent
+PAUSE_S = 0.5  # pause before starting over, once every member has been tried as a relay
+CLOSE_LINGER_MS = 200  # how long a closing socket may take to send its queued messages
 NO_RELAY = bytes(NODE_ID_BYTES)
 
 _DONTWAIT = int(zmq.DONTWAIT)
@@ -55,9 +55,9 @@ class GuestSockets:
     """The connection from a remote client's node to the member that relays its messages.
 
     Args:
-        seeds: members to dial first.
+        seeds: the addresses of the members to try first.
         keys: the keys of the mesh; each is tried.
-        give_up_s: how long it tries to find a relay.
+        give_up_s: how long to look for a new relay after losing one.
         on_connected: called with the relay's NodeID after each successful connection.
 
     Attributes:
@@ -88,7 +88,7 @@ class GuestSockets:
         self._members: dict[NodeID, bool] = {}  # the known members, used as an ordered set
         self._untried = [(address, key) for address in seeds for key in keys]
         self._timer = 0
-        self._rounds = 0  # how often all members were tried without success
+        self._rounds = 0  # number of passes through all members without finding a relay
         self._uplink: Dialled | None = None
         self._relay: NodeID = NO_RELAY
         self.problem, self.lost_at_s = "no answer", math.inf  # `lost_at_s` is infinite until the first relay is lost
@@ -96,7 +96,7 @@ class GuestSockets:
         self._touched = True
         self._dial_next(monotonic())
 
-    # The relay.
+    # Finding a relay.
 
     def _dial_next(self, now: float) -> None:
         """Try the next member as a relay, pausing once all members have been tried."""
@@ -157,7 +157,7 @@ class GuestSockets:
         for node in self._members:
             self._handlers.up(node)
 
-    # The methods of MeshSockets.
+    # The interface shared with MeshSockets.
 
     def add_member(self, node: NodeID, address: Address, key_id: str, relay: NodeID = b"") -> None:
         """Record a member and its address."""
@@ -185,7 +185,7 @@ class GuestSockets:
         """Do nothing: a remote client's node has no server key."""
 
     def publish(self, frame: bytes) -> None:
-        """Let the relay publish a membership message."""
+        """Send a membership message to the relay, which publishes it for this node."""
         self.send(self._relay, GOSSIP, frame)
 
     def send_gossip(self, node: NodeID, address: Address, frame: bytes) -> None:
@@ -225,7 +225,7 @@ class GuestSockets:
         self._touched = True
 
     def drain(self) -> bool:
-        """Read the connection. Return whether more may be waiting."""
+        """Handle the messages that have arrived from the relay. Return whether more may be waiting."""
         uplink = self._uplink
         if not self._touched or uplink is None:
             return False
@@ -246,7 +246,7 @@ class GuestSockets:
         return self._touched
 
     def _read_events(self, uplink: Dialled) -> None:
-        """Read the events of the connection."""
+        """Handle the handshakes, disconnections and failures that the relay connection's monitor reports."""
         item = [(uplink.monitor, _IN)]
         while self._uplink is uplink and _readable(item, 0):
             event, _ = read_event(uplink.monitor, _DONTWAIT)
@@ -276,14 +276,14 @@ class GuestSockets:
         return self.problem or "connected"
 
     def is_rejected(self, seeds: list[Address]) -> bool:
-        """Return whether every member has refused this node repeatedly. One refusal may be due to overload."""
+        """Return whether every member has refused this node repeatedly. A single refusal may just mean overload."""
         return self._rounds >= REJECTIONS_MAX and self.problem != "no answer"
 
     def seed_state(self, seeds: list[Address]) -> str:
-        """Return why there is no relay."""
+        """Describe why this node is not connected to a relay."""
         return self.problem
 
     def close(self) -> None:
-        """Close the connection. The last messages are still sent."""
+        """Close the relay connection, allowing CLOSE_LINGER_MS for queued messages to be sent."""
         self._timers.cancel(self._timer)
         self._hang_up(CLOSE_LINGER_MS)

@@ -2,10 +2,10 @@
 
     $XDG_CONFIG_HOME/zmesh/<mesh>/keyring.json, or ~/.config/...     mode 0600, in a directory with mode 0700
 
-Each key is a secret of 32 bytes. The newest one is used to connect, and all are accepted, KEYS_MAX at most, so that the
-nodes of a mesh can change their key one after the other. All other keys are derived with HKDF-SHA256. A file that is
-damaged, or that other users can read, is refused. Secrets pass through files and pipes, never through argv, the
-environment or logs.
+Each key is a secret of 32 bytes. A keyring holds up to KEYS_MAX keys. Nodes use the newest key that all members have
+and accept all of them, so that keys can be rotated one node at a time. CURVE keys and other secrets are derived from
+these keys with HKDF-SHA256. A file that is damaged, or that other users can read, is refused. Secrets pass through
+files and pipes, never through argv, the environment or logs.
 
 Source: HKDF, RFC 5869.
 """
@@ -53,7 +53,7 @@ class Secret:
         self._value = value
 
     def reveal(self) -> bytes:
-        """Return the bytes."""
+        """Return the secret as plain bytes."""
         return self._value
 
     def __eq__(self, other: object) -> bool:
@@ -79,28 +79,28 @@ def hkdf(secret: bytes, info: bytes, nbytes: int, salt: bytes = b"") -> bytes:
 
 @dataclass(slots=True, frozen=True)
 class Key:
-    """One key of a mesh. `id` is its public name, `created` the time in ISO 8601."""
+    """A mesh's shared secret key. `created` is its creation time in ISO 8601 format."""
 
     secret: Secret
     created: str
 
     @property
     def id(self) -> str:
-        """A public name, from which the secret cannot be computed."""
+        """The key's public identifier, from which the secret cannot be computed."""
         return hkdf(self.secret.reveal(), b"zmesh key id", 4).hex()
 
     @property
     def server_secret(self) -> Secret:
-        """The CURVE server secret of all nodes."""
+        """The CURVE secret key that all nodes use for listening sockets."""
         return self.derive("curve server", 32)
 
     @property
     def client_secret(self) -> Secret:
-        """The CURVE client secret of all peers."""
+        """The CURVE secret key that all peers use for outgoing connections."""
         return self.derive("curve client", 32)
 
     def derive(self, label: str, nbytes: int) -> Secret:
-        """Return a secret for the purpose `label`."""
+        """Derive a secret of `nbytes` bytes from this key. Each label yields an independent secret."""
         return Secret(hkdf(self.secret.reveal(), b"zmesh " + label.encode(), nbytes))
 
     @classmethod
@@ -142,7 +142,9 @@ def _make_private(directory: str) -> None:
 
 
 def _check_directories(path: str) -> None:
-    """Check that other users cannot replace a key file. Groups are trusted, as many systems have one for each user.
+    """Check that other users cannot replace a key file.
+
+    Group-writable directories are allowed, because many systems give each user a private group.
 
     Raises:
         ConfigError: all users can write to a directory above the file, and it has no sticky bit.
@@ -161,7 +163,7 @@ def _check_directories(path: str) -> None:
 
 @dataclass(slots=True, frozen=True)
 class Keyring:
-    """The keys of one mesh, newest first. `cluster` is the ID of the mesh, which stays when keys change."""
+    """The keys of one mesh, newest first. `cluster` is the mesh's ID, which key rotation does not change."""
 
     path: str
     cluster: bytes
@@ -174,7 +176,7 @@ class Keyring:
         """Read a keyring.
 
         Raises:
-            ConfigError: it does not exist or is damaged, or other users can read or replace it.
+            ConfigError: the file does not exist or is damaged, or other users can read or replace it.
         """
         try:
             fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK)
@@ -223,7 +225,7 @@ class Keyring:
         return cls(path, cluster, keys)._checked()
 
     def _checked(self) -> "Keyring":
-        """Return this keyring if it is valid."""
+        """Validate this keyring and return it. Raise ConfigError if it is invalid."""
         if len(self.cluster) != CLUSTER_BYTES or not 1 <= len(self.keys) <= KEYS_MAX:
             raise ConfigError(f"{self.path} must have the ID of a mesh and 1 to {KEYS_MAX} keys: import the key again")
         if any(len(key.secret.reveal()) != SECRET_BYTES for key in self.keys):
@@ -237,7 +239,7 @@ class Keyring:
         """Create the keyring of a new mesh.
 
         Raises:
-            ConfigError: the file exists, or other users can write to its directory.
+            ConfigError: the file already exists, or cannot be written.
         """
         ring = cls._new(path)
         ring._write(path, replace=False)
@@ -252,14 +254,15 @@ class Keyring:
         """Read the keyring, or create it if its directory does not exist. Concurrent callers get the same key.
 
         Raises:
-            ConfigError: the directory exists without the file. A new key would be a new mesh, so none is created.
+            ConfigError: the directory exists without the file. No key is created then, because a new key would start a
+                separate mesh.
         """
         directory, name = os.path.split(path)
         if not os.path.lexists(directory):
             staging = f"{directory}.{secrets.token_hex(4)}"
             cls._new(path)._write(os.path.join(staging, name), replace=False)
             try:
-                os.rename(staging, directory)  # so that the directory appears with the key in it
+                os.rename(staging, directory)  # atomic, so no other process sees the directory without the key
             except OSError:  # another process has created the directory first
                 shutil.rmtree(staging)
         elif not os.path.lexists(path):
@@ -307,10 +310,10 @@ class Keyring:
         finally:
             os.close(parent)
 
-    # Changes.
+    # Key rotation.
 
     def rotated(self) -> "Keyring":
-        """Return a keyring with a new key in front, without the oldest if there are more than KEYS_MAX."""
+        """Return a copy of this keyring with a new key first, dropping the oldest if there are more than KEYS_MAX."""
         return Keyring(self.path, self.cluster, (Key.new(), *self.keys)[:KEYS_MAX])
 
     def finished(self) -> "Keyring":
@@ -318,7 +321,7 @@ class Keyring:
         return Keyring(self.path, self.cluster, self.keys[:1])
 
     def merged(self, other: "Keyring") -> "Keyring":
-        """Return a keyring with the keys of both, newest first.
+        """Return a keyring with the newest KEYS_MAX keys of this keyring and `other`, newest first.
 
         Raises:
             ConfigError: `other` belongs to another mesh.
@@ -340,12 +343,13 @@ class Keyring:
 
     @classmethod
     def from_text(cls, path: str, text: str) -> "Keyring":
-        """Return the keyring that `export` wrote.
+        """Parse a keyring from the text that `export` returns.
 
         Raises:
             ConfigError: the text is not from `export`, or is incomplete.
         """
-        text = re.sub(r"[\s\ufeff\u200b]", "", text).strip("\"'`")  # mail and chat programs wrap and quote the text
+        # Remove the whitespace and quotes that mail and chat programs add to pasted text.
+        text = re.sub(r"[\s\ufeff\u200b]", "", text).strip("\"'`")
         if versioned := re.match(r"zmesh-key-([1-9][0-9]{0,5}):", text):
             _check_format(int(versioned[1]), "this key")
         try:

@@ -14,8 +14,9 @@ from zmesh._wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, NodeID
 # The first byte of a message is its kind.
 _PARCEL, _ACK, GOSSIP = b"P", b"A", b"W"
 _ENVELOPE = b"L"
-BULK = b"B"  # a tunnelled message between object transfer threads; see bulk_frames.py
-# Kind, epoch, seq, ack, flag (`more` of a data frame, `missing` of an acknowledgement).
+BULK = b"B"  # an object transfer message that is sent through the control sockets; see bulk_frames.py
+# Fields: message type, link epoch, sequence number, acknowledgement number and a flag. The flag is `more` in a data
+# frame and `missing` in an acknowledgement.
 _HEADER = struct.Struct(">cIQQ?")
 
 
@@ -37,7 +38,7 @@ def read_envelope(frame: bytes) -> tuple[NodeID, NodeID] | None:
 
 
 def ack_header(epoch: int, ack: int, missing: bool) -> bytes:
-    """Return the only frame of an acknowledgement."""
+    """Encode an acknowledgement, which consists of a header without a payload."""
     return _HEADER.pack(_ACK, epoch, 0, ack, missing)
 
 
@@ -65,20 +66,21 @@ class LinkHandlers:
 
     # Called with (link, sequenced data frame); the link is a NodeID or the name of a direct link.
     parcel: Callable[[bytes, Parcel], None]
-    ack: Callable[[bytes, int, int, bool], None]  # (link, epoch, ack, missing)
-    gossip: Callable[[NodeID, bytes], None]  # (sender, frame) of a membership message
-    # (sender, frames) of a tunnelled message for the object transfer thread.
+    ack: Callable[[bytes, int, int, bool], None]  # called with (link, epoch, ack, missing) for an acknowledgement
+    gossip: Callable[[NodeID, bytes], None]  # called with (sender, frame) for a membership message
+    # Called with (sender, frames) for an object transfer message that arrived through the control sockets.
     bulk: Callable[[NodeID, list[bytes]], None]
-    up: Callable[[NodeID], None]  # the connection to this node was established
-    # The connection to this node was lost; the flag is True if the node then refused to reconnect.
+    up: Callable[[NodeID], None]  # called when the connection to a node is established
+    # Called when the connection to a node is lost. The flag is True if an attempt to reconnect was refused.
     down: Callable[[NodeID, bool], None]
-    invalid: Callable[[str], None]  # an invalid message arrived
+    invalid: Callable[[str], None]  # called with a description of an invalid message
 
 
 def dispatch(handlers: LinkHandlers, me: NodeID, link: bytes, frames: list[bytes]) -> None:
-    """Handle the frames of one message that came over a link."""
+    """Parse a message from another host, and pass it to the handler for its type."""
     if (parcel := read_parcel(frames)) is not None:
-        # _core/links/direct_links.py checks the sender of a frame that came over a direct link.
+        # The sender is verified here only for links between nodes. For a driver's direct link,
+        # _core/links/direct_links.py verifies it.
         _, _, _, _, source, to, _ = parcel
         if (len(link) == NODE_ID_BYTES and source[:NODE_ID_BYTES] != link) or to[:NODE_ID_BYTES] != me:
             handlers.invalid(f"a parcel from {source.hex()} for {to.hex()} by way of {link.hex()}")

@@ -5,8 +5,8 @@ connect to take its tasks. It uses DEALERs to connect to its node and to the cli
 waits, and nothing is lost while both ends live: flow control is credit-based instead of using high-water marks. Not
 thread-safe: the owner holds a lock.
 
-A message is one frame. Messages to and from other hosts go through the node, with the PeerID of the receiver or sender
-in front.
+A message is one frame. Messages to and from other hosts go through the node, preceded by a frame with the PeerID of the
+receiver or sender.
 
 Source: pitfalls and settings in docs/internals/network.md.
 """
@@ -21,7 +21,7 @@ import zmq
 
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
 
-# Plain integers, because arithmetic on zmq's enum flags is slow, and a round trip needs it five times.
+# Use plain integers, because operations on zmq's enum flags are slow, and each round trip would need five of them.
 _IN = int(zmq.POLLIN)
 _DONTWAIT = int(zmq.DONTWAIT)
 _MORE = int(zmq.SNDMORE | zmq.DONTWAIT)
@@ -30,20 +30,20 @@ _ROUTING_ID, _RECONNECT_IVL = int(zmq.ROUTING_ID), int(zmq.RECONNECT_IVL)
 _HANDOVER, _MANDATORY = int(zmq.ROUTER_HANDOVER), int(zmq.ROUTER_MANDATORY)
 _SNDHWM, _RCVHWM, _LINGER = int(zmq.SNDHWM), int(zmq.RCVHWM), int(zmq.LINGER)
 _readable = zmq.backend.zmq_poll  # checks for a pending frame faster than reading the EVENTS option
-_send = zmq.backend.Socket.send  # without the checks for draft sockets that zmq.Socket.send adds
+_send = zmq.backend.Socket.send  # bypasses the overhead of zmq.Socket.send, which checks for draft socket types
 
-# pyzmq's low-level class. zmq.Socket adds enums, warnings and weak sets; running its code would copy some 80 pages in
-# each forked worker.
+# Use pyzmq's low-level socket class. The zmq.Socket wrapper uses enums, warnings and weak sets, which would trigger
+# copy-on-write of about 80 memory pages in each forked worker.
 _Socket = zmq.backend.Socket
 _MORE_FOLLOWS = int(zmq.RCVMORE)
 FD, _BLOCKY, _MAX_SOCKETS = int(zmq.FD), int(zmq.BLOCKY), int(zmq.MAX_SOCKETS)
 
-SOCKETS_MAX = 16_384  # limit for a node, which has a link to each member; libzmq's default is 1,023
-# Limit for a client, which may have a link to each actor of its host, among at most 4,096 workers. libzmq fills a table
-# of this size at once, in each worker.
+SOCKETS_MAX = 16_384  # socket limit for a node, which may connect to every member; libzmq's default is 1,023
+# Socket limit for a driver or worker, which may connect to every actor on its host (at most 4,096). It is kept low
+# because libzmq initializes a table of this size in every worker.
 CLIENT_SOCKETS_MAX = 4_352
-FEW_SOCKETS = 8  # up to this many sockets are read in turn, without polling them first
-SOME_FRAMES = 32  # frames read from a socket before the reader checks whether it has what it waits for
+FEW_SOCKETS = 8  # with at most this many sockets, read each one instead of polling for the readable ones
+SOME_FRAMES = 32  # frames read per socket before a waiting caller checks whether its result has arrived
 ALL_FRAMES = 1 << 30
 CLOSE_LINGER_MS = 500  # time for an exiting process to send its last results
 
@@ -85,27 +85,28 @@ class ClientSockets:
         self._node = node
         self._path_of = path_of
         self._context: Any = None
-        self.changed = True  # `descriptors` has changed since it was last called
+        self.changed = True  # whether the set of sockets has changed since the last call to `descriptors`
         self._poll: select.poll | None = None  # polls all sockets; reset to None when the set of sockets changes
         self._by_fd: dict[int, tuple[PeerID, Any]] = {}  # (peer, socket) by descriptor; the ROUTER's peer is b""
-        # The entries of `_by_fd` that may hold a frame that no poll will report.
+        # Sockets that must be read before the next poll, because using them may have consumed their edge-triggered
+        # event. The entries have the same form as in `_by_fd`.
         self._touched: dict[int, tuple[PeerID, Any]] = {}
         self._seen: dict[int, bool] = {}  # descriptors that a poll found readable; some may be closed by now
         # Outgoing connections as (descriptor, DEALER), by peer: the node, or a client whose tasks this process takes.
         self._links: dict[PeerID, tuple[int, Any]] = {}
-        self._direct_links: Container[NodeID] = ()  # nodes of other hosts with a direct link
+        self._direct_links: Container[NodeID] = ()  # remote nodes to which this process is connected directly
         self._send_direct: Callable[[PeerID, bytes], None] = lambda to, frame: None  # sends over a direct link
         self._before_close: Callable[[], None] = lambda: None  # closes the sockets registered with `adopt`
         self._router: Any = None
         self._router_fd = -1
-        # Peers connected to the ROUTER, which also carries the replies to them.
+        # Peers that have connected to this process's ROUTER socket. Messages to them are sent through that socket.
         self._inbound_peers: dict[PeerID, bool] = {}
 
     def open(self, me: PeerID) -> None:
         """Connect to the node.
 
         Args:
-            me: PeerID of this process: the routing id of every link that it dials.
+            me: this process's PeerID, which is used as the routing ID of its outgoing connections.
         """
         self._me = me
         self._context = new_context(sockets_max=CLIENT_SOCKETS_MAX)
@@ -114,7 +115,7 @@ class ClientSockets:
     def _dial(self, peer: PeerID) -> None:
         link = _tune(_Socket(self._context, _DEALER))
         link.set(_ROUTING_ID, self._me)
-        # A dead peer never comes back, so dialling it again would only wake the I/O thread.
+        # Disable reconnection: a dead peer never comes back, so retries would only wake ZeroMQ's I/O thread.
         link.set(_RECONNECT_IVL, -1)
         link.connect(f"ipc://{self._path_of(peer)}")
         fd = link.get(FD)
@@ -123,7 +124,10 @@ class ClientSockets:
         self.changed, self._poll = True, None
 
     def listen(self) -> None:
-        """Bind the ROUTER through which workers take this process's tasks. A worker binds on its first submission."""
+        """Bind the ROUTER socket from which workers fetch the tasks that this process submits.
+
+        A worker calls this only when it first submits a task.
+        """
         if self._router is None:
             router = _tune(_Socket(self._context, _ROUTER))
             router.set(_HANDOVER, 1)
@@ -137,7 +141,7 @@ class ClientSockets:
     def use_direct_links(
         self, nodes: Container[NodeID], send: Callable[[PeerID, bytes], None], close: Callable[[], None]
     ) -> None:
-        """Send messages for some nodes over direct links.
+        """Route messages for the given remote nodes over direct connections instead of through the local node.
 
         Args:
             nodes: nodes with a direct link; changes as links open and close.
@@ -176,7 +180,7 @@ class ClientSockets:
             try:
                 link.send(frame, _DONTWAIT)
             except zmq.Again:
-                return  # the peer has closed the link, which is not dialled again
+                return  # drop the frame: the peer has closed the connection, which is never reopened
         elif to[:NODE_ID_BYTES] != self._node_id:
             if to[:NODE_ID_BYTES] in self._direct_links:
                 self._send_direct(to, frame)
@@ -191,7 +195,7 @@ class ClientSockets:
                 pass
 
     def send_by_node(self, to: PeerID, frame: bytes) -> None:
-        """Let the node forward a frame. If the node is dead, the frame is dropped."""
+        """Send a frame to the local node for forwarding. If the node is dead, the frame is dropped."""
         fd, link = self._links[self._node]
         self._touched[fd] = (self._node, link)
         try:
@@ -202,7 +206,7 @@ class ClientSockets:
 
     @property
     def context(self) -> Any:
-        """The context of all sockets of this process."""
+        """The ZeroMQ context that this process's sockets share."""
         return self._context
 
     def adopt(self, fd: int, drain: Callable[[], None]) -> None:
@@ -258,7 +262,7 @@ class ClientSockets:
         """Read a limited number of frames from each socket marked for reading. Those with more frames stay marked.
 
         Args:
-            of_all: read all sockets.
+            of_all: also read the sockets that are not marked.
         """
         of_all = of_all and not self._poll_many()
         self.take_seen(deliver)
@@ -269,7 +273,10 @@ class ClientSockets:
                 self._touched[fd] = (peer, socket)
 
     def drain_touched(self, deliver: Deliver) -> None:
-        """Empty every socket that is readable or was used since its last read. A poll will report the others."""
+        """Read all frames from the sockets that were found readable, or that were used since they were last read.
+
+        The other sockets can be skipped, because the next poll will report their frames.
+        """
         self.take_seen(deliver)
         touched = self._touched
         while touched:
@@ -278,9 +285,9 @@ class ClientSockets:
 
     @property
     def touched(self) -> bool:
-        """Whether a socket may hold a frame whose event was consumed, so that it must be read before sleeping.
+        """Whether a socket must be read before the next poll, because its edge-triggered event may have been lost.
 
-        Sockets that turn out to be empty are no longer touched. That is the usual case, and saves a reactor iteration.
+        Sockets that turn out to be empty are unmarked here. Most are empty, so this usually saves a reactor iteration.
         """
         touched = self._touched
         while touched:
@@ -302,7 +309,7 @@ class ClientSockets:
         self.drain_touched(deliver)
 
     def _poll_many(self) -> bool:
-        """If there are many sockets, find the readable ones with one system call and return True."""
+        """Poll for readable sockets if there are more than FEW_SOCKETS. Return whether the poll was done."""
         if len(self._by_fd) <= FEW_SOCKETS:
             return False
         if self._poll is None:
@@ -314,7 +321,7 @@ class ClientSockets:
         return True
 
     def _drain(self, peer: PeerID, socket: Any, deliver: Deliver, frames_max: int = ALL_FRAMES) -> bool:
-        """Read `frames_max` frames of a socket at most. Return whether none is left."""
+        """Read up to `frames_max` frames from a socket. Return True if the socket was found empty."""
         if peer is _ADOPTED:
             socket()
             return True
@@ -339,7 +346,7 @@ class ClientSockets:
         return list(self._by_fd)
 
     def close(self, linger_ms: int = CLOSE_LINGER_MS) -> None:
-        """Close everything. Waits `linger_ms` at most until queued messages are sent."""
+        """Close all sockets, waiting up to `linger_ms` for queued messages to be sent."""
         self._before_close()
         for peer, socket in self._by_fd.values():
             if peer is not _ADOPTED:
@@ -384,7 +391,7 @@ class NodeSocket:
             _send(self._router, frame, _DONTWAIT)
 
     def drain(self, deliver: Deliver, forward: Callable[[PeerID, PeerID, bytes], None], frames_max: int = 1024) -> bool:
-        """Read `frames_max` frames at most. Return whether more may be waiting.
+        """Read up to `frames_max` messages from local clients. Return whether more may be waiting.
 
         Args:
             deliver: called with (client, frame) for the node itself.
@@ -405,6 +412,6 @@ class NodeSocket:
         return True
 
     def close(self) -> None:
-        """Close immediately."""
+        """Close the socket, discarding unsent messages."""
         self._router.close(linger=0)
         self._context.term()

@@ -5,8 +5,8 @@
     P + 2  ROUTER, object transfer, in bulk.py
 
 Each bound socket has the server key of the mesh and a ZAP domain, each connecting one the client key; curve.py decides
-which keys may connect. Loop thread only. Never waits. A message without a connection is dropped, as
-_core/links/reliable_link.py sends it again.
+which keys may connect. The sockets are used only from the event loop thread, and never block. A message to a
+disconnected node is dropped, because _core/links/reliable_link.py retransmits it.
 
 Source: settings, docs/internals/network.md.
 """
@@ -52,9 +52,10 @@ from zmesh._runtime.network.tcp import (
 )
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID
 
-CONTROL_BYTES_MAX = 4 * 1024 * 1024  # limit of a frame, also before authentication; fragments are 1 MiB
+# Maximum frame size, which also applies before authentication. Large messages are split into 1 MiB fragments.
+CONTROL_BYTES_MAX = 4 * 1024 * 1024
 GOSSIP_BYTES_MAX = 64 * 1024
-DRAIN_FRAMES_MAX = 1024  # frames read from one socket before the others have their turn
+DRAIN_FRAMES_MAX = 1024  # maximum number of messages read from one socket before moving on to the next
 OTHER_KEY = (
     "it has another key, or the port is wrong: use the address that `zmesh status` shows on that host, and copy the "
     "key with `zmesh key export` and `zmesh key import`"
@@ -62,19 +63,22 @@ OTHER_KEY = (
 NO_HANDSHAKE = "it accepted the connection, but did not complete the handshake: check the port"
 NO_DESCRIPTORS = "cannot connect to other hosts, because too many files are open: raise `ulimit -n`"
 RESUBSCRIBE_S = 1.0  # time between retries of subscriptions that failed for lack of a file descriptor
-BLOCKED_S = 15.0  # a gossip port is reported if the subscription to it has been down for this long
+BLOCKED_S = 15.0  # a member's gossip port is reported as unreachable after being disconnected for this long
 REJECTIONS_MAX = 3  # after this many consecutive failed handshakes, the key is assumed wrong
-PENDING_GOSSIP_MAX = 4  # membership messages that wait for a connection; they are repeated anyway
+# Maximum number of membership messages queued while a connection is down. Older messages can be dropped, because gossip
+# is repeated.
+PENDING_GOSSIP_MAX = 4
 
-ROUTING_ID = b"\x01"  # precedes a NodeID, as a routing ID must not begin with a zero
+ROUTING_ID = b"\x01"  # prefix for a NodeID in a routing ID, which ZeroMQ does not allow to start with a zero byte
 # Random bytes after the NodeID, so that each connection of a node has its own routing ID. If two shared an ID, the
 # ROUTER would stop reading the first, and libzmq would never close its descriptor if data is left on it.
 DIAL_BYTES = 4
 GUEST_ID = b"\x02"  # routing ID prefix of a remote client's node, which accepts no connections
-DIRECT_LINK_ID = LINK_NAME  # precedes the token of a direct link; both together are the name of the link
+# Routing ID prefix of a driver's direct link. The prefix and the link's token together form the link's name.
+DIRECT_LINK_ID = LINK_NAME
 _KINDS = (ROUTING_ID, GUEST_ID, DIRECT_LINK_ID)
-FORWARDED_FRAMES_MAX = 5  # enough for two routing headers and a tunnelled object chunk
-SEEDS_MAX = 64  # connections to addresses with an unknown NodeID; beyond this, the oldest is closed
+FORWARDED_FRAMES_MAX = 5  # enough frames for two routing headers and a forwarded object chunk message
+SEEDS_MAX = 64  # limit on connections to addresses whose NodeID is unknown; beyond it, the oldest is closed
 
 
 class Dialled:
@@ -88,7 +92,7 @@ class Dialled:
         self.socket = socket
         self.fd: int = socket.getsockopt(zmq.FD)
         self.address = address
-        self.kind = ROUTING_ID  # the prefix of its routing ID
+        self.kind = ROUTING_ID  # the prefix of this connection's routing ID
         self.monitor = open_monitor(
             socket,
             more_events
@@ -102,14 +106,15 @@ class Dialled:
         self.connected = False
         self.down_since_s = monotonic()
         self.handshakes = 0  # successful handshakes that `read_events` has seen
-        self.accepted_s: float | None = None  # when TCP last connected, unless the other end has refused since
-        self.refused = False  # the node has refused connections since it was last connected
-        self.attempt = 0  # number of keys that were tried before
-        self.failures = 0  # refused handshakes in a row
+        # When the TCP connection was last established. Reset to None when the peer refuses a connection or a handshake.
+        self.accepted_s: float | None = None
+        self.refused = False  # whether a connection attempt was refused since the last successful handshake
+        self.attempt = 0  # number of earlier attempts to connect; selects which key to try
+        self.failures = 0  # number of consecutive failed handshakes
         self.pending_gossip: list[bytes] = []  # membership messages to send once the connection is up
 
     def read_events(self) -> bool:
-        """Read the events of the connection. Return whether a handshake has succeeded."""
+        """Update the connection state from pending monitor events. Return whether any was a successful handshake."""
         succeeded = False
         while True:
             try:
@@ -123,7 +128,7 @@ class Dialled:
                 self.connected = False
 
     def close(self) -> None:
-        """Close immediately."""
+        """Close the socket and its monitor, discarding unsent messages."""
         self.socket.disable_monitor()
         self.monitor.close()
         self.socket.close(linger=0)
@@ -174,7 +179,8 @@ class MeshSockets:
         self._key = keys[0]  # the server key of this node
         self._key_ids: dict[NodeID, str] = {}  # the ID of each member's server key
         self._handlers = handlers
-        self.relay_for: Callable[[NodeID], NodeID] = lambda node: b""  # see _core/links/detours.py
+        # Returns a member that can forward messages to an unreachable node; see _core/links/detours.py.
+        self.relay_for: Callable[[NodeID], NodeID] = lambda node: b""
         self.warn: Callable[[str], None] = lambda text: None
         self._lacks_descriptors = False
         self._postponed: dict[NodeID, Address] = {}  # subscriptions postponed for lack of a file descriptor
@@ -190,9 +196,10 @@ class MeshSockets:
         # (node, connection), by the descriptor of the connection's monitor.
         self._monitored: dict[int, tuple[NodeID, Dialled]] = {}
         self._subscriptions: dict[int, Dialled] = {}  # {descriptor: subscription}
-        self._first_release_node = b""  # the last first-release node that has asked to join
-        self.changed = True  # `descriptors` has changed since it was last called
-        self._readers: dict[int, Callable[[], bool]] = {}  # by descriptor; each returns whether more may be waiting
+        self._first_release_node = b""  # the most recent node that asked to join while running zmesh's first release
+        self.changed = True  # whether the set of sockets has changed since the last call to `descriptors`
+        # Read callbacks by descriptor. Each returns whether more messages may be waiting.
+        self._readers: dict[int, Callable[[], bool]] = {}
         # Descriptors to read next: they were readable, or a send may have consumed their edge-triggered event.
         self._touched: dict[int, bool] = {}
         self.owners: dict[int, object] = {}  # sockets by descriptor, as of the last call of `descriptors`
@@ -203,7 +210,7 @@ class MeshSockets:
     # Binding.
 
     def bind(self) -> None:
-        """Bind both ports.
+        """Bind the control port and the gossip port.
 
         Raises:
             ConfigError: a port is in use, or this machine does not have the address.
@@ -211,7 +218,7 @@ class MeshSockets:
         router = tune(self._context.socket(zmq.ROUTER), self._host, CONTROL_BYTES_MAX)
         router.router_mandatory = True
         router.router_handover = True
-        router.sndhwm = router.rcvhwm = 0  # the links limit the number of unacknowledged messages
+        router.sndhwm = router.rcvhwm = 0  # no queue limit is needed, as each link limits its unacknowledged messages
         pub = tune(self._context.socket(zmq.XPUB), self._host, GOSSIP_BYTES_MAX)
         pub.xpub_verbose = True
         pub.sndhwm = 256
@@ -231,9 +238,9 @@ class MeshSockets:
     def set_keys(self, keys: list[CurveKeys]) -> None:
         """Replace the keys of the mesh.
 
-        Connections that use a retired key are reopened with the newest one. Otherwise they would wait for the member to
-        announce its new key, which it cannot do over them. Connections to a member that announced a key before this
-        node had it are reopened too.
+        Connections that use a retired key are reopened with the newest one. Waiting for the member to announce its new
+        key would not work, because the announcement cannot arrive over such a connection. Connections to a member that
+        announced a key before this node had it are reopened too.
         """
         old_keys, self._keys = self._keys, {key.id: key for key in keys}
         for node, address in list(self._addresses.items()):
@@ -243,19 +250,19 @@ class MeshSockets:
                 self.add_member(node, address, key_id if key_id in self._keys else keys[0].id)
 
     def rekey(self, key: CurveKeys) -> None:
-        """Use another server key on the same ports. All connections are reopened; links lose nothing."""
+        """Rebind the ports with a new server key. Peers reconnect and retransmit, so no messages are lost."""
         self._router.close(linger=0)
         self._pub.close(linger=0)
         self._key = key
         rebind(self.bind)
 
     def _key_of(self, node: NodeID, attempt: int = 0) -> CurveKeys:
-        """Return the server key of a node. If that is unknown, each attempt uses the next key."""
+        """Return a node's server key. If it is unknown, cycle through the mesh's keys according to `attempt`."""
         known = self._keys.get(self._key_ids.get(node, ""))
         keys = list(self._keys.values())
         return known or keys[attempt % len(keys)]
 
-    # Dialling.
+    # Outgoing connections.
 
     def _open(self, socket_type: int, address: Address, bytes_max: int, key: CurveKeys) -> Dialled | None:
         dialled = open_client(self._context, socket_type, address, bytes_max, key, zmq.EVENT_CONNECTED)
@@ -278,7 +285,9 @@ class MeshSockets:
         socket.routing_id = kind + self._me + os.urandom(DIAL_BYTES)
         socket.immediate = True
         socket.connect_timeout = CONNECT_MS
-        socket.sndhwm = 0  # the link limits the number of unacknowledged messages; a full pipe would drop some
+        # Disable the queue limit, because a full queue would drop messages. The link already limits the number of
+        # unacknowledged messages.
+        socket.sndhwm = 0
         table[key] = dialled
         dialled.attempt, dialled.kind = attempt, kind
         with contextlib.suppress(zmq.ZMQError):  # with an unknown host name, the socket just never connects
@@ -339,7 +348,7 @@ class MeshSockets:
         return dialled
 
     def subscribe(self, node: NodeID, address: Address) -> None:
-        """Receive what a node publishes."""
+        """Subscribe to a node's gossip."""
         known = self._publishers.get(node)
         if known is not None and known.address == address:
             return
@@ -360,7 +369,7 @@ class MeshSockets:
         self.changed = True
 
     def unsubscribe(self, node: NodeID) -> None:
-        """Stop receiving what a node publishes."""
+        """Unsubscribe from a node's gossip."""
         self._postponed.pop(node, None)
         self._hang_up(self._publishers, node)
 
@@ -380,10 +389,12 @@ class MeshSockets:
             self.send(node, GOSSIP, frame)
             return
         dialled = self._connection_to(node) if node in self._addresses else None
-        if dialled is None:  # a seed, or a node that is not a member
+        if dialled is None:  # the destination is a `--join` address, or a node that is not a member
             kind = first_release.SEED_ID if node and node == self._first_release_node else ROUTING_ID
             dialled = self._seeds.get(address)
-            if dialled is None or dialled.kind != kind:  # a node of another release may have had this address
+            # Reconnect if the routing ID prefix differs: the previous node at this address may have run another
+            # release.
+            if dialled is None or dialled.kind != kind:
                 dialled = self._dial_seed(address, kind)
         if dialled is not None and not self._send(dialled, (GOSSIP, frame)):
             dialled.pending_gossip = [*dialled.pending_gossip[-PENDING_GOSSIP_MAX + 1 :], frame]
@@ -413,7 +424,11 @@ class MeshSockets:
         return bool(relay) and self._send_directly(relay, (envelope(self._me, node), *frames))
 
     def _forward(self, to: NodeID, frames: tuple[Any, ...], *, allow_remote: bool = True) -> bool:
-        """Forward a message to a remote client connected here or, if `allow_remote`, to a member or another relay."""
+        """Forward a message, and return whether it was sent.
+
+        Without `allow_remote`, the destination must be a remote client that is connected to this node. Otherwise the
+        message may also go to another member, or to the member that relays for the destination.
+        """
         connection = self._guests.get(to)
         if connection is None:
             return allow_remote and self._send_or_detour(self._relays.get(to, to), frames)
@@ -436,7 +451,7 @@ class MeshSockets:
         return self._reply(link, frames)  # this is a direct link, which a driver has opened to this node
 
     def _send(self, dialled: Dialled, frames: tuple[bytes, ...]) -> bool:
-        """Send frames. Return False if there is no connection or its pipe is full; then nothing was sent."""
+        """Send a message. Return False, having sent nothing, if the socket is disconnected or its queue is full."""
         self._touched[dialled.fd] = True
         try:
             send(dialled.socket, *frames)
@@ -461,7 +476,7 @@ class MeshSockets:
             readers[fd], owners[fd] = functools.partial(self._drain_subscription, dialled), dialled.socket
         for fd, (node, dialled) in self._monitored.items():
             readers[fd], owners[fd] = functools.partial(self._drain_monitor, node, dialled), dialled.monitor
-        # Messages may have arrived on a new socket before the loop sleeps on it.
+        # Read each new socket once, because messages that arrived before it is first polled may trigger no event.
         self._touched |= {fd: True for fd, owner in owners.items() if self.owners.get(fd) is not owner}
         self._readers, self.owners = readers, owners
         return list(readers)
@@ -498,7 +513,7 @@ class MeshSockets:
         kind, node = sender[:1], sender[1:]
         if kind != DIRECT_LINK_ID and len(node) == NODE_ID_BYTES + DIAL_BYTES:
             node = node[:NODE_ID_BYTES]
-        # Pass on a first-release node's join request, so that the node receives a refusal.
+        # Treat a join request from zmesh's first release as ordinary gossip, so that its sender receives a refusal.
         if kind == first_release.SEED_ID and rest[:1] == [GOSSIP]:
             kind, self._first_release_node = ROUTING_ID, node
         if kind == GUEST_ID and (refusal := first_release.refusal_of(sender, rest, self._me)) is not None:
@@ -545,7 +560,7 @@ class MeshSockets:
         return True
 
     def _drain_subscribers(self) -> bool:
-        """Read and ignore the messages by which nodes subscribe."""
+        """Discard the subscription notifications that arrive on the XPUB socket."""
         item = [(self._pub, POLLIN)]
         while readable(item, 0):
             self._pub.recv_multipart(DONTWAIT)
@@ -579,7 +594,8 @@ class MeshSockets:
                     if node:
                         self._handlers.down(node, True)
             elif dialled.accepted_s is None or monotonic() - dialled.accepted_s < HANDSHAKE_MS / 1000 / 2:
-                # A node with another key closes the connection at once. A timeout has the same event, but comes later.
+                # Count only a quick handshake failure as a key mismatch: a node with a different key closes the
+                # connection immediately. A handshake timeout produces the same event, but later.
                 dialled.accepted_s = None
                 dialled.failures += 1
                 if not node and len(self._keys) > 1 and self._seeds.get(dialled.address) is dialled:
@@ -607,11 +623,11 @@ class MeshSockets:
         return "no node is listening there, or a firewall drops the packets" if dialled.refused else "no answer"
 
     def seed_is_connected(self) -> bool:
-        """Return whether any seed has accepted the connection, and has not refused the key."""
+        """Return whether any `--join` address has accepted the TCP connection without rejecting this node's key."""
         return any(dialled.accepted_s is not None and not dialled.failures for dialled in self._seeds.values())
 
     def is_rejected(self, seeds: list[Address]) -> bool:
-        """Return whether the handshake with each seed has failed REJECTIONS_MAX times."""
+        """Return whether the handshake with every `--join` address has failed at least REJECTIONS_MAX times."""
         connections = [self._seeds.get(seed) for seed in seeds]
         return all(
             dialled is not None and not dialled.connected and dialled.failures >= REJECTIONS_MAX
@@ -626,7 +642,7 @@ class MeshSockets:
             replacement.failures, replacement.pending_gossip = failures, pending_gossip
 
     def seed_state(self, seeds: list[Address]) -> str:
-        """Return the state of the connections to seeds. May take seconds."""
+        """Describe the connections to the `--join` addresses for an error message. This may block for seconds."""
         states = []
         for seed in seeds:
             dialled = self._seeds.get(seed)
@@ -643,7 +659,7 @@ class MeshSockets:
         return "; ".join(dict.fromkeys(states))
 
     def close(self) -> None:
-        """Close everything immediately."""
+        """Close all sockets, discarding unsent messages."""
         for table in (self._nodes, self._seeds, self._publishers):
             for key in list(table):
                 self._hang_up(table, key)

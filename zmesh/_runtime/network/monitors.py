@@ -14,9 +14,9 @@ _numbers = itertools.count()
 def open_monitor(socket: Any, events: int) -> Any:
     """Return a socket that receives these events of `socket`.
 
-    pyzmq retries most calls that a signal interrupts, but not this one, and a node gets a signal whenever a child
-    exits. pyzmq's default monitor address contains the socket's descriptor, which is reused before the monitor of a
-    closed socket is gone.
+    The call is retried if a signal interrupts it: pyzmq does not retry this call, and a node gets a signal whenever a
+    child exits. Each monitor gets a unique address, because pyzmq's default is based on the socket's descriptor, which
+    can be reused while a closed socket's monitor still exists.
     """
     while True:
         with contextlib.suppress(InterruptedSystemCall):
@@ -24,6 +24,6 @@ def open_monitor(socket: Any, events: int) -> Any:
 
 
 def read_event(monitor: Any, flags: int = 0) -> tuple[int, int]:
-    """Return the next event and its value. pyzmq's own reader imports asyncio, which slows the start of a node."""
+    """Return the next event and its value. This avoids pyzmq's reader, whose asyncio import slows node start-up."""
     event, value = _EVENT.unpack(monitor.recv_multipart(flags)[0])
     return event, value

@@ -1,4 +1,4 @@
-"""Binding, options and sending that all ZeroMQ sockets between hosts share."""
+"""Helpers to configure, bind and use the ZeroMQ sockets that connect hosts."""
 
 import errno
 import os
@@ -14,7 +14,7 @@ from zmesh._runtime.network import accept_guard
 from zmesh.exceptions import ConfigError
 
 CONNECT_MS = 3000  # an attempt to connect that gets no response is repeated after this time
-HANDSHAKE_MS = 10_000  # a connection without a handshake is closed after this time; an overloaded node needs seconds
+HANDSHAKE_MS = 10_000  # timeout for a connection's handshake, which can take seconds on an overloaded node
 # A connection whose data stays unacknowledged for this long is dead. Source: TCP_USER_TIMEOUT in tcp(7).
 UNACKNOWLEDGED_MS = 10_000
 KEEPALIVE_IDLE_S = 30  # an idle connection gets a keepalive probe after this time
@@ -27,17 +27,17 @@ BACKLOG, BACKLOG_MIN = 1024, 16
 REBIND_S = 2.0
 DONTWAIT = int(zmq.DONTWAIT)
 POLLIN = int(zmq.POLLIN)
-readable = zmq.backend.zmq_poll  # also consumes the event of the socket's descriptor
+readable = zmq.backend.zmq_poll  # calling this also consumes the socket's edge-triggered poll event
 _MORE = int(zmq.SNDMORE | zmq.DONTWAIT)
 _send = zmq.backend.Socket.send
-_recv = zmq.backend.Socket.recv  # without the checks for draft sockets that zmq.Socket adds
+_recv = zmq.backend.Socket.recv  # bypasses the overhead that zmq.Socket adds for draft socket types
 
 
 def send(socket: Any, *frames: bytes) -> None:
     """Send one message without waiting.
 
     Raises:
-        ZMQError: there is no connection, or its pipe is full; nothing was sent.
+        ZMQError: there is no connection, or the send queue is full; nothing was sent.
     """
     for frame in frames[:-1]:
         _send(socket, frame, _MORE)
@@ -45,7 +45,7 @@ def send(socket: Any, *frames: bytes) -> None:
 
 
 def receive(socket: zmq.Socket[bytes]) -> tuple[list[bytes], zmq.Frame]:
-    """Return the parts of a waiting message, and its last frame. This costs less than `recv_multipart`."""
+    """Receive a message faster than `recv_multipart`. Return its parts as bytes, and the last as a zmq.Frame."""
     frame = _recv(socket, DONTWAIT, False)
     frames = [frame.bytes]
     while frame.more:
@@ -55,7 +55,10 @@ def receive(socket: zmq.Socket[bytes]) -> tuple[list[bytes], zmq.Frame]:
 
 
 def process_events(socket: Any) -> bool:
-    """Let a socket process its connection events. Otherwise a send may miss a new connection. Return False."""
+    """Make a socket process its pending connection events, so that the next send can use a new connection.
+
+    Always return False ("no more messages"), so that this function can serve as a read callback.
+    """
     if not socket.closed:
         readable([(socket, POLLIN)], 0)
     return False
@@ -85,10 +88,10 @@ def listen(socket: Any, host: str, port: int) -> None:
 
 
 def rebind(bind: Callable[[], None]) -> None:
-    """Bind a port again that was closed a moment ago. The I/O thread of ZeroMQ frees it a little later.
+    """Retry `bind` until a port that was just closed is free. ZeroMQ releases ports asynchronously.
 
     Raises:
-        ConfigError: it is still not free after REBIND_S.
+        ConfigError: the port is still in use after REBIND_S.
     """
     deadline = monotonic() + REBIND_S
     while True:
@@ -108,8 +111,9 @@ def tune(socket: Any, host: str, bytes_max: int) -> Any:
     socket.maxmsgsize = bytes_max
     socket.handshake_ivl = HANDSHAKE_MS
     socket.tcp_maxrt = UNACKNOWLEDGED_MS
-    # ZeroMQ's heartbeats stay off: if a connection breaks while its input is stopped, the next heartbeat aborts the
-    # process. Source: stream_engine_base.cpp of libzmq 4.3.5, timer_event; zeromq/libzmq#4841.
+    # Use TCP keepalive instead of ZeroMQ's heartbeats: if a connection breaks while libzmq has paused reading from it,
+    # the next heartbeat aborts the process. Source: stream_engine_base.cpp of libzmq 4.3.5, timer_event;
+    # zeromq/libzmq#4841.
     socket.reconnect_ivl = RECONNECT_MS + random.randrange(RECONNECT_MS)
     socket.reconnect_ivl_max = RECONNECT_MAX_MS + random.randrange(RECONNECT_MS)
     socket.tcp_keepalive = 1
