@@ -1,4 +1,4 @@
-"""Fetches copies of objects of other hosts into the store of this host, and serves objects to other hosts.
+"""Fetches remote objects into the local object store, and serves local objects to other hosts.
 
 _core/store/copies.py decides what is copied, and when a copy is dropped.
 """
@@ -42,7 +42,7 @@ class FetchedCopies:
 
     Args:
         host, port, keys: see Bulk.
-        send_tunnelled: sends a tunnelled bulk message to a node through the control sockets.
+        send_tunnelled: sends an object transfer message to a node through the control sockets.
     """
 
     def __init__(
@@ -63,9 +63,10 @@ class FetchedCopies:
         self._send_tunnelled = send_tunnelled
         self._copies: dict[ObjectID, _Copy] = {}
         self._queued: deque[fx.FetchCopy] = deque()
-        self._incoming: dict[ObjectID, int] = {}  # sizes of the objects whose fetch has been allowed to start
+        # Sizes of the objects that are being fetched, excluding queued fetches.
+        self._incoming: dict[ObjectID, int] = {}
         self._incoming_bytes = 0
-        # Objects that did not fit, and are retried once after `trim` has freed memory.
+        # Objects that did not fit into the store. Their fetch is retried once, after `trim` has freed memory.
         self._crowded: dict[ObjectID, bool] = {}
         self._spares = RecycledSegments(timers, segments.ledger.capacity_bytes // SPARE_BYTES_SHARE, self._drop_segment)
         self.bulk = Bulk(core.node, host, port, keys, self)
@@ -76,11 +77,14 @@ class FetchedCopies:
 
     @property
     def traffic(self) -> dict[str, int]:
-        """Return how many bytes of objects were sent to and received from other hosts."""
+        """The numbers of object bytes sent to and received from other hosts."""
         return {"sent": self.bulk.sent_bytes, "received": self.bulk.received_bytes}
 
     def _admit(self, finished: ObjectID | None = None) -> None:
-        """Start queued fetches while the unfinished ones take at most their share of the store."""
+        """Start queued fetches, as long as the fetches in progress fit into half of the store.
+
+        A fetch of any size may start if no other is in progress. `finished` is an object whose fetch has just ended.
+        """
         if finished is not None:
             self._incoming_bytes -= self._incoming.pop(finished, 0)
         limit = self._segments.ledger.capacity_bytes // INCOMING_SHARE
@@ -115,7 +119,7 @@ class FetchedCopies:
         if crowded and effect.oid not in self._crowded:
             self._crowded[effect.oid] = True
             self.trim()
-            self._effects.append(effect)  # retried after the effects that `trim` has queued
+            self._effects.append(effect)  # retry the fetch after the deletions that `trim` has queued
             return
         self._crowded.pop(effect.oid, None)
         self._segments.create(size, self._me, created, mapped=True)
@@ -139,7 +143,7 @@ class FetchedCopies:
         self._segments.drop([segment])
 
     def trim(self) -> None:
-        """Free unused copies and segments, as the store is full."""
+        """Make room in a full store by freeing unused object copies and the segments kept for reuse."""
         self._core.replicas.free_space(monotonic(), can_spill=self._segments.ledger.can_spill)
         self._core.copies.free_space()
         self._spares.clear()
@@ -155,7 +159,7 @@ class FetchedCopies:
     # The methods of BulkOwner.
 
     def open_object(self, oid: ObjectID, segment: int, callback: OpenCallback) -> None:
-        """Open this node's copy of an object, or else the original segment."""
+        """Open this node's fetched copy of an object or, if there is none, the segment that its producer wrote."""
         copy = self._copies.get(oid)
         local_segment = copy.segment if copy is not None else segment
         self._segments.open(local_segment, self._me, lambda extent: callback(extent, local_segment))
@@ -165,7 +169,7 @@ class FetchedCopies:
         self._send_tunnelled(node, frames)
 
     def on_transfer_finished(self, oid: ObjectID, error: str, store_full: bool) -> None:
-        """Report the outcome of a fetch to the core, and admit further fetches."""
+        """Report the outcome of a fetch to the node's state machine, and start queued fetches."""
         self._admit(oid)
         copy = self._copies.get(oid)
         if copy is None:
@@ -185,5 +189,5 @@ class FetchedCopies:
         log_line(f"zmesh node: cannot connect to {bulk_address}, so objects take a slower route")
 
     def on_source_silent(self, node: NodeID) -> None:
-        """Report a stalled transfer to the core."""
+        """Tell the node's state machine that a transfer from `node` has stalled."""
         self._core.traffic_stalled(node, monotonic())

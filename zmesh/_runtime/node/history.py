@@ -1,4 +1,4 @@
-"""The host's load, per second for the last minutes and per minute for the last day. It takes 34 kB."""
+"""Keeps a 34 kB history of the host's load: per second for the last five minutes, and per minute for the last day."""
 
 from array import array
 from collections.abc import Callable
@@ -9,7 +9,8 @@ from zmesh._core.timers import Timers
 
 SAMPLE_INTERVAL_S = 1.0
 RESOLUTIONS = ((SAMPLE_INTERVAL_S, 300), (10.0, 360), (60.0, 1440))  # (seconds per sample, samples kept)
-VALUES = ("cpu", "memory", "store", "net")  # fractions from 0 to 1, except "net": bytes per second in both directions
+# Each value is a fraction from 0 to 1, except "net", which is the bytes sent and received per second.
+VALUES = ("cpu", "memory", "store", "net")
 
 
 class _Series:
@@ -39,10 +40,10 @@ class _Series:
 
 
 class History:
-    """The samples of one node. Loop thread only.
+    """Samples the host's CPU, memory, object store and network usage. Event loop thread only.
 
     Args:
-        memory, store: return the fractions in use.
+        memory, store: functions that return the used fraction of memory and of the object store.
     """
 
     def __init__(self, timers: Timers, memory: Callable[[], float], store: Callable[[], float]) -> None:
@@ -78,5 +79,8 @@ class History:
         return dict(zip(VALUES, self._last or self.sample(now), strict=True))
 
     def last(self, seconds: float, limit: int) -> dict[str, list[float]]:
-        """Return up to `limit` samples per value, oldest first, at the finest resolution of at least `seconds`."""
+        """Return the last `limit` samples of each metric, oldest first.
+
+        They come from the finest series whose interval is at least `seconds`, or else from the coarsest series.
+        """
         return next((series for series in self._series if series.interval_s >= seconds), self._series[-1]).last(limit)

@@ -19,9 +19,9 @@ from zmesh._wire.messages.monitoring import Query
 from zmesh._wire.rows import LogChunk, ProcessIdentity
 from zmesh._wire.runs import matches_function
 
-FILE_BYTES_MAX = 4 << 20  # a job has up to two files; starting a third drops the oldest
-JOBS_MAX = 32  # jobs whose output is kept
-SCAN_BYTES = 1 << 20  # limit for one query, which blocks the node's loop
+FILE_BYTES_MAX = 4 << 20  # a job's log is rotated at this size, and only its two newest files are kept
+JOBS_MAX = 32  # output is kept for at most this many jobs
+SCAN_BYTES = 1 << 20  # maximum number of bytes that one query reads, because it blocks the node's event loop
 TEXT_BYTES_MAX = 64 * 1024
 _HEADER = struct.Struct("=IdIBB")
 _LENGTH = struct.Struct("=I")
@@ -30,7 +30,7 @@ _LENGTH = struct.Struct("=I")
 @dataclass(slots=True)
 class _Record:
     length: int  # size of the record in the file
-    time: float  # monotonic
+    time: float  # when the output was stored, in monotonic seconds
     pid: int
     stream: int
     function: str
@@ -38,7 +38,7 @@ class _Record:
 
 
 class _File:
-    """One file of records."""
+    """An unnamed, append-only file of log records."""
 
     def __init__(self, directory: str) -> None:
         try:
@@ -77,7 +77,7 @@ class _File:
 
 
 class JobLogs:
-    """The output of all jobs on one node. Loop thread only.
+    """Stores the worker output of all jobs on one node. Event loop thread only.
 
     Args:
         directory: where the files are created.
@@ -90,7 +90,8 @@ class JobLogs:
 
     def add(self, job: PeerID, pid: int, stream: int, texts: list[Text], now: float) -> None:
         """Store lines that a worker has printed to stdout or stderr. They are lost if they cannot be written."""
-        self._last = now = max(now, self._last + 1e-6)  # strictly increasing, so that a time can serve as a cursor
+        # Keep timestamps strictly increasing, so that readers can use them as pagination cursors.
+        self._last = now = max(now, self._last + 1e-6)
         with contextlib.suppress(OSError):
             file = self._current_file(job)
             for name, text in texts:
@@ -100,7 +101,7 @@ class JobLogs:
                 file.add(header + encoded_name + tail + _LENGTH.pack(length))
 
     def _current_file(self, job: PeerID) -> _File:
-        """Return the file for a job's next record, and drop the files that exceed the limits."""
+        """Return the file for a job's next record, rotating its log and evicting the oldest job's log if necessary."""
         files = self._jobs.pop(job, None) or [_File(self._directory)]
         self._jobs[job] = files
         if files[-1].size > FILE_BYTES_MAX:
@@ -116,7 +117,7 @@ class JobLogs:
     def query(
         self, query: Query, worker_of: Callable[[int, PeerID], ProcessIdentity], clock: float
     ) -> tuple[list[LogChunk], int]:
-        """Return the matching output, newest first, and 1 if a limit was reached, otherwise 0.
+        """Return the output that matches a query, newest first, and a flag that is 1 if the result was truncated.
 
         Args:
             worker_of: called with (pid, job); returns the value that identifies the worker in a row.

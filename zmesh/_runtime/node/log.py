@@ -1,4 +1,4 @@
-"""Writes the log of a node. A full disk does not stop the node, and the log does not fill the disk."""
+"""Writes a node's log. The log's size is bounded, and write errors such as a full disk are ignored."""
 
 import contextlib
 import os
@@ -6,10 +6,10 @@ import time
 
 from zmesh import _system
 
-LOG_BYTES_MAX = 4 << 20  # above this, the older half is deleted
+LOG_BYTES_MAX = 4 << 20  # when the log exceeds this size, its older half is deleted
 
 _TIME = "%Y-%m-%dT%H:%M:%S%z"
-_STDERR = 2  # in a node this is the log, opened for reading and appending
+_STDERR = 2  # a node redirects stderr to its log file, which is opened for reading and appending
 
 
 def log_line(text: str) -> None:
@@ -21,7 +21,7 @@ def log_line(text: str) -> None:
 
 
 def _halve() -> None:
-    """Keep the newer half of the log in the same file, as other processes write to it too."""
+    """Delete the older half of the log. The file is rewritten in place, because other processes have it open."""
     with open(_system.reopen_for_reading(_STDERR), "rb") as file:
         file.seek(LOG_BYTES_MAX // 2)
         file.readline()

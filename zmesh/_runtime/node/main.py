@@ -61,21 +61,22 @@ END_S = GOODBYE_S + 0.9
 WORKERS_END_S = 0.5  # time for a remote client's workers on other hosts to drop their refs after the driver has exited
 DELIVERY_S = 0.1  # time for messages in flight to arrive
 GUEST_GOODBYE_S = 0.03  # time for a remote client's node to announce its departure once, to its relay
-TRIM_INTERVAL_S = 0.1  # shortest time between two requests to free memory that is kept for reuse
+TRIM_INTERVAL_S = 0.1  # minimum time between requests that drivers and workers free their cached segments
 DIRECTORY_CHECK_INTERVAL_S = 2.0
 RESOLVE_INTERVAL_S = 2.0
 ACCEPT_RETRY_S = 1.0  # the pause after the store has failed to accept a connection
-UNKNOWN_MAX = 256  # distinct unknown message types that are logged
-# If its own event loop stalls this long, the node does not suspect other members for being silent meanwhile.
+UNKNOWN_MAX = 256  # at most this many distinct unknown message types are logged
+# If the event loop stalls for longer than this, the failure detector is told, so that it does not blame other members
+# for the heartbeats missed during the stall.
 LAG_S = 0.25
 
 
 class Node:
-    """The main loop of a node, and what it handles. Loop thread only.
+    """A node's event loop, with its sockets, object store and worker processes. Event loop thread only.
 
     Args:
         settings: the options of zmesh.init or `zmesh up`; see _runtime/host/machine.py for the defaults.
-        run_dir: its directory, locked.
+        run_dir: the node's run directory, already locked.
         forks: the forkserver, started before any socket or thread.
         boxes: the workers' shared-memory status records, mapped before the forkserver was forked.
         driver: process ID of the driver that a private node serves, else 0.
@@ -93,7 +94,7 @@ class Node:
         # Imported here, after the forkserver was forked: workers must not inherit a ZeroMQ context.
         from zmesh._runtime.network.local_sockets import NodeSocket
 
-        self._mesh: Mesh | None = None  # None for a private node, which other hosts cannot reach
+        self._mesh: Mesh | None = None  # stays None for a private node, unless it belongs to a remote client
         self.node_id = node_id
         self._me = node_peer(self.node_id)
         self.record = {"pid": os.getpid(), "node": self.node_id.hex(), "private": bool(driver), "version": __version__}
@@ -106,7 +107,8 @@ class Node:
         self._effects: list[fx.Effect] = trace.effects("node")
         total = machine.total_resources(settings)
         self._python = "" if settings.get("guest") and settings.get("any_python") else machine.python_minor()
-        # Closing the last descriptor of a large segment is slow, so a thread does it instead of the loop.
+        # Close segment descriptors in a background thread, because closing the last descriptor of a large segment is
+        # slow and would block the event loop.
         self._closing: queue.SimpleQueue[int] = queue.SimpleQueue()
         threading.Thread(target=_close_all, args=(self._closing,), name="zmesh-close", daemon=True).start()
         self._segments = self._create_store(settings)
@@ -151,7 +153,7 @@ class Node:
         self._commands = Commands(self._watch, self._timers)
         self._notice = settings.get("leave_when")
         self._leave_s = settings.get("leave_within") or LEAVE_S
-        self._stop_reasons: list[str] = []  # why the node is stopping, if it was not asked to
+        self._stop_reasons: list[str] = []  # reasons for a shutdown that the node has initiated itself
         self._directory_timer = self._timers.set(monotonic() + DIRECTORY_CHECK_INTERVAL_S, self._check_directory)
 
     def _host_calls(self) -> HostCalls:
@@ -242,14 +244,14 @@ class Node:
             fx.DropSegments: lambda effect: self._segments.drop(effect.segments),
             fx.DropUnused: self._drop_unused,
             fx.Warn: lambda effect: log_line(f"zmesh node: {effect.text}"),
-            # A node that is draining is already shutting down.
+            # Ignore the request if the node is draining: it is already shutting down, and `_stop` would cut that short.
             fx.LeaveNow: lambda effect: None if self.core.remote_work.draining else self._stop(),
             fx.RunCommand: lambda effect: run_for_pool(effect, self._commands, self.core.pools, log_line),
             **self._workers.handlers,
         }
 
     def _start_mesh(self, settings: dict[str, Any]) -> None:
-        """Become a member of a mesh."""
+        """Open the sockets to other hosts, and start joining a mesh or create a new one."""
         from zmesh._runtime.network.keyring import Keyring, keyring_path
         from zmesh._runtime.node.mesh import Mesh
 
@@ -261,8 +263,8 @@ class Node:
         if settings.get("alone"):
             self._warn_alone()
         path = keyring_path("default", settings.get("key_file"))
-        # Never create a key when joining, because it would not match the mesh's, or when a key file is named, because
-        # a typo in the name would then start a separate mesh.
+        # The key must already exist when joining, because a new key would not match the mesh's. It must also exist if a
+        # key file is named, because a typo in the path would otherwise start a separate mesh.
         must_exist = settings.get("join") or settings.get("key_file")
         keyring = Keyring.load(path) if must_exist else Keyring.load_or_create(path)
         self._mesh = Mesh(
@@ -288,7 +290,10 @@ class Node:
         self.record["warning"] = f"{warning}. {descriptors.warning()}".removesuffix(". ")
 
     def _resolve_seeds_later(self, names: list[fx.Address], settings: dict[str, Any]) -> None:
-        """Resolve `--join` again while no member responds: Kubernetes registers a pod only after it has started."""
+        """Resolve the `--join` names periodically until a member responds.
+
+        Their addresses can change, because Kubernetes adds a pod to DNS only after the pod has started.
+        """
 
         def resolve(now: float) -> None:
             if self._mesh is None or self._mesh.joined is not None:
@@ -315,14 +320,15 @@ class Node:
         self.core.receive(source, message, monotonic())
 
     def _log_protocol_error(self, source: PeerID, error: RemoteProtocolError) -> None:
-        if isinstance(error, UnknownWordError):  # a later release may send many of these
+        # Log each unknown message type only once, because a peer with a newer release may send it often.
+        if isinstance(error, UnknownWordError):
             if str(error) in self._unknown or len(self._unknown) >= UNKNOWN_MAX:
                 return
             self._unknown.add(str(error))
         log_line(f"zmesh node: {source.hex()}: {error}")
 
     def _forward(self, source: PeerID, to: PeerID, frame: bytes) -> None:
-        """Forward a message of a client of this host to a peer that only the node can reach."""
+        """Forward a message from a local driver or worker to a peer that it is not directly connected to."""
         if self._is_client(source) and len(to) == PEER_ID_BYTES:
             self.core.forward(source, to, frame, monotonic())
 
@@ -347,7 +353,8 @@ class Node:
             os.read(fd, 512)
 
     def _on_driver_exit(self, fd: int) -> None:
-        # The pidfd stays readable, and a remote client's node keeps polling while it announces its departure.
+        # Stop polling the pidfd. It stays readable, so the event loop would spin while a remote client's node announces
+        # its departure.
         self._watch.remove(fd)
         self._stop()
 
@@ -370,7 +377,7 @@ class Node:
             self._leave()
             fatal_error = self._fatal_error
         self._close()
-        if fatal_error:  # the run directory is kept, as after any crash
+        if fatal_error:  # exit without removing the run directory, so that the log remains, as after a crash
             raise SystemExit(f"zmesh node: {fatal_error}, so this node is stopping")
         self._run_dir.remove()
 
@@ -408,7 +415,8 @@ class Node:
             activity = f"other hosts copy the objects that only it stores, for up to {phase_s:g} s"
             self._run_dir.write_leave_report({"doing": activity})
         directory.push_inline_values()
-        # Do this before the evacuation, so that its replies also confirm that the small values have arrived.
+        # Small values are sent before the evacuation of stored objects starts, so that the replies to the evacuation
+        # also confirm that those values have arrived.
         replicas.leave(self._held_objects())
         self.core.evacuation.leave()
         self._serve_until(lambda: self.core.evacuation.done and replicas.complete and not pools.stopping(), phase_s)
@@ -435,10 +443,10 @@ class Node:
         return [oid for oid, (state, _) in described.items() if state == "dead"]
 
     def _finish_returned_tasks(self, deadline: float) -> None:
-        """Wait for the tasks that workers here have submitted, if other hosts hold their refs."""
+        """Wait for pending tasks that local workers have submitted and whose ObjectRefs other hosts hold."""
         directory, workers = self.core.directory, self.core.matchmaking.workers
         while self._running and not self._forks.died and monotonic() < deadline:
-            # The host that receives the last result may not have registered the refs inside it yet.
+            # Pause first: a host that has just received a result may not yet have registered the ObjectRefs inside it.
             self._serve_until(lambda: False, DELIVERY_S)
             if not any(directory.is_pending(oid) and oid[:PEER_ID_BYTES] in workers for oid in self._held_objects()):
                 return
@@ -467,7 +475,7 @@ class Node:
         self._timers.cancel(wake)
 
     def join(self, give_up_s: float | None) -> None:
-        """Serve until this node is a member of the mesh.
+        """Run the event loop until this node has joined the mesh.
 
         Args:
             give_up_s: how long to try. By default JOIN_TIMEOUT_S, and longer if a member is connected but busy.
@@ -484,7 +492,7 @@ class Node:
         if mesh.joined is None and mesh.seed_is_connected and not give_up_s:
             self._serve_until(lambda: mesh.joined is not None or mesh.is_rejected, JOIN_BUSY_S)
         if mesh.refused or not mesh.joined:
-            self._run_dir.remove()  # otherwise it would look as if this node had been killed
+            self._run_dir.remove()  # a leftover run directory would make it look as if this node had been killed
         if mesh.refused:
             raise ConfigError(f"the mesh refused this node: {mesh.refused}")
         if not mesh.joined:
@@ -496,7 +504,8 @@ class Node:
         """Run due timers, handle all messages that have arrived, and carry out effects."""
         mesh = self._mesh
         more = True
-        while more:  # under overload this loop never ends, and heartbeats must still go out
+        # Run timers on every iteration: under overload this loop never exits, but heartbeats must still be sent.
+        while more:
             self._tick()
             more = mesh is not None and mesh.drain(monotonic())
             more = self._socket.drain(self._receive_local, self._forward) or more
@@ -539,11 +548,12 @@ class Node:
         self._run_effects()
 
     def _watch_client(self, peer: PeerID) -> None:
-        """Watch the process of a new client."""
+        """Open a pidfd for a newly connected client, to detect when its process exits."""
         pid = self.core.clients.pid_of(peer)
         try:
             fd = open_pidfd(pid) if pid else None
-        except OSError as error:  # without it, the client's resources would never be released
+        except OSError as error:
+            # Reject the client: without a pidfd, its exit would go unnoticed and its resources would never be released.
             self.core.expel(peer, f"its process cannot be watched ({error.strerror}): raise `ulimit -n`", monotonic())
             return
         if fd is not None:
@@ -609,7 +619,7 @@ class Node:
             self._watch.remove(fd)
 
     def _check_store(self) -> None:
-        """Ask processes to free memory if a request is waiting for space, and schedule the store's next poll."""
+        """Ask processes to free memory if an allocation is waiting for space, and schedule the store's next timer."""
         segments, ledger = self._segments, self._segments.ledger
         self.core.status.store_changed(ledger.used_bytes, ledger.capacity_bytes, ledger.disk_bytes)
         if ledger.wants_trim and monotonic() - self._trimmed_s >= TRIM_INTERVAL_S:
@@ -651,7 +661,7 @@ class Node:
 def _dashboard(
     settings: dict[str, Any], record: dict[str, Any], poller: Poller, timers: Timers
 ) -> "DashboardProcess | None":
-    """Return the dashboard that `zmesh up --dashboard` asks for, and put its address into the node record."""
+    """Create the dashboard if `zmesh up --dashboard` was given, and add its address to `record`."""
     if settings.get("dashboard") is None:
         return None
     from zmesh._runtime.monitoring.dashboard import DashboardProcess

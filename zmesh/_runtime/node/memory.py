@@ -1,4 +1,4 @@
-"""Measures the memory in use: of this host, and of the cgroups of this process."""
+"""Measures the memory usage of this host and of this process's cgroups."""
 
 from zmesh._runtime.host import machine
 from zmesh._system import cgroups
@@ -8,7 +8,7 @@ class MemoryGauge:
     """Reads the fraction of memory that is in use.
 
     Args:
-        limit_bytes: the limit for this node's workers together, or 0 for none beyond the host's and the cgroups'.
+        limit_bytes: the combined limit for this node's workers. With 0, only the host and cgroup limits apply.
     """
 
     def __init__(self, limit_bytes: int = 0) -> None:

@@ -1,7 +1,7 @@
 """Connects a node to other nodes: membership, the sockets between hosts, and copies of objects of other hosts.
 
 It executes the state machines' effects that concern other hosts, and feeds the state machines the messages from those
-hosts. A private node has no Mesh. Loop thread only.
+hosts. A private node has no Mesh, unless it belongs to a remote client. Event loop thread only.
 """
 
 import os
@@ -43,7 +43,8 @@ from zmesh.exceptions import ConfigError, RemoteProtocolError, UnknownWordError
 STATES = ("alive", "suspect", "dead", "leaving", "left")
 KEYRING_CHECK_INTERVAL_S = 2.0
 PROBE_S = 0.5
-# The server key is chosen once for all membership changes within this time, because choosing scans all members.
+# Delay before the server key is chosen again after a membership change. Choosing scans all members, so changes within
+# this time are batched.
 KEY_CHOICE_S = 0.05
 KEY_NOTICE_S = 0.3  # time between the announcement of this node's next key and its first use
 KEY_SWITCH_S = 30.0  # all members are assumed to have switched keys this long after this node did
@@ -57,8 +58,8 @@ class Mesh:
         settings: "host", "port", "advertise", "join", "name"; see _runtime/host/machine.py. "guest": for how many
             seconds a remote client's node looks for a relay.
         keyring: the keys of the mesh (_runtime/network/keyring.py).
-        relay: passes a frame that arrived to a client of this host: (to, source, frame).
-        deliver: passes a frame to this node's core: (source, frame).
+        relay: called with (to, source, frame) to pass an incoming frame to a local driver or worker.
+        deliver: called with (source, frame) to pass an incoming frame to this node's state machine.
 
     Raises:
         ConfigError: a port is taken, an address does not belong to this host, or libzmq is too old.
@@ -87,9 +88,9 @@ class Mesh:
         self.joined: bool | None = None  # None until a member has accepted or refused this node
         self.refused = ""
         self._probe: Probe | None = None
-        self._detoured: set[NodeID] = set()  # members for which a route through another node has been logged
+        self._detoured: set[NodeID] = set()  # unreachable members for which a rerouting warning has been logged
         self._load_s = 0.0
-        self._versions: dict[str, bool] = {}  # other Python versions that a warning has been logged for
+        self._versions: dict[str, bool] = {}  # members' Python versions for which a mismatch warning has been logged
         host, port = settings["host"], settings["port"]
         self.address = machine.parse_address(settings["advertise"], port) if settings.get("advertise") else (host, port)
         self._host, self._port = host, port
@@ -183,12 +184,12 @@ class Mesh:
             self._timers.set(now + PROBE_S, self._probe_seeds)
 
     def replace_seeds(self, seeds: list[Address]) -> None:
-        """Try other seeds while joining. Without any, this node starts a new mesh."""
+        """Replace the addresses through which this node tries to join. An empty list starts a new mesh."""
         self._seeds = seeds
         self.membership.replace_seeds(seeds)
 
     def _probe_seeds(self, now: float) -> None:
-        """While no seed replies, find out whether one runs the first release, which ignores requests to join."""
+        """While joining, check whether a `--join` address runs zmesh's first release, which ignores join requests."""
         if self.joined is None and self._probe is None:
             self._probe = Probe(self._context, {endpoint(*seed): seed for seed in self._seeds}, self._keys)
         elif self.joined is None and self._probe is not None and self._probe.has_reply():
@@ -216,19 +217,23 @@ class Mesh:
 
     @property
     def give_up_reason(self) -> str:
-        """Why this node must stop, or "": object transfer failed, or a remote client had no relay for too long."""
+        """Why this node must stop, or "" if it can continue.
+
+        It must stop if the object transfer thread has failed, or if it is a remote client's node that has had no relay
+        for too long.
+        """
         if self._bulk.failure:
             return self._bulk.failure
         return self._sockets.give_up_reason if isinstance(self._sockets, GuestSockets) else ""
 
     @property
     def is_rejected(self) -> bool:
-        """Whether every seed has refused this node's connection, usually because the keys differ."""
+        """Whether every `--join` address has refused this node's connection, usually because the keys differ."""
         return bool(self._seeds) and self._sockets.is_rejected(self._seeds)
 
     @property
     def seed_is_connected(self) -> bool:
-        """Whether any seed has accepted this node's connection."""
+        """Whether any `--join` address has accepted this node's connection."""
         return isinstance(self._sockets, MeshSockets) and self._sockets.seed_is_connected()
 
     def why_not_joined(self, timeout_s: float) -> str:
@@ -244,7 +249,7 @@ class Mesh:
             f"{own_port} to {own_port + 2}: check --host, --advertise and the firewall"
         )
 
-    # The loop.
+    # Event loop interface.
 
     @property
     def changed(self) -> bool:
@@ -252,7 +257,7 @@ class Mesh:
         return self._sockets.changed
 
     def descriptors(self) -> dict[int, object]:
-        """Return the descriptors to poll, with their owners. They are edge-triggered, so call `drain` first."""
+        """Return the descriptors to poll, each with its socket. They are edge-triggered, so call `drain` first."""
         fds = self._sockets.descriptors()
         known = self._sockets.owners if isinstance(self._sockets, MeshSockets) else {}
         return {fd: known.get(fd) or object() for fd in fds} | {self._bulk.fileno(): self._bulk}
@@ -287,7 +292,7 @@ class Mesh:
     def _on_gossip(self, node: NodeID, frame: bytes) -> None:
         try:
             message = GOSSIP_CODEC.decode(frame)
-        except UnknownWordError:  # ignore message types from a later release, whose senders must not depend on a reply
+        except UnknownWordError:  # ignore message types from newer releases; senders must not rely on a reply
             return
         except RemoteProtocolError as error:
             self._on_invalid(f"from {node.hex()}: {error}")
@@ -318,7 +323,7 @@ class Mesh:
                 "one may fail to load in the other"
             )
         self._core.member_up(row.node, total, monotonic(), minor)
-        if row.relay:  # a remote client's node may have switched to another relay
+        if row.relay:  # resend unacknowledged messages, as a remote client's node may have switched relays
             self._core.links.reconnected(row.node, monotonic())
 
     def _member_down(self, effect: fx.MemberDown) -> None:
@@ -335,7 +340,7 @@ class Mesh:
     # Keys.
 
     def _check_keyring(self, now: float) -> None:
-        """Use keys that were rotated or imported while this node runs. An invalid file changes nothing."""
+        """Reload the key file if it has changed. If the file is invalid, keep the current keys."""
         mtime = _mtime(self._keyring.path)
         if mtime == self._keyring_mtime:
             return
@@ -360,14 +365,15 @@ class Mesh:
             self._key_timer = self._timers.set(monotonic() + KEY_CHOICE_S, self._choose_key)
 
     def _choose_key(self, now: float) -> None:
-        """Choose the newest key that all live members have, so that they can connect while a new key is distributed."""
+        """Choose the newest key that all live members have as the server key, so all can connect during a rotation."""
         self._timers.cancel(self._key_timer)
         self._key_timer = 0
         member_key_ids = [row.meta.get("keys", ()) for row in self.membership.living() if row.node != self._core.node]
         shared = [key for key in self._keys if all(key.id in ids for ids in member_key_ids)]
         key = (shared or self._keys)[0]
         if key.id != self._key.id:
-            # Announced before the switch: afterwards only members that know the new key can connect to this node.
+            # Announce the key before switching to it, because afterwards a member can connect only if it knows which
+            # key this node uses.
             self._key, self._switching_until_s = key, now + KEY_SWITCH_S
             self._announce_keys(now)
             self._timers.set(now + KEY_NOTICE_S, lambda then: self._switch_key(key, then))
@@ -396,9 +402,10 @@ class Mesh:
         self._core.links.reconnected(node, monotonic())
 
     def _on_disconnected(self, node: NodeID, refused: bool) -> None:
-        # All members change their key at about the same time, and close their ports for a moment to do so.
+        # During a key rotation, a refused connection is no evidence that a member has died: all members switch keys at
+        # about the same time, and briefly close their ports to do so.
         now = monotonic()
-        self._check_keyring(now)  # that member may have noticed a new key before this node did
+        self._check_keyring(now)  # the disconnected member may have noticed a new key before this node did
         switching = self._key.id != self._keys[0].id or now < self._switching_until_s
         self.membership.link_down(node, refused and not switching, now)
 
@@ -406,7 +413,10 @@ class Mesh:
         log_line(f"zmesh node: ignored an invalid message: {what}")
 
     def describe(self, now: float) -> list[dict[str, Any]]:
-        """Return the members for `zmesh status`, this node first, without remote clients and replaced dead nodes."""
+        """Return the members for `zmesh status`, this node first.
+
+        Remote clients are omitted, and so are dead nodes that a newer node has replaced.
+        """
         membership = self.membership
         others = [member.row for member in membership.members.values() if not member.row.relay]
         rows = [membership.me, *(row for row in others if row.alive or not membership.members.replaced(row))]
@@ -493,7 +503,7 @@ class Mesh:
     # Lag and shutdown.
 
     def lagged(self, seconds: float) -> None:
-        """Tell membership that the loop ran late, so that it does not suspect others for this node's delay."""
+        """Report an event loop stall to the failure detector, so that it does not blame others for the delay."""
         self.membership.lagged(seconds, monotonic())
 
     def leave(self, now: float) -> None:
@@ -501,7 +511,7 @@ class Mesh:
         self.membership.leave(now)
 
     def close(self) -> None:
-        """Close everything immediately."""
+        """Stop object transfer and close all sockets to other hosts."""
         if self._probe is not None:
             self._probe.close()
         self._bulk.close()

@@ -1,7 +1,7 @@
-"""The recordings of a node's workers, including those that have exited, for monitoring queries.
+"""Answers monitoring queries from the task history and metrics that a node's live and exited workers have recorded.
 
-The node reads them from shared memory, without involving the workers. Runs are sent in the binary form in which they
-were recorded, and the requester decodes them, because that would take too long in the node's event loop.
+The node reads these recordings from shared memory, without involving the workers. Task runs are sent in the binary form
+in which they were recorded, and the requester decodes them, because that would take too long in the node's event loop.
 """
 
 import os
@@ -56,29 +56,33 @@ from zmesh._wire.runs import (
 )
 from zmesh._wire.series import NODE_SERIES_MAX
 
-ENDED_MAX = 64  # exited workers whose runs are kept; only the counters and failures of older ones remain
-ERRORS_MAX = 200  # tracebacks per worker in one reply
-PAST_FAILURES_MAX = 1000  # distinct failures kept from older workers
-HISTORY_MAX = 120  # load samples in one reply
+# Task history is kept for this many exited workers. For workers that exited earlier, only counters, failures and
+# metrics are kept.
+ENDED_MAX = 64
+ERRORS_MAX = 200  # maximum number of tracebacks per worker in a query reply
+PAST_FAILURES_MAX = 1000  # maximum number of distinct failures kept from workers whose task history was evicted
+HISTORY_MAX = 120  # maximum number of host load samples in a query reply
 _OUTCOMES_BY_STATE = {
     "FINISHED": bytes([FINISHED]),
     "FAILED": bytes([FAILED, DIED]),
     "CANCELLED": bytes([CANCELLED]),
     "RUNNING": bytes([RUNS]),
-    # Tasks in these states have no recorded run, but a task that its owner reports as queued may have started by now.
+    # Queued and waiting tasks have no recorded run. Match running tasks instead, because a task that its owner reports
+    # as queued may have started since.
     "QUEUED": bytes([RUNS]),
     "WAITING": bytes([RUNS]),
 }
-# The function index of a run that the node reconstructs from a worker's shared-memory status record.
+# Placeholder function index for a running or interrupted task. The worker has not recorded such a run, so the node
+# builds it from the worker's shared-memory status record.
 _UNRECORDED_FUNCTION = 0xFFFF
-# The error that `get` raises, by the reason that the worker was killed.
+# Maps the reason for killing a worker to the name of the exception that `get` raises.
 _ERRORS = {"oom": "OutOfMemoryError", "timeout": "TaskTimeoutError"}
-_INTENDED_KILLS = ("cancel", "group", "over")  # these deaths do not count as failures
+_INTENDED_KILLS = ("cancel", "group", "over")  # a worker that is killed for these reasons does not count as failed
 
 
 @dataclass(slots=True)
 class _WorkerRecord:
-    """One worker's recording, and the run that its exit interrupted, which the recording lacks."""
+    """A worker's recorded task history, plus the task that it was still running when it exited, if any."""
 
     identity: ProcessIdentity
     recording: Recording
@@ -88,7 +92,7 @@ class _WorkerRecord:
 
 
 class Recordings:
-    """The recordings of one node. Loop thread only.
+    """The monitoring data of one node: task history, failures, metrics and logs. Event loop thread only.
 
     Args:
         workers: Returns the live workers.
@@ -117,14 +121,15 @@ class Recordings:
         self._links = links
         self._started = monotonic()
         self._ended: deque[_WorkerRecord] = deque()
-        self._past: list[Row] = []  # counters and failures of workers evicted from `_ended`, in monotonic time
+        # Counters and failures of the workers evicted from `_ended`. Their timestamps are monotonic.
+        self._past: list[Row] = []
         self._past_metrics: list[Row] = []  # metrics of workers evicted from `_ended`, and of drivers that have exited
         self.deaths: dict[str, int] = {}  # numbers of workers that died during a task, by reason
 
     # Inputs.
 
     def ended(self, worker: Worker, reason: str, how: str, tail: str, now: float) -> None:
-        """Keep the recording of a worker that was reaped, and record the task that it did not finish.
+        """Save an exited worker's task history, and record the task that it did not finish.
 
         Args:
             reason: "oom", "timeout", "signal", "exit", or one of _INTENDED_KILLS.
@@ -134,7 +139,8 @@ class Recordings:
         record = self._record_of(worker)
         box = self._boxes.read(worker.slot)
         if box is not None and not box.over:
-            since = now if record.recording.actor else box.start_s  # an actor's calls are timed separately
+            # Do not count an actor's lifetime as run time, because its method calls are timed separately.
+            since = now if record.recording.actor else box.start_s
             outcome = CANCELLED if reason in _INTENDED_KILLS else DIED
             record.interrupted = self._run(
                 Executing(box.owner, box.seq, box.attempt, box.job, start_s=since), now, outcome
@@ -158,7 +164,7 @@ class Recordings:
             self._logs.add(worker.job, worker.pid, stream, texts, now)
 
     def keep_metrics(self, rows: list[Any]) -> None:
-        """Add the metrics of a process that has exited. The rows are in wire form, with monotonic times."""
+        """Keep the metrics of a process that has exited. `rows` are packed rows with monotonic timestamps."""
         self._keep_samples(unpack_rows(rows))
 
     def _keep_samples(self, rows: Sequence[Row]) -> None:
@@ -187,7 +193,7 @@ class Recordings:
     # Queries.
 
     def query(self, query: Query, clock: float, now: float) -> tuple[list[Row], int]:
-        """Return the rows that a query asks for, and the number omitted.
+        """Return the rows that a query asks for, and the number of rows omitted because of limits.
 
         Args:
             clock: The offset from this host's monotonic time to the requester's clock.
@@ -295,7 +301,7 @@ class Recordings:
         return rows
 
     def _runs(self, workers: list[Worker], query: Query, clock: float, now: float) -> tuple[list[Row], int]:
-        """Return a row for each live or exited worker with runs that match the filters, and the number omitted."""
+        """Return the task runs that match a query, as one row per live or exited worker, and the number omitted."""
         sources: list[tuple[_WorkerRecord, Worker | None]] = [(record, None) for record in self._ended]
         sources += [(self._record_of(worker), worker) for worker in workers]
         rows, more = [], 0
@@ -378,7 +384,8 @@ def _select_runs(data: bytes, names: dict[int, str], query: Query) -> tuple[byte
     """Return the runs that match the "state", "task" and "function" filters, and the number omitted."""
     outcomes = _OUTCOMES_BY_STATE.get(query.filters.get("state", ""), b"")
     task, function = query.filters.get("task", b""), query.filters.get("function", "")
-    task = task[:16] + task[:15:-1]  # the sequence number is big-endian in a task ID, but little-endian in a run
+    # Reverse the bytes of the sequence number, which is big-endian in a task ID but little-endian in a run record.
+    task = task[:16] + task[:15:-1]
     if not function:
         return pick(data, query.limit, outcomes=outcomes, task=task)
     parts = [

@@ -14,7 +14,7 @@ from zmesh._wire.rows import StackDump, pack_rows
 
 
 class StackReader:
-    """The stack reader of one node. Loop thread only.
+    """Collects stack dumps in a background thread. Call its methods only from the event loop thread.
 
     Args:
         poller: the loop's poller, through which results return to the loop thread.
@@ -27,7 +27,10 @@ class StackReader:
         poller.add(self._mail.fileno(), lambda fd: self._mail.run_pending())
 
     def read(self, pid: int, callback: Callable[[list[Any]], None]) -> None:
-        """Read the stacks of a process, or of all if `pid` is 0, and pass packed StackDump rows to `callback`."""
+        """Dump the stacks of one process, or of all the node's processes if `pid` is 0.
+
+        `callback` receives the packed StackDump rows in the event loop thread.
+        """
         name = "zmesh-stacks"
         threading.Thread(target=self._read, args=(pid, callback), name=name, daemon=True).start()
 

@@ -1,8 +1,9 @@
-"""Starts a node process: imports what it shares with its workers, forks the fork server, and imports the rest.
+"""Starts a node process: imports the modules shared with workers, forks the fork server, then imports the rest.
 
 A driver waits for this each time it starts a private node. After the fork, the node and the forkserver import their
 own modules in parallel. If the driver uses a library with long-lived processes, memory matters more than start-up
-time. Everything is then imported before the fork, because a later import would unshare most pages.
+time. Everything is then imported before the fork, because a later import would trigger copy-on-write of most shared
+pages.
 """
 
 import contextlib
@@ -32,17 +33,20 @@ if TYPE_CHECKING:
     from zmesh._runtime.node.main import Node
 
 BOX_SLOTS = 4096
-PICKLED = ("cloudpickle", "zmesh.actor", "zmesh.runtime_context")  # modules that many pickles refer to
+# Modules that workers preload, because many pickles refer to them.
+PICKLED = ("cloudpickle", "zmesh.actor", "zmesh.runtime_context")
 
 
 def main(ready: int) -> None:
     """Run a node. It reads its settings as JSON from stdin, and writes a line of JSON to `ready` when it is up."""
     os.umask(0o077)
-    time_slices.shorten()  # workers inherit this
-    # Reset the mark of a task's descendants, which this node inherits if a task started its driver.
+    time_slices.shorten()  # workers inherit the short time slices
+    # Clear the marker that identifies processes started by a task. This node inherits the marker if a task started its
+    # driver.
     _system.mark_descendants(0)
     _leave_terminal()
-    errors = os.dup(2)  # the waiting driver reads this; `_start` redirects stderr to the log
+    # Keep the original stderr, which the waiting driver reads, because `_start` redirects stderr to the log.
+    errors = os.dup(2)
     try:
         settings = json.load(sys.stdin)
         node = _start(settings, [ready, errors])
@@ -55,7 +59,7 @@ def main(ready: int) -> None:
         os.write(ready, json.dumps(reply).encode() + b"\n")
         raise SystemExit(2) from None
     except BaseException:  # for example, a failed import
-        os.dup2(errors, 2)  # Python prints the traceback when this process exits
+        os.dup2(errors, 2)  # restore the original stderr, so that the driver receives the traceback
         raise
     os.close(errors)
     os.write(ready, json.dumps(node.record).encode() + b"\n")
@@ -63,13 +67,15 @@ def main(ready: int) -> None:
     gc.enable()
     node.run()
     sys.stderr.flush()
-    os._exit(0)  # everything is closed; a normal exit would free every object while `zmesh.shutdown` waits
+    # Skip interpreter cleanup. Everything is already closed, and freeing every object would only delay
+    # `zmesh.shutdown`.
+    os._exit(0)
 
 
 def _leave_terminal() -> None:
     """Detach from the terminal. Otherwise a task that asks for a password would be suspended like a background job.
 
-    Source: tty_ioctl(4): this applies only to this process and those that it starts later.
+    Source: tty_ioctl(4): TIOCNOTTY applies only to this process and those that it starts later.
     """
     with contextlib.suppress(OSError):  # the process has no controlling terminal
         terminal = os.open("/dev/tty", os.O_RDWR | os.O_CLOEXEC)
@@ -92,7 +98,7 @@ def _describe_os_error(error: OSError) -> str:
 
 
 def _start(settings: dict[str, Any], to_program: list[int]) -> "Node":
-    """Take the lock, fork the forkserver, and only then open sockets.
+    """Lock the run directory, start the fork server and create the node, which opens sockets only after the fork.
 
     Args:
         to_program: descriptors that workers must not keep: the process that starts this node reads them until EOF.
@@ -136,15 +142,19 @@ def _start(settings: dict[str, Any], to_program: list[int]) -> "Node":
 def _fork_server_initializer(
     node: PeerID, run_dir: RunDir, settings: dict[str, Any]
 ) -> Callable[[], Callable[[WorkerStart], None]]:
-    """Return the fork server's initializer. If libraries are preloaded, run it now so the node shares their memory."""
+    """Return the fork server's initializer.
+
+    If libraries are preloaded, the imports happen now, before the fork, so that node and workers share their memory.
+    """
     libraries = settings["libraries"]
     if not libraries:
         return lambda: _make_worker(node, run_dir)
     for name in ("zmesh._runtime.node.main", "zmesh._runtime.worker.main"):
         importlib.import_module(name)
-    gc.collect()  # the next imports reuse the memory of this garbage
+    gc.collect()  # collect now, so that the imports below reuse the freed memory
     for name in libraries:
-        with contextlib.suppress(ModuleNotFoundError):  # an extra is not installed: the worker will raise the error
+        # If an optional dependency is missing, the worker that needs it raises the error later.
+        with contextlib.suppress(ModuleNotFoundError):
             importlib.import_module(name)
     run = _make_worker(node, run_dir)
     settle()
@@ -158,8 +168,8 @@ def _make_worker(node: PeerID, run_dir: RunDir) -> Callable[[WorkerStart], None]
 
     for name in PICKLED:
         importlib.import_module(name)
-    # This is the engine's only import of the command-line package. Any node may run jobs of `zmesh map`, and without
-    # it each worker would import these modules while the first job waits.
+    # Preload the modules of `zmesh map`, whose jobs any node may run. Otherwise each worker would import them while its
+    # first job waits. This is the engine's only import of the command-line package.
     with contextlib.suppress(ModuleNotFoundError):  # zmesh was copied without its command-line package
         import zmesh_cli.map.jobs.lines
         import zmesh_cli.map.jobs.shell
@@ -168,17 +178,17 @@ def _make_worker(node: PeerID, run_dir: RunDir) -> Callable[[WorkerStart], None]
 
 
 def _in_own_session(make_worker: Callable[[], Callable[[WorkerStart], None]]) -> Callable[[WorkerStart], None]:
-    """Move the forkserver and its workers to a new session. A node that they starve would be declared dead.
+    """Move the fork server and its workers to a new Unix session, so that they cannot starve the node of CPU time.
 
-    Linux shares the CPUs first between sessions (autogroup, see sched(7)). A higher niceness would work everywhere, but
-    jobs of `zmesh map` could not undo it.
+    A starved node would be declared dead. Linux divides CPU time between sessions first (autogroup, see sched(7)). A
+    higher niceness would work everywhere, but jobs of `zmesh map` could not undo it.
     """
     os.setsid()
     return make_worker()
 
 
 def _no_worker() -> Callable[[WorkerStart], None]:
-    """Replace `_make_worker` in a remote client's node, which has no workers."""
+    """Return a no-op worker function for a remote client's node, which has no workers."""
     return lambda start: None
 
 

@@ -1,6 +1,6 @@
 """Counts the entries in every collection of a state machine. A collection that only grows is a memory leak.
 
-It finds the tables by walking through the attributes of the core, so new ones need not be listed.
+The collections are found by walking the state machine's attributes, so new collections need not be registered.
 """
 
 from collections import deque
@@ -10,7 +10,7 @@ DEPTH_MAX = 6
 
 
 def table_sizes(root: Any, packages: tuple[str, ...] = ("zmesh._core.",)) -> dict[str, int]:
-    """Return {path of a table: its length} for every table reachable from `root`.
+    """Return the length of every dict, list and deque reachable from `root`, by dotted attribute path.
 
     Args:
         packages: only objects of modules whose names begin with one of these are searched.
@@ -18,7 +18,7 @@ def table_sizes(root: Any, packages: tuple[str, ...] = ("zmesh._core.",)) -> dic
     sizes: dict[str, int] = {}
     seen = {id(root): True}
     todo = deque([(root, "", 0)])
-    while todo:  # breadth first, so that each table gets its shortest path
+    while todo:  # breadth first, so that each collection is reported under its shortest path
         owner, path, depth = todo.popleft()
         for name, value in _attributes(owner):
             child_path = f"{path}.{name}" if path else name

@@ -30,13 +30,13 @@ from zmesh._wire.ids import PeerID
 
 MEMORY_CHECK_INTERVAL_S = 0.5
 IDLE_MEMORY_CHECK_INTERVAL_S = 2.0  # time between memory checks while no task is running
-# The node opens two once a worker runs: the worker's connection and its object store channel.
+# Descriptors that the node opens once a worker has started: its message connection and its object store channel.
 DESCRIPTORS_PER_WORKER = 2
 _PROCESS_LIMIT = "the limit on processes and threads is reached; see `ulimit -u` and the cgroup's pids.max"
 
 
 class WorkerProcesses:
-    """The workers of one node. Loop thread only.
+    """Manages the worker processes of one node. Event loop thread only.
 
     Args:
         forks: the forkserver.
@@ -89,7 +89,7 @@ class WorkerProcesses:
         return iter(self._slots)
 
     def is_output_blocked(self, peer: PeerID) -> bool:
-        """Return whether a worker cannot print, because nobody reads the output of its driver."""
+        """Return whether a worker is blocked on printing, because its driver's output is not being read."""
         return self._outputs.is_blocked(peer)
 
     def job_ended(self, job: PeerID) -> None:
@@ -104,7 +104,8 @@ class WorkerProcesses:
         self._slots[effect.peer] = effect.slot
         try:
             self._boxes.clear(effect.slot)
-            if self._check_descriptors() and len(self._slots) > 1:  # the first worker is always allowed
+            # The first worker may start even if file descriptors are scarce.
+            if self._check_descriptors() and len(self._slots) > 1:
                 raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
             self._templates.spawn(effect, lambda forks: self._fork(forks, effect))
         except OSError as error:
@@ -153,7 +154,7 @@ class WorkerProcesses:
         self._oom_kills = kills
         self._record_exit(report, reason, tail)
         self._core.worker_ended(report.peer, report.status, monotonic(), tail, reason)
-        # `ulimit -f` may have prevented the worker's status record from being created.
+        # Clearing the worker's status record fails if a file size limit (`ulimit -f`) prevented its creation.
         with contextlib.suppress(OSError):
             self._boxes.clear(self._slots.pop(report.peer))
 
@@ -165,7 +166,7 @@ class WorkerProcesses:
             cause = worker.reason or reason or ("signal" if code is None else "exit")
             self.recordings.ended(worker, cause, worker.detail or description, tail, monotonic())
 
-    # Memory and descriptor checks, which run while the node has workers or a shortage lasts.
+    # Memory and file descriptor checks. They repeat while the node has workers or is short of either resource.
 
     def _check_memory(self, now: float) -> None:
         self._check_descriptors()
@@ -182,7 +183,7 @@ class WorkerProcesses:
         return _system.anonymous_bytes(pid), *self._boxes.label(slot)
 
     def _check_descriptors(self) -> str:
-        """Report to the core whether the node is short of descriptors. Return the explanation, or "" if it is not."""
+        """Tell the scheduler whether file descriptors are scarce. Return the error message, or "" if they are not."""
         starting = sum(worker.state == STARTING for worker in self._core.matchmaking.workers.values())
         shortage = descriptors.shortage(starting * DESCRIPTORS_PER_WORKER)
         self._core.job_workers.short_of_files(shortage, monotonic())
