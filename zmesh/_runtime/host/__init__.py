@@ -1,1 +1,4 @@
-"""This machine: its resources, the directory of a node, processes, descriptors, stacks. See docs/internals/host.md."""
+"""Access to the local machine: resources, run directories, processes and file descriptors.
+
+See docs/internals/host.md.
+"""

@@ -1,7 +1,8 @@
-"""Resolves `--join NAME` to the addresses of members, and `--host auto` to the address at which they reach us.
+"""Resolves `--join NAME` to member addresses, and `--host auto` to a local address that members can reach.
 
 For a name with both IPv4 and IPv6 addresses libzmq tries IPv6 alone (zeromq/libzmq#4313), so such names are resolved
-here. Only they make this module connect to another host, to find out which family a member listens on.
+here. This module connects to another host only if a name has several addresses, to find the one that a member listens
+on.
 """
 
 import functools
@@ -19,7 +20,7 @@ _ANYWHERE = ("198.51.100.1", 9)  # a documentation address (RFC 5737), so it is 
 
 
 def resolve(settings: dict[str, Any]) -> dict[str, Any]:
-    """Return the settings of a node with "host", "port" and "join" as they are on this machine.
+    """Return a node's settings with "host", "port" and "join" resolved for this machine.
 
     "alone" is True if the names to join resolve only to this node, which is then the first member of its mesh.
 
@@ -52,11 +53,11 @@ def own(join: list[Address]) -> str:
         if _is_dual(ips):
             ips = [next((ip for ip in ips if not machine.why_unreachable(ip, port)), ips[0]), *ips]
         for host in ips:
-            # Debian maps the local host name to 127.0.1.1.
+            # Skip a loopback address on which no node listens. Debian maps the local host name to 127.0.1.1.
             is_self = machine.is_loopback(host) and machine.is_free(host, port)
             if not is_self and (source := _source(host, port)):
                 return source
-    # Jobs on other hosts can inherit this environment variable, so the address may not be this host's.
+    # SSH_CONNECTION may have been inherited from a process on another host, so check that its address is local.
     ssh_addresses = os.environ.get("SSH_CONNECTION", "").split()[2:3]
     for host in ssh_addresses:
         if not machine.is_loopback(host) and _is_here(host):
@@ -69,7 +70,7 @@ def own(join: list[Address]) -> str:
 
 
 def seeds(join: list[Address], host: str, port: int) -> list[Address]:
-    """Return the seed addresses: all addresses of each name, except this node's.
+    """Resolve the `--join` names into the addresses to contact (the seeds), excluding this node's own address.
 
     Args:
         host, port: The address on which this node will listen.
@@ -83,22 +84,27 @@ def seeds(join: list[Address], host: str, port: int) -> list[Address]:
         others = ips = _numeric(name, seed_port)
         if seed_port == port:
             others = [ip for ip in ips if not _listens_on(host, ip)]
-            if not _is_numeric(name) and name != "localhost":  # a host's name may resolve to any of its interfaces
+            # This host's name may resolve to any of its interfaces, so also skip local addresses on which no node
+            # listens.
+            if not _is_numeric(name) and name != "localhost":
                 others = [ip for ip in others if not machine.is_free(ip, port)]
         seed_addresses += [(name, seed_port)] if len(ips) == len(others) <= 1 else [(ip, seed_port) for ip in others]
     return seed_addresses
 
 
 def reachable(name: str, port: int) -> Address:
-    """Return the address of a host name that accepts connections, or the name if it has one address or none accepts."""
+    """Return the first IP address of a host name that accepts connections, with the port.
+
+    The name is returned unresolved if it has only one address, or if no address accepts connections.
+    """
     ips = _numeric(name, port)
     listening = (ip for ip in ips if len(ips) > 1 and not machine.why_unreachable(ip, port))
     return next(listening, name), port
 
 
-@functools.lru_cache(maxsize=4096)  # the node's loop calls this for every connection
+@functools.lru_cache(maxsize=4096)  # cached, because the node's event loop calls this for every connection
 def needs_ipv6(host: str) -> bool:
-    """Return whether a socket for this host needs ZMQ_IPV6. A name with both families is used with IPv4."""
+    """Return whether a socket for this host needs ZMQ_IPV6. IPv4 is used for a name that has both IPv4 and IPv6."""
     return host == "*" or all(":" in ip for ip in ([host] if _is_numeric(host) else _numeric(host, 0)))
 
 
@@ -120,10 +126,10 @@ def _is_numeric(host: str) -> bool:
 
 
 def _source(host: str, port: int) -> str:
-    """Return the address from which this host reaches another; "" if there is no route."""
+    """Return the local IP address that is used to reach `host`, or "" if there is no route."""
     try:
         with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as probe:
-            probe.connect((host, port))  # sends nothing
+            probe.connect((host, port))  # connecting a UDP socket selects a route without sending a packet
             return str(probe.getsockname()[0])
     except OSError:
         return ""
@@ -135,7 +141,7 @@ def _listens_on(host: str, address: str) -> bool:
 
 
 def is_assigned(host: str) -> bool:
-    """Return False if `host` is a numeric address that this machine does not have."""
+    """Return whether an IP address is assigned to this machine. Host names are not checked, and return True."""
     return not _is_numeric(host) or _is_here(host)
 
 

@@ -1,9 +1,9 @@
-"""Counts file descriptors, so that a node stops using more of them before none are left.
+"""Tracks file descriptor usage, so that a node never runs out of descriptors.
 
 If no descriptor is left when a process of the same host connects, libzmq aborts the node (ipc_listener.cpp of 4.3.5).
 So the last descriptors are reserved for such connections. When the reserve is reached, the node starts no more workers.
-At half of it, the node closes unauthenticated connections (_runtime/network/accept_guard.py). Objects never get the
-last ones.
+When half of the reserve is used, the node closes recent TCP connections, which may be unauthenticated
+(_runtime/network/accept_guard.py). The object store never uses the last CONNECTION_RESERVE descriptors.
 """
 
 import contextlib
@@ -13,14 +13,15 @@ from zmesh import _system
 from zmesh.exceptions import ConfigError
 
 RESERVE_SHARE, RESERVE_MAX = 4, 8192  # the reserve is a quarter of the limit, but at most 8,192
-# The minimum reserve, capped at half of the limit; a connection flood takes 100 descriptors before the node can react.
+# The minimum reserve, unless that exceeds half of the limit. A connection flood can use up 100 descriptors before the
+# node reacts.
 RESERVE_MIN = 256
-CONNECTION_RESERVE = 32  # descriptors never used for objects; a driver needs three to connect
+CONNECTION_RESERVE = 32  # descriptors that the object store must leave free; a driver needs three to connect
 # A node needs three to four descriptors per worker (up to 4,096 workers) and per member that it is connected to.
 RECOMMENDED_LIMIT = _system.OPEN_FILES_MAX or 16_384
 
 REQUIRED_LIMIT = 64  # a node uses 46 descriptors when it starts
-BASELINE, PER_WORKER = 52, 4  # descriptors that a node uses with one driver, and for each worker
+BASELINE, PER_WORKER = 52, 4  # a node with one driver uses BASELINE descriptors, plus PER_WORKER for each worker
 
 
 def limit() -> int:

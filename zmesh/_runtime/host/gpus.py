@@ -1,4 +1,4 @@
-"""Finds the GPUs of this host without initializing a driver, and selects those that a process may use.
+"""Detects this host's GPUs without initializing CUDA or ROCm, and selects those that a process may use.
 
 A GPU driver reads its environment variables once per process, so they must be set before the first call to it.
 
@@ -14,12 +14,13 @@ from collections.abc import Callable, Mapping, Sequence
 from zmesh import _system
 
 CUDA = "CUDA_VISIBLE_DEVICES"
-HIP = "HIP_VISIBLE_DEVICES"  # on AMD GPUs it takes precedence over CUDA's variable
+HIP = "HIP_VISIBLE_DEVICES"  # on AMD GPUs, this takes precedence over CUDA_VISIBLE_DEVICES
 ROCR = "ROCR_VISIBLE_DEVICES"  # applied first: the HIP and CUDA variables index into the devices that this one selects
 VARIABLES = (CUDA, HIP, ROCR)
 NVIDIA_GPUS = _system.NVIDIA_GPUS
 AMD_NODES = _system.AMD_NODES
-AMD_DEVICE = "/dev/kfd"  # must be checked because a container sees the host's GPU topology even if it has no GPU
+# AMD GPUs count only if this device exists, because a container without GPUs still sees the host's GPU topology.
+AMD_DEVICE = "/dev/kfd"
 # {PCI device ID: model}. Source: Ray's accelerator types for AMD.
 _AMD_INSTINCT = {
     0x66A1: "MI50",
@@ -51,7 +52,7 @@ def variable() -> str | None:
 
 
 def visible() -> list[str]:
-    """Return the GPUs that this process may use: indexes, UUIDs or MIG names, as `select` takes them."""
+    """Return the GPUs that this process may use, as indexes, UUIDs or MIG names that can be passed to `select`."""
     name = variable()
     if name is None:
         return [str(index) for index in range(len(installed()))]
@@ -98,7 +99,10 @@ class Booking:
         self._variables = {name: os.environ.get(name) for name in VARIABLES}
 
     def restore(self, env_vars: Mapping[str, str]) -> None:
-        """Reset the GPU environment variables. Overrides in `env_vars` are ignored if allocated GPUs are selected."""
+        """Reset the GPU environment variables to match the allocation.
+
+        Values in `env_vars` take precedence, unless the worker is restricted to allocated GPUs.
+        """
         overrides = {name: env_vars[name] for name in VARIABLES if name in env_vars}
         if self._is_unrestricted(env_vars):
             _assign(self._unrestricted | overrides)
@@ -142,8 +146,9 @@ def installed() -> list[str]:
 def accelerator_type(model: str) -> str:
     """Return Ray's name for an NVIDIA model.
 
-    After the brand, words in capitals count up to the first with a digit: "NVIDIA A100-SXM4-40GB" is A100. Other models
-    keep their whole name: "NVIDIA GeForce RTX 3090 Ti" is GeForce-RTX-3090-Ti.
+    The name consists of the upper-case words after the brand, up to and including the first that contains a digit:
+    "NVIDIA A100-SXM4-40GB" is A100. Other models keep their whole name: "NVIDIA GeForce RTX 3090 Ti" is
+    GeForce-RTX-3090-Ti.
     """
     words = model.split()
     for end, word in enumerate(words[1:], 1):

@@ -11,9 +11,11 @@ import threading
 from time import sleep
 from types import FrameType
 
-RESEND_DELAY_S = 0.001  # without the GIL, the signal would otherwise arrive before its handler has returned
+# Without this delay, free-threaded Python would get the signal again before its handler has returned.
+RESEND_DELAY_S = 0.001
 
-# The instruction that looks up `__enter__`, just before the call to it. Earlier versions do both in one step.
+# The bytecode instruction that looks up `__enter__` just before it is called. Before Python 3.14, a single instruction
+# does both the lookup and the call.
 _LOAD_ENTER = bytes((opcode.opmap["LOAD_SPECIAL"], 0)) if "LOAD_SPECIAL" in opcode.opmap else None
 
 
@@ -26,7 +28,10 @@ def defer_if_entering(number: int, frame: FrameType | None) -> bool:
 
 
 def _is_entering(frame: FrameType | None) -> bool:
-    """Return whether zmesh is entering a `with` block in any frame: a signal can also interrupt an earlier handler."""
+    """Return whether any zmesh frame on the stack is entering a `with` block.
+
+    Outer frames are checked too, because a signal can interrupt the handler of an earlier signal.
+    """
     callee = ""
     while frame is not None:
         is_ours = str(frame.f_globals.get("__name__")).startswith("zmesh.")

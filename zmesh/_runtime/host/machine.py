@@ -1,4 +1,4 @@
-"""Resources and addresses of this machine, and checks of a node's settings. Read when a node starts."""
+"""Detects this machine's resources and addresses, and validates a node's settings at start-up."""
 
 import contextlib
 import math
@@ -20,7 +20,8 @@ from zmesh.exceptions import ConfigError
 if TYPE_CHECKING:
     import socket  # imported lazily, because most programs use a running node
 
-# A node also uses the next two ports. All are below ip_local_port_range, so outgoing connections do not take them.
+# A node also uses the next two ports. All three are below the ephemeral range (ip_local_port_range), so outgoing
+# connections never occupy them.
 DEFAULT_PORT = 27700
 PORTS = range(DEFAULT_PORT, DEFAULT_PORT + 1000, 10)  # tried in turn if no port was given
 CONNECT_TIMEOUT_S = 2.0  # a host that has not responded within this time counts as unreachable
@@ -29,9 +30,9 @@ _claims: "list[socket.socket]" = []  # sockets that reserve this process's base 
 WILDCARDS = ("0.0.0" + ".0", "::", "*")
 _NAME = r"[A-Za-z0-9._-]{1,255}"
 COMPRESSIONS = ("none", "lz4")
-SPILL_BYTES_MAX = 1 << 62  # by default only the size of the disk is a limit
+SPILL_BYTES_MAX = 1 << 62  # effectively unlimited: by default, spilling may use the whole disk
 MEMORY_LIMIT_MIN = 16 << 20
-STORE_FRACTION = 0.3  # of physical memory. Source: Ray's default, which users know
+STORE_FRACTION = 0.3  # the object store's default share of usable memory, as in Ray
 
 
 def cpus() -> int:
@@ -57,9 +58,10 @@ def host_memory_share() -> float:
 
 
 def accelerators() -> dict[str, int]:
-    """Return the resources that name the kinds of GPUs of this machine, e.g. {"accelerator_type:A100": 1}."""
+    """Return a resource for each GPU model in this machine, e.g. {"accelerator_type:A100": 1}."""
     names = [name for name in gpus.installed() if name]
-    names += [name.replace("-", " ") for name in names if name.startswith("RTX-")]  # as earlier releases spelled them
+    # Also offer RTX model names with spaces, which is how earlier releases spelled them.
+    names += [name.replace("-", " ") for name in names if name.startswith("RTX-")]
     return {f"{ACCELERATOR}{name}": 1 for name in names}
 
 
@@ -79,7 +81,7 @@ def numpy_version() -> str:
 
 
 def total_resources(settings: dict[str, Any]) -> dict[str, int]:
-    """Return the resources of a node with these settings, in units of 1/10,000.
+    """Return a node's total resources under these settings, as fixed-point integers (10,000 means 1.0).
 
     Raises:
         ConfigError: an amount or a name is invalid.
@@ -179,7 +181,7 @@ def why_unreachable(host: str, port: int, timeout_s: float = CONNECT_TIMEOUT_S) 
 
 
 def _try_claim(host: str, port: int) -> bool:
-    """Claim three ports for this process, and return whether they are free and no other node has claimed them."""
+    """Reserve `port` and the next two for this process. Return False if they are in use or already reserved."""
     claim = _system.claim_port(port)
     if claim is None:
         return False
@@ -191,7 +193,7 @@ def _try_claim(host: str, port: int) -> bool:
 
 
 def is_free(host: str, port: int) -> bool:
-    """Return whether three ports in a row are free. Another program may still take them before the node does."""
+    """Return whether `port` and the next two are free. Another process may still bind them before the node does."""
     import socket
 
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -231,7 +233,7 @@ def store_bytes(settings: dict[str, Any]) -> int:
     """Return the size of the object store in bytes.
 
     Raises:
-        ConfigError: it is less than 1 MiB, or more than the memory of this machine.
+        ConfigError: the configured size is less than 1 MiB, or more than the memory of this machine.
     """
     size = settings.get("store_bytes")
     if size is None:
@@ -279,7 +281,7 @@ def spill_settings(settings: dict[str, Any]) -> SpillSettings:
         return SpillSettings(configured, bytes_max, compression)
     cache = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
     candidates = (f"{cache}/zmesh", f"/var/tmp/zmesh-{os.getuid()}")
-    # "~" is not expanded if the user has no home directory.
+    # Skip relative paths: "~" stays unexpanded if the user has no home directory.
     usable = [path for path in candidates if os.path.isabs(path) and _usable(path)]
     directory = next((path for path in usable if not _system.is_in_memory(path)), next(iter(usable), ""))
     return SpillSettings(directory, bytes_max if directory else 0, compression)
@@ -289,17 +291,18 @@ def _usable(path: str) -> bool:
     """Return whether this user can write files to a directory. It is created if it does not exist."""
     try:
         os.makedirs(path, 0o700, exist_ok=True)
-        os.close(_system.unnamed_file(path))  # permissions are not enough: root cannot create files everywhere
+        # Create a real file, because permission bits do not show where root can write.
+        os.close(_system.unnamed_file(path))
     except OSError:
         return False
     return True
 
 
 def memory_limit(settings: dict[str, Any]) -> int:
-    """Return how much memory the workers of a node may use together, in bytes; 0: no limit.
+    """Return the combined memory limit of a node's workers in bytes, or 0 if there is no limit.
 
     Raises:
-        ConfigError: it is not a number of bytes, or too small.
+        ConfigError: the limit is not an integer, or is too small.
     """
     limit = settings.get("memory_limit") or 0
     if not isinstance(limit, int) or limit < 0:
@@ -311,10 +314,10 @@ def memory_limit(settings: dict[str, Any]) -> int:
 
 
 def memory_shares(settings: dict[str, Any]) -> tuple[float, float]:
-    """Return the fractions of memory above which a node starts no more tasks, and above which it kills tasks.
+    """Return two memory usage thresholds: a node stops starting tasks at the first, and kills tasks at the second.
 
     Raises:
-        ConfigError: they are not numbers above 0, or the first is larger.
+        ConfigError: a threshold is not a positive number, or the first exceeds the second.
     """
     steady, kill = settings.get("memory_steady_at", STEADY_AT), settings.get("memory_kill_at", KILL_AT)
     if not (isinstance(steady, int | float) and isinstance(kill, int | float) and 0 < steady <= kill):

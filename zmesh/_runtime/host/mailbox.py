@@ -1,4 +1,4 @@
-"""A queue of calls from other threads to one thread, with a descriptor that is readable while it is not empty."""
+"""A queue of callbacks from other threads, with a file descriptor that wakes the receiving thread."""
 
 import contextlib
 import queue
@@ -8,7 +8,10 @@ from zmesh import _system
 
 
 class Mailbox:
-    """Calls for one thread. Any thread may use `put`, `stage` and `flush`; only the receiver uses the rest."""
+    """A queue of calls that one receiving thread runs.
+
+    Any thread may call `put`, `stage` and `flush`. Only the receiving thread may call the other methods.
+    """
 
     def __init__(self) -> None:
         self._calls: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
@@ -24,12 +27,12 @@ class Mailbox:
         self._calls.put(call)
 
     def flush(self) -> None:
-        """Wake the thread if there are calls."""
+        """Wake the receiving thread if any calls are queued."""
         if not self._calls.empty():
             _system.send_wakeup(self._fd, 1)
 
     def fileno(self) -> int:
-        """Return the descriptor that is readable when there are calls."""
+        """Return the descriptor that the receiving thread polls to learn of queued calls."""
         return self._fd
 
     def run_pending(self) -> None:

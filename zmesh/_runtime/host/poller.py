@@ -13,7 +13,7 @@ class Poller:
     """Polls file descriptors and calls their read callbacks. Event loop thread only."""
 
     def __init__(self) -> None:
-        self._poll = _system.new_poller()  # fast with thousands of descriptors; a worker has four
+        self._poll = _system.new_poller()  # must scale to thousands of descriptors, as each worker adds four
         self._readers: dict[int, Read] = {}
         self._owners: Mapping[int, object] = {}  # the descriptors and sockets passed to the last `replace`
 
@@ -21,7 +21,7 @@ class Poller:
         return fd in self._readers
 
     def add(self, fd: int, read: Read) -> None:
-        """Call `read` when this descriptor is readable. Replaces an earlier reader."""
+        """Call `read` whenever this descriptor is readable, replacing any previous callback."""
         self._readers[fd] = read
         self._poll.register(fd, select.POLLIN)
 
@@ -35,7 +35,8 @@ class Poller:
         """Watch these descriptors with `read`, instead of those passed to the previous `replace`.
 
         Args:
-            owners: {descriptor: its socket}. ZeroMQ closes descriptors by itself, so a number may be in use again.
+            owners: the socket that owns each descriptor. ZeroMQ closes descriptors itself, so the sockets are compared
+                to detect a reused descriptor number.
         """
         for fd, owner in self._owners.items():
             if owners.get(fd) is not owner and self._readers.get(fd) == read:
@@ -46,7 +47,7 @@ class Poller:
         self._owners = owners
 
     def read(self, fd: int) -> None:
-        """Call the reader of a descriptor."""
+        """Run a descriptor's read callback."""
         self._readers[fd](fd)
 
     def wait(self, timeout_s: float | None) -> list[int]:
@@ -54,7 +55,7 @@ class Poller:
         return [fd for fd, _ in self._poll.poll(timeout_s)]
 
     def dispatch(self, ready: list[int]) -> None:
-        """Call the readers of these descriptors. Those that an earlier reader has removed are skipped."""
+        """Run the read callbacks of these descriptors, skipping any that an earlier callback has removed."""
         for fd in ready:
             if fd in self._readers:
                 self.read(fd)

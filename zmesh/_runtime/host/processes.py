@@ -19,20 +19,22 @@ from zmesh._base.urls import redact
 from zmesh._runtime.host import rundir
 from zmesh.exceptions import ConfigError, NotRunningError
 
-START_TIMEOUT_S = 60.0  # generous, because a busy host starts slowly and a failing node reports that immediately
+START_TIMEOUT_S = 60.0  # generous for busy hosts; a node that fails to start reports its error immediately
 JOIN_TIMEOUT_S = 10.0
 JOIN_BUSY_S = 80.0  # extra time to join if a member has accepted the node's connection
 COMMAND_BYTES_MAX = 1024
 CLOCK_STEP_S = 0.01
 NOW_TIMEOUT_S = 5.0
 SIGTERM_INTERVAL_S = 0.2
-SILENT_S = 10.0  # how long a stopping node may give no reason for its delay before that is reported
-PROGRESS_INTERVAL_S = 1.5  # a node that other hosts do not need exits within this time
+SILENT_S = 10.0  # tell the user if a stopping node has not said what it is waiting for within this time
+# Time between progress reports while a node stops. A node that no other host depends on exits before the first report.
+PROGRESS_INTERVAL_S = 1.5
 # Settings and environment variables that hold paths. The paths are made absolute, as the node runs in another
 # directory.
 _PATH_SETTINGS = ("key_file", "spill_directory")
 PATH_VARIABLES = ("TMPDIR", "XDG_CACHE_HOME", "XDG_CONFIG_HOME", "XDG_RUNTIME_DIR", "XDG_STATE_HOME", "ZMESH_CACHE_DIR")
-# Garbage collection slows imports and finds almost nothing. The node enables it again once it is running.
+# The node starts with garbage collection disabled, because collection slows imports and frees almost nothing. The node
+# enables it once it is running.
 _BOOT = (
     "import gc, sys; gc.disable(); sys.path[:] = {path!r}; from zmesh._runtime.node.start import main; main({ready})"
 )
@@ -84,7 +86,7 @@ class WallClock:
 
 def command_of(pid: int) -> str:
     """Return the command line of a process; "" if it has exited."""
-    # Redact before truncating, which could split a URL.
+    # Redact credentials first, because a truncated URL might no longer be recognized.
     return redact(_system.command_of(pid, 2 * COMMAND_BYTES_MAX))[:COMMAND_BYTES_MAX]
 
 
@@ -122,7 +124,7 @@ def current_directory() -> str:
 
 def import_path() -> list[str]:
     """Return sys.path with absolute paths, for a process in another directory."""
-    cwd = current_directory()  # relative paths in a deleted directory are left out
+    cwd = current_directory()  # if the working directory was deleted, relative entries are omitted
     return [os.path.normpath(os.path.join(cwd, path)) for path in sys.path if cwd or os.path.isabs(path)]
 
 
@@ -154,7 +156,7 @@ def start_node(
 
     Args:
         settings: see _runtime/host/machine.py. They are sent through a pipe, not in argv or the environment.
-        private: the node ends with this process. Otherwise it outlives it, and is found by its name.
+        private: whether the node exits with this process. Otherwise it keeps running, and drivers find it by name.
         name: name of a node that is not private.
         meanwhile: called while the node starts, so that the caller can use the time.
 
@@ -166,7 +168,7 @@ def start_node(
     import subprocess
 
     config = resolved(settings) | {"name": None if private else name, "driver": os.getpid() if private else 0}
-    # A shared node also serves jobs that do not need these libraries.
+    # Preload libraries only in a private node, because a shared node also serves jobs that do not need them.
     config["libraries"] = libraries if private else []
     path_variables = {key: absolute_path(os.environ[key]) for key in PATH_VARIABLES if os.environ.get(key)}
     # The node must import the same zmesh as this process, even if its directory is no longer on sys.path. An editable
@@ -177,9 +179,9 @@ def start_node(
     ready_read, ready_write = _pipe()
     try:
         # Python runs without -S, because workers must import editable installs, and without -E, because they need
-        # PYTHONHASHSEED. Linux divides CPU time between sessions first (autogroup, see sched(7)). A private node
-        # therefore stays in its driver's session; otherwise replies could wait for other processes in that session. Its
-        # own process group protects it from Ctrl-C.
+        # PYTHONHASHSEED. A private node stays in its driver's Unix session: Linux divides CPU time between sessions
+        # first (autogroup, see sched(7)), so with separate sessions, replies could be delayed by other processes in the
+        # driver's session. A separate process group protects the node from Ctrl-C.
         process = subprocess.Popen(
             [sys.executable, "-P", "-c", _BOOT.format(path=path, ready=ready_write)],
             stdin=subprocess.PIPE,
@@ -207,7 +209,7 @@ def start_node(
             process.stdin.close()
         meanwhile()
         reply = _read_reply(ready_read, deadline)
-    except BaseException:  # mostly Ctrl-C, which does not reach the node
+    except BaseException:  # usually Ctrl-C; the node does not receive that signal, so it must be killed here
         process.kill()
         process.wait()
         process.stdin.close()
@@ -230,8 +232,8 @@ def start_dashboard(config: dict[str, Any], log: int, descriptors: Sequence[int]
 
     Args:
         config: the settings that zmesh/_dashboard/child.py reads: "node", "token", and "port" or "listener".
-        log: the descriptor to which it writes errors.
-        descriptors: those that it inherits.
+        log: the descriptor for the dashboard's stderr.
+        descriptors: additional descriptors for the dashboard to inherit.
     """
     import subprocess
 
@@ -256,7 +258,7 @@ def start_command(text: str, output: int) -> Child:
     """Start a shell command in the user's home directory, in a new session.
 
     Args:
-        output: the descriptor to which it writes its output and its errors.
+        output: the descriptor for the command's stdout and stderr.
     """
     import subprocess
 
@@ -335,7 +337,7 @@ def stop_node(
     Args:
         record: the record of the node, from rundir.find.
         timeout_s: seconds to wait for it to exit.
-        now: the node does not wait for other hosts, and is killed after NOW_TIMEOUT_S.
+        now: stop without waiting for other hosts, and kill the node after NOW_TIMEOUT_S.
         tell: called with the node's current activity, if it does not exit immediately.
 
     Returns:
@@ -370,7 +372,10 @@ def stop_node(
 
 
 def _progress_reporter(leave_report: int | None, tell: Callable[[str], None]) -> Callable[[], None]:
-    """Return a function that reports what a stopping node waits for. A missing reason is reported after SILENT_S."""
+    """Return a function that passes a stopping node's current activity to `tell`.
+
+    If the node reports no activity, `tell` is not called until SILENT_S has passed.
+    """
     no_reason, explained_s = rundir.current_activity(None), monotonic()
 
     def report_progress() -> None:
@@ -385,7 +390,10 @@ def _progress_reporter(leave_report: int | None, tell: Callable[[str], None]) ->
 
 
 def _request_exit(pidfd: int, timeout_s: float, now: bool, report_progress: Callable[[], None]) -> bool:
-    """Send SIGTERM, and return whether the node exited in time. A second SIGTERM stops it waiting for other hosts."""
+    """Send SIGTERM, and return whether the node exited in time.
+
+    With `now`, the signal is repeated, which makes the node exit without waiting for other hosts.
+    """
     deadline = monotonic() + timeout_s
     kill(pidfd, signal.SIGTERM)
     kill(pidfd, signal.SIGCONT)  # the node may be suspended
@@ -408,6 +416,9 @@ def reap(pid: int) -> None:
 
 
 def fork() -> int:
-    """Fork without Python's warning about threads. Under `-W error`, Python 3.15 raises it and loses the pid."""
+    """Fork with Python's warning about multi-threaded forks suppressed.
+
+    Under `-W error`, Python 3.15 would raise the warning after forking, and the child's pid would be lost.
+    """
     with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
         return os.fork()

@@ -29,8 +29,8 @@ from zmesh._wire.ids import NODE_ID_BYTES, PeerID
 from zmesh._wire.versions import PROTOCOL_MAJOR, incompatible
 from zmesh.exceptions import AlreadyRunningError, ConfigError
 
-DETACHED_LOGS = ("detached.log", "detached.log.old")  # output of detached actors; the second is the older half
-TRANSIENT_JOBS = "transient-jobs"  # the directory of job records that end with the node
+DETACHED_LOGS = ("detached.log", "detached.log.old")  # the current and the rotated log of detached actors' output
+TRANSIENT_JOBS = "transient-jobs"  # subdirectory for the job records that are deleted when the node exits
 _NAME = re.compile(r"[A-Za-z0-9._-]{1,32}")
 _TMP = "/tmp"
 _PRIVATE = "p-"
@@ -42,7 +42,7 @@ _NODE_FILES = (
     "leave_report",
     "leave_within",
     *DETACHED_LOGS,
-)  # deleted with the sockets
+)  # files that are deleted, along with the sockets, when a run directory is cleaned up
 _LOG_TAIL_BYTES, _LOG_TAIL_LINES = 4096, 12
 _LOCK_WAIT_S = 0.2
 _LOCK_RETRY_S = 0.002
@@ -84,7 +84,10 @@ def remedy() -> str:
 
 
 def _for_private_nodes() -> tuple[str, str]:
-    """Return (directory for private nodes, prefix of their names). If `base` cannot be used, this is /tmp."""
+    """Return the parent directory and name prefix for private nodes' run directories.
+
+    The parent is /tmp if the directory from `base` is unusable.
+    """
     with contextlib.suppress(ConfigError):
         top = base()
         if os.access(top, os.W_OK):  # False on a read-only file system
@@ -139,7 +142,7 @@ class RunDir:
             try:
                 fd = _take_lock(path, _LOCK_WAIT_S)
             except FileNotFoundError:
-                continue  # another process that cleans up has removed the directory
+                continue  # another process has just removed the directory as stale, so create it again
             if fd is not None:
                 break
             holder = _record(path)
@@ -157,7 +160,7 @@ class RunDir:
         return os.path.join(self.path, peer[NODE_ID_BYTES:].hex())
 
     def remove_socket(self, peer: PeerID) -> None:
-        """Remove the socket file of a process that has exited or disconnected. ZeroMQ leaves it."""
+        """Remove the socket file of a process that has exited or disconnected, because ZeroMQ does not."""
         with contextlib.suppress(OSError):
             os.unlink(self.socket_of(peer))
 
@@ -174,7 +177,7 @@ class RunDir:
         return os.path.join(self.path, "stacks")
 
     def log_tail(self) -> str:
-        """Return the end of the log of a node that has died, to append to a sentence; "" if the log is empty."""
+        """Return the last lines of the node's log as a suffix for an error message, or "" if the log is empty."""
         try:
             with open(self.log_path(), "rb") as file:
                 file.seek(max(0, os.fstat(file.fileno()).st_size - _LOG_TAIL_BYTES))
@@ -185,7 +188,7 @@ class RunDir:
         return "\n    ".join(heading + lines)
 
     def write_record(self, record: dict[str, Any]) -> None:
-        """Atomically write the record by which drivers find the node."""
+        """Atomically write node.json, which drivers read to find this node."""
         path = os.path.join(self.path, "node.json")
         with open(path + ".new", "w") as file:
             start_ticks = _system.start_ticks(record["pid"])
@@ -193,10 +196,10 @@ class RunDir:
         os.rename(path + ".new", path)
 
     def write_leave_report(self, report: dict[str, Any]) -> None:
-        """Report to the process that is stopping this node: its current activity, or what became of its objects.
+        """Write the shutdown report for `zmesh down`: what the node is waiting for, or what became of its objects.
 
-        The file exists from the start, so that process can open it, and read it after the directory was removed. If the
-        disk is full, nothing is written.
+        The file is created at start-up, so that the command can open it in advance and still read it after the
+        directory is removed. If the disk is full, nothing is written.
         """
         with contextlib.suppress(OSError):
             if self._leave_report < 0:
@@ -210,7 +213,7 @@ class RunDir:
         return self._is_ours() and os.path.exists(os.path.join(self.path, "node.json"))
 
     def _is_ours(self) -> bool:
-        """Return whether the lock that this node holds is still the one in the directory, not that of a later node."""
+        """Return whether the directory's lock file is still this node's, and has not been deleted or replaced."""
         try:
             return os.path.samestat(os.fstat(self.locks[0]), os.lstat(os.path.join(self.path, "lock")))
         except OSError:
@@ -236,7 +239,7 @@ class RunDir:
 
 
 def _take_lock(path: str, wait_s: float) -> int | None:
-    """Return a descriptor that holds the lock of a directory; None if another process holds it for `wait_s`.
+    """Lock a run directory and return the lock's descriptor, or None if it is still locked after `wait_s`.
 
     Raises:
         FileNotFoundError: the directory does not exist.
@@ -310,7 +313,7 @@ def _record(path: str) -> dict[str, Any] | None:
 
 
 def is_address(text: str) -> bool:
-    """Return whether a string is an address and not the name of a node: it has a colon, or is a numeric address."""
+    """Return whether a string is an address (it has a colon or is an IP address) rather than a node name."""
     if ":" in text or not text or text.strip("0123456789."):
         return ":" in text
     import socket  # imported lazily, because few names consist only of digits
@@ -324,7 +327,8 @@ def is_address(text: str) -> bool:
 def state_directory(name: str, keyring: str) -> str:
     """Return the directory for what a node keeps across reboots, without creating it; "" if the user has no home.
 
-    Hosts may share a home directory, and a node name may be used for several meshes, each with its own key file.
+    The path includes the host name, because hosts may share a home directory. It also includes a hash of the key file's
+    path, because the same node name may be used in several meshes.
     """
     import zlib
 
@@ -335,13 +339,13 @@ def state_directory(name: str, keyring: str) -> str:
 
 def find(name: str) -> dict[str, Any] | None:
     """Return the record of the running node of this name (pid, node, path, name, private, version, ...), or None."""
-    with contextlib.suppress(ConfigError):  # without a base directory no node runs
+    with contextlib.suppress(ConfigError):  # if the base directory is unusable, no named node can be running
         return running(os.path.join(base(), name)) if _NAME.fullmatch(name) else None
     return None
 
 
 def running(path: str) -> dict[str, Any] | None:
-    """Return the record of the node with this run directory; None if it does not run."""
+    """Return the contents of node.json in this run directory, or None if its node is not running."""
     record = _record(path) if _is_held(path) else None
     return record if record is not None and record.get("born") == _system.start_ticks(record["pid"]) != 0 else None
 
@@ -352,7 +356,7 @@ def protocol_of(record: dict[str, Any]) -> int:
 
 
 def mismatch(record: dict[str, Any], who: str) -> str:
-    """Return why this release cannot work with a running node, and what to do; "" if it can.
+    """Return an error message if a running node uses an incompatible protocol version, or else "".
 
     Args:
         who: "this program" or "this command".
@@ -373,7 +377,7 @@ def describe_missing(name: str) -> str:
 
 
 def was_killed(name: str, node: str) -> bool:
-    """Return whether a node was killed: it has left its record, which a node otherwise deletes when it ends."""
+    """Return whether a node was killed, judging by its leftover node.json, which a clean exit deletes."""
     record = _record(os.path.join(base(), name))
     return record is not None and record["node"] == node
 

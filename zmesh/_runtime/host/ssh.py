@@ -14,7 +14,7 @@ from zmesh._base.dataclass import dataclass
 
 PARALLEL_HOSTS_MAX = 64
 _OPTIONS = ("-o", "BatchMode=yes", "-o", "ConnectTimeout=15")
-# A shell's startup files may print, so the script's output is enclosed in two markers.
+# Markers around the script's output separate it from anything that the shell's startup files print.
 _MARK = "--zmesh-script--"
 _BEGIN = f"printf %s {_MARK}; printf %s {_MARK} >&2; trap 'printf %s {_MARK}; printf %s {_MARK} >&2' EXIT\n"
 # Try the local path of `zmesh` first: with a shared home directory, the remote host has the same Python environment.
@@ -36,10 +36,10 @@ def run_on_all(hosts: list[str], script: str, stdin: str, timeout_s: float) -> I
     """Run a script on each host, and yield the results as they arrive.
 
     Args:
-        hosts: as `ssh` takes them: a name of its configuration, USER@HOST, or ssh://USER@HOST:PORT.
-        script: for the POSIX shell. `$zmesh` in it is the command of that host.
-        stdin: its standard input, which other users cannot see.
-        timeout_s: for each host. Then ssh is killed; what it has started may keep running.
+        hosts: ssh destinations, each an alias from the ssh configuration, USER@HOST, or ssh://USER@HOST:PORT.
+        script: a POSIX shell script, in which `$zmesh` is the path of the zmesh command on the remote host.
+        stdin: the script's standard input, which other users cannot see.
+        timeout_s: the timeout per host. When it expires, ssh is killed, but remote processes may keep running.
     """
     here = shlex.quote(os.path.join(os.path.dirname(sys.executable), "zmesh"))
     command = f"sh -c {shlex.quote(_BEGIN + _FIND.format(here=here) + script)}"  # the login shell may not be POSIX
@@ -71,7 +71,8 @@ def _result(host: str, process: "subprocess.CompletedProcess[str]") -> ScriptRes
     has_ended = len(output) > 2
     if has_ended and not process.returncode:
         return ScriptResult(host, output[1], "")
-    stderr = errors[1] if len(errors) > 2 else errors[-1]  # without the second marker, the error is ssh's
+    # If the closing marker is missing, the script did not finish, and the error came from ssh itself.
+    stderr = errors[1] if len(errors) > 2 else errors[-1]
     lines = [line.strip() for line in stderr.splitlines() if line.strip()]
     if process.returncode:
         return ScriptResult(host, output[1] if has_ended else "", (lines or [f"exit code {process.returncode}"])[-1])

@@ -1,4 +1,4 @@
-"""Python stacks of a node and its workers, also if a process hangs or holds the GIL.
+"""Dumps the Python stacks of a node and its workers, even if a process hangs or holds the GIL.
 
 On a signal, the node and its forks write the stacks of their threads into a file of the run directory. faulthandler
 does this without running Python code and without a tracer. If C code crashes, it writes the stack to stderr.
@@ -18,16 +18,17 @@ QUIET_S = 0.02  # a stack dump counts as complete once nothing has been written 
 
 
 def listen(run_dir: RunDir) -> None:
-    """Install the signal handlers in this process and its later forks. Main thread, before the first fork."""
+    """Install the stack dump signal handlers. Call this in the main thread before forking, so workers inherit them."""
     file = os.open(run_dir.stacks_path(), os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
     faulthandler.register(_system.STACK_SIGNAL, file, all_threads=True, chain=False)
-    # The C stack that Python 3.14 adds would push the Python stack out of the error, which has the last 4 KiB.
+    # Omit the C stack that Python 3.14 adds. A crash error includes only the last 4 KiB of stderr, so the C stack would
+    # displace the Python stack.
     options = {"c_stack": False} if sys.version_info >= (3, 14) else {}
     faulthandler.enable(2, all_threads=False, **options)  # in each forked process, descriptor 2 is its own stderr
 
 
 def processes_of(node: int) -> list[tuple[int, str]]:
-    """Return (pid, "node", "forkserver" or "worker") for each process of a node that writes its stacks.
+    """Return (pid, "node", "forkserver" or "worker") for each of a node's processes that can dump its stacks.
 
     Args:
         node: process ID of the node.
@@ -44,7 +45,10 @@ def _descendants(pid: int) -> list[int]:
 
 
 def read(run_dir: RunDir, pid: int) -> str:
-    """Return the stacks of one process, the innermost call first, or why there are none. Waits 0.5 s at most."""
+    """Return a process's stacks, innermost call first, or a message that says why the dump failed.
+
+    Waits up to DUMP_TIMEOUT_S.
+    """
     if _system.is_stopped(pid):
         return f"suspended by SIGSTOP or a debugger: `kill -CONT {pid}` resumes it"
     with open(run_dir.stacks_path(), "rb") as file:

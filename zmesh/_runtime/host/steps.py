@@ -1,4 +1,4 @@
-"""Divides work on a large range of memory into steps, and among a few threads."""
+"""Splits an operation on a large memory range into chunks, and runs them on a few threads."""
 
 import _thread
 import contextlib
@@ -8,15 +8,15 @@ from collections.abc import Callable
 
 from zmesh import _system
 
-# A signal makes the kernel undo and restart an allocation, so a large allocation would never finish under a profiler's
-# timer signal.
+# The chunk size. A signal makes the kernel undo and restart an allocation, so a single large allocation would never
+# finish under a profiler's timer signal.
 STEP_BYTES = 4 << 20
-THREAD_BYTES = 16 << 20  # the least work that is worth a thread
+THREAD_BYTES = 16 << 20  # use at most one thread per this many bytes; with less work, a thread does not pay off
 THREADS_MAX = 4  # more threads are no faster on a single memory controller
 
 
 def in_steps(work: Callable[[int, int], object], size: int) -> None:
-    """Call `work(start, nbytes)`, which should release the GIL, for the parts of a range.
+    """Call `work(start, nbytes)` for each chunk of a range of `size` bytes. `work` should release the GIL.
 
     No call is running when this function returns or raises, so the caller may then reuse the memory.
     """
@@ -45,7 +45,7 @@ def in_steps(work: Callable[[int, int], object], size: int) -> None:
                 _thread.start_new_thread(run, (lock,))
         run(threading.Lock())
         _wait(helpers)
-    finally:  # also if a KeyboardInterrupt has ended the wait above
+    finally:  # wait for the helper threads even if KeyboardInterrupt has cut short the wait above
         starts.clear()
         _wait(helpers)
     if errors:

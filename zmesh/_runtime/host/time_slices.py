@@ -1,14 +1,14 @@
 """Asks the kernel for short time slices, so that messages are handled sooner on a busy machine.
 
 A process that is woken by a message waits until the running process has used its time slice, which lasts milliseconds,
-unless its own slices are shorter. Its share of the CPU stays the same.
+unless the woken process has shorter slices. Shorter slices do not change a process's share of the CPU.
 
 Source: Linux 6.12, kernel/sched/fair.c, do_preempt_short; sched_setattr(2). Older kernels ignore it.
 """
 
 from zmesh import _system
 
-SLICE_S = 0.0001  # the shortest that the kernel accepts
+SLICE_S = 0.0001  # the shortest time slice that the kernel accepts
 
 
 def shorten() -> None:

@@ -16,8 +16,8 @@ from typing import Any, TypeVar
 
 from zmesh import _system
 
-ITEMS_MAX = 6  # items shown of a list or dict
-TEXT_MAX = 400  # characters in a line
+ITEMS_MAX = 6  # maximum number of items logged per list or dict
+TEXT_MAX = 400  # longer log lines are truncated to this many characters
 
 Core = TypeVar("Core")
 
@@ -25,7 +25,7 @@ _enabled = os.environ.get("ZMESH_LOG") == "debug"
 
 
 def _stderr_of(pid: int) -> int:
-    """Open stderr of a process for appending, as several processes write there."""
+    """Open a process's stderr in append mode, because several processes write to it."""
     try:
         return _system.open_stderr_of(pid)
     except OSError:  # stderr is a socket, or is closed
@@ -52,7 +52,7 @@ def effects(role: str) -> list[Any]:
 
 
 def follow(core: Core, role: str) -> Core:
-    """Return the core, instrumented to log each message that it receives if tracing is enabled."""
+    """Return the state machine `core`, patched to log each message that it receives if tracing is enabled."""
     if _enabled:
         receive = core.receive  # type: ignore[attr-defined]  # all cores have it
 
@@ -85,9 +85,9 @@ class _Effects(list[Any]):
 
 
 def _write(line: str) -> None:
-    """Write one line with one call, as several processes share the file."""
+    """Write a line with a single system call, so that lines from different processes do not interleave."""
     text = line if len(line) <= TEXT_MAX else line[:TEXT_MAX] + "..."
-    with contextlib.suppress(OSError):  # the reader may have ended
+    with contextlib.suppress(OSError):  # the process that reads stderr may have exited
         os.write(_file, f"{monotonic():.6f} {text}\n".encode(errors="replace"))
 
 
