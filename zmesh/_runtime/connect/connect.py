@@ -18,10 +18,10 @@ GIVE_UP_S = 60.0  # a remote client's node exits if it reaches no mesh member fo
 
 
 def parse_remote_address(name: str | None) -> tuple[str, int] | None:
-    """Return (host, port) if `name` is the address of a member; None if it is the name of a node of this host.
+    """Parse `name` as a HOST:PORT address. Return None if it is the name of a local node instead.
 
     Raises:
-        ConfigError: it looks like an address, but is not valid.
+        ConfigError: `name` looks like an address, but is not valid.
     """
     text = name or ""
     for scheme in SCHEMES:
@@ -42,10 +42,11 @@ def connect(
     namespace: str | None = None,
     parent_node: str | None = None,
 ) -> "Session":
-    """Find or start a node and connect to it; see zmesh.init for the names.
+    """Find or start a node and connect to it. `zmesh.init` documents the values that `name` can have.
 
     Args:
-        settings: for a private node, see _runtime/host/machine.py; "preload" is for the workers of this job only.
+        settings: the options for a node that this call starts; see _runtime/host/machine.py. "preload" applies only to
+            this job's workers.
         parent_node: in a forked child, the run directory of its parent's node, which is used if that still runs.
 
     Raises:
@@ -91,16 +92,16 @@ def connect(
 
 
 def observe(name: str, *, any_release: bool = False) -> "Session":
-    """Connect to a node as an observer, which submits nothing.
+    """Open a read-only (observer) session with a node.
 
     Args:
         name: the name of a node on this host, or the address of a remote member. If no named node is running,
             "default" means the private node of the only running driver.
-        any_release: accept a node of another protocol. Only its status can be requested then.
+        any_release: also accept a node with a different protocol version. Such a session supports only status requests.
 
     Raises:
         NotRunningError: there is no such node.
-        MeshError: the node has another protocol.
+        MeshError: the node uses a different protocol version.
     """
     remote = parse_remote_address(name)
     node = _start_guest(remote, {}, None) if remote is not None else None
@@ -132,7 +133,7 @@ def _start_guest(address: tuple[str, int], settings: dict[str, Any], key_file: s
     """Start a remote client's node: a private node without resources that joins the mesh at this address.
 
     Raises:
-        NotRunningError: no member responds there.
+        NotRunningError: no member responds at the address.
         ConfigError: this machine has no valid key.
     """
     from zmesh._runtime.host.addresses import reachable
@@ -155,7 +156,7 @@ def _import_session(*, functions: bool = True) -> None:
     """Import the modules of a session, with garbage collection disabled because it only slows imports.
 
     Args:
-        functions: also import cloudpickle, which only programs that send functions of their script need.
+        functions: also import cloudpickle, which is needed only to send functions defined in the driver's script.
     """
     was_enabled = gc.isenabled()
     gc.disable()

@@ -20,7 +20,7 @@ from zmesh.exceptions import ConfigError
 
 OK, WARNING, PROBLEM = "ok", "warning", "problem"
 LINUX_MIN = "5.4"
-LOW_BYTES = 1 << 30  # less memory, or less disk space for spilling, is reported as low
+LOW_BYTES = 1 << 30  # warn if usable memory, or free disk space for spilling, is below this
 _FOR_DEVELOPERS = ("test", "test-s3", "libraries", "perf", "docs", "dev")  # package extras that users do not need
 
 
@@ -47,7 +47,7 @@ def check_host(node: str, key_file: str | None) -> list[Check]:
 
 
 def _numbers(version: str) -> list[int]:
-    """Return the first three numbers of a version, with zeros for those that it lacks."""
+    """Parse a version string into three integers, padded with zeros."""
     release = re.match(r"[\d.]*", version)
     return [*map(int, re.findall(r"\d+", release[0] if release else "")), 0, 0, 0][:3]
 
@@ -143,7 +143,7 @@ def _open_files(record: dict[str, Any] | None) -> Check:
 
 
 def _file_size(record: dict[str, Any] | None) -> list[Check]:
-    """Return a check if this process or the running node has a limit on file sizes, which shared memory obeys too."""
+    """Report a file size limit on this process or the running node. The limit also applies to shared memory."""
     own_limit, _ = resource.getrlimit(resource.RLIMIT_FSIZE)
     limits = [own_limit]
     if record is not None and (node_limit := _system.soft_limit_of(record["pid"], resource.RLIMIT_FSIZE)) is not None:
@@ -193,7 +193,7 @@ def _sockets(node: str) -> Check:
 
 
 def _is_writable(directory: str) -> bool:
-    """Return whether a file can be created in a directory. Permissions are not conclusive, especially for root."""
+    """Test a directory by creating a file in it, because permission bits can mislead, especially for root."""
     try:
         os.close(_system.unnamed_file(directory))
     except OSError:
@@ -219,7 +219,7 @@ def _key(key_file: str | None) -> Check:
 
 
 def _address(record: dict[str, Any]) -> list[Check]:
-    """Return a problem if this host has lost the address on which its node listens."""
+    """Report a problem if the node's listening address is no longer assigned to this host."""
     host = record.get("host")
     if host is None or addresses.is_assigned(host):
         return []

@@ -29,8 +29,9 @@ from zmesh._wire.messages import Goodbye, Hello
 from zmesh.exceptions import MeshError, NotRunningError
 
 HELLO_TIMEOUT_S = 10.0
-STOP_TIMEOUT_S = 5.0  # a private node that has not exited by then is killed
-# The stop timeout for a remote client's node, which first copies objects that other jobs need to other hosts.
+STOP_TIMEOUT_S = 5.0  # a private node is killed if it has not exited this long after SIGTERM
+# The same timeout for a remote client's node. It is longer because, before exiting, that node copies objects that other
+# jobs still need to other hosts.
 GUEST_STOP_TIMEOUT_S = 35.0
 NODE_DIED_MESSAGE = (
     "the node of this program died, and its workers with it. Unfinished tasks are lost: call zmesh.init() and submit "
@@ -80,13 +81,13 @@ class DriverSession(Session):
         relay: str = record.get("relay", "")  # for a remote client: ID of the first member it connected to
         self._observed_node = relay if kind == "observer" else ""
         self._node = node
-        self._keyring: str | None = record.get("keyring")  # path, if the node is part of a mesh
+        self._keyring: str | None = record.get("keyring")  # path of the key file, or None if the node is not in a mesh
         self._pidfd = processes.open_pidfd(record["pid"])
         if self._pidfd is None:
             raise NotRunningError(f"the node (pid {record['pid']}) ended while this program connected to it: try again")
         core = trace.follow(ClientCore(me, trace.effects("program"), Timers(), describe_status), "program")
         core.monitoring.process.metrics = _metrics
-        time_slices.shorten()  # before ZeroMQ starts its thread
+        time_slices.shorten()  # call this before ZeroMQ starts its I/O thread, which inherits the setting
         sockets = ClientSockets(node_peer(node_id), run_dir.socket_of)
         sockets.open(me)
         handlers: dict[type[Any], Callable[[Any], None]] = {
@@ -104,7 +105,7 @@ class DriverSession(Session):
         super().__init__(
             core,
             Reactor(core, sockets, handlers, self._pidfd, lambda: NODE_DIED_MESSAGE + run_dir.log_tail()),
-            # Connect to the object store lazily, because `greet` detects an unresponsive node sooner.
+            # Connect to the object store lazily, so that an unresponsive node is detected by the timeout in `greet`.
             Store(run_dir.segments_socket(), me, lazy=True),
             me,
             {
@@ -121,7 +122,7 @@ class DriverSession(Session):
         )
 
     def _dial_node(self, effect: fx.DialNode) -> None:
-        """Create the sockets for direct links to remote nodes. They handle this DialNode effect and all later ones."""
+        """Set up direct connections to remote nodes on first use, and delegate all DialNode effects to them."""
         if self._keyring is not None:
             from zmesh._runtime.network.direct_sockets import DirectSockets
 

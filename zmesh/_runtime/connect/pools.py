@@ -14,14 +14,14 @@ if TYPE_CHECKING:
 
 TIMEOUT_S = 10.0
 LEADER_TIMEOUT_S = 3.0  # when listing pools, a leader that takes longer to reply is treated as dead
-REDIRECTS_MAX = 8  # several are needed only while leadership changes
+REDIRECTS_MAX = 8  # a request is redirected more than once only while the pool's leader is changing
 
 
 def change(name: str, settings: dict[str, Any]) -> Pool:
     """Create or update a pool, and return it.
 
     Args:
-        name: of a node of this host, or the address of a member.
+        name: the name of a local node, or the address of a mesh member.
         settings: the fields of PoolRequest.
 
     Raises:
@@ -44,11 +44,12 @@ def change(name: str, settings: dict[str, Any]) -> Pool:
 
 
 def all_known(session: "Session") -> list[Pool]:
-    """Return all pools as their leaders report them. If a leader does not reply, use this node's replica."""
+    """Return each pool's state from its leader, or from the connected node's copy if the leader does not reply."""
     pools = {pool.name: pool for pool in _list_pools(session, bytes.fromhex(session.status()["node"]))}
     for node in dict.fromkeys(pool.keepers[0] for pool in pools.values()):
         with contextlib.suppress(GetTimeoutError):
-            listed = _list_pools(session, node, LEADER_TIMEOUT_S)  # omits pools that were just removed
+            # The leader's list replaces the node's copy, which may still include pools that were just removed.
+            listed = _list_pools(session, node, LEADER_TIMEOUT_S)
             others = [pool for pool in pools.values() if pool.keepers[0] != node]
             pools = {pool.name: pool for pool in (*others, *(pool for pool in listed if pool.keepers[0] == node))}
     return list(pools.values())

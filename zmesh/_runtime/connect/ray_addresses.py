@@ -1,4 +1,4 @@
-"""Translates the addresses that programs and scripts written for Ray use into names and addresses of nodes."""
+"""Translates Ray addresses, such as "auto" and ray:// or http:// URLs, into zmesh node names and addresses."""
 
 import contextlib
 import functools
@@ -62,7 +62,10 @@ def _running() -> list[NodeRecord]:
 
 
 def _named_nodes() -> list[NodeRecord]:
-    """Return this user's nodes on this host: the latest head first, then other nodes of `ray start`, then "default"."""
+    """Return this user's named nodes on this host, in order of preference.
+
+    Head nodes come first, newest first, then other nodes started by `ray start`, then the node named "default".
+    """
 
     def precedence(node: NodeRecord) -> tuple[bool, bool, bool, int]:
         ray = _ray_settings(node)
@@ -72,7 +75,10 @@ def _named_nodes() -> list[NodeRecord]:
 
 
 def _node_of_program() -> str:
-    """Return the private node of a running driver, preferably one in this process's session, or else "auto"."""
+    """Return the name of a running driver's private node, or "auto" if there is none.
+
+    A node in the same Unix session as this process is preferred.
+    """
     private = [node for node in _running() if node["private"] and not node.get("relay")]
     with contextlib.suppress(OSError):  # one of these nodes has just exited
         private = [node for node in private if os.getsid(node["pid"]) == os.getsid(0)] or private
@@ -83,7 +89,7 @@ def _node_of_program() -> str:
 
 
 def _members_here(host: str, port: int | None = None) -> list[NodeRecord]:
-    """Return this host's nodes that listen on an address, followed by those that joined through it."""
+    """Return the local nodes that listen on this address, followed by those that used it to join their mesh."""
     nodes, numeric = _named_nodes(), set(addresses._numeric(host, 0))
 
     def has_joined(node: NodeRecord) -> bool:
@@ -95,12 +101,12 @@ def _members_here(host: str, port: int | None = None) -> list[NodeRecord]:
 
 
 def own_address(host: str) -> str:
-    """Return the numeric address of a host if that is this machine, or else ""."""
+    """Return the IP address of `host` if it refers to this machine, or else ""."""
     return next(filter(addresses.is_assigned, addresses._numeric(host, 0)), "")
 
 
 def _node_of_host(host: str, port: int, first_ports: tuple[int, ...]) -> str:
-    """Return the node that stands for Ray's dashboard or client server at an address."""
+    """Return the name or address of the node to use in place of a Ray dashboard or Ray Client server address."""
     if nodes := _members_here(host):
         node = max(nodes, key=lambda node: port in _other_ports(node))
         if port not in (0, node["port"], *_other_ports(node)) and own_address(host):

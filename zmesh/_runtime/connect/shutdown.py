@@ -16,7 +16,7 @@ from zmesh._wire.messages import PENDING, EndJob
 from zmesh.exceptions import MeshError
 
 ACTORS_END_S = 5.0  # the timeout for actors to finish their calls, and again for them to exit
-# How long actor calls may continue after Ctrl-C; they are then interrupted, and have ACTORS_END_S to clean up.
+# How long actor calls may keep running after Ctrl-C. They are then interrupted and get ACTORS_END_S to clean up.
 CTRL_C_TIMEOUT_S = 0.5
 REPLY_TIMEOUT_S = 1.0  # how long to wait for the node to confirm that all workers have exited
 
@@ -64,22 +64,26 @@ def _end_actors(session: Session) -> None:
 
 
 def _wait_until(session: Session, deadline: float, begin: Callable[[], Sequence[T]]) -> list[T]:
-    """Call `begin` under the lock, wait for the objects that it returns, and return those still pending."""
+    """Call `begin` under the reactor's lock, and wait for the objects that it returns.
+
+    Return the objects that are still pending at the deadline.
+    """
     with session.reactor.turn():
         pending = list(begin())
 
     def is_done() -> bool:
         while pending and pending[-1].status != PENDING:
             pending.pop()
-        return not pending or session.lost  # the node has died, and all workers with it
+        return not pending or session.lost  # if the node has died, the pending objects will never finish
 
-    # Wait on a condition, because waiting on the objects directly would also end when an actor becomes ready for calls.
+    # Use a custom condition. An ordinary wait on an actor's creation task returns when the actor is ready for calls,
+    # not when it exits.
     session.wait_for(Waiter(1, condition=is_done), deadline)
     return [entry for entry in pending if entry.status == PENDING]
 
 
 def _drop_tasks(session: Session) -> None:
-    """Drop unfinished tasks. Print which were dropped, and the errors that no `get` has read."""
+    """Drop unfinished tasks with a warning, and print the task errors that were never retrieved with `get`."""
     core = session.core
     with session.reactor.turn() as now:
         dropped = core.unresolved.drop_tasks(now)
