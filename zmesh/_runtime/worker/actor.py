@@ -40,16 +40,17 @@ if TYPE_CHECKING:
 
     Selector = DefaultSelector
 
-    # The option "actor" of a creation task.
+    # The value of `options["actor"]` in an actor's creation task.
     ActorPlan = TypedDict(
         "ActorPlan",
         {
             "places": dict[str, int],  # the maximum number of concurrent calls of each group; "" is the default group
             "async": bool,
-            "lent": dict[str, int],  # resources that the actor needs only to start
+            "lent": dict[str, int],  # resources that are needed only to start the actor, then released
             "name": str,  # the actor's registered name, or ""
             "drain": NotRequired[str],  # the policy for this actor when its host is drained, such as moving it
-            "earlier_attempts": NotRequired[int],  # counted as restarts, in addition to the creation task's attempts
+            # Restarts of a detached actor that happened before this creation task was submitted.
+            "earlier_attempts": NotRequired[int],
         },
     )
 else:
@@ -58,8 +59,8 @@ else:
 
 # (status, value, IDs of the refs in the value, size in bytes). A plain tuple, because every task creates one.
 Outcome = tuple[int, Any, list[bytes], int]
-# The pickled form of an actor: its class, the Description for its handles, and its checkpoint settings. The settings
-# are (store, name, interval in seconds), or None.
+# What an actor's creation task carries instead of a function: (class, metadata for actor handles, checkpoint settings).
+# The settings are (store, name, interval in seconds), or None.
 ActorDefinition = tuple[type[Any], Any, tuple[Any, str, float] | None]
 
 READY, CALL, TERMINATE = "__zmesh_ready__", "__zmesh_call__", "__zmesh_terminate__"
@@ -80,7 +81,7 @@ class _ThreadPool:
 
 
 def stream_ended(running: Running) -> Outcome:
-    """Return the outcome of a stream that has ended."""
+    """Return the final outcome of a generator task: why it stopped, and how many items it yielded."""
     return running.stopped or END, running.items, [], 0
 
 
@@ -90,7 +91,7 @@ def set_current_call(call: Running) -> None:
 
 
 def _current_call_id() -> tuple[bytes, int] | None:
-    """Return (caller, seq) of the call that the current thread or asyncio task is running."""
+    """Return (caller ID, sequence number) of the actor call that the current thread or asyncio task is running."""
     running = _running.get(None)
     return None if running is None else (running.victim, running.seq)
 
@@ -129,12 +130,13 @@ class ActorProcess:
         self.instance: Any = None
         self.description: Any = None  # the metadata that this actor's handles carry
         self._next: Running | None = None
-        # Set once the actor is exiting, to the (ERROR, error) with which further calls fail.
+        # The (ERROR, error) with which the remaining calls fail once the actor is exiting; None until then.
         self.failure: tuple[int, Any] | None = None
         self.loop: ActorLoop | None = None
         self._pools_lock = threading.Lock()
         self._pools: dict[str, _ThreadPool] = {}  # by concurrency group
-        self._finished: deque[tuple[Running, Outcome, float]] = deque()  # unreported (call, outcome, end time)
+        # Finished calls whose results have not been sent yet, as (call, outcome, end time).
+        self._finished: deque[tuple[Running, Outcome, float]] = deque()
         self._reporting = threading.Lock()  # held by the thread that is reporting finished calls
         self.serving = False
         self.checkpoints: Checkpoints | None = None
@@ -244,14 +246,20 @@ class ActorProcess:
         return ERROR, ("ActorDiedError", f"actor {self.name} ({self.id.hex()}) is dead: {reason}", attributes)
 
     def next_call(self, now: float) -> Running | None:
-        """Return the next call, or None, and record it as started in case this process dies. Requires the lock."""
+        """Return the next call to run, or None. Requires the reactor's lock.
+
+        The call is recorded in shared memory, so that the node knows it had started if this process dies.
+        """
         call = self._core.next_call(now)
         if call is not None:
             self._worker.begin_call(call.victim, call.seq)
         return call
 
     def _take(self) -> bool:
-        """Take the next call, if there is one. Any thread calls this under the lock after it has polled the sockets."""
+        """Move the next runnable call into `_next`, and return whether the main thread should wake up.
+
+        Whichever thread has just polled the sockets calls this, with the reactor's lock held.
+        """
         if self._next is None and self.failure is None:
             self._next = self.next_call(monotonic())
         core = self._core
@@ -275,7 +283,8 @@ class ActorProcess:
             with reactor.lock:
                 reactor.holder = me
                 now = monotonic()
-                if reactor.unpinned:  # release finalized argument views before sending the result; see Worker.work
+                # Unpin the arguments' shared memory before sending the result; Worker.work explains why.
+                if reactor.unpinned:
                     reactor.drop_finalized()
                 core.call_finished(call, *outcome, now)
                 self._next = self.next_call(now) if self.failure is None else None
@@ -303,7 +312,7 @@ class ActorProcess:
                 self.checkpoints.save()
 
     def save_before_leaving(self) -> None:
-        """Save a checkpoint because this host is leaving the mesh, and notify the node, which waits for it."""
+        """Save a checkpoint because this host is leaving the mesh, then tell the waiting node that saving is done."""
         with self._reactor.lock:
             self._core.last_state.begin()
         if self.checkpoints is not None:
@@ -346,7 +355,7 @@ class ActorProcess:
             interrupted = call.cancelled and isinstance(error, KeyboardInterrupt)
             outcome = (CANCELLED, None, [], 0) if interrupted else worker.failure(error, spec)
         if os.getpid() != worker.pid:
-            os._exit(0)  # user code has forked, and this is the child
+            os._exit(0)  # user code has forked, and the child must not continue as this actor
         if worker.output.unfinished:
             worker.output.finish_lines()
         return outcome
@@ -371,15 +380,19 @@ class ActorProcess:
         return status, (name, text, attributes | {"may_have_run": True}), [], 0
 
     def crash(self, code: Any) -> None:
-        """Exit the process as `sys.exit(code)` would. The actor is restarted if it has restarts left. Any thread."""
+        """Exit the process as `sys.exit(code)` would, from any thread. The actor restarts if `max_restarts` allows."""
         if not isinstance(code, int):
             print(code, file=sys.stderr)
         exit_process(code if isinstance(code, int) else 1)
 
     def own_handle(self) -> Entry:
-        """Return the object entry for a new handle to this actor. Waits for the owner's node to count the handle."""
+        """Create a handle to this actor, and return its entry in this process's object table.
+
+        Blocks until the owner's node has added the handle to the actor's reference count.
+        """
         session, nested = self._worker.session, self._core.nested
-        # The first request fails if the owner's node does not know this actor yet, so the second is a fallback.
+        # Ask the owner's node first. That node does not know the actor until the owner has passed a handle to another
+        # process, so fall back to asking the owner itself.
         for request in (nested.claim_found, self._core.actors.ask_own_handle):
             with self._reactor.lock:
                 entry, ticket = request(self.id)
@@ -395,10 +408,10 @@ class ActorProcess:
         if self.loop is not None:
             self.loop.about_to_wait()
 
-    # Threads.
+    # Running the calls of a threaded actor.
 
     def _dispatch(self, call: Running) -> None:
-        """Queue a call for the threads of its group, and start another thread if all are busy. Any thread."""
+        """Queue a call in its concurrency group's thread pool, adding a thread if all are busy. Thread-safe."""
         name = call.spec.options.get("group", "")
         with self._pools_lock:
             pool = self._pools.get(name)
@@ -417,7 +430,8 @@ class ActorProcess:
             if call is None:
                 call = waiting.get()
             set_current_call(call)
-            call.started = monotonic()  # waits for a thread or for the lock must not make a short method seem long
+            # Restart the clock, so that waiting for a thread or a lock is not counted as the method's run time.
+            call.started = monotonic()
             self._finished.append((call, self.run(call), monotonic()))
             call = self._report_and_take(group)
 
@@ -471,10 +485,10 @@ class ActorProcess:
         return next_calls
 
     def interrupt(self, caller: bytes, seq: int) -> bool:
-        """Cancel a call that is running in the event loop. Requires the lock.
+        """Handle a request to interrupt a running actor call. Requires the reactor's lock.
 
-        Returns:
-            False if the caller must interrupt the main thread instead: during `__init__`, and in the actor's last call.
+        An async call is cancelled in its event loop. Returns False if the worker must interrupt the main thread with a
+        signal instead: during `__init__`, or if a single-threaded actor has already been told to exit.
         """
         is_retired = self._core.server.retired
         if self.loop is not None and self.serving:

@@ -1,9 +1,9 @@
 """The event loop of an actor with `async def` methods. It runs in the main thread of the worker, with the sockets.
 
-The loop sleeps in the reactor, which also polls the loop's descriptors. One thread therefore receives a call, runs it
-and replies, as for a plain actor, and the results and outgoing calls of one loop iteration are sent in one message per
-recipient. A loop in a separate thread would make calls several times slower. Calls of concurrency groups run in other
-loops (group_loops.py).
+While idle, the loop blocks in the reactor (zmesh's socket poller), which also polls the loop's file descriptors. One
+thread therefore receives a call, runs it and replies, as for a synchronous actor. The results and outgoing calls of one
+loop iteration are sent in one message per recipient. A loop in a separate thread would make calls several times slower.
+Calls of concurrency groups run in other loops (group_loops.py).
 """
 
 import asyncio
@@ -35,14 +35,14 @@ if TYPE_CHECKING:
     from zmesh._runtime.worker.actor import ActorProcess
     from zmesh._runtime.worker.main import Worker
 
-SLOW_ITERATION_S = 0.3  # an iteration that computes for this long is reported, because it delays other calls
+SLOW_ITERATION_S = 0.3  # a loop iteration that uses more CPU time is reported, because it delays other calls
 CPU_SAMPLE_INTERVAL_S = 0.1  # how often the thread's CPU time is sampled, to detect slow iterations
 BUSY_POLL_INTERVAL_S = 0.0001  # how often a loop with ready callbacks polls its descriptors
-BACKPRESSURE_POLL_INTERVAL_S = 0.001  # how often a paused stream checks whether its reader has caught up
+BACKPRESSURE_POLL_INTERVAL_S = 0.001  # how often a paused generator checks whether its consumer has caught up
 
 
 class _Selector(Selector):
-    """The selector that the event loop calls once per iteration. It sleeps in the reactor.
+    """The event loop's selector, which waits for zmesh's sockets as well as the loop's own file descriptors.
 
     Args:
         sleep: Sleeps for at most the given timeout. Returns the timeout with which to poll the loop's descriptors
@@ -116,23 +116,23 @@ class ActorLoop:
         self._serving = self._warned = self.may_wait = False
         self.held_up: Callable[[float], None] | None = None
         self._iteration_start_s = 0.0
-        self._sampled_s = self._cpu_s = 0.0  # the time of the last sample, and this thread's CPU time then
+        self._sampled_s = self._cpu_s = 0.0  # when this thread's CPU time was last sampled, and the sampled value
         self._idle = Waiter(1, condition=self._take, idle=True)
         self._idle.gate = SimpleNamespace(release=functools.partial(self._loop.call_soon_threadsafe, lambda: None))
         self._fd = self._selector.fileno()
         self._polled_s = 0.0  # when the sockets were last polled for calls
         self._checkpoint_timer: asyncio.TimerHandle | None = None
-        self._taken: deque[Running] = deque()  # calls to start
+        self._taken: deque[Running] = deque()  # received calls that have no asyncio task yet
         self._done: list[tuple[Running, Outcome]] = []  # finished calls whose results are not sent yet
         self._resolved: deque[tuple[asyncio.Future[Any], ObjectRef[Any]]] = deque()  # awaited refs that are ready
         self._tasks: dict[tuple[bytes, int], asyncio.Task[None]] = {}  # running calls, by (caller, seq)
 
     def constructing(self) -> contextlib.AbstractContextManager[None]:
-        """Return the context in which `__init__` runs."""
+        """Return a context manager that lets the actor's `__init__` use the event loop before the loop starts."""
         return as_if_running(self._loop)
 
     def complete(self, coroutine: Coroutine[Any, Any, Any]) -> None:
-        """Run a coroutine to completion, after the last call."""
+        """Run a coroutine, such as an async shutdown method, after the actor has stopped serving calls."""
         self._loop.run_until_complete(coroutine)
 
     def serve(self) -> None:
@@ -166,7 +166,7 @@ class ActorLoop:
         threading.Thread(target=receive, name="zmesh-calls", daemon=True).start()
 
     def _start(self, call: Running, loop: asyncio.AbstractEventLoop) -> None:
-        """Start a call. Must be called in the thread of its loop."""
+        """Create the asyncio task for an actor call. Must be called in the thread that runs `loop`."""
         self._tasks[call.victim, call.seq] = _Call(self._run(call), call, loop)
 
     def _schedule_checkpoint(self) -> None:
@@ -225,12 +225,12 @@ class ActorLoop:
         return wait_s
 
     def _report_slow_iteration(self, now: float) -> None:
-        """Report a slow iteration, unless it was slow because other processes had the CPU."""
+        """Pass the duration of a slow loop iteration to `held_up`, unless this thread used little CPU time in it."""
         if self.held_up is not None and not self.may_wait and thread_time() - self._cpu_s > SLOW_ITERATION_S:
             self.held_up(now - self._iteration_start_s)
 
     async def _leave(self) -> None:
-        """Run the actor's leave hook and save a checkpoint, because this host is leaving the mesh."""
+        """Run the actor's `__zmesh_leave__` method and save a checkpoint, because this host is leaving the mesh."""
         leave = getattr(self._actor.instance, LEAVE, None)
         if leave is not None:
             try:
@@ -249,7 +249,10 @@ class ActorLoop:
         return self._actor.failure is not None or self._core.server.over
 
     def _take(self) -> bool:
-        """Take all calls that can start. Any thread calls this under the lock after it has polled the sockets."""
+        """Queue each runnable call for its event loop, and return whether the main loop should wake up.
+
+        Whichever thread has just polled the sockets calls this, with the reactor's lock held.
+        """
         if self._actor.failure is not None:
             return True
         core = self._core
@@ -264,11 +267,11 @@ class ActorLoop:
         return core.server.over or core.last_state.due
 
     def _group_loop(self, call: Running) -> asyncio.AbstractEventLoop | None:
-        """Return the loop of a call's concurrency group; None if it runs in this one. Any thread."""
+        """Return the event loop of a call's concurrency group, or None for the default group. Thread-safe."""
         return self._group_loops.get(call.spec.options.get("group", "")) if self._group_loops else None
 
     def _send_results(self) -> None:
-        """Send the results and the outgoing calls of the last iteration."""
+        """Send the results, and the calls to other actors, that the last event loop iteration produced."""
         done, self._done = self._done, []
         reactor, core = self._reactor, self._core
         with reactor.lock:
@@ -285,7 +288,10 @@ class ActorLoop:
             reactor.holder = 0
 
     def future(self, ref: ObjectRef[Any]) -> "asyncio.Future[Any] | None":
-        """Return a future for the value of a ref, without a thread. None if the caller is not in this event loop."""
+        """Return an asyncio future for a ref's value, or None if called outside this event loop.
+
+        The loop completes the future itself, so no helper thread has to wait for the ref.
+        """
         if not self._serving or asyncio._get_running_loop() is not self._loop:
             return None
         future = self._loop.create_future()
@@ -293,7 +299,7 @@ class ActorLoop:
         return future
 
     def give(self, ref: ObjectRef[Any], future: "asyncio.Future[Any]") -> None:
-        """Complete a future of this loop with the value or error of a ref, once that is ready."""
+        """Complete `future`, which belongs to this loop, with a ref's value or error once the ref is ready."""
         futures = self._worker.session.futures
         futures.call_when_ready(
             ref._entry, lambda _: self._resolved.append((future, ref)), closely=False, future=future
@@ -360,7 +366,10 @@ class ActorLoop:
         return stream_ended(call)
 
     def about_to_wait(self) -> None:
-        """Warn once that `get` blocks the loop, and deadlocks if it needs another call of this actor. Any thread."""
+        """Print a warning the first time that `zmesh.get` blocks the event loop. May be called from any thread.
+
+        Such a `get` deadlocks if its result depends on another call to this actor.
+        """
         if self._warned or self.may_wait or not self._loop.is_running():
             return
         if threading.current_thread() is not threading.main_thread():
@@ -370,7 +379,7 @@ class ActorLoop:
         print(f"zmesh worker: actor {self._actor.name}: {text}", file=sys.stderr)
 
     def cancel(self, caller: bytes, seq: int, *, again: bool) -> None:
-        """Cancel one call. A call that is already being cancelled is skipped unless `again` is set. Any thread."""
+        """Cancel a call's asyncio task, from any thread. A pending cancellation is repeated only if `again` is set."""
         task = self._tasks.get((caller, seq))
         if task is not None and (again or not task.cancelling()):
             with contextlib.suppress(RuntimeError):  # the loop is closed

@@ -3,7 +3,7 @@
 A worker fills in its record before it runs user code, and marks the task as finished afterwards. When a worker dies,
 the node reads which task was running; before it kills one, it checks that the task is still running. An actor counts as
 one task for its whole life, and also records the last call that it started. All records are in one mapping, created
-before the first fork. A worker's earlier tasks are in its recorder (_runtime/monitoring/recorder.py).
+before the first fork. The history of a worker's finished tasks is kept separately (_runtime/monitoring/recorder.py).
 
 The task record is protected by a sequence lock, because a worker could die or be suspended while it held a mutex. The
 worker is the only writer while it lives. The record begins with a 32-bit *generation*, whose upper 30 bits count the
@@ -27,8 +27,8 @@ This argument needs both processes' memory accesses to take effect in program or
 barriers. x86 keeps that order. On a weakly ordered CPU such as ARM, only a read after the worker's death is guaranteed
 to be consistent: the node learns of the death through system calls, which follow all of the worker's writes.
 
-The sequence lock does not cover an actor's last call (see `call_writer`) or the label. A label that is read while the
-worker changes functions may be torn, or belong to the next task.
+The sequence lock does not cover an actor's last call (see `call_writer`) or the function name (see `label_writer`). A
+name that is read while the worker changes functions may be torn, or belong to the next task.
 """
 
 import mmap
@@ -50,7 +50,7 @@ _BOX = struct.Struct("=IIQ16s16sd")  # generation, attempt, seq, owner, job, sta
 _GENERATION = struct.Struct("=I")
 _CALL = struct.Struct("=Q16s")
 _READ_TRIES = 100
-# The state, in the lowest two bits of the generation. It is zero while the worker writes the record.
+# Task states, stored in the lowest two bits of a record's first field. Zero means that the record is being written.
 _EXECUTING = 1
 _FINISHED = 2
 _STATE_MASK = 3
@@ -101,7 +101,10 @@ class BlackBoxes:
         self.descriptors = (fd, self.recorders.fileno())
 
     def start_writer(self, slot: int) -> Callable[[PeerID, int, int, PeerID, float], None]:
-        """Return the function that a worker calls before user code, with (owner, seq, attempt, job, start time)."""
+        """Return the function that marks a task as running in a worker's status record.
+
+        The worker calls it before any user code, with (owner, sequence number, attempt, job, start time).
+        """
         memory, offset = self._memory, slot * BOX_BYTES
         write_record, write_generation = _BOX.pack_into, _GENERATION.pack_into
         generation = _GENERATION.unpack_from(memory, offset)[0] & ~_STATE_MASK
@@ -109,7 +112,7 @@ class BlackBoxes:
         def enter(owner: PeerID, seq: int, attempt: int, job: PeerID, start_s: float) -> None:
             nonlocal generation
             generation = (generation + 4) & 0xFFFFFFFC
-            memory[offset] = 0  # steps 1 to 3 of the module docstring
+            memory[offset] = 0  # invalidate, write, then publish the record; see the module docstring
             write_record(memory, offset, generation, attempt, seq, owner, job, start_s)
             write_generation(memory, offset, generation | _EXECUTING)
 
@@ -127,8 +130,9 @@ class BlackBoxes:
     def call_writer(self, slot: int) -> Callable[[PeerID, int], None]:
         """Return the function with which an actor records each call's (caller, seq) before running it.
 
-        The node uses these fields after the actor's death, so they must be valid wherever the writer stops. The seq is
-        one aligned 64-bit word, and is 0 while the caller is replaced. A seq is thus never left with the wrong caller.
+        The node reads these fields after the actor's death, so they must be consistent even if it dies mid-write. The
+        sequence number is one aligned 64-bit word, and is set to 0 while the caller ID is replaced, so it is never
+        paired with the wrong caller.
         """
         offset = slot * BOX_BYTES + CALL_OFFSET
         words, memory = memoryview(self._memory).cast("Q"), self._memory
@@ -159,7 +163,7 @@ class BlackBoxes:
     def read(self, slot: int) -> Box | None:
         """Return the current or last task of the worker in a slot. The node may call this at any time.
 
-        Returns None before the first task, and if the worker died while writing the record or was writing at every try.
+        Returns None before the first task, if the worker died mid-write, or if every read overlapped with a write.
         """
         offset = slot * BOX_BYTES
         for _ in range(_READ_TRIES):

@@ -17,18 +17,18 @@ DEPENDENCIES = ("click", "cloudpickle", "lz4", "msgpack", "numpy", "psutil", "zm
 
 
 class Finder:
-    """Finds some top-level packages in directories that are not on the import path."""
+    """An import hook that finds the named top-level packages in directories outside `sys.path`."""
 
     def __init__(self, names: "tuple[str, ...]", directories: "list[str]") -> None:
         self._names, self._directories = names, directories
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> "ModuleSpec | None":
-        """Return the spec of one of the packages."""
+        """Return the module spec if `name` is one of this finder's packages, and otherwise None."""
         return PathFinder.find_spec(name, self._directories) if name in self._names else None
 
 
 def main() -> None:
-    """Check that this interpreter can run a worker, and run it if a second argument has the worker's state."""
+    """Check that this interpreter can run a worker. Then start the worker if `sys.argv[2]` holds its settings."""
     version, home, node_path, descriptors = json.loads(sys.argv[1])
     if list(sys.version_info[:2]) != version:
         major, minor = version

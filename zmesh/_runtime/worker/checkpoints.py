@@ -9,8 +9,8 @@ from time import monotonic, sleep
 from typing import Any
 
 DRAIN_INTERVAL_S = 1.0  # the longest checkpoint interval of a concurrent actor while its host is leaving
-RETRY_S = 1.0  # minimum delay before an idle actor tries again to write its state
-RESTORE_TIMEOUT_S = 300.0  # how long a restarted actor waits for its storage
+RETRY_S = 1.0  # minimum delay before retrying a checkpoint save or load after a storage error
+RESTORE_TIMEOUT_S = 300.0  # how long a restarted actor keeps trying to load its checkpoint
 
 _MISSING = object()
 
@@ -49,7 +49,7 @@ class Checkpoints:
             self._instance.__zmesh_restore__(state)
 
     def _load(self, timeout_s: float) -> Any:
-        """Load the state, waiting out a storage outage, because an actor that fails to start is never restarted."""
+        """Load the checkpoint. Storage errors are retried, because an actor that fails to start is never restarted."""
         deadline, has_warned = monotonic() + timeout_s, False
         while True:
             try:
@@ -77,13 +77,17 @@ class Checkpoints:
             self._store.save(self._name, self._instance.__zmesh_save__())
         except Exception as error:
             print(f"zmesh worker: the state of {self._name} was not saved: {error!r}", file=sys.stderr)
-            if isinstance(error, OSError):  # the storage may recover, and no further call may come
+            # Retry storage errors on a timer, because an idle actor has no next call to trigger another save.
+            if isinstance(error, OSError):
                 delay_s = max(self._interval_s, RETRY_S)
         self._saved_s = monotonic()
         self.due = self._saved_s + delay_s
 
     def host_leaves(self) -> None:
-        """Save now and frequently from now on, because a draining host may wait a long time and then exit suddenly."""
+        """Save a checkpoint and shorten the checkpoint interval, because this host is being drained.
+
+        A single checkpoint would become stale: the host may keep running for a long time and then exit suddenly.
+        """
         self._interval_s = 0.0 if self._is_sequential else min(self._interval_s, DRAIN_INTERVAL_S)
         self.save()
 

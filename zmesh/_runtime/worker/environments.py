@@ -1,8 +1,8 @@
 """Sets up a runtime_env in a worker: files and packages, then environment variables, import path and directory.
 
-A worker has one environment as long as it lives, from before it loads the first function, so nothing is ever undone.
-The host keeps files and packages in a cache, named by the digest of their contents. Workers of different nodes may use
-and fill it at the same time.
+A worker sets up its environment before it loads its first function, and keeps it for life, so no step is ever undone.
+Each host caches files and packages under the digest of their contents. Workers of different nodes may read and write
+this cache concurrently.
 
     $ZMESH_CACHE_DIR, or $XDG_CACHE_HOME/zmesh, or ~/.cache/zmesh      mode 0700, owned by the user
         files-<digest>/     an unpacked package
@@ -40,10 +40,11 @@ from zmesh._runtime.program import outdated_files, ray_mode
 from zmesh._runtime.program.files import ProgramFiles
 from zmesh.exceptions import MeshError, RuntimeEnvError
 
-CACHE_BYTES_MAX = 10 << 30  # unused entries beyond this are evicted, least recently used first. Source: Ray's limit
+# Above this cache size, unused entries are evicted, least recently used first. Ray has the same limit.
+CACHE_BYTES_MAX = 10 << 30
 RETRY_AFTER_S = 10.0  # after a failed setup, tasks fail with the same error for this long before it is retried
-SLOW_COMMAND_S = 5.0  # a command that takes longer is reported, as tasks wait for it
-TAIL_CHARS = 4000  # length of pip's output in the error
+SLOW_COMMAND_S = 5.0  # if pip or venv runs longer than this, a message tells the user why tasks are waiting
+TAIL_CHARS = 4000  # an error message includes this many characters from the end of a failed command's output
 WORKING_COPIES_MAX = 32  # above this, unused copies of working directories are deleted, the oldest first
 
 _LOCK, _MAKING, _WORK = ".lock", ".making", "work-"
@@ -79,9 +80,10 @@ class Cache:
         self._used: dict[str, int] = {}  # lock descriptors of the entries in use, by name; held until exit
 
     def get(self, name: str, build: Callable[[str], None]) -> str:
-        """Return the path of an entry, calling `build(path)` if it is missing. It is kept while this process lives.
+        """Return the path of a cache entry, calling `build(path)` to create it if it is missing.
 
-        Waits while another process is building it. Exceptions of `build` propagate.
+        The entry is not evicted while this process lives. This method blocks while another process is building the
+        entry. Exceptions of `build` propagate.
 
         Raises:
             RuntimeEnvError: the cache cannot be used, e.g. because the disk is full.
@@ -138,8 +140,8 @@ class Cache:
     def _lock(self, file: str, operation: int) -> int:
         """Lock a file, and return the descriptor that holds the lock.
 
-        Only a process with an exclusive lock may delete the file. It may do so while this one waits, and a lock on a
-        deleted file excludes nobody, so this retries until the locked file is the one at the path.
+        Only the holder of an exclusive lock may delete the file, which can happen while this process waits. A lock on a
+        deleted file protects nothing, so this method retries until the path still refers to the locked file.
         """
         path = os.path.join(self._root, file)
         while True:
@@ -172,7 +174,7 @@ class Cache:
             try:
                 if os.fstat(build_lock).st_size:
                     is_complete = is_complete and _is_complete(path, path + _MAKING)
-                else:  # zmesh 0.2 writes no manifest; its entries are rebuilt unless its workers use them
+                else:  # zmesh 0.2 writes no file list to check, so rebuild its entry unless another worker is using it
                     is_complete = is_complete and os.path.isdir(path) and _is_shared(fd)
                 if is_complete:
                     os.utime(fd)
@@ -228,7 +230,7 @@ class Cache:
 
 
 def _delete(path: str) -> None:
-    import shutil  # few workers need it, and importing it would delay the start of every program
+    import shutil  # imported lazily to keep startup fast
 
     shutil.rmtree(path, ignore_errors=True)
 
@@ -270,7 +272,8 @@ def _copy_tree(source: str, target: str) -> None:
     import shutil  # imported lazily to keep startup fast
 
     def copy(original: str, path: str) -> None:
-        if not os.access(original, os.W_OK):  # root could change the original through a link
+        # Link only unwritable files, or tasks run as root could alter the original.
+        if not os.access(original, os.W_OK):
             with contextlib.suppress(OSError):
                 os.link(original, path)
                 return
@@ -309,20 +312,23 @@ class Environment:
         self._job_id = b""
         self._job_config: dict[str, Any] = {}  # the driver's initial directory, import path and settings
         self._config: dict[str, Any] = {}  # the driver settings that are currently applied
-        self._path_prefix: list[str] = []  # directories that the environment has put first on the import path
+        self._path_prefix: list[str] = []  # directories that the runtime_env has prepended to sys.path
         # Why this process could not be started with its runtime_env's `env_vars` or `py_executable`.
         self.start_error = ""
         self.variables: dict[str, str] = {}
-        self.here: dict[str, Any] = {}  # the environment as user code sees it, with this host's paths
+        self.here: dict[str, Any] = {}  # the runtime_env as reported to user code, with paths on this host
 
     def join(self, config: dict[str, Any], job_id: bytes = b"") -> None:
-        """Adopt the configuration of a job, as `job_config` returned it in the driver."""
+        """Apply a job's working directory, import path and settings, as captured by `job_config` in the driver."""
         self._job_config = self._config = config
         self._job_id = job_id
         self._apply_config()
 
     def follow(self, config: dict[str, Any] | None) -> None:
-        """Adopt the configuration that the driver had when it registered a function; None means its initial one."""
+        """Apply the directory, import path and settings that the driver had when it registered a function.
+
+        None selects those with which the job started.
+        """
         config = config or self._job_config
         if config != self._config:
             self._config = config
@@ -342,10 +348,10 @@ class Environment:
             self.program.restore_directory()
 
     def enter(self, description: dict[str, Any]) -> None:
-        """Set up an environment, unless this process has done so. Waits for files, for pip and for other workers.
+        """Set up a runtime_env, unless already done. Blocks on downloads, pip, and workers building the same files.
 
         Raises:
-            RuntimeEnvError: it cannot be set up; the text ends with pip's output.
+            RuntimeEnvError: The setup failed. If pip failed, the message ends with its output.
         """
         if self._entered_id:
             assert self._entered_id == description["id"], "a worker serves one environment for life"
@@ -362,7 +368,7 @@ class Environment:
         self._entered_id = description["id"]
 
     def _enter(self, description: dict[str, Any]) -> None:
-        """Build all cache entries first, so that a failed build leaves this process unchanged."""
+        """Apply a runtime_env. Its files are fetched and installed first, so that a failure there changes nothing."""
         variables = dict(description.get("env_vars", {}))
         packages = [self._unpacked(digest, oid) for digest, oid in envs.packages_of(description)]
         if "working_dir" in description:
@@ -399,8 +405,8 @@ class Environment:
         """Fetch the driver's directory if this host lacks it or has different files in it. Blocks meanwhile.
 
         Args:
-            package: (digest, ObjectID, directory). A later package includes the changes made in the meantime.
-            fingerprint: The fields of the files' Fingerprint. Drivers of zmesh 0.2 send none.
+            package: (digest, ObjectID, original path) of the zipped directory. Edited files arrive in a newer zip.
+            fingerprint: The fields of a Fingerprint, for detecting outdated files. Drivers of zmesh 0.2 send None.
         """
         digest, oid, root = package
         if self._program_digest != digest and self.program.lacks(root):
@@ -421,7 +427,7 @@ class Environment:
         except RuntimeEnvError:
             if self.program.uses_copy or os.stat(root).st_ino != fingerprint.inode:
                 raise
-            return  # a shared directory must work without the cache
+            return  # this host shares the driver's directory, so tasks can run without a cached copy
         differing = outdated_files.differing_files(root, package, doubtful)
 
         def build(path: str) -> None:
@@ -431,11 +437,14 @@ class Environment:
                 problem = f"{os.path.join(root, name)} on {socket.gethostname()} differs from the program's file"
                 print(f"zmesh: {problem}, so tasks there run in a copy of the program's files, {path}", file=sys.stderr)
 
-        if differing or self.program.uses_copy:  # the copy of an earlier package must not stay in use
+        if differing or self.program.uses_copy:  # also replace any copy of an older version of the driver's files
             self.program.use_copy(root, self._cache.get(f"{_WORK}{digest}-{self._job_id.hex()}-linked", build))
 
     def launch_directory(self, digest: str, oid: bytes) -> str:
-        """Return the copy of `working_dir` in which a `py_executable` runs. Jobs share what it installs there."""
+        """Return the copy of `working_dir` in which the `py_executable` command starts.
+
+        All jobs use the same copy, so they share any packages that the command installs in it.
+        """
         package = self._unpacked(digest, oid)
         return self._cache.get(f"{_WORK}{digest}-launcher", lambda path: _copy_tree(package, path))
 
@@ -458,13 +467,13 @@ def _set_variables(variables: dict[str, str]) -> None:
     os.environ.update(ray_mode.keep_stand_in(variables))
     tzset()
     if "TMPDIR" in variables and "tempfile" in sys.modules:
-        sys.modules["tempfile"].__dict__["tempdir"] = None  # it caches the directory
+        sys.modules["tempfile"].__dict__["tempdir"] = None  # make tempfile read TMPDIR again
 
 
 def unzip(data: bytes, path: str) -> None:
     """Unpack a package into a new directory.
 
-    Its files are read-only, because they are cached under the digest of their contents and shared with other programs.
+    Its files are read-only, because they are cached under the digest of their contents and shared with other jobs.
     """
     import zipfile  # imported lazily to keep startup fast
 
@@ -501,7 +510,8 @@ def virtual_environment(
     The packages of this interpreter count as installed, so the interpreter is part of the key. So are the environment
     variables that are known to affect pip, or that the requirements refer to.
     """
-    stand_in = ["as-ray"] if ray_mode.is_standing_in() else []  # pip then considers Ray installed
+    # When zmesh is substituted for the `ray` package, pip considers Ray installed, so the key must differ.
+    stand_in = ["as-ray"] if ray_mode.is_standing_in() else []
     settings = sorted(
         (name, value)
         for name, value in variables.items()
@@ -520,10 +530,10 @@ def site_packages(venv: str) -> str:
 
 
 def install(lines: list[str], venv: str, variables: Mapping[str, str] = {}) -> None:
-    """Create a virtual environment that inherits this one's packages, and install requirements into it with pip.
+    """Create a virtual environment that inherits this interpreter's packages, and pip-install requirements into it.
 
-    Both commands run in the job's directory. They use -P so that a `venv.py` or `pip.py` there is not executed: in a
-    shared directory, any user could have written it.
+    `python -m venv` and `python -m pip` run in the job's directory. They use -P so that a `venv.py` or `pip.py` there
+    is not executed: in a shared directory, any user could have written it.
 
     Raises:
         RuntimeEnvError: A command failed. The message has the end of its output.
@@ -541,10 +551,11 @@ def install(lines: list[str], venv: str, variables: Mapping[str, str] = {}) -> N
     ]
     os.makedirs(venv, 0o700, exist_ok=True)  # private, because the requirements file may contain credentials
     _run(command, "create a virtual environment", {})
-    # --system-site-packages covers only the base interpreter. If this is a virtual environment, pip must see it too.
+    # --system-site-packages exposes only the base interpreter's packages. If this worker itself runs in a virtual
+    # environment, a .pth file is needed to expose that environment's packages too.
     inherited = [path for path in site.getsitepackages() if os.path.isdir(path)]
     with open(os.path.join(site_packages(venv), "zmesh_seen.pth"), "w", encoding="utf-8") as file:
-        # Unlike a plain path, addsitedir also reads the .pth files there, such as those of editable installations.
+        # Unlike a plain path entry, addsitedir also reads the directory's .pth files, e.g. for editable installs.
         file.writelines(f"import site, sys; {path!a} in sys.path or site.addsitedir({path!a})\n" for path in inherited)
     requirements_path = os.path.join(venv, "requirements.txt")
     with open(os.path.join(venv, "constraints.txt"), "w", encoding="utf-8") as file:

@@ -14,8 +14,9 @@ from typing import NoReturn
 
 from zmesh._runtime.worker.forkserver import kill_descendants
 
-EXIT_TIMEOUT_S = 30  # after this time the process is killed
-JOIN_TIMEOUT_S = 3.0  # how long to wait for non-daemon threads; less than END_S, after which the node kills the worker
+EXIT_TIMEOUT_S = 30  # the process is killed if its exit handlers take longer than this
+# How long to wait for non-daemon threads. It must be less than END_S, after which the node kills an exiting worker.
+JOIN_TIMEOUT_S = 3.0
 
 _fflush = ctypes.CDLL(None).fflush
 
@@ -31,7 +32,7 @@ def finish() -> None:
 
 
 def exit_process(code: int) -> NoReturn:
-    """Run `atexit` handlers, close files and exit, without a timeout. Any thread."""
+    """Run `atexit` handlers, close files and exit, without a timeout. May be called from any thread."""
     atexit._run_exitfuncs()
     close_files()
     kill_descendants()
@@ -42,7 +43,8 @@ def _join_threads() -> None:
     """Wait for non-daemon threads, with a timeout because the worker holds its resources meanwhile."""
     if not _user_threads():
         return
-    # These hooks let the threads of executors end once their queues are empty. They wait for that without a limit.
+    # threading's exit hooks stop executor threads once their queues are empty. A hook can block indefinitely, so run
+    # each in a daemon thread.
     for hook in vars(threading).get("_threading_atexits", ()):
         threading.Thread(target=hook, daemon=True).start()
     deadline = monotonic() + JOIN_TIMEOUT_S

@@ -34,7 +34,7 @@ from zmesh._wire import codec
 from zmesh._wire.ids import PeerID
 
 _MESSAGE_BYTES_MAX = 64 * 1024
-_EXITED_MAX = 1024  # exited workers to remember, because their orphans may be adopted later
+_EXITED_MAX = 1024  # how many pids of exited workers to keep, to identify their orphaned processes later
 # A child forkserver that preloads modules for longer than this is killed, and its workers import them instead.
 PREPARE_S_MAX = 60
 _SHUTDOWN_TIMEOUT_S = 1.0  # how long to wait for killed processes to exit
@@ -50,12 +50,12 @@ class WorkerStart:
     peer: PeerID
     slot: int
     boxes: BlackBoxes
-    variables: dict[str, str] | None = None  # environment variables that need a new interpreter
+    variables: dict[str, str] | None = None  # environment variables that take effect only in a new interpreter
 
 
 @dataclass(slots=True)
 class Started:
-    """A worker was forked."""
+    """The forkserver's report that it has forked a worker."""
 
     peer: PeerID
     pid: int
@@ -93,8 +93,8 @@ class ForkServer:
         self._link = link
         self.pid = pid
         self.died = False
-        # Requests that did not fit into the socket's buffer, with their descriptors. The forkserver sends reports as it
-        # handles earlier requests, so `reports` retries these.
+        # Requests that did not fit into the socket's buffer, with their file descriptors. `reports` tries to send them
+        # again, because a reply from the forkserver means that it has read earlier requests and made room.
         self._pending: deque[tuple[bytes, list[int]]] = deque()
 
     @classmethod
@@ -132,11 +132,11 @@ class ForkServer:
         return cls(ours, pid)
 
     def fileno(self) -> int:
-        """Return the descriptor that is readable when there are reports."""
+        """Return the file descriptor that becomes readable when the forkserver has sent a message."""
         return self._link.fileno()
 
     def branch(self, settings: dict[str, Any]) -> "ForkServer":
-        """Fork a child forkserver that first calls `prepare(settings)`, so that its workers share what that loads.
+        """Fork a child forkserver, which calls `prepare(settings)` to preload modules for its workers.
 
         The child reports Prepared when it can fork workers. If `prepare` returns False, it exits.
         """
@@ -282,7 +282,7 @@ class _Server:
     def _handle_request(self) -> bool:
         try:
             data, fds, _, _ = socket.recv_fds(self._link, _MESSAGE_BYTES_MAX, 2)
-        except ConnectionResetError:  # the node was killed before it had read all our reports
+        except ConnectionResetError:  # the node was killed with unread messages in its socket
             return False
         if not data:
             return False
@@ -371,7 +371,10 @@ class _Server:
         self._run_worker(start)
 
     def _kill(self, workers: list[int]) -> None:
-        """Kill unreaped workers, their process groups, and descendants that `_kill_leftovers` could not find later."""
+        """Kill the given workers, which must not be reaped yet, and their process groups.
+
+        On systems that cannot trace an orphan back to its worker, the workers' other descendants are killed now too.
+        """
         orphans = _system.future_orphans(workers)
         for pid in workers:
             with contextlib.suppress(OSError):
@@ -408,7 +411,7 @@ class _Server:
                 self._report(("ended", peer, pid, status))
 
     def _kill_leftovers(self) -> bool:
-        """Kill adopted orphans of exited workers that have their own process group, as timeout(1) does.
+        """Kill the orphans of exited workers, including those in a separate process group, such as timeout(1).
 
         The children of each killed process are adopted in turn, and its SIGCHLD triggers another pass. Returns whether
         there were any orphans.
@@ -425,7 +428,7 @@ class _Server:
         return has_orphans
 
     def _report(self, report: tuple[object, ...]) -> None:
-        with contextlib.suppress(OSError):  # the node has died, so this process is about to exit
+        with contextlib.suppress(OSError):  # sending fails only if the node is gone, and then this process exits too
             self._link.send(msgpack.packb(report))
 
     def _shut_down(self) -> NoReturn:
@@ -459,13 +462,13 @@ def run_and_exit(run: Callable[[], None]) -> NoReturn:
         with contextlib.suppress(Exception):
             sys.stdout.flush()
             sys.stderr.flush()
-        if os.getpid() == worker:  # otherwise user code has forked
+        if os.getpid() == worker:  # skip this in a child process that user code has forked
             kill_descendants()
         os._exit(code)
 
 
 def kill_descendants() -> None:
-    """Before a worker exits, kill those of its descendants that the forkserver could not find afterwards."""
+    """Kill an exiting worker's descendants, on systems where the forkserver cannot identify them once orphaned."""
     with contextlib.suppress(Exception):  # no error may prevent the worker from exiting
         os.waitpid(-1, os.WNOHANG)  # raises if there are no children, which saves listing all processes
         for pid in _system.future_orphans([os.getpid()]):
@@ -474,15 +477,20 @@ def kill_descendants() -> None:
 
 
 def settle() -> None:
-    """Finish lazy initialization before forking, so that workers share its pages. Skipped without new modules."""
+    """Finish lazy initialization before forking, so that workers share the resulting memory pages.
+
+    Does nothing if no module has been imported since the last call.
+    """
     global _settled_modules
     if len(sys.modules) == _settled_modules:
         return
     if "asyncio" in sys.modules:
-        importlib.import_module("zmesh._runtime.worker.actor_loop")  # for async actors
+        importlib.import_module("zmesh._runtime.worker.actor_loop")  # preload it for async actors
     importability.unimportable()
     lazy_dataclass.finish_all()
     codec.learn_all()
     gc.freeze()
-    gc.collect()  # all objects are frozen, so this only empties the free lists, whose entries lie on shared pages
+    # All objects are frozen, so this only empties CPython's free lists. A worker that reused their entries would
+    # trigger copy-on-write of shared pages.
+    gc.collect()
     _settled_modules = len(sys.modules)

@@ -15,7 +15,7 @@ class SharedLoop(asyncio.SelectorEventLoop):
     """
 
     def call_soon(self, callback: Any, *args: Any, context: Any = None) -> asyncio.Handle:  # type: ignore[override]
-        """Schedule a callback. Any thread."""
+        """Schedule a callback. Unlike the base method, this may be called from any thread."""
         running = asyncio._get_running_loop()
         if running is self:
             return super().call_soon(callback, *args, context=context)
@@ -30,7 +30,7 @@ def run_until(loop: asyncio.AbstractEventLoop, ended: Callable[[], bool]) -> Non
     """Run an actor's loop, and run it again if user code stops it before the actor has ended.
 
     Raises:
-        SystemExit: a callback raised it, or a task that belongs to no call.
+        SystemExit: Raised by a callback, or by an asyncio task that is not an actor call.
     """
     while not ended():
         try:
@@ -40,7 +40,10 @@ def run_until(loop: asyncio.AbstractEventLoop, ended: Callable[[], bool]) -> Non
 
 
 def start_loop(group: str, ended: Callable[[], bool], on_exit: Callable[[SystemExit], None]) -> SharedLoop:
-    """Start the thread of a group and return its loop. `on_exit` is called there with a SystemExit from the loop."""
+    """Start a concurrency group's thread, and return its event loop.
+
+    If the loop raises SystemExit, that thread calls `on_exit` with the exception.
+    """
     loop = SharedLoop()
 
     def run() -> None:

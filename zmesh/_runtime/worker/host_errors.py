@@ -17,7 +17,7 @@ def points_to_host(error: BaseException) -> bool:
 
 
 def summary(error: BaseException) -> str:
-    """Return the type of an exception and the first line of its message. Runs user code."""
+    """Return an exception's type and the first line of its message. This calls `__str__`, which may be user code."""
     try:
         message = redact(str(error).partition("\n")[0][: 10 * SUMMARY_CHARS_MAX])
     except Exception:

@@ -23,5 +23,5 @@ def as_if_running(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
     try:
         yield
     finally:
-        thread = None  # disable the replacement, in case a module imported meanwhile kept a reference to it
+        thread = None  # disable the patched function, in case a module imported by `__init__` kept a reference to it
         asyncio.get_running_loop = asyncio.events.get_running_loop = original

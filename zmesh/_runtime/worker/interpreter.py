@@ -64,12 +64,13 @@ def _exec(worker: Worker, start: WorkerStart) -> str:
 
 
 def _launch(worker: Worker, start: WorkerStart) -> str:
-    """Replace this process with its `py_executable`. Returns only if that does not work, with the reason."""
+    """Exec the runtime_env's `py_executable` command. Returns only on failure, with the reason."""
     launcher = Launcher(*json.loads((start.variables or {})[LAUNCHER]))
     problem = redact(f"runtime_env: py_executable {launcher.command!r} does not start a worker")
     folder, descriptors = os.path.dirname(__file__), start.boxes.descriptors
     requirements = json.dumps([sys.version_info[:2], os.path.normpath(f"{folder}/../../.."), sys.path, descriptors])
-    # As in Ray, a shell reads the command, which is followed by a script. `env` allows it to begin with NAME=VALUE.
+    # As in Ray, the command is run by a shell, with the worker's script appended. `env` lets the command begin with
+    # NAME=VALUE assignments.
     command = [
         "/bin/sh",
         "-c",
@@ -99,7 +100,10 @@ def _launch(worker: Worker, start: WorkerStart) -> str:
 
 
 def _with_python(command: str) -> str:
-    """Complete a bare `uv run`. Given only a script, uv would look for the project in that script's directory."""
+    """Append `python` to a `uv run` command that lacks it.
+
+    Otherwise uv would look for the user's project in the directory of zmesh's bootstrap script.
+    """
     arguments = re.search(r"\buv\b.*?\srun(\s.*|$)", re.sub(r"\s(-p|--python)[\s=]+\S+", "", command), re.DOTALL)
     return f"{command} python" if arguments and not re.search(r"[\s/]python[\d.]*(\s|$)", arguments[1]) else command
 
@@ -114,7 +118,7 @@ def _fetch(worker: Worker, oid: bytes) -> bytes:
 
 
 def _prepare_exec(worker: Worker, start: WorkerStart) -> str:
-    """Keep the worker's descriptors open across exec, and return the argument that `main` reads."""
+    """Keep the worker's shared-memory descriptors open across exec, and return its settings as JSON for `main`."""
     for fd in start.boxes.descriptors:
         os.set_inheritable(fd, True)
     state = [worker.core.node.hex(), worker.directory, start.peer.hex(), start.slot, start.boxes.slots, os.getppid()]
@@ -122,9 +126,9 @@ def _prepare_exec(worker: Worker, start: WorkerStart) -> str:
 
 
 def main(*, is_launched: bool = False) -> None:
-    """Continue as the worker in the new interpreter."""
+    """Run the worker after exec, with the settings that `_prepare_exec` put on the command line."""
     node, directory, peer, slot, slots, parent, descriptors = json.loads(sys.argv.pop())
-    # Set this up again, because not every system keeps the parent-death signal across exec.
+    # Request the parent-death signal again, because not every system preserves it across exec.
     _system.die_with_parent(os.getppid() if is_launched else parent)
     for fd in descriptors:
         os.set_inheritable(fd, False)

@@ -12,7 +12,7 @@ from zmesh._runtime.reactor.reactor import Reactor
 from zmesh._runtime.session.values import Values
 from zmesh._runtime.values.definitions import Definitions
 
-COLLECT_BYTES = 8 << 20  # garbage is collected after functions of this total size were dropped
+COLLECT_BYTES = 8 << 20  # run the garbage collector after evicting functions of this total pickled size
 # Cache limits for functions left from earlier worker leases, whose submitters no longer send eviction notices.
 EARLIER_MAX, EARLIER_BYTES_MAX = 256, 16 << 20
 CAPTURED_S = 10.0  # a function that refers to ObjectRefs is evicted this long after its last call
@@ -23,14 +23,15 @@ class Loaded(NamedTuple):
 
     function: Any  # for a creation task, an ActorDefinition
     retry_classes: Sequence[type[BaseException]]  # the exceptions to retry; empty means all
-    definitions: Definitions | None  # the classes and globals of the script that came with the function
+    # The classes and globals of the driver's script that were pickled with the function.
+    definitions: Definitions | None
 
 
 class LoadedFunctions:
-    """The functions of one worker.
+    """One worker's cache of unpickled functions.
 
     Args:
-        values: counts the refs that arrive in functions.
+        values: counts deserialized ObjectRefs, which reveals whether a function has captured any.
         load: unpickles a function.
     """
 
@@ -44,10 +45,10 @@ class LoadedFunctions:
         self._epoch = 0  # identifies the worker lease in which EARLIER_MAX and EARLIER_BYTES_MAX were last enforced
         self._dropped_bytes = 0  # the pickled size of the functions evicted since the last garbage collection
         self._capturing: dict[bytes, float] = {}  # when each function that captures refs was last used, by digest
-        self._eviction_timer = 0  # set while `_capturing` is not empty
+        self._eviction_timer = 0  # ID of the timer for `_evict_idle`, or 0 if no cached function captures refs
 
     def of(self, spec: WorkSpec) -> Loaded:
-        """Return the function of a task."""
+        """Return a task's function, unpickling it if it is not cached."""
         loaded = self._loaded.get(spec.digest)
         if loaded is None:
             return self._load_and_cache(spec)

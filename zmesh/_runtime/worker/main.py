@@ -1,4 +1,4 @@
-"""A worker process. Its main thread runs tasks and handles messages; a background thread does so while a task runs.
+"""A worker process. Its main thread runs tasks and handles messages; during a task, a background thread handles them.
 
 _core/roles/worker.py decides which task is next, when results are sent and which unstarted tasks are returned to their
 owner. User code is called here. If it crashes, only this process dies: the forkserver reports it, and the node notifies
@@ -65,8 +65,8 @@ AttemptID = tuple[PeerID, int, int]  # (owner, seq, attempt)
 class Worker:
     """The main loop of a worker process.
 
-    The forkserver constructs one instance before it forks, so that all workers of a node share its memory. In each
-    worker, `begin` then gives the instance its identity.
+    The forkserver constructs one instance before it forks, so that all workers of a node share its memory. Each worker
+    then calls `begin` to set its own ID.
 
     Args:
         node: PeerID of the node.
@@ -76,10 +76,10 @@ class Worker:
     has_terminal = False  # whether tasks can use the driver's terminal
 
     def __init__(self, node: PeerID, run_dir: RunDir, sockets: ClientSockets) -> None:
-        # The script's classes and functions that came with the last task's function, and are currently installed.
+        # The currently active classes and functions of the driver's script, as pickled with the last task's function.
         self._definitions: definitions.Definitions | None = None
-        self._in_user_code: AttemptID | None = None  # set while an interrupt may be raised
-        self._interrupt: AttemptID | None = None  # the attempt to interrupt
+        self._in_user_code: AttemptID | None = None  # the running task attempt, while it is safe to interrupt
+        self._interrupt: AttemptID | None = None  # the task attempt whose cancellation has been requested
         self._import_deadline = 0.0  # until this time, a cancellation waits for a running import to finish
         self._exiting = False
         self._numpy_of_program = ""
@@ -88,7 +88,7 @@ class Worker:
         self.actor: ActorProcess | None = None
         self._labelled_spec: WorkSpec | None = None  # the function that this worker's status record names
         self._entered_spec: WorkSpec | None = None  # the function whose runtime environment is currently set up
-        self._changes = change_detection.changes()  # expires when user code changes the directory or import path
+        self._changes = change_detection.changes()  # detects when user code changes the directory or import path
         core = WorkerCore(node, trace.effects("worker"), Timers(), describe_status, self._attached)
         self.core = trace.follow(core, "worker")
         self.output = WorkerOutput(self.core.writers)
@@ -99,7 +99,7 @@ class Worker:
         self.store = Store(run_dir.segments_socket(), lazy=True)
 
         def show(effect: fx.Show) -> None:
-            """Log output that is addressed to this worker, which comes from the detached actors that it owns."""
+            """Write the output of the detached actors that this worker owns to their log file."""
             self._detached_log.show(effect)
             self.core.output.shown(effect)
 
@@ -110,8 +110,8 @@ class Worker:
             fx.Exit: self._exit,
             fx.Show: show,
             fx.Warn: lambda effect: print(f"zmesh worker: {effect.text}", file=sys.stderr),
-            # A worker that owns detached actors is a job of its own. It may exit before its output is read, so its
-            # unhandled errors are logged to a file.
+            # A worker that owns detached actors has no driver, and may exit before its output is read. It therefore
+            # logs unhandled task errors to a file.
             fx.UnhandledError: lambda effect: (
                 self._detached_log if self.session.job == self.core.me else self.session.unseen
             ).note(effect),
@@ -168,7 +168,7 @@ class Worker:
         self.output.linger()
 
     def current(self) -> Running | None:
-        """Return the task or call this thread runs."""
+        """Return the task or actor call that the current thread is running."""
         return self.running if self.actor is None else self.actor.current()
 
     def ignore_interrupts(self) -> None:
@@ -177,7 +177,7 @@ class Worker:
 
     @property
     def interrupted(self) -> bool:
-        """Whether the running task is to be cancelled."""
+        """Whether cancellation of the running task has been requested."""
         return self._interrupt is not None and self._interrupt == self._in_user_code
 
     # The main loop.
@@ -190,7 +190,7 @@ class Worker:
         running: Running | None = None
 
         def take() -> bool:
-            """Take the next task, if there is one. Any thread may call this, with the lock."""
+            """Fetch the next task, and return whether the main thread should wake up. Requires the reactor's lock."""
             nonlocal running
             if running is None:
                 running = core.next(monotonic())
@@ -203,15 +203,15 @@ class Worker:
                 idle.satisfied = False
                 reactor.wait_until(idle, take)
                 continue
-            # Restart the clock. On a busy host, sending the previous result often yields the CPU, and a task that
-            # appears to take milliseconds is no longer batched.
+            # Reset the start time, because on a busy host this process is often descheduled while it sends the previous
+            # result. Counting that delay would make short tasks look too slow to be batched.
             running.started = monotonic()
             outcome = self._run(running)
             now = monotonic()
             with reactor.lock:
                 reactor.holder = me
-                # Release finalized argument views first. Otherwise the result would report the arguments as still in
-                # use, and releasing them would take an extra Unpin message.
+                # Unpin the shared memory of garbage-collected arguments first. Otherwise the result message would list
+                # them as still in use, and releasing them would take an extra Unpin message.
                 if reactor.unpinned:
                     reactor.drop_finalized()
                 core.finished(*outcome, now)
@@ -249,7 +249,7 @@ class Worker:
                 try:
                     return self._call(running, spec)
                 except Exception as error:
-                    # The exception's `__str__` is user code, and must be interruptible.
+                    # Serialize the error while the task can still be cancelled, because its `__str__` is user code.
                     return self.failure(error, spec)
             except KeyboardInterrupt:
                 self._in_user_code = None
@@ -279,7 +279,8 @@ class Worker:
                 definitions.run_with(loaded.definitions)
             args, kwargs = self._arguments.read(running)
         except ArgumentLost as lost:
-            # This does not count as a retry. The owner may know of another copy, or can reconstruct the object.
+            # Report the lost argument to the task's owner, which may find another copy or reconstruct the object. This
+            # does not use up one of the task's retries.
             return LOST, [(lost.key, lost.segment, lost.producer)], [], 64
         except Exception as error:
             return self.failure(error, spec, started=False)
@@ -295,7 +296,7 @@ class Worker:
         return self.packed(running, spec, value)
 
     def packed(self, running: Running, spec: WorkSpec, value: Any) -> Outcome:
-        """Serialize a return value into an outcome."""
+        """Serialize a task's return value, and return (status, data, IDs of nested refs, size in bytes)."""
         if spec.num_returns == 1:
             plain = calls.pack_plain_value(value)
             if plain is not None and len(plain) <= INLINE_BYTES_MAX:
@@ -303,7 +304,7 @@ class Worker:
             known = pool_globals.known_to_caller()
             status, packed, nested_refs, size = self.session.values.pack(value, f"result of {spec.name}", known=known)
             oids = self._hold_refs(running, nested_refs)
-            # Drop the value only after its nested refs are held, because it may contain the last ref to an object.
+            # Delete the value only after `_hold_refs`, because it may contain the last ref to an object.
             del value
             return status, packed, oids, size
         return self._pack_many(running, spec, value)
@@ -314,14 +315,14 @@ class Worker:
             main_module.adopt(function[0] if type(function) is tuple else function, definitions.define)
             return function, retry
 
-        self._definitions = None  # loading puts the new function's classes and names into effect
+        self._definitions = None  # unpickling replaces the active classes and globals of the driver's script
         (function, retry), defined = definitions.load(read, is_private=True)
         if self.interrupted:
             raise KeyboardInterrupt
         return Loaded(function, retry, defined)
 
     def _enter_environment(self, spec: WorkSpec) -> None:
-        """Set up the directory, the import path and the environment of a task, if they differ from the last one's."""
+        """Set up a task's directory, import path and runtime_env, unless the previous task left them in place."""
         entered = self._entered_spec
         if entered is not None and entered.options == spec.options and not self._changes.over:
             self._entered_spec = spec
@@ -361,7 +362,7 @@ class Worker:
         return data
 
     def arguments(self, running: Running) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Unpack the arguments of a call.
+        """Deserialize the arguments of an actor call.
 
         Raises:
             ObjectLostError: the value of an argument is lost.
@@ -371,15 +372,15 @@ class Worker:
         except ArgumentLost as lost:
             raise lost.error from None
         finally:
-            # The order matters. The thread that handles a caller's death sets `waiting` and then reads `unpacked`, and
-            # this one does the reverse, so at least one of them sees the other's write.
+            # Set `unpacked` before reading `waiting`. The thread that handles a caller's death sets `waiting` before
+            # reading `unpacked`, so at least one of the two threads sees the other's write.
             running.unpacked = True
             if self.core.dead_callers.waiting:
                 with self.reactor.turn():
                     self.core.dead_callers.count()
 
     def _hold_refs(self, running: Running, nested_refs: list[Entry]) -> list[bytes]:
-        """Keep the refs inside a result alive until the task's submitter holds them itself. Return their IDs."""
+        """Keep the refs nested in a result alive until the task's owner has its own references. Return their IDs."""
         if not nested_refs:
             return []
         with self.reactor.lock:
@@ -402,7 +403,7 @@ class Worker:
         return MANY, results, [], total
 
     def stream(self, running: Running, values: Iterator[Any]) -> Outcome:
-        """Send each yielded value at once; wait while the reader is too far behind."""
+        """Run a generator task: send each item as it is yielded, and pause while the consumer is too far behind."""
         values = items_of(running, values)
         waiter = Waiter(1)
         in_task = threading.current_thread() is threading.main_thread()
@@ -419,14 +420,14 @@ class Worker:
         return stream_ended(running)
 
     def send_item(self, running: Running, value: Any) -> None:
-        """Send an item that a stream has yielded."""
+        """Serialize an item that a generator task has yielded, and send it to the task's owner."""
         status, packed, nested_refs, _ = self.session.values.pack(value, f"item of {running.spec.name}")
         oids = self._hold_refs(running, nested_refs)
         with self.reactor.turn() as now:
             self.core.item(running, status, packed, oids, now)
 
     def failure(self, error: BaseException, spec: WorkSpec, *, started: bool = True) -> Outcome:
-        """Serialize an exception of user code into an outcome.
+        """Serialize an exception raised by user code, and return it as the task's result.
 
         Args:
             started: False if the exception was raised while the task was being loaded.
@@ -438,7 +439,7 @@ class Worker:
             )
         numpy_versions.add_note(error, self.session, self._numpy_of_program)
         error = as_bdb_quit(error)
-        if type(error).__name__ == "BdbQuit":  # by name, to avoid importing bdb
+        if type(error).__name__ == "BdbQuit":  # compare the class name, to avoid importing bdb
             trim_bdb_frames(error)
             if not (self.has_terminal or error.args):
                 error.args = ("the debugger was quit, or had no terminal: then use breakpoint() and `zmesh debug`",)
@@ -464,7 +465,8 @@ class Worker:
             return
         self._interrupt = (effect.owner, effect.seq, effect.attempt)
         self._import_deadline = monotonic() + IMPORT_S_MAX
-        # Nothing here may release the GIL, so that two interrupts from one message raise only once in the task.
+        # This method must not release the GIL. Two interrupts from the same message then merge into one signal handler
+        # call, and the task gets only one KeyboardInterrupt.
         signal.pthread_kill(self._main_thread, CANCEL_SIGNAL)
 
     def _on_interrupt(self, number: int, frame: FrameType | None) -> None:
@@ -485,7 +487,7 @@ class Worker:
             raise TaskInterrupt
 
     def _attached(self, message: Attach) -> None:
-        """Join a job: adopt its directory and import path, and the assigned GPUs."""
+        """Start working for a job: apply its working directory and import path, and select the assigned GPUs."""
         config, self._entered_spec = message.config, None
         if config:
             self.environment.join(config, message.job)
@@ -528,7 +530,7 @@ def _is_importing(frame: FrameType | None) -> bool:
 
 
 class WorkerSession(Session):
-    """A worker's session."""
+    """The connection to the mesh that zmesh API calls use inside a task or actor."""
 
     def __init__(self, worker: Worker) -> None:
         information = {"node": worker.core.node[:NODE_ID_BYTES].hex(), "pid": 0, "run_dir": worker.directory}
@@ -547,7 +549,7 @@ class WorkerSession(Session):
         return self.worker.actor
 
     def own_handle(self) -> Entry:
-        """Return the entry for a new handle of this process's actor."""
+        """Create a handle to this process's actor, and return its entry in the object table."""
         assert self.worker.actor is not None
         return self.worker.actor.own_handle()
 
@@ -563,10 +565,10 @@ class WorkerSession(Session):
 
 
 def items_of(running: Running, values: Any) -> Iterator[Any]:
-    """Return the generator that a function has returned.
+    """Return a synchronous iterator over the generator or async generator that a streaming task has returned.
 
     Raises:
-        TypeError: the function has returned something else.
+        TypeError: The task's return value is not an iterator.
     """
     if hasattr(values, "__aiter__"):
         return _from_async(values)

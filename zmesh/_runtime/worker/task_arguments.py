@@ -3,9 +3,9 @@
 `Running.args` is the serialized (args, kwargs), in one of three forms:
 
 - bytes, if they were small enough to be sent inline;
-- (segment, nbytes, producer, key), if they are in this host's store. The key is the seq of the owner's object, or the
-  Copy that was fetched from another host;
-- a Copy alone, if fetching them failed. Its value is the error.
+- (segment, nbytes, producer, key), if they are in this host's object store. The key is the sequence number that the
+  owner gave the object, or the `Copy` record if the object was fetched from another host;
+- a `Copy` record alone, if fetching them failed. Its `value` is the error.
 
 Each top-level ObjectRef in them is a placeholder for an item of `Running.deps`, which is (status, value, key).
 """
@@ -42,7 +42,7 @@ class ArgumentLost(Exception):
 
 
 class TaskArguments:
-    """Deserializes arguments for one worker. Any thread."""
+    """Deserializes task arguments for one worker. Thread-safe."""
 
     def __init__(self, core: WorkerCore, reactor: Reactor, store: Store) -> None:
         self._core = core
@@ -50,7 +50,7 @@ class TaskArguments:
         self._store = store
 
     def read(self, running: Running) -> Arguments:
-        """Return (args, kwargs), with the values of the dependencies filled in.
+        """Return (args, kwargs), with each top-level ObjectRef replaced by its value.
 
         Raises:
             ArgumentLost: The data of an argument is lost.
@@ -86,7 +86,10 @@ class TaskArguments:
         return serialization.unpack_segment(self._view(running, segment, nbytes, producer, key))
 
     def _view(self, running: Running, segment: int, nbytes: int, producer: PeerID, key: Key | Copy) -> memoryview:
-        """Map an argument from shared memory. If the view outlives the task, `key` is reported to the task's owner."""
+        """Return a view of an argument in shared memory.
+
+        If user code keeps the view after the task ends, the task's owner is told that the object `key` is still in use.
+        """
         borrowed = self._core.borrowed
         pin = ViewPin(self._reactor)
         try:

@@ -1,8 +1,8 @@
 """Chooses what forks a worker: the forkserver, or a child forkserver (a *branch*) that has preloaded modules.
 
-A branch serves one job and one number of CPUs. Workers wait while their branch is importing. If that fails or takes too
-long, they are forked from the forkserver and import the modules themselves. The same applies where forking after
-imports is unsafe: see `may_preload`.
+Each child forkserver serves the workers of one job that have the same CPU count. Requests for workers wait until it has
+imported its modules. If that fails or takes too long, the main forkserver forks the workers, which import the modules
+themselves. The same applies where forking after imports is unsafe: see `may_preload`.
 """
 
 import sys
@@ -18,7 +18,7 @@ from zmesh._runtime.worker.forkserver import Ended, ForkServer, Prepared, Starte
 from zmesh._wire.ids import PeerID
 
 IDLE_TIMEOUT_S = 10.0  # a child forkserver without workers exits after this time, unless its driver passed `preload`
-FAILED_MAX = 64  # failed child forkservers to remember, so that they are not started again
+FAILED_MAX = 64  # how many failed child forkservers to remember, so that they are not started again
 _KILLED = 9  # the wait status that is reported for workers whose forkserver died
 
 Fork = Callable[[ForkServer], None]
@@ -43,7 +43,7 @@ class Branch:
 
     @property
     def idle(self) -> bool:
-        """Whether nothing needs this child forkserver."""
+        """Whether preloading has finished, and no worker, child or driver still needs this forkserver."""
         return self.prepared and not (self.workers or self.branches or self.kept)
 
     def has(self, modules: list[str]) -> bool:
@@ -53,7 +53,7 @@ class Branch:
     def serves(self, template: fx.Template) -> bool:
         """Return whether this child forkserver can fork workers for the given job and CPU count.
 
-        A forkserver that is shared between jobs also requires the node's site directories on the job's import path.
+        A job can use the forkserver shared by all jobs only if its import path includes the node's site-packages.
         """
         if self.cpus != template.cpus or self.job not in (template.job, b""):
             return False
@@ -66,7 +66,7 @@ class Templates:
     """A node's main forkserver and its child forkservers. Event loop thread only.
 
     Args:
-        read: called with the descriptor of a child forkserver that has reports.
+        read: called with a child forkserver's socket descriptor when it becomes readable.
         libraries: modules that the forkserver itself has imported.
     """
 
@@ -120,7 +120,7 @@ class Templates:
         self._root.kill(peer)
 
     def reports(self, fd: int) -> list[Started | Ended]:
-        """Return the new reports about workers from the forkserver with this descriptor."""
+        """Read the worker starts and exits that a forkserver has reported on the socket `fd`."""
         branch = self._branches.get(fd)
         forks = self._root if branch is None else branch.forks
         reports: list[Started | Ended] = []
