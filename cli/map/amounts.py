@@ -7,7 +7,7 @@ from zmesh.exceptions import ConfigError
 
 from ..units import parse_duration, parse_size
 
-DEFAULT_MAX_SLOTS = 250  # the number of jobs for -j0 ("as many as possible")
+DEFAULT_MAX_SLOTS = 250  # -j0 ("as many as possible") runs this many jobs at once, or one per CPU if that is more
 SLOTS_MAX = 1_000_000
 
 
@@ -29,7 +29,7 @@ def parse_slots(text: str | None, cpus: float) -> int:
 
 def cpus_per_job(slots: int, cpus: float) -> float:
     """Return the number of CPUs that each job reserves when `slots` jobs run concurrently."""
-    # Rounded down to the resolution of resource amounts; otherwise the last job would not fit.
+    # Round down to 0.0001 CPU, the scheduler's resolution. Rounding up would leave too little CPU for the last job.
     return min(1.0, cpus) if slots <= cpus else int(cpus / slots * 10_000) / 10_000
 
 

@@ -33,7 +33,8 @@ def run_commands(words: Sequence[str], settings: Settings, submitter: Submitter)
     options = RunOptions(
         slots=submitter.slots,
         queue_ahead=not (plan.template.needs_slot or settings.delay or settings.jobs or settings.halt != "never"),
-        # Batch jobs only on this host. If a remote host died, there would be no way to know which jobs had started.
+        # Batch jobs only if they all run on this host. If a remote host died, there would be no way to know which jobs
+        # of its batch had started.
         batches=settings.halt == "never" and not one_by_one and not submitter.live and submitter.on_origin,
         keep_order=settings.keep_order,
         live=submitter.live,
@@ -76,7 +77,10 @@ def run_commands(words: Sequence[str], settings: Settings, submitter: Submitter)
 
 
 def run_once(command: str, on: Sequence[str]) -> int:
-    """Run a command once on the named member or on all. Returns its exit code, or the number of failures."""
+    """Run a command once on the node named in `on`, and return the command's exit code.
+
+    If `on` is empty, run the command on every node, and return the number of failures.
+    """
     nodes = select_nodes(on)
     function = job_function(capture_environment(holds_cpu=False), command, live=True).options(num_cpus=0)
     pinned_functions = iter([pinned(function, node["NodeID"]) for node in nodes])

@@ -1,4 +1,4 @@
-"""Shell completion for flag values: members of the mesh, files and functions."""
+"""Shell completion for flag values: node names, files and functions."""
 
 import contextlib
 import importlib
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 def members(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> "list[CompletionItem]":
-    """Complete the last name in a comma-separated list of members."""
+    """Complete the last name in a comma-separated list of nodes."""
     from click.shell_completion import CompletionItem
 
     from zmesh import lifecycle
@@ -42,7 +42,7 @@ def functions(ctx: click.Context, parameter: click.Parameter, incomplete: str) -
     if not colon:
         modules = [info.name for info in pkgutil.iter_modules(["."])]
         return [CompletionItem(f"{candidate}:") for candidate in modules if candidate.startswith(module)]
-    sys.path.insert(0, "")  # modules in the current directory
+    sys.path.insert(0, "")  # make modules in the current directory importable
     with contextlib.suppress(Exception):
         namespace = vars(importlib.import_module(module))
         public = [key for key, value in namespace.items() if callable(value) and not key.startswith("_")]

@@ -12,7 +12,7 @@ _ALIASES = {"0": "never", "1": "soon,fail=1", "2": "now,fail=1"}
 
 
 class _Trigger(enum.Enum):
-    """The jobs that count towards the threshold. The value describes such a job in messages."""
+    """Which job results count towards the --halt threshold. Each value is the verb used in messages."""
 
     FAIL = "failed"
     SUCCESS = "succeeded"
@@ -43,12 +43,12 @@ class HaltPolicy:
 
     @property
     def soon(self) -> bool:
-        """Whether no other job may start."""
+        """Whether the --halt threshold has been reached, so that no more jobs may start."""
         return self._code is not None
 
     @property
     def now(self) -> bool:
-        """Whether running jobs must be killed too."""
+        """Whether the threshold of `--halt now` has been reached, so that running jobs must be killed."""
         return self._code is not None and self._kills_jobs
 
     def record_exit(self, code: int) -> str | None:
@@ -67,7 +67,7 @@ class HaltPolicy:
         else:
             return None
         message = f"this job {trigger.value}"
-        if self.soon:  # jobs that were still running do not change the exit code
+        if self.soon:  # the run is already halted, so its exit code is final
             return message
         if self._is_percentage:
             if self.done >= PERCENT_MIN_JOBS and count * 100 >= self._threshold * self.done:
@@ -79,5 +79,5 @@ class HaltPolicy:
 
     @property
     def exit_code(self) -> int:
-        """The number of failed jobs, or the exit code of the job that halted the run."""
+        """The exit code of the run: the code chosen when --halt stopped it, or else the number of failed jobs."""
         return min(FAILED_MAX, self.failed) if self._code is None else self._code

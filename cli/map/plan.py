@@ -168,7 +168,7 @@ class Plan:
         cleanup = self._settings.cleanup or bool(self._settings.trc)
         return task._replace(files=files, made=outputs, cleanup=cleanup, folders=folders)
 
-    # Blocks of standard input, or of a file.
+    # Jobs for --pipe and --pipepart, which each process a block of standard input or of a file.
 
     @property
     def _record_format(self) -> blocks.RecordFormat:
@@ -243,14 +243,14 @@ class Plan:
         return (FileRange(path, begin, length, stat.st_size, stat.st_mtime_ns, header) for begin, length in ranges)
 
     def _was_done(self, number: int) -> bool:
-        """Return whether a block is already done. Blocks share one command, so they are identified by number."""
+        """Return whether a resumed run can skip this input block. Blocks may share a command, so match by number."""
         done = self._completed
         return done is not None and any(
             done.has(number, command) for command in self._as_logged(self.template.fill(_BLOCK_ARGUMENTS, number))
         )
 
     def _as_logged(self, command: str) -> Iterable[str]:
-        """Return the forms that a command may have in a job log, where `{%}` is a slot number of an earlier run."""
+        """Return each way that an earlier run could have logged a command: one per possible value of `{%}`."""
         if SLOT not in command:
             return (command,)
         return (command.replace(SLOT, str(slot)) for slot in range(1, max(self._slots, DEFAULT_MAX_SLOTS) + 1))
@@ -263,7 +263,7 @@ class Plan:
 
 
 def read_inputs(sources: Sequence[Source], settings: Settings, on_idle: Callable[[], bool] = lambda: False) -> Inputs:
-    """Read the arguments as the flags specify."""
+    """Read the input records, split according to flags such as --delimiter, --colsep and --header."""
     delimiter = "\0" if settings.null else _expand_escapes(settings.delimiter) if settings.delimiter else "\n"
     columns = "\t" if settings.colsep is None and settings.header is not None else settings.colsep
     is_python = settings.py is not None or settings.call is not None

@@ -1,8 +1,8 @@
 """--py and --call: evaluates Python for each input line, in long-lived workers.
 
 Input is decoded as text, with any line endings and without its byte order mark, whereas shell commands get the bytes
-unchanged. File names keep their bytes with -0, or if the file exists. --json and --header skip empty lines, and a line
-with more fields than the header causes a warning.
+unchanged. A file name is not transcoded if -0 is given, or if only its raw bytes name an existing file. --json and
+--header skip empty lines, and a line with more fields than the header causes a warning.
 """
 
 import ast
@@ -50,7 +50,7 @@ def expression(text: str) -> Callable[[Any], Any]:
 
 
 def _is_module(path: str) -> bool:
-    """Return whether a dotted name is a module. Other names are attributes, or fail when the expression runs."""
+    """Return whether a dotted name can be imported as a module, as opposed to being an attribute or undefined."""
     try:
         _import_module(path, "--py")
     except ModuleNotFoundError:
@@ -59,7 +59,7 @@ def _is_module(path: str) -> bool:
 
 
 def _import_module(name: str, flag: str) -> types.ModuleType:
-    """Import a module for a flag.
+    """Import a module that --py or --call needs. `flag` names the option in error messages.
 
     Raises:
         ModuleNotFoundError: The module does not exist.
@@ -151,17 +151,17 @@ def _checked_records(inputs: Inputs) -> Iterator[Record]:
 
 
 def _value(record: Record, names: list[str]) -> Any:
-    """Return the value of `x`: the line, a list of its columns, or {name: column} with --header."""
+    """Return the argument for --py or --call: the line, a list of its columns, or a dict of them with --header."""
     if names:
         return dict(zip(names, record, strict=False))
     return record[0] if len(record) == 1 else record
 
 
 def _local_modules() -> list[str]:
-    """Return the files and directories of the modules and packages that were imported from this directory.
+    """Return the paths of the modules and packages that were imported from the current directory.
 
-    A module is omitted if the directory's ignore files exclude any of its files. It then reaches other hosts, without
-    those files, as part of the copy of the directory.
+    A module is omitted if an ignore file, such as .gitignore, excludes any of its files. Its other files still reach
+    remote hosts, in the copy of the current directory.
     """
     directory = os.getcwd()
     files = (getattr(module, "__file__", None) or "" for name, module in sys.modules.copy().items() if "." not in name)
@@ -190,7 +190,8 @@ def run_lines(words: Sequence[str], settings: Settings) -> int:
     inputs = read_inputs(sources, settings)
     if settings.shuf:
         inputs.records = iter(shuffled(inputs.records))
-    # Send the modules explicitly: earlier jobs may have created this directory on another host, without them.
+    # Send local modules as `py_modules`. A remote host may already have a directory at this path, created by earlier
+    # jobs, that lacks the modules.
     modules = _local_modules() if len(zmesh.nodes()) > 1 else []
     cpus = zmesh.cluster_resources().get("CPU", 0)
     slots = parse_slots(settings.jobs, cpus)

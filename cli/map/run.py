@@ -29,12 +29,15 @@ def run(words: Sequence[str], settings: Settings) -> int:
     # When `zmesh map` is nested, the outer job holds a CPU while it waits. The inner run therefore starts its own node,
     # so that it does not wait for that same CPU.
     is_nested = INSIDE in os.environb and not settings.on
-    # --on requires an existing mesh, because a node started just for this run has no other members to choose from.
+    # --on requires an existing mesh, because a mesh started just for this run would have no other nodes to select.
     return _connected(lambda: _run(words, settings), "local" if is_nested else "auto" if settings.on else None)
 
 
 def once(command: str, on: Sequence[str]) -> int:
-    """Run a command once on the named member or on all. Returns its exit code, or the number of failures."""
+    """Connect to the mesh, run a command once on the node named in `on`, and return the command's exit code.
+
+    If `on` is empty, run the command on every node, and return the number of failures.
+    """
     from .commands import run_once
 
     return _connected(lambda: run_once(command, on), "auto")
@@ -57,7 +60,7 @@ def _run(words: Sequence[str], settings: Settings) -> int:
 
 def _connected(action: Callable[[], int], address: str | None = None) -> int:
     """Call `action` while connected to the mesh. Returns its exit code, or the code for Ctrl-C or a closed pipe."""
-    gc.disable()  # imports create many objects, and no garbage
+    gc.disable()  # speeds up startup, whose imports create many objects but no garbage
     try:
         zmesh.init(address)
     finally:
@@ -99,6 +102,6 @@ def _blocking(descriptor: int) -> Iterator[None]:
 
 
 def _interrupt(number: int, frame: object) -> None:
-    # `timeout` sends SIGTERM twice; let the clean-up finish.
+    # Ignore further SIGTERMs so that clean-up can finish, because timeout(1) sends the signal twice.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     raise KeyboardInterrupt

@@ -3,10 +3,10 @@
 Each worker receives a batch of jobs and runs them sequentially. A batch is a single job, or as many short jobs as take
 about `BATCH_S` in total.
 
-A worker reports outcomes from the front of its batch and hands unstarted jobs back from the end, so `_Batch.jobs` is
-always the contiguous range that it still owes. Outcomes are reported in groups, but each is written to the
-`BatchJournal` before the next job starts. If the worker dies, the journal therefore supplies the unreported outcomes.
-The job after them may have been running and counts as killed; the rest had not started and are queued again. The
+A worker reports outcomes from the front of its batch and returns unstarted jobs from the end, so `_Batch.jobs` is
+always the contiguous range of outstanding jobs. Outcomes are reported in groups, but each is written to the
+`BatchJournal` before the next job starts. If the worker dies, the unreported outcomes are read from the journal. The
+first job without an outcome may have been running and counts as killed; the rest had not started and are requeued. The
 journal exists only on this host, so workers on other hosts run one job per batch.
 """
 
@@ -65,9 +65,9 @@ class Job:
     def __init__(self, number: int, arguments: list[str], task: Task, *, sent: int = 0, tag: str = "") -> None:
         self.number, self.arguments, self.task, self.tag = number, arguments, task, tag
         self.sent = sent  # bytes of standard input
-        self.command = task.command  # with the slot number filled in
-        self.shown_tag = b""  # the output tag, with the slot number filled in
-        self.attempts_left = 1  # including the current one; 0 or less means no limit
+        self.command = task.command  # `{%}` is replaced by the job slot number when the job is submitted
+        self.shown_tag = b""  # the prefix of each output line, with `{%}` replaced by the job slot number
+        self.attempts_left = 1  # includes the current attempt; 0 or less means no limit
         self.outcome: Outcome | None = None
         self.out: LineWriter | None = None  # set only if output is shown while the job runs
         self.err: LineWriter | None = None
@@ -91,16 +91,16 @@ class RunOptions:
     """Settings that determine how jobs run and how their output is shown."""
 
     slots: int  # the number of concurrent jobs
-    queue_ahead: bool = False  # queue extra batches, so that no CPU waits for this process
+    queue_ahead: bool = False  # submit extra batches in advance, so that workers do not idle between batches
     batches: bool = False  # send short jobs in batches
     keep_order: bool = False
-    live: bool = False  # show output as it comes
+    live: bool = False  # show a job's output while it runs
     whole_lines: bool = True  # show only complete lines of live output
     close_lines: bool = False  # terminate an incomplete last line of a job's live output
-    attempts: int = 1  # per job; 0 means no limit
+    attempts: int = 1  # the maximum number of times to run a failing job; 0 means no limit
     timeout: float | None = None  # seconds
-    timeout_factor: float | None = None  # as a multiple of the median run time
-    delay: float = 0.0  # seconds between starts
+    timeout_factor: float | None = None  # the timeout as a multiple of the jobs' median run time
+    delay: float = 0.0  # seconds to wait after starting each job
     rerun_lost: bool = True  # rerun a job elsewhere if its host dies
     verbose: bool = False
 
@@ -130,14 +130,14 @@ class Runner:
         self._jobs, self._options, self._halt, self._submit, self._journal = jobs, options, halt, submit, journal
         self._log, self._results, self._progress = log, results, progress
         self._out, self._err = streams()
-        self._has_input = True  # the input is not exhausted
-        self._pending: deque[Job] = deque()  # not yet submitted
+        self._has_input = True  # False once all input has been read
+        self._pending: deque[Job] = deque()  # jobs waiting to be submitted
         self._in_flight: dict[ObjectRefGenerator, _Batch] = {}
         self._free_slots = list(range(options.slots * (1 + options.queue_ahead), 0, -1))
         self._batch_size = 1
         self._mean_duration = BATCH_S  # moving average of the jobs' run time, in seconds
         self._unshown: deque[Job] = deque()  # jobs whose output has not been shown yet, with keep_order
-        self._held_bytes = 0  # output that is held back until earlier jobs have finished
+        self._held_bytes = 0  # with -k, the size of the output that is buffered until earlier jobs have finished
         self._returned: dict[tuple[str, str], int] = {}  # modification times of returned files; see _write_files
         self._durations: list[float] = []  # run times of finished jobs in seconds; recorded only with timeout_factor
 
@@ -153,7 +153,7 @@ class Runner:
         return self._halt.exit_code
 
     def on_idle(self) -> bool:
-        """Submit and collect jobs briefly while no input is ready, and return whether jobs are still running."""
+        """Submit jobs and collect results while waiting for more input. Return whether jobs are still running."""
         self._send()
         if self._in_flight:
             self._wait(INPUT_POLL_S)
@@ -214,7 +214,8 @@ class Runner:
     def _wait(self, seconds: float | None) -> None:
         """Wait until any batch has results, and process them."""
         generators = list(self._in_flight)
-        if self._options.live and self._options.keep_order:  # read only the earliest job; later output waits
+        # To keep live output in input order, read only from the job with the lowest number.
+        if self._options.live and self._options.keep_order:
             generators = [min(generators, key=lambda generator: self._in_flight[generator].jobs[0].number)]
         ready, _ = zmesh.wait(generators, timeout=seconds)
         if ready:
@@ -301,7 +302,10 @@ class Runner:
             self._log.add(_entry(job, _unreported_outcome(code=LOST, signal=KILLED)))
 
     def _fetched(self, outcome: Outcome) -> Outcome:
-        """Fetch a job's output now, while the job can still be rerun, unless it exceeds the buffer limit."""
+        """Fetch a job's output from the object store, unless buffering it would exceed HELD_BYTES.
+
+        Fetching it before printing means that the job can still be rerun if the output turns out to be lost.
+        """
         if isinstance(outcome.out, bytes) and isinstance(outcome.err, bytes):
             return outcome
         if self._held_bytes + size(outcome.out) + size(outcome.err) > HELD_BYTES:
@@ -313,7 +317,7 @@ class Runner:
         self._err.flush()
 
     def _finish(self, job: Job, outcome: Outcome) -> None:
-        """Retry a failed job, or record its outcome and show any output that is now due."""
+        """Retry a failed job, or record its outcome and print its output (with -k, after that of all earlier jobs)."""
         if job.out is not None and job.err is not None:
             for lines in (job.out, job.err):
                 lines.flush()
@@ -401,7 +405,7 @@ def _write_files(job: Job, outcome: Outcome, returned: dict[tuple[str, str], int
 
 
 def _write(stream: Any, tag: bytes, data: Data) -> None:
-    """Write a job's output to a stream. If the remainder is lost, terminate the current line."""
+    """Write a job's output to a stream. If a chunk cannot be fetched, end the current line and re-raise."""
     if data == b"":
         return
     lines = LineWriter(stream.write, tag)

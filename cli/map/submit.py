@@ -1,9 +1,9 @@
-"""Submits jobs: selects the members, the number of slots and the environment in which they run.
+"""Submits jobs: selects the nodes, the number of concurrent jobs and the environment in which they run.
 
 Keep imports light here, so that a worker can start while this process imports the rest of what it needs.
 
-A `zmesh map` inside a job runs its jobs on that job's host. With --on they run on the named members and reserve no
-CPUs, because the waiting job already holds one.
+A `zmesh map` that is nested inside a job runs its own jobs on the outer job's host. With --on they run on the named
+nodes and reserve no CPUs, because the waiting outer job already reserves one.
 """
 
 import functools
@@ -35,7 +35,7 @@ Submit = Callable[[Sequence[Task]], "zmesh.ObjectRefGenerator"]
 
 
 class Submitter:
-    """Selects the members on which jobs run, and submits batches to them."""
+    """Selects the nodes on which jobs run, and submits batches of jobs to them."""
 
     def __init__(self, words: Sequence[str], settings: Settings) -> None:
         self._settings = settings
@@ -45,7 +45,7 @@ class Submitter:
         self.live = (settings.line_buffer or settings.ungroup) and not must_store
         self.journal = BatchJournal()
         self._dead: set[str] = set()  # the IDs of the --on nodes that have died
-        # With -k, back-pressure would block each job until all earlier ones have finished.
+        # Disable back-pressure with -k, where it would block each job until all earlier jobs have finished.
         has_backpressure = self.live and not settings.keep_order
         exported = {name for names in settings.env for name in names.split(",")}
         exported |= {f"BASH_FUNC_{name}%%" for name in exported}  # the names under which `export -f` stores functions
@@ -61,11 +61,12 @@ class Submitter:
         command, sources = split_command_line(words)
         command_line = " ".join(itertools.chain(command, *(source.words for source in sources)))
         if self._job_env.inherited.reopen_actions(command_line):
-            settings.on = settings.on or (self._job_env.node,)  # other hosts cannot open the descriptors of `<(...)`
+            # Run on this node by default, because other hosts cannot open inherited descriptors, as from `<(...)`.
+            settings.on = settings.on or (self._job_env.node,)
         self._function = job_function(self._job_env, " ".join(command), live=self.live)
         if has_backpressure:
             self._function = self._function.options(generator_backpressure=AHEAD_MAX)
-        # An empty batch starts a worker while this process continues importing and lists the members.
+        # Submit an empty batch, so that a worker starts while this process finishes its imports and lists the nodes.
         self._warm_up = None if settings.jobs or settings.on else self._function.remote([])
 
     @functools.cached_property
@@ -95,7 +96,7 @@ class Submitter:
         return lambda tasks: next(target for node, target in targets if node not in self._dead).remote(tasks)
 
     def exclude_dead_nodes(self) -> bool:
-        """Stop using the --on members that have died. Returns whether some have died and others remain."""
+        """Stop submitting to the --on nodes that have died. Return True if some, but not all, have died."""
         chosen = {node["NodeID"] for node in self._nodes} if self._settings.on else set()
         alive = {node["NodeID"] for node in select_nodes(()) if node["Resources"].get("CPU")}
         self._dead = chosen - alive if chosen & alive else set()
@@ -118,7 +119,7 @@ class Submitter:
 
 
 def select_nodes(on: Sequence[str]) -> list[dict[str, Any]]:
-    """Return the members that jobs may run on."""
+    """Return the live, compatible nodes that --on names, or all of them if `on` is empty."""
     usable = cluster.compatible_node_ids()
     nodes = [node for node in zmesh.nodes() if node["NodeID"] in usable]
     names = [name for names in on for name in names.split(",") if name]
@@ -137,7 +138,7 @@ def select_nodes(on: Sequence[str]) -> list[dict[str, Any]]:
 
 
 def display_names(nodes: Sequence[dict[str, Any]]) -> list[str]:
-    """Return an unambiguous name for each member, which `select_nodes` accepts."""
+    """Return a unique name for each node, in a form that `select_nodes` accepts."""
     from zmesh.watch._ids import unique_names
 
     return unique_names([_names(node) for node in nodes])
@@ -194,7 +195,7 @@ def job_function(job_env: JobEnvironment, command: str, *, live: bool) -> Any:
         live: Stream output as it is written.
     """
 
-    # Workers import these functions by name. Pickling a local function would delay the first job.
+    # Use module-level functions, which workers import by name. Pickling a closure would delay the first job.
     work = functools.partial(worker.stream if live else worker.run, job_env)
     name = os.fsencode(command).decode(errors="replace").replace("\n", " ")
     name = name if len(name) <= NAME_MAX else f"{name[:NAME_MAX]}..."
@@ -202,7 +203,7 @@ def job_function(job_env: JobEnvironment, command: str, *, live: bool) -> Any:
 
 
 def pinned(function: Any, node: str) -> Any:
-    """Return a remote function that runs on one node."""
+    """Return a copy of a remote function that is scheduled only on the given node."""
     from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
     return function.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node))

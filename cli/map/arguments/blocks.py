@@ -14,7 +14,7 @@ SCAN_BYTES = 1 << 16
 
 @dataclass(slots=True, frozen=True)
 class RecordFormat:
-    """Defines record boundaries: a record ends with `end` if the following bytes begin with `start`."""
+    """Defines how input is split into records: at each `end` marker that is directly followed by `start`."""
 
     end: bytes = b"\n"
     start: bytes = b""
@@ -37,7 +37,7 @@ class RecordFormat:
             (self.start if index else b"") + piece + (self.end if index < last else b"")
             for index, piece in enumerate(pieces)
         ]
-        return records[1:] if last and not records[0] else records  # nothing precedes the first `start`
+        return records[1:] if last and not records[0] else records  # drop the empty record before a leading `start`
 
     def without_separators(self, block: bytes) -> bytes:
         """Return a block without its record separators. An `end` that is not followed by `start` is data."""
@@ -78,7 +78,8 @@ class _PrefixedStream(io.RawIOBase):
 def by_size(file: BinaryIO, size: int, records: RecordFormat) -> Iterator[memoryview]:
     """Yield blocks of complete records, of about `size` bytes. Each is valid until the next is requested."""
     block = bytearray(size)
-    held, read_size = 0, size  # bytes of an incomplete record, bytes to read next
+    # The size of the incomplete record left in the buffer, and the number of bytes to read next.
+    held, read_size = 0, size
     while True:
         if held + read_size > len(block):
             block = block[:held] + bytes(read_size)
@@ -92,7 +93,7 @@ def by_size(file: BinaryIO, size: int, records: RecordFormat) -> Iterator[memory
             read_size = max(1, size - held)
         elif at_eof:
             held = end
-        else:  # a record exceeds the block size, and later ones may too
+        else:  # a record is larger than the block size, so use larger blocks from now on
             held, size = end, int(size * GROWTH) + 1
             read_size = max(read_size, held // 4)  # grow geometrically, or a long record would take quadratic time
         if at_eof:
@@ -143,7 +144,8 @@ def parts(path: str, size: int, records: RecordFormat, *, begin: int = 0) -> Ite
                 if position >= 0:
                     end += position + len(records.end)
                     break
-                if len(text) < scan_bytes or end + len(text) >= total:  # if the file has shrunk, the job reports it
+                # Stop at end-of-file, even if the file has shrunk. The job that reads this block reports the change.
+                if len(text) < scan_bytes or end + len(text) >= total:
                     end = total
                 scan_bytes *= 2
             end = min(end, total)

@@ -23,15 +23,15 @@ class Command(NamedTuple):
 class Grouping:
     """Settings that determine how many input records form one job."""
 
-    records_max: int | None = None  # -n, -N, -L; with 0, no argument is inserted into the command
+    records_max: int | None = None  # records per job (-n, -N, -L); 0 consumes one without inserting it
     # -X, -m, --xargs: pass as many records as fit on a command line.
     fill: bool = False
-    spread: int = 1  # the remainder of the input is distributed over this many jobs
+    spread: int = 1  # the final records, which do not fill a command line, are divided among this many jobs
     length_max: int = LINE_MAX
 
 
 def group(records: Iterator[Record], grouping: Grouping, template: Callable[[], Template]) -> Iterator[Command]:
-    """Yield the arguments of each job. `template` is called only after the argument names have been read."""
+    """Yield the arguments of each job. `template` is a callback, because it depends on the --header column names."""
     if grouping.fill:
         groups = _filled(records, grouping, template())
     elif grouping.records_max:
@@ -44,7 +44,7 @@ def group(records: Iterator[Record], grouping: Grouping, template: Callable[[], 
 
 
 def _filled(records: Iterator[Record], grouping: Grouping, template: Template) -> Iterator[list[Record]]:
-    """Yield groups that fill a command line. The remainder of the input is distributed over the job slots."""
+    """Yield groups of records that each fill a command line. Leftover records are divided among the job slots."""
     records_max = grouping.records_max or LINE_MAX
     batch: list[Record] = []
     length = fixed = template.length_without

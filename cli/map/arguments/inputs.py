@@ -53,14 +53,14 @@ class ReadOptions:
 
 @dataclass(slots=True)
 class Inputs:
-    """The arguments of a run, read lazily. `names` is available before the first record."""
+    """The input records, which are read lazily, and the column names from --header, which are read up front."""
 
     records: Iterator[Record]
     names: list[str] = field(default_factory=list)
 
 
 def split_command_line(words: Sequence[str]) -> tuple[list[str], list[Source]]:
-    """Return the command, and the sources that follow it."""
+    """Split a command line into the command and the argument sources that `:::` and `::::` introduce."""
     starts = [index for index, word in enumerate(words) if word in SEPARATORS]
     if not starts:
         return list(words), []
@@ -195,7 +195,10 @@ def _items(file: Any, name: str, options: ReadOptions) -> Iterator[str]:
 
 
 def _as_file_name(line: str) -> str:
-    """Return a line, undoing its decoding if only the raw bytes name a file: `find` prints names in any encoding."""
+    """Return a decoded line, or its original bytes (via `os.fsdecode`) if only those name an existing file.
+
+    `find` prints file names in any encoding, and transcoding such a name would make the file impossible to open.
+    """
     if not line.isascii():
         with contextlib.suppress(UnicodeEncodeError):
             raw = line.encode("cp1252")

@@ -10,7 +10,7 @@ from zmesh.exceptions import ConfigError
 
 # Internal markers. Decoded input cannot contain them, because "surrogateescape" uses only U+DC80 to U+DCFF.
 SLOT = "\udc00"  # stands for the job slot number, {%}, until the job is submitted
-_BREAK = "\udc01"  # with -q, only a space that precedes this marker separates words
+_BREAK = "\udc01"  # with -q, marks the preceding space as a word separator; all other spaces are quoted
 _BLANK = "\udc02"  # stands for a space within a placeholder, such as {first name}
 _SAFE = re.compile(r"[A-Za-z0-9_.+/-]+")
 _EXTENSION = re.compile(r"\.[^/.]*\Z")
@@ -99,7 +99,8 @@ class Template:
         text = f" {self._break}".join(pattern.sub(lambda match: match[0].replace(" ", _BLANK), word) for word in words)
         program = re.split(r"[ \t\n=]", text, maxsplit=1)[0]
         self._quote = quote if quoting == "arguments" and not pattern.search(program) else escape
-        # A piece is the unit that `repeat` repeats. It ends at any space, even one inside a quoted word.
+        # Split the command at every space, even inside quotes. With `repeat`, each piece that contains `{}` is repeated
+        # once per argument.
         self._pieces = [self._parse_piece(pattern.split(piece.replace(_BLANK, " "))) for piece in text.split(" ")]
         self._placeholders = [placeholder for _, placeholders in self._pieces for placeholder in placeholders]
         self._repeated = [
@@ -119,7 +120,7 @@ class Template:
 
     @property
     def needs_slot(self) -> bool:
-        """Whether the command contains the slot number."""
+        """Whether the command contains `{%}`, the placeholder for the job slot number."""
         return any(placeholder.selector == _SLOT_NUMBER for placeholder in self._placeholders)
 
     @property
@@ -149,7 +150,10 @@ class Template:
 
     @functools.cached_property
     def _growth(self) -> tuple[int, int] | None:
-        """How often an added argument is inserted unchanged, and how many characters are added around it."""
+        """How the command grows per argument: (copies of the argument, additional bytes).
+
+        None if -q or a transformation such as `{.}` makes the growth depend on the argument's content.
+        """
         if self._break or any(placeholder.transform is not str for placeholder in self._placeholders):
             return None
         times = self._measure_growth("xx") - self._measure_growth("x")

@@ -2,12 +2,12 @@
 
 Files travel through the object stores, and are not copied on the local host or within a shared directory. An input that
 many jobs need is copied once, is not sent again while its size and modification time are unchanged, and is deleted by
---cleanup when no running job needs it. With --wd, names are relative to the current directory locally and to that
-directory remotely.
+--cleanup when no running job needs it. With --wd, file names are relative to the current directory on this host, and to
+the --wd directory on remote hosts.
 
---return fetches whatever matches, even from an earlier run or another job, except unchanged inputs. Glob characters in
-an argument become part of the pattern. --cleanup leaves the files that patterns and directories match, and those of
-jobs stopped by `--halt now`.
+--return fetches every matching file except unchanged inputs, even a file from an earlier run or another job. Glob
+characters in an argument become part of the pattern. --cleanup does not delete files that were returned through a
+pattern or a directory, or the files of jobs stopped by `--halt now`.
 """
 
 import contextlib
@@ -71,7 +71,7 @@ def staged_files(task: Task, job_env: JobEnvironment) -> Iterator[Callable[[], d
     def is_new(name: str) -> bool:
         return name not in task.files or _differs(name, task.files[name])
 
-    # On a shared file system these are the originals, which --cleanup must not delete.
+    # On a shared file system, the input files on this host are the user's originals, which --cleanup must not delete.
     shared = {name for name, copy in task.files.items() if _stamp(name) == copy.stamp}
     with contextlib.ExitStack() as stack:
         for name in task.files.keys() - shared:
@@ -84,7 +84,7 @@ def staged_files(task: Task, job_env: JobEnvironment) -> Iterator[Callable[[], d
             }
         finally:
             for name in {*task.made} - {*task.files} if task.cleanup else ():
-                with contextlib.suppress(FileNotFoundError, IsADirectoryError):  # other jobs may use a directory
+                with contextlib.suppress(FileNotFoundError, IsADirectoryError):  # keep directories for other jobs
                     os.unlink(name)
 
 
@@ -102,7 +102,7 @@ def _output_names(task: Task) -> Iterator[str]:
 
 @contextlib.contextmanager
 def _staged_input(name: str, copy: FileCopy, *, cleanup: bool) -> Iterator[None]:
-    """Provide a copy of a file. Each job that uses it holds a shared lock, and the last one cleans up."""
+    """Copy an input file to this host, and hold a shared lock on it. With `cleanup`, its last user deletes it."""
     with _directory_locked(name):
         if _differs(name, copy):
             write(name, copy)

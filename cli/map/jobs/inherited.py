@@ -45,10 +45,10 @@ class InheritedState(NamedTuple):
         return cls(os.getpid(), os.nice(0), frozenset(_system.allowed_cpus()), limits, descriptors)
 
     def launcher(self, nice: int | None, *, on_origin: bool) -> list[str]:
-        """Return the command prefix that applies this state, or an empty list if the caller's children inherit it.
+        """Return a command prefix, such as `nice -n 5`, that applies this state to a job; empty if none is needed.
 
         Args:
-            nice: The niceness. None means at least the niceness of this state.
+            nice: The value of --nice. With None, jobs get the higher of this state's and the worker's niceness.
             on_origin: Whether this host runs `zmesh map`. CPU affinity and limits apply only there.
         """
         own = self.of_this_process()

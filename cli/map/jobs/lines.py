@@ -1,8 +1,9 @@
 """The worker side of --py and --call: evaluates Python for each input line.
 
-Text printed for a line precedes its result. Output from imports and subprocesses goes to standard error. Bytes are
-written unchanged, coroutines are awaited, and `sys.exit(0)` is not a failure. A line that crashes its worker stops the
-run and is named in the error; to find it, nearby lines may run up to three times.
+Anything printed while evaluating a line appears before that line's result. Output from imports and subprocesses goes to
+standard error. Bytes are written unchanged, coroutines are awaited, and `sys.exit(0)` is not a failure. A line that
+crashes its worker stops the run and is named in the error. Identifying that line may evaluate nearby lines up to three
+times.
 
 The function that `wrap_function` returns is pickled by value, and refers to this module's private helpers by name.
 Workers of other releases look these up, so they must keep their names.
@@ -20,7 +21,7 @@ import types
 from collections.abc import Callable
 from typing import Any
 
-NAMES = ("x", "line", "_")  # the names of the argument in an expression
+NAMES = ("x", "line", "_")  # the variables through which a --py expression can refer to the input line
 
 
 class Expression:
@@ -87,12 +88,12 @@ def wrap_function(function: Callable[[Any], Any], *, as_json: bool, is_batch: bo
 
 
 def _from_json(text: Any) -> Any:
-    """Parse a line. Concatenated files may each start with a byte order mark."""
+    """Parse a line as JSON, ignoring a byte order mark, which any line can have if files were concatenated."""
     return json.loads(text.removeprefix("\ufeff") if isinstance(text, str) else text)
 
 
 def _to_json(value: Any) -> str:
-    """Return JSON in which only lone surrogates are escaped, as UTF-8 cannot hold them."""
+    """Serialize a value to JSON. Non-ASCII text is not escaped, except lone surrogates, which UTF-8 cannot encode."""
     text = json.dumps(value, default=_plain, ensure_ascii=False)
     return text if text.isascii() else re.sub("[\ud800-\udfff]", lambda match: f"\\u{ord(match[0]):04x}", text)
 

@@ -14,7 +14,8 @@ from .task import INSIDE, PART_BYTES, TIMED_OUT, Data, FileCopy, FileRange, JobE
 
 POLL_MS_MAX = 2**31 - 1
 TERM_GRACE_S = 0.2  # the delay between SIGTERM and SIGKILL
-# The pipe that detects when `>(...)` processes finish; see Process. Shells use lower descriptors, and 255.
+# The descriptor number of the pipe that detects when `>(...)` processes finish; see Process. It avoids the numbers that
+# shells use themselves: lower ones, and 255.
 COMPLETION_FD = 199
 LOAD_POLL_S = 1.0  # the interval between checks of the load and free memory
 
@@ -26,8 +27,8 @@ class FileMissingError(Exception):
 class Process:
     """A running command in its own process group. Leaving the `with` block terminates it.
 
-    The shell does not wait for processes started by `>(...)`. Such a command therefore gets an extra pipe that all of
-    its processes inherit, and counts as finished once all of them have closed it.
+    The shell does not wait for processes started by `>(...)`. A command that contains `>(` therefore gets an extra pipe
+    that all of its processes inherit, and counts as finished once all of them have closed it.
 
     Args:
         task: The job to run.
@@ -64,7 +65,7 @@ class Process:
         variables = {
             b"PARALLEL_SEQ": b"%d" % task.number,
             b"PARALLEL_JOBSLOT": b"%d" % task.slot,
-            # Only a unique name is provided; the file is not created.
+            # PARALLEL_TMP is a unique path for the job to use. The file is not created.
             b"PARALLEL_TMP": os.fsencode(f"{job_env.scratch}/zmesh-job-{os.urandom(8).hex()}"),
         }
         reopen = job_env.inherited.reopen_actions(task.command) if job_env.on_origin else []
@@ -245,7 +246,7 @@ def _wait_for_capacity(job_env: JobEnvironment) -> None:
 
 
 def overload_reason(job_env: JobEnvironment) -> str | None:
-    """Return the condition that jobs must wait for on this host, or None if they may start."""
+    """Return a message that explains why --load or --memfree delays jobs on this host, or None if they may start."""
     if job_env.load is not None and (load := os.getloadavg()[0]) > job_env.load:
         return f"until the load of this host drops to {job_env.load:g}; it is {load:g}"
     if job_env.memory_free and (free := _system.host_memory()[0]) < job_env.memory_free:

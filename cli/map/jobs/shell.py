@@ -12,11 +12,11 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-# Ask the shell how it would start a program only after this many jobs have used the program, because asking costs more
-# than a job. The very first job is not counted.
+# Ask the shell for a program's path and environment only once this many jobs have used the program, because the query
+# takes longer than a short job. A worker's first job is not counted.
 QUERY_AFTER_JOBS = 2
 PROGRAMS_MAX = 1000  # the maximum number of programs whose lookup is cached
-_PLAIN = r"[A-Za-z0-9_.+/-][A-Za-z0-9_.+/,:@%=-]*|'[^'\\]*'"  # a word that every shell leaves as it is
+_PLAIN = r"[A-Za-z0-9_.+/-][A-Za-z0-9_.+/,:@%=-]*|'[^'\\]*'"  # matches a word that no shell would expand
 _SIMPLE = rf" *(?P<name>[A-Za-z0-9_.+/-]+)(?P<arguments>(?: +(?:{_PLAIN}))*) *"
 # Shell builtins that also exist as programs, and behave the same with plain arguments.
 _ALSO_PROGRAMS = ("echo", "false", "true")
@@ -59,12 +59,12 @@ class Shell:
             try:
                 return os.posix_spawn(program.path, words, {**program.environment, **variables}, **spawn_options)
             except OSError:
-                pass  # fall back to the shell, which reports the error or runs what the kernel cannot
+                pass  # fall back to the shell, which reports the error, or can run a script without a `#!` line
         words = [*self._launcher, self._path, "-c", command]
         return os.posix_spawnp(words[0], words, {**self._environment, **variables}, **spawn_options)
 
     def _program(self, name: str, arguments: str, variables: Mapping[bytes, bytes]) -> Program | None:
-        """Return the program that the shell would exec, or None if it would do more or has not been queried yet."""
+        """Return the program to spawn directly, or None if the command needs the shell or is not looked up yet."""
         if name in _ALSO_PROGRAMS and arguments.lstrip().startswith(("-", "'-")):
             return None
         if name not in self._programs:
@@ -77,7 +77,7 @@ class Shell:
         return self._programs[name]
 
     def _query_shell(self, name: str, environment: Mapping[bytes, bytes]) -> Program | None:
-        if b"BASH_ENV" in environment:  # bash runs this file at every start, so the shell cannot be bypassed
+        if b"BASH_ENV" in environment:  # bash sources $BASH_ENV at every start, so the shell cannot be bypassed
             return None
         description, *variables = _output_of([self._path, "-c", _QUERY.format(name)], environment).split(b"\0")
         exported = dict(variable.split(b"=", 1) for variable in variables if b"=" in variable)
@@ -87,7 +87,7 @@ class Shell:
             path = next((candidate for candidate in paths if os.access(candidate, os.X_OK)), "")
         if "/" not in path or "\n" in kind:  # a keyword, builtin or function of the shell
             return None
-        if not exported:  # `env` does not have -0
+        if not exported:  # this system's `env` does not support -0
             return None
         if b"_" in exported:  # bash sets `$_` to the path of the program that it runs
             exported[b"_"] = os.fsencode(path)

@@ -22,16 +22,16 @@ from .inherited import InheritedState
 if TYPE_CHECKING:
     from .shell import Shell
 
-INLINE_BYTES = 1 << 16  # larger output goes to the object store instead of being sent with the outcome
+INLINE_BYTES = 1 << 16  # larger job output goes to the object store instead of being sent inline
 PART_BYTES = 1 << 20
-INSIDE = b"ZMESH_MAP"  # environment variable that is set in jobs that hold a CPU
+INSIDE = b"ZMESH_MAP"  # environment variable that tells a nested `zmesh map` that its parent job reserves a CPU
 TIMED_OUT = -1  # the exit code that GNU parallel logs for a timeout
-BATCH_BYTES = 1 << 18  # journal space for the outcomes of one batch
+BATCH_BYTES = 1 << 18  # the space in the BatchJournal for the results of one batch of jobs
 STDOUT, STDERR = 1, 2
 _LENGTH_BYTES = 4
-_FULL = struct.Struct("d")  # when the scratch directory was last full, as a Unix timestamp
+_FULL = struct.Struct("d")  # format of the Unix timestamp at which the temporary directory was last full
 
-Data = bytes | list[Any]  # the bytes themselves, or references to their parts in order
+Data = bytes | list[Any]  # inline bytes, or the ObjectRefs of consecutive chunks
 FileStamp = tuple[int, int, int]  # (inode, size, mtime in ns); equal on hosts that share the file
 
 
@@ -43,7 +43,7 @@ class FileRange(NamedTuple):
     length: int
     file_size: int
     changed: int  # modification time of the file, in ns
-    header: bytes = b""  # prepended to the range
+    header: bytes = b""  # the --header lines, which the job receives before the range
 
 
 class FileCopy(NamedTuple):
@@ -86,11 +86,12 @@ class Outcome(NamedTuple):
     written: int = 0  # bytes on standard output
     out: Data = b""
     err: Data = b""
-    files: Mapping[str, FileCopy | None] = {}  # output files; None for one that was not created
+    files: Mapping[str, FileCopy | None] = {}  # output files by name; None if the job did not create the file
 
 
 OutputChunk = tuple[int, bytes]  # live output: (STDOUT or STDERR, data)
-# An integer report is the number of unstarted jobs at the end of the batch that the worker returns for requeueing.
+# What a worker yields: the results of finished jobs, live output, or the number of unstarted jobs to requeue from the
+# end of its batch.
 WorkerReport = list[Outcome] | OutputChunk | int
 
 
@@ -108,11 +109,11 @@ class BatchJournal:
         self.path = _system.descriptor_path(os.getpid(), self._file)
 
     def clear(self, slot: int) -> None:
-        """Clear a slot's journal before a new batch is sent."""
+        """Discard the results recorded for a job slot, before the slot is reused for a new batch."""
         os.pwrite(self._file, bytes(_LENGTH_BYTES), slot * BATCH_BYTES)
 
     def outcomes(self, slot: int) -> list[Outcome]:
-        """Return the outcomes that the batch in a slot has recorded."""
+        """Return the results recorded so far for the batch of jobs in this job slot."""
         data = os.pread(self._file, BATCH_BYTES, slot * BATCH_BYTES)
         outcomes: list[Outcome] = []
         offset = 0
@@ -136,7 +137,8 @@ class JobEnvironment:
     load: float | None = None  # no job starts while the host's load is higher
     memory_free: int = 0  # no job starts while the host has fewer free bytes of memory than this
     ended: str = ""  # path of the BatchJournal
-    piece_bytes: int = INLINE_BYTES  # chunk size of live output; chunks of the default size go through the store
+    # The maximum size of a chunk of live output. A full chunk of the default size is sent through the object store.
+    piece_bytes: int = INLINE_BYTES
     holds_cpu: bool = True  # whether each job reserves a CPU
 
     def __init__(self, **attributes: Any) -> None:
@@ -154,8 +156,8 @@ class JobEnvironment:
 
     @functools.cached_property
     def shell_here(self) -> "Shell":
-        """The shell of this host, with the environment that jobs have here."""
-        from .shell import Shell  # for workers only
+        """The `Shell` that starts jobs on this host, set up with their environment variables and resource limits."""
+        from .shell import Shell  # imported lazily, because only workers need it
 
         environment = self.environment
         if not self.on_origin:
@@ -173,7 +175,7 @@ class JobEnvironment:
     def record_disk_full(self) -> None:
         """Notify other jobs that the temporary directory is full. Works only on the host that runs `zmesh map`."""
         if self.ended and self.on_origin:
-            os.pwrite(self._ended, _FULL.pack(time.time()), 0)  # the journal's first region is free: slots start at 1
+            os.pwrite(self._ended, _FULL.pack(time.time()), 0)  # offset 0 belongs to no job slot, as slots start at 1
 
     def was_full_since(self, began: float) -> bool:
         """Return whether a job found the scratch directory full after the Unix timestamp `began`."""
@@ -217,7 +219,7 @@ def content_of(file: int, after_part: Callable[[int], object] = int) -> Data:
 
 
 def parts(data: Data) -> Iterator[bytes]:
-    """Iterate over the parts of the data, fetching them as needed."""
+    """Iterate over the chunks of the data, fetching each from the object store unless the data is inline."""
     return iter([data]) if isinstance(data, bytes) else map(zmesh.get, data)
 
 

@@ -5,8 +5,9 @@ delays nothing. Large output stays in the object store of the worker's node, in 
 
 A job with `>(...)` in its command finishes only when all its processes have, so `tee >(gzip > x.gz)` is not cut off.
 
-With --line-buffer there are no files: jobs wait for a slow reader and release their CPUs meanwhile. With -k as well,
-output waits in the object store, and with --halt in addition it is printed when the job finishes.
+With --line-buffer, output goes through pipes instead. If it is consumed slowly, jobs block and release their CPUs. With
+--line-buffer and -k, output is buffered in the object store. If --halt is also given, a job's output is printed only
+when the job finishes.
 """
 
 import contextlib
@@ -29,7 +30,8 @@ def run(job_env: JobEnvironment, tasks: Sequence[Task]) -> Iterator[list[Outcome
     """Run jobs in order and yield lists of outcomes. Yielding an integer n requeues the batch's last n jobs."""
     if not tasks:  # an empty batch only starts the worker
         return
-    # A remote host runs only the first job of a batch. If it died, the driver could not tell which jobs had started.
+    # A remote host runs only the first job of a batch and requeues the rest. Otherwise, if the host died, the driver
+    # could not tell which jobs had started.
     if len(tasks) > 1 and not job_env.on_origin:
         yield len(tasks) - 1
         tasks = tasks[:1]
@@ -61,8 +63,8 @@ def run(job_env: JobEnvironment, tasks: Sequence[Task]) -> Iterator[list[Outcome
                 if is_slow or len(tasks) == 1:
                     break
                 next_offset = job_env.record_outcome(task.slot, unreported[-1], journal_offset)
-                # The outcome could not be journaled, so requeue the remaining jobs. Otherwise a later crash would be
-                # attributed to the wrong job.
+                # If the result could not be written to the BatchJournal, requeue the remaining jobs. Otherwise a later
+                # worker crash would be attributed to the wrong job.
                 if next_offset is None:
                     yield len(tasks) - count
                     break
@@ -70,7 +72,7 @@ def run(job_env: JobEnvironment, tasks: Sequence[Task]) -> Iterator[list[Outcome
                 if unreported[-1].began - unreported[0].began > REPORT_INTERVAL_S:
                     yield unreported
                     unreported = []
-        except Exception:  # report the finished jobs first, so that the error is attributed to the next one
+        except Exception:  # report the finished jobs first, so that the driver blames the job that actually failed
             yield unreported
             raise
         yield unreported
@@ -186,7 +188,7 @@ def _detect_disk_full(file: int, job_env: JobEnvironment) -> bool:
 
 
 def _output(file: int, job_env: JobEnvironment) -> Data:
-    """Return a job's output. The file is truncated as its parts move to the store, so that they are stored once."""
+    """Return a job's output. The file is truncated as chunks move to the object store, to avoid keeping two copies."""
 
     def shrink(length: int) -> None:
         _detect_disk_full(file, job_env)

@@ -93,7 +93,10 @@ def errors_with_path(path: str) -> Iterator[None]:
 
 @contextlib.contextmanager
 def closing_on_error(file: IO[str]) -> Iterator[None]:
-    """On an OSError, add the file's path and close it. Otherwise Python 3.13 reports the error again at exit."""
+    """Close the file on an OSError, and add its path to the error.
+
+    If the file stayed open, Python 3.13 would report the error again at exit.
+    """
     try:
         with errors_with_path(file.name):
             yield
