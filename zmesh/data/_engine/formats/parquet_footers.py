@@ -118,7 +118,9 @@ def read_footer(stream: Any) -> Footer:
     footer = _recent.get(stored)
     if footer is None:
         previous = next(reversed(list(_recent.values())), None)
-        footer = Footer(pq.read_metadata(pa.BufferReader(stored)), previous)
+        reader = pq.ParquetReader()  # `read_metadata` also indexes the columns in Python, which doubles the time
+        reader.open(pa.BufferReader(stored))
+        footer = Footer(reader.metadata, previous)
         if len(_recent) >= CACHED_FOOTERS or length + sum(map(len, list(_recent))) > CACHED_BYTES:
             _recent.clear()
         _recent[stored] = footer
