@@ -118,7 +118,7 @@ def read_footer(stream: Any) -> Footer:
     footer = _recent.get(stored)
     if footer is None:
         previous = next(reversed(list(_recent.values())), None)
-        reader = pq.ParquetReader()  # `read_metadata` also indexes the columns in Python, which doubles the time
+        reader = pq.ParquetReader()  # `read_metadata` also indexes the columns in Python, which is slow
         reader.open(pa.BufferReader(stored))
         footer = Footer(reader.metadata, previous)
         if len(_recent) >= CACHED_FOOTERS or length + sum(map(len, list(_recent))) > CACHED_BYTES:
