@@ -275,3 +275,16 @@ def test_node_holds_remote_nested_objects_until_their_containers_are_freed() -> 
     remote_references.added([FAR])
     remote_references.lost([FAR, X])
     assert not list(remote_references.held())
+
+
+def test_holder_reports_the_sum_for_an_object_that_it_holds_in_two_ways():
+    effects = []
+    HoldReporter(effects, Timers(), lambda: [(X, 2), (Y, 1), (X, 1)]).recount(HOME)
+    assert effects == [Send(HOME, AllHolds([(X, 3), (Y, 1)]))]
+
+
+def test_repeated_id_in_a_report_does_not_lower_its_count(harness):
+    harness.count(X, A, 3)
+    for now in (0.0, CONFIRM_AFTER_S):
+        harness.reconciliation.compare(A, [(X, 2), (X, 1)], now)
+    assert harness.counts[X][A] == 3

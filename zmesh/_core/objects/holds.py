@@ -43,6 +43,14 @@ def added(total: int, oid: ObjectID, holds: int) -> int:
     return (total + holds * weight(oid)) & _MASK
 
 
+def summed(counts: Iterable[tuple[ObjectID, int]]) -> dict[ObjectID, int]:
+    """Return each object's total count. An object is listed twice if both a ref and an array view hold it."""
+    totals: dict[ObjectID, int] = {}
+    for oid, holds in counts:
+        totals[oid] = totals.get(oid, 0) + holds
+    return totals
+
+
 def hold(effects: list[Effect], holders: Iterable[tuple[ObjectID, PeerID]], request: int = 0) -> list[PeerID]:
     """Send a Hold message, which adds a reference, to the owner's node for each (object, holder).
 
@@ -93,7 +101,7 @@ class HoldReporter:
     def recount(self, home: PeerID) -> None:
         """Send the full list of reference counts to a node that could not confirm the checksum."""
         theirs = [(oid, holds) for oid, holds in self._held() if oid[:NODE_ID_BYTES] == home[:NODE_ID_BYTES]]
-        self._effects.append(Send(home, AllHolds(theirs)))
+        self._effects.append(Send(home, AllHolds(list(summed(theirs).items()))))
 
     def home_gone(self, node: NodeID) -> None:
         """Pause the reference count reports to a node that has died or left."""
