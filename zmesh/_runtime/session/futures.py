@@ -81,6 +81,7 @@ class Futures:
 def _run_all(actions: "SimpleQueue[Callable[[], None] | None]") -> None:
     while (action := actions.get()) is not None:
         action()
+        del action  # otherwise its ObjectRef and value stay alive until the next action arrives
 
 
 def settle(future: "Future[Any] | asyncio.Future[Any]", action: Callable[[], Any]) -> None:
@@ -92,8 +93,15 @@ def settle(future: "Future[Any] | asyncio.Future[Any]", action: Callable[[], Any
             raise RuntimeError("unpickling the value raised StopIteration") from error
     except BaseException as error:
         shorten(error)
-        if not future.cancelled():
-            future.set_exception(error)
+        _complete(future, future.set_exception, error)
     else:
-        if not future.cancelled():
-            future.set_result(value)
+        _complete(future, future.set_result, value)
+
+
+def _complete(future: "Future[Any] | asyncio.Future[Any]", setter: Callable[[Any], None], outcome: Any) -> None:
+    """Set a future's outcome, unless it is done. Checking first would race with a thread that cancels it."""
+    try:
+        setter(outcome)
+    except Exception:  # the InvalidStateError of asyncio or concurrent.futures, which are slow to import
+        if not future.done():
+            raise
