@@ -1,6 +1,7 @@
 """--halt: decides when a run stops early and with which exit code, as GNU parallel does."""
 
 import enum
+import math
 import re
 
 from zmesh.exceptions import ConfigError
@@ -71,10 +72,11 @@ class HaltPolicy:
             return message
         if self._is_percentage:
             if self.done >= PERCENT_MIN_JOBS and count * 100 >= self._threshold * self.done:
-                self._code = count * 100 // self.done
+                # Round up, so that a run with a failed job never exits with 0.
+                self._code = 0 if trigger is _Trigger.SUCCESS else math.ceil(self.failed * 100 / self.done)
         elif count >= self._threshold:
-            counts_failures = trigger is _Trigger.DONE or (trigger is _Trigger.FAIL and self._threshold > 1)
-            self._code = self.failed if counts_failures else code
+            counts_failures = trigger is not _Trigger.SUCCESS and self._threshold > 1
+            self._code = min(FAILED_MAX, self.failed) if counts_failures else code
         return message
 
     @property

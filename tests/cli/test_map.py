@@ -795,7 +795,13 @@ def test_splitting_input_into_blocks_keeps_records_whole_and_loses_no_data(
         ("soon,success=1", [1, 0], True, False, 0),
         ("soon,fail=50%", [1, 1], False, False, 2),
         ("soon,fail=1", [7, 0, 2], True, False, 7),
-        ("soon,fail=50%", [0, 1, 1], True, False, 66),
+        ("soon,fail=50%", [0, 1, 1], True, False, 67),
+        ("now,fail=256", [1] * 256, True, True, 101),
+        ("now,done=256", [1] * 256, True, True, 101),
+        ("now,done=1", [7], True, True, 7),
+        ("now,success=50%", [3, 0, 0], True, True, 0),
+        ("now,done=50%", [0, 0, 0], True, True, 0),
+        ("now,done=50%", [0, 3, 0], True, True, 34),
     ],
 )
 def test_halt_policy_decides_when_to_stop_and_the_exit_code(
