@@ -31,6 +31,10 @@ class DirectoryResults:
         levels = itertools.chain.from_iterable(sorted(named) if self._names else named)
         folder = Path(self._directory, *(_truncated(_escaped(level)) for level in levels))
         _write_folder(entry, out, err, folder)
+        if not arguments:
+            # Jobs without arguments, such as those of --pipe, all overwrite DIR/stdout, where scripts written for
+            # GNU parallel expect it. Keep each job's output under its number too.
+            _write_folder(entry, out, err, folder / str(entry.number))
 
 
 def _escaped(text: str) -> str:

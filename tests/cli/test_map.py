@@ -854,3 +854,9 @@ def test_an_argument_of_two_dots_cannot_escape_the_results_directory(tmp_path, r
     zmesh("map", "--results", results, "printf %s", ":::", "..", "\\..", cwd=tmp_path)
     saved = {str(path.parent.relative_to(tmp_path)): path.read_text() for path in tmp_path.rglob("stdout")}
     assert saved == {r"out/1/\..": "..", r"out/1/\\..": r"\.."}
+
+
+def test_results_directory_keeps_the_output_of_every_pipe_job(tmp_path):
+    zmesh("map", "-k", "--pipe", "-N1", "--results", "out", "cat", text="a\nb\n", cwd=tmp_path)
+    saved = [(tmp_path / "out" / name).read_text() for name in ("1/stdout", "2/stdout", "stdout")]
+    assert saved == ["a\n", "b\n", "b\n"]
