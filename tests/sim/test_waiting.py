@@ -4,10 +4,12 @@ from typing import Any
 
 import pytest
 
+from tests.sim.groups import Group
 from tests.sim.programs import program
 from tests.sim.simulator import Process, Simulation
 from zmesh._core.effects import Send
 from zmesh._core.records import Entry, Inputs
+from zmesh._core.shapes import host_of
 from zmesh._core.waiting.stalls import CHECK_INTERVAL_S, CHECKS_BEFORE_INSPECTION
 from zmesh._wire import messages as m
 from zmesh._wire.messages.waiting import AskWhy
@@ -179,3 +181,19 @@ def test_warning_names_the_unresponsive_host_of_a_pending_transfer(sim: Simulati
     sim.run(sim.now + 8 * LONG_S)
     (reported,) = sim.warnings or []
     assert f"bytes of an object are stored on node {there.id.hex()}, which has not responded" in reported
+
+
+def test_waiting_for_a_bundle_causes_a_warning_whichever_node_holds_it():
+    sim = Simulation(0, hosts=10, cpus=1)
+    sim.warnings = []
+    driver, rival = sim.driver("d"), sim.driver("e")
+    group = Group(sim, driver, [1] * 10, "STRICT_SPREAD")
+    sim.run_until(lambda: group.entry.status == m.INLINE, 15.0)
+    for index in range(10):
+        group.submit(program("work", seconds=1000.0), index, driver=rival)
+    sim.run_until(lambda: len(sim.starts) == 10, 15.0)
+    last_member = host_of(driver.core.victim.totals[-1])
+    wait(sim, driver, group.submit(program("work"), group.nodes.index(last_member)))
+    sim.run(sim.now + 2 * LONG_S)
+    (reported,) = sim.warnings
+    assert "1 of 1 CPUs are held by tasks" in reported

@@ -39,7 +39,7 @@ from zmesh._wire.messages.waiting import (
 # How long to wait for the reply to a query. A live peer can also time out, if its user code holds the GIL.
 REPLY_TIMEOUT_S = 1.0
 INPUTS_MAX = 1000  # how many dependencies are searched for a running task
-NODES_MAX = 8  # the maximum number of nodes to query about one wait
+NODES_MAX = 8  # the maximum number of nodes to query about one wait outside a placement group
 CHAIN_MAX = 16  # the longest chain of forwarded queries
 
 
@@ -381,7 +381,8 @@ class _Survey:
             total for total in victim.totals if group or all(amount_of(n, total) >= a for n, a in self._needs.items())
         ]
         self._sample = f"on {NODES_MAX} of {len(fit)} nodes, " if len(fit) > NODES_MAX and not group else ""
-        fit = fit[:NODES_MAX]
+        if not group:  # a client does not know where a group's bundles are, so a sample could miss them all
+            fit = fit[:NODES_MAX]
         self._totals = [victim.groups[group]] if group else fit
         self._rows: list[Row] = []
         self._why = ""
