@@ -105,9 +105,9 @@ class Suspicions:
             suspicion = detector.suspect(row.node, row.inc, seq, now)
             if row.state != LEAVING:
                 self._members.put(row.at(row.inc, SUSPECT), now)
-        news = accuser not in suspicion.accusers or (refused and not suspicion.refused)
-        suspicion.refused = suspicion.refused or refused
-        if not news or len(suspicion.accusers) > self._limits.confirmations:
+        if refused and not suspicion.refused:
+            suspicion.refused = True  # this shortens the timeout, however many nodes have confirmed the suspicion
+        elif accuser in suspicion.accusers or len(suspicion.accusers) > self._limits.confirmations:
             return
         suspicion.accusers[accuser] = True
         self._await_death(row.node, suspicion, now)
