@@ -371,7 +371,8 @@ class Node:
             TerminationNotice(self._notice, self._commands, self._timers, self._stop, log_line).poll(monotonic())
         while self._running and not self._fatal_error:
             self._work()
-            self._sleep()
+            if self._running and not self._fatal_error:
+                self._sleep()
         fatal_error = self._fatal_error
         if not fatal_error:
             self._leave()
