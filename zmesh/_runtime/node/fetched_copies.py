@@ -99,6 +99,7 @@ class FetchedCopies:
             self._queued.append(effect)
             self._admit()
             return
+        is_retry = self._crowded.pop(effect.oid, False)
         size = segment_size(effect.nbytes, self._segments.ledger.capacity_bytes)
         segment = self._spares.take(size)
         if segment:
@@ -116,12 +117,11 @@ class FetchedCopies:
             self._core.copies.fetched(effect.oid, None, message, monotonic(), full=True)
 
         crowded = self._segments.used_bytes + size > self._segments.ledger.capacity_bytes
-        if crowded and effect.oid not in self._crowded:
+        if crowded and not is_retry:
             self._crowded[effect.oid] = True
             self.trim()
             self._effects.append(effect)  # retry the fetch after the deletions that `trim` has queued
             return
-        self._crowded.pop(effect.oid, None)
         self._segments.create(size, self._me, created, mapped=True)
 
     def _fill(self, effect: fx.FetchCopy, segment: int, extent: Extent) -> None:
