@@ -208,3 +208,10 @@ def test_replica_lookup_and_placement_rank_nodes_in_the_same_order(host: Host) -
     asked = [to for to, word in host.take_sent() if isinstance(word, AskReplica)]
     host.replicas.replicate(D, 1, MINE, 3)
     assert [to for to, _ in host.take_sent()] == asked[:2]
+
+
+def test_error_messages_count_towards_the_memory_limit_of_small_replicas(host, monkeypatch):
+    monkeypatch.setattr("zmesh._core.objects.replicas.SMALL_BYTES_MAX", 15_000)
+    for oid in (MINE, THEIRS):
+        host.replicas._keep_small(oid, (ERROR, ("WorkerCrashedError", "x" * 10_000, {})))
+    assert list(host.replicas._small) == [THEIRS]

@@ -301,8 +301,8 @@ class Replicas:
 
 def _size(outcome: Outcome) -> int:
     """Estimate the memory, in bytes, that an inline value or error occupies."""
-    _, value = outcome
-    return 256 + len(value)
+    status, value = outcome
+    return 256 + len(repr(value) if status == ERROR else value)
 
 
 def _best(oid: ObjectID, nodes: Collection[NodeID], count: int) -> list[NodeID]:
