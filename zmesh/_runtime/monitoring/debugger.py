@@ -122,7 +122,7 @@ class Debugger:
         self._last_number += 1
         self._sessions[self._last_number] = session
         ended = [number for number, other in self._sessions.items() if other.has_ended]
-        for number in ended[: len(self._sessions) - SESSIONS_MAX]:
+        for number in ended[: max(0, len(self._sessions) - SESSIONS_MAX)]:
             del self._sessions[number]
 
         class Debug(pdb.Pdb):
