@@ -275,3 +275,12 @@ def test_filters_accept_ray_keys_and_errors_show_valid_usage() -> None:
     for wrong in ([("nope", "=", 1)], [("state", ">", 1)], ["state"], [("state",)]):
         with pytest.raises(ConfigError, match="state"):
             check_filters(wrong, keys)
+
+
+def test_is_alive_filter_selects_rows_by_their_state():
+    def selected(relation, value):
+        filters = check_filters([("is_alive", relation, value)], ["state"])
+        return [state for state in ("idle", "ALIVE", "DEAD", "left") if passes({"state": state}, filters)]
+
+    assert selected("=", True) == selected("!=", "false") == ["idle", "ALIVE"]
+    assert selected("=", False) == selected("!=", True) == ["DEAD", "left"]

@@ -17,6 +17,7 @@ _RAY_KEYS = {  # {Ray's key: zmesh's key}
     "is_alive": "state",
     "worker_id": "pid",
 }
+_ENDED_STATES = ("dead", "left", "removed", "finished", "succeeded", "failed", "stopped", "cancelled")
 
 
 def check_filters(
@@ -37,6 +38,8 @@ def check_filters(
         key = _RAY_KEYS.get(name, name) if translate else name
         if key not in known:
             raise ConfigError(f"unknown filter key {name!r}: use one of {', '.join(known)}")
+        if name == "is_alive" and str(value).lower() in ("true", "false"):
+            key = name  # no single state corresponds to a boolean, so `passes` derives it
         checked.append((key, relation, value))
     return checked
 
@@ -44,6 +47,12 @@ def check_filters(
 def passes(row: Any, filters: Iterable[Filter]) -> bool:
     """Return whether a row matches all filters. Values are compared as case-insensitive strings."""
     return all(
-        (str(row[key]).lower() == str("" if value is None else value).lower()) == (relation == "=")
+        (str(_field(row, key)).lower() == str("" if value is None else value).lower()) == (relation == "=")
         for key, relation, value in filters
     )
+
+
+def _field(row: Any, key: str) -> Any:
+    if key == "is_alive" and key not in row:
+        return row["state"].lower() not in _ENDED_STATES
+    return row[key]
