@@ -637,7 +637,7 @@ class MeshSockets:
     def _dial_again(self, dialled: Dialled) -> None:
         """Reconnect to a seed with the next key, because it refused the previous key."""
         failures, pending_gossip = dialled.failures, dialled.pending_gossip
-        replacement = self._dial(self._seeds, dialled.address, b"", dialled.address)
+        replacement = self._dial(self._seeds, dialled.address, b"", dialled.address, dialled.kind)
         if replacement is not None:
             replacement.failures, replacement.pending_gossip = failures, pending_gossip
 
