@@ -9,9 +9,10 @@ from pathlib import Path
 import pytest
 
 from zmesh._base.dataclass import fields_of
+from zmesh._core.actors import directory
 from zmesh._wire.codec import plain_type
 from zmesh._wire.gossip import GOSSIP
-from zmesh._wire.messages import MESSAGES
+from zmesh._wire.messages import ERROR, MESSAGES
 
 FILE = Path(__file__).with_name("messages.json")
 RETIRED = "retired"  # a code that an earlier release used
@@ -69,6 +70,21 @@ def test_every_message_is_recorded():
 )
 def test_what_counts_as_a_break(current, is_break):
     assert bool(breaks({"message 1": "Ping a:int", "message 2": RETIRED}, current)) == is_break
+
+
+@pytest.mark.parametrize(
+    ("reason", "fails_over"),
+    [
+        ("no handle to it remains", True),
+        ("the program that created it has exited", True),
+        ("another one took its place while its node was considered dead", True),
+        ("it was killed", False),
+    ],
+)
+def test_error_texts_that_allow_an_actor_to_fail_over_never_change(reason, fails_over):
+    failure = ERROR, ("ActorDiedError", f"actor 61 is dead: {reason}", {"actor_id": "61"})
+    assert directory._failure(b"a", reason) == failure
+    assert directory.may_continue(failure) == fails_over
 
 
 if __name__ == "__main__":

@@ -14,6 +14,8 @@ from zmesh._wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, NodeID, ObjectID, Peer
 from zmesh._wire.messages import ERROR, Outcome
 from zmesh._wire.messages.actors import ACTOR_DEAD, SUPERSEDED, ActorState, KillActor, NoHandles
 
+# Do not reword these texts, SUPERSEDED, or the " is dead: " that precedes them in an error. They are part of the
+# protocol: `may_continue` parses them in errors that nodes of other releases send.
 UNKNOWN, OWNER_EXITED = "no handle to it remains", "the program that created it has exited"
 
 
