@@ -81,7 +81,6 @@ def logged_calls(path: pathlib.Path) -> list[int]:
 def test_an_actor_name_survives_the_death_of_the_node_that_stores_it_and_can_be_reused_later(
     hosts: list[lifecycle.RunningNode], tmp_path: pathlib.Path
 ) -> None:
-    ids = {node.id: node for node in hosts}
     names = [f"n{i}" for i in range(12)]
     logs = {name: Log.options(name=name).remote(str(tmp_path / name)) for name in names}
     zmesh.get([log.note.remote(0) for log in logs.values()])
@@ -95,7 +94,7 @@ def test_an_actor_name_survives_the_death_of_the_node_that_stores_it_and_can_be_
         until(lambda name=name: _is_free(name))
         again = Log.options(name=name).remote(str(tmp_path / name))
         assert zmesh.get(again.note.remote(2), timeout=60) == 2
-    assert ids[home.id] is home
+        assert zmesh.get(zmesh.get_actor(name).note.remote(3), timeout=60) == 3
 
 
 def _is_free(name: str) -> bool:

@@ -86,9 +86,12 @@ def test_values_stay_intact_under_a_random_workload_with_spilling(
     seed = random.randrange(1 << 30)
     print(f"seed {seed}")
     failed: list[BaseException] = []
-    threads = [threading.Thread(target=work, args=(random.Random(seed + index), failed)) for index in range(2)]
+    threads = [
+        threading.Thread(target=work, args=(random.Random(seed + index), failed), daemon=True) for index in range(2)
+    ]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join(60)
     assert failed == []
+    assert not any(thread.is_alive() for thread in threads), "the workload hangs"
