@@ -211,7 +211,7 @@ def stop(
         last = doing
 
     timeout_s = within_s or record.get("settings", {}).get("leave_within") or STOP_TIMEOUT_S
-    return StoppedNode(name, **processes.stop_node(record, timeout_s, now=now, tell=pass_on))
+    return StoppedNode(name, **processes.stop_node(record, timeout_s, now=now, on_progress=pass_on))
 
 
 def _record_stop(record: dict[str, Any]) -> None:

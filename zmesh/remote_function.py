@@ -129,7 +129,7 @@ class RemoteFunction(Generic[P, T]):
                 session is None
                 or session.closed
                 or session.group is not self._group
-                or (captured is not None and captured.since.over and captured.outdated())
+                or (captured is not None and captured.since.expired and captured.outdated())
             ):
                 from zmesh._api import functions as api
 

@@ -64,9 +64,9 @@ def test_a_second_node(cluster, monkeypatch):
     with monkeypatch.context() as patch:
         told = []
 
-        def stop_node(record, timeout_s, now, tell):
-            tell(f"now={now}")
-            return real(record, timeout_s, now=now, tell=tell)
+        def stop_node(record, timeout_s, now, on_progress):
+            on_progress(f"now={now}")
+            return real(record, timeout_s, now=now, on_progress=on_progress)
 
         real = processes.stop_node
         patch.setattr(processes, "stop_node", stop_node)

@@ -110,7 +110,7 @@ class ActorCode:
                 core.actors.keep(handle)
                 give(handle, oid, made=True)
                 return
-            found, ticket = core.nested.claim_found(oid)
+            found, ticket = core.nested.claim_by_id(oid)
             self.when(process, [ticket], lambda: claimed(handle, found, oid, ticket), still)
 
         def claimed(handle: Handle, found: Entry, oid: bytes, ticket: Entry) -> None:

@@ -288,7 +288,7 @@ def finish(sim: Faulty, process: Process, entry: Entry, scenario: Scenario) -> A
 
 
 def at_rest(sim: Simulation) -> None:
-    """Verify that nothing is left anywhere: no worker, no booking, no entry in any table."""
+    """Verify that nothing is left anywhere: no worker, no allocation, no entry in any table."""
     left: list[Any] = [("worker", worker.name) for worker in sim.live_workers()]
     if isinstance(sim, Stores):
         left += sim.left_in_stores()
@@ -299,7 +299,7 @@ def at_rest(sim: Simulation) -> None:
         if host.process.alive:
             left += [(host.process.name, name, table) for name, table in node_tables(host.core).items() if table]
             if host.core.resources.available != host.core.resources.total:
-                left.append((host.process.name, "booked", host.core.resources.available))
+                left.append((host.process.name, "allocated", host.core.resources.available))
             if host.copies:
                 left.append((host.process.name, "copies", host.copies))
     assert not left, f"{left}\n{sim.tail()}"
@@ -315,7 +315,7 @@ def client_tables(core: Any) -> dict[str, Any]:
         "told": [queue.reported_workers for queue in core.victim.queues.values() if queue.reported_workers],
         "lent": references._lent, "borrowed": references._borrowed, "stored": references.catalog.entries(),
         "tickets": core.tickets._tickets, "rounds": core.tickets._rounds, "owed": core.nested._owed,
-        "given": core.nested._given, "views": core.borrowed._views, "uncounted": core.borrowed._uncounted,
+        "result_refs": core.nested._result_refs, "views": core.borrowed._views, "uncounted": core.borrowed._uncounted,
         "vouched": core.borrowed._reported, "following": actors._following, "actors": actors.known,
         "serving": actors.serving, "links": actors._links, "recipes": len(core.lineage),
         "sought": core.lineage._sought, "pulls": core.pulls._copies,

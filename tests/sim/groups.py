@@ -66,14 +66,14 @@ def balance(sim: Simulation) -> None:
         if not host.process.alive:
             continue
         resources = host.core.resources
-        bookings = [w.booking for w in host.core.matchmaking.workers.values() if w.booking is not None]
-        booked = [booking for booking in bookings if not booking.blocked]
-        plain = sum(booking.shape.get("CPU", 0) for booking in booked if booking.bundle is None)
+        allocations = [w.allocation for w in host.core.matchmaking.workers.values() if w.allocation is not None]
+        allocated = [allocation for allocation in allocations if not allocation.blocked]
+        plain = sum(allocation.shape.get("CPU", 0) for allocation in allocated if allocation.bundle is None)
         free = resources.available["CPU"] + resources.held.get("CPU", 0) + plain
         assert free == resources.total["CPU"], f"seed {sim.seed}: {free} of {resources.total}\n{sim.tail()}"
         assert resources.held.get("CPU", 0) <= resources.total["CPU"], f"seed {sim.seed}\n{sim.tail()}"
         for bundle in resources.bundles.values():
-            inside = sum(b.shape.get(bundle.names("CPU")[0], 0) for b in booked if b.bundle is bundle)
+            inside = sum(b.shape.get(bundle.names("CPU")[0], 0) for b in allocated if b.bundle is bundle)
             if bundle.open:
                 assert resources.available[bundle.names("CPU")[0]] + inside == bundle.held.shape["CPU"], sim.tail()
 

@@ -271,7 +271,7 @@ class Life:
         if not other.alive:
             driver.core.references.drop(entry)
             return
-        theirs, ticket = other.core.nested.claim_found(oid)
+        theirs, ticket = other.core.nested.claim_by_id(oid)
         self.sim.carry_out_all(other)
 
         def claimed() -> None:

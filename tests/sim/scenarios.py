@@ -216,7 +216,7 @@ def _take(sim: Faulty, process: Process) -> Handle | None:
 def _claim(sim: Faulty, process: Process, taken: Any) -> Entry | None:
     if not taken:
         return None
-    entry, ticket = process.core.nested.claim_found(taken[2])
+    entry, ticket = process.core.nested.claim_by_id(taken[2])
     _ask(sim, process, ticket)
     if ticket.status == m.ERROR:
         process.core.nested.unclaim(entry)

@@ -558,7 +558,7 @@ class Simulation(UserCode, Network):
 
     def _finish(self, process: Process, running: Any, status: int, value: Any, inside: list[bytes]) -> None:
         del running
-        self.host_of(process).boxes[process.slot].over = True
+        self.host_of(process).boxes[process.slot].finished = True
         process.core.finished(status, value, inside, 10, self.now)
         self.carry_out_all(process)
 

@@ -33,11 +33,11 @@ class StoreUsers(Stores):
                 text = "it finds no room here"
                 self._soon(host, lambda: host.core.copies.fetched(effect.oid, None, text, self.now, full=True))
                 return
-            store.ledger.add(segment, NBYTES, [], self.now, held=True)
+            store.accounting.add(segment, NBYTES, [], self.now, held=True)
             self._from_source(host, effect, segment, [effect.producer[:8], effect.oid[:8]])
 
         def ask(store: Store) -> None:
-            store.ledger.request_space(NBYTES, host.process.peer, self.now, lambda why, text: granted(store, why))
+            store.accounting.request_space(NBYTES, host.process.peer, self.now, lambda why, text: granted(store, why))
 
         self._on_store(host, ask)
 
@@ -84,11 +84,11 @@ class StoreUsers(Stores):
         def written(mine: Store, content: int) -> None:
             mine.memory[segment] = self.written[segment] = content
             host.copies[effect.oid] = segment
-            mine.ledger.unhold(segment, self.now)
+            mine.accounting.unhold(segment, self.now)
             host.core.copies.fetched(effect.oid, (segment, effect.nbytes, host.process.peer), "", self.now)
 
         def ask(store: Store) -> None:
-            store.ledger.open(place, source.process.peer, self.now, lambda why, text: served(store, why))
+            store.accounting.open(place, source.process.peer, self.now, lambda why, text: served(store, why))
 
         if not source.process.alive or not place or source is host:
             proceed()

@@ -31,7 +31,7 @@ Then = Callable[[str], None]  # called with "" on success, or the reason for the
 class Store:
     """The state of one node's shared memory and disk."""
 
-    ledger: Spilling
+    accounting: Spilling
     orders: list[Order]
     memory: dict[int, int] = field(default_factory=dict)  # {segment in memory: its content}
     files: dict[int, int] = field(default_factory=dict)  # {segment with a file: its content}
@@ -84,15 +84,15 @@ class Stores(Simulation):
         action(store)
         while store.orders:
             self._obey(host, store, store.orders.pop(0))
-        store.ledger.check()
-        if store.ledger.wants_trim and self.now - store.trimmed_s >= TRIM_S:
-            store.ledger.trimmed()
+        store.accounting.check()
+        if store.accounting.wants_trim and self.now - store.trimmed_s >= TRIM_S:
+            store.accounting.trimmed()
             store.trimmed_s = self.now
             host.core.replicas.free_space(0.0, can_spill=False)
             host.core.copies.free_space()
             for peer in list(host.core.clients.local):
                 self._send(host.process, peer, m.Trim())
-        due = store.ledger.due(self.now)
+        due = store.accounting.due(self.now)
         if due is not None and not self.now <= store.wake <= due:
             store.wake = due
             self.at(max(0.0, due - self.now), lambda: self._look(host, store, due))
@@ -102,7 +102,7 @@ class Stores(Simulation):
     def _look(self, host: Host, store: Store, due: float) -> None:
         if store.wake == due:
             store.wake = -1.0
-            self._on_store(host, lambda store: store.ledger.poll(self.now))
+            self._on_store(host, lambda store: store.accounting.poll(self.now))
 
     def _obey(self, host: Host, store: Store, order: Order) -> None:
         match order:
@@ -130,9 +130,9 @@ class Stores(Simulation):
 
         def tell(store: Store) -> None:
             if reply == "busy":
-                store.ledger.busy(host.process.peer, segment, self.now)
+                store.accounting.busy(host.process.peer, segment, self.now)
             else:
-                store.ledger.closed(host.process.peer, segment, 0, self.now)
+                store.accounting.closed(host.process.peer, segment, 0, self.now)
 
         self._on_store(host, tell)
 
@@ -147,7 +147,7 @@ class Stores(Simulation):
             self._note(f"the disk of {host.process.name} wrote {segment}{', not' * fails}")
             if not fails:
                 store.files[segment] = store.memory[segment]
-            store.ledger.wrote(segment, 0 if fails else NBYTES, "it is full" if fails else "", self.now)
+            store.accounting.wrote(segment, 0 if fails else NBYTES, "it is full" if fails else "", self.now)
             self._forget_if_gone(store, segment)
 
         def read(store: Store) -> None:
@@ -155,8 +155,8 @@ class Stores(Simulation):
             if not fails:
                 store.memory[segment] = store.files[segment]
             damaged = self.rng.random() < 0.5
-            store.ledger.restored(segment, "it is damaged" if fails else "", self.now, damaged=damaged)
-            if store.ledger.state(segment) != RESIDENT:
+            store.accounting.restored(segment, "it is damaged" if fails else "", self.now, damaged=damaged)
+            if store.accounting.state(segment) != RESIDENT:
                 store.memory.pop(segment, None)
             self._forget_if_gone(store, segment)
 
@@ -164,15 +164,15 @@ class Stores(Simulation):
 
     @staticmethod
     def _forget_if_gone(store: Store, segment: int) -> None:
-        if not store.ledger.state(segment):
+        if not store.accounting.state(segment):
             store.memory.pop(segment, None)
             store.files.pop(segment, None)
 
     def _drop(self, store: Store, segment: int) -> None:
         """Remove a segment. Unknown segments are ignored."""
-        if store.ledger.state(segment):
+        if store.accounting.state(segment):
             self.written.pop(segment, None)
-            if store.ledger.drop(segment, self.now):
+            if store.accounting.drop(segment, self.now):
                 self._forget_if_gone(store, segment)
 
     def _drop_all(self, host: Host, segments: list[int]) -> None:
@@ -213,14 +213,16 @@ class Stores(Simulation):
         def asked(store: Store) -> None:
             if process.peer in store.over:
                 return
-            request = store.ledger.request_space(NBYTES, process.peer, self.now, lambda why, text: granted(store, why))
+            request = store.accounting.request_space(
+                NBYTES, process.peer, self.now, lambda why, text: granted(store, why)
+            )
             if request:
                 self._parked[segment] = (process.peer, request)
 
         def granted(store: Store, why: str) -> None:
             self._parked.pop(segment, None)
             if not why:
-                store.ledger.add(segment, NBYTES, [process.peer], self.now)
+                store.accounting.add(segment, NBYTES, [process.peer], self.now)
                 store.memory[segment] = 0
                 self.makers[segment] = process.peer
                 process.maps[segment] = True
@@ -265,7 +267,7 @@ class Stores(Simulation):
             then(why)
 
         def ask(store: Store) -> None:
-            store.ledger.open(segment, process.peer, self.now, lambda why, text: opened(store, why))
+            store.accounting.open(segment, process.peer, self.now, lambda why, text: opened(store, why))
 
         process.opening[segment] = process.opening.get(segment, 0) + 1
         self._ask(process, f"open {segment}", ask)
@@ -279,14 +281,16 @@ class Stores(Simulation):
                 self._unregister(process, segment)
             elif process.views.get(segment) or process.opening.get(segment) or (own and segment not in self.written):
                 self._ask(
-                    process, f"busy {segment}", lambda store, s=segment: store.ledger.busy(process.peer, s, self.now)
+                    process,
+                    f"busy {segment}",
+                    lambda store, s=segment: store.accounting.busy(process.peer, s, self.now),
                 )
             else:
                 process.maps.pop(segment, None)
                 size = NBYTES if own else 0
                 self._ask(
                     process, f"closed {segment}",
-                    lambda store, s=segment, size=size: store.ledger.closed(process.peer, s, size, self.now),
+                    lambda store, s=segment, size=size: store.accounting.closed(process.peer, s, size, self.now),
                 )  # fmt: skip
 
     def _give_back_free(self, process: Process) -> None:
@@ -313,8 +317,8 @@ class Stores(Simulation):
 
         def gone(store: Store) -> None:
             for segment in [one for one, (who, _) in self._parked.items() if who == peer]:
-                store.ledger.withdraw(self._parked.pop(segment)[1])
-            store.ledger.process_gone(peer, self.now)
+                store.accounting.withdraw(self._parked.pop(segment)[1])
+            store.accounting.process_gone(peer, self.now)
             store.hung_up[peer] = True
 
         self._on_store(host, gone, carry_out_all=carry_out_all)
@@ -367,7 +371,7 @@ class Stores(Simulation):
             (host.process.name, segment, self.processes[peer].name)
             for host in self.hosts.values()
             if host.process.alive and host.id in self.stores
-            for segment, cell in self.stores[host.id].ledger._cells.items()
+            for segment, cell in self.stores[host.id].accounting._cells.items()
             for peer in cell.mappers
             if peer in self.stores[host.id].hung_up
         ]
@@ -391,8 +395,10 @@ class Stores(Simulation):
                 if not self.processes[peer].exited
             ]
             free += [segment for segment, maker in self.makers.items() if maker in killed]
-            kept = [segment for segment in store.ledger._cells if segment not in free]
-            left += [(name, "segment", segment, store.ledger.state(segment)) for segment in kept]
-            left += [(name, "waits", waiter) for waiter in store.ledger._waiters.values()]
-            left += [(name, "memory", one) for one in (*store.memory, *store.files) if one not in store.ledger._cells]
+            kept = [segment for segment in store.accounting._cells if segment not in free]
+            left += [(name, "segment", segment, store.accounting.state(segment)) for segment in kept]
+            left += [(name, "waits", waiter) for waiter in store.accounting._waiters.values()]
+            left += [
+                (name, "memory", one) for one in (*store.memory, *store.files) if one not in store.accounting._cells
+            ]
         return left

@@ -415,7 +415,7 @@ def test_caller_partitioned_from_an_actor_but_not_from_its_owner_reconnects(
     ticket = creator.core.nested.promote([handle])
     sim.carry_out_all(creator)
     finish(sim, [ticket])
-    borrowed, claimed = caller.core.nested.claim_found(creator.core.references.oid(handle))
+    borrowed, claimed = caller.core.nested.claim_by_id(creator.core.references.oid(handle))
     sim.carry_out_all(caller)
     calls = [sim.call(caller, borrowed, program("work", value=1))]
     finish(sim, [claimed, *calls])

@@ -111,7 +111,7 @@ def test_objects_lost_in_a_partition_are_reconstructed_or_reported_to_readers(se
     sim.run_until(lambda: all(ticket.status != m.PENDING for ticket in tickets if ticket is not None), 5.0)
     held = [(driver, task) for task in results]
     for task in results[::2]:
-        entry, ticket = reader.core.nested.claim_found(driver.core.references.oid(task))
+        entry, ticket = reader.core.nested.claim_by_id(driver.core.references.oid(task))
         held.append((reader, entry))
         sim.carry_out_all(reader)
         sim.run_until(lambda ticket=ticket: ticket.status != m.PENDING, 5.0)
@@ -132,7 +132,7 @@ def test_objects_lost_in_a_partition_are_reconstructed_or_reported_to_readers(se
 
 def claimed(sim: Simulation, process: Process, oid: bytes) -> Entry:
     """Register a process as a holder of an object, and return its entry."""
-    entry, ticket = process.core.nested.claim_found(oid)
+    entry, ticket = process.core.nested.claim_by_id(oid)
     sim.carry_out_all(process)
     sim.run_until(lambda: ticket.status == m.INLINE, 5.0)
     return entry

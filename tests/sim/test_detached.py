@@ -27,12 +27,12 @@ def find(sim: Simulation, process: Process, name: str) -> Entry | None:
     resolved(sim, [reply])
     if not reply.value:
         return None
-    handle, ticket = process.core.nested.claim_found(reply.value[2])
+    handle, ticket = process.core.nested.claim_by_id(reply.value[2])
     sim.carry_out_all(process)
     resolved(sim, [ticket])
     found: Entry = handle
     if ticket.status == m.INLINE:
-        process.core.actors.found(reply.value[2])
+        process.core.actors.set_current_id(reply.value[2])
         return found
     process.core.nested.unclaim(handle)
     return None
@@ -41,7 +41,7 @@ def find(sim: Simulation, process: Process, name: str) -> Entry | None:
 def take(sim: Simulation, process: Process, ticket: Entry) -> Entry:
     """Return the handle in the reply from the actor's owner."""
     handle: Entry = process.core.references.borrow(value_of(ticket)[1])
-    process.core.actors.found(value_of(ticket)[1])
+    process.core.actors.set_current_id(value_of(ticket)[1])
     sim.drop(process, ticket)
     return handle
 
@@ -181,7 +181,7 @@ def test_constructor_arguments_must_be_available_at_creation(seed: int) -> None:
     other = sim.driver("other", remote.id)
     there = other.core.references.put(m.INLINE, msgpack.packb(1), [])
     promoted(sim, other, [there])
-    handle, claimed = creator.core.nested.claim_found(other.core.references.oid(there))
+    handle, claimed = creator.core.nested.claim_by_id(other.core.references.oid(there))
     sim.carry_out_all(creator)
     resolved(sim, [claimed])
     lost = seed % 2
@@ -281,7 +281,7 @@ def far_argument(sim: Simulation, creator: Process, seed: int, seconds: float = 
     putter = sim.driver("putter", other(1))
     put = putter.core.references.put(m.STORED, sim.write(putter, 1), [])
     promoted(sim, putter, [put])
-    handle, claim = creator.core.nested.claim_found(putter.core.references.oid(put))
+    handle, claim = creator.core.nested.claim_by_id(putter.core.references.oid(put))
     creator.core.fetch(handle)
     sim.carry_out_all(creator)
     resolved(sim, [handle, claim])

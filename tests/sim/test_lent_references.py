@@ -29,7 +29,7 @@ def promoted(sim: Simulation, process: Process, entries: list[Entry]) -> list[by
 
 def claimed(sim: Simulation, process: Process, oid: bytes) -> Entry:
     """Register a process as a holder of an object whose ID it knows."""
-    entry, ticket = process.core.nested.claim_found(oid)
+    entry, ticket = process.core.nested.claim_by_id(oid)
     sim.carry_out_all(process)
     resolved(sim, [ticket])
     assert ticket.status == m.INLINE

@@ -61,7 +61,7 @@ def test_the_death_of_a_consumer_ends_its_stream_and_frees_the_actor_for_others(
     [ticket] = [driver.core.nested.promote([handle])]
     sim.carry_out_all(driver)
     sim.run_until(lambda: ticket.status != m.PENDING, 10.0)
-    held, claim = reader.core.nested.claim_found(driver.core.references.oid(handle))
+    held, claim = reader.core.nested.claim_by_id(driver.core.references.oid(handle))
     sim.carry_out_all(reader)
     sim.run_until(lambda: claim.status != m.PENDING, 10.0)
     call = sim.call(reader, held, program("stream", items=1000), returns=-1, backpressure=2)

@@ -60,7 +60,7 @@ class HostCalls:
     def executing(self, slot: int) -> Executing | None:
         """Return the task that the worker in this slot is running, or None if the worker is idle."""
         box = self.black_box(slot)
-        return None if box is None or box.over else box
+        return None if box is None or box.finished else box
 
     def is_foreign(self, python: str) -> bool:
         """Return whether pickles from this minor version of Python may fail to load here."""

@@ -65,6 +65,7 @@ class Spec:
         "alone",
         "base",
         "blob",
+        "call_site",
         "defined",
         "digest",
         "fallbacks",
@@ -73,7 +74,6 @@ class Spec:
         "index",
         "job",
         "least_s",
-        "made_at",
         "max_retries",
         "modules",
         "name",
@@ -108,7 +108,7 @@ class Spec:
         priority: int = 0,
         held: tuple[Any, ...] = (),
         fallbacks: Sequence[Shape] = (),
-        made_at: str = "",
+        call_site: str = "",
     ) -> None:
         self.index = index
         self.job = job
@@ -130,7 +130,7 @@ class Spec:
         self.siblings: Siblings | None = None
         self.base: Spec | None = None  # the original spec, if this is a copy that differs only in its name
         self.fallbacks = list(fallbacks)  # resource shapes to try in order if no node can provide `shape`
-        self.made_at = made_at  # file:line of its first call
+        self.call_site = call_site  # file:line of its first call
         # Whether the function has ever returned a large result. If so, the file and line of its calls are recorded.
         self.stores = False
         # The objects whose ObjectRefs the function has captured; each call keeps them alive like its arguments.
@@ -153,10 +153,10 @@ class Spec:
             self.peak_s, self.least_s = self.siblings.peak_s, self.siblings.least_s
         return self.peak_s
 
-    def renamed(self, index: int, name: str, made_at: str) -> "Spec":
+    def renamed(self, index: int, name: str, call_site: str) -> "Spec":
         """Return a copy of this spec with a new index and name."""
         spec = self._copy(index)
-        spec.base, spec.name, spec.made_at, spec.fallbacks = self, name, made_at, list(self.fallbacks)
+        spec.base, spec.name, spec.call_site, spec.fallbacks = self, name, call_site, list(self.fallbacks)
         spec.round_robin = self.round_robin and RoundRobin(spec)
         spec.inherit_times()
         return spec
@@ -226,7 +226,7 @@ class Copy:
 class Share:
     """Extra state of an object, allocated on demand, for example when the object is shared, mapped or copied."""
 
-    __slots__ = ("clean", "copy", "holds", "inside", "made_at", "oid", "pins", "promoted", "readers", "sent")
+    __slots__ = ("call_site", "clean", "copy", "holds", "inside", "oid", "pins", "promoted", "readers", "sent")
 
     def __init__(self, oid: ObjectID | None = None) -> None:
         self.oid = oid  # set only if borrowed; an owned entry is identified by its seq and index
@@ -238,7 +238,7 @@ class Share:
         self.inside: list[Entry] = []
         self.copy: Copy | None = None  # the local copy, if the data is remote
         self.clean = True  # False once a reader has died, after which the object's segment must not be reused
-        self.made_at = ""  # file:line of the call that created the object; recorded only for large objects
+        self.call_site = ""  # file:line of the call that created the object; recorded only for large objects
         self.sent = False  # whether the value has been requested with a Fetch message
 
 
@@ -557,13 +557,13 @@ TASKS_END_S, END_S = 0.5, 5.0
 
 @dataclass(slots=True)
 class Executing:
-    """The task in a worker's shared-memory status record. It is still running unless `over` is set."""
+    """The task in a worker's shared-memory status record. It is still running unless `finished` is set."""
 
     owner: PeerID
     seq: int
     attempt: int
     job: PeerID
-    over: bool = False
+    finished: bool = False
     start_s: float = 0.0
     caller: PeerID = b""  # for an actor, the caller of the last call that started
     call: int = 0

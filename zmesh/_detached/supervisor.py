@@ -150,7 +150,7 @@ class Supervisor:
 
     def _hold(self, oid: bytes) -> ObjectRef[Any]:
         with self._session.reactor.turn():
-            return ObjectRef(self._core.nested.claim_found(oid)[0], self._session)
+            return ObjectRef(self._core.nested.claim_by_id(oid)[0], self._session)
 
     def _suitable(self, record: Record) -> tuple[list[str], dict[str, float]]:
         hosts, needs = suitable_hosts(json.loads(record.order.metadata.get("shapes", "[]")), self._core.victim.totals)
@@ -255,7 +255,7 @@ class Supervisor:
 
     def _watch(self, ref: ObjectRef[Any]) -> _Instance:
         with self._session.reactor.turn():
-            self._core.actors.found(ref.binary())
+            self._core.actors.set_current_id(ref.binary())
             return _Instance(self._core.actors.find(ref._entry, "detached actor", ordered=False), ref)
 
     def _start(self, record: Record) -> None:

@@ -63,7 +63,7 @@ class Capturer:
     def capture(self, function: Callable[..., Any] | Captured) -> Captured:
         """Return a snapshot of a callable: the previous object if nothing has changed. Runs user code."""
         code = self._codes.get((id(function),))
-        if code is not None and not (code.captured_globals.since.over and code.captured_globals.outdated()):
+        if code is not None and not (code.captured_globals.since.expired and code.captured_globals.outdated()):
             return code.alone
         if isinstance(function, Captured):
             return function

@@ -178,12 +178,17 @@ def _add_process_metrics(registry: _Families, node: str, rows: Sequence[Row]) ->
 
 def _add_resource_metrics(registry: _Families, node: str, member: dict[str, Any]) -> None:
     for resource, amount in member["total"].items():
-        booked = amount - member["available"].get(resource, amount)
+        allocated = amount - member["available"].get(resource, amount)
         registry.add(
             "zmesh_resource_capacity", "gauge", "Total amount of each resource.", amount, resource=resource, node=node
         )
         registry.add(
-            "zmesh_resource_booked", "gauge", "Reserved amount of each resource.", booked, resource=resource, node=node
+            "zmesh_resource_booked",
+            "gauge",
+            "Reserved amount of each resource.",
+            allocated,
+            resource=resource,
+            node=node,
         )
     if member["store"]:
         used, capacity = member["store"][:2]

@@ -568,19 +568,19 @@ def test_name_lookup_goes_to_the_node_and_registers_a_handle(driver: Driver) -> 
     assert (question.kind, question.namespace, question.name) == (a.NAME_FIND, "ns", "a")
     driver.receive(NODE, a.NameReply(question.request, ["ns", "a", oid, b"told"]))
     assert ticket.value == ("ns", "a", oid, b"told")
-    entry, held = driver.core.nested.claim_found(oid)
+    entry, held = driver.core.nested.claim_by_id(oid)
     request = driver.take_sent(m.Hold, NODE)[0].request
     driver.receive(NODE, m.Ack(request))
     assert held.status == m.INLINE
     driver.core.references.drop(entry)
     assert driver.take_sent(m.Release, NODE)[0].objects == [(oid, 1, True)]
-    entry, held = driver.core.nested.claim_found(oid)
+    entry, held = driver.core.nested.claim_by_id(oid)
     driver.receive(NODE, m.Ack(driver.take_sent(m.Hold, NODE)[0].request, "it is gone"))
     assert held.status == m.ERROR
     driver.core.nested.unclaim(entry)
     assert driver.take_sent(m.Release) == []
-    far = driver.core.nested.claim_found(actor_id(FAR_WORKER, 7))
-    near = driver.core.nested.claim_found(oid)
+    far = driver.core.nested.claim_by_id(actor_id(FAR_WORKER, 7))
+    near = driver.core.nested.claim_by_id(oid)
     driver.receive(NODE, m.NodeGone(FAR, "it was killed"))
     assert far[1].value[0] == "OwnerDiedError", "nobody else will answer"
     assert near[1].status == m.PENDING

@@ -502,8 +502,8 @@ def test_fractional_gpu_bundles_are_refused_if_they_do_not_fit_on_single_gpus() 
     timers, context = Timers(), FakeContext()
     resources = Resources({"GPU": 2 * m.UNIT})
     for _ in range(2):
-        resources.book({"GPU": m.UNIT // 2})
-        resources.release(resources.book({"GPU": m.UNIT}))
+        resources.allocate({"GPU": m.UNIT // 2})
+        resources.release(resources.allocate({"GPU": m.UNIT}))
     bundles = GroupParticipant(timers, resources, context)
     three_quarters = {"GPU": 3 * m.UNIT // 4}
     bundles.reserve(NODES[0], g.Reserve(GROUP, 1, [(0, three_quarters), (1, three_quarters)], 1.0), 0.0)

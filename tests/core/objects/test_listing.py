@@ -99,7 +99,7 @@ def test_client_lists_stored_objects_until_they_are_freed() -> None:
     driver = Driver()
     entry = driver.core.references.put(m.STORED, (5, 1000, D), [], "/x.py:3")
     driver.core.references.put(m.INLINE, b"small", [])
-    task = driver.submit(driver.core.new_spec(D, "g", CPU, made_at="/x.py:9"))
+    task = driver.submit(driver.core.new_spec(D, "g", CPU, call_site="/x.py:9"))
     driver.steal()
     driver.done(task, m.STORED, (6, 2000, W))
     oids = [object_id(D, one.seq, 0) for one in (task, entry)]
@@ -123,7 +123,7 @@ def test_client_lists_its_shared_objects() -> None:
 
 def test_each_result_of_a_task_is_listed() -> None:
     driver = Driver()
-    task = driver.submit(driver.core.new_spec(D, "g", CPU, num_returns=2, made_at="/x.py:9"))
+    task = driver.submit(driver.core.new_spec(D, "g", CPU, num_returns=2, call_site="/x.py:9"))
     driver.steal()
     driver.done(task, m.MANY, [(m.STORED, (5, 100, W), []), (m.STORED, (6, 200, W), [])])
     assert [(row[0], row[2], row[7], row[8]) for row in rows_of(driver)] == [

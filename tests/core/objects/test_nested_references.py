@@ -65,8 +65,8 @@ def test_owner_borrows_its_own_released_object_after_finding_its_ref_in_a_borrow
 def test_node_loss_ends_pending_borrower_registrations(driver: Driver) -> None:
     box = borrowed(driver)
     driver.core.nested.claim_inside(box, [driver.core.nested.borrow_inside(INNER)[0]])
-    found, ticket = driver.core.nested.claim_found(object_id(FAR + b"driver..", 3))
-    here, waiting = driver.core.nested.claim_found(object_id(N + b"other...", 3))
+    found, ticket = driver.core.nested.claim_by_id(object_id(FAR + b"driver..", 3))
+    here, waiting = driver.core.nested.claim_by_id(object_id(N + b"other...", 3))
     driver.receive(NODE, m.NodeGone(FAR, "it is gone"))
     assert box.refs == 1
     assert ticket.value[0] == "OwnerDiedError"

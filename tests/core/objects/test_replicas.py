@@ -166,11 +166,11 @@ def test_client_finds_a_replica_on_any_node(host: Host) -> None:
     host.replicas.seek(E, [THEIRS])
     asked = host.asked()
     assert sorted(asked) == sorted(OTHERS)[:ASK_MAX], "once, for both"
-    host.replicas.found(asked[0], THEIRS, [])
-    host.replicas.found(asked[1], THEIRS, [3, 1000, node_peer(asked[1])])
+    host.replicas.located(asked[0], THEIRS, [])
+    host.replicas.located(asked[1], THEIRS, [3, 1000, node_peer(asked[1])])
     place = (3, 1000, node_peer(asked[1]))
     assert host.take_sent() == [(peer, Fetched([(THEIRS, STORED, place)])) for peer in (D, E)]
-    host.replicas.found(asked[2], THEIRS, [4, 1000, node_peer(asked[2])])
+    host.replicas.located(asked[2], THEIRS, [4, 1000, node_peer(asked[2])])
     assert host.take_sent() == []
 
 
@@ -181,7 +181,7 @@ def test_client_gets_an_error_when_no_replica_exists(host: Host) -> None:
     del host.members[first]
     host.replicas.node_gone(first)
     for node in rest:
-        host.replicas.found(node, THEIRS, [])
+        host.replicas.located(node, THEIRS, [])
     [(peer, word)] = host.take_sent()
     assert (peer, word.objects[0][1], word.objects[0][2][0]) == (D, ERROR, "OwnerDiedError")
     host.members.clear()

@@ -45,9 +45,9 @@ def test_label_with_an_at_sign_is_not_mistaken_for_a_bundle_resource() -> None:
 
 def test_label_selector_is_not_allocated_as_a_resource() -> None:
     resources = Resources(ZONE_A)
-    booking = resources.book({"CPU": UNIT, "labels:zone!=b": 1})
+    allocation = resources.allocate({"CPU": UNIT, "labels:zone!=b": 1})
     assert resources.available["CPU"] == 0
-    resources.release(booking)
+    resources.release(allocation)
     assert resources.available == ZONE_A
     resources.check()
 

@@ -6,7 +6,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, consumes, invariant, precondition, rule
 
-from zmesh._core.scheduling.resources import Booking, Resources
+from zmesh._core.scheduling.resources import Allocation, Resources
 from zmesh._wire.messages import UNIT
 
 
@@ -39,7 +39,7 @@ def test_local_mode_adds_missing_resources_to_satisfy_a_request() -> None:
     resources.grow(shape)
     assert resources.missing(shape), "no other node comes of it"
     del shape["node:00"]
-    assert resources.book(shape).gpus == [0, 1]
+    assert resources.allocate(shape).gpus == [0, 1]
     assert resources.total == shape
     resources.check()
 
@@ -47,87 +47,87 @@ def test_local_mode_adds_missing_resources_to_satisfy_a_request() -> None:
 def test_fractions_share_a_gpu_and_leave_the_others_whole() -> None:
     resources = Resources({"GPU": 2 * UNIT})
     half = {"GPU": UNIT // 2}
-    first, second = resources.book(half), resources.book(half)
+    first, second = resources.allocate(half), resources.allocate(half)
     assert first.gpus == second.gpus == [0]
-    assert resources.book({"GPU": UNIT}).gpus == [1]
+    assert resources.allocate({"GPU": UNIT}).gpus == [1]
     assert not resources.fits({"GPU": 1})
 
 
 def test_two_requests_for_three_quarters_of_a_gpu_need_two_gpus() -> None:
     resources = Resources({"GPU": 2 * UNIT})
     most = {"GPU": 3 * UNIT // 4}
-    assert resources.book(most).gpus == [0]
-    assert resources.book(most).gpus == [1]
+    assert resources.allocate(most).gpus == [0]
+    assert resources.allocate(most).gpus == [1]
     assert not resources.fits(most), "half a GPU is left, but in two pieces"
 
 
 def test_blocked_task_keeps_its_gpu() -> None:
     resources = Resources({"CPU": UNIT, "GPU": UNIT})
-    booking = resources.book({"CPU": UNIT, "GPU": UNIT})
-    resources.block(booking)
-    resources.block(booking)
+    allocation = resources.allocate({"CPU": UNIT, "GPU": UNIT})
+    resources.block(allocation)
+    resources.block(allocation)
     assert resources.fits({"CPU": UNIT})
     assert not resources.fits({"GPU": UNIT})
-    resources.release(booking)
+    resources.release(allocation)
     assert resources.available == resources.total
 
 
-class Booked(RuleBasedStateMachine):
-    """Base state machine that blocks, unblocks and releases bookings in any order."""
+class Allocated(RuleBasedStateMachine):
+    """Base state machine that blocks, unblocks and releases allocations in any order."""
 
-    bookings = Bundle("bookings")
+    allocations = Bundle("allocations")
     total: dict[str, int]
 
     def __init__(self) -> None:
         super().__init__()
         self.resources = Resources(self.total)
-        self.open: list[Booking] = []
+        self.open: list[Allocation] = []
 
-    def booked(self, shape: dict[str, int]) -> Booking:
+    def allocated(self, shape: dict[str, int]) -> Allocation:
         if not self.resources.fits(shape):
-            return Booking({})
-        booking = self.resources.book(shape)
-        self.open.append(booking)
-        return booking
+            return Allocation({})
+        allocation = self.resources.allocate(shape)
+        self.open.append(allocation)
+        return allocation
 
-    @rule(booking=bookings)
-    def block(self, booking: Booking) -> None:
-        self.resources.block(booking)
+    @rule(allocation=allocations)
+    def block(self, allocation: Allocation) -> None:
+        self.resources.block(allocation)
 
-    @rule(booking=bookings)
-    def unblock(self, booking: Booking) -> None:
-        self.resources.unblock(booking)
+    @rule(allocation=allocations)
+    def unblock(self, allocation: Allocation) -> None:
+        self.resources.unblock(allocation)
 
-    @rule(booking=consumes(bookings))
-    def release(self, booking: Booking) -> None:
-        self.resources.release(booking)
-        self.open = [other for other in self.open if other is not booking]
+    @rule(allocation=consumes(allocations))
+    def release(self, allocation: Allocation) -> None:
+        self.resources.release(allocation)
+        self.open = [other for other in self.open if other is not allocation]
 
     @invariant()
     def the_tables_agree(self) -> None:
         self.resources.check()
 
 
-class Books(Booked):
-    """Any order of booking, blocking and releasing."""
+class Books(Allocated):
+    """Any order of allocation, blocking and releasing."""
 
     total: ClassVar = {"CPU": 4 * UNIT, "GPU": 2 * UNIT, "disk": 3 * UNIT}
 
     @rule(
-        target=Booked.bookings,
+        target=Allocated.allocations,
         cpu=st.integers(0, 4 * UNIT),
         gpu=st.sampled_from([0, UNIT // 4, UNIT // 2, UNIT, 2 * UNIT]),
         disk=st.integers(0, UNIT),
     )
-    def book(self, cpu: int, gpu: int, disk: int) -> Booking:
+    def allocate(self, cpu: int, gpu: int, disk: int) -> Allocation:
         shape = {name: amount for name, amount in (("CPU", cpu), ("GPU", gpu), ("disk", disk)) if amount}
-        return self.booked(shape)
+        return self.allocated(shape)
 
     @invariant()
-    @precondition(lambda self: not any(booking.blocked for booking in self.open))
+    @precondition(lambda self: not any(allocation.blocked for allocation in self.open))
     def available_is_what_nobody_holds(self) -> None:
         for name, total in self.resources.total.items():
-            held = sum(booking.shape.get(name, 0) for booking in self.open)
+            held = sum(allocation.shape.get(name, 0) for allocation in self.open)
             assert self.resources.available[name] == total - held
 
 
@@ -184,20 +184,20 @@ def test_reducing_an_allocation_frees_resources_in_both_bundle_and_group() -> No
     for index in range(2):
         resources.open(GROUP, index)
     of_one, of_all = f"CPU@{GROUP.hex()}:0", f"CPU@{GROUP.hex()}"
-    booking = resources.book({of_one: UNIT})
+    allocation = resources.allocate({of_one: UNIT})
     assert (resources.available[of_one], resources.available[of_all]) == (0, UNIT)
-    resources.reduce(booking, {of_one: UNIT})
+    resources.reduce(allocation, {of_one: UNIT})
     assert (resources.available[of_one], resources.available[of_all]) == (UNIT, 2 * UNIT)
     resources.check()
-    blocked = resources.book({of_all: UNIT})
+    blocked = resources.allocate({of_all: UNIT})
     resources.block(blocked)
     resources.reduce(blocked, {of_all: UNIT})
     resources.check()
-    gone = resources.book({of_one: UNIT})
+    gone = resources.allocate({of_one: UNIT})
     resources.drop(GROUP, 0)
     resources.reduce(gone, {of_one: UNIT})
     resources.check()
-    for one in (booking, blocked, gone):
+    for one in (allocation, blocked, gone):
         resources.release(one)
     resources.check()
 
@@ -213,9 +213,9 @@ def test_no_task_fits_in_a_reserved_but_uncommitted_bundle() -> None:
 
 def test_allocation_without_a_bundle_index_is_charged_to_a_specific_bundle() -> None:
     resources = with_bundles({"CPU": 2 * UNIT}, {"CPU": UNIT}, {"CPU": UNIT})
-    anywhere = resources.book(inside(CPU=UNIT))
+    anywhere = resources.allocate(inside(CPU=UNIT))
     assert [resources.fits(inside(index, CPU=UNIT)) for index in range(2)] == [False, True]
-    named = resources.book(inside(1, CPU=UNIT))
+    named = resources.allocate(inside(1, CPU=UNIT))
     assert not resources.fits(inside(CPU=1))
     resources.release(anywhere)
     assert [resources.fits(inside(index, CPU=UNIT)) for index in range(2)] == [True, False]
@@ -230,29 +230,29 @@ def test_task_cannot_span_two_bundles() -> None:
 
 def test_fullest_bundle_that_fits_is_chosen() -> None:
     resources = with_bundles({"CPU": 4 * UNIT}, {"CPU": 2 * UNIT}, {"CPU": 2 * UNIT})
-    resources.book(inside(1, CPU=UNIT))
-    assert resources.book(inside(CPU=UNIT)).bundle is resources.bundles[GROUP, 1]
+    resources.allocate(inside(1, CPU=UNIT))
+    assert resources.allocate(inside(CPU=UNIT)).bundle is resources.bundles[GROUP, 1]
     assert resources.fits(inside(0, CPU=2 * UNIT))
 
 
 def test_the_gpus_of_a_task_are_those_of_its_bundle() -> None:
     resources = with_bundles({"CPU": UNIT, "GPU": 4 * UNIT}, {"GPU": UNIT}, {"GPU": 2 * UNIT}, {"GPU": UNIT // 2})
-    assert resources.book({"GPU": UNIT // 2}).gpus == [3], "the half a GPU that no bundle has"
-    assert resources.book(inside(1, GPU=2 * UNIT)).gpus == [1, 2]
-    assert resources.book(inside(2, GPU=UNIT // 2)).gpus == [3]
+    assert resources.allocate({"GPU": UNIT // 2}).gpus == [3], "the half a GPU that no bundle has"
+    assert resources.allocate(inside(1, GPU=2 * UNIT)).gpus == [1, 2]
+    assert resources.allocate(inside(2, GPU=UNIT // 2)).gpus == [3]
     assert not resources.fits(inside(2, GPU=1))
-    booking = resources.book(inside(GPU=UNIT))
-    assert booking.gpus == [0]
-    resources.block(booking)
+    allocation = resources.allocate(inside(GPU=UNIT))
+    assert allocation.gpus == [0]
+    resources.block(allocation)
     assert not resources.fits(inside(0, GPU=1))
     resources.check()
 
 
 def test_task_can_use_resources_from_both_a_bundle_and_the_node() -> None:
     resources = with_bundles({"CPU": 2 * UNIT, "label:a": 9}, {"CPU": UNIT})
-    booking = resources.book(inside(0, CPU=UNIT) | {"label:a": 1})
+    allocation = resources.allocate(inside(0, CPU=UNIT) | {"label:a": 1})
     assert (resources.available["label:a"], resources.available["CPU"]) == (8, UNIT)
-    resources.release(booking)
+    resources.release(allocation)
     resources.check()
     assert resources.available["label:a"] == 9
 
@@ -267,7 +267,7 @@ def test_request_for_resources_of_two_placement_groups_never_fits() -> None:
 
 def test_removed_bundle_is_released_after_its_last_task() -> None:
     resources = with_bundles({"CPU": 2 * UNIT}, {"CPU": 2 * UNIT})
-    running, waiting = resources.book(inside(0, CPU=UNIT)), resources.book(inside(CPU=UNIT))
+    running, waiting = resources.allocate(inside(0, CPU=UNIT)), resources.allocate(inside(CPU=UNIT))
     resources.block(waiting)
     resources.drop(GROUP, 0)
     resources.check()
@@ -281,7 +281,7 @@ def test_removed_bundle_is_released_after_its_last_task() -> None:
     assert resources.available == resources.total
 
 
-class Bundles(Booked):
+class Bundles(Allocated):
     """Any order of reserving, opening and dropping bundles, and of tasks in them and beside them."""
 
     total: ClassVar = {"CPU": 6 * UNIT, "GPU": 3 * UNIT}
@@ -303,29 +303,29 @@ class Bundles(Booked):
             self.resources.drop(group, index)
 
     @rule(
-        target=Booked.bookings,
+        target=Allocated.allocations,
         group=st.sampled_from([None, GROUP, OTHER_GROUP]),
         index=st.sampled_from([None, 0, 1, 2]),
         cpu=st.integers(0, 2),
         gpu=st.sampled_from([0, UNIT // 2, UNIT]),
     )
-    def book(self, group: bytes | None, index: int | None, cpu: int, gpu: int) -> Booking:
+    def allocate(self, group: bytes | None, index: int | None, cpu: int, gpu: int) -> Allocation:
         amounts = {name: amount for name, amount in (("CPU", cpu * UNIT), ("GPU", gpu)) if amount}
         shape = amounts if group is None else inside(index, group, **amounts)
-        return self.booked(shape)
+        return self.allocated(shape)
 
     @invariant()
     def no_gpu_is_given_away_twice(self) -> None:
         used: dict[int, int] = {}
-        for booking in self.open:
-            for gpu in booking.gpus:
-                amount = max(amount for name, amount in booking.shape.items() if name.startswith("GPU"))
+        for allocation in self.open:
+            for gpu in allocation.gpus:
+                amount = max(amount for name, amount in allocation.shape.items() if name.startswith("GPU"))
                 used[gpu] = used.get(gpu, 0) + min(UNIT, amount)
         assert all(amount <= UNIT for amount in used.values()), used
 
     def teardown(self) -> None:
-        for booking in self.open:
-            self.resources.release(booking)
+        for allocation in self.open:
+            self.resources.release(allocation)
         for group, index in list(self.resources.bundles):
             self.resources.drop(group, index)
         assert self.resources.available == self.resources.total

@@ -620,7 +620,7 @@ def test_stop_reports_what_the_node_is_waiting_for(home: pathlib.Path, monkeypat
     last_report = {"doing": "it finishes a task", "moved": 1}
     (pathlib.Path(node.record["path"]) / "leave_report").write_text(json.dumps(last_report))
     progress: list[str] = []
-    leave_report = processes.stop_node(node.record, 0.3, tell=progress.append)
+    leave_report = processes.stop_node(node.record, 0.3, on_progress=progress.append)
     assert (progress[0], leave_report) == (
         "it finishes a task",
         {"moved": 1, "notes": ["the node did not stop within 0.3 s and was killed"]},

@@ -21,7 +21,7 @@ def recorders():
 @pytest.mark.parametrize(("since", "count"), [(104.0, 1), (106.0, 0)])
 def test_since_filter_applies_to_an_interrupted_task_run(recorders, since, count):
     boxes = Mock(recorders=recorders)
-    boxes.read.return_value = Mock(over=False, owner=OWNER, seq=1, attempt=0, job=OWNER, start_s=1.0)
+    boxes.read.return_value = Mock(finished=False, owner=OWNER, seq=1, attempt=0, job=OWNER, start_s=1.0)
     boxes.label.return_value.function = "f"
     recordings = Recordings(bytes(8), boxes, list)
     recordings.ended(Mock(slot=0, pid=1, peer=OWNER, job=OWNER), "exit", "exited", "", 5.0)

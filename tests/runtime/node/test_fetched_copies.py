@@ -10,7 +10,7 @@ from zmesh._runtime.node import fetched_copies
 def test_retried_fetch_that_reuses_a_segment_leaves_no_retry_record(monkeypatch):
     spares, segments = Mock(), Mock(used_bytes=1 << 30)
     spares.take.side_effect = [0, 7]  # a segment becomes free between the two attempts
-    segments.ledger.capacity_bytes = 1 << 30
+    segments.accounting.capacity_bytes = 1 << 30
     monkeypatch.setattr(fetched_copies, "Bulk", Mock())
     monkeypatch.setattr(fetched_copies, "RecycledSegments", Mock(return_value=spares))
     effects = [FetchCopy(b"object", 1, 1 << 20, bytes(16))]

@@ -56,7 +56,7 @@ class SpillingNode:
                 result.append(function())
                 done.set()
             self.server.poll()
-            self.server.ledger.check()
+            self.server.accounting.check()
 
     def _handle_unmaps(self) -> None:
         while not self._stopped:
@@ -75,7 +75,7 @@ class SpillingNode:
         return result[0]
 
     def state(self, location: Location) -> str:
-        return self.server.ledger.state(location.segment)
+        return self.server.accounting.state(location.segment)
 
     def stop(self) -> None:
         self._stopped = True

@@ -407,7 +407,7 @@ def test_store_full_error_reports_sizes(node: Node, alice: Store) -> None:
         assert number in text
     attributes = {"needed_bytes": 8 * MIB, "free_bytes": 6 * MIB, "capacity_bytes": CAPACITY}
     assert attributes.items() <= caught.value.__dict__.items()
-    assert node.server.ledger.wants_trim
+    assert node.server.accounting.wants_trim
     assert node.server.used_bytes == 10 * MIB
 
 
@@ -429,7 +429,7 @@ def test_allocation_waits_for_other_clients_to_release_free_segments(node: Node,
     bob.recycle(bob.allocate(12 * MIB).segment)
 
     def trim_when_asked() -> None:
-        until(lambda: node.server.ledger.wants_trim)
+        until(lambda: node.server.accounting.wants_trim)
         bob.trim()
 
     helper = threading.Thread(target=trim_when_asked)

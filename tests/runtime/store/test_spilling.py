@@ -106,7 +106,7 @@ def test_free_segment_is_dropped_instead_of_spilled(node: SpillingNode, alice: S
         alice.recycle(segment)
     alice.unmap([segment for segment, _ in locations])
     until(lambda: node.server.used_bytes == 0)
-    assert node.server.ledger.disk_bytes == 0
+    assert node.server.accounting.disk_bytes == 0
     assert alice.trim() == 0
 
 
@@ -294,8 +294,8 @@ def test_producer_may_die_while_an_unmap_request_is_pending(tmp_path: Path) -> N
         server.create(CAPACITY // 4, ALICE, lambda segment, result: server.fill(segment), mapped=True)
     assert {peer for peer, _ in requests} == {ALICE}, "the store is full, so some must be spilled"
     server.drop_unused_of(ALICE, [])
-    until(lambda: server.disk_done() or server.used_bytes == server.ledger.disk_bytes == 0)
-    server.ledger.check()
+    until(lambda: server.disk_done() or server.used_bytes == server.accounting.disk_bytes == 0)
+    server.accounting.check()
     server.close()
 
 

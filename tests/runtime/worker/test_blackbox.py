@@ -23,11 +23,11 @@ def test_status_record_identifies_the_task_and_whether_it_has_finished() -> None
     box = boxes.read(1)
     assert box is not None
     assert (box.owner, box.seq, box.attempt, box.job, box.start_s) == (OWNER, 2**40, 7, JOB, 12.5)
-    assert not box.over
+    assert not box.finished
     boxes.finish_writer(1)()
     box = boxes.read(1)
     assert box is not None
-    assert (box.owner, box.seq, box.attempt, box.job, box.over) == (OWNER, 2**40, 7, JOB, True)
+    assert (box.owner, box.seq, box.attempt, box.job, box.finished) == (OWNER, 2**40, 7, JOB, True)
 
 
 def test_second_task_replaces_the_first_in_the_status_record() -> None:
@@ -37,7 +37,7 @@ def test_second_task_replaces_the_first_in_the_status_record() -> None:
         enter(OWNER, seq, 0, JOB, 0.0)
         box = boxes.read(0)
         assert box is not None
-        assert (box.seq, box.over) == (seq, False)
+        assert (box.seq, box.finished) == (seq, False)
         leave()
 
 
@@ -47,7 +47,7 @@ def test_status_records_of_adjacent_workers_are_independent() -> None:
         boxes.start_writer(slot)(OWNER, slot, 0, JOB, 0.0)
     boxes.finish_writer(1)()
     records = [boxes.read(slot) for slot in range(3)]
-    assert [(box.seq, box.over) for box in records if box] == [(0, False), (1, True), (2, False)]
+    assert [(box.seq, box.finished) for box in records if box] == [(0, False), (1, True), (2, False)]
 
 
 def test_cleared_status_record_can_be_reused_by_the_next_worker() -> None:

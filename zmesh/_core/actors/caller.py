@@ -147,7 +147,7 @@ class ActorCalls:
     def _get(self, oid: ObjectID) -> Actor | None:
         return self.known.get(oid) or self.known.get(detached_key(oid))
 
-    def found(self, oid: ObjectID) -> None:
+    def set_current_id(self, oid: ObjectID) -> None:
         """Record an actor's current ID. An actor that was presumed dead with its owner's node may still be alive."""
         self._moved.pop(detached_key(oid), None)
         actor = self._get(oid)
@@ -545,7 +545,7 @@ class ActorCalls:
                 tasks.streams.item(call, value)
                 self._nested.take(peer, result)
             elif status == LOST:
-                self._given_back(actor, call, value, now)
+                self._call_rejected(actor, call, value, now)
             else:
                 del sent[seq]
                 if status == INLINE and len(result) == RESULT_FIELDS and not call.attempt and call.inputs is None:
@@ -559,9 +559,9 @@ class ActorCalls:
             self.outgoing.send(actor, SENT_MAX)
         return True
 
-    def _given_back(self, actor: Actor, call: MethodCall, lost: list[LostArgument], now: float) -> None:
+    def _call_rejected(self, actor: Actor, call: MethodCall, lost: list[LostArgument], now: float) -> None:
         """Requeue a call whose arguments the actor could not fetch, and any later calls that the actor discarded."""
-        for behind in self.outgoing.given_back(actor, call):
+        for behind in self.outgoing.call_rejected(actor, call):
             if behind.cancelled:
                 self._tasks.interrupted(behind, None, now, final=True)
         self._lineage.starved(call, lost, now)

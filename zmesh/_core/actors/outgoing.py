@@ -106,7 +106,7 @@ class OutgoingCalls:
         """Stop tracking a call that was resolved locally. If it is still queued, `send` skips it."""
         call.actor.sent.pop(call.seq, None)
 
-    def given_back(self, actor: Actor, call: MethodCall) -> list[MethodCall]:
+    def call_rejected(self, actor: Actor, call: MethodCall) -> list[MethodCall]:
         """Mark a call that the actor could not start as unsent.
 
         For a serial actor, also requeue the calls that were sent after it, and return those calls.

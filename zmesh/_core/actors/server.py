@@ -350,7 +350,7 @@ class ActorServer:
         return not self.running and not any(group.queue for group in self.groups.values())
 
     @property
-    def over(self) -> bool:
+    def can_exit(self) -> bool:
         """Whether the actor has no handles left and is idle, and so can exit."""
         return self.retired and self.idle
 

@@ -76,7 +76,7 @@ class Member(NamedTuple):
     idle_s: float = 0.0  # how long the member has had no tasks or actors
     dead_s: float = 0.0
     store_bytes: int = 0
-    free: Shape = {}  # noqa: RUF012  # unbooked resources; never mutated
+    free: Shape = {}  # noqa: RUF012  # unallocated resources; never mutated
     kept: Shape = {}  # noqa: RUF012  # resources held by actors and bundles; never mutated
 
 

@@ -116,8 +116,10 @@ class NodeGroups:
         self.coordinator.retry_waiting(now)
 
     def _release_unused(self, node: NodeID, m: ReleaseUnused, now: float) -> None:
-        booked = [worker.booking.bundle for worker in self._matchmaking.workers.values() if worker.booking is not None]
-        used = [bundle.index for bundle in booked if bundle is not None and bundle.group == m.group]
+        allocated = [
+            worker.allocation.bundle for worker in self._matchmaking.workers.values() if worker.allocation is not None
+        ]
+        used = [bundle.index for bundle in allocated if bundle is not None and bundle.group == m.group]
         self.participant.release_unused(node, m.group, used, now)
         self._matchmaking.match(now)
 
@@ -143,7 +145,7 @@ class NodeGroups:
     def _recall_idle_workers(self, group: bytes, now: float) -> None:
         """Detach the idle workers in a group's local bundles, to make room for another node's queued tasks."""
         for worker in list(self._matchmaking.workers.values()):
-            bundle = worker.booking.bundle if worker.booking is not None else None
+            bundle = worker.allocation.bundle if worker.allocation is not None else None
             parked = now - worker.attached_s >= FRESH_S and not self._matchmaking.executes(worker)
             if bundle is not None and bundle.group == group and parked:
                 self._matchmaking.recall(worker)
@@ -154,7 +156,7 @@ class NodeGroups:
         self._timer = 0
         before, self._leaving = self._leaving, {}
         for worker in list(self._matchmaking.workers.values()):
-            bundle = worker.booking.bundle if worker.booking is not None else None
+            bundle = worker.allocation.bundle if worker.allocation is not None else None
             if bundle is None or bundle.open:
                 continue
             since = self._leaving[worker.peer] = before.get(worker.peer, now)

@@ -266,7 +266,7 @@ class ClientReports:
             reason="" if task.state == LEASED else self._parts.reasons.of(task),
             parent=task.parent or (),
             actor=task.actor.oid if isinstance(task, MethodCall | Creation) else b"",
-            call_site=task.spec.made_at,
+            call_site=task.spec.call_site,
             worker=task.thief.peer if task.thief is not None and task.state == LEASED else b"",
         )
 
@@ -313,7 +313,9 @@ class ClientReports:
                 seq = int.from_bytes(tasks[offset + 16 : offset + 24], "big")
                 rows.append(SubmissionTime((self.me, seq), self._parts.times.of(seq)))
         if rows:
-            rows += [CallSite(self.me, spec.name, spec.made_at) for spec in self._parts.specs.values() if spec.made_at]
+            rows += [
+                CallSite(self.me, spec.name, spec.call_site) for spec in self._parts.specs.values() if spec.call_site
+            ]
         return rows
 
     # Actors.

@@ -53,7 +53,7 @@ class OwnFailures:
         error_type, message = task.value[:2]
         if error_type in NOT_RUN and len(self._unstamped) < KEPT_MAX:
             spec = task.spec
-            failure = OwnFailure(task.seq, task.attempt, spec.name, error_type, str(message)[:TEXT_MAX], spec.made_at)
+            failure = OwnFailure(task.seq, task.attempt, spec.name, error_type, str(message)[:TEXT_MAX], spec.call_site)
             if not self._unstamped:
                 self._timers.set(0.0, self._stamp)
             self._unstamped.append(failure)

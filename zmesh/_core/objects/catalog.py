@@ -63,7 +63,7 @@ def _nbytes(listed: tuple[Entry, Spec | None]) -> int:
 def _row(entry: Entry, spec: Spec | None, oid: ObjectID) -> Any:
     share = entry.share
     nbytes, segment = size_and_segment(entry.status, entry.value)
-    pins, readers, made_at = (share.pins, len(share.readers), share.made_at) if share is not None else (0, 0, "")
+    pins, readers, call_site = (share.pins, len(share.readers), share.call_site) if share is not None else (0, 0, "")
     function = "put" if spec is None else spec.name
-    made_at = made_at or ("" if spec is None else spec.made_at)
-    return (oid, entry.status, nbytes, segment, entry.refs, pins, readers, function, made_at)
+    call_site = call_site or ("" if spec is None else spec.call_site)
+    return (oid, entry.status, nbytes, segment, entry.refs, pins, readers, function, call_site)

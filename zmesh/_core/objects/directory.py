@@ -45,7 +45,7 @@ class Record:
     holders: dict[Holder, int] = field(default_factory=dict)  # the reference count of each holder; never 0
     waiters: dict[PeerID, bool] = field(default_factory=dict)
     clean: bool = True
-    booked: bool = False  # whether store capacity is reserved for the inline value
+    is_reserved: bool = False  # whether store capacity is reserved for the inline value
 
 
 class Directory:
@@ -110,7 +110,7 @@ class Directory:
                     self._count(kept, kept_record, peer, -1)
                 return
             else:
-                record = self._records[oid] = Record(status, value, list(inside), booked=status == INLINE)
+                record = self._records[oid] = Record(status, value, list(inside), is_reserved=status == INLINE)
                 self._keep(oid, record)
                 self._hold_inside(oid, record)
             self._count(oid, record, peer, 1)
@@ -153,7 +153,7 @@ class Directory:
             record.status, record.value = status, value
             if status == INLINE:
                 # Keep the result even if the store is full, since the task has already run.
-                record.booked = self._reserve(len(value))
+                record.is_reserved = self._reserve(len(value))
             self._keep(oid, record)
             self._hold_inside(oid, record)
             self._reply(oid, record)
@@ -260,7 +260,7 @@ class Directory:
             if record.status == STORED or (record.status == PENDING and record.value is not None):
                 clean = record.clean and record.status == STORED
                 self._free_segment(record.value, clean=clean)
-            elif record.booked:
+            elif record.is_reserved:
                 self._release(len(record.value))
             for peer in record.waiters:
                 self._effects.append(Send(peer, Fetched([(oid, *_lost(oid))])))

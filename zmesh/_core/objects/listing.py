@@ -91,11 +91,11 @@ class Listing:
         pids = self._owner_pids()
         holders = {oid: count for oid, _, _, count in self._directory.counted()}
         rows: dict[ObjectID, Any] = {}
-        for peer, (oid, status, nbytes, segment, refs, pins, readers, function, made_at) in pending.rows:
+        for peer, (oid, status, nbytes, segment, refs, pins, readers, function, call_site) in pending.rows:
             rows[oid] = self._row(oid, status, nbytes, segment) | {
                 "owner_pid": pids.get(peer),
                 "function": function,
-                "made_at": made_at,
+                "made_at": call_site,
                 "refs": refs,
                 "readers": (pins > 0) + readers,
                 "holders": holders.get(oid, 0),

@@ -50,13 +50,13 @@ class NestedReferences:
         self._references = references
         self._shared = shared
         self._promoting: dict[int, list[Entry]] = {}  # entries being registered with the node, by request number
-        self._finding: dict[int, ObjectID] = {}  # the object of each pending `claim_found`, by request number
+        self._finding: dict[int, ObjectID] = {}  # the object of each pending `claim_by_id`, by request number
         self._arrived: list[ObjectID] = []  # the references nested in the result being processed
         self._owed: dict[PeerID, int] = {}  # the number of replies to each peer that are waiting for a node's Ack
         self._dying: dict[PeerID, bool] = {}  # the workers in `_owed` that have died
         # The references inside each sent result or stream item that the task's owner has not acknowledged yet, by
         # (owner, seq), in the order sent.
-        self._given: dict[TaskID, deque[list[Entry]]] = {}
+        self._result_refs: dict[TaskID, deque[list[Entry]]] = {}
 
     # References that leave this process inside a value.
 
@@ -101,27 +101,27 @@ class NestedReferences:
         """Keep the references inside an outgoing result alive until the task's owner is registered as their holder."""
         for entry in entries:
             entry.refs += 1
-        self._given.setdefault((victim, seq), deque()).append(list(entries))
+        self._result_refs.setdefault((victim, seq), deque()).append(list(entries))
 
     def taken(self, victim: PeerID, seq: int) -> None:
         """Release the references in the task's oldest unacknowledged result or item; its owner now holds them."""
-        self._release_given(victim, seq, last=False)
+        self._release_result_refs(victim, seq, last=False)
 
     def take_back(self, victim: PeerID, seq: int) -> None:
         """Release the references that the task's latest `give` call kept alive, as that result will not be sent."""
-        self._release_given(victim, seq, last=True)
+        self._release_result_refs(victim, seq, last=True)
 
-    def _release_given(self, victim: PeerID, seq: int, *, last: bool) -> None:
-        groups = self._given.get((victim, seq))
+    def _release_result_refs(self, victim: PeerID, seq: int, *, last: bool) -> None:
+        groups = self._result_refs.get((victim, seq))
         if groups:  # there are none if the task's owner has died, because `victim_died` has released them
             for entry in groups.pop() if last else groups.popleft():
                 self._references.drop(entry)
             if not groups:
-                del self._given[victim, seq]
+                del self._result_refs[victim, seq]
 
     def victim_died(self, victim: PeerID) -> None:
         """Release the references held for a dead task owner, and stop sending it Unpin."""
-        for seq in [seq for (owner, seq), groups in self._given.items() if owner == victim for _ in groups]:
+        for seq in [seq for (owner, seq), groups in self._result_refs.items() if owner == victim for _ in groups]:
             self.taken(victim, seq)
         self._references.borrowed.sender_died(victim)
 
@@ -191,7 +191,7 @@ class NestedReferences:
 
     # References that this process or one of its workers discovers.
 
-    def claim_found(self, oid: ObjectID) -> tuple[Entry, Entry]:
+    def claim_by_id(self, oid: ObjectID) -> tuple[Entry, Entry]:
         """Register this process as a holder of an object of which it knows only the ID.
 
         Returns the entry, with its reference count incremented, and a future for the reply of the owner's node.
@@ -203,7 +203,7 @@ class NestedReferences:
         return entry, ticket
 
     def unclaim(self, entry: Entry) -> None:
-        """Undo `claim_found` after the owner's node has replied that the object is gone."""
+        """Undo `claim_by_id` after the owner's node has replied that the object is gone."""
         assert entry.share is not None
         entry.share.holds -= 1
         self._references.drop(entry)
@@ -280,7 +280,7 @@ class NestedReferences:
             self._tickets.answered(request, INLINE, None)
 
     def node_gone(self, node: NodeID) -> None:
-        """Fail the pending `claim_found` requests to a node that is gone."""
+        """Fail the pending `claim_by_id` requests to a node that is gone."""
         for request, oid in [(request, oid) for request, oid in self._finding.items() if oid.startswith(node)]:
             del self._finding[request]
             text = f"object {oid.hex()} was counted by node {node.hex()}, which is gone"
@@ -296,7 +296,7 @@ class NestedReferences:
     @property
     def idle(self) -> bool:
         """Whether this process can exit without another process losing an object."""
-        return self._references.idle and self._tickets.idle and not self._given
+        return self._references.idle and self._tickets.idle and not self._result_refs
 
     def check(self) -> None:
         """Verify the tables; for tests and the simulator."""

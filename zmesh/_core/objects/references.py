@@ -174,11 +174,11 @@ class References:
 
     # Owned objects and their IDs.
 
-    def put(self, status: int, value: Any, inside: list[Entry], made_at: str = "") -> Entry:
+    def put(self, status: int, value: Any, inside: list[Entry], call_site: str = "") -> Entry:
         """Create the entry for a `put` value. Its nested references, `inside`, must be registered with the node."""
         entry = Entry(next(self.seqs), 0, status, value)
         if status == STORED:
-            entry.need_share().made_at = made_at
+            entry.need_share().call_site = call_site
             self.catalog.add(entry, None)
         if inside:
             for inner in inside:

@@ -104,7 +104,7 @@ class Replicas:
             Replicated: lambda node, m, now: self.replicated(node, m.oid, m.why),
             DropReplica: lambda node, m, now: self.drop(m.oid),
             AskReplica: lambda node, m, now: self.asked(node, m.oid),
-            ReplicaAt: lambda node, m, now: self.found(node, m.oid, m.place),
+            ReplicaAt: lambda node, m, now: self.located(node, m.oid, m.place),
         }
 
     # Replicating the objects owned on this node.
@@ -254,7 +254,7 @@ class Replicas:
             self._effects.append(Send(node_peer(node), SmallReplica(oid, self._small[oid])))
         self._effects.append(Send(node_peer(node), ReplicaAt(oid, self._copies.location_of(oid) or ())))
 
-    def found(self, node: NodeID, oid: ObjectID, location: Location | Nothing) -> None:
+    def located(self, node: NodeID, oid: ObjectID, location: Location | Nothing) -> None:
         """Handle a reply to AskReplica. An empty `location` means that the member has no copy."""
         search = self._searches.get(oid)
         if search is None:

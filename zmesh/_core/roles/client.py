@@ -245,9 +245,9 @@ class ClientCore:
             self.unschedulable.add(spec.shape_key, failure)
         return spec
 
-    def rename_spec(self, base: Spec, name: str, made_at: str) -> Spec:
+    def rename_spec(self, base: Spec, name: str, call_site: str) -> Spec:
         """Register a copy of a function's spec under another name."""
-        spec = base.renamed(self.specs.next_index, short_name(name), made_at)
+        spec = base.renamed(self.specs.next_index, short_name(name), call_site)
         self.specs.add(spec)
         return spec
 

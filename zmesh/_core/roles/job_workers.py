@@ -53,7 +53,7 @@ class JobWorkers:
             self._matchmaking.free(worker, message.epoch, now)
             job_ended = worker.job in self._ending or (worker.job and not self._clients.alive(worker.job))
             if worker.state is IDLE and job_ended:  # the worker may have been detaching when its job ended
-                self._matchmaking.stop(worker, over=True)  # the node keeps the objects that the worker shared
+                self._matchmaking.stop(worker, job_ended=True)  # the node keeps the objects that the worker shared
 
     def _blocked(self, peer: PeerID, message: Blocked, now: float) -> None:
         del message
@@ -188,7 +188,7 @@ class JobWorkers:
             self._effects.append(ReadOutput(worker.peer, 0))
             box = self._host.executing(worker.slot)
             if worker.state is IDLE:
-                self._matchmaking.stop(worker, over=True)
+                self._matchmaking.stop(worker, job_ended=True)
             elif box is not None and box.job == job:
                 self._kill_for_end(worker)
 

@@ -390,7 +390,7 @@ class NodeCore:
         self.copies.client_gone(peer, now)
         borrowers = {victim: 1 for victim in worker.victims if self.clients.alive(victim)}
         notice = WorkerDied(peer, worker.pid, status, owner, seq, attempt, worker.reason or reason, tail)
-        notice.over = box is not None and box.over
+        notice.over = box is not None and box.finished
         notice.detail = worker.detail
         if box is not None:
             notice.caller, notice.call = box.caller, box.call

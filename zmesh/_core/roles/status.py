@@ -114,7 +114,7 @@ class NodeStatus:
         self._store = {"used": 0, "capacity": 0, "spilled": 0}  # in bytes
         self.client_handlers: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
             StatusRequest: self._ask_status,
-            AskBooked: self._ask_booked,
+            AskBooked: self._report_resource_users,
             HostAvoided: lambda peer, m, now: self._set_avoided(m.reason, m.seconds, now),
         }
 
@@ -228,8 +228,8 @@ class NodeStatus:
         """Return the resources held by actors and placement groups, which finishing tasks will not free."""
         kept = dict(self._resources.held)
         for worker in self._matchmaking.workers.values():
-            if worker.state is SERVING and not worker.booked.blocked:
-                add_to(kept, worker.booked.shape)
+            if worker.state is SERVING and not worker.allocated.blocked:
+                add_to(kept, worker.allocated.shape)
         return {name: amount for name, amount in kept.items() if amount}
 
     def _in_use(self) -> int:
@@ -243,7 +243,8 @@ class NodeStatus:
             for peer, client in self._clients.local.items()
         )
         workers = sum(
-            worker.booking is not None and worker.victim not in spared for worker in self._matchmaking.workers.values()
+            worker.allocation is not None and worker.victim not in spared
+            for worker in self._matchmaking.workers.values()
         )
         return programs + workers + len(self._resources.bundles)
 
@@ -316,7 +317,7 @@ class NodeStatus:
         actors = [actor for actor in actors if is_last or not is_durable(bytes.fromhex(actor["actor_id"]))]
         return ending(actors, self._groups.coordinator.detached(durable=is_last))
 
-    def _ask_booked(self, peer: PeerID, m: AskBooked, now: float) -> None:
+    def _report_resource_users(self, peer: PeerID, m: AskBooked, now: float) -> None:
         """Tell a client why its tasks are pending: who holds the resources that they need, and any other obstacle."""
         if m.process:
             pid = self._clients.pid_of(m.process)
@@ -335,7 +336,7 @@ class NodeStatus:
 
 
 def _worker(worker: Worker, executing: bool) -> dict[str, Any]:
-    blocked = worker.booking is not None and worker.booking.blocked
+    blocked = worker.allocation is not None and worker.allocation.blocked
     return {
         "peer": worker.peer.hex(),
         "pid": worker.pid or None,  # never report 0, which `os.kill` treats as the caller's process group

@@ -60,7 +60,7 @@ class FairShares:
         usage: dict[PeerID, Shape] = {}
         for worker in self._workers:
             if _uses_resources(worker) and not _is_leaving(worker):
-                add_to(usage.setdefault(worker.job, {}), worker.booked.shape)
+                add_to(usage.setdefault(worker.job, {}), worker.allocated.shape)
         for demand in self._demands:
             if demand.promised:
                 add_to(usage.setdefault(demand.job, {}), demand.needs, demand.promised)
@@ -99,7 +99,7 @@ class FairShares:
         """
         free, usage, (surplus, _) = dict(free), self.usage(), self.surplus()
         for worker in self.leaving():
-            add_to(free, worker.booked.shape)
+            add_to(free, worker.allocated.shape)
         mine = usage.setdefault(job, {})
         candidates = self._candidates(job, priority, surplus, now)
         chosen: list[Worker] = []
@@ -110,8 +110,8 @@ class FairShares:
                 if donor is None:
                     return chosen, count
                 donors.append(donor)
-                add_to(free, donor.booked.shape)
-                add_to(usage[donor.job], donor.booked.shape, -1)
+                add_to(free, donor.allocated.shape)
+                add_to(usage[donor.job], donor.allocated.shape, -1)
             chosen += donors
             add_to(free, needs, -1)
             add_to(mine, needs)
@@ -124,7 +124,7 @@ class FairShares:
         candidates: dict[PeerID, list[Worker]] = {}
         taken = {worker.peer: True for worker in surplus}
         for worker in self._workers:
-            if worker.state is not ATTACHED or worker.job == job or worker.booked.blocked or worker.peer in taken:
+            if worker.state is not ATTACHED or worker.job == job or worker.allocated.blocked or worker.peer in taken:
                 continue
             assert worker.demand is not None
             due = worker.attached_s + self._limits.slice_s
@@ -148,7 +148,7 @@ class FairShares:
             candidates, key=lambda program: (usage[program].get(name, 0), self.rank(program)), reverse=True
         ):
             for worker in candidates[other]:
-                amount = worker.booked.shape.get(name, 0)
+                amount = worker.allocated.shape.get(name, 0)
                 if amount and (usage[other][name] - amount, self.rank(other)) > own_share:
                     candidates[other].remove(worker)
                     return worker
@@ -156,7 +156,7 @@ class FairShares:
 
 
 def _uses_resources(worker: Worker) -> bool:
-    return worker.booking is not None and not worker.booking.blocked
+    return worker.allocation is not None and not worker.allocation.blocked
 
 
 def _is_leaving(worker: Worker) -> bool:
@@ -166,6 +166,6 @@ def _is_leaving(worker: Worker) -> bool:
 def _take(workers: list[Worker], name: str) -> Worker | None:
     """Remove and return the first worker that holds some of the resource `name`."""
     for index, worker in enumerate(workers):
-        if worker.booked.shape.get(name):
+        if worker.allocated.shape.get(name):
             return workers.pop(index)
     return None

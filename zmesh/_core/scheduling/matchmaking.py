@@ -230,7 +230,7 @@ class Matchmaking:
             self._leave_demand(worker)
             self.stop(worker)
         else:
-            self._unbook(worker)
+            self._release_allocation(worker)
             self._make_idle(worker, now)
         self.match(now)
         # The worker was not reused after all, because its next client was assigned other GPUs.
@@ -263,19 +263,19 @@ class Matchmaking:
         if waiting:
             self._idle_timer = self._timers.set(min(waiting) + self._limits.worker_idle_s, self._reap)
 
-    def stop(self, worker: Worker, *, over: bool = False) -> None:
+    def stop(self, worker: Worker, *, job_ended: bool = False) -> None:
         """Ask an idle worker to exit.
 
         A worker whose own tasks or objects are still in use declines with WorkerFree, unless its job has ended
-        (`over`).
+        (`job_ended`).
         """
         self._set_state(worker, STOPPING)
-        self._effects.append(Send(worker.peer, Stop(over)))
+        self._effects.append(Send(worker.peer, Stop(job_ended)))
 
-    def _unbook(self, worker: Worker) -> None:
-        if worker.booking is not None:
-            self._resources.release(worker.booking)
-            worker.booking = None
+    def _release_allocation(self, worker: Worker) -> None:
+        if worker.allocation is not None:
+            self._resources.release(worker.allocation)
+            worker.allocation = None
         worker.is_waiting = worker.is_stalled = False
         self._leave_demand(worker)
 
@@ -304,7 +304,7 @@ class Matchmaking:
                 self.start_problem = f"workers fail to start: {error or SEE_LOG}"
         if worker.state is STOPPING and self._memory_monitor.shortage:
             self.replacements += 1
-        self._unbook(worker)
+        self._release_allocation(worker)
         _set_successor(worker, None)
         self._starting.discard(worker)
         self._idle.discard(worker)
@@ -332,9 +332,9 @@ class Matchmaking:
 
     def blocked(self, worker: Worker, now: float) -> None:
         """Let other tasks use the resources of a worker whose task is blocked."""
-        if worker.booking is not None:
+        if worker.allocation is not None:
             worker.is_waiting = True
-            self._resources.block(worker.booking)
+            self._resources.block(worker.allocation)
             if worker.demand is not None:
                 worker.demand.blocked[worker.peer] = True
             self.match(now)
@@ -355,22 +355,22 @@ class Matchmaking:
         if is_stalled != worker.is_stalled:
             worker.is_stalled = is_stalled
             if is_stalled:
-                self._resources.block(worker.booked)
+                self._resources.block(worker.allocated)
                 self.match(now)
             else:
                 self._rebook(worker, now)
 
     def _rebook(self, worker: Worker, now: float) -> None:
-        if worker.booking is not None and not (worker.is_waiting or worker.is_stalled):
-            self._resources.unblock(worker.booking)
+        if worker.allocation is not None and not (worker.is_waiting or worker.is_stalled):
+            self._resources.unblock(worker.allocation)
             self._oversubscription.poll(now)
 
     def became_actor(self, worker: Worker, shape: Shape, now: float) -> None:
         """Dedicate a worker to its actor for life, and release the resources in `shape`."""
-        if worker.booking is None:
+        if worker.allocation is None:
             return
         self.set_stalled(worker, False, now)
-        self._resources.reduce(worker.booking, shape)
+        self._resources.reduce(worker.allocation, shape)
         self._set_state(worker, SERVING)
         self._task_workers.pop(worker.peer, None)
         _set_successor(worker, None)
@@ -444,7 +444,7 @@ class Matchmaking:
         """
         free = self._unpromised()
         for worker in surplus:
-            add_to(free, worker.booked.shape)
+            add_to(free, worker.allocated.shape)
         free = {name: amount for name, amount in free.items() if amount > 0}
         return free if any(name != "memory" and not is_constraint(name) for name in free) else {}
 
@@ -558,13 +558,13 @@ class Matchmaking:
         """Count the workers of each job that currently use resources."""
         shares: dict[PeerID, int] = {}
         for worker in self._task_workers.values():
-            if worker.booking is not None and not worker.booking.blocked:
+            if worker.allocation is not None and not worker.allocation.blocked:
                 shares[worker.job] = shares.get(worker.job, 0) + 1
         return shares
 
     def _zero_cpu(self) -> int:
         attached = (demand.attached.values() for demand in self.demands.values() if not demand.needs)
-        return sum(not worker.booked.blocked for worker in chain.from_iterable(attached))
+        return sum(not worker.allocated.blocked for worker in chain.from_iterable(attached))
 
     def _idle_for(self, demand: ClientDemand) -> Worker | None:
         """Return an idle worker for a demand, preferring those of its job, and then the most recently used."""
@@ -582,8 +582,8 @@ class Matchmaking:
         worker.victim = demand.client
         worker.victims[demand.client] = True
         worker.epoch = self._epochs
-        worker.booking = self._resources.book(demand.needs)
-        worker.gpus = list(worker.booking.gpus)
+        worker.allocation = self._resources.allocate(demand.needs)
+        worker.gpus = list(worker.allocation.gpus)
         worker.attached_s = now
         worker.demand = demand
         demand.promised = max(0, demand.promised - 1)
@@ -592,7 +592,9 @@ class Matchmaking:
         self._effects.append(
             Send(
                 worker.peer,
-                Attach(demand.client, worker.epoch, demand.job, dict(demand.shape), list(worker.booking.gpus), config),
+                Attach(
+                    demand.client, worker.epoch, demand.job, dict(demand.shape), list(worker.allocation.gpus), config
+                ),
             )
         )
 
@@ -666,8 +668,8 @@ class Matchmaking:
     def check(self) -> None:
         """Assert that the internal state is consistent. Used by tests and the simulator."""
         for worker in self.workers.values():
-            booked = worker.state in (ATTACHED, DETACHING, SERVING)
-            assert booked == (worker.booking is not None) or (worker.state is STOPPING and worker.gpus), worker
+            allocated = worker.state in (ATTACHED, DETACHING, SERVING)
+            assert allocated == (worker.allocation is not None) or (worker.state is STOPPING and worker.gpus), worker
             assert (worker.peer in self._task_workers) == (worker.state is not SERVING)
             if worker.demand is not None:
                 assert worker.demand.attached[worker.peer] is worker

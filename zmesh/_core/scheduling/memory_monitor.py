@@ -102,9 +102,9 @@ class MemoryMonitor:
             box = executing(worker.slot)
             # A worker that owns detached actors forms its own job. Killing it would kill those actors too.
             is_own_job = worker.job == worker.peer
-            if box is not None and not worker.reason and worker.booking is not None and not is_own_job:
+            if box is not None and not worker.reason and worker.allocation is not None and not is_own_job:
                 nbytes, function, retryable = inspect(worker.pid, worker.slot)
-                requested = worker.booking.shape.get("memory", 0) // UNIT
+                requested = worker.allocation.shape.get("memory", 0) // UNIT
                 usages.append(
                     Usage(worker.peer, worker.pid, box.job, function, nbytes, requested, box.start_s, retryable)
                 )

@@ -49,15 +49,17 @@ class Oversubscription:
     def _shed(self, now: float) -> None:
         self._timer = 0
         excess = {name: -amount for name, amount in self._available.items() if amount < 0}
-        booked = [worker for worker in self._task_workers if worker.booking is not None and not worker.booking.blocked]
-        working = [worker for worker in booked if self._is_working(worker)]
-        for worker in booked:
+        allocated = [
+            worker for worker in self._task_workers if worker.allocation is not None and not worker.allocation.blocked
+        ]
+        working = [worker for worker in allocated if self._is_working(worker)]
+        for worker in allocated:
             if worker not in working:  # the worker is idle, or already detaching
-                _subtract(excess, worker.booked.shape)
+                _subtract(excess, worker.allocated.shape)
         for worker in sorted(working, key=lambda worker: worker.epoch, reverse=True):
-            if any(excess.get(name, 0) > 0 for name in worker.booked.shape):
+            if any(excess.get(name, 0) > 0 for name in worker.allocated.shape):
                 self._detach(worker)
-                _subtract(excess, worker.booked.shape)
+                _subtract(excess, worker.allocated.shape)
         self.poll(now)
 
 

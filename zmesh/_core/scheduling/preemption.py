@@ -62,10 +62,10 @@ class Preemption:
         if self._survey is None:
             self._survey = survey = Survey({}, [], {}, {})
             for worker in self._task_workers:
-                if worker.demand is None or worker.booked.blocked:
+                if worker.demand is None or worker.allocated.blocked:
                     continue  # detaching this worker would free nothing
                 survey.groups.setdefault((worker.job, worker.demand.key), []).append(worker)
-                add_to(survey.usage.setdefault(worker.job, {}), worker.booked.shape)
+                add_to(survey.usage.setdefault(worker.job, {}), worker.allocated.shape)
                 if worker.state is ATTACHED:
                     due = worker.attached_s + self._limits.fresh_s
                     if now < due:
@@ -76,8 +76,8 @@ class Preemption:
 
     def coming(self, demand: ClientDemand) -> bool:
         """Return whether workers are already being preempted to free resources for a demand."""
-        bookings = [worker.booking for worker in demand.incoming.values()]
-        return any(booking is not None and not booking.blocked and booking.shape for booking in bookings)
+        allocations = [worker.allocation for worker in demand.incoming.values()]
+        return any(allocation is not None and not allocation.blocked and allocation.shape for allocation in allocations)
 
     def choose(self, demand: ClientDemand, now: float) -> list[Worker]:
         """Return the workers to preempt to free a demand's resources, or [] if preemption cannot free enough."""
@@ -91,7 +91,7 @@ class Preemption:
                 break
             if worker not in chosen and self._frees_needed(worker, demand.needs, coming):
                 chosen.append(worker)
-                add_to(coming, worker.booked.shape)
+                add_to(coming, worker.allocated.shape)
         return chosen if self._fits_with(demand.needs, coming) else []
 
     def _fits_with(self, shape: Shape, coming: Shape) -> bool:
@@ -100,8 +100,8 @@ class Preemption:
 
     def _frees_needed(self, worker: Worker, shape: Shape, coming: Shape) -> bool:
         """Return whether a worker holds a resource that `shape` would still lack after `coming` is freed."""
-        free, booked = self._resources.free, worker.booked.shape
-        return any(booked.get(name) and amount > free(name) + coming.get(name, 0) for name, amount in shape.items())
+        free, allocated = self._resources.free, worker.allocated.shape
+        return any(allocated.get(name) and amount > free(name) + coming.get(name, 0) for name, amount in shape.items())
 
     def _parked_candidates(self, demand: ClientDemand, now: float) -> list[Worker]:
         """Return idle workers to preempt: first those that their client does not need, then the demand's own job's."""

@@ -61,10 +61,10 @@ def rows(
             users.append(ResourceUser(kind, name, job, clients[job].pid if job in clients else 0, 1, amounts, seconds))
 
     for worker in workers:
-        if worker.booking is None:
+        if worker.allocation is None:
             continue
-        waits = worker.booking.blocked  # a blocked task releases all of its resources except GPUs
-        shape = {key: amount for key, amount in worker.booking.shape.items() if not waits or key.startswith("GPU")}
+        waits = worker.allocation.blocked  # a blocked task releases all of its resources except GPUs
+        shape = {key: amount for key, amount in worker.allocation.shape.items() if not waits or key.startswith("GPU")}
         box = executing(worker.slot)
         if worker.state is SERVING:
             add(ACTOR, label(worker.slot), worker.job, shape, 0.0)

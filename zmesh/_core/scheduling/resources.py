@@ -1,4 +1,4 @@
-"""A node's resources, and each worker's allocation (Booking). Amounts are integers, in units of 1/10,000.
+"""A node's resources, and each worker's allocation. Amounts are integers, in units of 1/10,000.
 
 While a task is blocked, other tasks may use all of its resources except GPUs. The task can resume at any time, so a
 resource may be oversubscribed for a while. No new allocation of that resource is made until enough of it is free again.
@@ -68,7 +68,7 @@ def assign_gpus(fractions: tuple[int, ...], count: int) -> tuple[int, ...] | Non
 
 
 @dataclass(slots=True)
-class Booking:
+class Allocation:
     """The resources allocated to one worker or bundle. `gpus` are device indices; a fractional GPU has one index."""
 
     shape: Shape  # the amounts charged; a bundle's resources appear under both its own and the group's wildcard name
@@ -83,7 +83,7 @@ class Bundle:
 
     group: bytes
     index: int
-    held: Booking  # the node's resources that are reserved for this bundle
+    held: Allocation  # the node's resources that are reserved for this bundle
     gpus: Gpus
     open: bool = False  # whether tasks may run in this bundle
     users: int = 0  # number of active allocations from this bundle
@@ -183,7 +183,7 @@ class Resources:
                 gpus = bundle.gpus.choose(amount)
         return gpus
 
-    def book(self, shape: Shape) -> Booking:
+    def allocate(self, shape: Shape) -> Allocation:
         """Allocate the resources in `shape`, which must fit."""
         chosen = self._choose(shape)
         assert chosen is not None
@@ -195,57 +195,57 @@ class Resources:
             for name, amount in shape.items():
                 if in_group(name):
                     charged |= dict.fromkeys(bundle.names(name.partition("@")[0]), amount)
-        booking = Booking(charged, gpus, bundle=bundle)
-        self._move(booking, -1, gpu=False)
-        self._move(booking, -1, gpu=True)
-        return booking
+        allocation = Allocation(charged, gpus, bundle=bundle)
+        self._move(allocation, -1, gpu=False)
+        self._move(allocation, -1, gpu=True)
+        return allocation
 
-    def _move(self, booking: Booking, sign: int, *, gpu: bool) -> None:
+    def _move(self, allocation: Allocation, sign: int, *, gpu: bool) -> None:
         """Subtract an allocation from the available resources (`sign` is -1), or add it back (`sign` is 1).
 
         If `gpu` is true, only GPUs are updated; otherwise all other resources are.
         """
-        bundle = booking.bundle
+        bundle = allocation.bundle
         gone = bundle is not None and not bundle.open
-        for name, amount in booking.shape.items():
+        for name, amount in allocation.shape.items():
             if _is_gpu(name) == gpu and not (gone and in_group(name)):
                 self.available[name] += sign * amount
-        if gpu and booking.gpus:
-            amount = max(amount for name, amount in booking.shape.items() if _is_gpu(name))
-            (self._gpus if bundle is None else bundle.gpus).move(booking.gpus, sign * amount)
+        if gpu and allocation.gpus:
+            amount = max(amount for name, amount in allocation.shape.items() if _is_gpu(name))
+            (self._gpus if bundle is None else bundle.gpus).move(allocation.gpus, sign * amount)
 
-    def block(self, booking: Booking) -> None:
+    def block(self, allocation: Allocation) -> None:
         """Let other tasks use a blocked task's resources, except its GPUs."""
-        if not booking.blocked:
-            booking.blocked = True
-            self._move(booking, 1, gpu=False)
+        if not allocation.blocked:
+            allocation.blocked = True
+            self._move(allocation, 1, gpu=False)
 
-    def unblock(self, booking: Booking) -> None:
+    def unblock(self, allocation: Allocation) -> None:
         """Reallocate a resuming task's resources, even if that oversubscribes the node."""
-        if booking.blocked:
-            booking.blocked = False
-            self._move(booking, -1, gpu=False)
+        if allocation.blocked:
+            allocation.blocked = False
+            self._move(allocation, -1, gpu=False)
 
-    def reduce(self, booking: Booking, shape: Shape) -> None:
+    def reduce(self, allocation: Allocation, shape: Shape) -> None:
         """Permanently release part of an allocation. GPUs stay allocated."""
-        bundle = booking.bundle
+        bundle = allocation.bundle
         for name, amount in shape.items():
-            part = min(amount, booking.shape.get(name, 0)) if not _is_gpu(name) else 0
+            part = min(amount, allocation.shape.get(name, 0)) if not _is_gpu(name) else 0
             if not part:
                 continue
             charged = bundle.names(name.partition("@")[0]) if bundle is not None and in_group(name) else (name,)
             for bundle_name in charged:
-                booking.shape[bundle_name] -= part
-                if not booking.blocked and not (in_group(bundle_name) and bundle is not None and not bundle.open):
+                allocation.shape[bundle_name] -= part
+                if not allocation.blocked and not (in_group(bundle_name) and bundle is not None and not bundle.open):
                     self.available[bundle_name] += part
 
-    def release(self, booking: Booking) -> None:
+    def release(self, allocation: Allocation) -> None:
         """Release all resources of an allocation."""
-        self.block(booking)
-        self._move(booking, 1, gpu=True)
-        bundle, booking.bundle = booking.bundle, None
-        booking.shape = {}
-        booking.gpus = []
+        self.block(allocation)
+        self._move(allocation, 1, gpu=True)
+        bundle, allocation.bundle = allocation.bundle, None
+        allocation.shape = {}
+        allocation.gpus = []
         if bundle is not None:
             bundle.users -= 1
             self._release_if_unused(bundle)
@@ -292,7 +292,7 @@ class Resources:
                 for bundle in created:
                     self.drop(group, bundle.index)
                 return False
-            held = self.book(shape)
+            held = self.allocate(shape)
             gpus = Gpus({gpu: min(UNIT, shape["GPU"]) for gpu in held.gpus})
             created.append(Bundle(group, index, held, gpus))
             self.bundles[group, index] = self._groups.setdefault(group, {})[index] = created[-1]

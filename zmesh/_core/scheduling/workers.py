@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from zmesh._base.dataclass import dataclass
 from zmesh._core.effects import Template
-from zmesh._core.scheduling.resources import Booking
+from zmesh._core.scheduling.resources import Allocation
 from zmesh._core.shapes import ShapeKey, environment_of, host_of, outside_group, without_environment
 from zmesh._wire.constraints import START_VARIABLES
 from zmesh._wire.ids import NodeID, PeerID
@@ -57,7 +57,7 @@ class Worker:
     gpus: Sequence[int] = ()  # fixed at the worker's first assignment to a client
     victim: PeerID = b""
     epoch: int = 0
-    booking: Booking | None = None
+    allocation: Allocation | None = None
     attached_s: float = 0.0
     idle_s: float = 0.0  # when the worker became idle
     demand: "ClientDemand | None" = None
@@ -69,10 +69,10 @@ class Worker:
     detail: str = ""  # a longer explanation of `reason`
 
     @property
-    def booked(self) -> Booking:
+    def allocated(self) -> Allocation:
         """The worker's resource allocation. The worker must be attached, detaching or hosting an actor."""
-        assert self.booking is not None
-        return self.booking
+        assert self.allocation is not None
+        return self.allocation
 
 
 @dataclass(slots=True)

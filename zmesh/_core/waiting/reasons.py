@@ -131,7 +131,7 @@ class Reasons:
         task, root = self._tasks.producer_of(entry), self._root(entry)
         if task is not None and root is not entry:
             name = task.spec.name
-            self.explain(root, lambda one, at: then(one.behind(f"{name} waits for its arguments"), at), now, path)
+            self.explain(root, lambda reason, at: then(reason.behind(f"{name} waits for its arguments"), at), now, path)
         elif task is None:
             self._explain_foreign(entry, then, now, path)
         elif type(task) is MethodCall:

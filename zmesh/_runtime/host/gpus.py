@@ -79,7 +79,7 @@ def ray_leaves_visible(env_vars: Mapping[str, str], *, has_gpus: bool) -> bool:
     return CUDA in names or (bool(names) and not _entries(NVIDIA_GPUS))
 
 
-class Booking:
+class Allocation:
     """The GPUs allocated to a worker. User code can change the environment variables, but not the allocation."""
 
     def __init__(self, has_ray_semantics: Callable[[], bool] = bool) -> None:

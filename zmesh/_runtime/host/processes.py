@@ -330,7 +330,11 @@ def _read_reply(fd: int, deadline: float) -> dict[str, Any] | None:
 
 
 def stop_node(
-    record: dict[str, Any], timeout_s: float, *, now: bool = False, tell: Callable[[str], None] = lambda text: None
+    record: dict[str, Any],
+    timeout_s: float,
+    *,
+    now: bool = False,
+    on_progress: Callable[[str], None] = lambda text: None,
 ) -> dict[str, Any]:
     """Stop a node, and kill it after the timeout. Does nothing if it has exited already.
 
@@ -338,7 +342,7 @@ def stop_node(
         record: the record of the node, from rundir.find.
         timeout_s: seconds to wait for it to exit.
         now: stop without waiting for other hosts, and kill the node after NOW_TIMEOUT_S.
-        tell: called with the node's current activity, if it does not exit immediately.
+        on_progress: called with the node's current activity, if it does not exit immediately.
 
     Returns:
         The shutdown report of the node: "moved", "lost" and "notes", if it had objects that other hosts need.
@@ -354,7 +358,7 @@ def stop_node(
         if current is None or (current["pid"], current["node"]) != (record["pid"], record["node"]):
             return {}
         timeout_s = min(timeout_s, NOW_TIMEOUT_S) if now else timeout_s
-        has_exited = _request_exit(pidfd, timeout_s, now, _progress_reporter(leave_report, tell))
+        has_exited = _request_exit(pidfd, timeout_s, now, _progress_reporter(leave_report, on_progress))
         if not has_exited:
             kill(pidfd)
             wait_exit(pidfd, timeout_s)
@@ -371,10 +375,10 @@ def stop_node(
             os.close(leave_report)
 
 
-def _progress_reporter(leave_report: int | None, tell: Callable[[str], None]) -> Callable[[], None]:
-    """Return a function that passes a stopping node's current activity to `tell`.
+def _progress_reporter(leave_report: int | None, on_progress: Callable[[str], None]) -> Callable[[], None]:
+    """Return a function that passes a stopping node's current activity to `on_progress`.
 
-    If the node reports no activity, `tell` is not called until SILENT_S has passed.
+    If the node reports no activity, `on_progress` is not called until SILENT_S has passed.
     """
     no_reason, explained_s = rundir.current_activity(None), monotonic()
 
@@ -384,7 +388,7 @@ def _progress_reporter(leave_report: int | None, tell: Callable[[str], None]) ->
         if activity != no_reason:
             explained_s = monotonic()
         if activity != no_reason or monotonic() - explained_s >= SILENT_S:
-            tell(activity)
+            on_progress(activity)
 
     return report_progress
 

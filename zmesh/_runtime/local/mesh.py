@@ -239,7 +239,7 @@ class LocalMesh:
         box = self._boxes.read(slot)
         if box is None:
             return None
-        return Executing(box.owner, box.seq, box.attempt, box.job, box.over, box.start_s, box.caller, box.call)
+        return Executing(box.owner, box.seq, box.attempt, box.job, box.finished, box.start_s, box.caller, box.call)
 
     def _spawn(self, effect: fx.Spawn) -> None:
         from zmesh._runtime.local.worker import LocalWorker

@@ -55,7 +55,7 @@ class LocalReactor(Reactor):
         """Send pending messages by calling `pump`."""
         self.pump(now)
 
-    def pump(self, now: float, *, everything: bool = True, one: bool = False, some: bool = False) -> None:
+    def pump(self, now: float, *, everything: bool = True, single_frame: bool = False, some: bool = False) -> None:
         """See Reactor.pump. Pending tasks run as soon as this thread has released the lock."""
         super().pump(now)
         self.note_signal(0, None, lambda number, frame: self.sockets.mesh.run())

@@ -225,7 +225,7 @@ class LocalActor(ActorProcess):
         loop = self.loop
         if not self.serving or (isinstance(loop, LocalLoop) and loop.is_running):
             return None
-        if self.failure is not None or self._core.server.over:
+        if self.failure is not None or self._core.server.can_exit:
             return self.creation, self.shut_down
         if isinstance(loop, LocalLoop):
             return (self.creation, loop.step) if loop.is_due() else None

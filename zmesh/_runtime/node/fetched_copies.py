@@ -68,7 +68,9 @@ class FetchedCopies:
         self._incoming_bytes = 0
         # Objects that did not fit into the store. Their fetch is retried once, after `trim` has freed memory.
         self._crowded: dict[ObjectID, bool] = {}
-        self._spares = RecycledSegments(timers, segments.ledger.capacity_bytes // SPARE_BYTES_SHARE, self._drop_segment)
+        self._spares = RecycledSegments(
+            timers, segments.accounting.capacity_bytes // SPARE_BYTES_SHARE, self._drop_segment
+        )
         self.bulk = Bulk(core.node, host, port, keys, self)
         self.handlers: dict[type[Any], Callable[[Any], None]] = {
             fx.FetchCopy: self._fetch,
@@ -87,7 +89,7 @@ class FetchedCopies:
         """
         if finished is not None:
             self._incoming_bytes -= self._incoming.pop(finished, 0)
-        limit = self._segments.ledger.capacity_bytes // INCOMING_SHARE
+        limit = self._segments.accounting.capacity_bytes // INCOMING_SHARE
         while self._queued and (not self._incoming or self._incoming_bytes + self._queued[0].nbytes <= limit):
             effect = self._queued.popleft()
             self._incoming[effect.oid] = effect.nbytes
@@ -100,7 +102,7 @@ class FetchedCopies:
             self._admit()
             return
         is_retry = self._crowded.pop(effect.oid, False)
-        size = segment_size(effect.nbytes, self._segments.ledger.capacity_bytes)
+        size = segment_size(effect.nbytes, self._segments.accounting.capacity_bytes)
         segment = self._spares.take(size)
         if segment:
             self._fill(effect, segment, self._segments.reuse(segment))
@@ -111,12 +113,12 @@ class FetchedCopies:
                 self._fill(effect, segment, result)
                 return
             self._admit(effect.oid)
-            used, capacity = self._segments.used_bytes, self._segments.ledger.capacity_bytes
+            used, capacity = self._segments.used_bytes, self._segments.accounting.capacity_bytes
             error = f"{size:,} bytes do not fit into the store of this host, where {used:,} of {capacity:,} are in use"
             message = error if result == FULL else f"{error}: {result}"
             self._core.copies.fetched(effect.oid, None, message, monotonic(), full=True)
 
-        crowded = self._segments.used_bytes + size > self._segments.ledger.capacity_bytes
+        crowded = self._segments.used_bytes + size > self._segments.accounting.capacity_bytes
         if crowded and not is_retry:
             self._crowded[effect.oid] = True
             self.trim()
@@ -134,7 +136,7 @@ class FetchedCopies:
         for oid in effect.oids:
             copy = self._copies.pop(oid)
             self.bulk.drop(oid)
-            reusable = effect.clean and self._segments.ledger.reusable(copy.segment, self._me)
+            reusable = effect.clean and self._segments.accounting.reusable(copy.segment, self._me)
             if not reusable or not self._spares.keep(copy.segment, copy.segment_bytes, monotonic()):
                 self._drop_segment(copy.segment)
 
@@ -144,7 +146,7 @@ class FetchedCopies:
 
     def trim(self) -> None:
         """Make room in a full store by freeing unused object copies and the segments kept for reuse."""
-        self._core.replicas.free_space(monotonic(), can_spill=self._segments.ledger.can_spill)
+        self._core.replicas.free_space(monotonic(), can_spill=self._segments.accounting.can_spill)
         self._core.copies.free_space()
         self._spares.clear()
 

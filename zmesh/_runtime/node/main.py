@@ -164,7 +164,7 @@ class Node:
             label=lambda slot: self._boxes.label(slot).function,
             reserve=self._segments.reserve,
             release=self._segments.release,
-            segment_state=self._segments.ledger.state,
+            segment_state=self._segments.accounting.state,
             has_segments=lambda peer: bool(self._segments.segments_of(peer)),
             address=lambda: self._mesh.address if self._mesh is not None and not self._mesh.guest else None,
             announce=self._announce,
@@ -212,9 +212,9 @@ class Node:
 
     def _create_recordings(self, settings: dict[str, Any]) -> Recordings:
         """Create the data source for monitoring queries. A private node measures its load only when queried."""
-        gauge, ledger = MemoryGauge(machine.memory_limit(settings)), self._segments.ledger
+        gauge, accounting = MemoryGauge(machine.memory_limit(settings)), self._segments.accounting
         history = History(
-            self._timers, lambda: gauge.read(0), lambda: ledger.used_bytes / max(1, ledger.capacity_bytes)
+            self._timers, lambda: gauge.read(0), lambda: accounting.used_bytes / max(1, accounting.capacity_bytes)
         )
         if not settings["driver"]:
             history.start()
@@ -235,7 +235,7 @@ class Node:
 
     def _traffic(self) -> dict[str, int]:
         """Return the counts of bytes sent, received and spilled, and of retransmissions."""
-        counters = {"spilled": self._segments.ledger.disk_bytes, "resends": self.core.links.resends}
+        counters = {"spilled": self._segments.accounting.disk_bytes, "resends": self.core.links.resends}
         return counters if self._mesh is None else counters | self._mesh.copies.traffic
 
     def _effect_handlers(self) -> dict[type[Any], Callable[[Any], None]]:
@@ -571,7 +571,7 @@ class Node:
         box = self._boxes.read(slot)
         if box is None:
             return None
-        return Executing(box.owner, box.seq, box.attempt, box.job, box.over, box.start_s, box.caller, box.call)
+        return Executing(box.owner, box.seq, box.attempt, box.job, box.finished, box.start_s, box.caller, box.call)
 
     def _check_directory(self, now: float) -> None:
         if self._run_dir.is_discoverable():
@@ -621,10 +621,10 @@ class Node:
 
     def _check_store(self) -> None:
         """Ask processes to free memory if an allocation is waiting for space, and schedule the store's next timer."""
-        segments, ledger = self._segments, self._segments.ledger
-        self.core.status.store_changed(ledger.used_bytes, ledger.capacity_bytes, ledger.disk_bytes)
-        if ledger.wants_trim and monotonic() - self._trimmed_s >= TRIM_INTERVAL_S:
-            ledger.trimmed()
+        segments, accounting = self._segments, self._segments.accounting
+        self.core.status.store_changed(accounting.used_bytes, accounting.capacity_bytes, accounting.disk_bytes)
+        if accounting.wants_trim and monotonic() - self._trimmed_s >= TRIM_INTERVAL_S:
+            accounting.trimmed()
             self._trimmed_s = monotonic()
             if self._mesh is not None:
                 self._mesh.copies.trim()

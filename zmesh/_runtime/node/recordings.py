@@ -138,7 +138,7 @@ class Recordings:
         """
         record = self._record_of(worker)
         box = self._boxes.read(worker.slot)
-        if box is not None and not box.over:
+        if box is not None and not box.finished:
             # Do not count an actor's lifetime as run time, because its method calls are timed separately.
             since = now if record.recording.actor else box.start_s
             outcome = CANCELLED if reason in _INTENDED_KILLS else DIED
@@ -257,7 +257,7 @@ class Recordings:
     def _current_task(self, worker: Worker) -> Executing | None:
         """Return the task that a worker is running, or None if it is idle or an actor."""
         box = self._boxes.read(worker.slot)
-        if box is None or box.over or worker.state == SERVING:
+        if box is None or box.finished or worker.state == SERVING:
             return None
         return Executing(box.owner, box.seq, box.attempt, box.job, start_s=box.start_s)
 
@@ -357,10 +357,10 @@ class Recordings:
 
     def _worker(self, worker: Worker, clock: float) -> WorkerInfo:
         box = self._boxes.read(worker.slot)
-        is_busy = box is not None and not box.over
+        is_busy = box is not None and not box.finished
         task: tuple[PeerID, int] | tuple[()] = (box.owner, box.seq) if box is not None and is_busy else ()
         since = clock + (box.start_s if box is not None and is_busy else worker.idle_s or worker.attached_s)
-        state = worker.state if worker.booking is None or not worker.booking.blocked else "blocked"
+        state = worker.state if worker.allocation is None or not worker.allocation.blocked else "blocked"
         private_bytes = _system.anonymous_bytes(worker.pid)
         function = self._function_of(worker)
         return WorkerInfo(self._identity(worker), state, function, task, max(0.0, since), private_bytes)

@@ -6,13 +6,13 @@ from typing import Any
 
 
 class Cell:
-    """One execution of a notebook cell. `over` becomes True when the next one starts."""
+    """One execution of a notebook cell. `expired` becomes True when the next one starts."""
 
-    __slots__ = ("context", "over")
+    __slots__ = ("context", "expired")
 
-    def __init__(self, context: Context | None, *, over: bool = False) -> None:
+    def __init__(self, context: Context | None, *, expired: bool = False) -> None:
         self.context = context  # tells ipykernel under which cell to show output; None outside notebooks
-        self.over = over
+        self.expired = expired
 
 
 _cell = Cell(None)
@@ -30,14 +30,14 @@ def watch() -> bool:
 
 def _start_cell(*_: Any) -> None:
     global _cell
-    _cell.over = True
+    _cell.expired = True
     _cell = Cell(copy_context())
 
 
 def invalidate() -> None:
     """Act as if a new cell had started, so that every remote function is pickled again at its next call."""
     global _cell
-    _cell.over = True
+    _cell.expired = True
     _cell = Cell(_cell.context)
 
 

@@ -196,13 +196,13 @@ class Reactor:
         else:
             self.pump(now, everything=False)
 
-    def pump(self, now: float, *, everything: bool = True, one: bool = False, some: bool = False) -> None:
+    def pump(self, now: float, *, everything: bool = True, single_frame: bool = False, some: bool = False) -> None:
         """Pass received messages to the state machine and execute its effects until none are left. Requires the lock.
 
         Args:
             everything: read all sockets. Otherwise read only those that this process has sent on or that a poll found
                 readable; the others will still wake a sleeping thread.
-            one: read one frame per socket, which is usually all there is. Any more are read before a thread sleeps.
+            single_frame: read one frame per socket, usually all there is. Any more are read before a thread sleeps.
             some: read a limited number of frames per socket, because a fast sender may never let it become empty.
                 Ignored while a foreground thread is blocked polling. A thread repeats this until the sockets are
                 drained before it blocks.
@@ -216,7 +216,7 @@ class Reactor:
         if self._leader == _BACKGROUND and self.holder != self._thread.ident:
             self._leader = _NOBODY
             send_wakeup(self._back_wake, 1)
-        some = (some or (one and everything)) and not (self._leading is not None and self._leading.sleeping)
+        some = (some or (single_frame and everything)) and not (self._leading is not None and self._leading.sleeping)
         try:
             while True:
                 if self.dropped or self.unpinned:
@@ -231,7 +231,7 @@ class Reactor:
                     break
                 if everything:
                     self.sockets.drain(self.deliver)
-                elif one:
+                elif single_frame:
                     self.sockets.take_seen(self.deliver)
                 else:
                     self.sockets.drain_touched(self.deliver)
@@ -420,7 +420,7 @@ class Reactor:
                     if slept or self.core.effects or self.dropped or self.unpinned:
                         # Reading one frame per socket is enough here, because the rest are read before this thread
                         # blocks.
-                        self.pump(now, everything=False, one=True)
+                        self.pump(now, everything=False, single_frame=True)
                     now = self._pump_until_idle(waiter, now, deadline)
                     if waiter.satisfied or self._is_signalled() or (deadline is not None and now >= deadline):
                         if task_blocked:
@@ -490,7 +490,7 @@ class Reactor:
                 self.holder = me
                 self._leave(waiter)
                 if len(ready) != 1 or fd not in ready:
-                    self.pump(monotonic(), everything=False, one=True)
+                    self.pump(monotonic(), everything=False, single_frame=True)
                     waiter.condition()  # type: ignore[misc]  # an event loop's waiter always has a condition
                 self.holder = 0
         return fd in ready

@@ -171,13 +171,13 @@ class Actors:
             return None
         session, nested = self._session, self._session.core.nested
         with session.reactor.lock:
-            entry, ticket = nested.claim_found(oid)
+            entry, ticket = nested.claim_by_id(oid)
         session.wait([ticket], 1, None)
         with session.reactor.turn():
             if ticket.status == ERROR:
                 nested.unclaim(entry)
                 return None
-            session.core.actors.found(oid)
+            session.core.actors.set_current_id(oid)
         return entry
 
     def find(self, namespace: str, name: str) -> tuple[Entry, Any] | None:
@@ -316,7 +316,7 @@ class Actors:
         with self._session.reactor.turn() as now:
             actor = core.actors.find(handle, name, ordered=ordered)
             if record is not None and record.output and not (actor.peer or actor.failure):
-                core.actors.found(record.output)
+                core.actors.set_current_id(record.output)
             core.unresolved.kill(actor, now, no_restart=no_restart)
 
     def describe(self, handle: Entry, name: str, *, ordered: bool) -> str:

@@ -45,7 +45,7 @@ NAME = "DetachedActors"  # the name of the hidden owner actor in errors and stat
 ARGUMENTS_BYTES_MAX = 32 * 1024
 # Size limit for the arguments and files in an actor's replicated creation request, which three hosts hold in memory.
 ORDER_BYTES_MAX = 256 << 20
-BOOKING_TIMEOUT_S = 5.0  # how long the owner actor waits for a new actor's resources to be allocated
+ALLOCATION_TIMEOUT_S = 5.0  # how long the owner actor waits for a new actor's resources to be allocated
 ARGUMENTS_TIMEOUT_S = 5.0  # how long to wait for pending arguments, in order to check their size
 HOSTS_QUERIED_MAX = 16  # the most hosts to query for free resources when placing a detached actor
 
@@ -152,7 +152,7 @@ class Owner:
         # Wait until the actor's resources are allocated. Otherwise the driver could see them as free, and choose this
         # host for its next detached actor too.
         if created and order.get("fits_now"):
-            creation, deadline = handle.actor.creation, time.monotonic() + BOOKING_TIMEOUT_S
+            creation, deadline = handle.actor.creation, time.monotonic() + ALLOCATION_TIMEOUT_S
             while creation is not None and creation.state == QUEUED and time.monotonic() < deadline:
                 time.sleep(0.01)
         return ref, description, created, *warnings
@@ -270,7 +270,7 @@ class Detached:
         with session.reactor.turn():
             session.core.effects.extend(map(Warn, warnings))
             ref._entry.refs += 1
-            session.core.actors.found(session.object_id(ref._entry))
+            session.core.actors.set_current_id(session.object_id(ref._entry))
         return ref._entry, holder_description, created
 
     def _can_record(self, node: NodeID, inputs: Inputs) -> bool:

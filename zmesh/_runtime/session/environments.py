@@ -52,10 +52,10 @@ class Environments:
         # Each stored package and the ref that keeps its zip data alive, by digest.
         self._shared: dict[str, tuple[envs.Package, ObjectRef[Any]]] = {}
 
-    def enter(self, given: dict[str, Any]) -> None:
+    def enter(self, runtime_env: dict[str, Any]) -> None:
         """Use this runtime_env for all tasks that the driver submits from now on."""
-        self._for_workers = self.of_task(given)
-        self.here = given
+        self._for_workers = self.of_task(runtime_env)
+        self.here = runtime_env
 
     def inherit(self, context: Any, program: dict[str, Any] | None, for_workers: Any, here: Mapping[str, Any]) -> None:
         """In a worker, make child tasks inherit the running task's runtime environment.
@@ -75,8 +75,8 @@ class Environments:
         """In a worker, stop attaching the driver's files to submitted tasks, which may outlive the driver."""
         self._program = {}
 
-    def of_task(self, given: Mapping[str, Any] | None) -> Any:
-        """Return a task's environment as workers receive it: this process's, overridden by `given`.
+    def of_task(self, runtime_env: Mapping[str, Any] | None) -> Any:
+        """Return a task's environment as workers receive it: this process's, overridden by `runtime_env`.
 
         Returns:
             None if there is no environment.
@@ -85,11 +85,11 @@ class Environments:
             ConfigError: a directory cannot be packed.
             StoreFullError: the package does not fit into shared memory.
         """
-        return envs.describe(self._for_workers, self.packed(given)) if given else self._for_workers
+        return envs.describe(self._for_workers, self.packed(runtime_env)) if runtime_env else self._for_workers
 
-    def packed(self, given: Mapping[str, Any]) -> dict[str, Any]:
+    def packed(self, runtime_env: Mapping[str, Any]) -> dict[str, Any]:
         """Return a runtime_env with its local paths replaced by zip packages, so that other hosts can use it."""
-        packed = dict(given)
+        packed = dict(runtime_env)
         excludes = packed.pop("excludes", ())
         if "env_vars" in packed and ray_mode.has_semantics():
             packed["env_vars"] = envs.expand(packed["env_vars"])

@@ -93,7 +93,7 @@ class Tasks:
                     shape,
                     num_returns=num_returns,
                     digest=pickled.digest,
-                    made_at=calls.call_site(),
+                    call_site=calls.call_site(),
                     blob=pickled.blob,
                     **options,
                 )
@@ -171,7 +171,7 @@ class Tasks:
                 # Create the refs while Ctrl-C is deferred. A task that was submitted without refs would never be freed.
                 handles = ObjectRef(task, session) if spec.num_returns == 1 else handles_of(task, session)
                 if task.spec.stores:
-                    task.need_share().made_at = calls.call_site()
+                    task.need_share().call_site = calls.call_site()
                 if now - reactor.last_pump > reactor.poll_interval_s:
                     reactor.pump_between_calls(now)
                 elif core.effects or (core.timers.soonest_s <= now and reactor.has_sleeper):

@@ -112,7 +112,7 @@ class SegmentServer:
         self._has_memory = has_memory
         self._copies_until_s = 0.0
         self._orders: list[Order] = []
-        self.ledger = Spilling(capacity_bytes, disk_bytes_max if disk is not None else 0, self._orders)
+        self.accounting = Spilling(capacity_bytes, disk_bytes_max if disk is not None else 0, self._orders)
         self._segments: dict[int, _Segment] = {}  # by segment ID
         # Segment IDs by the process that created them; no entry is empty.
         self._produced: dict[PeerID, dict[int, None]] = {}
@@ -129,17 +129,17 @@ class SegmentServer:
     @property
     def used_bytes(self) -> int:
         """The bytes of memory that segments and reservations use."""
-        return self.ledger.used_bytes
+        return self.accounting.used_bytes
 
     def reserve(self, nbytes: int) -> bool:
         """Reserve bytes for the inline value of a shared object. Return whether they fit."""
-        fits = self.ledger.reserve(nbytes, monotonic())
+        fits = self.accounting.reserve(nbytes, monotonic())
         self._run_orders()
         return fits
 
     def release(self, nbytes: int) -> None:
         """Return the capacity that `reserve` has taken."""
-        self.ledger.release(nbytes, monotonic())
+        self.accounting.release(nbytes, monotonic())
         self._run_orders()
 
     def create(
@@ -165,7 +165,7 @@ class SegmentServer:
             self._add(segment, _Segment(extent, size, producer), [producer] if mapped else [], held=True)
             callback(segment, extent)
 
-        self.ledger.request_space(size, producer, monotonic(), granted)
+        self.accounting.request_space(size, producer, monotonic(), granted)
         self._run_orders()
 
     def _extent_of(self, segment: int) -> Extent:
@@ -176,16 +176,16 @@ class SegmentServer:
     def _add(self, segment: int, record: _Segment, mappers: list[PeerID], *, held: bool = False) -> None:
         self._segments[segment] = record
         self._produced.setdefault(record.producer, {})[segment] = None
-        self.ledger.add(segment, record.size, mappers, monotonic(), held=held)
+        self.accounting.add(segment, record.size, mappers, monotonic(), held=held)
 
     def fill(self, segment: int) -> None:
         """Record that one of the node's segments now holds its object, so that it may be spilled."""
-        self.ledger.unhold(segment, monotonic())
+        self.accounting.unhold(segment, monotonic())
         self._run_orders()
 
     def reuse(self, segment: int) -> Extent:
         """Return the extent of a spare segment for the node to overwrite. It is not spilled before `fill` is called."""
-        self.ledger.hold(segment)
+        self.accounting.hold(segment)
         return self._extent_of(segment)
 
     def open(self, segment: int, peer: PeerID, callback: Callable[[Extent | Unavailable], None]) -> None:
@@ -203,15 +203,15 @@ class SegmentServer:
             else:
                 callback(self._extent_of(segment))
 
-        self.ledger.open(segment, peer, monotonic(), opened)
+        self.accounting.open(segment, peer, monotonic(), opened)
         self._run_orders()
 
     def closed(self, peer: PeerID, segments: Collection[int], busy: Collection[int]) -> None:
         """Record that a process has unmapped `segments`, and still uses those in `busy`."""
         for segment in segments:
-            self.ledger.closed(peer, segment, 0, monotonic())
+            self.accounting.closed(peer, segment, 0, monotonic())
         for segment in busy:
-            self.ledger.busy(peer, segment, monotonic())
+            self.accounting.busy(peer, segment, monotonic())
         self._run_orders()
 
     def drop(self, segments: Collection[int]) -> None:
@@ -225,7 +225,7 @@ class SegmentServer:
                 if not produced:
                     del self._produced[record.producer]
                 self._leases.recall(segment, monotonic())
-                if self.ledger.drop(segment, monotonic()):
+                if self.accounting.drop(segment, monotonic()):
                     self._close(record)
         self._run_orders()
 
@@ -247,7 +247,7 @@ class SegmentServer:
         """Cancel a dead process's pending requests, and free the segments that it created, except those in `used`."""
         for connection in self._connections.values():
             connection.has_exited = connection.has_exited or connection.peer == peer
-        self.ledger.process_gone(peer, monotonic())
+        self.accounting.process_gone(peer, monotonic())
         self.drop([segment for segment in self.segments_of(peer) if segment not in used])
 
     # Spilling.
@@ -273,8 +273,8 @@ class SegmentServer:
     def _write(self, segment: int, record: _Segment, nbytes: int) -> None:
         def done(file: Spilled | None, error: str) -> None:
             record.file = file
-            self.ledger.wrote(segment, 0 if file is None else file.file_bytes, error, monotonic())
-            if not self.ledger.state(segment):
+            self.accounting.wrote(segment, 0 if file is None else file.file_bytes, error, monotonic())
+            if not self.accounting.state(segment):
                 self._close(record)
 
         assert self._disk is not None
@@ -282,8 +282,8 @@ class SegmentServer:
 
     def _read(self, segment: int, record: _Segment) -> None:
         def done(error: str, damaged: bool) -> None:
-            self.ledger.restored(segment, error, monotonic(), damaged=damaged)
-            state = self.ledger.state(segment)
+            self.accounting.restored(segment, error, monotonic(), damaged=damaged)
+            state = self.accounting.state(segment)
             if not state:
                 self._close(record)
             elif state != RESIDENT:
@@ -312,19 +312,22 @@ class SegmentServer:
         """Return when to call `poll` at the latest, in monotonic seconds."""
         if self._extents.released:
             return monotonic()
-        due = min(self.ledger.due(monotonic()) or inf, self._leases.due)
+        due = min(self.accounting.due(monotonic()) or inf, self._leases.due)
         return None if due == inf else due
 
     def poll(self) -> None:
         """Run the timers for spilling and leases, and return released memory to the operating system."""
-        self.ledger.poll(monotonic())
+        self.accounting.poll(monotonic())
         self._run_orders()
         self._leases.poll(monotonic())
         self._extents.free_some()
 
     def _no_space(self, reason: str) -> protocol.NoSpaceReply:
         return protocol.NoSpaceReply(
-            self.ledger.used_bytes, self.ledger.capacity_bytes, len(self._segments), "" if reason == FULL else reason
+            self.accounting.used_bytes,
+            self.accounting.capacity_bytes,
+            len(self._segments),
+            "" if reason == FULL else reason,
         )
 
     # The channel.
@@ -384,11 +387,11 @@ class SegmentServer:
         for segment, pending in list(self._pending.items()):
             if pending.producer == peer:
                 self._cancel_pending(segment)
-        self.ledger.process_gone(peer, monotonic())
+        self.accounting.process_gone(peer, monotonic())
 
     def _cancel_pending(self, segment: int) -> None:
         """Cancel a segment's wait for space."""
-        self.ledger.withdraw(self._pending.pop(segment).request)
+        self.accounting.withdraw(self._pending.pop(segment).request)
 
     def _accept(self) -> None:
         self.accept_error = ""
@@ -412,7 +415,7 @@ class SegmentServer:
         match request:
             case protocol.HelloRequest() if not peer:
                 connection.peer = lessee.peer = request.peer
-                hello = protocol.HelloReply(self.ledger.capacity_bytes, self._extents.packed_bytes_max)
+                hello = protocol.HelloReply(self.accounting.capacity_bytes, self._extents.packed_bytes_max)
                 self._reply(connection, number, hello)
             case protocol.RegisterRequest() if peer and request.segment not in self._segments:
                 if fds and not _system.is_sealed(fds[0]):
@@ -427,7 +430,7 @@ class SegmentServer:
             case protocol.ClosedNotice() if peer:
                 for segment, nbytes in request.segments:
                     self._leases.end(lessee, segment)
-                    self.ledger.closed(peer, segment, int(nbytes), monotonic())
+                    self.accounting.closed(peer, segment, int(nbytes), monotonic())
             case protocol.BusyNotice() if peer:
                 for segment in request.segments:
                     if segment not in self._segments:
@@ -477,7 +480,7 @@ class SegmentServer:
 
         def add() -> None:
             extents = {}
-            for segment in segments if self.ledger.has_plenty(len(segments) * size) else segments[:1]:
+            for segment in segments if self.accounting.has_plenty(len(segments) * size) else segments[:1]:
                 try:
                     extent = extents[segment] = self._extents.allocate(size)
                 except OSError as error:  # only the first slot can fail, because no other needs a new arena
@@ -507,7 +510,7 @@ class SegmentServer:
             else:
                 add()
 
-        request = self.ledger.request_space(size, connection.peer, monotonic(), granted)
+        request = self.accounting.request_space(size, connection.peer, monotonic(), granted)
         if request:
             self._pending[segment] = _PendingSegment(request, connection.peer)
 
@@ -522,12 +525,12 @@ class SegmentServer:
     def _with_neighbours(self, first: int, peer: PeerID) -> dict[int, Extent]:
         """Return the extents of a segment and of the next ones in its batch, which the reader may need next."""
         extents = {first: self._extent_of(first)}
-        for segment in range(first + 1, first + NEIGHBOURS_MAX) if self.ledger.has_plenty(0) else ():
-            if segment not in self._segments or self.ledger.state(segment) != RESIDENT:
+        for segment in range(first + 1, first + NEIGHBOURS_MAX) if self.accounting.has_plenty(0) else ():
+            if segment not in self._segments or self.accounting.state(segment) != RESIDENT:
                 break
             extent = self._extent_of(segment)
             if (extent.arena, extent.size) == (extents[first].arena, extents[first].size):
-                self.ledger.open(segment, peer, monotonic(), lambda failure, detail: None)
+                self.accounting.open(segment, peer, monotonic(), lambda failure, detail: None)
                 extents[segment] = extent
         return extents
 
@@ -551,7 +554,7 @@ class SegmentServer:
         if self._is_quicker_to_copy(segment):
             self._copy(connection, number, self._segments[segment])
             return
-        self.ledger.open(segment, connection.peer, monotonic(), opened, copies=self._disk is not None)
+        self.accounting.open(segment, connection.peer, monotonic(), opened, copies=self._disk is not None)
 
     def _is_quicker_to_copy(self, segment: int) -> bool:
         """Return whether to send a copy of a spilled segment without trying to free space for it.
@@ -559,11 +562,11 @@ class SegmentServer:
         Freeing space is slow for a small segment, because the store may hold thousands whose readers must be asked to
         unmap them. It is likely to fail if every segment in memory was recently found to be in use.
         """
-        ledger = self.ledger
-        if ledger.state(segment) != SPILLED:
+        accounting = self.accounting
+        if accounting.state(segment) != SPILLED:
             return False
-        free_bytes, size = ledger.capacity_bytes - ledger.used_bytes, self._segments[segment].size
-        is_slow = size < ledger.capacity_bytes // SMALL_SHARE or monotonic() < self._copies_until_s
+        free_bytes, size = accounting.capacity_bytes - accounting.used_bytes, self._segments[segment].size
+        is_slow = size < accounting.capacity_bytes // SMALL_SHARE or monotonic() < self._copies_until_s
         return free_bytes < size and is_slow and self._has_memory()
 
     def _send_file(self, connection: _Connection, number: int, extent: Extent) -> None:

@@ -29,7 +29,7 @@ _PYTHON_PREFIXES = tuple(os.path.join(path, "") for path in {sys.prefix, sys.bas
 # These modules wrap each dataclass's `__repr__` in a recursion guard, whose mutable state is empty between calls.
 _REPR_MODULES = ("dataclasses", "reprlib")
 
-_ALWAYS = notebook.Cell(None, over=True)
+_ALWAYS = notebook.Cell(None, expired=True)
 _UNDEFINED = object()
 
 
@@ -44,7 +44,7 @@ class CapturedGlobals:
         defined: The functions and classes that workers define in `__main__`, by name.
         used: The globals to which the function refers, directly or through other functions.
         refs: The ObjectRefs in the pickle, kept alive here because a `__reduce__` method may have just created them.
-        since: A cheap first check: while `since.over` is False, `outdated` need not be called.
+        since: A cheap first check: while `since.expired` is False, `outdated` need not be called.
     """
 
     __slots__ = (
@@ -168,7 +168,7 @@ class CapturedGlobals:
 
     def outdated(self, exactly: bool = False) -> bool:
         """Return whether the function must be pickled again. `exactly` lifts the time limit on comparing values."""
-        if self._cell.over or sys.path != PROCESS.import_path:
+        if self._cell.expired or sys.path != PROCESS.import_path:
             return True
         if exactly and any(_outline(function) != outline for function, outline in self._functions):
             return True
@@ -210,7 +210,7 @@ def _detect_notebook() -> None:
 
 
 def changes() -> notebook.Cell:
-    """Return a token whose `over` flag is set when all functions must next be pickled again. Thread-safe.
+    """Return a token whose `expired` flag is set when all functions must next be pickled again. Thread-safe.
 
     The causes are a new notebook cell, a change of the import path and, after `wrap_os_functions`, a change of the
     working directory or the environment.

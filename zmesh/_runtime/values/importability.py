@@ -21,8 +21,8 @@ def unimportable() -> tuple[bytes, ...]:
         # Threads may scan at the same time, so each uses a copy, and publishes its result before it marks the modules
         # as scanned. A lock could deadlock with a finder that imports, or be held at a fork.
         names, known = list(sys.modules), PROCESS.is_importable.copy()
-        found = [name.encode() for name in names if name not in known and not _is_importable(name, known)]
-        added = tuple(name for name in found if name not in PROCESS.unimportable)
+        unimportable = [name.encode() for name in names if name not in known and not _is_importable(name, known)]
+        added = tuple(name for name in unimportable if name not in PROCESS.unimportable)
         PROCESS.unimportable += added
         PROCESS.is_importable.update(known)
         PROCESS.importable_module_count = len(names)

@@ -263,7 +263,7 @@ class ActorProcess:
         if self._next is None and self.failure is None:
             self._next = self.next_call(monotonic())
         core = self._core
-        return self._next is not None or self.failure is not None or core.server.over or core.last_state.due
+        return self._next is not None or self.failure is not None or core.server.can_exit or core.last_state.due
 
     def _serve_sequentially(self) -> None:
         """Run calls one at a time in this thread. This is the fast path."""
@@ -327,7 +327,7 @@ class ActorProcess:
             self._await_call(idle)
             with self._reactor.lock:
                 call, self._next = self._next, None
-                is_retired = call is None and self._core.server.over
+                is_retired = call is None and self._core.server.can_exit
             if call is not None:
                 self._dispatch(call)
             elif is_retired:
@@ -393,7 +393,7 @@ class ActorProcess:
         session, nested = self._worker.session, self._core.nested
         # Ask the owner's node first. That node does not know the actor until the owner has passed a handle to another
         # process, so fall back to asking the owner itself.
-        for request in (nested.claim_found, self._core.actors.ask_own_handle):
+        for request in (nested.claim_by_id, self._core.actors.ask_own_handle):
             with self._reactor.lock:
                 entry, ticket = request(self.id)
             session.wait([ticket], 1, None)

@@ -217,7 +217,7 @@ class ActorLoop:
             self._settle()
         while self._taken:
             self._start(self._taken.popleft(), self._loop)
-        if self._actor.failure is not None or core.server.over:
+        if self._actor.failure is not None or core.server.can_exit:
             self._loop.stop()
         self._iteration_start_s = now
         if now - self._sampled_s > CPU_SAMPLE_INTERVAL_S:
@@ -246,7 +246,7 @@ class ActorLoop:
 
     @property
     def _ended(self) -> bool:
-        return self._actor.failure is not None or self._core.server.over
+        return self._actor.failure is not None or self._core.server.can_exit
 
     def _take(self) -> bool:
         """Queue each runnable call for its event loop, and return whether the main loop should wake up.
@@ -264,7 +264,7 @@ class ActorLoop:
                 loop.call_soon_threadsafe(self._start, call, loop)
         if self._taken or self._resolved:
             return True
-        return core.server.over or core.last_state.due
+        return core.server.can_exit or core.last_state.due
 
     def _group_loop(self, call: Running) -> asyncio.AbstractEventLoop | None:
         """Return the event loop of a call's concurrency group, or None for the default group. Thread-safe."""

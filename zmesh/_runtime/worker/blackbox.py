@@ -68,7 +68,7 @@ class Box:
     attempt: int
     job: PeerID
     start_s: float
-    over: bool  # whether the task has finished
+    finished: bool  # whether the task has finished
     caller: PeerID  # the process that made an actor's last call
     call: int  # the sequence number of an actor's last call, or 0 if there was none
 

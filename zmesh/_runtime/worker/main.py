@@ -83,7 +83,7 @@ class Worker:
         self._import_deadline = 0.0  # until this time, a cancellation waits for a running import to finish
         self._exiting = False
         self._numpy_of_program = ""
-        self.gpus = gpus.Booking(ray_mode.has_semantics)
+        self.gpus = gpus.Allocation(ray_mode.has_semantics)
         self.running: Running | None = None
         self.actor: ActorProcess | None = None
         self._labelled_spec: WorkSpec | None = None  # the function that this worker's status record names
@@ -270,7 +270,7 @@ class Worker:
 
     def _call(self, running: Running, spec: WorkSpec) -> Outcome:
         try:
-            if spec is not self._entered_spec or self._changes.over:
+            if spec is not self._entered_spec or self._changes.expired:
                 self._enter_environment(spec)  # do this first: unpickling the function may import runtime_env modules
             loaded = self._functions.of(spec)
             function = loaded.function
@@ -324,7 +324,7 @@ class Worker:
     def _enter_environment(self, spec: WorkSpec) -> None:
         """Set up a task's directory, import path and runtime_env, unless the previous task left them in place."""
         entered = self._entered_spec
-        if entered is not None and entered.options == spec.options and not self._changes.over:
+        if entered is not None and entered.options == spec.options and not self._changes.expired:
             self._entered_spec = spec
             return
         self._entered_spec = None
@@ -352,7 +352,7 @@ class Worker:
                 print(f"zmesh: {conflict}", file=sys.stderr)
         self.gpus.restore(self.environment.variables)
         self.session.environments.inherit(config, program, description, self.environment.here)
-        if self._changes.over:
+        if self._changes.expired:
             self.environment.restore_directory()
         self._entered_spec, self._changes = spec, change_detection.changes()
 
