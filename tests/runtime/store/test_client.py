@@ -390,12 +390,13 @@ def test_trim_releases_free_segments(node: Node, alice: Store) -> None:
     for slab in [alice.allocate(MIB) for _ in range(3)]:
         alice.recycle(slab.segment)
     assert node.server.used_bytes == 4 * MIB
-    before = descriptors()
+    before, mapped = descriptors(), mapped_segments()
     assert alice.trim() == 3 * MIB
     until(lambda: node.server.used_bytes == MIB)
     del slab
     assert node.server.segments_of(ALICE) == [kept.segment]
-    until(lambda: descriptors() <= before - 6)  # each slab had one descriptor for its mapping and one on the node
+    until(lambda: descriptors() <= before - 3)  # the node had one for each slab; a mapping holds none
+    assert mapped_segments() == mapped - 3
 
 
 def test_store_full_error_reports_sizes(node: Node, alice: Store) -> None:
