@@ -1,4 +1,4 @@
-"""Tasks: from `.remote()` to exactly one outcome, with stealing, retries, streams and lineage.
+"""Takes each task from `.remote()` to exactly one outcome. Covers work stealing, retries, streams and lineage.
 
 See docs/internals/tasks.md.
 """

@@ -16,7 +16,10 @@ Known = dict[int, ref[Spec]]
 
 
 class Batch:
-    """A message being built. `specs` and `tasks` are the fields of Work and Call; `size` estimates their bytes."""
+    """A Work or Call message that is being built.
+
+    `specs` and `tasks` become the fields of the message. `size` is their estimated size in bytes.
+    """
 
     __slots__ = ("_accepts_renamed", "size", "specs", "tasks")
 
@@ -27,7 +30,10 @@ class Batch:
         self.size = 0
 
     def add(self, task: Task, known: Known, references: References) -> None:
-        """Add a task, and also its function unless `known` shows that the worker already has it."""
+        """Add a task to the message.
+
+        Also add the task's function, unless that function is already listed in `known`.
+        """
         spec, args = task.spec, task.args
         if spec.index not in known:
             self._add_spec(spec, known)

@@ -1,7 +1,7 @@
-"""A worker's records of a received function, the call in progress, and its arguments on other hosts.
+"""A worker's records of received functions, running calls, and arguments that are stored on other hosts.
 
 Both task workers and actors use these records. They are plain data, except for `Arguments`, which copies remote
-arguments to this host before the call that needs them starts.
+arguments to this host before a call starts.
 """
 
 from collections import deque
@@ -96,7 +96,7 @@ class Running:
         self.spec = specs[spec_index]
         self.copies: list[Copy] = []  # local copies of remote arguments, held while the task runs
         self.started = started
-        self.cancelled = False  # its owner has requested cancellation
+        self.cancelled = False  # whether the task's owner has requested cancellation
         self.items = 0  # the number of stream items sent
         self.taken = 0  # the number of stream items that the reader has consumed
         self.unpacked = False  # whether the arguments have been deserialized; set only for actor calls
@@ -110,7 +110,10 @@ class Running:
             self.taken = max(self.taken, count)
 
     def may_yield(self) -> bool:
-        """Return whether back-pressure lets the generator continue. Always true once stopped, so that it can exit."""
+        """Return whether back-pressure lets the generator continue.
+
+        The result is always true once the stream has been stopped, so that the generator can exit.
+        """
         ahead_max = self.spec.options.get("backpressure", 0)
         return self.stopped is not None or not ahead_max or self.items - self.taken < ahead_max
 
@@ -166,7 +169,7 @@ class Arguments:
         return all(copy.status != PENDING for copy in self.awaited.get((sender, seq_of(record)), {}).values())
 
     def lost(self, sender: PeerID, record: TaskRecord) -> list[LostArgument]:
-        """Return (key, segment, producer) of each lost argument, or nothing while transfers are pending."""
+        """Return (key, segment, producer) for each lost argument. Return an empty list while transfers are pending."""
         copies = self.awaited.get((sender, seq_of(record)), {})
         lost_keys = [key for key, copy in copies.items() if is_lost(copy.status, copy.value)]
         if not lost_keys or not self.ready(sender, record):
@@ -186,7 +189,7 @@ class Arguments:
         return None
 
     def localize(self, running: Running) -> None:
-        """Replace the locations of remote arguments with those of their local copies, or with the errors."""
+        """Replace each remote argument's location with the location of its local copy, or with the transfer error."""
         copies = self.awaited.pop((running.victim, running.seq), None)
         if copies is None:
             return

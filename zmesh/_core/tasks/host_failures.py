@@ -1,8 +1,9 @@
 """Keeps tasks away from hosts on which they fail. A host that fails quickly would otherwise take most of the queue.
 
-There are two levels. A *task* that has failed on a host prefers another host for its next attempt. A host is *avoided*
-for a function once several of its tasks have failed there in a row, while another host runs it without failures. That
-comparison is what keeps a function that fails everywhere from putting any host out of use.
+Failures are handled at two levels. A *task* that has failed on a host prefers another host for its next attempt. A host
+is *avoided* for a whole function once several calls in a row have failed on that host, provided that another host runs
+the function without failures. Because of this condition, a function that fails everywhere does not take any host out of
+use.
 
 Neither level can block a task forever: both expire, and neither applies if it would leave no suitable host.
 """
@@ -22,17 +23,18 @@ from zmesh._wire.ids import NODE_ID_BYTES, NodeID, node_peer
 from zmesh._wire.messages import Shape
 from zmesh._wire.messages.nodes import HostAvoided
 
-FAILURES_TO_AVOID = 3  # a host is avoided after this many different tasks have failed on it in a row
+FAILURES_TO_AVOID = 3  # a host is avoided after consecutive failures of this many different tasks
 AVOID_S, AVOID_MAX_S = 5.0, 300.0  # how long a host is avoided; doubles each time that the host fails again
-MEMORY_S = 60.0  # failures are forgotten this long after the last one, or after the end of the avoidance
+# Failures are forgotten this long after the most recent failure, or this long after the host stops being avoided.
+MEMORY_S = 60.0
 # After failing on this many hosts, a task is sent only to the local host or to a host on which its function has
 # succeeded.
 BLIND_HOSTS_MAX = 3
 TRIED_HOSTS_MAX = 5  # a task that has failed on this many hosts is assumed to be at fault itself
 # How long a failed task waits for a worker on another host: RETRY_WAIT_S normally, and LAST_WAIT_S before its last
-# retry. The last wait is extended, up to LAST_WAIT_MAX_S, if the original host appears faulty: either the function
-# keeps failing there while other hosts are running it, or some function keeps failing there and has succeeded
-# elsewhere.
+# retry. The last wait is extended, up to LAST_WAIT_MAX_S, if the original host appears faulty. A host appears faulty if
+# the task's function keeps failing on that host while running on other hosts, or if any function keeps failing on that
+# host but has succeeded elsewhere.
 RETRY_WAIT_S, LAST_WAIT_S, LAST_WAIT_MAX_S = 2.0, 10.0, 600.0
 
 
@@ -42,7 +44,7 @@ class Streak:
 
     tasks: int = 0
     reason: str = ""
-    # Whether some tasks failed with no retries left, so that they cannot be tried on another host for comparison.
+    # Whether some tasks failed with no retries left. Such tasks cannot be tried on another host for comparison.
     has_lost_tasks: bool = False
     # Whether the function has succeeded on another host, which suggests that this host is at fault.
     is_confirmed: bool = False
@@ -73,7 +75,7 @@ class Retry:
 
 
 class HostFailures:
-    """Tracks one client's task failures by host, and tells its task queues which hosts to avoid."""
+    """Tracks one client's task failures by host, and tells the client's task queues which hosts to avoid."""
 
     def __init__(self, node: NodeID, effects: list[Effect], timers: Timers, victim: Victim) -> None:
         self._node = node
@@ -100,12 +102,15 @@ class HostFailures:
         return ()
 
     def is_failing(self, spec: Spec, host: NodeID) -> bool:
-        """Return whether a function's latest call on a host failed. If so, the host gets its calls one at a time."""
+        """Return whether a function's latest call on a host failed.
+
+        If so, calls of the function are sent to that host one at a time.
+        """
         history = self._histories.get(spec.function_name)
         return history is not None and host in history.streaks
 
     def _untried(self, retry: Retry, history: History) -> dict[NodeID, bool]:
-        """Return the candidate hosts for a task's retry, which exclude the hosts on which the task has failed."""
+        """Return the candidate hosts for a task's retry. Hosts on which the task has failed are excluded."""
         if len(retry.hosts) >= TRIED_HOSTS_MAX:
             return {}
         is_blind = len(retry.hosts) < BLIND_HOSTS_MAX
@@ -124,12 +129,13 @@ class HostFailures:
         if hosts is None:
             needs = without_environment(spec.shape)
             hosts = [host_of(total) for total in self._totals if total and provides(total, needs)]
-            if self._histories:  # cache only while failures are recorded, since their expiry clears the cache
+            if self._histories:
+                # Cache the result only while failures are on record, because the cache is cleared when they expire.
                 self._suitable_hosts[spec.shape_key] = hosts
         return hosts
 
     def overrides_spreading(self, task: Task) -> bool:
-        """Return whether a SPREAD task skips round-robin placement, which could assign it to a failing host."""
+        """Return whether a SPREAD task must skip round-robin placement to avoid being assigned to a failing host."""
         history = self._histories.get(task.spec.function_name)
         return history is not None and (task.seq in self._retries or bool(history.avoided))
 
@@ -180,7 +186,11 @@ class HostFailures:
             self._avoid(spec, history, host, now)
 
     def succeeded(self, task: Task, host: NodeID, now: float) -> None:
-        """Record a success, which clears this host's failures and is evidence that the failing hosts are faulty."""
+        """Record that a task has succeeded on a host.
+
+        This clears the function's failures on that host. It is also evidence that the hosts on which the function fails
+        are faulty.
+        """
         history, retry = self._histories.get(task.spec.function_name), self._take_retry(task)
         if history is None:
             return

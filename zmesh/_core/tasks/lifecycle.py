@@ -42,7 +42,7 @@ from zmesh._wire.messages import (
 )
 from zmesh._wire.messages.nodes import IT_LEFT, KILL_CANCELLED, KILL_GROUP_REMOVED, KILL_OOM, KILL_TIMEOUT
 
-# A task fails once its inputs have been lost this many times before it could start, which indicates faulty hosts.
+# A task fails if its inputs are lost this many times before the task can start. So many losses indicate faulty hosts.
 STARVED_MAX = 16
 
 
@@ -59,7 +59,7 @@ class TaskOwner(Protocol):
         """Handle the resolution of an actor's creation task or method call."""
 
     def record_lineage(self, task: Task, results: list[Entry]) -> None:
-        """Record how to recompute a task's stored results. Called before its arguments are released."""
+        """Record how to recompute a task's stored results. Called before the task's arguments are released."""
 
 
 def _times(count: int) -> str:
@@ -105,13 +105,13 @@ class OwnedTasks:
         self._failure_callback: Callable[[Task], None] = lambda task: None
 
     def set_failure_callback(self, callback: Callable[[Task], None]) -> None:
-        """Set the callback for each task that fails with a system error, as opposed to one raised by user code."""
+        """Set the callback to run when a task fails with a system error, as opposed to an exception in user code."""
         self._failure_callback = callback
 
     # Submission.
 
     def add(self) -> None:
-        """Count an unresolved task that bypasses `submit`, because it has no inputs or was rejected."""
+        """Count an unresolved task that bypasses `submit`: either a task without inputs or a rejected task."""
         self.open += 1
 
     def submit(self, task: Task, now: float) -> None:
@@ -153,8 +153,8 @@ class OwnedTasks:
     def entry_resolved(self, entry: Entry, now: float) -> None:
         """Notify the dependents of an entry that has received its value or error.
 
-        A failure resolves the dependent tasks and actors, which calls this method again. Such calls only add to a
-        queue, so the depth of the stack does not depend on the length of the chain.
+        A failure also resolves the dependent tasks and actors, and resolving them calls this method again. The nested
+        calls only append to a queue, so the stack depth does not grow with the length of the dependency chain.
         """
         if id(entry) not in self.dependents:
             return
@@ -187,7 +187,7 @@ class OwnedTasks:
         self.entry_resolved(entry, now)
 
     def _remove_dependent(self, task: Task, entry: Entry) -> None:
-        """Unregister a failed or cancelled task from a pending input, which may never resolve."""
+        """Remove a failed or cancelled task from the dependents of a pending input. The input may never resolve."""
         waiting = self.dependents.get(id(entry), [])
         if task in waiting:
             waiting.remove(task)
@@ -199,10 +199,11 @@ class OwnedTasks:
         self.dependents.setdefault(id(entry), []).append(then)
 
     def starved(self, task: Task, tickets: list[Entry], now: float) -> None:
-        """Make a task wait for its inputs again, because its worker could not fetch them and did not start it.
+        """Make an unstarted task wait for its inputs again, because the worker could not fetch those inputs.
 
         Args:
-            tickets: A future for each lost input. It resolves when the input is available again, or with an error.
+            tickets: A future for each lost input. The future succeeds when the input is available again, and fails if
+                the input cannot be recovered.
         """
         inputs = task.inputs
         if task.timer:
@@ -242,7 +243,7 @@ class OwnedTasks:
     # Outcomes.
 
     def outcome(self, task: Task, result: Result, now: float) -> None:
-        """Handle the result that a worker has sent for a task, which may be a late success of an earlier attempt."""
+        """Handle a task result from a worker. The result may be a late success of an earlier attempt."""
         _, attempt, status, value, inside = unpack_result(result)
         if status in (INLINE, STORED):
             if inside is not None:
@@ -266,10 +267,13 @@ class OwnedTasks:
         self.announce(task, now)
 
     def late(self, peer: PeerID, result: Result, now: float) -> None:
-        """Handle a result for a task no longer assigned to `peer`. Only an earlier attempt's success is accepted."""
+        """Handle a result for a task that is no longer assigned to `peer`.
+
+        Only an earlier attempt's success is accepted.
+        """
         seq, _, status, value, _ = unpack_result(result)
         task = self.retried.get(seq)
-        # If the retry has already been sent to a worker, its result is used instead.
+        # If the retry has already been sent to a worker, wait for the retry's result instead.
         if task is not None and task.state is not LEASED and status in (INLINE, STORED):
             if task.state is QUEUED:
                 self._owner.dequeue_task(task)
@@ -290,7 +294,7 @@ class OwnedTasks:
         self.resolve(task, INLINE, None)
 
     def _end(self, task: Task, count: int) -> None:
-        """Finish a stream, and check its item count unless the reader closed it early."""
+        """Finish a stream, and verify the number of items unless the reader closed the stream early."""
         assert task.outputs is not None
         if count != len(task.outputs) and not is_abandoned(task):
             text = f"{task.spec.name} gave {len(task.outputs)} items, but {count} when it was retried"
@@ -302,7 +306,7 @@ class OwnedTasks:
             self.resolve(task, INLINE, None)
 
     def resolve(self, task: Task, status: int, value: Any) -> None:
-        """Set the task's final outcome. An error is also assigned to all of its outputs that are still pending."""
+        """Set the task's final outcome. An error is also assigned to each of the task's pending outputs."""
         assert task.state is not RESOLVED, "a task is resolved once"
         task.state = RESOLVED
         self.open -= 1
@@ -357,7 +361,7 @@ class OwnedTasks:
     # Retries, deaths, time limits.
 
     def charged(self, task: Task) -> int:
-        """Return how many of its `max_retries` an unresolved task has used."""
+        """Return how many of an unresolved task's retries count towards `max_retries`."""
         # Out-of-memory kills have their own limit, and a host that leaves is not the task's fault.
         return task.attempt - self._oom_kills.get(task.seq, 0) - self._moves.get(task.seq, 0)
 
@@ -404,7 +408,7 @@ class OwnedTasks:
         *,
         detail: str = "",
     ) -> None:
-        """Retry or fail a task whose worker died while executing it. This counts as an attempt.
+        """Retry or fail a task that was running when its worker died. The interrupted run counts as an attempt.
 
         Args:
             reason: Why the node killed the worker, or "" if the node did not kill it.
@@ -453,7 +457,7 @@ class OwnedTasks:
         self.announce(task, now)
 
     def interrupted(self, task: Task, failure: Outcome | None, now: float, *, final: bool) -> None:
-        """Retry a call that may have been running when its actor died, or fail it with `failure`.
+        """Retry or fail a call that may have been running when its actor died. `failure` is the error to fail with.
 
         Args:
             final: Whether the actor is permanently dead, in which case the call is not retried.
@@ -469,7 +473,7 @@ class OwnedTasks:
         self.announce(task, now)
 
     def _kill(self, worker: PeerID, seq: int, attempt: int, reason: str) -> None:
-        """Ask a worker's node to kill the worker if it is still running this attempt of the task."""
+        """Ask a worker's node to kill the worker if the worker is still running this attempt of the task."""
         self._effects.append(Send(node_peer(worker[:NODE_ID_BYTES]), Kill(worker, seq, attempt, reason)))
 
     def limit_time(self, task: Task, now: float) -> None:
@@ -485,7 +489,7 @@ class OwnedTasks:
             task.timer = 0
             if task.state is LEASED and task.attempt == attempt and task.thief is not None:
                 self._kill(task.thief.peer, task.seq, attempt, KILL_TIMEOUT)
-                # Repeat the request: the node ignores it if the worker has not entered the task yet.
+                # Repeat the request later, because the node ignores a Kill that arrives before the task has started.
                 task.timer = self._timers.set(then + max(0.05, timeout_s / 10), expire)
 
         task.timer = self._timers.set(now + timeout_s, expire)

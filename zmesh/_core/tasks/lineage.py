@@ -1,13 +1,13 @@
-"""Lineage reconstruction: the owner keeps what it needs to rerun the tasks behind lost results.
+"""Lineage reconstruction: an owner recovers lost results by rerunning the tasks that produced them.
 
     bytes lost --Missing--> home --Missing--> owner: runs the task again, and what it needs first
                 <--Fetched--     <--Resolve--
 
 Reconstruction starts only when a process requests the object, because a copy may still exist. The owner keeps a lineage
 record (the function and its arguments; `recipe` in the code) as long as the result, or any result derived from it, is
-needed. A record does not keep its inputs alive: a freed input is recomputed too, under a new ID. An input that cannot
-be recomputed, because it was put or is borrowed, must still be held. Reruns and ordinary retries share the limit
-max_retries. _core/objects/locations.py requests the reconstruction.
+needed. A record does not keep its inputs alive: a freed input is recomputed too, under a new ID. Borrowed inputs and
+inputs created by `put` cannot be recomputed, so a rerun is possible only while they are still referenced. Reruns and
+ordinary retries share the limit max_retries. _core/objects/locations.py requests the reconstruction.
 
 Source: ownership and lineage reconstruction, Wang et al., NSDI 2021.
 """
@@ -42,7 +42,7 @@ from zmesh._wire.messages.objects import Forget, Missing, Remember, Seek
 
 LINEAGE_BYTES_MAX = 64 * 1024 * 1024  # per owner
 RECIPE_BYTES = 512  # the estimated size of a lineage record without its arguments
-EVICT_AMONG = 16  # eviction picks the largest among this many of the oldest lineage records
+EVICT_AMONG = 16  # eviction examines this many of the oldest lineage records, and picks the largest
 _GONE_FROM = "its data is no longer on the node that stored it"
 NO_LINEAGE = "it was put, came from an actor, or is an item of a stream that cannot be replayed"
 
@@ -75,7 +75,7 @@ class LineageRecord:
     large: Entry | None = None  # holds the serialized arguments, if they are in the object store
     nbytes: int = 0
     entries: dict[int, Entry] = field(default_factory=dict)  # stored results still referenced here, by index
-    # The node that stores each result that only borrowers still hold, by result index.
+    # For results that only borrowers still hold, maps the result's index to the node that stores the result.
     remembered: dict[int, NodeID] = field(default_factory=dict)
     items: int = 0  # the number of items yielded, if the task is a stream
     # The indexes of the stream items that a rerun must keep; all other items are freed as they arrive.
@@ -114,8 +114,8 @@ class Lineage:
         self._nbytes = 0  # the total size of the records in `_runnable`
         self._finished_runs: list[tuple[LineageRecord, float]] = []  # finished reruns that await `_finish`
         self._is_finishing = False  # guards `_ended` against recursion
-        # Lost borrowed objects whose new location was requested from their owner's node, each with its waiting
-        # callbacks.
+        # Lost borrowed objects, each with the callbacks that are waiting for it. The owner's node has been asked for
+        # each object's new location.
         self._sought: dict[ObjectID, tuple[Entry, list[Then]]] = {}
 
     def __len__(self) -> int:
@@ -240,9 +240,10 @@ class Lineage:
     # Lost objects.
 
     def reconstruct(self, entry: Entry, location: Location, why: str, then: Then) -> None:
-        """Reconstruct a stored entry whose data is no longer at `location`, and call `then` with the outcome.
+        """Reconstruct a stored entry whose data is no longer at `location`, and pass the outcome to a callback.
 
-        On success, the entry has its new location or value when `then` runs. `then` is never called synchronously.
+        The callback, `then`, is never called synchronously. On success, the entry already has its new location or value
+        when the callback runs.
         """
         entry.refs += 1
 
@@ -276,7 +277,10 @@ class Lineage:
         return NO_LINEAGE
 
     def recover(self, entry: Entry, then: Then) -> None:
-        """Recover an entry that another process could not fetch: try to copy it here, and otherwise reconstruct it."""
+        """Recover an object that another process could not fetch.
+
+        First try to copy the object to this host. If the data is lost, reconstruct the object.
+        """
         location = entry.value
         if _is_borrowed(entry) or not self._locations.needs_transfer(entry):
             self.reconstruct(entry, location, _GONE_FROM, then)
@@ -322,7 +326,10 @@ class Lineage:
         return freed
 
     def _find_obstacle(self, recipe: LineageRecord) -> str | None:
-        """Return why the task cannot be rerun, with the chain of dependencies to the cause, or None if it can."""
+        """Return the reason why the task cannot be rerun, or None if a rerun is possible.
+
+        The reason includes the chain of dependencies that leads to the cause.
+        """
         seen = {recipe.seq: True}
         todo = [(recipe, "")]
         while todo:
@@ -353,7 +360,7 @@ class Lineage:
         return None
 
     def _start(self, recipe: LineageRecord, now: float) -> None:
-        """Rerun a task, after the tasks that produce its freed inputs."""
+        """Rerun a task. If any of its inputs have been freed, first rerun the tasks that produced those inputs."""
         todo = [recipe]
         started = []
         while todo:
@@ -440,7 +447,7 @@ class Lineage:
     def _also_lost(self, recipe: LineageRecord, wanted: dict[int, list[Then]]) -> list[int]:
         """Return the indexes of the task's other results that were stored on the same nodes as the lost results.
 
-        Replacing them from this rerun avoids further reruns, each of which would use up a retry.
+        Recovering these results in the same rerun avoids further reruns, each of which would use up a retry.
         """
         entries = {index: entry for index, entry in recipe.entries.items() if entry.status == STORED}
         remote = [index for index, entry in entries.items() if self._locations.needs_transfer(entry)]
@@ -457,7 +464,7 @@ class Lineage:
         )
 
     def _adopt(self, recipe: LineageRecord, index: int, recomputed: Entry) -> None:
-        """Make a recomputed result the value of the original object, for all its holders."""
+        """Install a recomputed result as the original object's value, for every process that holds the object."""
         rerun_recipe = self._recipes.get(recomputed.seq)  # the rerun has recorded its own, redundant lineage
         if rerun_recipe is not None and rerun_recipe.entries.pop(recomputed.index, None) is not None:
             self._drop_unused([rerun_recipe])
@@ -499,7 +506,10 @@ class Lineage:
         return ticket
 
     def missing(self, objects: list[Any], now: float) -> None:
-        """Recover owned objects that a borrower could not fetch. Each is given as (ObjectID, segment, producer)."""
+        """Recover owned objects that a borrower could not fetch.
+
+        Each element of `objects` is (ObjectID, segment, producer).
+        """
         for oid, segment, producer in objects:
             _, seq, index = split_object_id(oid)
             recipe = self._recipes.get(seq)
@@ -540,7 +550,7 @@ class Lineage:
         self._effects.append(Send(node_peer(oid[:NODE_ID_BYTES]), Missing([(oid, segment, producer)])))
 
     def fetched(self, objects: list[Any], now: float) -> None:
-        """Handle a reply from an owner's node, which gives the new location or the error of each lost object."""
+        """Handle a reply from an owner's node. The reply contains the new location or the error of each lost object."""
         for oid, status, value in objects:
             entry, waiters = self._sought.pop(oid, (None, []))
             if entry is not None:

@@ -16,7 +16,8 @@ class Outbox:
     """The results of one worker that were not sent yet.
 
     Args:
-        keeps: Returns the keys of a receiver's arguments that this worker still uses, for Done.kept.
+        keeps: Takes a receiver, and returns the keys of its arguments that this worker still uses. The keys are sent in
+            Done.kept.
 
     Attributes:
         due: The buffered results for each receiver, oldest first.
@@ -53,7 +54,7 @@ class Outbox:
         )
 
     def flush(self, timings: list[tuple[int, float]]) -> None:
-        """Send the buffered results in Done messages, with the run times of their functions."""
+        """Send the buffered results in Done messages. Each message also reports the functions' run times."""
         due, self.due = self.due, {}
         for peer, results in due.items():
             self._effects.append(Send(peer, Done(results, timings, self._keeps(peer))))

@@ -1,9 +1,9 @@
-"""Distributes work with scheduling_strategy="SPREAD" over the hosts in round-robin order.
+"""Implements scheduling_strategy="SPREAD" by distributing tasks over the hosts in round-robin order.
 
-Each such task is assigned a host when it is queued, and goes into a queue that only that host's workers serve. Neither
-data locality nor the speed of a worker therefore affects placement. The assignment is only a preference: tasks are
-reassigned if their host has no capacity, or if they wait while other hosts are idle. Actors cannot move later, so those
-queued for a host stay there while it keeps creating them.
+A SPREAD task is assigned a host at the time of queueing. The task goes into a queue that only that host's workers
+serve, so placement depends on neither data locality nor worker speed. The assignment is only a preference: tasks are
+reassigned if their host has no capacity, or if they wait while other hosts are idle. An actor cannot move once it has
+been created. A queued actor is therefore not reassigned as long as its host is still creating actors from that queue.
 """
 
 from bisect import bisect_right
@@ -19,7 +19,7 @@ from zmesh._wire.constraints import NODE
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages.waiting import NoRoom
 
-REASSIGN_AFTER_S = 0.05  # the grace period for a host without capacity, before its tasks are reassigned
+REASSIGN_AFTER_S = 0.05  # how long to wait before reassigning the tasks of a host that has no capacity
 FULL_S = 5.0  # how long a host without capacity is skipped
 REBALANCE_INTERVAL_S = 1.0  # tasks that wait longer than this are reassigned if other hosts are idle
 
@@ -28,8 +28,8 @@ class Spreading:
     """The round-robin state of one client.
 
     Args:
-        me: The client's PeerID. It selects the first host, so that clients start on different ones.
-        specs: The client's function specs. One is added for each host and function.
+        me: The client's PeerID. It selects the first host, so that clients start on different hosts.
+        specs: The client's function specs. A spec is added for each combination of host and function.
         victim: The client's task queues, and the resources of all members.
         push: Called with (task, now, front) to queue a task.
     """
@@ -85,7 +85,7 @@ class Spreading:
         return spec
 
     def no_room(self, peer: PeerID, message: NoRoom, now: float) -> None:
-        """Handle a host's report that it has no capacity for the tasks queued for it."""
+        """Handle a report that a host has no capacity for its assigned tasks."""
         del peer
         key = shape_key(message.shape)
         self._timers.set(now + REASSIGN_AFTER_S, lambda then: self._leave(key, then))
@@ -106,7 +106,7 @@ class Spreading:
         self._full = {host: until for host, until in self._full.items() if until > now}
 
     def members_changed(self, now: float) -> None:
-        """Reassign the tasks that have no host, or whose host is gone, after a membership change."""
+        """After a membership change, reassign the tasks that have no host or whose host is gone."""
         for queue in list(self._victim.queues.values()):
             spec = queue.spec
             if (
@@ -123,7 +123,7 @@ class Spreading:
         return [queue for queue in self._victim.queues.values() if queue.count and queue.spec and queue.spec.host]
 
     def _rebalance(self, now: float) -> None:
-        """Move the tasks that have waited since the last check to idle hosts, if there are any."""
+        """If any hosts are idle, give them the tasks that have been waiting since the last check."""
         self._timer = 0
         seen, self._seen = self._seen, {}
         for queue in self._queues():

@@ -4,9 +4,9 @@
            <--Consumed(n)----- the reader has consumed n items; back-pressure counts from there
            <--Consumed(-1)---- there is no reader left: the generator is closed where it yields next
 
-A retry starts again at item 0. It is told the reader's position after its first item; otherwise back-pressure would
-pause the generator before it caught up with the reader. Items that were lost with a node are replaced when the retry
-yields them again.
+A retry starts again at item 0. After receiving that item, the owner sends the reader's position to the worker.
+Otherwise back-pressure would pause the generator before it caught up with the reader. Items that were lost with a node
+are replaced when the retry yields them again.
 """
 
 from collections.abc import Callable, Iterable
@@ -21,11 +21,12 @@ from zmesh._core.timers import Timers
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID
 from zmesh._wire.messages import ABANDONED, COUNT_MAX, PENDING, STORED, Consumed, Location, StreamItem
 
-# How long to wait after a failed fetch for the node to be declared dead. Longer than the failure detector's suspicion
-# timeout.
+# After a failed fetch, how long to wait for the node to be declared dead. This is longer than the failure detector's
+# suspicion timeout.
 REPLAY_WAIT_S = 10.0
 
-ReplayCallback = Callable[[bool, float], None]  # called with whether the item was yielded again, and the time
+# Called with (replayed, now), where `replayed` is true if the item was yielded again.
+ReplayCallback = Callable[[bool, float], None]
 
 
 class OwnedStreams:
@@ -48,7 +49,7 @@ class OwnedStreams:
         self._replays: dict[int, bool] = {}  # seqs of the running streams that are reruns of finished streams
         self._taken: dict[int, int] = {}  # items consumed from each running stream with back-pressure, by seq
         self._seen: dict[int, int] = {}  # items yielded by the current attempt of each retried stream, by seq
-        # The lost nodes that stored items of each unresolved stream, by the stream's seq.
+        # Maps the seq of each unresolved stream to the lost nodes that stored any of the stream's items.
         self._gone: dict[int, dict[NodeID, bool]] = {}
         # Callbacks that wait for a lost item to be yielded again, by (seq, index).
         self._missed: dict[tuple[int, int], list[ReplayCallback]] = {}
@@ -58,7 +59,10 @@ class OwnedStreams:
         self._open[task.seq] = task
 
     def prepare_replay(self, task: Task, count: int, kept: Iterable[int]) -> None:
-        """Set up a task that reruns a finished stream of `count` items. It has no reader, so back-pressure is off."""
+        """Set up a task that reruns a finished stream of `count` items.
+
+        The rerun has no reader, so back-pressure is off.
+        """
         task.outputs = [Entry(task.seq, index, refs=0) for index in range(count)]
         for index in kept:
             task.outputs[index].refs = 1
@@ -82,11 +86,13 @@ class OwnedStreams:
             if output.status != PENDING:
                 self._replayed(task, item)
                 return
-        elif task.seq in self._replays:  # the rerun yields more items than the original, so it will fail at its end
+        elif task.seq in self._replays:
+            # The rerun has yielded more items than the original run. The rerun will fail when the stream ends.
             output = Entry(task.seq, index, refs=0)
         else:
             assert index == len(task.outputs), "the items of a stream arrive in order"
-            # If the reader has dropped the generator, nothing will consume the item, so it gets no reference.
+            # If the reader has dropped the generator, nothing will consume the item. The item then starts with no
+            # references.
             output = Entry(task.seq, index, refs=1 if task.refs else 0)
             task.outputs.append(output)
         if inside:
@@ -134,7 +140,10 @@ class OwnedStreams:
         return True
 
     def task_resolved(self, task: Task) -> None:
-        """Drop the stream state of a resolved task, and fail the waiters for lost items that were not replayed."""
+        """Drop the stream state of a resolved task.
+
+        Callbacks that are still waiting for a lost item are told that the item was not yielded again.
+        """
         self._open.pop(task.seq, None)
         self._replays.pop(task.seq, None)
         self._taken.pop(task.seq, None)

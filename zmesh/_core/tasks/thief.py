@@ -1,8 +1,8 @@
 """The worker's side of work stealing: what this worker runs next, and when it sends its results.
 
 A worker is attached to one task owner, its *victim*, at a time: FREE -> ATTACHED -> CLOSING -> FREE. Tasks that cannot
-start soon are returned to the owner, so that none waits behind a long one. This module handles task records in their
-wire format, and never runs or unpickles them.
+start soon are returned to the owner, so that no task waits behind a long-running task. This module handles task records
+in their wire format, and never runs or unpickles them.
 """
 
 from collections import deque
@@ -43,15 +43,16 @@ from zmesh._wire.messages import (
 )
 from zmesh._wire.messages.actors import BecomeActor
 
-# Seconds of work to prefetch. This covers two round trips on a busy host, yet few tasks have to be returned if one runs
-# long.
+# Seconds of work to prefetch. This covers two round trips on a busy host. It is also small enough that few tasks have
+# to be returned when a task runs for a long time.
 CREDIT_S = 0.005
 # Seconds of work to prefetch from a task owner on another host; covers the round trips of a LAN and a busy relay.
 REMOTE_CREDIT_S = 0.05
-# The longest that a remote owner's tasks stay queued behind a running task, even if that task is usually this slow.
+# The maximum time that a remote owner's tasks stay queued behind a running task, even if the running task normally
+# takes this long.
 REMOTE_STALL_MAX_S = 5.0
-# A worker that is detached before it has run any task may still start one within this time. After that, the node may
-# have assigned its resources to another worker.
+# If a worker is detached before running any task, it may still start one task within this time. Later, the node may
+# already have reassigned the worker's resources.
 RUN_FIRST_S = 0.5
 LINKS_MAX = 64  # the limit on open connections to task owners; a worker usually serves only a few
 
@@ -72,7 +73,7 @@ class Attachment:
 
     Args:
         node: PeerID of this host's node.
-        keeps: Returns the keys of an owner's arguments that this worker still uses, for Done.kept.
+        keeps: Returns the keys of an owner's arguments that this worker still uses. The keys are sent in Done.kept.
         pulls: Manages local copies of remote objects.
         watched: Returns the task owners to which the link must stay open.
     """
@@ -126,7 +127,10 @@ class Attachment:
         self._effects.append(Send(message.victim, Steal(message.epoch, message.shape, credit_s, accepts_renamed=True)))
 
     def _link(self, victim: PeerID) -> None:
-        """Connect to a task owner and stay connected, since messages on a new connection could overtake older ones."""
+        """Connect to a task owner.
+
+        The connection is kept open, because messages on a new connection could overtake messages on the old connection.
+        """
         if len(self._links) >= LINKS_MAX:
             watched = self._watched()
             idle = [peer for peer in self._links if peer not in watched]
@@ -140,7 +144,7 @@ class Attachment:
             self._effects.append(Disconnect(victim))
 
     def detach(self, message: Detach, now: float) -> None:
-        """Detach from the task owner as soon as none of its tasks is running here."""
+        """Detach from the task owner as soon as none of the owner's tasks is running here."""
         if message.dead:
             self._unlink(message.victim)
         if self.state is FREE or message.epoch != self.epoch:
@@ -164,8 +168,8 @@ class Attachment:
     def _give_back_closing(self, now: float) -> None:
         """Return the queued tasks to their owner.
 
-        A worker that has not run any task for this owner keeps the first task, provided that the node's Detach allowed
-        this less than RUN_FIRST_S ago and the task has no remote arguments.
+        A worker that has not run any task for this owner keeps the first task, under two conditions. The node's Detach
+        message must have allowed this less than RUN_FIRST_S seconds ago, and the task must have no remote arguments.
         """
         records = list(self._queue)
         may_keep = records and not self._has_run and now < self._keep_first_until
@@ -183,7 +187,7 @@ class Attachment:
     # Messages from the task owner.
 
     def work(self, peer: PeerID, message: Work, now: float) -> None:
-        """Queue the tasks that the owner sent, or return them if they cannot start soon."""
+        """Queue the tasks that the owner sent, or send them back if they cannot start soon."""
         if peer != self.victim:
             return
         for record in message.specs:
@@ -208,7 +212,7 @@ class Attachment:
         self._digests[spec.digest] = self._digests.get(spec.digest, 0) + 1
 
     def _forget(self, index: int) -> None:
-        """Drop a function, unless a queued task that its owner has abandoned still refers to it."""
+        """Drop a function, unless a queued task still refers to it. Such a task has been abandoned by its owner."""
         if index in self._specs and index not in map(spec_index_of, self._queue):
             gone = self._specs.pop(index)
             self._digests[gone.digest] -= 1
@@ -232,7 +236,7 @@ class Attachment:
             self._leave()
 
     def cancel(self, peer: PeerID, message: Cancel, now: float) -> bool:
-        """Drop a queued task or interrupt a running one. Return whether it was running."""
+        """Drop a queued task or interrupt a running one. Return whether the task was running."""
         if peer != self.victim:
             return False
         running = self.running
@@ -252,7 +256,10 @@ class Attachment:
     # Methods called by the worker's main loop.
 
     def next(self, now: float) -> Running | None:
-        """Return the next task to run, or None. First send the buffered results if it would delay them too long."""
+        """Return the next task to run, or None.
+
+        The buffered results are sent first if running the task would delay them for too long.
+        """
         record = self._arguments.next_ready(self.victim, self._queue) if self._queue else None
         if record is None:
             if self._outbox.due:
@@ -261,7 +268,8 @@ class Attachment:
         running = Running(self.victim, self._specs, record, now)
         spec = running.spec
         if spec.peak_s is None and self._ran:
-            # Without a run time estimate, use that of the previous task if it ran the same function with other options.
+            # There is no run time estimate yet. Reuse the previous task's estimate if that task ran the same function
+            # with different options.
             last = next(reversed(self._ran.values()))
             spec.peak_s = last.peak_s if last.digest == spec.digest else None
         if self._outbox.due and self._outbox.cannot_wait(spec.peak_s, now):
@@ -273,7 +281,7 @@ class Attachment:
         return running
 
     def pulled(self, now: float) -> None:
-        """Handle finished transfers: dequeue the tasks that have lost arguments, and report them as LOST."""
+        """Handle finished transfers: dequeue the tasks whose arguments are lost, and report those tasks as LOST."""
         for record in list(self._queue):
             lost = self._arguments.lost(self.victim, record)
             if lost:
@@ -283,7 +291,7 @@ class Attachment:
                 self.flush()
 
     def finished(self, status: int, value: Any, inside: list[bytes], size: int, now: float) -> None:
-        """Record the result of the running task. `size` is its encoded size in bytes."""
+        """Record the result of the running task. `size` is the result's encoded size in bytes."""
         running = self.running
         assert running is not None
         self.running = None
@@ -342,7 +350,10 @@ class Attachment:
         self._effects.append(Send(self.victim, GiveBack([attempt_of(record) for record in reversed(records)])))
 
     def block(self) -> None:
-        """Release the resources of a task that waits for other tasks, and return the tasks queued behind it."""
+        """Release the running task's resources while it waits for other tasks.
+
+        Send queued tasks back to their owner.
+        """
         self.flush()
         self.give_back()
         self.blocked = True  # tasks that arrive from now on are returned to their owner at once
@@ -385,7 +396,7 @@ class Attachment:
         return None
 
     def _give_back_stalled(self) -> None:
-        # Tasks with remote arguments stay, so that their transfers overlap with the running task.
+        # Tasks with remote arguments stay queued here, so that their transfers overlap with the running task.
         self._return([record for record in self._queue if not self._arguments.awaits(self.victim, record)])
 
     def check(self) -> None:

@@ -1,4 +1,6 @@
-"""Reports task errors that user code never retrieved, when their last reference is dropped or the process exits.
+"""Reports task errors that user code never retrieved.
+
+An error is reported when the last reference to the failed result is dropped, or when the process exits.
 
 This is the equivalent of asyncio's "exception was never retrieved". Successful tasks cost nothing here.
 """
@@ -10,9 +12,10 @@ from zmesh._core.object_values import error_class
 from zmesh._core.records import WAITED, Creation, Entry, MethodCall, Task
 from zmesh._core.timers import Timers
 
-# After a dead actor's last handle is dropped, user code has this long to retrieve its error before it is reported.
+# How long to wait before reporting a dead actor's error, counted from when the last handle is dropped. User code may
+# still retrieve the error during this time.
 ACTOR_S = 1.0
-# Errors that are never reported as unhandled, because the user caused them deliberately or they end the job anyway.
+# These errors are never reported as unhandled. Each is either caused deliberately by the user or ends the job anyway.
 EXPECTED = (
     "TaskCancelledError",
     "TaskPlacementGroupRemovedError",
@@ -33,11 +36,14 @@ class UnhandledErrors:
         self._tasks: dict[int | str, Task] = {}
 
     def report_immediately(self) -> None:
-        """Report failed actor creations immediately. For processes that create actors on behalf of others."""
+        """Report failed actor creations immediately.
+
+        This mode is meant for processes that create actors on behalf of others.
+        """
         self._reports_immediately = True
 
     def failed(self, task: Task) -> None:
-        """Track a failed task. Report its error at once if no reference remains through which to retrieve it."""
+        """Track a failed task. Report the error at once if no reference to the task's results remains."""
         actor = _dead_actor(task)
         if actor and type(task) is not Creation:
             if not held(task):
@@ -99,8 +105,8 @@ def held(task: Task) -> bool:
 def _dead_actor(task: Task) -> str | None:
     """Return the actor's ID if the task failed because an actor died, and None otherwise.
 
-    The creation task and all calls have this error, so it is shown only once, and not at all if user code retrieved it
-    from any of them.
+    The creation task and all of the actor's calls share the same error, so the error is reported only once. It is not
+    reported at all if user code has retrieved it from any of those tasks.
     """
     name = error_class(task.status, task.value)
     attributes: dict[str, Any] = {}

@@ -20,7 +20,8 @@ from zmesh._wire.ids import PeerID
 from zmesh._wire.messages import ERROR, Shape
 from zmesh._wire.messages.waiting import Infeasible
 
-INFEASIBLE_GRACE_S = 1.0  # tasks that no node can run fail after this delay, in which a suitable node may join
+# Tasks that no node can run fail after this delay. The delay gives a suitable node time to join.
+INFEASIBLE_GRACE_S = 1.0
 DEPARTED_MAX = 1024  # the maximum number of departed nodes whose resources are remembered
 
 
@@ -50,7 +51,7 @@ class Unschedulable:
         self._push = push
         self.shapes: dict[ShapeKey, tuple[str, str]] = {}
         self.stays_pending: Callable[[], bool] = lambda: False
-        # The total resources of each departed node that no current member can substitute for.
+        # The total resources of each departed node. A node is omitted if a current member can run all the same tasks.
         self._departed: list[Shape] = []
         self._explained: dict[ShapeKey, bool] = {}  # infeasible resource shapes that the user was warned about
 
@@ -82,7 +83,7 @@ class Unschedulable:
         self._timers.set(now + INFEASIBLE_GRACE_S, lambda then: self._fail(key, then))
 
     def members_changed(self, before: list[Shape]) -> None:
-        """Reconsider infeasible resource shapes after a membership change, except those of placement groups.
+        """After a membership change, reconsider the infeasible resource shapes that are not in a placement group.
 
         Args:
             before: the resources of each member before the change.
@@ -105,7 +106,7 @@ class Unschedulable:
             self.shapes[key] = failure
             self._fail(key, now)
         elif queue is not None and queue.count:
-            # Request workers again, because their maximum number depends on the group's bundles, which are now known.
+            # Request workers again. The maximum number of workers depends on the group's bundles, which are now known.
             self._victim.request_workers(queue, now)
 
     def _fail(self, key: ShapeKey, now: float) -> None:
@@ -132,7 +133,7 @@ class Unschedulable:
         self._victim.serve(now, queue)
 
     def _keep_pending(self, task: Task, reason: str, now: float) -> None:
-        """Requeue a task without scheduling its failure, and warn once per resource shape that it is pending."""
+        """Requeue a task without scheduling its failure. Warn about pending tasks once per resource shape."""
         self._victim.push(task, now)
         if task.spec.shape_key not in self._explained:
             self._explained[task.spec.shape_key] = True
@@ -142,7 +143,10 @@ class Unschedulable:
 
 
 def _is_replaced(total: Shape, others: Iterable[Shape]) -> bool:
-    """Return whether one of the `others` can run every task that a node with the resources `total` could run."""
+    """Return whether another node can run every task that a given node could run.
+
+    `total` contains the resources of the given node, and `others` lists the resources of the other nodes.
+    """
     needs = {name: amount for name, amount in total.items() if not name.startswith(NODE)}
     return any(provides(other, needs) for other in others)
 

@@ -1,9 +1,9 @@
 """The owner's side of work stealing: the task queues, which worker gets which task, and how many workers to request.
 
 The code calls the task owner the *victim*, and each of its workers a *thief*. Batches are sized by time: a worker gets
-as many tasks as should take `credit_s` seconds, judging by the decayed maximum of each function's run time. Short tasks
-are therefore sent in large batches, and few tasks wait behind a long one. Calls of a function whose run time is unknown
-are sent one at a time. In a long run of very short tasks, batches also have a minimum size, because each task would
+about `credit_s` seconds of work, as estimated from the decayed maximum of each function's run time. Short tasks are
+therefore sent in large batches, and few tasks wait behind a long one. Calls of a function whose run time is unknown are
+sent one at a time. In a long run of very short tasks, batches also have a minimum size, because each task would
 otherwise be sent to an idle worker in its own message. A remote worker gets enough tasks to stay busy for a network
 round trip.
 
@@ -34,31 +34,34 @@ from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
 from zmesh._wire.messages import STORED, Demand, Done, Shape, Work
 from zmesh._wire.schema import COUNT_MAX, SECONDS_MAX
 
-# The limit on tasks in flight to one worker: one batch running and one waiting, so that the worker never runs out.
+# The limit on tasks in flight to one worker: one batch running and one waiting, so that the worker never runs out of
+# work.
 LEASED_TASKS_MAX = 512
 LOOK_AHEAD_MAX = 16  # how many queued tasks are searched for one that suits the worker's host
-# The delay before the node is told that fewer workers are needed, so that a loop of single calls sends no such updates.
+# The delay before the node is told that fewer workers are needed. With this delay, a loop that submits one call at a
+# time causes no such updates.
 DEMAND_WINDOW_S = 0.1
 QUEUE_REPORT_INTERVAL_S = 1.0  # the interval between reports of a non-empty queue's length to the node
-# A queue with running tasks counts as stalled only after its first task has waited this long, or for the function's
-# peak run time if that is longer.
+# A queue with running tasks counts as stalled only after the first queued task has waited this long. If the function's
+# peak run time is longer, the peak run time is used instead.
 RUN_EXPECTED_S = 60.0
 ACTORS_COUNTED_MAX = 1000  # how many queued tasks are examined when counting pending actors
-# A queue that needs workers again this soon after releasing them early stops releasing its idle workers early.
+# If a queue releases its idle workers early and needs workers again within this time, early release is turned off for
+# that queue.
 BURST_S = 0.01
 MESSAGE_S = 0.0001  # the approximate time that this process spends on sending one batch and receiving its results
 BATCH_MIN_S = 0.005  # a batch with less work than this is not worth its own message
 HOLD_S = 0.005  # the longest that an undersized batch is delayed while a worker is idle
-# The minimum batch size is capped at `TaskQueue.streak`, the number of recent results, divided by this value. Batches
+# The minimum batch size is capped at the number of recent results (`TaskQueue.streak`) divided by this value. Batches
 # thus grow gradually, in case the next tasks turn out to be long.
 STREAK_SHARE = 4
 ROUND_TRIP_MAX_S = 0.25  # a longer round trip is more likely due to a stalled process than to the network
-# Tasks that take longer than this many network round trips are not sent ahead to hide latency, because they might wait
-# in a busy worker while another worker is idle.
+# Tasks are sent in advance to hide latency, unless they take longer than this many network round trips. Such a long
+# task might wait in a busy worker while another worker is idle.
 ROUND_TRIPS_PER_TASK = 10
 # The factor by which a function's estimated minimum run time may grow per Done message, and the floor of that estimate.
 LEAST_GROWTH, RUN_MIN_S = 1.1, 1e-6
-# The factor applied to a function's peak run time for each Done message, so that an outlier fades after a dozen.
+# Each Done message multiplies a function's peak run time by this factor, so an outlier fades after a dozen messages.
 PEAK_DECAY = 0.7
 
 
@@ -100,7 +103,8 @@ class Victim:
         self.thieves: dict[PeerID, Thief] = {}
         self.host_filter: HostFilter | None = None
         self._waiting = WaitingShapes(timers, self._visibility_changed)
-        # Queues that may have requested more workers than they need, until `_review` next runs for them.
+        # Queues that may have requested more workers than they need. The next `_review` of each queue corrects its
+        # request.
         self._lingering: dict[ShapeKey, TaskQueue] = {}
 
     # Inputs from the owner.
@@ -146,7 +150,7 @@ class Victim:
             self._schedule_queue_report(queue, now)
 
     def _defer_for_batch(self, queue: TaskQueue, spec: Spec, now: float) -> bool:
-        """Return whether the task just queued is held until the next timer tick, to be sent in a batch."""
+        """Return whether to delay the newly queued task until the next timer tick, so that it can join a batch."""
         if queue.count == 1 and len(queue.idle) + len(queue.idle_remote) == len(queue.thieves):
             queue.streak = 0
         if queue.count >= _batch_min(queue, spec):
@@ -159,7 +163,8 @@ class Victim:
     def _hold(self, queue: TaskQueue, now: float) -> None:
         """Delay the queued tasks while the previous batch is still running, as in Nagle's algorithm.
 
-        The worker that runs that batch receives them when it reports results. After HOLD_S, any idle worker does.
+        When the worker that is running the previous batch reports results, it receives the delayed tasks. After HOLD_S
+        seconds, the tasks are sent to any idle worker.
         """
         thief = queue.thieves.get(queue.last_batch)
         if thief is not None and len(thief.leased) > 1 and queue.count and _is_rapid_stream(queue, self._head(queue)):
@@ -199,14 +204,17 @@ class Victim:
     # Inputs from workers.
 
     def steal(self, peer: PeerID, epoch: int, queue: TaskQueue, credit_s: float) -> Thief:
-        """Register a worker that has asked for tasks. The first `refill` sends it work or marks it as idle."""
+        """Register a worker that has asked for tasks.
+
+        The first call to `refill` then either sends tasks to the worker or marks the worker as idle.
+        """
         thief = Thief(peer, epoch, queue, credit_s, is_remote=peer[:NODE_ID_BYTES] != self._node[:NODE_ID_BYTES])
         self.thieves[peer] = queue.thieves[peer] = thief
         self._waiting.remove(queue)
         return thief
 
     def became_actor(self, thief: Thief, now: float) -> None:
-        """Remove a worker from its queue, because it now runs an actor and takes no more tasks."""
+        """Remove a worker from its task queue, because the worker now runs an actor and accepts no more tasks."""
         queue = thief.queue
         thief.idle_thieves.pop(thief.peer, None)
         queue.blocked.pop(thief.peer, None)
@@ -220,7 +228,10 @@ class Victim:
         self._schedule_review(queue, now)
 
     def returned(self, thief: Thief, task: Task) -> None:
-        """Unassign a task after its worker has finished it, returned it or died. The caller sets the task's state."""
+        """Unassign a task that has finished, was sent back, or has lost its worker.
+
+        The caller sets the task's state.
+        """
         del thief.leased[task.seq]
         task.thief = None
         thief.alone = False
@@ -246,7 +257,7 @@ class Victim:
         self._renew(thief.queue, now)
 
     def timed(self, specs: Mapping[int, Spec], timings: list[tuple[int, float]]) -> None:
-        """Update the run time estimates from [(spec index, longest run in seconds), ...]."""
+        """Update the run time estimates. `timings` is a list of (spec index, longest run in seconds) pairs."""
         for index, longest_s in timings:
             spec = specs.get(index)
             if spec is not None:  # the spec is gone if the function can no longer be called
@@ -258,7 +269,7 @@ class Victim:
 
     @staticmethod
     def answered(thief: Thief, done: Done, now: float) -> None:
-        """Count a worker's results, and measure the network round trip if the tasks were sent while it was idle."""
+        """Count a worker's results. If the worker was idle when the tasks were sent, also measure the round trip."""
         thief.queue.streak += len(done.results)
         if thief.sent_s is not None:
             ran_s = len(done.results) * max((longest_s for _, longest_s in done.timings), default=now - thief.sent_s)
@@ -336,7 +347,10 @@ class Victim:
     # Outputs.
 
     def fill(self, thief: Thief, now: float) -> None:
-        """Send one batch of tasks to a worker, up to the seconds of work that it has asked for."""
+        """Send one batch of tasks to a worker.
+
+        The batch is limited to the seconds of work that the worker requested.
+        """
         queue, leased, host_filter = thief.queue, thief.leased, self.host_filter
         if thief.closing or thief.paused or thief.alone:
             return
@@ -354,7 +368,8 @@ class Victim:
                 batch_min = min(batch_min, _quickest_batch(queue.count, first))
             share = max(share, batch_min)
             expected_thieves = queue.reported_workers - len(queue.thieves)
-            # Send extra tasks to cover the round trip, unless the workers that are about to attach can take them all.
+            # Send extra tasks to cover the round trip, unless the workers that are about to attach can take all the
+            # queued tasks.
             if thief.round_trip_s and queue.count > expected_thieves:
                 credit_s = max(credit_s, _credit_for_round_trip(thief.round_trip_s, first))
         tasks_max = min(share, BATCH_TASKS_MAX, LEASED_TASKS_MAX - len(leased))
@@ -410,7 +425,10 @@ class Victim:
 
     @staticmethod
     def _level(queue: TaskQueue) -> deque[Task]:
-        """Return the highest priority level with a queued task, dropping cancelled ones. `queue.count` must be > 0."""
+        """Return the highest priority level that contains a queued task.
+
+        Cancelled tasks at the front of a level are dropped. `queue.count` must be positive.
+        """
         for priority in queue.order:
             level = queue.levels[priority]
             while level and level[0].state is not QUEUED:
@@ -421,7 +439,10 @@ class Victim:
 
     @staticmethod
     def _nearest(level: deque[Task], thief: Thief) -> int:
-        """Return the index of the task near the front with the most argument bytes on the worker's host, or 0."""
+        """Return the index of the task that has the most argument bytes on the worker's host.
+
+        Only tasks near the front of the queue are considered. Return 0 if none of them has arguments on that host.
+        """
         best, most_bytes = 0, 0
         for position in range(min(len(level), LOOK_AHEAD_MAX)):
             task = level[position]
@@ -443,7 +464,10 @@ class Victim:
         return not (task.spec.alone or task.attempt) and _bytes_on(task, None) > 0
 
     def serve(self, now: float, only: TaskQueue | None = None) -> None:
-        """Send queued tasks to idle workers, after tasks were returned, a worker died or a time estimate changed."""
+        """Send queued tasks to idle workers.
+
+        Called after tasks are sent back, a worker dies, or a run time estimate changes.
+        """
         for queue in [queue for queue in self.queues.values() if not queue.is_hidden] if only is None else [only]:
             self._serve(queue, now)
 
@@ -530,7 +554,10 @@ class Victim:
         return 0 if queue.is_hidden else min(busy + queue.count, max(queue.workers_max, busy))
 
     def _workers_max(self, queue: TaskQueue) -> int:
-        """Return how many workers of this resource shape the mesh can run at once, which caps the number requested."""
+        """Return how many workers of this resource shape the mesh can run at once.
+
+        This number caps the client's request for workers.
+        """
         if queue.workers_max_totals is self.totals:
             return queue.workers_max
         needs, group = without_environment(queue.shape), group_of(queue.shape)
@@ -585,7 +612,7 @@ class Victim:
             queue.timer = self._timers.set(now + DEMAND_WINDOW_S, lambda then: self._review(queue, then))
 
     def _review(self, queue: TaskQueue, now: float) -> None:
-        """Request as many workers as were needed at the peak since this method last ran."""
+        """Request the largest number of workers that were needed at once since this method last ran."""
         queue.timer = 0
         wanted = self._wanted(queue)
         useful = max(queue.peak, wanted)
@@ -665,7 +692,10 @@ def _is_rapid_stream(queue: TaskQueue, task: Task) -> bool:
 
 
 def _credit_for_round_trip(round_trip_s: float, spec: Spec) -> float:
-    """Return the seconds of work that keep a remote worker busy: the running task, the next, and two round trips."""
+    """Return how many seconds of work are needed to keep a remote worker busy.
+
+    The result covers the running task, the next task, and two round trips.
+    """
     if spec.peak_s is None or spec.peak_s > ROUND_TRIPS_PER_TASK * round_trip_s:
         return 0.0
     return 2 * (spec.peak_s + round_trip_s)

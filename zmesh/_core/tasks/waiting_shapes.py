@@ -1,10 +1,10 @@
-"""Limits how many resource shapes a client requests at once, since each one slows the node's scheduling passes.
+"""Limits how many resource shapes a client requests at once, since each shape slows the node's scheduler.
 
-Queues that have tasks but no worker are grouped into *families*, whose resource shapes differ only in their amounts.
-The most urgent queues of each family are reported to the node. So is the queue with the smallest shape, so that a task
-that fits never waits behind tasks that do not, and the queue with the largest, for which the autoscaler may have to
-start a host. If several amounts vary, there is no single smallest shape, so the minimal shapes are reported in
-rotation.
+Queues that have tasks but no worker are grouped into *families*. The resource shapes within a family differ only in
+their amounts. The most urgent queues of each family are reported to the node. The queue with the smallest shape is also
+reported, so that a task that fits never waits behind tasks that are too large. The queue with the largest shape is
+reported too, because the autoscaler may have to start a host for that shape. If several amounts vary, there is no
+single smallest shape, so the minimal shapes are reported in rotation.
 """
 
 import bisect
@@ -46,7 +46,9 @@ class Family:
 
 
 class WaitingShapes:
-    """Selects which of a client's queues without workers are reported to the node, and sets `is_hidden` on the rest.
+    """Selects which of a client's waiting queues are reported to the node.
+
+    A waiting queue has tasks but no workers. `is_hidden` is set on the queues that are not selected.
 
     Args:
         changed: Called with (queue, now) when a queue has been hidden or revealed by a timer.
@@ -97,7 +99,7 @@ class WaitingShapes:
             del self._families[_names(queue)]
 
     def hidden_behind(self, queue: TaskQueue) -> int:
-        """Return the number of unreported queues per reported queue, among those with the same resource names.
+        """Return the number of unreported queues per reported queue, among queues with the same resource names.
 
         The autoscaler and `zmesh status` count this number as additional tasks of the reported queue.
         """
