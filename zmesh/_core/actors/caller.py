@@ -7,7 +7,7 @@ task's retries. The state of a borrowed actor comes from its *home*, the node of
 sent directly to the actor. The link is FIFO and each restart is a new process, so calls arrive in submission order
 without sequence numbers.
 
-A detached actor whose home is gone is *homeless*. Its calls wait while the runtime looks for its current ID.
+A detached actor whose home is gone is *homeless*. Its calls wait while the runtime looks for the actor's current ID.
 """
 
 from collections.abc import Callable
@@ -117,8 +117,8 @@ class ActorCalls:
         self.draining: dict[PeerID, bool] = {}  # workers that have not yet replied to `drain`
         self._moved: dict[bytes, ObjectID] = {}  # the last known ID of each detached actor, by its key
         self.serving: dict[PeerID, Actor] = {}  # actors, by the worker that runs them
-        # The workers that this process connected to. A link stays open until the worker exits, since the actor may use
-        # it too.
+        # The workers that this process connected to. A link stays open until the worker exits, since the actor may also
+        # be using the link.
         self._links: dict[PeerID, bool] = {}
         # The actor and its state version for each unacknowledged Follow message, by worker.
         self._following: dict[PeerID, tuple[Actor, int]] = {}
@@ -148,7 +148,10 @@ class ActorCalls:
         return self.known.get(oid) or self.known.get(detached_key(oid))
 
     def set_current_id(self, oid: ObjectID) -> None:
-        """Record an actor's current ID. An actor that was presumed dead with its owner's node may still be alive."""
+        """Record an actor's current ID.
+
+        The actor may still be alive even if it was presumed dead when its owner's node was lost.
+        """
         self._moved.pop(detached_key(oid), None)
         actor = self._get(oid)
         if actor is None or actor.creation is not None:
@@ -174,7 +177,10 @@ class ActorCalls:
             actor.queue.append(call)
 
     def kill(self, actor: Actor, now: float, *, no_restart: bool, superseded: bool = False) -> None:
-        """Kill an actor immediately, and permanently if `no_restart`. For `superseded`, see KillActor."""
+        """Kill an actor immediately.
+
+        If `no_restart` is true, the actor is not restarted. See KillActor for the meaning of `superseded`.
+        """
         creation = actor.creation
         if creation is None:
             self._effects.append(Send(home_of(actor.oid), KillActor(actor.oid, no_restart, superseded)))
@@ -206,7 +212,7 @@ class ActorCalls:
             )
 
     def abandon(self, handle: Handle, why: str) -> None:
-        """Mark an actor that was never started as dead, and free its arguments."""
+        """Mark an unstarted actor as dead, and free its constructor arguments."""
         actor = handle.actor
         assert actor.creation is not None
         if actor.failure is None:
@@ -255,7 +261,10 @@ class ActorCalls:
         self._report_state(handle.actor, first=True)
 
     def no_handles(self, oid: ObjectID, *, own: bool) -> None:
-        """Handle the release of the last handle: locally for a borrowed actor, mesh-wide for an owned one.
+        """Handle the release of an actor's last handle.
+
+        For a borrowed actor, this means the last handle in this process. For an owned actor, it means the last handle
+        in the whole mesh.
 
         The work is deferred to a timer, so this is safe to call at any point.
         """
@@ -300,7 +309,10 @@ class ActorCalls:
         actor.peer, actor.paused = b"", False
 
     def retire(self, actor: Actor, now: float) -> None:
-        """Ask an actor to exit after the calls already sent, and kill it if that takes longer than RETIRE_S."""
+        """Ask an actor to exit once it has finished the calls already sent.
+
+        The actor is killed if it has not exited within RETIRE_S seconds.
+        """
         self._effects.append(Send(actor.peer, Retire()))
 
         def expire(then: float) -> None:
@@ -315,8 +327,8 @@ class ActorCalls:
         """Start sending calls to an actor whose constructor has finished."""
         actor = creation.actor
         if creation.cancelled:
-            # The actor started despite being killed: Kill arrived before the creation task began, and Cancel after it
-            # ended.
+            # The actor started despite being killed. The Kill message arrived before the constructor began, and the
+            # Cancel message arrived after the constructor finished.
             self._kill_worker(creation)
             self._die(actor, _died(actor, KILLED, {}), now)
             return
@@ -390,7 +402,9 @@ class ActorCalls:
             self._serve(actor, version, message.worker)
 
     def lost(self, peer: PeerID, *, missed: bool = False) -> None:
-        """Locate a borrowed actor again after its worker has died, or its node was declared dead (`missed`).
+        """Locate a borrowed actor again after losing its worker.
+
+        `missed` is true if the worker's node was declared dead, and false if the worker itself died.
 
         Owned actors are handled through their creation tasks.
         """
@@ -404,7 +418,11 @@ class ActorCalls:
             self._query_state(actor)
 
     def members_changed(self, totals: list[Shape]) -> None:
-        """Look up lost actors again. An actor may still be running if only the local node declared its node dead."""
+        """Look up lost actors again.
+
+        A lost actor may still be running, because the local node may be the only member that declared the actor's node
+        dead.
+        """
         for identity, actor in list(self.known.items()):
             is_missing, home = actor.failure and actor.homeless, actor.oid[:NODE_ID_BYTES]
             if is_missing and (is_durable(actor.oid) or home in map(host_of, totals)):
@@ -415,7 +433,7 @@ class ActorCalls:
             self._query_state(actor)
 
     def node_gone(self, node: NodeID, why: str, now: float) -> None:
-        """Handle the loss of a node, for the actors that ran on it and the actors whose owner ran on it."""
+        """Handle the loss of a node. This affects each actor whose worker or owner ran on that node."""
         for peer in [peer for peer in (*self.serving, *self._following) if peer.startswith(node)]:
             self.lost(peer, missed=True)
         text = f"the node {node.hex()} of the program that created it is gone: {why}"
@@ -451,7 +469,7 @@ class ActorCalls:
         self._query_state(actor)
 
     def give_up(self, actor: Actor, why: str, now: float) -> None:
-        """Declare a detached actor dead, because no node that manages it was found.
+        """Declare a detached actor dead, because its managing node could not be found.
 
         If `why` is empty, the actor is looked up again after a membership change.
         """
@@ -461,7 +479,10 @@ class ActorCalls:
         self._die(actor, failure, now)
 
     def drain(self, actor: Actor, seconds: float) -> None:
-        """Ask an actor on another host to finish its calls and save its state, because its owner's node is leaving."""
+        """Ask an actor on another host to finish its calls and save its state.
+
+        Called when the node of the actor's owner is leaving.
+        """
         if actor.peer and home_of(actor.peer) != self._references.node:
             self.draining[actor.peer] = True
             self._effects.append(Send(actor.peer, HostLeaves(seconds)))
@@ -498,7 +519,7 @@ class ActorCalls:
         """Retry or fail the calls that were sent to a restarting actor, since they may have run."""
         sent, actor.sent = list(actor.sent.values()), {}
         failure = ERROR, ("ActorUnavailableError", _unavailable(actor), {"actor_id": actor.oid.hex()})
-        # In reverse order, because each retried call goes to the front of the queue.
+        # Iterate in reverse order, because each retried call goes to the front of the queue.
         for call in reversed(sent):
             self._tasks.interrupted(call, failure, now, final=False)
 
@@ -531,7 +552,10 @@ class ActorCalls:
     # Inputs from actors.
 
     def done(self, peer: PeerID, results: list[Result], now: float) -> bool:
-        """Process call results; this is the hot path. Return False if they belong to a task or an actor's creation."""
+        """Process call results; this is the hot path.
+
+        Return False if the results belong to an ordinary task or to an actor's creation task.
+        """
         actor = self.serving.get(peer)
         if actor is None or (actor.creation is not None and seq_of(results[0]) == actor.creation.seq):
             return False

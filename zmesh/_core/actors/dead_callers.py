@@ -1,4 +1,4 @@
-"""Makes an actor the registered holder of the ObjectRefs that it received from a caller that has since died."""
+"""When a caller dies, registers the actor as the holder of the ObjectRefs that the caller had passed in."""
 
 from zmesh._core.actors.server import ActorServer
 from zmesh._core.objects.borrowed_arguments import BorrowedArguments
@@ -19,7 +19,10 @@ class DeadCallers:
         self.count()
 
     def count(self) -> None:
-        """Take over the references received from each dead caller whose running calls have all been deserialized."""
+        """Take over the references received from dead callers.
+
+        A caller is skipped while any of its running calls is still deserializing arguments.
+        """
         for caller in [caller for caller in self.waiting if not self._server.unpacks(caller)]:
             del self.waiting[caller]
             self._borrowed.count_from_dead(caller)

@@ -1,7 +1,9 @@
-"""Tracks each actor's location at its owner's node, for callers that hold a handle but did not create the actor.
+"""The directory in which an owner's node tracks the locations of actors.
 
-The owner reports each state change. A caller sends the state version that it knows, and gets a reply once a newer one
-exists. _core/objects/directory.py counts handles like any other reference, and reports when no handle is left.
+The directory serves callers that hold a handle to an actor but did not create that actor.
+
+The owner reports each state change. A caller sends the state version that it knows, and gets a reply once a newer
+version exists. _core/objects/directory.py counts handles like any other reference, and reports when no handle is left.
 """
 
 from collections.abc import Callable
@@ -24,7 +26,7 @@ class ActorRecord:
     """The latest state of an actor, as reported by its owner."""
 
     state: ActorState
-    # Callers that wait for the next state change, each with the state version that it already has.
+    # Maps each caller that is waiting for a state change to the state version that the caller already knows.
     waiters: dict[PeerID, int] = field(default_factory=dict)
 
 
@@ -51,8 +53,8 @@ class ActorDirectory:
         actor_record = self._records.get(state.actor)
         if actor_record is None:
             if state.first:
-                # Ignore later updates of an unknown actor: its last handle was released, and the owner does not know
-                # that yet.
+                # Only the first report creates a record. A later report about an unknown actor is ignored: the actor's
+                # last handle has been released, and the owner does not know that yet.
                 self._records[state.actor] = ActorRecord(state)
         elif state.version > actor_record.state.version:
             self._change(actor_record, state)
@@ -76,18 +78,21 @@ class ActorDirectory:
             actor_record.waiters[peer] = actor_record.state.version
 
     def kill(self, message: KillActor) -> None:
-        """Pass a request to kill an actor on to its owner."""
+        """Forward a kill request to the actor's owner."""
         self._effects.append(Send(message.actor[:PEER_ID_BYTES], message))
 
     def freed(self, oid: ObjectID) -> None:
-        """Handle an object that has no holders left. If it is an actor, tell the owner that no handles remain."""
+        """Handle an object that has no holders left.
+
+        If the object is an actor, tell the owner that no handles remain.
+        """
         actor_record = self._records.pop(oid, None)
         if actor_record is not None:
             self._gone(oid)
             self._effects.append(Send(oid[:PEER_ID_BYTES], NoHandles(oid)))
 
     def client_gone(self, peer: PeerID) -> None:
-        """Remove a dead client from the waiters, and mark the actors that it owned as dead."""
+        """Remove a dead client from the waiters, and mark the client's actors as dead."""
         for oid, actor_record in list(self._records.items()):
             actor_record.waiters.pop(peer, None)
             if oid[:PEER_ID_BYTES] == peer and actor_record.state.version < ACTOR_DEAD:
@@ -103,7 +108,10 @@ class ActorDirectory:
                 del actor_record.waiters[peer]
 
     def describe(self, oid: ObjectID) -> tuple[str, NodeID]:
-        """Return an actor's state ("pending", "alive", "restarting" or "dead") and its node, or b"" if it has none."""
+        """Return an actor's state and node.
+
+        The state is "pending", "alive", "restarting" or "dead". The node is b"" unless the actor is alive.
+        """
         actor_record = self._records.get(oid)
         if actor_record is None or actor_record.state.version == ACTOR_DEAD:
             return "dead", b""

@@ -1,6 +1,9 @@
-"""Makes an actor finish its calls and save its state before its host leaves. The node waits for this.
+"""Makes an actor finish its calls and save its state before its host leaves.
 
-Calls from the leaving host itself are still served, because the tasks and calls that must finish there may need them.
+The node delays its departure for these steps.
+
+The actor still serves calls that come from the departing host, because the work that must finish on that host may
+depend on those calls.
 """
 
 from typing import TYPE_CHECKING
@@ -47,7 +50,7 @@ class LastState:
             self.host_leaves(self.leaver)
 
     def host_leaves(self, peer: PeerID) -> None:
-        """Prepare the actor to exit, because the host of `peer` is about to leave and the actor cannot outlive it."""
+        """Prepare the actor to exit. The host of `peer` is about to leave, and the actor cannot outlive that host."""
         self.leaver, host = peer, peer[:NODE_ID_BYTES]
         self._waiting.append(peer)
         if self._drain == MOVE:

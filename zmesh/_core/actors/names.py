@@ -1,9 +1,9 @@
 """Names of actors and placement groups, which are unique across the mesh.
 
-Each name has a *home*, a live node chosen by rendezvous hashing, which decides which actor gets the name. Names are not
-replicated: after a membership change, each node reports its own actors' names to their new homes. A new home therefore
-waits SETTLE_S before it reports an unknown name as free. Placement groups have their own namespace, and their
-coordinator registers their names.
+Each name has a *home*, a live node chosen by rendezvous hashing. The home decides which actor gets the name. Names are
+not replicated: after a membership change, each node reports its own actors' names to their new homes. A new home
+therefore waits SETTLE_S seconds before reporting an unknown name as free. Placement groups have their own namespace,
+and their coordinator registers their names.
 """
 
 from collections.abc import Callable
@@ -60,9 +60,9 @@ class Names:
         node: This node's ID.
         members: the other living members.
         alive: Returns whether a client of this node is alive.
-        lost: Called with (namespace, name, actor) when a local actor has lost its name to another while this node was
-            considered dead.
-        homes: Returns the live nodes that can be homes, including this one. Remote clients' nodes cannot.
+        lost: Called with (namespace, name, actor) when a local actor has lost its name to another actor while this node
+            was considered dead.
+        homes: Returns the live nodes that can be homes, including this node. A remote client's node cannot be a home.
     """
 
     def __init__(
@@ -84,15 +84,15 @@ class Names:
         self._alive = alive
         self._lost = lost
         self._entries: dict[Key, Registration] = {}  # the names for which this node is responsible
-        # The name of each of this node's actors, and the node at which that name is registered, by actor ID.
+        # Maps the ID of each named actor of this node to (registration, node at which the name is registered).
         self._ours: dict[ObjectID, tuple[Registration, NodeID]] = {}
         self._asked: dict[int, PendingRequest] = {}
-        # Requests deferred because the name may exist but not have been reported to this node yet.
+        # Deferred requests for unknown names. Such a name may be in use even though no node has reported it here yet.
         self._waiting: list[tuple[PeerID, NameRequest]] = []
         # Recently departed members, each with an expiry timer. Until the timer fires, names that the member managed may
         # still be re-registered at this node.
         self._left: dict[NodeID, int] = {}
-        # A timer that runs after joining other nodes, while they may still report existing names to this node.
+        # This timer is active just after this node joins other nodes, which may still have existing names to report.
         self._settle_timer = 0
         self._requests = 0
         # The candidate nodes for managing names, as of the last membership change.
@@ -114,7 +114,10 @@ class Names:
     def take(
         self, namespace: str, name: str, owner: bytes, description: bytes, then: Callable[[Registration], None]
     ) -> None:
-        """Register a name for this node rather than for a client. `then` receives the registration that won."""
+        """Register a name for this node rather than for a client.
+
+        The callback `then` receives the winning registration, which may belong to another holder.
+        """
         entry = Registration(namespace, name, owner, description)
 
         def on_reply(current: Registration) -> None:
@@ -152,7 +155,8 @@ class Names:
     def _decide(self, peer: PeerID, message: NameRequest, key: Key) -> None:
         """Look up or assign a name that this node manages.
 
-        Shortly after a membership change, defer requests for unknown names, which another node may yet report.
+        Shortly after a membership change, defer requests for unknown names, because another node may still report those
+        names.
         """
         held, registers = self._entries.get(key), message.kind != NAME_FIND
         if registers and message.actor[:NODE_ID_BYTES] not in (self._node, *self._members()):
@@ -215,7 +219,10 @@ class Names:
         self.ask(node_peer(self._node), NameRequest(0, NAME_DROP, entry.namespace, entry.name, entry.holder))
 
     def members_changed(self, now: float, gone: NodeID | None = None) -> None:
-        """Handle a new member, or the death of `gone`, and re-register names that now hash to another node."""
+        """Re-register the names that hash to a different node after a membership change.
+
+        `gone` is the member that has died, or None if a member has joined.
+        """
         members = self._members()
         if gone:
             self._timers.cancel(self._left.pop(gone, 0))
@@ -260,7 +267,10 @@ class Names:
         self._retry_waiting()
 
     def met(self, now: float) -> None:
-        """Defer requests for unknown names for SETTLE_S after joining other nodes, which may already use them."""
+        """Defer requests for unknown names during the next SETTLE_S seconds.
+
+        Called after this node joins other nodes, because those nodes may already be using the names.
+        """
 
         def settled(then: float) -> None:
             del then

@@ -32,8 +32,9 @@ class NodeActors:
         matchmaking: The scheduler that manages this node's workers.
         alive: Returns whether a local or remote client is alive.
         members: the other living members.
-        held: Returns whether any process still references an object whose references this node counts.
-        name_lost: Called with (namespace, name, ID) when a local actor or placement group loses its name to another.
+        held: Returns whether an object is still referenced, according to this node's reference counts.
+        name_lost: Called with (namespace, name, ID) when a local actor or placement group loses its name to another
+            holder.
         homes: see Names.
     """
 
@@ -85,7 +86,10 @@ class NodeActors:
         self.directory.freed(oid)
 
     def client_gone(self, peer: PeerID) -> list[PeerID]:
-        """Mark a dead client's actors as dead. Notify the actors that it called, and return their workers."""
+        """Mark a dead client's actors as dead.
+
+        Notify the actors that the client called, and return the workers of those actors.
+        """
         called = []
         for worker in self._matchmaking.workers.values():
             if worker.state is SERVING and worker.victim != peer and worker.victims.pop(peer, False):

@@ -1,8 +1,8 @@
 """Decides which queued calls are sent to an actor, and when. The queue is in the actor's record.
 
-A serial actor has a limited number of calls in flight: the first few are sent immediately, and later ones are batched
-while those run. A concurrent actor receives all calls, since an earlier call may wait for a later one. Calls submitted
-in one iteration of an event loop are sent together when it ends.
+A serial actor has a limited number of calls in flight: the first few are sent immediately, and later calls are batched
+while the first calls run. A concurrent actor receives all calls, since an earlier call may wait for a later one. Calls
+submitted in one iteration of an event loop are sent together at the end of that iteration.
 """
 
 from zmesh._core.effects import Effect, Send
@@ -15,7 +15,7 @@ from zmesh._wire.messages.actors import Call
 
 SENT_MAX = 512  # calls in flight to a serial actor: one batch running and one waiting
 SENT_SINGLY_MAX = 16  # calls are sent immediately until this many are in flight; further calls wait for results
-SINGLY_PER_S = 8000  # calls to a concurrent actor beyond this rate are batched until the next timer tick
+SINGLY_PER_S = 8000  # above this rate, calls to a concurrent actor are batched until the next timer tick
 
 
 class OutgoingCalls:
@@ -107,9 +107,9 @@ class OutgoingCalls:
         call.actor.sent.pop(call.seq, None)
 
     def call_rejected(self, actor: Actor, call: MethodCall) -> list[MethodCall]:
-        """Mark a call that the actor could not start as unsent.
+        """Mark a call as unsent, because the actor could not start it.
 
-        For a serial actor, also requeue the calls that were sent after it, and return those calls.
+        For a serial actor, also requeue and return the calls that were sent after the rejected call.
         """
         behind: list[MethodCall] = []
         if actor.ordered:

@@ -1,8 +1,8 @@
 """The actor's side of calls: which call runs next in this worker, and when results are sent.
 
-Calls start in arrival order. Links are FIFO, so that is each caller's submission order. Each concurrency group limits
-how many of its calls run at once; the default group, "", allows one unless configured otherwise. Results are sent when
-nothing is left to run, or before the oldest has been buffered for too long.
+Calls start in arrival order. Links are FIFO, so arrival order matches each caller's submission order. Each concurrency
+group limits how many of its calls run at once; the default group, "", allows one call unless configured otherwise.
+Results are sent when nothing is left to run, or before the oldest result has been buffered for too long.
 """
 
 from collections import deque
@@ -65,7 +65,7 @@ class ActorServer:
 
     Args:
         node: PeerID of this host's node.
-        keeps: Returns the keys of a caller's arguments that the actor still uses, for Done.kept.
+        keeps: Returns the keys of a caller's arguments that the actor still uses. The keys are sent in Done.kept.
         pulls: Manages local copies of remote objects.
     """
 
@@ -106,7 +106,8 @@ class ActorServer:
             else:
                 self._forget(peer, caller, index)
         if message.lost < caller.lost:
-            return  # sent before the caller received LOST for an earlier call; it will resend these in order
+            # The caller sent these calls before receiving LOST for an earlier call, and will resend them in order.
+            return
         if self.failure is not None:
             for record in message.calls:
                 self._add(peer, (*attempt_of(record), *self.failure), 0, now)
@@ -128,7 +129,7 @@ class ActorServer:
                 group.queue.append((peer, record))
 
     def pause(self, host: NodeID) -> None:
-        """Return all unstarted and future calls to their callers, except for callers on `host`."""
+        """Send all unstarted and future calls back to their callers. Calls from callers on `host` are still served."""
         self._only_from = host
         for peer in self._callers:
             if not peer.startswith(host):
@@ -140,13 +141,16 @@ class ActorServer:
         self._effects.append(Send(peer, CallsPaused([seq for caller, seq in self.running if caller == peer])))
 
     def _forget(self, peer: PeerID, caller: Caller, index: int) -> None:
-        """Drop a method's spec, unless a queued call that its caller has abandoned still refers to it."""
+        """Drop a method's spec, unless a queued call still refers to it.
+
+        Such a call has been abandoned by its caller.
+        """
         queued = [record for group in self.groups.values() for sender, record in group.queue if sender == peer]
         if all(spec_index_of(record) != index for record in queued):
             caller.specs.pop(index, None)
 
     def pulled(self, now: float) -> None:
-        """Handle finished transfers: dequeue the calls that have lost arguments, and report them as LOST.
+        """Handle finished transfers: dequeue the calls whose arguments are lost, and report those calls as LOST.
 
         A serial actor also drops that caller's later calls, to preserve their order. The caller resends them all.
         """
@@ -199,7 +203,8 @@ class ActorServer:
         """Drop a dead caller's queued calls and buffered results, and stop its streams.
 
         Only local callers are remembered as dead, because a remote caller may just be partitioned and call again later.
-        Remote calls pass through the local node, as this notification does, so they arrive in order with it.
+        Remote calls and the notification of the caller's death both pass through the local node, so they arrive in
+        order.
         """
         if peer[:NODE_ID_BYTES] == self._node_id:
             self._gone[peer] = True
@@ -224,7 +229,7 @@ class ActorServer:
     def retire(self) -> None:
         """Record that no more calls will arrive, and interrupt the running calls that were cancelled.
 
-        Interrupting them is safe now, because it cannot affect any other call.
+        Interrupting the cancelled calls is now safe, because no other call can be affected.
         """
         if not self.retired:
             self.retired = True
@@ -234,7 +239,10 @@ class ActorServer:
     # Methods called by the worker's own loop.
 
     def next(self, now: float) -> Running | None:
-        """Return the next call to start, or None. First send the buffered results if it would delay them too long."""
+        """Return the next call to start, or None.
+
+        The buffered results are sent first if running the call would delay them for too long.
+        """
         queued = False
         for group in self.groups.values():
             if group.queue:
@@ -283,7 +291,7 @@ class ActorServer:
         self.flush()
 
     def finished(self, running: Running, status: int, value: Any, inside: list[bytes], size: int, now: float) -> None:
-        """Record the result of a call. `size` is its encoded size in bytes."""
+        """Record the result of a call. `size` is the result's encoded size in bytes."""
         del self.running[running.victim, running.seq]
         self.groups[running.spec.options.get("group", "")].busy -= 1
         if running.copies:
@@ -306,8 +314,8 @@ class ActorServer:
     def hold_results(self, following: Running, timers: Timers, now: float) -> bool:
         """In a threaded actor, return whether the buffered results may be delayed until the next call finishes.
 
-        This is allowed if calls of that method have been short so far. A timer sends the results if this call runs
-        long.
+        The delay is allowed if the next call's method has returned quickly so far. If the call turns out to be slow, a
+        timer sends the results.
         """
         if not self._outbox.due or self._outbox.cannot_wait(following.spec.peak_s, now):
             return False
