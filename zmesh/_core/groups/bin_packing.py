@@ -1,11 +1,11 @@
-"""Assigns the bundles of a placement group to nodes, by a bounded search that places the largest first.
+"""Assigns the bundles of a placement group to nodes, using a bounded search that places the largest bundle first.
 
     PACK            as few nodes as capacity allows         STRICT_PACK     exactly one node
     SPREAD          as many nodes as capacity allows        STRICT_SPREAD   a different node for each bundle
 
-A comparison of total amounts rules out most groups that do not fit. Bin packing is hard, so the search for the others
-gives up after a number of steps, and reports that: then it is not known whether a placement exists. This module only
-plans; _core/groups/coordinator.py reserves the resources.
+A comparison of total amounts rules out most groups that do not fit. Bin packing is hard, so the search that handles the
+remaining groups is limited to a number of steps. If the search reaches the limit, it reports that a placement may or
+may not exist. This module only plans; _core/groups/coordinator.py reserves the resources.
 """
 
 from collections import Counter
@@ -29,7 +29,7 @@ class Plan(NamedTuple):
     """The outcome of a search."""
 
     nodes: dict[int, NodeID] | None  # {bundle index: node}, or None if no placement was found
-    is_certain: bool  # False if the search gave up, so that a placement may still exist
+    is_certain: bool  # False if the search gave up, in which case a placement may still exist
 
 
 def plan(
@@ -101,7 +101,7 @@ class _Search:
         self._counts = {node: placed.count(node) for node in free}
         self._shares_gpus = any(shape.get("GPU", 0) % UNIT for shape in bundles.values())
         self._gpus = {node: totals[node].get("GPU", 0) // UNIT for node in free}
-        # For each node, the number of bundles placed there, by the amount of GPU that they need.
+        # For each node, maps a GPU amount to the number of bundles on that node that need this amount.
         self._on_gpus: dict[NodeID, Counter[int]] = {node: Counter() for node in free}
         self._checked: dict[tuple[object, ...], bool] = {}  # results of `_fits_gpus`
         self._has_unusable_node = any(node not in free for node in placed)
@@ -149,7 +149,10 @@ class _Search:
         self._on_gpus[node][self._bundles[index].get("GPU", 0)] += sign
 
     def _candidates(self, index: int) -> Iterator[NodeID]:
-        """Return the candidate nodes for a bundle, best first. Of equivalent nodes, only one is included."""
+        """Return the candidate nodes for a bundle, best first.
+
+        If several nodes are equivalent, only one of them is included.
+        """
         shape, counts = self._bundles[index], self._counts
         nodes = [node for node, free in self._free.items() if _fits(shape, free) and self._strategy_allows(node)]
         if self._shares_gpus and shape.get("GPU"):
@@ -204,7 +207,10 @@ def explain_infeasible(strategy: str, bundles: list[Shape], totals: dict[NodeID,
 
 
 def _fits_gpus(amounts: Counter[int], count: int) -> bool:
-    """Return False if the bundles certainly do not fit on `count` GPUs. `amounts` is {GPU amount: bundle count}."""
+    """Return False if the bundles certainly do not fit on `count` GPUs.
+
+    `amounts` maps each GPU amount to the number of bundles that need that amount.
+    """
     count -= sum(amount // UNIT * bundles for amount, bundles in amounts.items())
     fractions = Counter({amount: bundles for amount, bundles in amounts.items() if 0 < amount < UNIT})
     larger = 0

@@ -1,7 +1,8 @@
 """Placement groups, as a client sees them: their state, and the tasks and threads that wait for them.
 
-A client subscribes to each group that one of its functions targets, or that a thread waits for. A group's tasks wait as
-long as it may still be placed, and fail when it is removed. A client does not know which nodes hold the bundles.
+A client subscribes to a group when a remote function targets the group or a thread waits for the group. Tasks wait as
+long as their group may still be placed, and fail when the group is removed. A client does not know which nodes hold the
+bundles.
 """
 
 from collections.abc import Callable, Sequence
@@ -19,7 +20,7 @@ from zmesh._wire.messages import ERROR, INLINE, PENDING, Failure, Shape
 from zmesh._wire.messages.actors import SUPERSEDED
 from zmesh._wire.messages.groups import CreateGroup, GroupReply, GroupState, GroupStatus, RemoveGroup, WatchGroup
 
-GRACE_S = 1.0  # a wait for a group that is already infeasible fails after this delay
+GRACE_S = 1.0  # if a group is already infeasible, a new wait for the group fails after this delay
 FAILURES: dict[str, str] = {
     GroupStatus.REMOVED: "TaskPlacementGroupRemovedError",
     GroupStatus.INFEASIBLE: "TaskUnschedulableError",
@@ -41,11 +42,11 @@ class ClientGroups:
     """The groups of one client.
 
     Args:
-        tickets: tracks the client's requests to nodes.
-        totals: filled with the total resources of each group's bundles, {group: {name: amount}}.
-        resolve: gives an entry its value or error: (entry, status, value, now).
-        fail: sets the error with which tasks of a resource shape fail, (key, (class, message), now). None clears the
-            error.
+        tickets: Tracks the client's requests to nodes.
+        totals: A dict that this class fills in. It maps each group to the total resources of the group's bundles.
+        resolve: Called with (entry, status, value, now) to set an entry's value or error.
+        fail: Called with (key, error, now) to make the tasks of a resource shape fail. The error is a (class name,
+            message) pair, or None to clear an earlier error.
     """
 
     def __init__(
@@ -106,7 +107,7 @@ class ClientGroups:
     ) -> Entry:
         """Request a new group. Return a future that resolves when the coordinator has replied or died.
 
-        If another group has the name, the error identifies it in the attribute `holder`.
+        If the name is already taken, the error's `holder` attribute identifies the group that has the name.
         """
         ticket = self._tickets.ask()
         self._requests[ticket.seq] = group
@@ -137,7 +138,10 @@ class ClientGroups:
         return watched
 
     def need(self, shape: Shape, key: ShapeKey) -> tuple[str, str] | None:
-        """Subscribe to the group named in `shape`, if any. Return (error class, message) if its tasks must fail."""
+        """Subscribe to the group named in `shape`, if any.
+
+        Return (error class, message) if the group's tasks must fail.
+        """
         group = group_of(shape)
         if not group:
             return None
@@ -150,7 +154,10 @@ class ClientGroups:
         return None if name is None else (name, self._why(group, watched))
 
     def await_ready(self, group: bytes, entry: Entry, value: bytes, now: float) -> None:
-        """Resolve the entry with `value` once the group has all its bundles, or with an error if it never will."""
+        """Resolve the entry with `value` once all the group's bundles are reserved.
+
+        If the group will never be ready, resolve the entry with an error instead.
+        """
         if self._lost is not None:
             self._resolve(entry, ERROR, self._lost, now)
             return
@@ -236,7 +243,7 @@ class ClientGroups:
         return [entry for watched in self._groups.values() for entry, _ in watched.waiters]
 
     def awaited_by(self, entry: Entry) -> bytes:
-        """Return the group that an entry waits for, b"" if none."""
+        """Return the group that an entry is waiting for, or b"" if there is none."""
         for group, watched in self._groups.items():
             if entry.status == PENDING and any(waiter is entry for waiter, _ in watched.waiters):
                 return group

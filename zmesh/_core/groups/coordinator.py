@@ -4,13 +4,14 @@
        '-- the current members can never hold it --> INFEASIBLE (until they can)
     any state --removed, or its program exited--> REMOVED
 
-The coordinator is the node of the client that created the group. The group's ID begins with its NodeID, so finding it
-needs no lookup. It asks each node of its plan to reserve that node's bundles. If one refuses, all others release their
-reservations, and the coordinator plans again after a random delay, so that two groups that collided do not collide
-again. Each attempt lets the nodes wait longer for running tasks. _core/groups/participant.py is the other side.
+The coordinator is the node of the client that created the group. The group's ID begins with the coordinator's NodeID,
+so the coordinator can be found without a lookup. The coordinator asks each node in the plan to reserve that node's
+bundles. If one node refuses, all the other nodes release their reservations, and the coordinator plans again after a
+random delay, so that two groups that collided do not collide again. Each attempt lets the nodes wait longer for running
+tasks. _core/groups/participant.py is the other side.
 
-A group is removed when its coordinator or its job exits, unless it is detached: then zmesh/_detached/ has another node
-take it over.
+A group is removed when its coordinator or its job exits. Detached groups are the exception: the code in
+zmesh/_detached/ arranges for another node to take them over.
 """
 
 import random
@@ -79,7 +80,7 @@ class GroupContext(Protocol):
         """Return whether this node has stopped accepting work."""
 
     def register_group_name(self, name: str, group: bytes, description: bytes, then: Callable[[bytes], None]) -> None:
-        """Register a group's name, and call `then` with the ID of the group that holds it."""
+        """Register a group's name. The callback `then` receives the ID of the group that holds the name."""
 
     def release_group_name(self, group: bytes) -> None:
         """Release a group's name, if it has one."""
@@ -120,7 +121,7 @@ class Group:
     created: bool = False  # whether all bundles have been placed at some point
     timer: int = 0  # the timer that starts the next placement attempt, or times out the current attempt
     grace_timer: int = 0
-    watchers: dict[PeerID, bool] = field(default_factory=dict)  # the clients that subscribe to its state
+    watchers: dict[PeerID, bool] = field(default_factory=dict)  # the clients that subscribe to the group's state
     searches: list[tuple[Any, packing.Plan]] = field(default_factory=list)  # cached (input, outcome), oldest first
 
 
@@ -162,7 +163,7 @@ class GroupCoordinator:
         self.waiting_elsewhere: dict[NodeID, Any] = {}  # each other member's incomplete groups; see `waiting()`
 
     def _totals(self) -> dict[NodeID, Shape]:
-        """Return the total resources of each member that can run our tasks, this node first."""
+        """Return the total resources of each member that can run our tasks. This node is listed first."""
         remote = self._remote_nodes
         others = {node: total for node, total in remote.totals.items() if node not in remote.foreign}
         return {self._node: self._resources.total, **others}
@@ -208,7 +209,7 @@ class GroupCoordinator:
         return group in self._groups or group in self._naming
 
     def _named(self, peer: PeerID, m: CreateGroup, holder: bytes, now: float) -> None:
-        """Create the group unless another group has its name, then handle the requests that were deferred meanwhile."""
+        """Create the group unless its name is taken. Then handle the requests deferred during name registration."""
         waiting = self._naming.pop(m.group)
         if holder != self.name_holder(m.group):
             error = f"there is a placement group named {m.name!r} already: remove it, or use another name"
@@ -247,7 +248,10 @@ class GroupCoordinator:
             self._remove(group, SUPERSEDED if m.superseded else "it was removed", now)
 
     def name_lost(self, group: bytes, now: float) -> None:
-        """Remove a detached group that has lost its name to another group, since it could never be found again."""
+        """Remove a detached group whose name was taken by another group.
+
+        Without its name, the detached group could never be found again.
+        """
         loser = next((known for known in self._groups.values() if self.name_holder(known.id) == group), None)
         if loser is not None and not loser.job:
             text = "another group took its name while this node was considered dead"
@@ -267,7 +271,7 @@ class GroupCoordinator:
             self._effects.append(Send(peer, self._state_of(group)))
 
     def client_gone(self, peer: PeerID, now: float) -> None:
-        """Remove the subscriptions of a client that has exited, and the groups that belong to it."""
+        """When a client has exited, remove its subscriptions and the groups that it owned."""
         for group in list(self._groups.values()):
             group.watchers.pop(peer, None)
             if group.job == peer:
@@ -276,7 +280,7 @@ class GroupCoordinator:
     # From participants.
 
     def reserved(self, node: NodeID, m: Reserved, now: float) -> None:
-        """Record a node's reservation, and commit the attempt once all its nodes have reserved."""
+        """Record a node's reservation. Commit the attempt once every node in the plan has reserved its bundles."""
         group = self._groups.get(m.group)
         if group is not None and (node, m.epoch) in zip(group.nodes, group.epochs, strict=True):
             return  # this reservation is already committed
@@ -340,7 +344,7 @@ class GroupCoordinator:
     # Members.
 
     def load_changed(self, node: NodeID, available: Shape, held: Shape, now: float) -> None:
-        """Record the resources that a member has gossiped, and retry the waiting groups if they have changed."""
+        """Record the resources that a member has gossiped. If they have changed, try to place the waiting groups."""
         if self._loads.get(node) != MemberLoad(available, held):
             self._loads[node] = MemberLoad(available, held)
             self.retry_waiting(now)
@@ -422,7 +426,7 @@ class GroupCoordinator:
     def _timed_out(self, group: Group, now: float) -> None:
         """Abort an attempt that has timed out, and from now on prefer other nodes to those that did not reply.
 
-        Nodes that run older zmesh versions never reply for a group that has a new coordinator.
+        Nodes that run older zmesh versions never reply to requests about a group that has a new coordinator.
         """
         group.refused |= {node: True for node, has_reserved in group.asked.items() if not has_reserved}
         self._abort_attempt(group, now)

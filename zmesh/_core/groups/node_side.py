@@ -1,7 +1,7 @@
-"""Connects a node's placement group coordinator and participant to each other, its resources and its workers.
+"""Connects a node's placement group coordinator, participant, resources and workers.
 
 Messages from this node to itself are deferred with a timer, and then handled like any other. When a bundle is removed,
-the node kills the workers that are running a task in it, and detaches the others.
+the node kills the workers that are running a task in that bundle, and detaches the bundle's other workers.
 """
 
 import random
@@ -32,7 +32,8 @@ from zmesh._wire.messages.groups import (
     WatchGroup,
 )
 
-# A worker assigned to a client this recently does not count as idle, because its first task may be in flight.
+# For this long after being assigned to a client, a worker does not count as idle, because its first task may be in
+# flight.
 FRESH_S = 0.02
 LEAVE_S = 2.0  # a worker that is still in a removed bundle after this time is killed, even if it is idle
 EVICT_S = 0.05  # how often workers in removed bundles are checked again, since an idle worker may have started a task
@@ -42,7 +43,7 @@ class NodeGroups:
     """A node's placement groups: those that it coordinates, and those for which it holds bundles.
 
     Attributes:
-        client_handlers, node_handlers: {message class: handler} for messages from clients and from nodes.
+        client_handlers, node_handlers: The handlers for messages from clients and from nodes, by message class.
     """
 
     def __init__(
@@ -62,7 +63,7 @@ class NodeGroups:
         self._matchmaking = matchmaking
         self._timer = 0
         self._context = context
-        # When the eviction of each worker in a removed bundle began, or None once that worker has been killed.
+        # Maps each worker in a removed bundle to the time when its eviction began, or to None once it has been killed.
         self._leaving: dict[PeerID, float | None] = {}
         self.coordinator = GroupCoordinator(node, rng, effects, timers, resources, remote_nodes, context, self.send)
         self.participant = GroupParticipant(timers, resources, self)
@@ -99,7 +100,10 @@ class NodeGroups:
         self._matchmaking.client_gone(group)
 
     def orphan_expired(self, now: float) -> None:
-        """Schedule tasks on the resources of bundles that were released because their coordinator was not replaced."""
+        """Schedule tasks on the resources of released bundles.
+
+        Called when bundles are released because their dead coordinator was not replaced in time.
+        """
         self._matchmaking.match(now)
 
     def is_draining(self) -> bool:

@@ -5,11 +5,12 @@
        '--no capacity, timeout, ReleaseBundles, death of the coordinator--> released
 
 A node commits only its own resources. If another group holds them, the node refuses at once. A group therefore never
-keeps one reservation while it waits for another group's, which could deadlock. If tasks hold the resources, the node
-waits until they finish or release them. _core/groups/coordinator.py decides which node reserves which bundles.
+keeps one reservation while it waits for another group's reservation, which could cause a deadlock. If tasks hold the
+resources, the node waits until those tasks finish or release the resources. _core/groups/coordinator.py decides which
+node reserves which bundles.
 
-The committed bundles of a detached group outlive its coordinator by ORPHAN_S, so that a new coordinator can take them
-over.
+If the coordinator of a detached group dies, the committed bundles are kept for ORPHAN_S seconds, so that a new
+coordinator can take them over.
 """
 
 from collections.abc import Callable
@@ -49,8 +50,8 @@ class Reservation:
     shapes: dict[int, Shape]
     coordinator: NodeID  # b"" after the coordinator has died
     state: ReservationState = WAITING
-    # While WAITING, this timer ends the wait. While HELD, it sends the next AskGroup. After the coordinator has died,
-    # it releases the bundles.
+    # In the WAITING state, this timer ends the wait. In the HELD state, the timer sends the next AskGroup message.
+    # After the coordinator has died, the timer releases the bundles.
     timer: int = 0
 
 
@@ -124,7 +125,8 @@ class GroupParticipant:
         return True
 
     def _granted(self, part: Reservation, now: float) -> None:
-        # `hold` can fail even if enough is free in total, because free halves of two GPUs do not make a whole GPU.
+        # `hold` can fail even if enough resources are free in total, because free halves of two GPUs do not make a
+        # whole GPU.
         if not self._resources.hold(part.group, part.shapes):
             self._give_up(part, now)
             return
@@ -172,7 +174,7 @@ class GroupParticipant:
         self._drop([part for part in parts if m.epoch in (0, part.epoch) and part.coordinator in (node, b"")], now)
 
     def release_unused(self, node: NodeID, group: bytes, used: list[int], now: float) -> None:
-        """Release the committed reservations of a group that include none of the `used` bundles."""
+        """Release a group's committed reservations, except those that contain a bundle listed in `used`."""
         for part in list(self._reservations.get(group, {}).values()):
             if (part.coordinator, part.state) == (node, COMMITTED) and not any(index in part.shapes for index in used):
                 self._drop([part], now)
