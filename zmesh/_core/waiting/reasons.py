@@ -1,8 +1,8 @@
 """Describes for the user why a result is not ready, and suggests a remedy.
 
-A process queries others for what it does not know: nodes for the holders of resources, an actor for its current call,
-and an owner for what its object is waiting for. They apply the same rules recursively, so a reply may describe a chain
-of waiting processes, or a cycle.
+A process queries other processes for the information that it lacks. It asks nodes which tasks hold resources, asks an
+actor which call is running, and asks an object's owner what the object is waiting for. The queried processes apply the
+same rules recursively, so a reply may describe a chain or a cycle of waiting processes.
 """
 
 from collections.abc import Callable
@@ -38,8 +38,8 @@ from zmesh._wire.messages.waiting import (
 
 # How long to wait for the reply to a query. A live peer can also time out, if its user code holds the GIL.
 REPLY_TIMEOUT_S = 1.0
-INPUTS_MAX = 1000  # how many dependencies are searched for a running task
-NODES_MAX = 8  # the maximum number of nodes to query about one wait outside a placement group
+INPUTS_MAX = 1000  # the maximum number of dependencies to examine when looking for a running task
+NODES_MAX = 8  # the maximum number of nodes to query about one wait; not applied to placement groups
 CHAIN_MAX = 16  # the longest chain of forwarded queries
 
 
@@ -123,10 +123,13 @@ class Reasons:
         return text
 
     def explain(self, entry: Entry, then: Then, now: float, path: tuple[PeerID, ...] = ()) -> None:
-        """Determine why an entry has no value yet, and pass the reason to `then`, possibly before returning.
+        """Determine why an entry has no value yet, and pass the reason to the callback `then`.
+
+        The callback may run before this method returns.
 
         Args:
-            path: the chain of waiting processes that leads to this one, beginning with the one that started the query.
+            path: The chain of waiting processes that leads to this process. The first element is the process that
+                started the query.
         """
         task, root = self._tasks.producer_of(entry), self._root(entry)
         if task is not None and root is not entry:
@@ -179,8 +182,8 @@ class Reasons:
         spec = task.spec
         queue = self._victim.queues.get(spec.shape_key)
         if queue is None:
-            # The actor's creation task is not queued until its name is registered, but other processes may already ask
-            # about it.
+            # The creation task is not queued until the actor's name is registered, but other processes may already ask
+            # about the actor.
             then(Reason(f"{spec.name} is about to be created"), now)
             return
         impossible, group = self._unschedulable.shapes.get(queue.key), group_of(queue.shape)
@@ -239,9 +242,9 @@ class Reasons:
     def _deadlock(name: str, target: PeerID, path: tuple[PeerID, ...]) -> Reason:
         """Describe a call to an actor that runs one call at a time and is itself waiting for the caller.
 
-        Every process in the cycle may detect the deadlock. So that the user sees it only once, the result is DEADLOCK
-        only if the query started at the process with the lowest PeerID in the cycle, and
-        DEADLOCK_REPORTED_ELSEWHERE otherwise.
+        Every process in the cycle may detect the deadlock, but the user should see only one report. The result is
+        therefore DEADLOCK only if the query started at the process with the lowest PeerID in the cycle. Otherwise the
+        result is DEADLOCK_REPORTED_ELSEWHERE.
         """
         cycle = path[path.index(target) :]
         if len(cycle) == 1:
@@ -270,7 +273,10 @@ class Reasons:
             then(Reason(self.of(entry)), now)
 
     def _explain_transfer(self, entries: list[Entry], then: Then, now: float) -> None:
-        """Explain a wait for a transfer from another host. It counts as stuck only if that node does not reply."""
+        """Explain a wait for a transfer from another host.
+
+        The wait counts as stuck only if the node that stores the data does not reply.
+        """
         remote = next((entry for entry in entries if self._locations.needs_transfer(entry)), None)
         if remote is None:
             then(Reason("the data has just arrived"), now)
@@ -294,7 +300,10 @@ class Reasons:
     # Queries and replies.
 
     def _ask_why(self, peer: PeerID, question: AskWhy, what: str, cause: Any, then: Then, now: float) -> None:
-        """Ask a process why a result is not ready. If it does not reply, ask its node whether it is suspended."""
+        """Ask a process why a result is not ready.
+
+        If no reply arrives, ask the process's node whether the process is suspended.
+        """
         if len(question.path) > CHAIN_MAX:
             then(Reason(f"{what}waits for a long chain of processes"), now)
             return
@@ -315,7 +324,7 @@ class Reasons:
         self.ask(peer, question, replied, now)
 
     def ask(self, peer: PeerID, question: AskWhy | AskBooked, then: Callable[[Any, float], None], now: float) -> None:
-        """Send a query. `then` receives the reply, or None after a timeout."""
+        """Send a query. The callback `then` receives the reply, or None after a timeout."""
         self._requests += 1
         request = question.request = self._requests
         self._callbacks[request] = then
@@ -358,7 +367,8 @@ class Reasons:
 def _timeout_s(question: AskWhy | AskBooked) -> float:
     """Return a query's timeout, which shrinks with each hop.
 
-    The last query of a chain thus times out first, so the unresponsive process is reported, not an intermediate one.
+    The last query of a chain thus times out first. As a result, the report names the unresponsive process rather than a
+    process that forwarded the query.
     """
     hops = len(question.path) - 1 if isinstance(question, AskWhy) else 0
     return REPLY_TIMEOUT_S * 0.8 ** max(0, hops)

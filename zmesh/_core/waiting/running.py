@@ -1,4 +1,4 @@
-"""Tells a waiting process why a task or call that is running or queued in this worker has no result yet."""
+"""Answers queries about why a task or call has no result yet, for work that is running or queued in this worker."""
 
 from typing import ClassVar
 
@@ -22,7 +22,7 @@ class RunningReasons:
         self._server = server
 
     def asked(self, peer: PeerID, m: AskWhy, now: float) -> None:
-        """Reply to a query about an object that this worker owns, or a task or call that was sent to it."""
+        """Reply to a query about an object that this worker owns, or about a task or call that it has received."""
         if m.object:
             self._reasons.asked(peer, m, now)
             return

@@ -1,7 +1,7 @@
 """Warns the user about long waits for results, once per cause. A wait whose tasks are running causes no warning.
 
-Each waiting thread or future registers itself in a table. A timer timestamps those that are still there after
-CHECK_INTERVAL_S. The awaited tasks are inspected only once a wait has become long.
+Each waiting thread or future registers itself in a table. After CHECK_INTERVAL_S seconds, a timer records a start time
+for each waiter that is still in the table. The awaited tasks are inspected only once a wait has become long.
 """
 
 from collections.abc import Callable, Iterable
@@ -41,8 +41,8 @@ class Stalls:
         self._reasons = reasons
         self._unresolved = unresolved
         self._others = others
-        # Maps each waiting thread or future to [start time, time of the next inspection], or to [] until the timer
-        # first sees it. Threads add and remove themselves without holding the lock.
+        # Maps each waiting thread or future to [start time, time of the next inspection]. The list is empty until the
+        # timer first checks that waiter. Threads add and remove themselves without holding the lock.
         self.waits: dict[Any, list[float]] = {}
         self.watching = False  # whether a timer is set that will pick up new waits
         self._timer = 0
