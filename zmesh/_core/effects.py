@@ -1,6 +1,6 @@
 """Effects: the actions that a state machine requests. The runtime carries out these plain records in order.
 
-An effect is made per message or per process, never per task: a batch of 256 tasks is one Send.
+An effect is created per message or per process, never per task: a batch of 256 tasks is one Send.
 """
 
 from typing import Any
@@ -22,7 +22,8 @@ class Send:
     def merge(effects: list[Any], to: PeerID, message: Any, field: str = "objects") -> None:
         """Send a message whose only field is a list.
 
-        If the previous effect sends the same type of message to the same peer, its list is extended instead.
+        If the previous effect sends the same type of message to the same peer, the list in that earlier message is
+        extended instead.
         """
         last = effects[-1] if effects else None
         alike = type(last) is Send and last.to == to and type(last.message) is type(message)
@@ -41,7 +42,7 @@ class Connect:
 
 @dataclass(slots=True)
 class Disconnect:
-    """Close the link to `peer`; what was sent before still goes out."""
+    """Close the link to `peer`. Messages that are already queued on the link are still sent."""
 
     peer: PeerID
 
@@ -70,14 +71,17 @@ class Recycle:
 
 @dataclass(slots=True)
 class UnmapSegments:
-    """Unmap the listed segments that this process is not using, and report them so that the node can spill them."""
+    """Unmap those of the listed segments that this process is not using.
+
+    Then report the unmapped segments to the node, so that the node can spill them.
+    """
 
     segments: list[int]
 
 
 @dataclass(slots=True)
 class Interrupt:
-    """Raise KeyboardInterrupt in the running task, if it is still `(owner, seq, attempt)`."""
+    """Raise KeyboardInterrupt in the task identified by `(owner, seq, attempt)`, if that task is still running."""
 
     owner: PeerID
     seq: int
@@ -86,10 +90,14 @@ class Interrupt:
 
 @dataclass(slots=True)
 class Template:
-    """The initial state of a job's workers, which are forked from a process that has imported `modules`."""
+    """The initial state of a job's workers.
+
+    The workers are forked from a process that has imported the modules listed in `modules`.
+    """
 
     job: PeerID
-    cpus: int  # CPUs per worker, needed early because libraries choose their thread count when they are imported
+    # The number of CPUs per worker. It is needed early because libraries choose their thread count at import time.
+    cpus: int
     modules: list[str]
     config: dict[str, Any]  # the job's configuration, as in the Attach message
 
@@ -113,7 +121,7 @@ class Spawn:
 
 @dataclass(slots=True)
 class KillProcess:
-    """SIGKILL the worker `peer` now."""
+    """Send SIGKILL to the worker `peer` immediately."""
 
     peer: PeerID
 
@@ -127,7 +135,10 @@ class DropSegments:
 
 @dataclass(slots=True)
 class DropUnused:
-    """Free the segments written by these dead processes of a finished job, except those that hold shared objects."""
+    """Free the segments that these dead processes wrote.
+
+    The processes belong to a finished job. Segments that hold shared objects are kept.
+    """
 
     producers: list[PeerID]
 
@@ -139,7 +150,7 @@ class Exit:
 
 @dataclass(slots=True)
 class Show:
-    """Print a worker's output. Then call OutputInputs.shown, which confirms to `node` that it was printed.
+    """Print a worker's output, then call OutputInputs.shown to acknowledge the output to `node`.
 
     `stream` is 1 (stdout) or 2 (stderr). `texts` contains (label, text) pairs; see _core/output/screen.py.
     """
@@ -210,7 +221,7 @@ class Unsubscribe:
 
 @dataclass(slots=True)
 class SendGossip:
-    """Send one gossip message straight to a node's control socket; it may be lost.
+    """Send one gossip message straight to a node's control socket. The message may be lost.
 
     `node` is b"" if only the address is known, as when this node joins through a seed address.
     """
@@ -258,7 +269,10 @@ class Post:
 
 @dataclass(slots=True)
 class PostAck:
-    """Acknowledge a node's frames. `missing` reports that the next frame did not arrive. Delivery is not guaranteed."""
+    """Acknowledge the frames received from a node.
+
+    `missing` is true if the next expected frame did not arrive. The acknowledgement itself may be lost.
+    """
 
     node: NodeID
     epoch: int
@@ -275,7 +289,10 @@ class Redial:
 
 @dataclass(slots=True)
 class Relay:
-    """Deliver a frame from `source` on another node to `to`, which is this node or one of its clients."""
+    """Deliver a frame that came from another node.
+
+    `source` is the sender. `to` is the recipient, which is either this node or one of its clients.
+    """
 
     source: PeerID
     to: PeerID
@@ -284,7 +301,10 @@ class Relay:
 
 @dataclass(slots=True)
 class LinkEnded:
-    """Treat `node` as dead, because it has declared this node dead and replaced their link with a new one."""
+    """Treat the remote node `node` as dead.
+
+    The remote node has declared the local node dead, and has replaced the link between them with a new link.
+    """
 
     node: NodeID
 
@@ -325,7 +345,7 @@ class FetchCopy:
 
 @dataclass(slots=True)
 class DropCopies:
-    """Delete the local copies of these remote objects. If `clean`, their memory may be reused immediately."""
+    """Delete the local copies of these remote objects. If `clean` is true, their memory may be reused immediately."""
 
     oids: list[ObjectID]
     clean: bool

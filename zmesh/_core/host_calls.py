@@ -19,21 +19,23 @@ class HostCalls:
         python: The Python version of local workers, such as "3.11". Code pickled by another version is rejected.
         black_box: Reads the shared-memory status record of the worker in a slot. Returns None if that worker has never
             run user code.
-        label: the name of the function that the worker in a slot runs or ran last.
+        label: Takes a worker's slot, and returns the name of that worker's current or most recent function.
         reserve, release: Reserve and free bytes of the store for inline values.
         segment_state: Returns a segment's Residency, or None if it is unknown; see _core/store/spilling.py.
-        has_segments: Whether any segment that a process produced is stored here.
-        address: The address at which remote drivers can connect to this node, or None.
-        announce: Gossips this node's load to all members: (load, now, urgent).
+        has_segments: Returns whether this node stores any segment that a given process wrote.
+        address: Returns the address at which remote drivers can connect to this node, or None.
+        announce: Called with (load, now, urgent) to gossip this node's load to all members.
         members: Returns a description of each member, for the node's status report.
         tables: Returns the size of each internal table, for the node's status report.
         guests: Returns the load of each remote client's node whose traffic this node relays, by node ID. No other
             member receives those load reports.
-        clock: The offset from the core's clock to Unix time.
-        stacks: Reads the stacks of a local process, or of all for pid 0, and passes the rows to a callback.
+        clock: Returns the offset from the core's clock to Unix time.
+        stacks: Reads the stacks of one local process, or of all local processes if the PID is 0. Passes the resulting
+            rows to a callback.
         is_stopped: Returns whether the local process with a given PID is suspended.
-        is_output_blocked: whether a worker cannot print, because its driver has not been reading its output.
-        recorded: Returns the rows that workers have recorded, and the number omitted: (query, clock, now).
+        is_output_blocked: Returns whether a worker is unable to print because the driver is not reading the output.
+        recorded: Called with (query, clock, now). Returns the rows that workers have recorded, and the number of rows
+            omitted.
         keep_metrics: Stores the metrics of a driver that is exiting.
     """
 

@@ -20,13 +20,13 @@ def segment_key(location: Location) -> tuple[int, PeerID]:
 
 
 def split_arguments(args: StoredArguments) -> tuple[Location, int]:
-    """Return the location of task arguments that are in the object store, and the sequence number of that object."""
+    """Return the location and the sequence number of the stored object that contains a task's arguments."""
     segment, nbytes, producer, seq = args
     return (segment, nbytes, producer), seq
 
 
 def size_and_segment(status: int, value: Any) -> tuple[int, int]:
-    """Return (nbytes, segment) of an object for a listing. Each is 0 if it does not apply."""
+    """Return an object's (nbytes, segment), for use in object listings. A field that does not apply is 0."""
     if status == STORED:
         segment, nbytes, _ = value
         return nbytes, segment
@@ -48,5 +48,5 @@ def error_text(failure: Failure) -> str:
 
 
 def is_lost(status: int, value: Any) -> bool:
-    """Return whether the value is the error for data that no longer exists."""
+    """Return whether the value is an ObjectLostError, which means that the object's data no longer exists."""
     return error_class(status, value) == "ObjectLostError"

@@ -21,7 +21,7 @@ from zmesh._wire.constraints import SPREAD
 from zmesh._wire.ids import ACTOR_INDEX, NodeID, ObjectID, PeerID
 from zmesh._wire.messages import INLINE, PENDING, HostFailure, Location, Shape
 
-# A component's message handlers: {message type: function of (component, sender, message, now)}
+# A component's message handlers, by message type. Each handler is called with (component, sender, message, now).
 Handles = dict[type[Any], Callable[[Any, PeerID, Any, float], None]]
 
 TaskID = tuple[PeerID, int]  # (owner, seq)
@@ -37,7 +37,7 @@ class TaskState(IntEnum):
     RESOLVED = 3
 
 
-# The per-task path uses these aliases, because looking up a member on its class is slow.
+# Code that runs for every task uses these aliases, because looking up an enum member on its class is slow.
 WAITING, QUEUED, LEASED, RESOLVED = TaskState
 
 
@@ -56,8 +56,8 @@ class Siblings:
 class Spec:
     """A remote function together with one set of options. It is sent to each worker only once.
 
-    `peak_s` is the decayed maximum of its run time in seconds, or None before the first result. `defined` holds the
-    functions and classes of the user's script that are pickled with the function, by name.
+    `peak_s` is the decayed maximum of the function's run time in seconds, or None before the first result. Functions
+    and classes from the user's script may be pickled along with the function; `defined` contains them, keyed by name.
     """
 
     __slots__ = (
@@ -130,10 +130,11 @@ class Spec:
         self.siblings: Siblings | None = None
         self.base: Spec | None = None  # the original spec, if this is a copy that differs only in its name
         self.fallbacks = list(fallbacks)  # resource shapes to try in order if no node can provide `shape`
-        self.call_site = call_site  # file:line of its first call
+        self.call_site = call_site  # the file:line of the function's first call
         # Whether the function has ever returned a large result. If so, the file and line of its calls are recorded.
         self.stores = False
-        # The objects whose ObjectRefs the function has captured; each call keeps them alive like its arguments.
+        # The objects whose ObjectRefs the function has captured. Each call keeps these objects alive, as if they were
+        # arguments of the call.
         self.held = held
         self.defined: dict[str, Any] = {}
         self.modules: list[str] = []  # the slow-to-import modules that the function refers to
@@ -162,7 +163,7 @@ class Spec:
         return spec
 
     def placed(self, index: int, host: str) -> "Spec":
-        """Return a copy of this spec with a new index, whose tasks can run only on the node that `host` names."""
+        """Return a copy of this spec with a new index, restricted to one node by the node constraint `host`."""
         spec = self._copy(index)
         spec.host = host
         spec.shape = self.shape | {host: 1}
@@ -197,7 +198,10 @@ class RoundRobin:
 
 
 class Specs(WeakValueDictionary[int, Spec]):
-    """A client's function specs by index. Each is kept while it can still be called or a task refers to it."""
+    """A client's function specs, by index.
+
+    A spec is kept as long as its function can still be called or a task refers to the spec.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -229,7 +233,7 @@ class Share:
     __slots__ = ("call_site", "clean", "copy", "holds", "inside", "oid", "pins", "promoted", "readers", "sent")
 
     def __init__(self, oid: ObjectID | None = None) -> None:
-        self.oid = oid  # set only if borrowed; an owned entry is identified by its seq and index
+        self.oid = oid  # set only for borrowed objects; owned objects are identified by seq and index
         self.promoted = oid is not None  # whether the object is registered with its owner's node
         self.holds = 0  # how many references the owner's node has counted for this process
         self.pins = 0  # the number of live array views of the object in this process
@@ -254,7 +258,8 @@ class Entry:
         self.value = value
         # Counts the local ObjectRefs to the object, the tasks that need it, and the values that contain it.
         self.refs = refs
-        self.waiter: Any = None  # the thread or future that waits for the value; WAITED after it has stopped waiting
+        # The thread or future that is waiting for the value. Set to WAITED when the waiter stops waiting.
+        self.waiter: Any = None
         self.share: Share | None = None
 
     def need_share(self) -> Share:
@@ -323,13 +328,17 @@ class Task(Entry):
         self.cancelled = False
         self.thief: Thief | Actor | None = None  # the worker or actor to which the task was sent, while LEASED
         self.inputs: Inputs | None = None
-        self.outputs: list[Entry] | None = None  # set unless num_returns is 1; grows while a stream runs
+        # The entries of the results, or None if num_returns is 1. For a stream, the list grows as items arrive.
+        self.outputs: list[Entry] | None = None
         self.parent: TaskID | None = None  # the task that submitted this task; set only in workers
         self.timer = 0  # the timer that enforces the `timeout` option, or 0
 
 
 class Handle(Entry):
-    """The object entry that counts the handles to an actor owned by this process. Its ObjectID is the ActorID."""
+    """The object entry that counts the handles to an actor owned by this process.
+
+    The entry's ObjectID is also the ActorID.
+    """
 
     __slots__ = ("actor",)
 
@@ -396,36 +405,39 @@ class Actor:
         self.called = ""  # the name given by the user; known only to the owner
         self.ordered = ordered  # whether the actor runs one call at a time, in each caller's submission order
         self.creation = creation  # set only in the owner
-        self.own: Handle | None = None  # the entry that counts its handles; set only in the owner
+        self.own: Handle | None = None  # the entry that counts the actor's handles; set only in the owner
         self.version = 0 if creation is not None else -1  # see messages.ActorState
         self.peer: PeerID = b""  # the actor's worker; empty unless the actor is known to be alive
         self.paused = False  # whether calls are held back because the actor is about to move to another host
-        # Set while the node that manages a detached actor is unknown. Calls fail with this error if no such node is
-        # found.
+        # The error with which calls will fail if the node that manages this detached actor cannot be found. Set only
+        # while that node is unknown.
         self.homeless: Any = None
-        # Whether the local node has declared the actor's node dead. The owner's node may still consider it alive.
+        # Whether the local node has declared the actor's node dead. The owner's node may still consider the actor's
+        # node alive.
         self.missed = False
         self.failure: Any = None  # the (status, value) with which all calls fail once the actor is dead
         self.queue: deque[MethodCall] = deque()  # calls to send, in order; resolved calls are skipped
         self.sent: dict[int, MethodCall] = {}  # unanswered calls sent to `peer`, by seq, in the order sent
         self.specs: dict[int, ref[Spec]] = {}  # the specs sent to `peer`, by index
         self.how = ""  # how the actor's previous worker died, for error messages
-        self.last = 0  # the seq of this process's last call that started in the worker that died; 0 if unknown
+        # The seq of the last call from this process that the actor's previous worker started, or 0 if unknown.
+        self.last = 0
         self.burst = 0.0  # a leaky-bucket count of recent calls, used to detect bursts; last updated at `burst_s`
         self.burst_s = 0.0
         self.gathering = False  # whether a timer is set to send the queued calls as one batch
-        self.is_deferring = False  # calls are being deferred, to be sent in one message
+        self.is_deferring = False  # whether calls are being deferred so that they can be sent in one message
         self.open = 0  # the number of calls that have no result yet
         self.handle: Entry | None = None  # keeps the actor alive while calls are pending
-        # Whether a handle has left this process, so that state changes must be reported to the owner's node.
+        # Whether a handle has been passed to another process. If so, state changes must be reported to the owner's
+        # node.
         self.shared = False
         self.retiring = False  # whether all handles to the actor have been released
         self.kept: Handle | None = None  # an extra handle, held until the actor dies
-        self.timer = 0  # the timer that kills the actor if it does not exit in time after being asked to
+        self.timer = 0  # the timer that kills the actor if the actor does not obey an exit request in time
 
 
 class Thief:
-    """A client's record of a worker that takes its tasks of one resource shape."""
+    """A client's record of a worker that runs the client's tasks. All those tasks have the same resource shape."""
 
     __slots__ = (
         "accepts_renamed",
@@ -455,15 +467,17 @@ class Thief:
         self.queue = queue
         self.credit_s = credit_s
         self.leased: dict[int, Task] = {}  # unanswered tasks sent to the worker, by seq, in the order sent
-        # HostFailure messages by task seq. The worker sends each just before the task's error.
+        # HostFailure messages by task seq. The worker sends such a message just before the task's error.
         self.failures: dict[int, HostFailure] = {}
         self.load_s = 0.0  # the estimated total run time of the tasks in `leased`
-        # The shortest network round trip measured so far; only for remote workers.
+        # The shortest network round trip measured so far. It is measured only for remote workers.
         self.round_trip_s: float | None = None
-        # When tasks were sent to this worker while it was idle, to measure the round trip. Cleared by the first result.
+        # The start time of a round trip measurement. Set when tasks are sent to an idle worker, and cleared when the
+        # first result arrives.
         self.sent_s: float | None = None
         self.alone = False  # whether the worker has a task that must not be batched with others
-        self.paused = False  # the worker returned unstarted tasks, so it gets no more until its next Done message
+        # Whether the worker has returned unstarted tasks. If so, no more tasks are sent until its next Done message.
+        self.paused = False
         self.closing = False  # the worker has withdrawn its request for work, or has died
         self.specs: dict[int, ref[Spec]] = {}  # the specs sent to this worker, by index
 
@@ -474,7 +488,7 @@ class Thief:
 
 
 class TaskQueue:
-    """The runnable tasks of one resource shape, by priority, and the workers assigned to run them."""
+    """The runnable tasks of one resource shape, and the workers assigned to them. Tasks are ordered by priority."""
 
     __slots__ = (
         "avoid",
@@ -518,21 +532,22 @@ class TaskQueue:
         self.order: list[int] = []  # priorities, highest first
         self.count = 0  # the number of QUEUED tasks, over all priorities
         self.thieves: dict[PeerID, Thief] = {}
-        self.idle: dict[PeerID, Thief] = {}  # idle local workers, served last in, first out
+        self.idle: dict[PeerID, Thief] = {}  # idle local workers; the most recently idle is used first
         self.idle_remote: dict[PeerID, Thief] = {}  # idle remote workers, served after the local ones
-        # Workers whose task is waiting for other tasks. Nodes do not count them against the requested number of
-        # workers.
+        # Workers whose task is waiting for other tasks. Nodes do not count these workers against the requested number
+        # of workers.
         self.blocked: dict[PeerID, bool] = {}
         self.workers_max = 1 << 30  # how many workers of this shape can run at once; unlimited until known
         self.workers_max_totals: list[Shape] | None = None  # the member resources from which `workers_max` was computed
-        # The number of results since the queue was last empty with all workers idle, or since a worker returned tasks.
+        # The number of recent results. The count is reset when the queue is empty and all workers are idle, and also
+        # when a worker returns tasks.
         self.streak = 0
         self.gathering = False  # whether a timer is set to send the queued tasks as one batch
         self.last_batch: PeerID = b""  # the worker that was last sent several tasks at once
         self.reported_workers = 0  # the number of workers requested in the last Demand
         self.is_hidden = False  # the queue is not reported to the node yet; see waiting_shapes.py
         self.is_infeasible = False  # the node has replied that no node can provide these resources
-        # Whether the queued tasks were submitted by other tasks, which may compete with them for workers.
+        # Whether the queued tasks were submitted by other tasks. Parent and child tasks may then compete for workers.
         self.is_nested = False
         self.released_s = -inf  # when idle workers were last released without the usual delay
         self.is_bursty = False  # whether the queue needed workers again right after releasing its idle workers early
@@ -541,7 +556,7 @@ class TaskQueue:
         self.reported_depth = 0
         self.reported_priority = 0
         self.peak = 0  # the largest number of workers needed at once since `timer` was set
-        # The timer for the next check of whether `reported_workers` is still the number of workers needed.
+        # The timer for the next comparison of `reported_workers` with the number of workers actually needed.
         self.timer = 0
         self.reported_tasks = 0  # the number of queued tasks in the last Demand
         self.work_timer = 0  # the timer for the next report of the queue's length
@@ -551,13 +566,14 @@ class TaskQueue:
         self.spec: Spec | None = None  # the spec of the last task pushed, which identifies the job
 
 
-# Grace periods for a finished job's workers to exit: for those that are running a task, and for the others.
+# How long the workers of a finished job are given to exit. TASKS_END_S applies to workers that are running a task, and
+# END_S to all other workers.
 TASKS_END_S, END_S = 0.5, 5.0
 
 
 @dataclass(slots=True)
 class Executing:
-    """The task in a worker's shared-memory status record. It is still running unless `finished` is set."""
+    """The task in a worker's shared-memory status record. The task is still running unless `finished` is set."""
 
     owner: PeerID
     seq: int
@@ -588,7 +604,7 @@ class Client:
 
 
 class ViewedArgument:
-    """A task argument with live array views in this process. `victim` is the process that sent it."""
+    """A task argument with live array views in this process. `victim` is the process that sent the argument."""
 
     __slots__ = ("count", "kept", "victim")
 
@@ -604,12 +620,15 @@ class Limits:
 
     worker_idle_s: float = 30.0  # an idle worker exits after this time
     surplus_s: float = 2.0  # how long a client keeps idle workers, so that its next call costs only two messages
-    slice_s: float = 0.05  # the minimum time that a worker stays with a client before another job may take it
-    # The minimum time that an idle worker stays with a new client, so that the client has time to send it a task.
+    # The minimum time for which a worker serves one client before being reassigned to another job.
+    slice_s: float = 0.05
+    # The minimum time for which an idle worker stays assigned to a new client. This gives the client time to send a
+    # task.
     fresh_s: float = 0.005
     workers_max: int = 512
     zero_cpu_workers_max: int = 64  # the limit on workers for tasks that request no resources
-    # How many workers of one kind may start at once, in addition to one per CPU. More would starve the node process.
+    # The number of workers of one kind that may start at once is the number of CPUs plus this value. A higher limit
+    # would starve the node process.
     starting_extra: int = 8
     start_failures_max: int = 3
     start_pause_s: float = 1.0

@@ -1,4 +1,4 @@
-"""Rendezvous hashing: each key gives its own order of the candidates, and every process computes the same one.
+"""Rendezvous hashing: each key defines an ordering of the candidates, and every process computes the same ordering.
 
 Source: Thaler and Ravishankar, IEEE/ACM ToN 1998. Adding or removing one of n candidates moves 1/n of the keys.
 """

@@ -6,9 +6,9 @@ from zmesh._wire.constraints import ENVIRONMENT, NODE, is_constraint, is_label
 from zmesh._wire.ids import NodeID
 from zmesh._wire.messages import Shape
 
-# "CPU@<group>:<index>" names the CPUs of one bundle, and "CPU@<group>" those of all the group's bundles on a node.
-# A pseudo-resource that every task of a placement group requests, so that even a task that needs no resources is placed
-# in a bundle.
+# "CPU@<group>:<index>" names the CPUs of one bundle, and "CPU@<group>" names the CPUs of all the group's bundles on a
+# node. BUNDLE is a pseudo-resource that every task of a placement group requests. It ensures that even a task that
+# needs no resources is placed in a bundle.
 BUNDLE = "bundle"
 GROUP_ID_BYTES = 16  # the NodeID of the coordinator, followed by 8 random bytes
 
@@ -60,7 +60,7 @@ def group_of(shape: Shape) -> bytes:
 
 
 def without_labels(shape: Shape) -> Shape:
-    """Return the resources that a bundle reserves, without its label constraints, which only guide placement."""
+    """Return the resources that a bundle reserves. Label constraints are omitted, since they only guide placement."""
     return {name: amount for name, amount in shape.items() if not (amount == 1 and is_label(str(name)))}
 
 

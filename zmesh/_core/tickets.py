@@ -1,7 +1,7 @@
 """Pending requests to nodes, and what to do when each reply arrives.
 
 Each request has a number. A *ticket* is a future for its reply: an entry that resolves when the reply arrives. A
-request to several nodes is a *round*, which completes when each of them has replied or is gone.
+request to several nodes is a *round*, which completes when each of those nodes has replied or is gone.
 """
 
 from collections.abc import Callable, Iterable
@@ -26,7 +26,8 @@ class Tickets:
         self._requests = 0
         self._failure: Failure | None = None  # the error for all requests once the local node is gone
         self._tickets: dict[int, Entry] = {}  # futures for the pending replies, by request number
-        # For each request to several nodes: the nodes that have yet to reply, and the callback to run when all have.
+        # For each request to several nodes: the nodes that have yet to reply, and the callback to run after the last
+        # reply.
         self._rounds: dict[int, tuple[dict[PeerID, bool], Callable[[], None]]] = {}
 
     def number(self) -> int:
@@ -37,7 +38,10 @@ class Tickets:
     # Requests to one node.
 
     def ask(self) -> Entry:
-        """Return a future for the reply to a request that the caller will send. Its `seq` is the request number."""
+        """Return a future for the reply to a request that the caller will send.
+
+        The future's `seq` is the request number.
+        """
         request = self.number()
         ticket = self._tickets[request] = Entry(request)
         if self._failure is not None:
@@ -55,7 +59,10 @@ class Tickets:
             self.resolve(ticket, status, value)
 
     def resolve(self, entry: Entry, status: int, value: Any) -> None:
-        """Set an entry's value or error and wake its waiter. Not for the results of this process's own tasks."""
+        """Set an entry's value or error and wake its waiter.
+
+        Do not use this method for the results of this process's own tasks.
+        """
         entry.status = status
         entry.value = value
         if entry.waiter is not None:

@@ -10,8 +10,8 @@ class Timers:
     """Deadlines in seconds, on the clock that the runtime passes as `now`.
 
     Attributes:
-        soonest_s: The earliest deadline, or inf if there is none. It can be too early, but only while a timer is
-            firing.
+        soonest_s: The earliest deadline, or inf if there is none. While a timer is firing, this value may be earlier
+            than the actual next deadline.
     """
 
     def __init__(self) -> None:
