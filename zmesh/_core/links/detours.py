@@ -3,7 +3,7 @@
 A member counts as alive as long as any node hears from it, so gossip does not detect a firewall between one pair of
 hosts. Without a direct connection, frames are therefore relayed through a third member, chosen separately for each
 direction. The reliable link tolerates the lost, repeated and reordered frames that may result. The only sign that a
-relay works is that retransmissions stop, so another relay is picked at random while they continue.
+relay works is that retransmissions stop. As long as they continue, this node keeps trying other relays at random.
 """
 
 import random
@@ -14,8 +14,8 @@ from zmesh._wire.ids import NodeID
 from zmesh._wire.messages import Shape
 
 DETOUR_AFTER_S = 3.0  # time without a connection before a relay is used; connecting normally takes milliseconds
-# Time before another relay is tried. It allows three retransmissions, because the first two may only open the
-# connections to and from the relay.
+# How long to use a relay before trying another. This allows for three retransmissions, because the first two may do no
+# more than open the connections to and from the relay.
 NEXT_RELAY_S = 5.0
 GIVE_UP_S = 20.0  # a member is unreachable after this long with no connection and no progress through relays
 
@@ -27,7 +27,7 @@ class Outage:
     began_s: float
     relay: NodeID = b""
     chosen_s: float = 0.0
-    stalled_s: float | None = None  # when the link's unacknowledged retransmissions began
+    stalled_s: float | None = None  # when the link began to retransmit without being acknowledged
 
 
 class Detours:
@@ -35,8 +35,8 @@ class Detours:
 
     Args:
         hosts: the other members, excluding the nodes of remote clients.
-        give_up: called with (member, now) if its link makes no progress on any route.
-        stalled: called with (member, now) if its link makes no progress although it is connected.
+        give_up: Called with (member, now) if the link to a member makes no progress on any route.
+        stalled: Called with (member, now) if the link to a member is connected but makes no progress.
     """
 
     def __init__(
@@ -54,7 +54,7 @@ class Detours:
         self._complaints: dict[NodeID, float] = {}  # when each member last reported that it cannot reach this node
 
     def relay_for(self, node: NodeID, now: float) -> NodeID:
-        """Return the member that should forward a frame for the disconnected `node`, or b"" to drop the frame."""
+        """Return the member that should relay a frame to a disconnected node, or b"" if the frame should be dropped."""
         if node not in self._hosts:
             return b""
         outage = self._outages.setdefault(node, Outage(now))
@@ -75,7 +75,7 @@ class Detours:
             self._choose(outage, now)
 
     def timed_out(self, node: NodeID, now: float, retried_s: float = 0.0) -> None:
-        """Handle an acknowledgement timeout on a link that has been retransmitting for `retried_s`."""
+        """Handle an acknowledgement timeout on a link that has been retransmitting for `retried_s` seconds."""
         self.repeated(node, now)
         outage = self._outages.get(node)
         if outage is None:

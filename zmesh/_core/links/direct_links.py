@@ -1,8 +1,8 @@
-"""Direct links from a driver to remote nodes whose workers serve it, which bypass the driver's own node.
+"""Direct links, which let a driver bypass its own node when it talks to the remote nodes that run its tasks.
 
-A round trip through two nodes wakes about ten threads, and a direct link saves half of them. It uses the same reliable
-link as nodes do (_core/links/reliable_link.py), so it survives the loss of its connection. The *old route* below is the
-one through the driver's node.
+A round trip through two nodes wakes about ten threads, and a direct link halves that number. A direct link uses the
+same reliable protocol as the links between nodes (_core/links/reliable_link.py), so it survives a lost connection.
+Below, the *old route* means the route through the driver's node.
 
     remote node --OfferDirectLink(token, address)--> driver    on the old route, with the first lease
     driver connects to the remote node's control port
@@ -13,8 +13,8 @@ Frames on the direct link can overtake messages that are still on the old route.
 until the Switch arrives, which proves that the old route has drained. Higher layers thus see one FIFO channel. While
 the link is disconnected, its frames travel on the old route inside Carry messages.
 
-A direct link ends when the client exits, or when either node declares the other dead. Frames of an ended link, or with
-an epoch other than 0, are ignored.
+A direct link ends when the client exits, or when either node declares the other dead. A frame is ignored if its link
+has ended or if its epoch is not 0.
 """
 
 import random
@@ -34,8 +34,8 @@ Parcel = tuple[int, int, int, bool, PeerID, PeerID, bytes]  # epoch, seq, ack, m
 LinkName = bytes  # identifies a direct link at the remote node: LINK_NAME followed by the token
 LINK_NAME = b"\x03"
 LINK_NAME_BYTES = len(LINK_NAME) + TOKEN_BYTES
-# Maximum number of direct links per driver, since each uses 4 of its 1024 file descriptors. Further nodes are reached
-# through the driver's own node.
+# Maximum number of direct links per driver. Each link uses 4 of the driver's 1024 file descriptors. Further nodes are
+# reached through the driver's own node.
 DIRECT_LINKS_MAX = 64
 # Maximum number of frames buffered until the Switch message arrives. Further frames are dropped, and the sender
 # retransmits them.
@@ -66,7 +66,7 @@ class DirectLink:
     """The state that the driver and the remote node each keep for a direct link."""
 
     token: bytes
-    switched: bool = False  # the peer's Switch message has arrived, so it now sends on the direct link
+    switched: bool = False  # the peer's Switch message has arrived, so the peer now sends on the direct link
     held: list[Parcel] = field(default_factory=list)  # frames that arrived before the Switch, in sequence order
     held_bytes: int = 0
     last_held_seq: int = 0
@@ -87,7 +87,9 @@ class DirectLink:
 
 
 class DirectLinks:
-    """The driver's side of its direct links. Effects: DialNode, HangUp, SendByNode, and those of Links.
+    """The driver's side of its direct links.
+
+    This class emits the effects DialNode, HangUp and SendByNode, in addition to the effects that Links emits.
 
     Args:
         links: The underlying reliable links (_core/links/reliable_link.py), one per remote node.
@@ -116,7 +118,7 @@ class DirectLinks:
         return link if link is not None and link.token == token else None
 
     def connected(self, node: NodeID, token: bytes, now: float) -> None:
-        """Handle a new connection to a node. Only a link's first connection sends the Switch."""
+        """Handle a new connection to a node. The Switch message is sent only the first time that a link connects."""
         link = self._link(node, token)
         if link is not None:
             if node not in self.open:
@@ -125,7 +127,7 @@ class DirectLinks:
             self.links.reconnected(node, now)
 
     def send(self, to: PeerID, frame: bytes, now: float) -> None:
-        """Send a frame directly to a peer, whose node must be in `open`."""
+        """Send a frame over a direct link. The recipient's node must be listed in `self.open`."""
         self.links.send(to[:NODE_ID_BYTES], self.me, to, frame, now)
 
     def sends_directly(self, node: NodeID) -> bool:
@@ -139,14 +141,14 @@ class DirectLinks:
             self._effects.append(SendByNode(node_peer(effect.node), carry(link.token, effect)))
 
     def switch(self, peer: PeerID, message: Switch, now: float) -> None:
-        """Deliver the buffered frames, as the node's Switch message shows that all earlier messages have arrived."""
+        """Handle a node's Switch message by delivering the buffered frames. All earlier messages have now arrived."""
         link = self._link(peer[:NODE_ID_BYTES], message.token)
         if link is not None:
             for parcel in link.take_held():
                 self.links.receive(peer[:NODE_ID_BYTES], *parcel, now)
 
     def parcel(self, node: NodeID, token: bytes, parcel: Parcel, now: float) -> None:
-        """Receive a frame from a direct link. It is ignored unless its source is on that node."""
+        """Receive a frame from the direct link to `node`. Ignore the frame if it did not originate on that node."""
         link = self._link(node, token)
         epoch, _, _, _, source, _, _ = parcel
         if link is None or epoch or source[:NODE_ID_BYTES] != node:
@@ -217,7 +219,10 @@ class OfferedLinks:
         self.names: dict[PeerID, LinkName] = {}  # link name of each client to which this node sends directly
 
     def offer(self, client: PeerID) -> None:
-        """Offer a direct link, once, to a remote driver that this node's workers are about to serve."""
+        """Offer a direct link to a remote driver that this node's workers are about to serve.
+
+        Each driver receives only one offer.
+        """
         address = self._address()
         if client not in self._links_by_peer and address is not None:
             link = self._links_by_peer[client] = DirectLink(self._rng.randbytes(TOKEN_BYTES))
@@ -230,15 +235,18 @@ class OfferedLinks:
         if link is None or link.token != message.token or link.switched:
             return
         name = LINK_NAME + link.token
-        # The Switch must travel through the driver's node, so queue it on that link now. A Send effect would be routed
-        # after `names` has changed, and so would take the direct link.
+        # The Switch message must travel through the driver's node, so queue it on the link to that node now. A Send
+        # effect would be routed after `names` has changed, and would therefore take the direct link.
         self._links.send(client[:NODE_ID_BYTES], self._me, client, encode(Switch(link.token)), now)
         self.names[client] = name
         for parcel in link.take_held():
             self._links.receive(name, *parcel, now)
 
     def parcel(self, name: LinkName, parcel: Parcel, now: float) -> None:
-        """Receive a frame from a direct link. It is ignored if the link has ended or its source is not the client."""
+        """Receive a frame from a direct link.
+
+        The frame is ignored if the link has ended, or if the sender is not the client to which the link was offered.
+        """
         client = self._clients.get(name)
         epoch, _, _, _, source, _, _ = parcel
         if client is None or epoch or source != client:

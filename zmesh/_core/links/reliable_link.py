@@ -22,14 +22,15 @@ from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
 
 WINDOW_BYTES = 8 * 1024 * 1024  # limit on unacknowledged bytes; enough for a 50 ms round trip at 160 MB/s
 FRAGMENT_BYTES = 1024 * 1024  # limits head-of-line blocking by a large frame
-CONGESTED_BYTES = 32 * 1024 * 1024  # no further work is assigned to a node while its link has more unsent bytes
-ACK_DELAY_S = 0.02  # an acknowledgement waits this long for a reply to piggyback on
+# No further work is assigned to a node while its link has more than this many unsent bytes.
+CONGESTED_BYTES = 32 * 1024 * 1024
+ACK_DELAY_S = 0.02  # how long an acknowledgement is delayed, in case it can be sent together with a reply
 ACK_FRAMES = 64
 ACK_BYTES = WINDOW_BYTES // 8
 RESEND_S = 0.5  # minimum retransmission timeout; doubles up to RESEND_MAX_S
 RESEND_MAX_S = 2.0
-# The retransmission timeout in round trips. It is generous because an overloaded mesh acknowledges late, and
-# retransmissions would add to its load.
+# The retransmission timeout, as a multiple of the round-trip time. The timeout is generous because an overloaded mesh
+# acknowledges late, and retransmissions would add to the load.
 RESEND_ROUND_TRIPS = 8
 ROUND_TRIP_GAIN = 1 / 8  # weight of a new sample. Source: RFC 6298
 # After this many retransmissions without progress, the connection is reopened. The number doubles each time, because
@@ -37,7 +38,8 @@ ROUND_TRIP_GAIN = 1 / 8  # weight of a new sample. Source: RFC 6298
 REDIAL_RESENDS = 3
 REDIAL_RESENDS_MAX = 12
 RESEND_FRAMES = 16  # a timeout retransmits this many of the oldest frames, plus the newest
-CLOSED_MAX = 256  # maximum number of dead nodes whose link epochs are remembered, in case they come back
+# Maximum number of dead nodes whose link epochs are remembered in case the nodes come back.
+CLOSED_MAX = 256
 
 
 @dataclass(slots=True)
@@ -78,11 +80,13 @@ class Link:
 
 
 class Links:
-    """The links of one node. Effects: Post and PostAck to transmit, Relay to deliver a frame, and LinkEnded.
+    """The links from one node to the other nodes.
+
+    This class emits the effects Post and PostAck (to transmit), Relay (to deliver a frame) and LinkEnded.
 
     Args:
-        known: Returns whether a node is a known member. A new member may send before gossip has announced it here. Its
-            frames are then dropped, and it retransmits them.
+        known: Returns whether a node is a known member. A new member may send frames before this node has learned of it
+            through gossip. Such frames are dropped, and the member retransmits them.
         detours: Notified of retransmissions.
     """
 
@@ -99,13 +103,14 @@ class Links:
         self._known = known
         self._detours = detours
         self.resends = 0  # number of retransmission timeouts
-        # Round-trip time, smoothed over all links because most carry too little traffic for their own estimate.
+        # The smoothed round-trip time. All links share it, because most links carry too little traffic for a separate
+        # estimate.
         self._round_trip_s = 0.0
         self._links: dict[NodeID, Link] = {}
         self._closed: dict[NodeID, bool] = {}  # the set of nodes whose links have ended, oldest first
         self._early: dict[NodeID, bool] = {}  # the set of unknown nodes whose frames were dropped, oldest first
-        # The initial epoch of new links. It is higher than any epoch used by a discarded link, so that frames of that
-        # link are ignored if its node returns.
+        # The initial epoch of new links. It is higher than the epoch of every discarded link, so that old frames are
+        # ignored if a forgotten node returns.
         self._epoch = 0
 
     def _link(self, node: NodeID) -> Link:
@@ -118,7 +123,10 @@ class Links:
     # Sending.
 
     def send(self, node: NodeID, source: PeerID, to: PeerID, frame: bytes, now: float) -> None:
-        """Send `frame` to the peer `to` on a node. If the node is dead, drop it: the death is reported separately."""
+        """Send a frame to a peer on another node.
+
+        If that node is dead, the frame is dropped. The node's death is reported separately.
+        """
         link = self._link(node)
         if not link.open:
             return
@@ -156,12 +164,12 @@ class Links:
         )
 
     def _on_resend_timer(self, link: Link, now: float) -> None:
-        """On a timeout, retransmit the oldest frames, and the newest so that the receiver can detect a gap."""
+        """Retransmit the oldest frames after a timeout. Also resend the newest, so the receiver can detect a gap."""
         link.resend_timer = 0
         due = link.progress_s + self._timeout_s(link)
         if link.open and link.unacked and now < due - 1e-6:
-            # The deadline has moved since the timer was set. Rearming the timer here is cheaper than on every
-            # acknowledgement.
+            # The deadline has moved since the timer was set. It is cheaper to restart the timer here than to restart it
+            # on every acknowledgement.
             link.resend_timer = self._timers.set(due, lambda then: self._on_resend_timer(link, then))
         elif link.open and link.unacked:
             self.resends += 1
@@ -193,7 +201,7 @@ class Links:
         self._pump(link, now)
 
     def congested(self, node: NodeID) -> bool:
-        """Whether more than CONGESTED_BYTES are queued for a node, so that optional traffic should be avoided."""
+        """Whether a node's send queue exceeds CONGESTED_BYTES. If so, optional traffic should be avoided."""
         link = self._links.get(node)
         return link is not None and link.unsent_bytes > CONGESTED_BYTES
 
@@ -242,7 +250,10 @@ class Links:
             link.ack_timer = self._timers.set(now + ACK_DELAY_S, lambda then: self._ack_due(link))
 
     def acknowledged(self, node: NodeID, epoch: int, ack: int, missing: bool, now: float) -> None:
-        """Handle a cumulative acknowledgement. `missing` reports a gap after `ack`, and triggers retransmission."""
+        """Handle a cumulative acknowledgement.
+
+        If `missing` is true, the receiver has detected a gap, and all frames after number `ack` are retransmitted.
+        """
         link = self._current(node, epoch)
         if link is not None:
             self._acknowledged(link, ack, now)
@@ -255,7 +266,8 @@ class Links:
             link.unacked_bytes -= len(link.unacked.popleft().frame)
             progress = True
         if progress:
-            # A retransmission resets `progress_s`, so add the time waited before it, which is half of `backoff_s`.
+            # A retransmission resets `progress_s`, so add the time that passed before the retransmission. That time is
+            # half of `backoff_s`.
             waited_s = min(now - link.progress_s + link.backoff_s / 2, RESEND_MAX_S)
             self._round_trip_s += ROUND_TRIP_GAIN * (waited_s - self._round_trip_s)
             link.progress_s = now
@@ -315,7 +327,7 @@ class Links:
                 self.forget(oldest)
 
     def came_back(self, node: NodeID) -> bool:
-        """Open the link to a live member. Return whether this node had declared it dead."""
+        """Open the link to a live member. Return whether this node had declared the member dead."""
         link = self._link(node)
         link.open, before = True, link.open
         self._closed.pop(node, None)

@@ -1,6 +1,6 @@
-"""Buffers clients' messages for unknown nodes for a while, because gossip may still announce those nodes.
+"""Temporarily buffers the messages that clients send to unknown nodes, because gossip may yet announce those nodes.
 
-A client can learn of a process on a new host from a third process, before its own node knows that host. If the node
+Another process can tell a client about a process on a new host before the client's node knows of that host. If the node
 treated the new host as dead, objects on that host would wrongly be reported as lost.
 """
 
@@ -14,15 +14,15 @@ from zmesh._wire.messages import NodeGone
 # How long to wait for gossip to announce an unknown node. Gossip reaches all members within a second, and lost updates
 # are recovered within a few seconds.
 DISCOVERY_TIMEOUT_S = 5.0
-FRAMES_MAX = 1000  # total buffered frames; beyond this, the sender gets NodeGone
+FRAMES_MAX = 1000  # maximum total number of buffered frames; the sender of any further frame receives NodeGone
 
 
 class UnknownNodes:
-    """Buffers frames that are addressed to nodes that this node does not know yet.
+    """Buffers frames whose destination node is not yet known to this node.
 
     Args:
         send: Called with (source, to, frame, now) to forward a frame once its node is known.
-        dead: whether a node is known to be dead.
+        dead: Returns whether a node is known to be dead.
     """
 
     def __init__(
@@ -51,7 +51,7 @@ class UnknownNodes:
         self._buffered[node].append((source, to, frame))
 
     def met(self, node: NodeID, now: float) -> None:
-        """Forward the frames buffered for a node that has just become known, in order."""
+        """Forward the buffered frames in their original order, now that their destination node is known."""
         for source, to, frame in self._forget(node):
             self._send(source, to, frame, now)
 
@@ -64,8 +64,8 @@ class UnknownNodes:
         return self._buffered.pop(node, [])
 
     def _report_gone(self, source: PeerID, node: NodeID) -> None:
-        # Send NodeGone even if the client has received one before, because it may since have learned of another object
-        # on that node.
+        # Send NodeGone even if it is a repeat, because the client may have learned of another object on that node in
+        # the meantime.
         self._effects.append(Send(source, NodeGone(node, "it is not a member of the mesh")))
 
     def check(self) -> None:
