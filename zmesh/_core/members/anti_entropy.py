@@ -1,8 +1,8 @@
 """Recovers lost gossip: nodes compare their member tables, and contact members that were declared dead.
 
-A digest summarizes the member table: it has a fingerprint for each of the table's 256 buckets. The receiver replies
-with its rows of the buckets that differ, and gets the sender's rows in return. Two tables therefore converge, however
-they diverged. _core/members/membership.py applies the rows.
+A digest summarizes the member table: it contains a fingerprint for each of the table's 256 buckets. The receiver of a
+digest replies with its own rows from the buckets that differ, and gets the sender's rows in return. Two tables
+therefore converge no matter how they diverged. _core/members/membership.py applies the rows.
 
 Source: anti-entropy of Demers et al., PODC 1987; redialling dead members: Serf.
 """
@@ -35,16 +35,17 @@ class AntiEntropy:
         self._limits = limits
         self._rng = rng
         self._timers = timers
-        self._asked: dict[NodeID, float] = {}  # when each member was last sent a digest because its gossip was missed
+        # For each member, when this node last sent it a digest to recover missed gossip.
+        self._asked: dict[NodeID, float] = {}
         self._sync_timer = 0
 
     def digest(self) -> Digest:
-        """Return a digest of the member table, from which another node can tell where its own table differs."""
+        """Return a digest of the member table. Another node can use the digest to find where their tables differ."""
         me = self._members.me
         return Digest(self._sender.cluster, me.node, list(me.packed()), self._members.digest())
 
     def ask(self, node: NodeID, now: float) -> None:
-        """Compare tables with a node whose gossip we have missed, at most once per `ask_s`."""
+        """Compare member tables with a node whose gossip was missed. Do so at most once every `ask_s` seconds."""
         member = self._members.get(node)
         if member is not None and now - self._asked.get(node, -1e9) >= self._limits.ask_s:
             self._asked[node] = now
@@ -57,7 +58,7 @@ class AntiEntropy:
     def send_rows(self, node: NodeID, address: Address, buckets: list[int], *, answer: bool) -> None:
         """Send the member table rows in these hash buckets, in messages of limited size.
 
-        With `answer`, request the peer's rows in return.
+        If `answer` is true, ask the peer to send its own rows in return.
         """
         me = self._members.me.node
         batch_rows: list[Any] = []
@@ -107,7 +108,7 @@ class AntiEntropy:
             self._sender.send(b"", self._rng.choice(others), self.digest())
 
     def outdated(self, now: float) -> list[NodeID]:
-        """Return the dead or departed members whose rows have expired or exceed the size limit."""
+        """Return the dead or departed members to forget, because their rows have expired or are too numerous."""
         limits = self._limits
         outdated: list[NodeID] = []
         for table, seconds, count_max in (

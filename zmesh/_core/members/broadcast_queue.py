@@ -1,6 +1,6 @@
 """The rate-limited queue of gossip updates (rumours) that a node has yet to forward.
 
-They are ordered by importance, and then newest first.
+The updates are ordered by urgency. Among equally urgent updates, the newest comes first.
 
 The queue sees only each update's size and urgency. Source: memberlist #159, ALIVE before SUSPECT and DEAD, newest
 first.
@@ -17,7 +17,7 @@ _FRAME_OVERHEAD = 64  # upper bound for the message code, cluster, node, seq and
 class Urgency(IntEnum):
     """The priority of a gossip update, by what it reports. Lower values are published first."""
 
-    ALIVE = 0  # includes a member's denial that it is suspect or dead
+    ALIVE = 0  # also used when a member refutes a report that it is suspected or dead
     LEFT = 1
     DEAD = 2
     SUSPECT = 3

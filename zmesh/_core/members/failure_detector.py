@@ -3,10 +3,10 @@
 A silent member is suspected only after it also fails to reply to a ping. The suspicion ends with evidence that the
 member is alive, or with a timeout. That timeout starts long and shrinks as other nodes confirm the suspicion.
 
-The detector also allows for faults of its own node. A node that receives heartbeats from fewer than half of the members
-that it subscribes to (its publishers) withholds its suspicions for a while. Repeated false alarms or event loop lags
-indicate overload, which further suspicions would worsen, so they lengthen the timeouts. _core/members/membership.py
-applies the result to the table.
+The detector also allows for faults in its own node. If a node receives heartbeats from fewer than half of the members
+that it subscribes to (its publishers), the node withholds its suspicions for a while. Repeated false alarms or event
+loop lags indicate overload. More suspicions would make the overload worse, so the detector lengthens its timeouts.
+_core/members/membership.py applies the result to the member table.
 
 Sources: SWIM, Das et al. 2002; Lifeguard, Dadgar et al. 2018 (arXiv 1707.00788); memberlist's suspicion.go.
 """
@@ -31,7 +31,8 @@ class Pulse:
     gap_s: float = 1.0  # mean interval between the member's messages
     spread_s: float = 0.1  # mean deviation of the interval from `gap_s`
     ping: int = 0  # number of the outstanding ping, or 0
-    guest: bool = False  # a remote client's node, which is ignored when this node judges its own connectivity
+    # Whether the member is a remote client's node. Such members are ignored when this node judges its own connectivity.
+    guest: bool = False
 
 
 @dataclass(slots=True)
@@ -39,7 +40,7 @@ class Suspicion:
     """The state of one suspected member."""
 
     inc: int
-    seq: int  # the last sequence number received from the suspect by the node that first suspected it
+    seq: int  # the last sequence number that the first accuser received from the suspect
     since_s: float
     accusers: dict[NodeID, bool] = field(default_factory=dict)
     refused: bool = False  # some node found the suspect's port closed
@@ -70,7 +71,10 @@ class FailureDetector:
         self.pulses[node] = Pulse(now)
 
     def watch_guest(self, guest: NodeID, now: float, *, ours: bool) -> None:
-        """Monitor a remote client's node if this node relays its traffic (`ours`); otherwise stop monitoring it."""
+        """Start or stop monitoring a remote client's node.
+
+        The client's node is monitored only if `ours` is true, which means that this node relays its traffic.
+        """
         if not ours:
             self.unwatch(guest)
         elif guest not in self.pulses:
@@ -114,8 +118,8 @@ class FailureDetector:
     def may_accuse(self, now: float) -> bool:
         """Return whether this node may report silent members as suspected of being dead.
 
-        If most monitored members go silent, this node's own connection is the likely cause, so it withholds such
-        reports. After `alone_s` it assumes a network partition, and resumes them.
+        If most monitored members go silent, the likely cause is this node's own connection, so the node withholds such
+        reports. After `alone_s` seconds, the node assumes a network partition and resumes reporting.
         """
         age = self.rx_age(now)
         if sum(not pulse.guest for pulse in self.pulses.values()) <= 1:
@@ -123,7 +127,7 @@ class FailureDetector:
         return age <= self._limits.withhold_suspicion_s or age > self._limits.alone_s
 
     def silent(self, now: float) -> list[NodeID]:
-        """Return the members to ping: those silent for longer than usual."""
+        """Return the members that have been silent for longer than usual and should be pinged."""
         limits = self._limits
         silent, factor = [], self.timeout_factor(now)
         for node, pulse in self.pulses.items():
@@ -136,14 +140,14 @@ class FailureDetector:
         return silent
 
     def fresh(self, node: NodeID, seq: int, now: float) -> bool:
-        """Whether this node has just received a message from a member with a sequence number above `seq`."""
+        """Whether a member has recently sent this node a message whose sequence number is greater than `seq`."""
         pulse = self.pulses.get(node)
         return pulse is not None and pulse.seq > seq and now - pulse.heard_s < self._limits.silence_s / 2
 
     # Health.
 
     def change_health(self, change: int) -> None:
-        """Adjust the health score: by 1 on evidence that this node is slow, by -1 on evidence that it is not."""
+        """Adjust the health score. `change` is 1 if this node appears to be slow, and -1 if it appears healthy."""
         self.health = min(self._limits.health_max, max(0, self.health + change))
 
     def false_alarm(self, node: NodeID, now: float) -> None:
@@ -156,11 +160,11 @@ class FailureDetector:
         self._lags.append(now)
 
     def timeout_factor(self, now: float) -> int:
-        """Return the factor by which this node waits longer for a heartbeat, or for the reply to a ping."""
+        """Return the factor by which the heartbeat and ping timeouts are currently multiplied."""
         return max(1 + self.health, self.overload_factor(now))
 
     def overload_factor(self, now: float) -> int:
-        """Return the factor by which recent false alarms and lags lengthen the silence and suspicion timeouts."""
+        """Return the multiplier for the silence and suspicion timeouts. It grows with recent false alarms and lags."""
         limits = self._limits
         oldest_s = now - limits.false_alarm_s
         if self._false_alarms:
@@ -176,7 +180,7 @@ class FailureDetector:
         return suspicion
 
     def clear(self, node: NodeID) -> Suspicion | None:
-        """Remove and return a member's suspicion, if any."""
+        """Remove and return the record of the suspicion against a member, or return None if there is none."""
         return self.suspicions.pop(node, None)
 
     def deadline(self, suspicion: Suspicion, members: int, *, guest: bool = False) -> float:
@@ -184,8 +188,8 @@ class FailureDetector:
 
         Args:
             members: The size of the mesh, including this node.
-            guest: The suspect is a remote client's node. Only its relay monitors it, and it needs time to find a new
-                relay.
+            guest: Whether the suspect is a remote client's node. Such a node is monitored only by its relay, and needs
+                time to find a new relay.
         """
         limits = self._limits
         if guest:

@@ -32,11 +32,11 @@ class GossipSender:
         self.seq = 0
 
     def send(self, node: NodeID, address: Address, message: Any) -> None:
-        """Send a message to an address. `node` is b"" if its ID is not known."""
+        """Send a message to an address. `node` is the recipient's ID, or b"" if the ID is unknown."""
         self._effects.append(SendGossip(node, address, message))
 
     def send_to(self, node: NodeID, message: Any) -> None:
-        """Send a message to a member, if it is known."""
+        """Send a message to a member. Do nothing if the member is unknown."""
         member = self._members.get(node)
         if member is not None:
             self.send(node, member.row.address, message)
@@ -86,5 +86,5 @@ class GossipSender:
 
 
 def rumour_of(row: Row) -> list[Any]:
-    """Wrap a member table row in a gossip update, leaving the fields that describe a suspicion empty."""
+    """Wrap a member table row in a gossip update. The fields that describe a suspicion are left empty."""
     return [ROW, row.packed(), b"", 0, False]

@@ -31,7 +31,7 @@ class Joiner:
         self._effects = effects
         self._timers = timers
         self._seeds: list[Address] = []
-        self._referral_timer = 0  # delays the join request to an address that a Busy reply suggested
+        self._referral_timer = 0  # timer for sending a join request to an address suggested in a Busy reply
         self.joined = False
 
     def start(self, seeds: list[Address], now: float) -> None:
@@ -69,15 +69,15 @@ class Joiner:
         return True
 
     def refused(self, message: JoinRefused) -> None:
-        """Report that a member has refused this node's Join."""
+        """Report that a member has refused this node's request to join."""
         if message.to == self._members.me.node and not self.joined:
-            # A member that sends no version speaks protocol 1, whose refusal does not say which zmesh versions differ.
-            # Build that message locally instead.
+            # A member that sends no version uses protocol 1. A refusal in that protocol does not name the conflicting
+            # zmesh versions, so build the explanation locally.
             why = message.why if message.version else different_release(__version__, FIRST_VERSION)
             self._effects.append(Joined(refused=why))
 
     def busy(self, message: Busy, now: float) -> None:
-        """Handle Busy from an overloaded member: after a random delay, try one of the addresses that it suggests."""
+        """Handle a Busy reply from an overloaded member by trying a suggested address after a random delay."""
         limits = self._limits
         addresses = [address for raw in message.ask[: limits.busy_addresses] if (address := parse_address(raw))]
         if addresses and not self._referral_timer:

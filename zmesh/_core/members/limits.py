@@ -14,12 +14,14 @@ class GossipLimits:
 
     # A heartbeat also carries the node's load, for work stealing. Source: ZRE and memberlist probe once a second.
     heartbeat_s: float = 1.0
-    heartbeat_jitter: float = 0.1  # fraction of the interval, so that publishers that start together drift apart
+    # Random variation, as a fraction of the heartbeat interval. It keeps nodes that start together from publishing in
+    # step.
+    heartbeat_jitter: float = 0.1
     # Updates queued within this time are published together. Source: in simulation, an update reaches 10,000 nodes in 5
     # rounds of 20 ms.
     coalesce_s: float = 0.02
-    # Maximum size of a gossip frame. All load reports sent with a heartbeat should fit in one, because the receiver's
-    # cost depends mostly on the number of frames.
+    # Maximum size of a gossip frame. All load reports sent with a heartbeat should fit in one frame, because the
+    # receiver's cost depends mostly on the number of frames.
     frame_bytes_max: int = 8000
     queue_max: int = 4096  # maximum number of gossip updates waiting to be published. Source: Serf's queue cap
     # Rate limit on a node's gossip updates, so that a burst cannot starve heartbeats. Source: memberlist #159.
@@ -29,19 +31,20 @@ class GossipLimits:
     load_bytes_max: int = 600
     load_news_s: float = 1.0  # a node publishes urgent load reports at most five times in this interval
     load_changes_per_s: float = 8.0  # mesh-wide limit on the average rate of non-urgent load broadcasts
-    # How often a node repeats its announcement of unmet demand, because a node that can serve it may have joined.
+    # Interval at which a node announces its unmet demand again, in case a node that can serve the demand has joined.
     backlog_repeat_s: float = 3.0
     # How many announcements of unmet demand a node forwards at a time for the same job and resource shape.
     backlogs_passed_on: int = 3
     load_floods: int = 2  # a major change of load is broadcast this many times, because PUB may drop a message
-    # Nodes take turns to broadcast their load. A node with only minor changes broadcasts once in this many turns.
+    # Nodes take turns to broadcast their load. If a node's load has changed only slightly, the node uses only one out
+    # of this many turns.
     minor_change_turns: int = 32
 
     # The partial view: the members whose gossip a node subscribes to.
     view_all: int = 12  # in a mesh of up to this many members, each node subscribes to all others
     # In a larger mesh, each node subscribes to log2 N plus this many members. Source: HyParView's log n + c.
     view_extra: int = 4
-    # Interval between replacing one subscription at random. PUB/SUB gossip has no other source of randomness.
+    # Interval at which a node replaces one subscription at random. PUB/SUB gossip has no other source of randomness.
     shuffle_s: float = 30.0
     shuffle_jitter: float = 0.5
 
@@ -51,32 +54,33 @@ class GossipLimits:
     # Toueg, Aguilera 2002, assuming normally distributed intervals.
     silence_sigmas: float = 4.0
     ping_s: float = 0.5  # how long to wait for the reply to a ping. Source: memberlist ProbeTimeout, LAN
-    # The minimum suspicion timeout is this times log10 N. Source: memberlist's SuspicionMult is 4, but 3 also survives
-    # a 5 s network outage.
+    # The minimum suspicion timeout is this value multiplied by log10 N. Source: memberlist's SuspicionMult is 4, but 3
+    # is enough to survive a 5 s network outage.
     suspicion_s: float = 3.0
     suspicion_max_factor: float = 6.0  # Source: memberlist SuspicionMaxTimeoutMult
-    # A suspicion's timeout reaches its minimum when this many other nodes confirm it. Source: memberlist uses
-    # SuspicionMult minus 2.
+    # The suspicion timeout reaches its minimum when this many other nodes have confirmed the suspicion. Source:
+    # memberlist uses SuspicionMult minus 2.
     confirmations: int = 2
     small_mesh_members: int = 3  # in a mesh of up to this size, no other node needs to confirm a suspicion
     # Suspicion timeout of a remote client's node, which may be changing networks or finding a new relay.
     guest_s: float = 25.0
-    fast_s: float = 1.0  # suspicion timeout if a connection was refused and another node confirms
+    fast_s: float = 1.0  # suspicion timeout if a connection was refused and another node confirms the suspicion
     vouch_s: float = 1.0  # minimum interval between reports that the same suspect is alive
     # If most monitored members are silent for this long, a node assumes that its own connection may be at fault.
     deaf_s: float = 3.0
     # If most monitored members are silent for this long, a node stops reporting members as suspected.
     withhold_suspicion_s: float = 2.0
-    # If most monitored members are silent for this long, a node assumes a network partition. The other nodes have
-    # declared it dead by then.
+    # If most monitored members are silent for this long, a node assumes a network partition. By then, the other members
+    # have declared the node dead.
     alone_s: float = 8.0
     # The worst local health score. Source: Lifeguard, memberlist AwarenessMaxMultiplier.
     health_max: int = 8
-    false_alarm_s: float = 20.0  # how long a mistaken suspicion or an event loop lag counts as a sign of overload
-    false_alarms_per_step: int = 3  # this many false alarms or lags indicate overload, and add 1 to the timeout factor
-    overload_factor_max: int = 4  # maximum factor by which false alarms and lags lengthen the timeouts
-    # A silent new member is not declared dead for this many seconds per node in the mesh. Source: stalls of 13 s were
-    # seen with 128 nodes.
+    # False alarms (mistaken suspicions) and event loop lags are signs of overload. Each is remembered for this long.
+    false_alarm_s: float = 20.0
+    false_alarms_per_step: int = 3  # the timeout factor grows by 1 for each group of this many false alarms or lags
+    overload_factor_max: int = 4  # maximum factor by which the timeouts are lengthened under overload
+    # A new member has a grace period during which it is not declared dead for being silent. The period is this value
+    # multiplied by the number of nodes. Source: stalls of 13 s were seen with 128 nodes.
     grace_per_member_s: float = 0.5
     grace_max_s: float = 60.0
     lag_s: float = 0.25  # an event loop delay above this worsens the node's health score
@@ -90,12 +94,14 @@ class GossipLimits:
     ask_s: float = 1.0  # minimum interval between digests to a member whose gossip was missed
     redial_s: float = 10.0  # interval for contacting a dead member. Source: Serf ReconnectInterval 30 s, shortened
     seed_s: float = 30.0  # interval for contacting a seed. Source: Serf
-    restart_s: float = 900.0  # how long to keep retrying a departed seed frequently, in case it restarts
+    # After a seed departs, its address is contacted frequently for this long, in case the seed restarts.
+    restart_s: float = 900.0
     restart_retry_s: float = 0.5  # interval between attempts to reach a departed seed, across the whole mesh
     # How long a dead member's address is kept for reconnecting. Source: Serf ReconnectTimeout 24 h.
     dead_s: float = 86_400.0
     dead_max: int = 1000
-    tombstone_s: float = 3600.0  # how long a LEFT row is kept; no gossip update circulates longer
+    # How long the row of a member that has left is kept. No gossip update circulates for longer than this.
+    tombstone_s: float = 3600.0
     members_max: int = 20_000  # twice the largest mesh simulated
 
     # Joining and leaving.
@@ -103,7 +109,8 @@ class GossipLimits:
     join_retry_max_s: float = 10.0
     join_backoff: float = 1.5
     join_jitter_s: float = 5.0
-    # Maximum random delay before retrying a join, per node in the mesh. Serving 1,000 joins costs a seed 3 s of CPU.
+    # The maximum random delay before a join request is retried is this value multiplied by the number of nodes. Serving
+    # 1,000 joins costs a seed 3 s of CPU time.
     join_jitter_per_member_s: float = 0.005
     # Maximum number of join requests served per `push_pull_window_s`. Source: memberlist #158, which set a limit of 128
     # after 3,000 concurrent joins proved fatal.

@@ -1,4 +1,4 @@
-"""The load of each member, which it reports with every heartbeat, and immediately if it is urgent.
+"""Tracks the members' loads. A member reports its load with every heartbeat, and immediately after an urgent change.
 
 A heartbeat reaches only a node's subscribers. If not all members subscribe, load reports are also flooded through the
 mesh. The start and the end of a backlog (unmet demand for workers) are flooded at once. Other changes are rate-limited,
@@ -6,9 +6,9 @@ and sent in one batch with each heartbeat. Flooding a change from each of N memb
 changes, on which no decision depends, wait much longer.
 
 When a job has nested tasks, most members have a backlog. A node forwards only a few backlogs at a time for each job and
-resource shape. An idle node still learns of enough of them, and a node's traffic does not grow with the mesh. For each
-job and resource shape, only the first backlog to start and the last to end are forwarded at once. The other starts and
-ends wait for the next heartbeat.
+resource shape. An idle node still learns of enough backlogs, and a node's traffic does not grow with the mesh. For each
+job and resource shape, only the start of the first backlog and the end of the last backlog are forwarded at once. All
+other announcements wait for the next heartbeat.
 """
 
 import random
@@ -77,8 +77,9 @@ class Loads:
         # For each member whose backlog was forwarded: the time of forwarding, and the backlog's jobs and resource
         # shapes.
         self._backlogs: dict[NodeID, tuple[float, list[Any]]] = {}
-        # Load reports to forward with the next heartbeat, as (seq, load, urgent) by member. The start and the end of a
-        # backlog stay marked as urgent, or receivers would flood them like any other change, beyond the limited rate.
+        # Load reports to forward with the next heartbeat, as (seq, load, urgent) by member. A report that a backlog has
+        # started or ended keeps its urgent flag. Otherwise receivers would flood it like any other change, and exceed
+        # the rate limit.
         self._batch: dict[NodeID, tuple[int, dict[str, Any], bool]] = {}
         self._floods_due = 0  # how many more times this node's load must be flooded
         self._has_changed = False  # this node's load has changed since it was last flooded
@@ -143,7 +144,7 @@ class Loads:
         self._batch.clear()
 
     def take(self, node: NodeID, load: dict[str, Any], seq: int, now: float) -> bool:
-        """Store the load report that a member sent in its message `seq`. Return whether it was valid and new."""
+        """Store a member's load report, which has sequence number `seq`. Return whether the report is valid and new."""
         member = self._members.get(node)
         if member is None or not member.alive or member.load_seq >= seq:
             return False
@@ -162,7 +163,7 @@ class Loads:
         self._seen[node] = seq
         if self.take(node, load, seq, now):
             parsed: dict[str, Any] | None = self._members[node].load
-        else:  # a heartbeat may have overtaken this report, but other members still need it
+        else:  # a heartbeat may have overtaken this report, but other members still need the report
             parsed = parse_load(load, self._limits.load_bytes_max) if self._members[node].alive else None
         if parsed is None or self._forward_backlog(node, seq, parsed, now):
             return
@@ -181,7 +182,8 @@ class Loads:
 
         Return whether anything was queued.
 
-        A new backlog is skipped if `backlogs_passed_on` others already cover each of its jobs and resource shapes.
+        A new backlog is skipped if, for each of its jobs and resource shapes, `backlogs_passed_on` other backlogs have
+        already been forwarded.
         """
         kinds = [(job, shape_key(shape)) for shape, _, job in load.get("backlog", ())]
         _, before = self._backlogs.pop(node, (now, []))

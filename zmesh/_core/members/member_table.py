@@ -2,7 +2,7 @@
 
 A table is an overlay on a shared, immutable base, so thousands of tables in one process (tests/sim) use memory only for
 their differences. `merge` decides which of two rows wins. It is commutative, associative and idempotent (a semilattice
-join), so rows produce the same table in whatever order they arrive.
+join), so the resulting table does not depend on the order in which rows arrive.
 
 Source: merge rule of SWIM 4.2, except that a member's own announcement of LEFT overrides all other states.
 """
@@ -46,7 +46,7 @@ def merge(row: Row, other: Row) -> Row:
 
 
 def bucket_of(node: NodeID) -> int:
-    """Return the hash bucket that a member falls into in the member table's digest."""
+    """Return the index of a member's hash bucket in the member table digest."""
     return (int.from_bytes(node, "big") * 0x9E3779B97F4A7C15 & _WORD) >> 56
 
 
@@ -103,7 +103,7 @@ class Members(Mapping[NodeID, Member]):
         self._added: list[NodeID] = []  # sorted IDs of the members that are in `_own` but not in the base table
         self._addresses: dict[tuple[str, int], NodeID] = {}  # the node last seen at each address, for rows in `_own`
         self.buckets = list(self._base.buckets)
-        # Counts of live members; `living` excludes the nodes of remote clients, which `guests` counts.
+        # Numbers of live members. The nodes of remote clients are counted in `guests`, and all others in `living`.
         self.living, self.guests = self._base.living, self._base.guests
         self.dead: dict[NodeID, float] = {}  # when each DEAD member was marked dead, oldest first
         self.left: dict[NodeID, float] = {}  # when each LEFT member left, oldest first
@@ -145,11 +145,11 @@ class Members(Mapping[NodeID, Member]):
         return node if member is not None and member.alive and member.row.address == address else None
 
     def replaced(self, row: Row) -> bool:
-        """Whether a row's address now belongs to another node, which may be this one."""
+        """Whether a different node (possibly the local node) has taken over the address in a row."""
         return self.me.address == row.address or self._addresses.get(row.address, row.node) != row.node
 
     def guests_of(self, relay: NodeID) -> list[Row]:
-        """Return the rows of the live remote clients whose traffic `relay` forwards."""
+        """Return the rows of the live remote clients that send their traffic through the given relay."""
         if not self.guests:
             return []
         return [member.row for member in self.values() if member.alive and member.row.relay == relay]
@@ -204,7 +204,7 @@ class Members(Mapping[NodeID, Member]):
         self._toggle_fingerprint(row)
 
     def put(self, row: Row, now: float) -> None:
-        """Insert or replace a member's row. The caller has already decided that it supersedes the old row."""
+        """Insert or replace a member's row. The caller has already decided that the new row takes precedence."""
         old = self.get(row.node)
         if old is None:
             if row.node in self._base.members:
@@ -228,7 +228,7 @@ class Members(Mapping[NodeID, Member]):
             self._addresses[row.address] = row.node
 
     def set_load(self, node: NodeID, load: dict[str, Any], seq: int, now: float) -> None:
-        """Store the load that a member reported in its message `seq`."""
+        """Store a member's load. `seq` is the sequence number of the message that reported the load."""
         own = self._own.get(node)
         if own is None:
             own = self._own[node] = Member(self[node].row)
@@ -257,7 +257,7 @@ class Members(Mapping[NodeID, Member]):
         return b"".join([word.to_bytes(FINGERPRINT_BYTES, "big") for word in self.buckets])
 
     def differing(self, digest: bytes) -> list[int]:
-        """Return the hash buckets in which another node's digest differs from this table's."""
+        """Return the hash buckets that differ between this table and another node's digest."""
         mine, width = self.digest(), FINGERPRINT_BYTES
         if mine == digest:
             return []
@@ -266,7 +266,7 @@ class Members(Mapping[NodeID, Member]):
         ]
 
     def rows_of(self, buckets: list[int]) -> dict[int, list[Row]]:
-        """Return {bucket: rows} for these buckets, including this node and dead or departed members."""
+        """Return the rows in each of these buckets, including the rows of this node and of dead or departed members."""
         by_bucket: dict[int, list[Row]] = {bucket: [] for bucket in buckets}
         for row in (self.me, *(member.row for member in self.values())):
             rows = by_bucket.get(bucket_of(row.node))
@@ -275,7 +275,7 @@ class Members(Mapping[NodeID, Member]):
         return by_bucket
 
     def check(self) -> None:
-        """Verify the tables against each other; AssertionError if they disagree."""
+        """Assert that the digest, counts and indexes are consistent with the rows."""
         buckets = [0] * BUCKETS
         for row in (self.me, *(member.row for member in self.values())):
             buckets[bucket_of(row.node)] ^= fingerprint(row)

@@ -1,9 +1,10 @@
 """One node's membership protocol: joining, gossip, suspicion, refutation, anti-entropy and leaving.
 
-Changes are flooded: each node republishes, once, whatever was new to it. Anti-entropy recovers what PUB/SUB drops. Join
-is a direct request, because a new node has no subscribers yet. A member is declared dead after silence, an unanswered
-ping and a suspicion timeout. It can refute this with a higher incarnation, even after it was declared dead. Every
-message is validated first, and dropped if it is malformed. docs/internals/gossip.md explains the protocol.
+Changes are flooded: a node republishes each update the first time that it sees the update. Anti-entropy recovers the
+updates that PUB/SUB drops. A join request is sent directly, because a new node has no subscribers yet. A member is
+declared dead after silence, an unanswered ping and a suspicion timeout. The member can refute the suspicion by
+announcing a higher incarnation, even after it has been declared dead. Every message is validated first, and dropped if
+it is malformed. docs/internals/gossip.md explains the protocol.
 
 Sources: SWIM, Das et al. 2002; Lifeguard, arXiv 1707.00788; memberlist and Serf of HashiCorp for constants and repair.
 """
@@ -199,7 +200,7 @@ class Membership:
         self._timers.set(now + seconds * self._rng.uniform(1 - jitter, 1 + jitter), fire)
 
     def set_relay(self, relay: NodeID, now: float) -> None:
-        """On a remote client's node, set the member that relays its traffic to all other members."""
+        """Set the member that relays this node's traffic to all other members. Used only on a remote client's node."""
         if relay != self.me.relay:
             self.detector.unwatch(self.me.relay)
             self.set_meta(self.me.meta | {"relay": relay}, now)
@@ -217,7 +218,7 @@ class Membership:
             self._anti_entropy.compare(now)
 
     def set_load(self, load: dict[str, Any], now: float, *, urgent: bool) -> None:
-        """Report this node's load with the next heartbeat, or flood it promptly if it is urgent."""
+        """Report this node's load with the next heartbeat or, if `urgent` is true, broadcast the load promptly."""
         self.loads.set(load, now, urgent=urgent and not self._gone)
 
     def _publish_load(self, now: float) -> None:
@@ -230,7 +231,10 @@ class Membership:
         self._sender.spread(Urgency.OTHER, (LOAD, node), [LOAD, node, seq, load, urgent], now)
 
     def leave(self, now: float) -> None:
-        """Announce LEAVING now and LEFT several times within `leave_s`, and then stop gossiping."""
+        """Announce that this node is leaving, and then stop gossiping.
+
+        The LEAVING state is announced now. The LEFT state is announced several times in the next `leave_s` seconds.
+        """
         self._renew(self.me.inc + 1, LEAVING, now, self.me.meta)
         self._sender.flush(now)
         limits = self._limits
@@ -251,7 +255,7 @@ class Membership:
         self.view.clear()
 
     def _beat(self, now: float) -> None:
-        """Once a second: publish a heartbeat, and ping members that are silent."""
+        """Publish a heartbeat, and ping the members that are silent. Called once a second."""
         self.detector.check_reception(now)
         if self.members.living + self.members.guests:
             self._sender.beat(self.detector.rx_age(now), self.loads.own)
@@ -265,7 +269,10 @@ class Membership:
     # Suspicion.
 
     def link_down(self, node: NodeID, refused: bool, now: float) -> None:
-        """Handle a lost connection to a member. If `refused`, its port is closed, so suspect the member at once."""
+        """Handle a lost connection to a member.
+
+        If `refused` is true, the member's port is closed, so the member is suspected at once.
+        """
         if refused:
             self._suspicions.accuse(node, now, refused=True)
 
@@ -275,7 +282,7 @@ class Membership:
             self.detector.lagged(now)
 
     def _renew(self, inc: int, state: int, now: float, meta: dict[str, Any]) -> None:
-        """Update this node's member table row with a new incarnation number, and gossip it to all members."""
+        """Give this node's member table row a new incarnation number, and gossip the row to all members."""
         me = self.me
         self.members.set_me(Row(me.node, min(inc, INC_MAX), state, me.name, me.host, me.port, meta))
         self._sender.spread_row(Urgency.ALIVE, self.me, now)
@@ -288,7 +295,7 @@ class Membership:
     # Receiving.
 
     def receive(self, sender: NodeID, message: Any, now: float) -> None:
-        """Handle a message of _wire/gossip.py. Malformed messages, and those of another mesh, are dropped."""
+        """Handle a gossip message (see _wire/gossip.py). Drop it if it is malformed or belongs to another mesh."""
         if self._gone or type(message) not in self._inputs:
             return
         if message.cluster != self._cluster and isinstance(message, Join):
@@ -404,7 +411,8 @@ class Membership:
             self._effects.append(MemberDown(row.node, IT_LEFT if row.state == LEFT else why))
             if row.address in (*self._seeds, self._joined_at) and not (row.relay or self.me.relay):
                 self._await_restart(row.address, now + self._limits.restart_s, now)
-            # Suspect the remote clients that this member relayed for, until they announce a new relay.
+            # This member may have been the relay of remote clients. Suspect those clients until they announce a new
+            # relay.
             for guest in self.members.guests_of(row.node):
                 self._suspicions.accused(guest, self.me.node, 0, False, now)
 
@@ -480,7 +488,8 @@ class Membership:
             return
         known = self.members.get(sender)
         if known is not None and not known.alive and row.inc <= known.row.inc and known.row.state == DEAD:
-            # The sender does not know that we declared it dead. This ping makes it refute with a higher incarnation.
+            # The sender does not know that this node declared it dead. The ping prompts the sender to announce a higher
+            # incarnation, which proves that it is alive.
             self._sender.send(sender, row.address, Ping(self._cluster, self.me.node, sender, 0, known.row.inc))
         self._apply_row(row, now)
         differing = self.members.differing(message.buckets)
@@ -503,7 +512,7 @@ class Membership:
             self._anti_entropy.contact_seed(self._seeds, now)
 
     def _await_restart(self, address: Address, until: float, now: float) -> None:
-        """Retry the address of a seed that has just gone, at short intervals.
+        """Keep trying to contact a seed that has just died or left, at short intervals.
 
         The seed may restart without `--join`, and would then form a separate mesh.
         """

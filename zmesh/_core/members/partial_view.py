@@ -1,10 +1,13 @@
-"""The members whose gossip this node subscribes to: all in a small mesh, or its predecessor and a random sample.
+"""Chooses the members whose gossip this node subscribes to.
+
+In a small mesh, a node subscribes to all members. Otherwise it subscribes to its predecessor and to a random sample.
 
 Each node subscribes to its predecessor on the ring of IDs, which guarantees that every member has a subscriber. The
 random subscriptions carry an update to all members in log N steps. _core/members/failure_detector.py monitors the
 members in the view.
 
-Source: HyParView, a partial view of log n + c; its size from simulation, perf/benchmarks/membership.py.
+Source: HyParView, which uses a partial view of log n + c members. The size was chosen by simulation; see
+perf/benchmarks/membership.py.
 """
 
 import math
@@ -52,7 +55,7 @@ class PartialView:
     def size(self) -> int:
         """The number of members to subscribe to.
 
-        It is 0 on a remote client's node, whose relay sends it gossip without a subscription.
+        The number is 0 on a remote client's node, which receives gossip from its relay without subscribing.
         """
         if self._members.me.relay:
             return 0

@@ -49,7 +49,7 @@ class Suspicions:
         self._connecting_s: dict[NodeID, float] = {}  # when each member joined or last changed its key
 
     def connecting(self, node: NodeID, now: float) -> None:
-        """Start the grace period of a member that is new or has a new key, and may be silent while it connects."""
+        """Start the grace period of a member that is new or has a new key. It may be silent while it connects."""
         self._connecting_s[node] = now
 
     def probe(self, node: NodeID, now: float) -> None:
@@ -74,9 +74,9 @@ class Suspicions:
         self._sender.send_to(node, Ping(self._sender.cluster, self._members.me.node, node, number, accused))
 
     def accuse(self, node: NodeID, now: float, *, refused: bool) -> None:
-        """Suspect a member that is silent or, if `refused`, whose port is closed."""
-        # A remote client's node monitors only its relay. Any relay will do, so it reconnects instead of raising a
-        # suspicion.
+        """Start suspecting a member. `refused` is true if its port is closed, and false if it is merely silent."""
+        # A remote client's node monitors only its relay. Any member can act as the relay, so the node reconnects
+        # instead of raising a suspicion.
         if self._members.me.relay:
             self._sender.redial(node)
             return
@@ -115,7 +115,7 @@ class Suspicions:
         self._sender.spread(Urgency.SUSPECT, (row.node, accuser), rumour, now)
 
     def _is_stale(self, node: NodeID, seq: int, now: float) -> bool:
-        """Return whether a report that a member seems dead is older than recent proof that it is alive.
+        """Return whether a suspicion report is out of date, because the member has since proved to be alive.
 
         Without this check, delayed copies of the report would be gossiped again.
         """
@@ -160,7 +160,7 @@ class Suspicions:
             self._timers.cancel(suspicion.timer)
 
     def acquit(self, node: NodeID, seq: int, now: float) -> None:
-        """Mark a suspected member as alive again, because its gossip message `seq` has been received."""
+        """Mark a suspected member as alive again. `seq` is the sequence number of the message that proves it."""
         self.clear(node)
         self._acquitted[node] = (seq, now)
         self._detector.false_alarm(node, now)
@@ -169,7 +169,7 @@ class Suspicions:
             self._members.put(row.at(row.inc, ALIVE), now)
 
     def vouch(self, node: NodeID, now: float) -> None:
-        """Gossip that this node has recently heard from a suspected member, and prompt it to deny being dead."""
+        """Gossip that this node has recently heard from a suspect, and prompt the suspect to refute the suspicion."""
         pulse = self._detector.pulses[node]
         if now - self._vouched.get(node, -1e9) < self._limits.vouch_s:
             return
