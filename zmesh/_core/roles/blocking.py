@@ -1,6 +1,6 @@
 """Releases the CPU of a task that is blocked in `get` or `wait`.
 
-The release is delayed, because most waits are too short to be worth it.
+The release is delayed, because most waits are too short to justify its cost.
 """
 
 from zmesh._core.actors.caller import ActorCalls
@@ -12,8 +12,8 @@ from zmesh._core.timers import Timers
 # A task's CPU is released after it has waited this long. Shorter waits are not worth the cost of sending the Blocked
 # and Unblocked messages.
 BLOCK_AFTER_S = 0.002
-# Replaces BLOCK_AFTER_S for a task that only calls actors. It is longer because a released CPU starts more workers,
-# which slow the actor calls down and so cause even more tasks to block.
+# Used instead of BLOCK_AFTER_S for a task that only calls actors. This delay is longer because releasing a CPU makes
+# the node start more workers. Those workers slow down the actor calls, which causes even more tasks to block.
 CALL_WAIT_S = 0.01
 POLLING_S = 0.05  # the CPU stays released this long after a wait times out, in case the task is polling
 
@@ -26,7 +26,7 @@ class Blocking:
     ) -> None:
         self._actors = actors
         self._victim = victim
-        # Reclaims the CPU POLLING_S after a wait has timed out; 0 if the timer is not running.
+        # The timer that reclaims the CPU once POLLING_S seconds have passed since a wait timed out; 0 if not running.
         self.polling_timer = 0
         self._timers = timers
         self._thief = thief
@@ -48,7 +48,7 @@ class Blocking:
         return CALL_WAIT_S if self._actors.known and not self._victim.queues else BLOCK_AFTER_S
 
     def _lacks_workers(self) -> bool:
-        """Return whether the task has queued child tasks that have no worker, and so may need its CPU."""
+        """Return whether any child tasks are queued without a worker. They may need the parent task's CPU."""
         return not self._server.groups and any(
             queue.count and not queue.thieves for queue in self._victim.queues.values()
         )

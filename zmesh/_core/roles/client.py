@@ -87,7 +87,8 @@ class ClientCore:
         me: PeerID of this process.
         effects: the list to which effects are appended, in order; the runtime drains it.
         describe_status: turns a waitpid status into (exit code, signal name, text).
-        parent: In a worker, returns the ID of the running task, which becomes the parent of the tasks that it submits.
+        parent: Returns the ID of the running task, which is recorded as the parent of newly submitted tasks. Used only
+            in a worker.
     """
 
     def __init__(
@@ -104,7 +105,7 @@ class ClientCore:
         self.effects = effects
         self.timers = timers
         self.welcome: Welcome | None = None
-        self.lost: Any = None  # the error that all operations fail with after the local node has died
+        self.lost: Any = None  # set when the local node dies; all operations then fail with this error
         self.leaves_s: float | None = None  # the deadline of this host's graceful shutdown, if it has begun
         self.others_lack_files = False  # see MembersChanged
         self.specs = Specs()
@@ -258,7 +259,7 @@ class ClientCore:
         return ticket
 
     def fetch(self, entry: Entry) -> None:
-        """Request the value of an object that a thread is waiting for, if another process owns it."""
+        """Request an object's value if another process owns the object. Called when a thread waits for the value."""
         self.references.fetch(entry)
         if self.lost is not None:
             self._fail_pending_requests(self.lost)
@@ -275,7 +276,7 @@ class ClientCore:
         handle(getattr(self, part) if part else self, peer, message, now)
 
     def node_lost(self, text: str, now: float) -> None:
-        """Fail all unfinished work after the local node has died, because its workers died with it."""
+        """Fail all unfinished work, because the local node has died along with its workers."""
         if self.lost is not None:
             return
         self.lost = ("NodeDiedError", text, {})
@@ -352,7 +353,7 @@ class ClientCore:
     def _cancel_object(self, peer: PeerID, message: CancelObject, now: float) -> None:
         """Cancel one of this client's tasks or actor calls at another process's request.
 
-        `force` never kills an actor.
+        An actor is never killed, even if `message.force` is true.
         """
         del peer
         entry = self.references.find(message.object)

@@ -14,7 +14,8 @@ from zmesh._wire.messages import PROTOCOL_MAJOR, Hello, MembersChanged, Welcome
 from zmesh._wire.messages.nodes import HostLeaves
 from zmesh._wire.versions import incompatible
 
-MEMBERS_WINDOW_S = 0.05  # membership changes within this time share one message, because it lists all members
+# Membership changes within this interval are reported in a single message, because each message lists all members.
+MEMBERS_WINDOW_S = 0.05
 
 
 class Clients:
@@ -52,7 +53,7 @@ class Clients:
     def alive(self, peer: PeerID) -> bool:
         """Return whether a client is alive.
 
-        A client on another node is presumed alive, and its node is asked to report when it dies.
+        A remote client is presumed to be alive, and its node is asked to report the client's death.
         """
         if peer[:NODE_ID_BYTES] == self._node:
             return peer in self.local
@@ -90,7 +91,7 @@ class Clients:
             self._effects.append(Send(peer, self._members()))
         if self._leaves_s is not None and not refused:
             self._effects.append(Send(peer, HostLeaves(max(0.0, self._leaves_s - now))))
-        # Welcome comes last, because the client proceeds as soon as it arrives.
+        # Send Welcome last, because the client proceeds as soon as it receives that message.
         welcome = Welcome(self._node, self._host.pid, dict(self._resources.total), refused)
         self._effects.append(Send(peer, welcome))
         if refused:
@@ -126,14 +127,14 @@ class Clients:
         self._effects.append(ReadOutput(worker.peer, 0))
 
     def host_leaves(self, seconds: float, now: float) -> None:
-        """Notify local clients that this host leaves within `seconds`, so that they can save their state."""
+        """Notify local clients that this host will leave within the given time, so that they can save their state."""
         self._leaves_s = now + seconds
         self._effects += [Send(peer, HostLeaves(seconds)) for peer in self.local]
 
     # Membership changes.
 
     def members_changed(self, now: float) -> None:
-        """Schedule a MembersChanged for all local clients."""
+        """Schedule a MembersChanged message to all local clients."""
         if not self._timer:
             self._timer = self._timers.set(now + MEMBERS_WINDOW_S, self._send_members)
 

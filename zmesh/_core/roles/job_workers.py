@@ -68,16 +68,16 @@ class JobWorkers:
             self._matchmaking.unblocked(worker, now)
 
     def _kill(self, peer: PeerID, message: Kill, now: float) -> None:
-        """Kill a worker if it is still running the task attempt that the message names.
+        """Kill a worker if it is still running the task attempt specified in the message.
 
-        If it is not, the client is about to receive the task's result or a report of the worker's death.
+        Otherwise do nothing: the client is about to receive the task's result or a report of the worker's death.
         """
         del now
         worker = self._matchmaking.workers.get(message.worker)
         box = self._host.executing(worker.slot) if worker is not None else None
         if worker is None or box is None or (box.owner, box.seq, box.attempt) != (peer, message.seq, message.attempt):
             return
-        # Do not kill a worker that now owns detached actors, because it must outlive the client that created it.
+        # Do not kill a worker that now owns detached actors. Such a worker must outlive its original client.
         if worker.victim == peer:
             worker.reason = message.reason
             self._effects.append(KillProcess(worker.peer))
@@ -85,13 +85,16 @@ class JobWorkers:
     # Events from the runtime.
 
     def started(self, peer: PeerID, pid: int) -> None:
-        """Record the pid of a worker that the fork server has forked. The worker registers later, with Hello."""
+        """Record the pid of a newly forked worker. The worker registers later by sending a Hello message."""
         worker = self._matchmaking.workers.get(peer)
         if worker is not None:
             worker.pid = pid
 
     def short_of_files(self, why: str, now: float) -> None:
-        """Pause starting workers because file descriptors are running out (`why` explains), or resume if it is ""."""
+        """Pause or resume starting workers when a shortage of file descriptors begins or ends.
+
+        `why` describes the shortage, and is empty if the shortage has ended.
+        """
         before = self._memory_monitor.limit_files(why)
         if why and not before:
             self._effects.append(Warn(f"no more workers are started, as {why}"))
@@ -99,14 +102,14 @@ class JobWorkers:
             self._matchmaking.match(now)
 
     def memory(self, used: float, inspect: Inspect, now: float) -> None:
-        """Record the fraction of the host's memory in use, and stop or kill workers if it is too high."""
+        """Record the fraction of the host's memory in use, and stop or kill workers if usage is too high."""
         if self._memory_monitor.sample(used):
             self._matchmaking.match(now)
         if used < min(self._memory_monitor.steady_at, self._memory_monitor.kill_at):
             self._matchmaking.replacements = 0
             return
         matchmaking = self._matchmaking
-        # A worker without a task is spared if it owns tasks or actors, which would be lost with it.
+        # Spare an idle worker that owns tasks or actors, because killing the worker would lose them.
         owners = dict.fromkeys([demand.client for demand in matchmaking.demands.values()], True)
         owners |= {worker.victim: True for worker in matchmaking.workers.values()}
         workers = [
@@ -126,7 +129,10 @@ class JobWorkers:
     # Job shutdown.
 
     def _end_job(self, peer: PeerID, message: EndJob, now: float) -> None:
-        """Stop the workers of a job that is shutting down. The driver waits for an Ack, sent once they have exited."""
+        """Stop the workers of a job that is shutting down.
+
+        The driver waits for an Ack message, which is sent once the workers have exited.
+        """
         self._ending[peer] = message.request
         workers = self._workers_of(peer)
         for client in (peer, *(worker.peer for worker in workers if worker.state is not SERVING)):
@@ -158,7 +164,7 @@ class JobWorkers:
         return [worker for worker in self._matchmaking.workers.values() if worker.job == job and worker.epoch]
 
     def _ack_if_done(self, job: PeerID) -> None:
-        """Acknowledge a driver's EndJob if all of its workers have exited."""
+        """Acknowledge a driver's EndJob request if all of the job's workers have exited."""
         if job in self._ending and not self._workers_of(job):
             self._effects.append(Send(job, Ack(self._ending.pop(job))))
 
@@ -176,7 +182,7 @@ class JobWorkers:
         self._ack_if_done(worker.job)
 
     def job_ended(self, job: PeerID) -> None:
-        """Stop the workers of a finished local or remote job, and free their objects unless they are shared."""
+        """Stop the workers of a finished local or remote job, and free the workers' unshared objects."""
         self._clients.job_ended(job)
         self._ending.pop(job, None)
         ended = self._ended.pop(job, [])

@@ -88,8 +88,8 @@ class NodeCore:
 
     Args:
         node: This node's ID.
-        total: Its resources, in units of 1/10,000. Empty for a remote client's node, which runs and stores nothing for
-            others.
+        total: This node's resources, in units of 1/10,000. Empty on a remote client's node, which neither runs tasks
+            nor stores objects for other nodes.
         rng: The only source of randomness.
         host: The queries that the core can make to the runtime.
     """
@@ -355,7 +355,7 @@ class NodeCore:
             self.clients.become_owner(worker, message.config)
 
     def _cancel_object(self, peer: PeerID, message: CancelObject, now: float) -> None:
-        """Forward a cancellation to the task's owner, because the sender may have no direct connection to it."""
+        """Forward a cancellation to the task's owner. The sender may have no direct connection to the owner."""
         del peer, now
         owner = message.object[:PEER_ID_BYTES]
         if owner in self.clients.local:
@@ -376,7 +376,7 @@ class NodeCore:
 
         Args:
             status: The status from waitpid.
-            tail: The end of its stderr.
+            tail: The end of the worker's stderr output.
             reason: "oom" if the kernel's OOM killer killed the worker. Ignored if this node killed the worker itself.
         """
         worker = self.matchmaking.workers.get(peer)
@@ -419,17 +419,17 @@ class NodeCore:
         self.matchmaking.match(now)
 
     def _remote_client_gone(self, peer: PeerID, now: float) -> dict[PeerID, int]:
-        """Handle a remote client's death. Return the local clients that may hold references received from it."""
+        """Handle a remote client's death. Return the local clients that may have borrowed references from it."""
         borrowers = self._client_died(peer, {})
         self.job_workers.job_ended(peer)
         self.groups.client_gone(peer, now)
         return borrowers
 
     def _client_died(self, peer: PeerID, borrowers: dict[PeerID, int]) -> dict[PeerID, int]:
-        """Notify the components and workers that a client's death affects.
+        """Notify the components and workers that are affected by a client's death.
 
-        Return, for each process that may have borrowed references from the client, the number of DeathHandled
-        acknowledgements to expect from that process.
+        Return a dict whose keys are the processes that may have borrowed references from the client. Each value is the
+        number of DeathHandled acknowledgements to expect from that process.
         """
         self.evacuation.client_gone(peer)
         self.node_leases.client_gone(peer)
@@ -446,8 +446,8 @@ class NodeCore:
             lent.append(worker.peer)
         for worker in self.matchmaking.workers.values():
             if worker.state is not SERVING and worker.victim != peer and worker.victims.pop(peer, False):
-                # The worker served the dead client earlier. It may still hold the references inside a result, waiting
-                # for a Taken message that will never come.
+                # This worker served the dead client earlier. The worker may still be holding the references contained
+                # in a result until the client acknowledges them with a Taken message, which will never come.
                 self._effects.append(Send(worker.peer, Detach(peer, 0, dead=True)))
                 lent.append(worker.peer)
         self.directory.owner_died(peer)
@@ -459,9 +459,10 @@ class NodeCore:
     def _release_dead_holder(self, peer: PeerID) -> None:
         """Release the references that a dead client held.
 
-        The client's values may contain references to remote objects, and its messages to their home nodes may have been
-        lost with it. So this node first takes references to those objects itself. The home nodes learn of the release
-        from this node, over the same FIFO link, so the new references are counted before the release arrives.
+        The client's values may contain references to remote objects, and the client may have died before its messages
+        reached the home nodes of those objects. This node therefore takes its own references to the objects first. It
+        then reports the release to the home nodes over the same FIFO links, so the new references are counted before
+        the release arrives.
         """
         if peer[:NODE_ID_BYTES] == self.node:
             self.remote_references.vouch(self.directory.contained_in(peer))
@@ -471,7 +472,8 @@ class NodeCore:
     def expel(self, peer: PeerID, why: str, now: float) -> None:
         """Disconnect a local process that violated the protocol, and send it the reason.
 
-        Its earlier messages stay in effect, as if it had died at this point. A worker is killed.
+        Earlier messages from the process stay in effect, as if the process had died at this point. If the process is a
+        worker, it is killed.
         """
         self._effects.append(Warn(f"{peer.hex()} is dropped: {why}"))
         if peer in self.matchmaking.workers:
@@ -483,7 +485,7 @@ class NodeCore:
     # Membership changes.
 
     def leave(self, seconds: float, now: float) -> None:
-        """Begin a graceful shutdown: accept no more remote work, and give running tasks `seconds` to finish."""
+        """Begin a graceful shutdown, and accept no more remote work. `seconds` is the time left for running tasks."""
         self.clients.host_leaves(seconds, now)
         self.remote_work.drain(now)
         self.pools.leave()
@@ -493,8 +495,8 @@ class NodeCore:
         foreign = python if self.host.is_foreign(python) else ""
         if node != self.node and self.remote_nodes.up(node, total, foreign=foreign):
             if self.links.came_back(node):
-                # The member may not know that this node declared it dead. Send an empty request, because any message
-                # carries the link's new epoch, from which the member finds out.
+                # The member may not know that this node declared it dead. Every message carries the link's new epoch,
+                # so an empty request is enough to inform the member.
                 self._effects.append(Send(node_peer(node), WatchPeers([])))
                 self.actors.names.met(now)
             self.dead_holders.node_came_back(node)
@@ -522,7 +524,7 @@ class NodeCore:
     def _restart_link(self, node: NodeID, why: str, now: float) -> None:
         """Treat a member as if it had died and rejoined.
 
-        Its work is then retried elsewhere or fails, and a new link keeps trying to connect.
+        The member's tasks are then retried elsewhere or fail. A new link keeps trying to connect to the member.
         """
         total, python = self.remote_nodes.totals[node], self.remote_nodes.foreign.get(node, "")
         text = f"node {node.hex()} is alive, but {why}: check the firewall"
@@ -532,7 +534,7 @@ class NodeCore:
         self.member_up(node, total, now, python)
 
     def traffic_stalled(self, node: NodeID, now: float) -> None:
-        """Warn that messages or objects are not getting through to or from a live, connected member."""
+        """Warn that the exchange of messages or objects with a live, connected member has stalled."""
         why = f"{NO_TRAFFIC} {self._address_of(node)}: check the MTU, firewall and load"
         if self.status.note_stall(why, now):
             self._effects.append(Warn(why))
@@ -556,7 +558,7 @@ class NodeCore:
         self.remote_work.load_changed(node, load, now)
 
     def link_ended(self, node: NodeID, why: str, now: float) -> None:
-        """Handle a live member that had declared this node dead: discard all shared state, and add it again."""
+        """Handle a live member that had declared this node dead: discard all shared state, and re-add the member."""
         total, foreign = self.remote_nodes.totals.get(node), self.remote_nodes.foreign.get(node, "")
         if total is not None:
             self._forget_member(node, why, now)
@@ -573,7 +575,8 @@ class NodeCore:
         self.groups.node_gone(node, now)
         self.directory.node_died(node)
         holders = self.directory.holders_on(node)
-        # Release the references that the dead node itself held. They were nested in objects that were lost with it.
+        # Release the references that the dead node itself held. The objects that contained those references were lost
+        # with the node.
         if node_peer(node) in holders:
             holders.remove(node_peer(node))
             self.directory.holder_died(node_peer(node))
@@ -590,18 +593,21 @@ class NodeCore:
         self.matchmaking.match(now)
 
     def _peers_died(self, node: NodeID, message: PeersDied, now: float) -> None:
-        """Handle another node's report of dead clients, which ran either on that node or on a third node that died."""
+        """Handle a report of dead clients. They ran either on the reporting node or on a third node that has died."""
         for peer in message.peers:
             if peer[:NODE_ID_BYTES] != node:
                 self.dead_holders.request(peer, node, back=message.back)
             elif peer not in self.clients.dead_elsewhere and not message.back:
-                if self.remote_nodes.known(peer):  # its node will follow up with PeersGone
+                if self.remote_nodes.known(peer):  # the client's node will send PeersGone later
                     self.clients.dead_elsewhere[peer] = True
                 self.dead_holders.remote_client_died(peer, self._remote_client_gone(peer, now))
         self.matchmaking.match(now)
 
     def _peers_gone(self, node: NodeID, message: PeersGone, now: float) -> None:
-        """Release the references of a member's dead clients, now that all their borrowers have handled the deaths."""
+        """Release the references held by a member's dead clients.
+
+        By now, every process that borrowed references from those clients has handled their deaths.
+        """
         del node
         for peer in self.remote_nodes.forget(message.peers):
             if not self.clients.dead_elsewhere.pop(peer, False):
@@ -617,7 +623,10 @@ class NodeCore:
         return self.clients.config_of(job)
 
     def pool_for_shape(self, shape: Shape) -> str | None:
-        """Return the name of an autoscaling pool whose hosts provide `shape`, unless another node already does."""
+        """Return the name of an autoscaling pool whose hosts provide the resources in `shape`.
+
+        Return None if there is no such pool, or if another node already provides the resources.
+        """
         return None if self.remote_nodes.can_run(shape) else self.pools.could_serve(shape) or None
 
     def round_finished(self, now: float) -> None:
@@ -628,7 +637,7 @@ class NodeCore:
     # Methods that implement the GroupContext protocol.
 
     def is_client_alive(self, peer: PeerID) -> bool:
-        """Return whether a client is alive. If it is remote, also ask its node to report when it dies."""
+        """Return whether a client is alive. For a remote client, also ask its node to report the client's death."""
         return self.clients.alive(peer)
 
     def is_draining(self) -> bool:
@@ -636,7 +645,7 @@ class NodeCore:
         return self.remote_work.draining
 
     def register_group_name(self, name: str, group: bytes, description: bytes, then: Callable[[bytes], None]) -> None:
-        """Register a placement group's name, and call `then` with the ID of the group that holds it."""
+        """Register a placement group's name. The callback `then` receives the ID of the group that owns the name."""
         self.actors.names.take(GROUPS, name, group, description, lambda registration: then(registration.holder))
 
     def release_group_name(self, group: bytes) -> None:
@@ -650,7 +659,7 @@ class NodeCore:
     # Callbacks between components.
 
     def _is_counted_holder(self, peer: PeerID) -> bool:
-        """Whether a peer is a live local client, a dead one whose references are still counted, or this node."""
+        """Whether a peer is this node, a live local client, or a dead client whose references are still counted."""
         return peer in self.clients.local or peer in self.dead_holders or peer == node_peer(self.node)
 
     def _name_lost(self, namespace: str, name: str, what: ObjectID) -> None:
@@ -674,7 +683,7 @@ class NodeCore:
             self.evacuation.copied(oid, error)
 
     def _watched(self, with_idle: bool) -> dict[PeerID, int]:
-        """Return the pid of each client that may have tasks or calls. `with_idle` includes idle workers."""
+        """Return the pid of each client that may have tasks or calls. Include idle workers if `with_idle` is true."""
         workers, executes = self.matchmaking.workers, self.matchmaking.executes
         return {
             peer: client.pid

@@ -110,7 +110,7 @@ class RemoteWork:
             self._matchmaking.match(now)
 
     def matched(self, now: float) -> None:
-        """After a scheduling round, request missing workers from other nodes, and offer them any spare resources."""
+        """After a scheduling round, request missing workers from other nodes, and offer spare resources to others."""
         if not self._remote_nodes.totals:
             return
         self._node_leases.lend()
@@ -119,8 +119,8 @@ class RemoteWork:
                 self._offers.reply_to_lease(demand)
         self._offer(now)
         backlog = {(demand.job, demand.key): True for demand in self._matchmaking.own() if demand.overflow > 0}
-        # Announce immediately when a backlog clears, not only when it appears. A node may have only a few resource
-        # offers outstanding, and would waste one on this node until it learned that the backlog is gone.
+        # Announce the end of a backlog immediately, just like its start. Each node may have only a few resource offers
+        # outstanding, and other nodes would waste an offer on this node until they learned that the backlog had ended.
         if not backlog.keys() <= self._announced.keys() or (self._announced and not backlog):
             self._announced = backlog
             self._host.announce(self._status.load(), now, True)
@@ -136,7 +136,7 @@ class RemoteWork:
             self._offers.withdraw()
 
     def drain(self, now: float) -> None:
-        """Stop accepting work from other nodes, and send their unstarted tasks back to the clients that own them."""
+        """Stop accepting work from other nodes, and return remote tasks that have not started to their owners."""
         self.draining = True
         self._saving = {worker.peer: True for worker in self._matchmaking.workers.values() if worker.state is SERVING}
         self._offers.withdraw()

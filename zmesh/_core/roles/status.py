@@ -46,7 +46,7 @@ REPLACED = "_"  # namespace prefix of replaceable actors, whose work continues e
 PROBLEM_BYTES_MAX = 200
 UNREACHABLE_MAX = 16
 NO_TRAFFIC = "no data is exchanged with"
-# How long the status shows a stalled connection. A stall that persists is reported again before this expires.
+# How long a stalled connection is shown in the status. A persistent stall is reported again within this time.
 STALL_SHOWN_S = 10.0
 # How long this node's gossip lists a member as unreachable. This is shorter than GIVE_UP_S in detours.py, so that the
 # member resets its link only once, although every heartbeat repeats the report.
@@ -60,7 +60,7 @@ class QueuedWork:
 
     needs: Shape
     tasks: int = 0
-    seconds: float = 0.0  # their estimated total run time
+    seconds: float = 0.0  # the estimated total run time of the tasks
 
 
 @dataclass(slots=True)
@@ -69,7 +69,7 @@ class StalledQueue:
 
     needs: Shape
     seconds: float  # how long ago the next task should have started
-    actors: int  # how many of its tasks create actors
+    actors: int  # the number of queued tasks that create actors
 
 
 class NodeStatus:
@@ -138,7 +138,7 @@ class NodeStatus:
         self._timers.set(now + UNREACHABLE_S, expire)
 
     def note_stall(self, why: str, now: float) -> bool:
-        """Report in this node's status, for STALL_SHOWN_S seconds, that traffic with a member has stalled.
+        """Record that traffic with a member has stalled. The node's status shows this for STALL_SHOWN_S seconds.
 
         Return True unless a stall was already being shown.
         """
@@ -152,7 +152,7 @@ class NodeStatus:
         return is_new
 
     def _problem(self) -> str:
-        """Return why this node gets less work than its resources allow, or ""."""
+        """Return the reason why this node gets less work than it has resources for, or "" if there is no problem."""
         avoided = self._avoided and f"avoided because {self._avoided}"
         cut_off = next(iter(self._unreachable.values()), "")
         text = cut_off or self._stall or self._matchmaking.start_problem or avoided or self._memory_monitor.shortage
@@ -161,7 +161,8 @@ class NodeStatus:
     def load(self) -> dict[str, Any]:
         """Return the load report that this node gossips to the other nodes.
 
-        The backlog lists placement groups first, because few nodes can serve them, and then the largest unmet demands.
+        In the backlog, placement groups come first, because few nodes can serve them. The other unmet demands follow,
+        largest first.
         """
         groups: dict[bytes, int] = {}
         others: dict[tuple[ShapeKey, PeerID], int] = {}
@@ -201,7 +202,7 @@ class NodeStatus:
     def _work(self, others: list[list[Any]]) -> list[list[Any]]:
         """Return [needs, tasks, seconds] for the resource shapes with the most queued work.
 
-        The totals include this node's queues and those in `others`.
+        The totals cover this node's queues and the remote clients' queues, which are passed in `others`.
         """
         own = [queued for queued in self._matchmaking.own() if queued.tasks and not group_of(queued.shape)]
         sums: dict[ShapeKey, QueuedWork] = {}
@@ -213,7 +214,10 @@ class NodeStatus:
         return [[work.needs, work.tasks, work.seconds] for work in largest]
 
     def _stalled(self, others: list[list[Any]]) -> list[list[Any]]:
-        """Return [needs, seconds, actors] for the queues that have been stalled longest, here or in `others`."""
+        """Return [needs, seconds, actors] for the queues that have been stalled the longest.
+
+        This covers this node's queues and the remote clients' queues, which are passed in `others`.
+        """
         own = [
             queue
             for queue in self._matchmaking.own()
@@ -225,7 +229,7 @@ class NodeStatus:
         return [[queue.needs, queue.seconds, queue.actors] for queue in queues[:WORK_SHAPES_MAX]]
 
     def _kept(self) -> Shape:
-        """Return the resources held by actors and placement groups, which finishing tasks will not free."""
+        """Return the resources held by actors and placement groups. These are not freed when tasks finish."""
         kept = dict(self._resources.held)
         for worker in self._matchmaking.workers.values():
             if worker.state is SERVING and not worker.allocated.blocked:
@@ -233,9 +237,9 @@ class NodeStatus:
         return {name: amount for name, amount in kept.items() if amount}
 
     def _in_use(self) -> int:
-        """Count this node's jobs, workers with allocated resources, and bundles.
+        """Return the total number of jobs, bundles and resource-holding workers on this node.
 
-        The autoscaler may stop a host that has none.
+        The autoscaler may stop a host on which this number is zero.
         """
         spared = self._spared()
         programs = sum(
@@ -249,9 +253,10 @@ class NodeStatus:
         return programs + workers + len(self._resources.bundles)
 
     def _spared(self) -> dict[PeerID, bool]:
-        """Return the owner processes of detached actors that should not prevent the autoscaler from stopping this host.
+        """Return the owner processes that should not prevent the autoscaler from stopping this host.
 
-        These own no actors, or only actors that can be replaced on another host.
+        An owner process exists to own detached actors. It is included if it currently owns no actors, or only actors
+        that can be replaced on another host.
         """
         spared = {peer: True for peer, client in self._clients.local.items() if client.kind is ClientKind.OWNER}
         for namespace, _, actor, _ in self._actors.names.of_actors():
@@ -266,7 +271,7 @@ class NodeStatus:
     def brief(self) -> dict[str, Any]:
         """Return only the members and this node's resources.
 
-        Drivers poll these, and building the full status takes milliseconds.
+        Drivers poll for this information, and building the full status would take milliseconds.
         """
         resources = self._resources
         return {
@@ -279,7 +284,7 @@ class NodeStatus:
         }
 
     def all(self) -> dict[str, Any]:
-        """Return the whole status, as `zmesh.status` describes it."""
+        """Return the full status, in the format documented for `zmesh.status`."""
         matchmaking = self._matchmaking
         return self.brief() | {
             "clients": [
@@ -311,14 +316,15 @@ class NodeStatus:
     def ending(self, *, is_last: bool = True) -> list[str]:
         """Return warnings about detached actors and groups that stop with this node.
 
-        Durable actors and groups can move to another node, so they are included only if `is_last`.
+        Durable actors and groups can move to another node, so they are included only if this is the last node
+        (`is_last` is true).
         """
         actors = [actor for actor in self.detached() if not actor["namespace"].startswith(REPLACED)]
         actors = [actor for actor in actors if is_last or not is_durable(bytes.fromhex(actor["actor_id"]))]
         return ending(actors, self._groups.coordinator.detached(durable=is_last))
 
     def _report_resource_users(self, peer: PeerID, m: AskBooked, now: float) -> None:
-        """Tell a client why its tasks are pending: who holds the resources that they need, and any other obstacle."""
+        """Tell a client why its tasks are pending. Report who holds the needed resources, and any other obstacle."""
         if m.process:
             pid = self._clients.pid_of(m.process)
             why = suspended_text(m.process, pid) if pid and self._host.is_stopped(pid) else ""
@@ -378,6 +384,6 @@ def natural(shape: Shape) -> dict[str, float]:
 
 
 def labels(shape: Shape) -> dict[str, str]:
-    """Extract a node's labels, {key: value}, from the constraints among its resources."""
+    """Return a node's labels as a dict. The labels are stored as constraints among the node's resources."""
     pairs = [name.removeprefix(LABEL).partition("=") for name in shape if name.startswith(LABEL)]
     return {key: value for key, equals, value in pairs if equals}

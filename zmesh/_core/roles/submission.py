@@ -18,7 +18,7 @@ class Submission:
     """Creates and submits one client's tasks, actors and actor calls.
 
     Args:
-        parent: In a worker, returns (owner, seq) of the task or call that is submitting.
+        parent: Returns the (owner, seq) pair of the task or call that is making the submission. Used only in a worker.
         times: Records submission times.
     """
 

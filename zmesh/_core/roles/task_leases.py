@@ -1,4 +1,4 @@
-"""Handles the replies for tasks that were sent to workers, and the death of such a worker or its node."""
+"""Handles workers' replies about the tasks that were sent to them, and the death of a worker or its node."""
 
 from collections.abc import Callable
 from typing import ClassVar
@@ -42,7 +42,7 @@ from zmesh._wire.messages import (
 )
 
 DRAIN_S = 0.05  # how long to wait for messages that a worker sent just before it died
-# Descriptions of the values of WorkerDied.reason that may be the host's fault.
+# Maps each WorkerDied.reason for which the host may be to blame to a description.
 _HOST_CAUSES = {"": "", KILL_OOM: "it ran out of memory", KILL_TIMEOUT: "it exceeded its timeout"}
 
 
@@ -50,7 +50,7 @@ class TaskLeases:
     """Tracks the tasks that one client has sent to workers.
 
     Args:
-        push: queues a task: (task, now, front).
+        push: Called with (task, now, front) to queue a task.
         describe_status: turns a waitpid status into (exit code, signal name, text).
     """
 
@@ -82,9 +82,9 @@ class TaskLeases:
         self._host_failures = host_failures
         self._push = push
         self._describe_status = describe_status
-        # Maps each worker that has just crashed to the other workers on its host that have since asked for tasks. Their
-        # requests are delayed until the crash has been recorded as a host failure. Otherwise a broken host would fail
-        # many more tasks during DRAIN_S.
+        # For each worker that has just crashed, the other workers on the same host that have asked for tasks since the
+        # crash. These requests are delayed until the crash has been recorded as a host failure. Otherwise a broken host
+        # would fail many more tasks during the DRAIN_S delay.
         self._crashed: dict[PeerID, list[Thief]] = {}
 
     # Messages from workers.
@@ -161,7 +161,7 @@ class TaskLeases:
             thief.failures[message.seq] = message
 
     def _raised(self, thief: Thief, task: Task, result: Result, now: float) -> None:
-        """Handle a task's exception. If the task failed before it started, another host may be able to load it."""
+        """Handle a task's exception. A task that failed before starting may still load successfully on another host."""
         report, host = thief.failures.pop(task.seq, None), thief.peer[:NODE_ID_BYTES]
         _, _, status, _, _ = unpack_result(result)
         is_retryable = status == RETRYABLE
@@ -177,7 +177,7 @@ class TaskLeases:
         self._nested.take(thief.peer, result)
 
     def _needed_by(self, peer: PeerID) -> list[Entry]:
-        """Return the objects needed by the tasks and calls that are in flight to a process."""
+        """Return the objects needed by the unfinished tasks and calls that were sent to a process."""
         thief, actor = self._victim.thieves.get(peer), self._actors.serving.get(peer)
         in_flight: list[Task] = [*thief.leased.values()] if thief is not None else []
         in_flight += actor.sent.values() if actor is not None else ()
@@ -194,11 +194,11 @@ class TaskLeases:
         thief.idle_thieves.pop(peer, None)
         self._requeue(thief, [thief.leased[seq] for seq, attempt in message.tasks if seq in thief.leased], now)
         if thief.closing and not thief.leased:
-            self._victim.thief_gone(thief, now)  # the worker withdrew while these tasks were on their way to it
+            self._victim.thief_gone(thief, now)  # the worker withdrew its request while these tasks were in transit
         self._victim.serve(now, thief.queue)
 
     def _requeue(self, thief: Thief, tasks: list[Task], now: float) -> None:
-        """Put tasks that a worker did not start back at the front of the queue, in their original order."""
+        """Move a worker's unstarted tasks back to the front of the queue, in their original order."""
         for task in sorted(tasks, key=lambda task: task.seq, reverse=True):
             self._victim.returned(thief, task)
             self._queue_again(task, now)
@@ -208,7 +208,7 @@ class TaskLeases:
             self._timers.cancel(task.timer)
             task.timer = 0
         if task.cancelled:
-            task.state = QUEUED  # never started: nothing to interrupt
+            task.state = QUEUED  # the task never started, so there is nothing to interrupt
             self._tasks.resolve(task, ERROR, ("TaskCancelledError", f"{task.spec.name} was cancelled", {}))
             self._tasks.announce(task, now)
         else:
@@ -226,7 +226,7 @@ class TaskLeases:
     # Worker and node deaths.
 
     def worker_died(self, peer: PeerID, message: WorkerDied, now: float) -> None:
-        """Handle a worker's death, after waiting DRAIN_S for results that are still in transit.
+        """Handle a worker's death. First wait DRAIN_S seconds for results that are still in transit.
 
         The task that was running counts as a failed attempt. The worker's other tasks are requeued.
         """
@@ -280,7 +280,7 @@ class TaskLeases:
         self._victim.serve(now)
 
     def node_gone(self, node: NodeID, why: str, now: float) -> None:
-        """Retry the tasks that were sent to a dead node's workers, without knowing which of them had started."""
+        """Retry the tasks that were sent to a dead node's workers. It is not known which tasks had started."""
         gone = [thief for thief in self._victim.thieves.values() if thief.peer[:NODE_ID_BYTES] == node]
         for thief in gone:
             self._victim.close(thief)

@@ -1,4 +1,4 @@
-"""Lists and cancels a client's unfinished work, and ends it when the job exits."""
+"""Lists and cancels a client's unfinished work, and stops that work when the job exits."""
 
 from zmesh._core.actors.caller import ActorCalls
 from zmesh._core.records import QUEUED, RESOLVED, WAITED, Actor, Creation, MethodCall, Task
@@ -8,7 +8,7 @@ from zmesh._core.tasks.victim import Victim
 
 
 class Unresolved:
-    """Lists and cancels one client's unfinished tasks and actors, and lowers its worker requests to match."""
+    """Lists and cancels one client's unfinished tasks and actors. The client then requests fewer workers."""
 
     def __init__(self, tasks: OwnedTasks, victim: Victim, actors: ActorCalls) -> None:
         self._tasks = tasks
@@ -54,10 +54,12 @@ class Unresolved:
         return lost
 
     def retire_actors(self, now: float, *, interrupt: bool = False) -> list[Creation]:
-        """Stop the actors of an ending job that have no pending calls. Return the creation tasks of all live actors.
+        """Stop the actors that have no pending calls, because the job is ending.
+
+        Return the creation tasks of all live actors.
 
         Args:
-            interrupt: Cancel pending calls, and stop their actors too.
+            interrupt: If true, cancel the pending calls, so that busy actors are stopped too.
         """
         if interrupt:
             self._cancel([call for call in self.calls() if not call.cancelled], now)
@@ -75,6 +77,6 @@ class Unresolved:
 
     def _cancel(self, tasks: list[Task], now: float) -> None:
         for task in tasks:
-            if task.state is not RESOLVED:  # cancelling one of its dependencies may have resolved it
+            if task.state is not RESOLVED:  # the task may have been resolved when a dependency was cancelled
                 self._tasks.cancel(task, now, force=False, recursive=True)
         self._victim.serve(now)

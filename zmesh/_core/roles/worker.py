@@ -1,4 +1,7 @@
-"""The state machine of a worker: a client that also runs tasks, for one client at a time, or hosts an actor."""
+"""The state machine of a worker.
+
+A worker is a client that also runs tasks or hosts an actor. It runs tasks for one client at a time.
+"""
 
 from collections.abc import Callable
 from typing import Any, ClassVar
@@ -32,7 +35,8 @@ class WorkerCore(ClientCore):
     """A client that also runs tasks.
 
     Args:
-        attached: Called with each Attach, before any task arrives, to apply its resources and configuration.
+        attached: Called with each Attach message before any task arrives. It applies the resources and configuration
+            given in the message.
     """
 
     def __init__(
@@ -47,7 +51,7 @@ class WorkerCore(ClientCore):
         self._attached = attached
         self._record: Callable[[Running, int, Any, float], None] = lambda running, status, value, now: None
         self._current: TaskID | None = None  # (owner, seq) of the running task or actor call
-        # Replaces `_current` in a concurrent actor: returns the call that the calling thread is running.
+        # Used instead of `_current` in a concurrent actor. Returns the actor call that the current thread is running.
         self._current_here: Callable[[], TaskID | None] | None = None
         self.thief = Attachment(
             self.node, effects, keeps=self._keeps, watched=lambda: self.borrowed.watched, pulls=self.pulls
@@ -78,9 +82,10 @@ class WorkerCore(ClientCore):
         return self._current if self._current_here is None else self._current_here()
 
     def _keeps(self, victim: PeerID) -> list[Key]:
-        """Return the keys of the borrowed objects that this worker still uses, to be sent with results as Done.kept.
+        """Return the keys of the borrowed objects that this worker still uses.
 
-        Also tell the client which workers have printed output, so that it knows before the results arrive.
+        The keys accompany the results, in Done.kept. This method also tells the client which workers have printed
+        output, so that the client has this information before the results arrive.
         """
         if self.writers.wrote or self.writers.number:
             wrote = self.writers.news_for(victim)
@@ -131,7 +136,7 @@ class WorkerCore(ClientCore):
 
     def give(self, running: Running, entries: list[Entry]) -> None:
         """Record that a result of this task or call contains these references; see NestedReferences.give."""
-        # A dead client would never acknowledge the references with Taken, so they would leak.
+        # A dead client would never send the Taken acknowledgement, so the references would leak.
         if running is not self.thief.running or not self.thief.victim_dead:
             self.nested.give(running.victim, running.seq, entries)
 
@@ -184,7 +189,7 @@ class WorkerCore(ClientCore):
             self.server.flush()  # report retained references before the caller releases the call's arguments
 
     def _unsend(self, running: Running, nested_refs: list[list[bytes]]) -> None:
-        """Release the references in a result that will not be sent, because the actor's exit has failed the call."""
+        """Release the references in a result that will not be sent. The call already failed when the actor exited."""
         for _ in filter(None, nested_refs):
             self.nested.take_back(running.victim, running.seq)
 
@@ -243,7 +248,7 @@ class WorkerCore(ClientCore):
         del peer, now
         self.server.caller_gone(message.peer)
         if message.peer == self.thief.victim:
-            self.server.retire()  # the actor's owner is gone, but this process has outlived it
+            self.server.retire()  # the actor's owner has exited, but this process is still running
         self.nested.victim_died(message.peer)
         self.dead_callers.add(message.peer)
 
@@ -269,8 +274,8 @@ class WorkerCore(ClientCore):
             Cancel: ("", _cancel),
             Consumed: ("", _consumed),
             CallerGone: ("", _caller_gone),
-            # Ignore the offer. Among workers, only owners of detached actors receive it, and they make too few calls to
-            # need a direct link.
+            # Ignore the offer. The only workers that receive offers are the owners of detached actors, which make too
+            # few calls to need a direct link.
             OfferDirectLink: ("", lambda self, peer, message, now: None),
         }
     )

@@ -1,4 +1,4 @@
-"""Shuts a worker down: it stops taking tasks, and exits once its own tasks and objects are no longer needed."""
+"""Shuts a worker down. The worker stops taking tasks, and exits once its own tasks and objects are no longer needed."""
 
 from typing import ClassVar
 
@@ -88,7 +88,7 @@ class WorkerExit:
             self.poll(now)
         elif again or running.victim == running.spec.job or node_peer(running.victim[:NODE_ID_BYTES]) != self._node:
             self._server.retire()
-        # Otherwise the actor's owner is a local worker that is also exiting, and will retire the actor after sending
-        # its last calls. If the owner dies first, the node sends Stop again.
+        # Otherwise the actor's owner is a local worker that is also exiting. The owner will send its last calls and
+        # then stop the actor. If the owner dies first, the node sends Stop again.
 
     handles: ClassVar[Handles] = {Stop: stop}
