@@ -48,7 +48,7 @@ class FairShares:
         self._ranks: dict[PeerID, tuple[bool, int]] = {}
 
     def rank(self, job: PeerID) -> tuple[bool, int]:
-        """Return the sort key that breaks ties between jobs with equal shares. The lowest is served first."""
+        """Return the sort key that breaks ties between jobs with equal shares. Lower keys are served first."""
         if job not in self._ranks:
             if len(self._ranks) >= RANKS_MAX:
                 self._ranks.clear()
@@ -56,7 +56,7 @@ class FairShares:
         return self._ranks[job]
 
     def usage(self) -> dict[PeerID, Shape]:
-        """Return each job's resource usage as it will be once pending worker reassignments have completed."""
+        """Return the resources that each job will be using once the pending worker reassignments have completed."""
         usage: dict[PeerID, Shape] = {}
         for worker in self._workers:
             if _uses_resources(worker) and not _is_leaving(worker):
@@ -71,7 +71,7 @@ class FairShares:
         return [worker for worker in self._workers if _is_leaving(worker) and _uses_resources(worker)]
 
     def surplus(self) -> tuple[list[Worker], bool]:
-        """Return the idle workers that exceed their client's demand, and whether any busy workers also exceed it."""
+        """Return the idle workers that their clients no longer need, and whether any busy workers are surplus too."""
         surplus: list[Worker] = []
         more = False
         for demand in self._demands:
@@ -95,7 +95,8 @@ class FairShares:
         Args:
             wanted: the maximum number of additional workers.
             free: the available resources that are not reserved for another demand. Amounts may be negative.
-            priority: workers of a higher priority are not preempted. None if it is unknown.
+            priority: the priority of the request, or None if it is unknown. Workers that serve a higher priority are
+                not preempted.
         """
         free, usage, (surplus, _) = dict(free), self.usage(), self.surplus()
         for worker in self.leaving():
@@ -120,7 +121,7 @@ class FairShares:
     def _candidates(
         self, job: PeerID, priority: int | None, surplus: list[Worker], now: float
     ) -> dict[PeerID, list[Worker]]:
-        """Return the preemptible workers of each other job, those cheapest to preempt first."""
+        """Return the preemptible workers of all other jobs, by job. Each list starts with the cheapest to preempt."""
         candidates: dict[PeerID, list[Worker]] = {}
         taken = {worker.peer: True for worker in surplus}
         for worker in self._workers:
@@ -139,7 +140,7 @@ class FairShares:
     def _donor(
         self, job: PeerID, name: str, usage: dict[PeerID, Shape], candidates: dict[PeerID, list[Worker]]
     ) -> Worker | None:
-        """Pick a worker to preempt for `job`, from the job that uses the most of the resource `name`.
+        """Pick a worker to preempt in favour of `job`. Take it from the job that uses the most of the named resource.
 
         Return None if every other job would be left with a smaller share than `job` has now.
         """

@@ -3,8 +3,8 @@
 The same code serves tasks, resource offers and the feasibility checks for other nodes.
 
 A node with the label zone=a has an ample supply of the pseudo-resources "label:zone" and "label:zone=a", so requests
-for these need no special rule. A *label selector* expresses other conditions. It is not a resource of any node, and is
-evaluated against the node's labels:
+for a label need no special rule. Other conditions are expressed by a *label selector*. A selector is not a resource of
+any node. Instead, it is evaluated against the node's labels:
 
     labels:zone=a,b     the label has one of these values
     labels:zone!=a,b    it has none of these, or the node lacks the label

@@ -1,9 +1,10 @@
 """Assigns workers to the clients that can keep them busy, and reclaims the workers afterwards.
 
-A demand is the total number of workers of one resource shape that a client could use. Demands are served in this order:
-a demand with a claim, higher priority, the job with fewer workers, the deepest task (otherwise parents would start ever
-more parents), the oldest demand. A demand gets a *claim* when workers are detached for it. It is then first in line for
-the resources that they free, so small demands cannot starve a large one.
+A demand is the total number of workers of one resource shape that a client could use. Demands that have a claim are
+served first. Ties go to the higher priority, then to the job with fewer workers, then to the most deeply nested task
+(otherwise parent tasks would start ever more parents), and finally to the oldest demand. A demand gets a *claim* when
+workers are detached on its behalf. That demand is then first in line for the freed resources, so small demands cannot
+starve a large one.
 
 This module allocates resources and reads the workers' shared-memory status records. _core/roles/node.py handles the
 death of a client.
@@ -62,7 +63,10 @@ class SchedulingContext(Protocol):
         """Return a job's configuration, which is sent to each worker that joins the job."""
 
     def pool_for_shape(self, shape: Shape) -> str | None:
-        """Return the name of an autoscaling pool whose hosts provide `shape`, unless another node already does."""
+        """Return the name of an autoscaling pool whose hosts provide the resources in `shape`.
+
+        Return None if there is no such pool, or if another node already provides the resources.
+        """
 
     def round_finished(self, now: float) -> None:
         """Handle the end of a scheduling round."""
@@ -123,12 +127,12 @@ class Matchmaking:
         # The number of idle workers that have exited during a memory or file descriptor shortage. That many new workers
         # may be started despite the shortage.
         self.replacements = 0
-        self.start_problem = ""  # why the latest workers could not start
+        self.start_problem = ""  # why the most recently forked workers failed to start
 
     # Clients' requests for workers (demands).
 
     def demand(self, client: PeerID, request: Demand, now: float, *, lease: int = 0) -> None:
-        """Record how many workers of a resource shape a client could use, replacing its previous demand.
+        """Record how many workers of a resource shape a client could use. This replaces its previous demand.
 
         Args:
             lease: The sequence number of the NodeLease if the client is on another node; 0 for a local client.
@@ -162,7 +166,7 @@ class Matchmaking:
         self.match(now)
 
     def suspend(self, client: PeerID, now: float) -> None:
-        """Set an unresponsive client's worker requests to zero, saving their values for `resume`."""
+        """Set an unresponsive client's worker requests to zero. `resume()` restores the previous values."""
         for demand in self.own():
             if demand.client == client:
                 demand.workers, demand.suspended_workers = 0, demand.workers
@@ -180,7 +184,7 @@ class Matchmaking:
     def reserve(self, group: bytes, shape: Shape, grant: Callable[[float], None], now: float) -> None:
         """Call `grant` once, when the resources in `shape` are free.
 
-        Workers are preempted to free them, as for a client that wants one worker.
+        Workers are preempted to free the resources, just as if a client had requested one worker.
         """
         key = shape_key(shape)
         self._orders += 1
@@ -220,7 +224,7 @@ class Matchmaking:
         self.match(now)
 
     def free(self, worker: Worker, epoch: int, now: float) -> None:
-        """Handle WorkerFree: the worker has detached from its client, or refuses to stop."""
+        """Handle a WorkerFree message, which means that the worker has detached from its client or refuses to stop."""
         detached = worker.state is DETACHING and epoch == worker.epoch
         if not detached and worker.state is not STOPPING:
             return
@@ -266,8 +270,8 @@ class Matchmaking:
     def stop(self, worker: Worker, *, job_ended: bool = False) -> None:
         """Ask an idle worker to exit.
 
-        A worker whose own tasks or objects are still in use declines with WorkerFree, unless its job has ended
-        (`job_ended`).
+        If the worker's own tasks or objects are still in use, the worker declines by replying with WorkerFree. It
+        cannot decline if `job_ended` is true.
         """
         self._set_state(worker, STOPPING)
         self._effects.append(Send(worker.peer, Stop(job_ended)))
@@ -291,7 +295,7 @@ class Matchmaking:
         """Release the resources and slot of a dead worker. The caller reports the death and then calls `match`.
 
         Args:
-            error: the last line of its stderr, or why it could not be forked.
+            error: The last line of the worker's stderr output, or the reason why the worker could not be forked.
         """
         if worker.state is STARTING and not self._memory_monitor.shortage:
             self._start_failures += 1
@@ -321,7 +325,7 @@ class Matchmaking:
         return [worker for worker in self.workers.values() if worker.victim == client]
 
     def recall(self, worker: Worker) -> None:
-        """Detach a worker from its client, and make it available to any other client."""
+        """Detach a worker from its client, so that the worker can serve any other client."""
         if worker.state is ATTACHED:
             self._detach(worker, None)
 
@@ -351,7 +355,7 @@ class Matchmaking:
             self._watch_surplus(worker.demand, now)
 
     def set_stalled(self, worker: Worker, is_stalled: bool, now: float) -> None:
-        """Release the resources of an attached worker that cannot proceed, or reallocate them once it can."""
+        """Release an attached worker's resources when the worker stalls, or reallocate them when it resumes."""
         if is_stalled != worker.is_stalled:
             worker.is_stalled = is_stalled
             if is_stalled:
@@ -387,7 +391,7 @@ class Matchmaking:
         self._timers.set(now + NEXT_ACTOR_S, self.match)
 
     def _fork_ahead(self, demand: ClientDemand, now: float) -> None:
-        """Fork workers for the next actors in advance. They hold no resources until they are attached."""
+        """Fork workers in advance for upcoming actors. The workers hold no resources until they are attached."""
         kinds = kinds_for(demand)
         ready = sum(len(self._starting.of_kind(kind)) for kind in kinds)
         ready += sum(not worker.epoch for kind in kinds for worker in self._idle.of_kind(kind).values())
@@ -419,7 +423,7 @@ class Matchmaking:
         self.match(now)
 
     def drain(self) -> None:
-        """Detach every worker that serves a remote client, as soon as its current task finishes."""
+        """Detach all workers that serve remote clients. Each worker finishes its current task first."""
         for demand in [demand for demand in self.demands.values() if demand.is_remote]:
             demand.overflow = demand.workers
             for worker in list(demand.attached.values()):
@@ -431,14 +435,16 @@ class Matchmaking:
         return free
 
     def claimable(self, job: PeerID, needs: Shape, now: float) -> int:
-        """Return how many more workers with these resources a job from another host would get if it asked."""
+        """Return how many more workers a job from another host could get, if each needs the given resources."""
         if not needs or self._resources.missing(needs):
             return 0
         _, count = self.fair_shares.claim(job, needs, self._limits.workers_max, self._unpromised(), now)
         return count
 
     def spare(self, surplus: Sequence[Worker] = ()) -> Shape:
-        """Return the resources to offer to other nodes: those free and unreserved, plus those of `surplus` workers.
+        """Return the resources to offer to other nodes.
+
+        These are the free, unreserved resources, plus the resources of the workers listed in `surplus`.
 
         Return {} if nothing is spare except memory and placement constraints.
         """
@@ -461,9 +467,9 @@ class Matchmaking:
         return self._host.executing(worker.slot) is not None
 
     def _match_one(self, now: float) -> bool:
-        """Assign a worker or bundle resources to one pending request, and return True.
+        """Serve one pending request by assigning it a worker or the resources for a bundle, and return True.
 
-        If no request can be served yet, start or detach workers to serve them later, and return False.
+        If no request can be served yet, start or detach workers for the pending requests, and return False.
         """
         reserved = self._reserved = {}
         unmet = []
@@ -516,7 +522,7 @@ class Matchmaking:
         return False
 
     def _provide(self, demand: ClientDemand, wanted: int, expected: dict[Kind, int], now: float) -> int:
-        """Fork or reassign up to `wanted` workers for a demand whose resources are free.
+        """Fork or reassign workers for a demand whose resources are free. `wanted` is the maximum number of workers.
 
         Return the number of workers that the demand can expect.
         """
@@ -532,7 +538,7 @@ class Matchmaking:
                 self._detach(parked, demand)
                 coming += 1
             elif self._slots and self._enough_starting(demand):
-                # The remaining workers are forked as the starting workers become ready.
+                # The remaining workers will be forked later, as the earlier workers finish starting.
                 return min(wanted, coming + len(self._slots))
             elif not self._fork(demand, now):
                 return coming
@@ -543,7 +549,10 @@ class Matchmaking:
         return starting >= self._resources.total.get("CPU", 0) // UNIT + self._limits.starting_extra
 
     def _claim(self, demand: ClientDemand, wanted: int, now: float) -> None:
-        """Free resources for a remote client by detaching unneeded workers and those of jobs above their fair share."""
+        """Free resources for a remote client.
+
+        This detaches unneeded workers, and the workers of jobs that exceed their fair share.
+        """
         shares = self.fair_shares
         donors, count = shares.claim(demand.job, demand.needs, wanted, self._unpromised(), now, demand.priority)
         for worker in donors:
@@ -555,7 +564,7 @@ class Matchmaking:
         demand.claiming = count > 0 or (demand.claiming and demand.promised > 0)
 
     def _shares(self) -> dict[PeerID, int]:
-        """Count the workers of each job that currently use resources."""
+        """Return, for each job, the number of workers that are currently using resources."""
         shares: dict[PeerID, int] = {}
         for worker in self._task_workers.values():
             if worker.allocation is not None and not worker.allocation.blocked:
@@ -567,7 +576,7 @@ class Matchmaking:
         return sum(not worker.allocated.blocked for worker in chain.from_iterable(attached))
 
     def _idle_for(self, demand: ClientDemand) -> Worker | None:
-        """Return an idle worker for a demand, preferring those of its job, and then the most recently used."""
+        """Return an idle worker for a demand. Prefer workers of the same job, and then the most recently used."""
         own, *others = (reversed(self._idle.of_kind(kind).values()) for kind in kinds_for(demand))
         if demand.hardware.has_gpus:  # CUDA reads the list of devices only once in a process
             gpus = self._resources.gpus_for(demand.needs)
@@ -694,7 +703,7 @@ def _set_successor(worker: Worker, demand: ClientDemand | None) -> None:
 
 
 def _dedicate(worker: Worker, demand: ClientDemand) -> None:
-    """Restrict a worker to this demand's job, runtime environment and hardware for the rest of its life."""
+    """Permanently restrict a worker to this demand's job, runtime environment and hardware."""
     worker.job, worker.environment, worker.hardware = demand.job, demand.environment, demand.hardware
 
 

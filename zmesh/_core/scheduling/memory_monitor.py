@@ -1,10 +1,10 @@
-"""Handles memory pressure: the node stops taking new work, and then kills a task before the kernel's OOM killer.
+"""Handles memory pressure: the node stops taking new work, and then kills a task before the kernel's OOM killer acts.
 
-The kernel may kill the node or the driver, and gives no reason. So the node acts first, at two thresholds. Above
-STEADY_AT, it starts no more workers and accepts no remote work. Above KILL_AT, it kills one task at a time. It prefers
-retryable tasks; among these, tasks that use more than they requested; otherwise tasks of the job that uses the most. Of
-these it kills the newest, which loses the least work. Only a process's private memory (anonymous pages) is counted, not
-arrays in the object store.
+The kernel might kill the node or the driver, and would give no reason. The node therefore acts first, at two
+thresholds. Above STEADY_AT, the node starts no more workers and accepts no remote work. Above KILL_AT, it kills one
+task at a time. Retryable tasks are considered first. Among those, the node prefers tasks that use more memory than they
+requested or, failing that, tasks of the job that uses the most memory. It kills the newest such task, because that
+loses the least work. Only a process's private memory (anonymous pages) is counted, not arrays in the object store.
 
 Idle workers are stopped first. Above STEADY_AT, the node asks them to exit. Above KILL_AT, it kills the largest
 remaining idle worker instead of a task, if that frees more memory.
@@ -50,7 +50,7 @@ class MemoryMonitor:
 
     Args:
         steady_at: The fraction of memory in use above which the node accepts no new work.
-        kill_at: The fraction above which it kills tasks.
+        kill_at: The fraction of memory in use above which the node kills tasks.
 
     Attributes:
         used: The fraction of memory in use at the last sample.
@@ -70,7 +70,7 @@ class MemoryMonitor:
         return f"memory is low: {self.used:.0%} of it is in use" if self.used >= self.steady_at else self.files
 
     def limit_files(self, why: str) -> str:
-        """Record a shortage of file descriptors, or its end if `why` is "". Return the previous reason."""
+        """Record a shortage of file descriptors, and return the previous reason. An empty `why` ends the shortage."""
         before, self.files = self.files, why
         return before
 

@@ -1,9 +1,10 @@
 """Work stealing on the node with excess work: which other nodes may serve its clients, and with how many workers.
 
-A node with spare resources, the *thief*, sends an offer (_core/scheduling/offers.py), which stays pending here. This
-node replies with a NodeLease, which allows a number of the thief's workers to serve one client. These then steal from
-the client like local workers, and the two nodes forward their messages. A node allocates only its own resources, so two
-nodes cannot oversubscribe a third: the thief returns the part of a lease that it cannot serve.
+A node with spare resources, the *thief*, sends an offer (_core/scheduling/offers.py), which this node keeps until it is
+needed. This node replies with a NodeLease, which allows a number of the thief's workers to serve one client. Those
+workers then take tasks from the client just as local workers do, and the two nodes forward the messages. A node
+allocates only its own resources, so two nodes cannot oversubscribe a third: the thief declines any part of a lease that
+it cannot serve.
 
 Source: steal-half, Hendler and Shavit, PODC 2002.
 """
@@ -30,8 +31,8 @@ class Offer:
     """The resources that another node last offered, minus those that have been leased since."""
 
     free: Shape
-    # The number of workers that a job could get by preempting jobs above their fair share, keyed by (job, resources of
-    # one task).
+    # The number of workers that a job could get by preempting jobs that exceed their fair share. The keys are (job,
+    # resources of one task).
     claimable: dict[tuple[PeerID, ShapeKey], int]
 
 
@@ -40,7 +41,7 @@ class Lease:
     """Permission for another node to run a local client's tasks on a given number of workers."""
 
     workers: int = 0
-    pending: int = 0  # how many of `workers` are waiting for another job's task to finish
+    pending: int = 0  # how many of the leased workers are waiting for another job's task to finish
     number: int = 0
 
 
@@ -75,7 +76,7 @@ class NodeLeases:
         self._number = 0
 
     def offered(self, thief: NodeID, message: FreeResources) -> None:
-        """Record a node's offer, which replaces its previous one, and use it for unmet demands."""
+        """Record a node's latest resource offer in place of any earlier offer, and use it to serve unmet demands."""
         self._offers.pop(thief, None)
         if message.free or message.claimable:
             claimable = {(job, shape_key(shape)): workers for job, shape, workers in message.claimable}
@@ -132,7 +133,7 @@ class NodeLeases:
     def _lease_to_required_node(self, demand: ClientDemand) -> None:
         """Request all missing workers from the node that a demand is pinned to, without waiting for an offer.
 
-        That node may refuse.
+        That node may refuse the request.
         """
         if demand.host in self._members and not (demand.refused or self._congested(demand.host)):
             self._lease(demand, demand.host, demand.overflow)
@@ -185,7 +186,10 @@ class NodeLeases:
         self._effects.append(Send(node_peer(thief), message))
 
     def _reduce(self, demand: ClientDemand, workers: int, *, pending: bool) -> None:
-        """Reduce a demand's leases by `workers`, newest first. With `pending`, withdraw only pending workers."""
+        """Remove the given number of workers from a demand's leases, starting with the newest lease.
+
+        If `pending` is true, remove only workers that are still waiting for another job's task to finish.
+        """
         cuts = []
         for thief, lease in reversed(self._leases.get((demand.client, demand.key), {}).items()):
             less = min(workers, lease.pending if pending else lease.workers)
@@ -199,7 +203,7 @@ class NodeLeases:
             self._send_lease(demand, thief, lease)
 
     def reduced(self, thief: NodeID, demand: ClientDemand, keeps: int, number: int) -> None:
-        """Handle ReduceNodeLease: the other node provides only `keeps` workers.
+        """Handle a ReduceNodeLease message. `keeps` is the number of workers that the other node still provides.
 
         A reply to an older lease is ignored.
         """
@@ -211,7 +215,7 @@ class NodeLeases:
     def delayed(self, thief: NodeID, demand: ClientDemand, workers: int) -> None:
         """Handle LeasePending, which reports that some leased workers must first wait for another job's tasks.
 
-        Those tasks may run for long, so the same number of workers may be requested from other nodes.
+        Those tasks may run for a long time, so the same number of workers may be requested from other nodes.
         """
         lease = self._leases.get((demand.client, demand.key), {}).get(thief)
         if lease is not None:
@@ -227,7 +231,7 @@ class NodeLeases:
             del self._leases[key]
 
     def node_gone(self, node: NodeID, demand_of: Callable[[Key], ClientDemand | None]) -> None:
-        """Drop the offer and leases of a dead member, so that other nodes can serve those demands."""
+        """Drop the offer and leases of a dead member, so that other nodes can take over the demands that it served."""
         self._offers.pop(node, None)
         for key in [key for key, leases in self._leases.items() if node in leases]:
             demand = demand_of(key)
@@ -246,5 +250,5 @@ class NodeLeases:
 
 
 def lease_key(client: PeerID, shape: Shape) -> Key:
-    """Return the key under which a client's demand for a resource shape, and its leases, are stored."""
+    """Return the dictionary key for a client's demand for a resource shape. The demand's leases use the same key."""
     return client, shape_key(shape)

@@ -1,7 +1,7 @@
-"""Work stealing on the node with spare resources: offers them to backlogged nodes, and declines excess leases.
+"""Work stealing on a node with spare resources: sends offers to backlogged nodes, and declines excess leases.
 
-An offer lists this node's free resources, and the workers that a job could claim as its fair share. It stays pending
-("parked") at the backlogged node, the *victim*, which replies with leases (_core/scheduling/node_leases.py).
+An offer lists this node's free resources, and the workers that a job could claim as its fair share. The offer stays
+pending ("parked") at the backlogged node, the *victim*, which replies with leases (_core/scheduling/node_leases.py).
 
 Sources: lifelines, Saraswat et al., PPoPP 2011; random victims are hard to beat, Beranek et al. 2020 (arXiv
 2010.11105).
@@ -22,11 +22,12 @@ from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
 from zmesh._wire.messages import FreeResources, LeasePending, ReduceNodeLease, Shape
 
 PARKED_AT_MAX = 3  # maximum number of nodes with which this node has a resource offer outstanding
-# A backlog expires after this long, because the message that ends it may be lost. A node repeats an ongoing backlog
-# every 3 s.
+# A backlog expires after this long, because the announcement of its end may be lost. A node announces an ongoing
+# backlog again every 3 s.
 BACKLOG_EXPIRY_S = 10.0
-REVIEW_S = 1.0  # minimum interval between recomputing offers when a node repeats an unchanged backlog
-SURPLUS_POLL_S = 0.1  # workers do not report finished tasks to the node, so it polls for idle ones
+# When a node announces an unchanged backlog again, offers are recomputed at most once in this interval.
+REVIEW_S = 1.0
+SURPLUS_POLL_S = 0.1  # interval at which the node polls for idle workers, which do not report finished tasks to it
 
 NOTHING = FreeResources({}, [])
 
@@ -55,10 +56,11 @@ class Offers:
         self._updated_s = 0.0
 
     def backlog(self, victim: NodeID, entries: Sequence[tuple[Shape, int, PeerID]], now: float) -> bool:
-        """Record a node's gossiped backlog, [(shape, workers, job), ...]. Return whether offers may change.
+        """Record the backlog that a node has announced, and return whether this node's offers may need to change.
 
-        Expired backlogs are dropped here rather than by a timer. An expired backlog does harm only if it takes up an
-        offer that another node needs, and that node's repeated announcements call this method.
+        Each entry is a (shape, workers, job) tuple. Expired backlogs are dropped here rather than by a timer. An
+        expired backlog does harm only if it takes up an offer that another node needs. In that case the other node
+        keeps announcing its own backlog, so this method keeps being called.
         """
         before = self._backlogs.pop(victim, None)
         expired = list(takewhile(lambda node: self._backlogs[node].expiry_s <= now, self._backlogs))
@@ -109,7 +111,7 @@ class Offers:
     def _choose(self, spare: Shape, plain: Shape, now: float) -> dict[NodeID, FreeResources]:
         """Return the offers for nodes with a backlog.
 
-        A node whose tasks need a bundle on this node gets an offer even beyond PARKED_AT_MAX.
+        A node whose tasks need a bundle on this node gets an offer even if that exceeds the PARKED_AT_MAX limit.
         """
         shares = self._matchmaking.fair_shares
         usage = shares.usage()

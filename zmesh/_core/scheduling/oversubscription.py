@@ -1,9 +1,10 @@
 """Picks the workers to detach when blocked tasks resume and oversubscribe the node.
 
 A blocked task resumes even if other tasks are using its resources, so allocations can exceed the node's total. Workers
-keep their allocation from one task to the next, so the excess would last until their queues were empty. If running
-tasks still exceed the total after OVERBOOKED_S, the most recently attached workers are therefore detached when their
-current task finishes. Idle workers stay attached: they cause no load, and may be needed when a task next blocks.
+keep their allocation from one task to the next, so the excess would last until the task queues were empty. Therefore,
+if running tasks still use more than the total after OVERBOOKED_S seconds, the most recently attached workers are
+detached as their current tasks finish. Idle workers stay attached, because they cause no load and may be needed the
+next time that a task blocks.
 """
 
 from collections.abc import Callable, Collection
@@ -42,7 +43,7 @@ class Oversubscription:
         self._timer = 0
 
     def poll(self, now: float) -> None:
-        """If the node is oversubscribed, schedule detaching the excess workers. Called when a blocked task resumes."""
+        """If the node is oversubscribed, set a timer to detach excess workers. Called when a blocked task resumes."""
         if not self._timer and any(amount < 0 for amount in self._available.values()):
             self._timer = self._timers.set(now + OVERBOOKED_S, self._shed)
 

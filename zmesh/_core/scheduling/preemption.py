@@ -53,7 +53,8 @@ class Preemption:
     def end_round(self) -> None:
         """Invalidate the cached snapshot of the workers.
 
-        It stays valid during a scheduling round, in which workers may only be detached.
+        The snapshot stays valid throughout a scheduling round, because the only possible change during a round is that
+        workers are detached.
         """
         self._survey = None
 
@@ -80,7 +81,7 @@ class Preemption:
         return any(allocation is not None and not allocation.blocked and allocation.shape for allocation in allocations)
 
     def choose(self, demand: ClientDemand, now: float) -> list[Worker]:
-        """Return the workers to preempt to free a demand's resources, or [] if preemption cannot free enough."""
+        """Return the workers that must be preempted for a demand to fit, or [] if preemption would not be enough."""
         coming: Shape = {}
         chosen: list[Worker] = []
         for worker in [
@@ -99,16 +100,22 @@ class Preemption:
         return all(amount <= free(name) + coming.get(name, 0) for name, amount in shape.items())
 
     def _frees_needed(self, worker: Worker, shape: Shape, coming: Shape) -> bool:
-        """Return whether a worker holds a resource that `shape` would still lack after `coming` is freed."""
+        """Return whether a worker holds a resource that a request still lacks.
+
+        `shape` is the request, and `coming` contains the resources that are already going to be freed.
+        """
         free, allocated = self._resources.free, worker.allocated.shape
         return any(allocated.get(name) and amount > free(name) + coming.get(name, 0) for name, amount in shape.items())
 
     def _parked_candidates(self, demand: ClientDemand, now: float) -> list[Worker]:
-        """Return idle workers to preempt: first those that their client does not need, then the demand's own job's."""
+        """Return idle workers that can be preempted.
+
+        Workers that their client no longer needs come first, followed by workers of the same job as the demand.
+        """
         survey = self._surveyed(now)
         surplus, of_same_job = [], []
-        # Schedule a round for when the job's newly attached worker may be detached. There may be no other event to
-        # trigger one, because that worker's next task may depend on this demand.
+        # Schedule another round at the time when the job's newly attached worker becomes detachable. There might be no
+        # other event to trigger a round, because that worker's next task may depend on this demand.
         if demand.job in survey.fresh:
             self._match_at(survey.fresh[demand.job])
         for worker in survey.parked:
@@ -121,7 +128,10 @@ class Preemption:
         return surplus + of_same_job
 
     def _over_share_candidates(self, demand: ClientDemand, now: float) -> list[Worker]:
-        """Return preemptible workers from a (job, resource shape) group with more workers than this demand's group."""
+        """Return preemptible workers from a group that has more workers than this demand's group.
+
+        Workers are grouped by job and resource shape.
+        """
         survey, own = self._surveyed(now), (demand.job, demand.key)
         mine = len(survey.groups.get(own, ()))
         groups = [group for key, group in survey.groups.items() if key != own]
@@ -145,13 +155,20 @@ class Preemption:
         return sorted(candidates, key=self._preemption_order)
 
     def _preemption_order(self, worker: Worker) -> tuple[bool, int, int, float]:
-        """Sort workers without a task first, then by lowest priority, shallowest task and oldest attachment."""
+        """Return the sort key that decides which workers are preempted first.
+
+        Idle workers come first. Ties go to the lowest priority, then to the least deeply nested task, and then to the
+        worker that has been attached the longest.
+        """
         assert worker.demand is not None
         return self._executes(worker), worker.demand.priority, worker.demand.depth, worker.attached_s
 
 
 def _can_spare(worker: Worker, demand: ClientDemand, survey: Survey) -> bool:
-    """Return whether a worker's job would keep its fair share without it, and so would not preempt it back."""
+    """Return whether a job would still have its fair share after losing this worker.
+
+    If so, the job will not try to take the worker back.
+    """
     theirs, mine = survey.usage[worker.job], survey.usage[demand.job]
     return worker.job == demand.job or any(
         not is_constraint(name) and theirs.get(name, 0) - amount > mine.get(name, 0)

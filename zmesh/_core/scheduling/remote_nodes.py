@@ -1,8 +1,8 @@
-"""Tracks other nodes: their resources, their clients, and which of them must be told when a local client dies.
+"""Tracks the resources and clients of other nodes, and which nodes must be notified when a local client dies.
 
-A node that keeps state about a remote client *watches* it: it asks the client's node, once, to report its death. So no
-state is left behind for dead clients, and a death is reported only to the nodes that it affects. Membership itself is
-tracked in _core/members/membership.py.
+A node that keeps state about a remote client *watches* that client: it sends the client's node a single request to
+report the client's death. As a result, no state is left behind for dead clients, and a death is reported only to the
+affected nodes. Membership itself is tracked in _core/members/membership.py.
 """
 
 from collections.abc import Callable
@@ -15,7 +15,7 @@ from zmesh._wire.messages import PeersGone, Shape, WatchPeers
 
 
 class RemoteNodes:
-    """Tracks the other nodes' resources, and the subscriptions between nodes to reports of client deaths."""
+    """Tracks the other nodes' resources, and which nodes have asked to be notified of which clients' deaths."""
 
     def __init__(self, node: NodeID, effects: list[Effect]) -> None:
         self._node = node
@@ -23,7 +23,8 @@ class RemoteNodes:
         self.totals: dict[NodeID, Shape] = {}  # total resources of each live member
         # Like `totals`, but without the nodes of remote clients, which have no resources and store nothing for others.
         self.hosts: dict[NodeID, Shape] = {}
-        # The Python version of each member that runs another minor version, and so cannot load our functions.
+        # The Python version of each member whose minor version differs from ours. Such a member cannot load our
+        # functions.
         self.foreign: dict[NodeID, str] = {}
         self._watched: dict[NodeID, dict[PeerID, bool]] = {}  # for each node, the clients whose death it must report
         self._watchers: dict[PeerID, dict[NodeID, bool]] = {}  # for each local client, the nodes to notify of its death
@@ -39,7 +40,7 @@ class RemoteNodes:
         return has_changed
 
     def accepts_from(self, link: bytes) -> bool:
-        """Whether to accept messages from a link: it leads to a known member, or is a driver's direct link."""
+        """Whether to accept messages from a link. Links to known members and drivers' direct links are accepted."""
         return len(link) != NODE_ID_BYTES or link in self.totals
 
     @property
@@ -48,7 +49,7 @@ class RemoteNodes:
         return [total for node, total in self.totals.items() if node not in self.foreign]
 
     def down(self, node: NodeID) -> list[PeerID]:
-        """Forget a dead member, and return its clients that this node was watching."""
+        """Forget a dead member, and return those of its clients that this node was watching."""
         self.totals.pop(node, None)
         self.hosts.pop(node, None)
         self.foreign.pop(node, None)
@@ -57,7 +58,7 @@ class RemoteNodes:
         return list(self._watched.pop(node, {}))
 
     def alive(self, peer: PeerID) -> bool:
-        """Return whether a remote client is presumed alive, and if so, ask its node to report when it dies."""
+        """Return whether a remote client is presumed alive. If so, ask its node to report the client's death."""
         node = peer[:NODE_ID_BYTES]
         if node not in self.totals:
             return False
@@ -72,11 +73,11 @@ class RemoteNodes:
         return peer in self._watched.get(peer[:NODE_ID_BYTES], ())
 
     def forget(self, peers: list[PeerID]) -> list[PeerID]:
-        """Stop watching clients that their node has reported dead. Return those that were being watched."""
+        """Stop watching clients that have been reported dead. Return the clients that were actually being watched."""
         return [peer for peer in peers if self._watched.get(peer[:NODE_ID_BYTES], {}).pop(peer, False)]
 
     def watch(self, node: NodeID, peers: list[PeerID], is_alive: Callable[[PeerID], bool]) -> None:
-        """Subscribe another node to the deaths of these local clients. Clients already dead are reported at once."""
+        """Arrange to notify another node when these local clients die. Report clients that are already dead at once."""
         gone = [peer for peer in peers if not is_alive(peer)]
         for peer in peers:
             if peer not in gone:
@@ -91,7 +92,7 @@ class RemoteNodes:
     def client_ended(self, peer: PeerID) -> None:
         """Report a local client's death to the subscribed nodes.
 
-        Called once every process that may have borrowed references from the client has handled the death.
+        Called after the death has been handled by every process that may have borrowed references from the client.
         """
         for node in self._watchers.pop(peer, {}):
             self._effects.append(Send(node_peer(node), PeersGone([peer])))

@@ -1,4 +1,4 @@
-"""Finds the tasks that hold the resources another task is waiting for, and summarizes the replies of all nodes."""
+"""Finds out who holds the resources that a pending task needs, and summarizes the replies from all nodes."""
 
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
@@ -14,7 +14,7 @@ from zmesh._wire.ids import PeerID
 from zmesh._wire.messages import UNIT, Shape
 
 ACTOR, TASK, PARENT, GROUP = "actor", "task", "parent", "group"  # a parent is a task that waits for others
-LONG_S = 5.0  # a task that has run for longer is not expected to finish soon
+LONG_S = 5.0  # a task that has run for longer than this is not expected to finish soon
 ROWS_MAX = 32  # maximum number of resource holders that one node reports
 NAMES_MAX = 4  # maximum number of resource holders named in the message to the user
 
@@ -23,7 +23,10 @@ Row = list[Any]  # the fields of a ResourceUser, as in the message Booked
 
 @dataclass(slots=True)
 class ResourceUser:
-    """A holder of resources: one job's tasks of one function, its actors of one class, or a placement group."""
+    """A holder of resources.
+
+    A holder is a placement group, all tasks of one function in a job, or all actors of one class in a job.
+    """
 
     kind: str  # ACTOR, TASK, PARENT or GROUP
     name: str  # the name of the function or class, or the ID of the placement group
@@ -31,7 +34,7 @@ class ResourceUser:
     pid: int  # the pid of the job's driver; 0 if the driver runs on another host
     count: int
     amounts: Shape
-    seconds: float  # how long the youngest task has run
+    seconds: float  # how long the most recently started task has been running
 
     def row(self) -> Row:
         """Return this record in its wire format."""
@@ -47,7 +50,7 @@ def rows(
     clients: Mapping[PeerID, Client],
     now: float,
 ) -> list[Row]:
-    """Return a row for each holder of the resources in `needs` on this node.
+    """Return a row for each holder on this node that uses any of the resources listed in `needs`.
 
     Idle workers are omitted, because they can be preempted.
     """
@@ -88,7 +91,7 @@ def _merged(users: Iterable[ResourceUser]) -> list[ResourceUser]:
 
 
 def _scarcest(needs: Shape, totals: list[Shape], users: list[ResourceUser]) -> str | None:
-    """Return the needed resource with the highest utilization, or None if none of them is in use."""
+    """Return the needed resource with the highest utilization, or None if no needed resource is in use."""
     taken = {name: sum(user.amounts.get(name, 0) for user in users) for name in needs if not is_constraint(name)}
     total = {name: sum(amount_of(name, node_total) for node_total in totals) for name in taken}
     used = [name for name in taken if taken[name]]
@@ -121,7 +124,7 @@ def describe(needs: Shape, totals: list[Shape], replies: list[Row], job: PeerID)
 
 
 def is_progressing(needs: Shape, totals: list[Shape], replies: list[Row]) -> bool:
-    """Whether recently started tasks hold the scarcest resource, so that it is likely to be released soon."""
+    """Whether the scarcest resource is likely to be released soon, because recently started tasks hold it."""
     users = [ResourceUser(*row) for row in replies]
     name = _scarcest(needs, totals, users)
     return name is not None and any(

@@ -3,10 +3,10 @@
 While a task is blocked, other tasks may use all of its resources except GPUs. The task can resume at any time, so a
 resource may be oversubscribed for a while. No new allocation of that resource is made until enough of it is free again.
 
-A *bundle* of a placement group is an allocation from which tasks allocate in turn. Each of its resources has two names
-(_core/shapes.py): one for this bundle, and a wildcard for any bundle of the group. A task that requests either is
-assigned to one bundle and charged under both names. So nothing is allocated twice, and the group's free amount is
-always the sum of the free amounts of its bundles.
+A *bundle* of a placement group is an allocation from which tasks make their own allocations. Each resource of a bundle
+has two names (_core/shapes.py): a name specific to the bundle, and a wildcard name for any bundle of the group. A task
+that requests either name is assigned to one bundle and charged under both names. As a result, nothing is allocated
+twice, and the group's free amount is always the sum of the free amounts of its bundles.
 """
 
 from dataclasses import field
@@ -28,7 +28,7 @@ class Gpus:
         self.free = free
 
     def choose(self, amount: int) -> list[int] | None:
-        """Return the indices of the GPUs to allocate for `amount`, or None if too little is free."""
+        """Return the indices of the GPUs that can provide the given amount, or None if not enough is free."""
         if not amount:
             return []
         if amount < UNIT:
@@ -39,7 +39,7 @@ class Gpus:
         return whole if len(whole) == amount // UNIT else None
 
     def move(self, gpus: list[int], amount: int) -> None:
-        """Release `amount` across these GPUs, or allocate it if it is negative."""
+        """Add `amount` to the free capacity of these GPUs. A positive amount releases, and a negative one allocates."""
         for index in gpus:
             self.free[index] += max(-UNIT, min(UNIT, amount))
 
@@ -47,7 +47,7 @@ class Gpus:
 def assign_gpus(fractions: tuple[int, ...], count: int) -> tuple[int, ...] | None:
     """Assign each fractional request to one of `count` unused GPUs, or return None if they do not fit.
 
-    Takes exponential time.
+    The search takes exponential time.
     """
     free = [UNIT] * min(count, len(fractions))
 
@@ -69,9 +69,14 @@ def assign_gpus(fractions: tuple[int, ...], count: int) -> tuple[int, ...] | Non
 
 @dataclass(slots=True)
 class Allocation:
-    """The resources allocated to one worker or bundle. `gpus` are device indices; a fractional GPU has one index."""
+    """The resources allocated to one worker or bundle.
 
-    shape: Shape  # the amounts charged; a bundle's resources appear under both its own and the group's wildcard name
+    `gpus` lists the device indices. For a fraction of a GPU, the list contains one index.
+    """
+
+    # The amounts charged. Each resource of a bundle appears twice: under the bundle-specific name and under the group's
+    # wildcard name.
+    shape: Shape
     gpus: list[int] = field(default_factory=list)
     blocked: bool = False
     bundle: "Bundle | None" = None  # the bundle that these resources were allocated from, if any
@@ -110,7 +115,7 @@ class Resources:
         self._gpus = Gpus(dict.fromkeys(range(total.get("GPU", 0) // UNIT), UNIT))
 
     def missing(self, shape: Shape) -> str | None:
-        """Return why a resource shape is infeasible on this node, or None.
+        """Return the reason why a resource shape is infeasible on this node, or None if it is feasible.
 
         Bundle resources are skipped, because the placement group's coordinator checks them.
         """
@@ -126,7 +131,7 @@ class Resources:
 
     @staticmethod
     def count(shape: Shape, free: Shape) -> int:
-        """Return how many times the resources in `shape` fit into `free`."""
+        """Return how many requests of the given resource shape fit into the given free resources."""
         return min((amount_of(name, free) // amount for name, amount in shape.items() if amount), default=1)
 
     def free(self, name: str) -> int:
@@ -134,7 +139,7 @@ class Resources:
         return amount_of(name, self.available)
 
     def fits(self, shape: Shape, reserved: Shape | None = None) -> bool:
-        """Whether these resources can be allocated now, with `reserved` set aside for others."""
+        """Whether a request can be allocated now without using the resources in `reserved`."""
         aside = reserved or {}
         for name, amount in shape.items():
             if amount and amount > self.free(name) - aside.get(name, 0):
@@ -142,7 +147,7 @@ class Resources:
         return self._choose(shape) is not None
 
     def capacity_for(self, shape: Shape, reserved: Shape, limit: int) -> int:
-        """Return how many times `shape` fits into the free resources minus `reserved`, up to `limit`."""
+        """Return how many requests of this shape fit into the free, unreserved resources, but no more than `limit`."""
         counts = [(self.free(name) - reserved.get(name, 0)) // amount for name, amount in shape.items() if amount]
         count = min([limit, *counts])
         return count if count > 0 and self._choose(shape) is not None else 0
@@ -172,7 +177,10 @@ class Resources:
         return best
 
     def _gpus_in(self, bundle: Bundle, inside: Shape) -> list[int] | None:
-        """Return the GPUs that a request would get in a bundle; None if it names another bundle or does not fit."""
+        """Return the GPUs that a request would get in a bundle.
+
+        Return None if the request is for another bundle or does not fit.
+        """
         gpus: list[int] | None = []
         for name, amount in inside.items():
             base = name.partition("@")[0]
@@ -203,7 +211,7 @@ class Resources:
     def _move(self, allocation: Allocation, sign: int, *, gpu: bool) -> None:
         """Subtract an allocation from the available resources (`sign` is -1), or add it back (`sign` is 1).
 
-        If `gpu` is true, only GPUs are updated; otherwise all other resources are.
+        If `gpu` is true, update only the GPUs. Otherwise, update all resources except the GPUs.
         """
         bundle = allocation.bundle
         gone = bundle is not None and not bundle.open
@@ -267,7 +275,10 @@ class Resources:
         return all(amount <= self.total.get(name, 0) - self.held.get(name, 0) for name, amount in shape.items())
 
     def hold(self, group: bytes, shapes: dict[int, Shape]) -> bool:
-        """Reserve all of these bundles, {index: shape}, or none. Return whether they were reserved."""
+        """Reserve either all of the given bundles or none of them, and return whether they were reserved.
+
+        `shapes` maps each bundle's index to its resources.
+        """
         if self._hold(group, shapes):
             return True
         shared = any(0 < shape.get("GPU", 0) < UNIT for shape in shapes.values())

@@ -1,10 +1,11 @@
 """Frees the resources of jobs that are alive but not progressing, such as a driver suspended with Ctrl-Z.
 
-A client that wants workers and has been silent is probed. While it does not reply, its demands count as zero, so its
-workers on all hosts become surplus and are detached. A worker cannot finish detaching without the client's reply, so it
-is then marked as *stalled*: like a blocked worker, it lets other tasks use its resources. Unlike a blocked worker, it
-still counts towards its demand, because a replacement would stall too. The same applies to a worker that is suspended
-itself, or that cannot print because nobody reads the driver's output.
+The node probes any client that wants workers but has been silent. Until the client replies, its demands count as zero,
+so its workers on all hosts become surplus and are detached. A worker cannot finish detaching without the client's
+reply, so the worker is then marked as *stalled*. Like a blocked worker, a stalled worker lets other tasks use its
+resources. Unlike a blocked worker, it still counts towards the client's demand, because a replacement would stall too.
+A worker is also marked as stalled if its own process is suspended, or if it cannot print because nobody reads the
+driver's output.
 """
 
 from zmesh._base.dataclass import dataclass
@@ -18,9 +19,10 @@ from zmesh._wire.messages import Stop, Unsteal
 from zmesh._wire.messages.waiting import Notice
 
 CHECK_INTERVAL_S = 1.0
-# A client is probed, and later treated as suspended, after this many consecutive checks without a message from it.
+# The numbers of consecutive checks that a client can stay silent for before it is probed, and before it is treated as
+# suspended.
 PROBE_AFTER_CHECKS, SUSPEND_AFTER_CHECKS = 2, 4
-SUSPENSION_CHECK_S = 5.0  # interval between asking the operating system whether a worker process is suspended
+SUSPENSION_CHECK_S = 5.0  # interval at which the operating system is asked whether a worker process is suspended
 
 
 @dataclass(slots=True)
@@ -34,7 +36,7 @@ class WatchedWorker:
 
 
 class StalledPrograms:
-    """Periodically looks for unresponsive clients and stuck workers, while any client has requested workers."""
+    """Periodically looks for unresponsive clients and stuck workers, as long as any client wants workers."""
 
     def __init__(self, host: HostCalls, effects: list[Effect], timers: Timers, matchmaking: Matchmaking) -> None:
         self._host = host
@@ -94,5 +96,5 @@ class StalledPrograms:
 
 
 def suspended_text(peer: PeerID, pid: int) -> str:
-    """Return a message that says that a process is suspended, and how to resume it."""
+    """Return a message that tells the user that a process is suspended, and explains how to resume it."""
     return f"process {pid} on node {peer[:NODE_ID_BYTES].hex()} is suspended: resume it with `kill -CONT {pid}`"

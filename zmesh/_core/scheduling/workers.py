@@ -1,4 +1,4 @@
-"""The records of a node's workers and its clients' demands, used by matchmaking.py."""
+"""The records that matchmaking.py keeps about a node's workers and about the demands of the node's clients."""
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import field
@@ -17,13 +17,13 @@ AHEAD_S = 0.5  # actors created within this interval count as a burst, for which
 
 
 class WorkerState(StrEnum):
-    """The state of a worker at its node. Status reports carry the plain string."""
+    """The state of a worker as seen by its node. Status reports contain the string value."""
 
     STARTING = "starting"  # forked, but not yet registered
     IDLE = "idle"
     ATTACHED = "attached"  # runs the tasks of one client
     DETACHING = "detaching"  # the worker was sent Detach, and has not yet replied with WorkerFree
-    STOPPING = "stopping"  # the worker was asked to exit with Stop
+    STOPPING = "stopping"  # the worker was sent a Stop message, which asks it to exit
     SERVING = "serving"  # hosts an actor for the rest of its life
 
 
@@ -51,10 +51,11 @@ class Worker:
     slot: int
     pid: int = 0
     state: WorkerState = STARTING
-    job: PeerID = b""  # fixed at the worker's first assignment, because it imports that job's modules
-    environment: str = ""  # fixed together with `job`, because the setup of a runtime environment is never undone
-    hardware: Hardware = DEFAULT_HARDWARE  # fixed together with `job`
-    gpus: Sequence[int] = ()  # fixed at the worker's first assignment to a client
+    job: PeerID = b""  # set permanently at the first assignment, because the worker imports that job's modules
+    # Set permanently at the same time as `job`, because the setup of a runtime environment is never undone.
+    environment: str = ""
+    hardware: Hardware = DEFAULT_HARDWARE  # set permanently at the same time as `job`
+    gpus: Sequence[int] = ()  # set permanently when the worker is first assigned to a client
     victim: PeerID = b""
     epoch: int = 0
     allocation: Allocation | None = None
@@ -62,8 +63,8 @@ class Worker:
     idle_s: float = 0.0  # when the worker became idle
     demand: "ClientDemand | None" = None
     detached_for: "ClientDemand | None" = None
-    victims: dict[PeerID, bool] = field(default_factory=dict)  # the set of all clients that it has served
-    is_waiting: bool = False  # its task is blocked in `get` or `wait`
+    victims: dict[PeerID, bool] = field(default_factory=dict)  # the set of all clients that the worker has served
+    is_waiting: bool = False  # the worker's task is blocked in `get` or `wait`
     is_stalled: bool = False  # the worker cannot make progress, so its resources are released (stalled_programs.py)
     reason: str = ""  # why the worker was killed
     detail: str = ""  # a longer explanation of `reason`
@@ -85,7 +86,7 @@ class ClientDemand:
     key: ShapeKey
     order: int
     workers: int = 0
-    suspended_workers: int = 0  # the value of `workers` to restore when its client responds again
+    suspended_workers: int = 0  # the value of `workers` to restore when the client responds again
     avoid: Sequence[NodeID] = ()  # nodes whose workers the client would not use
     depth: int = 0
     priority: int = 0
@@ -99,24 +100,28 @@ class ClientDemand:
     is_remote: bool = False  # the client is remote, and the demand comes from a node lease
     number: int = 0  # the sequence number of the node lease, if the client is remote
     leased: int = 0  # the number of workers that other nodes have been asked to provide
-    pending: int = 0  # how many of `leased` are waiting for other jobs' tasks to finish
-    promised: int = 0  # workers still needed, for which this node has reserved resources
-    delayed: int = 0  # for a remote client: how many of `promised` are waiting for other jobs' tasks to finish
+    pending: int = 0  # how many of the leased workers are waiting for other jobs' tasks to finish
+    promised: int = 0  # the number of missing workers for which this node has reserved resources
+    # How many of the promised workers are waiting for other jobs' tasks to finish. Used only for a remote client.
+    delayed: int = 0
     delayed_reported: int = 0  # the value of `delayed` last reported to the client's node
-    overflow: int = 0  # workers still needed that this node cannot provide now
-    actor_s: float = -AHEAD_S  # when one of its workers last became an actor
+    overflow: int = 0  # the number of missing workers that this node cannot provide now
+    actor_s: float = -AHEAD_S  # when one of this demand's workers last became an actor
     modules: Sequence[str] = ()  # the modules that the queued functions refer to
     tasks: int = 0  # tasks queued at the client, excluding running ones
     seconds: float = 0.0  # estimated total run time of the queued tasks
     stalled_s: float = 0.0  # how long ago the next queued task should have started
-    actors: int = 0  # queued actors, which will keep their resources for life; reported only while stalled
-    # Set only when reserving placement group bundles instead of workers. Called once their resources are free.
+    # The number of queued actors, which will keep their resources for life. It is reported only while the queue is
+    # stalled.
+    actors: int = 0
+    # A callback that runs once the requested resources are free. It is set only if the demand is for placement group
+    # bundles rather than workers.
     grant: Callable[[float], None] | None = None
-    environment: str = field(init=False)  # the runtime environment that its workers are dedicated to
-    hardware: Hardware = field(init=False)  # the hardware that its workers are dedicated to
+    environment: str = field(init=False)  # the runtime environment that this demand's workers are dedicated to
+    hardware: Hardware = field(init=False)  # the hardware that this demand's workers are dedicated to
     needs: Shape = field(init=False)  # `shape` without the runtime environment
     host: NodeID = field(init=False)  # the node that the demand is pinned to, if any
-    refused: bool = False  # the node that the demand is pinned to could not provide the workers last requested
+    refused: bool = False  # the demand is pinned to a node, and that node could not meet the last request for workers
     no_room_sent: bool = False  # NoRoom has been sent to the client
 
     def __post_init__(self) -> None:
@@ -140,7 +145,8 @@ class ClientDemand:
         return len(self.attached) - len(self.blocked)
 
 
-Kind = tuple[PeerID, str, Hardware] | None  # (job, environment, hardware) of a worker; None: it may serve any job
+# A worker's (job, runtime environment, hardware), or None if the worker may serve any job.
+Kind = tuple[PeerID, str, Hardware] | None
 
 
 class WorkerIndex:
@@ -178,7 +184,7 @@ def kinds_for(demand: ClientDemand) -> list[Kind]:
 
 
 def needs_own_start(demand: ClientDemand) -> bool:
-    """Whether a demand's runtime environment has environment variables that must be set when a worker starts."""
+    """Whether a demand's runtime environment defines environment variables that must be set when a worker starts."""
     return START_VARIABLES in demand.environment
 
 
@@ -188,9 +194,9 @@ def template_of(
     """Return a Template that lists the modules to preload in new workers, or None if there are none.
 
     Args:
-        config: The job's configuration. Its "preload" lists the modules that the driver named.
+        config: The job's configuration. The "preload" key lists the modules that the driver asked to preload.
         preload: The modules that all workers of the node preload.
-        demand: None if the driver requests workers in advance.
+        demand: The demand that the workers will serve, or None if the driver requests workers in advance.
     """
     # Preload nothing for GPU workers, because an import could read CUDA_VISIBLE_DEVICES before it is set.
     if demand is not None and demand.hardware.has_gpus:
