@@ -1,9 +1,9 @@
-"""Tracks the references and array views that arrived as task or call arguments and are still in use in this process.
+"""Tracks the references and array views that this process received as arguments and still uses.
 
 The process that sends a task or actor call (the *sender*) keeps the arguments alive until the task finishes. The worker
 then lists the arguments that it still uses in Done.kept, and the sender registers the worker as their holder. If the
-sender dies before that registration arrives, the worker registers itself. The node waits for this before it releases
-the sender's references (_core/objects/dead_holders.py), so the objects always have a holder.
+sender dies before that registration arrives, the worker registers itself. The node waits for the worker to do so before
+it releases the sender's references (_core/objects/dead_holders.py), so the objects always have a holder.
 """
 
 from collections.abc import Iterator
@@ -81,7 +81,8 @@ class BorrowedArguments:
     def view_closed(self, view_key: Key) -> None:
         """Record that an array view of an argument was deleted.
 
-        If this was the object's last view and it outlived its task, notify the object's owner or the owner's node.
+        If this was the object's last view and the view outlived its task, notify the object's owner or the owner's
+        node.
         """
         if isinstance(view_key, Copy):
             self._pulls.drop(view_key)
@@ -112,7 +113,10 @@ class BorrowedArguments:
         return not self._views and not self._uncounted
 
     def keys_for(self, sender: PeerID) -> list[Any]:
-        """Return the keys of `sender`'s arguments that are still in use when its task or call ends, for Done.kept."""
+        """Return the keys of the arguments from `sender` that are still in use.
+
+        The keys are reported in Done.kept when the sender's task or call ends.
+        """
         keys: list[Any] = []
         for view_key, view in self._views.items():
             if view.victim != sender:
@@ -142,7 +146,7 @@ class BorrowedArguments:
                 yield key, view.kept
 
     def uncounted(self, oid: ObjectID) -> None:
-        """Record that the owner's node has freed an object, so closing its views needs no Release."""
+        """Record that the owner's node has freed an object, so no Release is sent when the object's views close."""
         view = self._views.get(oid)
         if view is not None:
             view.kept = 0
@@ -150,7 +154,7 @@ class BorrowedArguments:
     # Senders that die.
 
     def sender_died(self, sender: PeerID) -> None:
-        """Skip future Unpin messages to a task sender that has died. Views of its arguments remain valid."""
+        """Stop sending Unpin messages to a sender that has died. Views of the arguments that it sent remain valid."""
         for view_key, view in self._views.items():
             if view.victim == sender and not isinstance(view_key, bytes):
                 view.kept = 0
@@ -174,7 +178,7 @@ class BorrowedArguments:
         self._tickets.await_all(request, by_home, lambda: self._effects.append(Send(self._node, DeathHandled(dead))))
 
     def _left_by(self, dead: PeerID, of_task: bool) -> dict[ObjectID, Entry]:
-        """Take over the references that a dead sender may not have registered, and return {object: entry}."""
+        """Take over the references that a dead sender may not have registered. Return their entries, by object ID."""
         unregistered: dict[ObjectID, Entry] = {}
         for oid, (entry, senders) in list(self._uncounted.items()):
             senders.pop(dead, None)

@@ -1,6 +1,7 @@
-"""Lists this process's objects that use shared memory or are counted by the node, for `zmesh objects`.
+"""Provides this process's part of the `zmesh objects` listing.
 
-Only these objects record the source line that created them, so small results cost nothing here.
+An object is listed if it uses shared memory or if the node counts its references. Only these objects record the source
+line that created them, so small results cost nothing here.
 """
 
 from collections.abc import Callable, Iterable
@@ -27,7 +28,7 @@ class Catalog:
             spec.stores = True
 
     def spec_of(self, entry: Entry) -> Spec | None:
-        """Return the spec of the task that made the value, if one did."""
+        """Return the spec of the task that produced the value, or None if no task produced it."""
         _, spec = self._stored.get((entry.seq, entry.index), (entry, None))
         return spec
 

@@ -1,4 +1,4 @@
-"""Dead clients whose references are still counted, as other processes may have borrowed from them.
+"""Keeps a dead client's references counted until the processes that borrowed from it have registered theirs.
 
 A process may pass on a reference and die immediately afterwards. The object's *home*, the node of its owner, must count
 the borrower before it releases what the dead process held, or the object would be freed too early. So each process that
@@ -11,10 +11,11 @@ what the dead client held.
       watch it
     after all answers                    what it held is released          PeersGone, to nodes that watch it
 
-If a borrower dies meanwhile, its death must be handled first, because it may have passed the references on. Dead
-clients that wait only for each other are released together. No node can see a cycle that spans other nodes, so each
-wait that could complete one has a timeout. If a whole node dies, each home that counts references for its clients asks
-all other members, and each replies once it has also declared that node dead.
+If a borrower dies meanwhile, the borrower's death must be handled first, because the borrower may have passed the
+references on. Dead clients that wait only for each other are released together. No node can see a cycle that spans
+other nodes, so each wait that could complete such a cycle has a timeout. If a whole node dies, each home that counts
+references for that node's clients asks all other members for confirmation. Each member replies once it has also
+declared that node dead.
 """
 
 from collections.abc import Callable, Collection, Iterable
@@ -32,7 +33,7 @@ from zmesh.exceptions import RemoteProtocolError
 
 # The longest that a dead client's references are kept while an earlier client's death is still being handled.
 CYCLE_WAIT_S = 1.0
-# The same limit when the other dead client was on another node; longer than a live node can stay silent.
+# Replaces CYCLE_WAIT_S if the other dead client was on another node. It is longer than a live node can stay silent.
 REMOTE_CYCLE_WAIT_S = 30.0
 
 
@@ -82,8 +83,8 @@ class DeadHolders:
         self._release = release
         self._dead: dict[PeerID, DeadHolder] = {}
         self._sent_to: dict[PeerID, dict[NodeID, bool]] = {}  # the nodes to which each local client has sent messages
-        # Requests about clients whose node this node still considers alive. Maps each such client to the nodes that
-        # have already declared it dead.
+        # Requests to confirm a client's death that arrived while this node still considered the client's node alive.
+        # Maps each such client to the requesting nodes.
         self._early: dict[PeerID, dict[NodeID, bool]] = {}
 
     def __len__(self) -> int:
@@ -99,8 +100,8 @@ class DeadHolders:
     def client_died(self, client: PeerID, borrowers: dict[PeerID, int], watchers: Iterable[NodeID] = ()) -> None:
         """Start handling the death of a local client.
 
-        The nodes that it contacted, and those that watch it, are told to check whether their own clients borrowed from
-        it.
+        Every node that the client contacted, or that watches the client, is told to check for local processes that
+        borrowed the client's references.
         """
         contacted = self._sent_to.pop(client, {}) | dict.fromkeys(watchers, True)
         nodes = [node for node in contacted if node in self._members]
@@ -112,7 +113,7 @@ class DeadHolders:
         self._begin(client, DeadHolder(borrowers, final=True))
 
     def _limit_wait(self, client: PeerID, others: list[PeerID], seconds: float) -> None:
-        """Limit a dead client's wait for other dead clients, since such waits may form a cycle across nodes."""
+        """Limit how long a dead client waits for other dead clients, since such waits may form a cycle across nodes."""
 
         def stop_waiting(_: float) -> None:
             for dead in others:
@@ -135,7 +136,7 @@ class DeadHolders:
         """Handle a request from `node` to confirm the death of a client whose whole node has died.
 
         The reply, DeathHandled, is sent once this node also considers the client's node dead and all local borrowers
-        have confirmed. `back` cancels the request, because the client's node has reappeared.
+        have confirmed. If `back` is true, the request is cancelled instead, because the client's node has reappeared.
         """
         holder = self._dead.get(client)
         if back:
@@ -200,7 +201,7 @@ class DeadHolders:
                 self._confirmed(client, borrower)
 
     def released(self, client: PeerID) -> None:
-        """Stop tracking and waiting for a dead client, because its own node has released its references."""
+        """Forget a dead client and stop waiting for it, because the client's node has released its references."""
         self._dead.pop(client, None)
         for node in self._early.pop(client, ()):
             self._reply(client, node)

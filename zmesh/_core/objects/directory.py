@@ -2,8 +2,8 @@
 
 A node is the *home* of the objects owned by processes on its host, wherever their data is stored. It keeps one
 reference count per holder. Messages from different clients are not ordered, so a Release may arrive before the Hold
-that it cancels; the count is then negative, and keeps the object alive until that Hold arrives. A segment is *clean*,
-and may be reused, only if every reference to it ended with a Release. The death of a holder prevents reuse.
+that it cancels; the count is then negative. A negative count keeps the object alive until that Hold arrives. A segment
+is *clean*, and may be reused, only if every reference to it ended with a Release. The death of a holder prevents reuse.
 """
 
 from collections.abc import Callable
@@ -85,7 +85,8 @@ class Directory:
         self._remote_references = remote_references
         self._freed = freed
         self._records: dict[ObjectID, Record] = {}
-        self._remembered: dict[ObjectID, bool] = {}  # objects whose owner is sent Forget when no holder is left
+        # When one of these objects loses its last holder, a Forget message is sent to its owner.
+        self._remembered: dict[ObjectID, bool] = {}
         self.client_handlers: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
             Missing: lambda peer, m, now: self.missing(peer, m.objects),
             Remember: lambda peer, m, now: self.remember(peer, m.objects),
@@ -171,7 +172,10 @@ class Directory:
         return record.status == PENDING
 
     def missing(self, peer: PeerID, objects: list[Any]) -> None:
-        """Handle a borrower's failed fetch: reply with a new location, after reconstruction if needed, or an error."""
+        """Handle a borrower's failure to fetch objects.
+
+        The reply contains a new location or an error for each object. If necessary, the object is reconstructed first.
+        """
         for oid, segment, producer in objects:
             record = self._records.get(oid)
             is_stored_there = (
@@ -191,7 +195,10 @@ class Directory:
         record.status, record.value = ERROR, ("ObjectLostError", text, {})
 
     def remember(self, peer: PeerID, oids: list[ObjectID]) -> None:
-        """Arrange to send Forget to the owner once these objects have no holders, so that it can drop their lineage."""
+        """Arrange to send Forget to the owner when each of these objects loses its last holder.
+
+        The owner can then drop the object's lineage record.
+        """
         unknown = [oid for oid in oids if oid not in self._records]
         self._remembered |= dict.fromkeys([oid for oid in oids if oid in self._records], True)
         if unknown:
@@ -248,7 +255,7 @@ class Directory:
             self._free(oid)
 
     def _free(self, oid: ObjectID) -> None:
-        """Free an object without holders, and the nested objects that only it held."""
+        """Free an object that has no holders. Also free any nested objects that are left without holders."""
         todo = [oid]
         while todo:
             oid = todo.pop()
@@ -287,7 +294,10 @@ class Directory:
                 self._effects.append(Send(peer, Fetched([(oid, record.status, record.value)])))
 
     def push_inline_values(self) -> None:
-        """Before this node exits, send inline values to their remote holders, which may not have fetched them."""
+        """Send inline values to their remote holders before this node exits.
+
+        The holders may not have fetched the values yet.
+        """
         for oid in self.held_elsewhere():
             if self._records[oid].status == INLINE:
                 for holder in filter(self._is_remote, list(self._records[oid].holders)):
@@ -357,7 +367,7 @@ class Directory:
         }
 
     def holder_died(self, peer: PeerID) -> None:
-        """Release a dead client's references. All its borrowers have registered their own by now."""
+        """Release a dead client's references. By now, all of its borrowers have registered their own references."""
         self._reconciliation.holder_gone(peer)
         for oid, record in list(self._records.items()):
             if oid not in self._records:

@@ -7,8 +7,8 @@
 
 An object's *home* is the node of its owner, and a *hold* is one reference counted there.
 _core/objects/reconciliation.py decides which counts to repair. Its safety depends on two facts: a holder records a hold
-before any process reports it to the home, and one holder's messages reach a home in order. Clients report their own
-references, and nodes report those nested in the values that they keep.
+before any process reports that hold to the home, and one holder's messages reach a home in order. Clients report their
+own references, and nodes report the references nested in the values that they keep.
 """
 
 from collections.abc import Callable, Iterable
@@ -22,7 +22,8 @@ from zmesh._wire.messages import Hold
 from zmesh._wire.messages.objects import AllHolds, HoldsChecksum, Recount
 
 REPORT_INTERVAL_S = 10.0
-SKIPPED_REPORTS = 6  # the number of reports skipped for a node that is gone; they then resume, since it may return
+# The number of reports to skip for a node that is gone. Reporting then resumes, because the node may return.
+SKIPPED_REPORTS = 6
 
 _PRIME = (1 << 61) - 1
 _MASK = (1 << 64) - 1
@@ -44,7 +45,10 @@ def added(total: int, oid: ObjectID, holds: int) -> int:
 
 
 def summed(counts: Iterable[tuple[ObjectID, int]]) -> dict[ObjectID, int]:
-    """Return each object's total count. An object is listed twice if both a ref and an array view hold it."""
+    """Return each object's total count.
+
+    An object appears in `counts` twice if both a ref and an array view hold it.
+    """
     totals: dict[ObjectID, int] = {}
     for oid, holds in counts:
         totals[oid] = totals.get(oid, 0) + holds
@@ -52,7 +56,7 @@ def summed(counts: Iterable[tuple[ObjectID, int]]) -> dict[ObjectID, int]:
 
 
 def hold(effects: list[Effect], holders: Iterable[tuple[ObjectID, PeerID]], request: int = 0) -> list[PeerID]:
-    """Send a Hold message, which adds a reference, to the owner's node for each (object, holder).
+    """Add a reference for each (object, holder) pair by sending a Hold message to the owner's node.
 
     Returns those nodes. Each of them replies if `request` is nonzero.
     """

@@ -1,4 +1,4 @@
-"""Lists all objects of a node: it asks its clients for what they own, and adds what only the node knows.
+"""Lists all objects of a node, by combining the reports of its clients with the node's own records.
 
 If a client does not reply in time, only the objects that it has registered with the node are listed.
 """

@@ -1,4 +1,4 @@
-"""Locates the data of objects for a client: copies it to this host, or has it reconstructed if it is lost.
+"""Makes object data available to a client, by copying the data to this host or reconstructing lost objects.
 
 See _core/tasks/lineage.py for reconstruction, _core/objects/references.py for entries, and _core/store/pulls.py for
 copies.
@@ -55,7 +55,8 @@ class Locations:
     def localize(self, entries: list[Entry]) -> Entry | None:
         """Start copying remote objects to this host. Return None if there is nothing to wait for.
 
-        Otherwise return a future that resolves when every copy has arrived or failed; `location` says which.
+        Otherwise return a future that resolves when every copy has arrived or failed. Call `location` to get the
+        outcome for each object.
         """
         remote = [entry for entry in entries if self.needs_transfer(entry)]
         if not remote:
@@ -177,7 +178,7 @@ class Locations:
             references.drop(inner)
 
     def hand_over(self, oid: ObjectID, recomputed: Entry) -> None:
-        """Report a recomputed value to the local node, for an owned object that only borrowers still hold."""
+        """Report an owned object's recomputed value to the local node when only borrowers still hold the object."""
         inside = self._take_from(recomputed)
         self._references.report_value(oid, *_taken(recomputed), [self._references.oid(inner) for inner in inside])
         for inner in inside:
@@ -209,9 +210,9 @@ class Locations:
                 waiter(copy)
 
     def reclaim(self, oid: ObjectID) -> Entry:
-        """Take a new reference to a result that this process owns and had released, but that borrowers kept alive.
+        """Take a new reference to an owned result that this process released while borrowers still held it.
 
-        Returns an entry with one reference, which is tracked like that of a borrowed object.
+        Returns an entry with one reference. The entry is tracked as if the object were borrowed.
         """
         hold(self._effects, [(oid, self._references.me)])
         return self._references.borrow(oid, counted=True)
@@ -231,10 +232,10 @@ class ClientEvacuation:
         self._first_notice: dict[NodeID, bool] = {}
 
     def leaving(self, peer: PeerID, node: NodeID) -> None:
-        """Evacuate results from a departing node, and send Evacuated when all have arrived or failed.
+        """Evacuate results from a departing node, and send Evacuated when all transfers have ended.
 
         A client with a direct link receives Leaving twice: from its own node, and from the departing node as the last
-        message on that link. Results may arrive in between, so evacuation starts with the second.
+        message on that link. Results may arrive in between, so evacuation starts with the second message.
         """
         direct = peer == node_peer(node)
         if (direct or self._direct_links.sends_directly(node)) and self._first_notice.pop(node, direct) == direct:

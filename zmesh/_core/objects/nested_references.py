@@ -3,7 +3,7 @@
 The invariant is that a new holder is registered at the object's home node (the node of its owner) before the previous
 holder releases the object. A process that extracts a reference from a borrowed value registers before it releases that
 value. A worker that keeps a reference from a task's arguments is registered before the caller releases the arguments.
-The owner of a result registers for the references inside it before the worker releases them.
+The owner of a result registers as a holder of the references in the result before the worker releases them.
 
 A shared value itself holds the objects nested in it. If such an object has a different home, that home counts the
 value's home node as the holder (_core/objects/references.py).
@@ -54,8 +54,8 @@ class NestedReferences:
         self._arrived: list[ObjectID] = []  # the references nested in the result being processed
         self._owed: dict[PeerID, int] = {}  # the number of replies to each peer that are waiting for a node's Ack
         self._dying: dict[PeerID, bool] = {}  # the workers in `_owed` that have died
-        # The references inside each sent result or stream item that the task's owner has not acknowledged yet, by
-        # (owner, seq), in the order sent.
+        # The references inside results and stream items that were sent but not yet acknowledged by the task's owner.
+        # The key is (owner, seq), and each queue is in the order of sending.
         self._result_refs: dict[TaskID, deque[list[Entry]]] = {}
 
     # References that leave this process inside a value.
@@ -104,23 +104,24 @@ class NestedReferences:
         self._result_refs.setdefault((victim, seq), deque()).append(list(entries))
 
     def taken(self, victim: PeerID, seq: int) -> None:
-        """Release the references in the task's oldest unacknowledged result or item; its owner now holds them."""
+        """Release the references in the oldest unacknowledged result or item, which the task's owner now holds."""
         self._release_result_refs(victim, seq, last=False)
 
     def take_back(self, victim: PeerID, seq: int) -> None:
-        """Release the references that the task's latest `give` call kept alive, as that result will not be sent."""
+        """Undo the latest `give` call for a task, because that result will not be sent."""
         self._release_result_refs(victim, seq, last=True)
 
     def _release_result_refs(self, victim: PeerID, seq: int, *, last: bool) -> None:
         groups = self._result_refs.get((victim, seq))
-        if groups:  # there are none if the task's owner has died, because `victim_died` has released them
+        # If the task's owner has died, `victim_died` has already released the references.
+        if groups:
             for entry in groups.pop() if last else groups.popleft():
                 self._references.drop(entry)
             if not groups:
                 del self._result_refs[victim, seq]
 
     def victim_died(self, victim: PeerID) -> None:
-        """Release the references held for a dead task owner, and stop sending it Unpin."""
+        """Release the references held for a dead task owner, and stop sending Unpin messages to that owner."""
         for seq in [seq for (owner, seq), groups in self._result_refs.items() if owner == victim for _ in groups]:
             self.taken(victim, seq)
         self._references.borrowed.sender_died(victim)
@@ -128,7 +129,10 @@ class NestedReferences:
     # References that arrive inside a result.
 
     def inside(self, entry: Entry, oids: list[ObjectID]) -> None:
-        """Record the references nested in a newly arrived value. The sender keeps them alive until `claim`."""
+        """Record the references nested in a newly arrived value.
+
+        The sender keeps the referenced objects alive until `claim` has registered this process as a holder.
+        """
         self._arrived += oids
         entry.need_share().inside += [self._references.borrow(oid, counted=True) for oid in oids]
 
@@ -154,7 +158,7 @@ class NestedReferences:
             self.claim(peer, seq)
 
     def count_for(self, peer: PeerID, entry: Entry, reply: Taken | ActorShared) -> None:
-        """Register `peer` as a holder of an owned entry, and then send it `reply`."""
+        """Register `peer` as a holder of an owned entry, and then send `reply` to that peer."""
         self.promote([entry])
         self._count_and_reply([(self._references.oid(entry), peer)], peer, reply)
 
@@ -192,7 +196,7 @@ class NestedReferences:
     # References that this process or one of its workers discovers.
 
     def claim_by_id(self, oid: ObjectID) -> tuple[Entry, Entry]:
-        """Register this process as a holder of an object of which it knows only the ID.
+        """Register this process as a holder of an object, given only the object's ID.
 
         Returns the entry, with its reference count incremented, and a future for the reply of the owner's node.
         """
@@ -220,14 +224,16 @@ class NestedReferences:
     def claim_inside(self, value: Entry, extracted: list[Entry]) -> None:
         """Register this process as a holder of the references extracted from a borrowed value.
 
-        The value is kept alive until the owners' nodes acknowledge, because until then it keeps those objects alive.
+        The value is kept alive until the owners' nodes acknowledge the registration. Until then, the nested objects
+        depend on the value to keep them alive.
         """
         self._hold_until_counted([value], [(self._references.oid(entry), self._references.me) for entry in extracted])
 
     def kept(self, peer: PeerID, keys: list[Any], needed: list[Entry]) -> None:
-        """Register a worker as a holder of the arguments that it still uses after its tasks have finished (Done.kept).
+        """Register a worker as a holder of the arguments listed in Done.kept.
 
-        Call this before the inputs of those tasks are released.
+        The worker still uses these arguments although its tasks have finished. Call this before the inputs of those
+        tasks are released.
 
         Args:
             needed: The inputs of those tasks. They keep alive the nested objects that the worker extracted, which may
@@ -247,7 +253,10 @@ class NestedReferences:
             self._hold_until_counted(needed, extracted)
 
     def _counts_us(self, oid: ObjectID) -> bool:
-        """Return whether the owner's node counts this process as a holder, or will before our next message arrives."""
+        """Return whether the owner's node counts this process as a holder.
+
+        This includes a registration that is still in transit but will arrive before this process's next message.
+        """
         entry = self._references.find(oid)
         return entry is not None and entry.share is not None and entry.share.holds > 0
 

@@ -115,7 +115,10 @@ class Reconciliation:
         self._timer = self._timers.set(now + POLL_INTERVAL_S, self._poll_silent_holders)
 
     def _poll_silent_holders(self, now: float) -> None:
-        """Request a recount from holders that sent no checksum: they believe they hold nothing, or are suspended."""
+        """Request a recount from the holders that sent no checksum.
+
+        Such a holder either believes that it holds no references, or is suspended.
+        """
         self._timer = 0
         silent = [holder for holder in self._totals if holder not in self._has_reported and self._alive(holder)]
         self._effects += [Send(holder, Recount()) for holder in silent]
@@ -127,7 +130,7 @@ class Reconciliation:
             self._schedule_poll(now)
 
     def compare(self, holder: PeerID, objects: list[tuple[ObjectID, int]], now: float) -> None:
-        """Compare a holder's full list with the counts here. Repair repeated mismatches, and record new ones."""
+        """Compare a holder's reported counts with this node's. Repair repeated mismatches, and record new ones."""
         if not self._alive(holder):
             return
         reported = summed(objects)  # a holder that runs an earlier release may repeat an ID

@@ -1,8 +1,8 @@
-"""This process's references to owned and borrowed objects. Releasing the last one frees the object.
+"""Tracks this process's references to owned and borrowed objects, and frees unreferenced objects.
 
 An owned entry is freed when no ObjectRef, task, containing value, array view or reader needs it. The node is notified
 only if the entry was *promoted*, that is, registered there for sharing. A borrowed entry is counted by its *home*, the
-node of its owner, and this process must release as many references as were registered for it.
+node of its owner, and this process must release as many references as were registered on its behalf.
 
 See _core/tasks/lifecycle.py for tasks, _core/objects/locations.py for fetching data, and
 _core/objects/nested_references.py for references inside values.
@@ -49,8 +49,8 @@ class ReleaseListener(Protocol):
     def handle_released(self, oid: ObjectID, *, own: bool) -> None:
         """Handle the release of a reference that may be an actor handle.
 
-        This is called for every borrowed object, and with `own=True` for an owned actor whose handle is not registered
-        with the node.
+        This is called for every borrowed object. It is also called, with `own=True`, for an owned actor whose handle is
+        not registered with the node.
         """
 
     def failure_dropped(self, entry: Entry) -> None:
@@ -165,7 +165,7 @@ class References:
             share.holds = 0
 
     def free_segment(self, location: Location, *, clean: bool = True) -> None:
-        """Return an unused segment to the process that wrote it, which may reuse it if `clean` is set."""
+        """Return an unused segment to the process that wrote it. If `clean` is true, the segment may be reused."""
         segment, _, producer = location
         if producer == self.me and clean:
             self._effects.append(Recycle([segment]))
@@ -175,7 +175,10 @@ class References:
     # Owned objects and their IDs.
 
     def put(self, status: int, value: Any, inside: list[Entry], call_site: str = "") -> Entry:
-        """Create the entry for a `put` value. Its nested references, `inside`, must be registered with the node."""
+        """Create the entry for a value passed to `put`.
+
+        `inside` lists the references nested in the value. They must be registered with the node.
+        """
         entry = Entry(next(self.seqs), 0, status, value)
         if status == STORED:
             entry.need_share().call_site = call_site
@@ -217,7 +220,10 @@ class References:
         self.resolved(entry, spec)
 
     def resolved(self, entry: Entry, spec: Spec | None = None) -> None:
-        """Handle a newly resolved owned entry: notify the node if it is shared, and free it if it is unreferenced."""
+        """Handle an owned entry that has just received its value or error.
+
+        If the entry is shared, notify the node. If the entry has no references, free it.
+        """
         share = entry.share
         if entry.status == STORED and entry.refs:
             self.catalog.add(entry, spec)
@@ -241,7 +247,8 @@ class References:
     def hold_for_home(self, inside: list[ObjectID]) -> None:
         """Register the local node as a holder of the remotely owned objects that are nested in a shared value.
 
-        This process sends the Hold, rather than the node, so that its own later Release cannot overtake it.
+        This process sends the Hold on the node's behalf, so that a later Release from this process cannot overtake the
+        Hold.
         """
         hold(self._effects, [(oid, self.node) for oid in inside if home_of(oid) != self.node])
 
@@ -276,7 +283,7 @@ class References:
     def readers_died(self, dead: PeerID | NodeID) -> None:
         """Remove a dead worker, or all workers of a dead node, from the readers of owned objects.
 
-        Their segments are never reused, because a child process of the worker may still map them.
+        The segments of those objects are never reused, because a child process of the worker may still map them.
         """
         for entry in list(self._lent.values()):
             share = entry.share
@@ -373,7 +380,8 @@ class References:
                 continue
             entry.share.holds = 0
             if entry.share.oid is None:
-                entry.share.promoted = False  # it must be registered with the node again before it is next sent
+                # The object must be registered with the node again before a reference to it is next sent.
+                entry.share.promoted = False
             elif entry.status == PENDING:
                 text = f"object {oid.hex()} was freed: its home node lost contact with this process"
                 self._tickets.resolve(entry, ERROR, ("ObjectLostError", text, {}))
@@ -387,7 +395,7 @@ class References:
         return node_of(entry.value) in nodes and self._pulls.is_remote(entry.value)
 
     def copy_of(self, entry: Entry) -> Copy:
-        """Return the local copy of a remote entry. Request it if there is none or the last transfer failed."""
+        """Return the local copy of a remote entry. Start a transfer if there is no copy or the last transfer failed."""
         share = entry.need_share()
         if share.copy is None or share.copy.status == ERROR:
             if share.copy is not None:
@@ -409,7 +417,7 @@ class References:
     def node_gone(self, node: NodeID) -> None:
         """Handle a lost node by unpinning the objects that its workers were reading.
 
-        Also search for replicas of the borrowed objects that were owned there and whose values have not arrived.
+        Also search for replicas of any pending borrowed objects whose owners ran on that node.
         """
         self._leavers.pop(node, None)
         self.readers_died(node)

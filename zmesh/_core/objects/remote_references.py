@@ -1,7 +1,7 @@
 """Keeps remotely owned objects alive while references to them are nested in values registered on this node.
 
-The owner of such a value sends the Hold on this node's behalf, so that the owner's own Release, which uses the same
-links, cannot overtake it (_core/objects/nested_references.py). This node sends the matching Release.
+The owner of such a value sends the Hold on this node's behalf. The owner's own Release then uses the same links as the
+Hold, and cannot overtake it (_core/objects/nested_references.py). This node sends the matching Release.
 """
 
 from collections.abc import Callable, Iterable
@@ -29,7 +29,10 @@ class RemoteReferences:
         return [oid for oid in inside if oid[:NODE_ID_BYTES] != self._node]
 
     def added(self, inside: list[ObjectID]) -> None:
-        """Record the references nested in a newly registered value. Its owner sends the Hold on this node's behalf."""
+        """Record the references nested in a newly registered value.
+
+        The value's owner sends the Hold message on this node's behalf.
+        """
         for oid in self._remote(inside):
             self._held[oid] = self._held.get(oid, 0) + 1
             self._wake()
@@ -44,7 +47,10 @@ class RemoteReferences:
                 self._held[oid] = holds - 1
 
     def refused(self, inside: list[ObjectID]) -> None:
-        """Release the references nested in a value that this node did not store, to cancel its owner's Hold."""
+        """Release the references nested in a value that this node did not store.
+
+        This cancels the Hold message that the value's owner sent on this node's behalf.
+        """
         for oid in self._remote(inside):
             self._release(oid, clean=True)
 

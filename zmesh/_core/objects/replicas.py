@@ -1,4 +1,4 @@
-"""Replicated objects: which nodes keep a copy, and how one is found when the owner's node is gone.
+"""Decides which nodes keep replicas of an object, and finds a replica when the owner's node is gone.
 
     home --KeepReplica--> node --Replicated--> home        until DropReplica
     client --Seek--> its node --AskReplica--> members --ReplicaAt--> its node --Fetched--> client
@@ -7,7 +7,8 @@ The *home* node, which is the node of the object's owner, chooses the members th
 any node can later compute which members to ask. A replica whose home is gone has no reference count. When its space is
 needed, it is spilled like any object and deleted ORPHAN_S later, or deleted at once if spilling is impossible.
 
-A departing node copies to other nodes the objects that other hosts reference, and the replicas whose home is gone.
+A departing node hands two kinds of data over to other nodes: objects that other hosts reference, and replicas whose
+home is gone.
 
 Source: rendezvous hashing, Thaler and Ravishankar 1998.
 """
@@ -35,13 +36,13 @@ from zmesh._wire.messages.objects import (
     SmallReplica,
 )
 
-# How long a replica whose owner's node is gone (an orphan) is kept after the store fills up. It is not deleted at once,
-# because a job that has just lost a host needs its replicas to recover.
+# How long an orphaned replica is kept after the store fills up. A replica is orphaned when its owner's node is gone.
+# Orphans are not deleted at once, because a job that has just lost a host needs the replicas to recover.
 ORPHAN_S = 3600.0
-# The size limit for inline values inherited from departed nodes. Beyond it, the oldest are dropped.
+# The limit on the total size of inline values inherited from departed nodes. Above it, the oldest values are dropped.
 SMALL_BYTES_MAX = 64 << 20
-# How many members are asked for a replica. Members that joined after the replica was placed may rank above the one that
-# has it.
+# How many members are asked for a replica. Members that joined after the replica was placed may rank above the member
+# that stores the replica.
 ASK_MAX = 8
 
 
@@ -58,7 +59,7 @@ class ReplicatedObject:
 
 @dataclass(slots=True)
 class Search:
-    """A search for a replica of an object whose owner's node is gone, with the local clients that wait for it."""
+    """A search, on behalf of local clients, for a replica of an object whose owner's node is gone."""
 
     peers: dict[PeerID, bool] = field(default_factory=dict)
     asked: dict[NodeID, bool] = field(default_factory=dict)  # the nodes that have not replied yet
@@ -90,7 +91,7 @@ class Replicas:
         self._kept: dict[ObjectID, NodeID] = {}
         self._small: dict[ObjectID, Outcome] = {}  # inline values and errors from departed nodes, oldest first
         self._small_bytes = 0
-        # Locally owned objects that are being copied to this node, so that it can hand them over before it leaves.
+        # Locally owned objects whose data this node is fetching in order to hand it over before leaving.
         self._fetching: dict[ObjectID, bool] = {}
         self._crowded_s: dict[ObjectID, float] = {}  # when the store first needed each orphaned replica's space
         self._searches: dict[ObjectID, Search] = {}
@@ -117,7 +118,10 @@ class Replicas:
         self._fill(oid, replicated)
 
     def leave(self, objects: list[ObjectID]) -> None:
-        """Before this node exits, copy these objects, and the replicas whose owner's node is gone, to other hosts."""
+        """Copy these objects to other hosts before this node exits.
+
+        Local replicas whose owner's node is gone are copied too.
+        """
         locations = {oid: self._copies.location_of(oid) for oid, requester in self._kept.items() if not requester}
         small = dict(self._small)
         for oid in objects:
@@ -133,8 +137,8 @@ class Replicas:
             if location is None or oid in self._kept or node_of(location) not in self._members:
                 self._fill(oid, replicated)
             else:
-                # Copy the data here first. The host that stores it frees it when this node leaves, and cannot fetch a
-                # replica from itself.
+                # Copy the data to this node first. The host that stores the data frees it when this node leaves, and
+                # that host cannot fetch a replica from itself.
                 self._fetching[oid] = True
                 self._copies.keep(oid, *location)
 
@@ -167,7 +171,8 @@ class Replicas:
         """Handle a member's reply to KeepReplica. If `why` reports an error, try another member."""
         replicated = self._replicated.get(oid)
         if replicated is None or node not in replicated.nodes:
-            return  # the object was freed meanwhile, and the DropReplica already sent deletes this replica
+            # The object was freed meanwhile. DropReplica has already been sent, and will delete this replica.
+            return
         if why:
             del replicated.nodes[node]
             replicated.failed[node] = why
@@ -201,7 +206,7 @@ class Replicas:
             self._small_bytes -= _size(self._small.pop(next(iter(self._small))))
 
     def copied(self, oid: ObjectID, error: str) -> bool:
-        """Handle a finished or failed transfer. Return False if it was not for replication."""
+        """Handle a finished or failed transfer. Return False if the transfer was unrelated to replication."""
         if self._fetching.pop(oid, False):
             if (replicated := self._replicated.get(oid)) is not None:
                 replicated.location = self._copies.location_of(oid) or replicated.location
@@ -223,7 +228,7 @@ class Replicas:
     def free_space(self, now: float, *, can_spill: bool) -> None:
         """Free space in a full store by deleting the replicas whose owner's node is gone.
 
-        Each is deleted ORPHAN_S after its space was first needed, or at once if spilling is impossible.
+        Each replica is deleted ORPHAN_S seconds after its space was first needed, or at once if spilling is impossible.
         """
         for oid in [oid for oid, counted in self._kept.items() if not counted]:
             if not can_spill or now - self._crowded_s.setdefault(oid, now) >= ORPHAN_S:
@@ -280,7 +285,7 @@ class Replicas:
     def node_gone(self, node: NodeID) -> None:
         """Handle a lost node: recreate the replicas that it stored, and stop waiting for its replies.
 
-        The local replicas that it had requested are marked as orphans, which `free_space` may delete.
+        The local replicas that the lost node had requested are marked as orphans, which `free_space` may delete.
         """
         for oid, replicated in list(self._replicated.items()):
             replicated.failed.pop(node, None)
