@@ -106,11 +106,13 @@ class Copies:
         copy.value = (name, f"object {oid.hex()} could not be copied here: {why}", {})
 
     def fetched(self, oid: ObjectID, location: Any, error: str, now: float, *, full: bool = False) -> None:
-        """Handle a finished transfer: `location` is the local (segment, nbytes, producer), or `error` is set.
+        """Handle a finished or failed transfer.
+
+        On success, `location` is the (segment, nbytes, producer) of the local copy. On failure, `error` is set.
 
         Args:
-            full: The data is not lost, but this host has no space for it, or the source has none to restore it from
-                disk.
+            full: Whether the transfer failed only for lack of space. Either this host has no space for the data, or the
+                source has no space to restore the data from disk.
         """
         copy = self._copies.get(oid)
         if copy is None or copy.status != PENDING:
@@ -159,7 +161,10 @@ class Copies:
         return copy.value if copy is not None and copy.status == STORED else None
 
     def drop(self, oid: ObjectID) -> None:
-        """Release a copy requested with `keep`, because the object is freed or lost. Delete it if no client uses it."""
+        """Release a copy that was requested with `keep`, because the object is freed or lost.
+
+        The copy is deleted unless a client is using it.
+        """
         copy = self._copies[oid]
         del copy.users[self._node]
         copy.waiting.pop(self._node, None)
@@ -167,7 +172,10 @@ class Copies:
             self._drop([oid])
 
     def client_gone(self, peer: PeerID, now: float) -> None:
-        """Release a dead client's copies. Their segments are not reused, since its children may still map them."""
+        """Release the copies that a dead client was using.
+
+        The segments are not reused, because the client's child processes may still map them.
+        """
         for copy in self._copies.values():
             if peer in copy.users:
                 copy.clean = False
@@ -182,7 +190,7 @@ class Copies:
         self._drop([oid for oid, copy in self._copies.items() if not copy.users and copy.status != PENDING])
 
     def _schedule_expiry(self, unused_s: float) -> None:
-        """Set the expiry timer for a copy unused since `unused_s`, unless it is already set for an older one."""
+        """Schedule the expiry of a copy that became unused at `unused_s`, unless the timer is already running."""
         if not self._timer:
             self._timer = self._timers.set(unused_s + UNUSED_S, self._expire)
 

@@ -4,10 +4,10 @@
                  <-Evacuated-         <-Evacuated-
                  --Leaving--> clients that have a direct link to it: its last message there (links/direct_links.py)
 
-Each client copies its results to its own host and keeps the copies. Each node does the same for the shared objects
-whose *home* it is, meaning that their owners run on it. A reader that fails at the old location then asks the home node
-(_core/store/object_transfer.py). Objects whose home is the departing node become replicas (_core/objects/replicas.py).
-The runtime decides how long to wait.
+Each client copies its results to its own host and keeps the copies. Each node does the same for the shared objects that
+its clients own; the node is the *home* of those objects. A reader that cannot find an object at the old location then
+asks the home node (_core/store/object_transfer.py). Objects whose home is the departing node become replicas
+(_core/objects/replicas.py). The runtime decides how long to wait.
 """
 
 from collections.abc import Collection
@@ -34,9 +34,9 @@ class EvacuationRound:
 
 @dataclass(slots=True)
 class LeaveReport:
-    """How many objects a departing node has moved and lost, for the command that stopped the node.
+    """The numbers of objects that a departing node moved and lost, as reported to the command that stopped it.
 
-    `notes` are messages for the user about objects that were, or may have been, lost.
+    `notes` contains messages for the user about objects that were, or may have been, lost.
     """
 
     moved: int = 0
@@ -109,7 +109,8 @@ class Evacuation:
         """Start copying objects from a node that has announced its departure, and tell local clients to do the same.
 
         Args:
-            objects: (object, location) of the objects that are stored on that member and owned on this node.
+            objects: An (object ID, location) pair for each object that is stored on the departing node and owned on
+                this node.
         """
         if node in self._leavers:
             return

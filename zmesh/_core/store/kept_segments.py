@@ -1,4 +1,7 @@
-"""Local segments that hold other nodes' shared objects. Each is kept until its object or that node is gone."""
+"""Tracks the local segments that hold shared objects owned on other nodes.
+
+Each segment is kept until its object is freed or the owner's node is gone.
+"""
 
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -29,7 +32,7 @@ class KeptSegments:
         self._homes.pop(segment, None)
 
     def node_gone(self, node: NodeID) -> None:
-        """Free the segments kept for a lost node, since the reference counts of its objects were lost with it."""
+        """Free the segments kept for a lost node, because that node's reference counts are lost too."""
         lost = [segment for segment, home in self._homes.items() if home == node]
         for segment in lost:
             del self._homes[segment]

@@ -1,10 +1,11 @@
 """Object transfer between hosts: which chunk is requested from which node, and which receivers a node serves.
 
-The receiver requests a window of chunks at a time, which provides flow control. It repeats a request that times out, at
-another node if necessary. Chunks are written in place, so a duplicate is harmless. A node sends an object to FANOUT
-receivers and redirects further receivers to those, which serve the chunks that they have so far. A broadcast thus
-becomes a tree in which all links are busy at once. While a source is fast, the window widens, and chunks are spread
-over several connections, each with its own thread for encryption. _runtime/network/bulk.py has the sockets.
+The receiver requests a window of chunks at a time, which provides flow control. If a request times out, the receiver
+sends it again, to another node if necessary. Chunks are written in place, so a duplicate is harmless. A node sends an
+object to FANOUT receivers itself. Later receivers are redirected to earlier ones, which serve the chunks that have
+arrived so far. A broadcast thus becomes a tree in which all links are busy at once. While a source is fast, the window
+widens, and chunks are spread over several connections, each with its own thread for encryption.
+_runtime/network/bulk.py manages the sockets.
 
 Source: pipelined trees for broadcast, e.g. Johnsson and Ho 1989; receiver-driven flow as in NDP, SIGCOMM 2017.
 """
@@ -19,7 +20,8 @@ from typing import Any
 from zmesh._base.dataclass import dataclass
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID
 
-CHUNK_BYTES = 1024 * 1024  # a large frame would delay all those behind it, because libzmq encrypts one at a time
+# libzmq encrypts one frame at a time, so a large frame would delay all the frames behind it.
+CHUNK_BYTES = 1024 * 1024
 WINDOW_CHUNKS = 16  # outstanding chunk requests per transfer
 FAST_WINDOW_CHUNKS = 64  # the window for a fast source; enough for 800 MB/s at a round trip of 80 ms
 FAST_BYTES, FAST_S = 8 * CHUNK_BYTES, 0.25  # a source is fast if it delivers this many bytes within this time
@@ -35,7 +37,7 @@ FORGET_S = 60.0  # an object's list of receivers is dropped after this long with
 
 @dataclass(slots=True)
 class Ask:
-    """Request a chunk of an object from `node`. With `insist`, that node must not redirect to another."""
+    """Request a chunk of an object from `node`. If `insist` is true, the node must not redirect the request."""
 
     node: NodeID
     oid: ObjectID
@@ -43,7 +45,7 @@ class Ask:
     offset: int
     length: int
     insist: bool
-    lane: int = 0  # the index of the connection to use, out of several to the same node
+    lane: int = 0  # which of the parallel connections to the node to use
     repeated: bool = False  # an earlier request of this transfer got no reply
 
 
@@ -111,7 +113,8 @@ class Receiver:
     def __init__(self, effects: list[Any], *, reachable: Callable[[NodeID], bool], lanes: int = 1) -> None:
         self._lanes = cycle(range(lanes))
         self._rates: dict[NodeID, Rate] = {}
-        self._silent_s: dict[NodeID, float] = {}  # since when the source of each stalled transfer has been silent
+        # The time at which the source of each stalled transfer was first found to be silent.
+        self._silent_s: dict[NodeID, float] = {}
         self._effects = effects
         self._reachable = reachable
         self.transfers: dict[ObjectID, Transfer] = {}
@@ -206,7 +209,7 @@ class Receiver:
             self._ask(transfer, now)
 
     def referred(self, node: NodeID, oid: ObjectID, to: NodeID, now: float) -> None:
-        """Switch to the node to which the origin has redirected us. If that is unreachable, ask the origin again."""
+        """Follow a redirect from the origin node. If the new source is unreachable, ask the origin again."""
         transfer = self.transfers.get(oid)
         if transfer is None or node != transfer.source or node != transfer.origin:
             return
@@ -219,7 +222,8 @@ class Receiver:
     def refused(self, node: NodeID, oid: ObjectID, why: str, now: float, *, full: bool = False) -> None:
         """Handle a source's refusal by trying another source, or failing the transfer if there is none.
 
-        With `full`, the source has the object on disk but no memory to restore it. Otherwise it lacks the object.
+        If `full` is true, the source has the object on disk but no memory to restore it. Otherwise the source does not
+        have the object.
         """
         transfer = self.transfers.get(oid)
         if transfer is not None and node == transfer.source:
@@ -246,7 +250,10 @@ class Receiver:
             self._give_up(transfer, GONE, now)
 
     def _give_up(self, transfer: Transfer, why: str, now: float) -> None:
-        """After the origin node has failed, try the owner's node, which may have a copy, or else fail the transfer."""
+        """Handle a failure of the origin node.
+
+        Try the owner's node, which may have a copy. If that is not possible, fail the transfer.
+        """
         home = transfer.oid[:NODE_ID_BYTES]
         if transfer.origin != home and self._reachable(home):
             transfer.why = why

@@ -26,10 +26,10 @@ class Pulls:
         self.lost: Failure | None = None  # the error with which all requests fail once the local node is gone
 
     def is_remote(self, location: Location) -> bool:
-        """Return whether this process must request the data at a location from its node (Pull) before reading it.
+        """Return whether this process must send Pull to its node before reading the data at `location`.
 
-        That applies to remote data, and also to segments that the local node wrote. Those hold cached copies, which the
-        node may delete unless a client has requested them.
+        That applies to remote data, and also to segments that the local node wrote. Such segments hold cached copies,
+        which the node may delete unless a client has requested them.
         """
         _, _, producer = location
         return producer[:NODE_ID_BYTES] != self._node[:NODE_ID_BYTES] or producer == self._node
@@ -52,7 +52,7 @@ class Pulls:
         copy.users += 1
 
     def drop(self, copy: Copy) -> None:
-        """Decrement the use count, and release the copy when it reaches zero."""
+        """Decrement a copy's use count, and release the copy if the count reaches zero."""
         copy.users -= 1
         assert copy.users >= 0
         if not copy.users:
@@ -61,7 +61,7 @@ class Pulls:
             Send.merge(self._effects, self._node, ReleaseCopies([(copy.oid, True)]))
 
     def pulled(self, objects: list[Any]) -> None:
-        """Handle the node's reply to Pull, which has a local location or an error for each requested object."""
+        """Handle the node's reply to Pull, which contains a local location or an error for each requested object."""
         for oid, status, value in objects:
             copy = self._copies.get(oid)
             if copy is not None and copy.status == PENDING:

@@ -3,8 +3,8 @@
 A spilled segment keeps its ID, so every location that was handed out stays valid; opening the segment waits until it is
 restored. A segment is spilled only when no process maps it, because a producer that kept its mapping would write its
 next object into pages that readers no longer see. The node chooses the coldest segments and asks the processes that map
-them to unmap. A process with live views replies that the segment is busy. A sealed segment never changes, so its file
-stays valid after it is restored.
+those segments to unmap them. A process with live views replies that the segment is busy. A sealed segment never
+changes, so its file stays valid after it is restored.
 
 This module also does the store's accounting, and queues the requests that do not fit. _runtime/store/spill_files.py
 does the I/O.
@@ -22,11 +22,12 @@ from zmesh._base.dataclass import dataclass
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages.store import FULL, GONE, SPILL
 
-SPILL_ABOVE = 0.8  # the fraction of the store above which cold segments are spilled, so that the next request fits
+# When usage exceeds this fraction of the store's capacity, cold segments are spilled so that the next request fits.
+SPILL_ABOVE = 0.8
 PLENTY_BELOW = 0.7  # below this fraction of the store's capacity, clients get extra segments in advance
 FULL_WAIT_S = 1.0  # a request that does not fit is refused after this time without progress
-# Replaces FULL_WAIT_S for the allocation of a new segment while the disk has space. It is longer because any segment
-# that was granted beyond the capacity is about to be spilled, which frees memory.
+# Replaces FULL_WAIT_S when a new segment is requested and the disk has space. The wait is longer because memory will
+# soon be freed: any segment that was granted beyond the capacity is about to be spilled.
 NEW_WAIT_S = 10.0
 REFUSE_S = 0.1  # the minimum time between refusing one overdue request for space and the next
 UNMAP_TIMEOUT_S = 0.3  # the timeout for a reply to AskUnmap; a late reply still counts
@@ -39,8 +40,8 @@ POLL_INTERVAL_S = 0.05
 # The disk counts as hung if a write takes longer than DISK_HANGS_S + size / SLOW_DISK_BYTES_PER_S.
 DISK_HANGS_S, SLOW_DISK_BYTES_PER_S = 25.0, 2e6
 WANTED_MAX = 256  # the maximum number of segments being spilled at once
-# Limits the CPU time spent on rescanning in-use segments: each one beyond WANTED_MAX adds this much to the pause
-# between scans. Scanning a segment takes less time than this.
+# Limits the CPU time spent on rescanning segments that are in use. For each such segment in excess of WANTED_MAX, the
+# pause between scans grows by this many seconds, which is longer than it takes to scan one segment.
 ROUND_S = 1e-4
 
 
@@ -49,7 +50,7 @@ class Residency(StrEnum):
 
     RESIDENT = "resident"  # in memory, and possibly also on disk
     SPILLED = "spilled"  # only on disk
-    READING = "reading"  # being restored from disk, or waiting for memory to be restored into
+    READING = "reading"  # being restored from disk, or waiting for enough free memory to be restored
     LOST = "lost"  # the spill file is unreadable
 
 
@@ -60,7 +61,7 @@ Then = Callable[[str, str], None]  # called with ("", "") on success, otherwise 
 
 @dataclass(slots=True)
 class AskUnmap:
-    """Ask a process to unmap these segments. Pass its reply for each to `Spilling.closed` or `Spilling.busy`."""
+    """Ask a process to unmap these segments. Report each outcome to `Spilling.closed` or `Spilling.busy`."""
 
     peer: PeerID
     segments: list[int]
@@ -121,7 +122,7 @@ class SegmentState:
     why_lost: str = ""
 
     def due_s(self, *, is_waiting: bool) -> float:
-        """Return when unmapping may be requested again, which is sooner if a request is waiting for space."""
+        """Return the earliest time for another unmap request. The time may be earlier if a request awaits space."""
         return min(self.busy_until, self.asked_s + BUSY_S) if is_waiting else self.busy_until
 
 
@@ -160,7 +161,8 @@ class Spilling:
         self._redundant: OrderedDict[int, SegmentState] = OrderedDict()
         # Segments that could not be spilled at the last try, usually because they were in use.
         self._busy: dict[int, SegmentState] = {}
-        # The earliest time to retry any segment in `_busy`: normally, and while a request is waiting for space.
+        # The earliest time to retry any segment in `_busy`. The second value applies while a request is waiting for
+        # space.
         self._busy_due_s = self._busy_due_if_waiting_s = inf
         self._round_s = 0.0  # the earliest start of the next pass over the busy segments
         self._wanted: dict[int, SegmentState] = {}  # selected for spilling, or being written
@@ -180,7 +182,7 @@ class Spilling:
         return bool(self.disk_bytes_max) and not (self._disk_error or self._quota_error)
 
     def has_plenty(self, nbytes: int) -> bool:
-        """Return whether `nbytes` more would leave the store well below the level at which it spills."""
+        """Return whether the store would stay well below its spilling threshold after allocating `nbytes` bytes."""
         return self.used_bytes + nbytes <= self.capacity_bytes * PLENTY_BELOW
 
     def trimmed(self) -> None:
@@ -206,15 +208,15 @@ class Spilling:
         return not self._all_in_use(now)
 
     def release(self, nbytes: int, now: float) -> None:
-        """Return the capacity that `reserve` has taken."""
+        """Release capacity that was reserved with `reserve`."""
         assert nbytes <= self.used_bytes, "more released than reserved"
         self._freed(nbytes, now)
 
     def request_space(self, nbytes: int, peer: PeerID, now: float, then: Then, *, copies: bool = False) -> int:
-        """Request space for `nbytes`. `then` is called, now or later, when that is granted or refused.
+        """Request `nbytes` bytes of space. Call `then` when the request is granted or refused, which may be at once.
 
         Returns the request's number for `withdraw`, or 0 if `then` was already called. `peer` is b"" when a segment is
-        being restored. With `copies`, the request is refused as soon as every segment in memory is in use.
+        being restored. If `copies` is true, the request is refused as soon as every segment in memory is in use.
         """
         if not self._waiters and self.used_bytes + nbytes <= self.capacity_bytes:
             then("", "")
@@ -274,7 +276,7 @@ class Spilling:
     # Segments.
 
     def add(self, segment: int, size: int, mappers: list[PeerID], now: float, *, held: bool = False) -> None:
-        """Account for a new segment whose space was granted. With `held`, it is pinned until `unhold`."""
+        """Account for a new segment whose space was granted. If `held` is true, pin it until `unhold` is called."""
         assert segment not in self._cells
         cell = SegmentState(size, size, dict.fromkeys(mappers, True), held=int(held))
         self._cells[segment] = self._resident[segment] = self._candidates[segment] = cell
@@ -306,12 +308,12 @@ class Spilling:
             self._spill_as_needed(now)
 
     def open(self, segment: int, peer: PeerID, now: float, then: Then, *, copies: bool = False) -> None:
-        """Call `then` once a segment is in memory, or with an error.
+        """Call `then` once a segment is in memory. If the segment cannot be opened, pass the error to `then`.
 
         `peer` is the process that will map the segment, or b"" if the segment will be read without being mapped.
 
-        With `copies`, the process also accepts a private copy. It then gets FULL at once if the store is over its
-        capacity, because another mapping would keep the segment from being spilled.
+        If `copies` is true, the process also accepts a private copy. In that case, the request fails with FULL at once
+        if the store is over its capacity, because another mapping would keep the segment from being spilled.
         """
         cell = self._cells.get(segment)
         if cell is None or cell.dropped:
@@ -408,7 +410,10 @@ class Spilling:
             self._freed(cell.size, now)
 
     def closed(self, peer: PeerID, segment: int, nbytes: int, now: float) -> None:
-        """Record that a process has unmapped a segment. Its producer also reports the bytes in use, `nbytes`."""
+        """Record that a process has unmapped a segment.
+
+        If that process is the segment's producer, `nbytes` is the number of bytes in use.
+        """
         cell = self._cells.get(segment)
         if cell is not None:
             cell.mappers.pop(peer, None)
@@ -478,7 +483,7 @@ class Spilling:
     # Choosing segments to spill.
 
     def _spill_as_needed(self, now: float) -> None:
-        """Select segments to spill, least recently used first, and ask their processes to unmap them."""
+        """Select segments to spill, least recently used first, and ask the processes that map them to unmap them."""
         self._again_s = None
         if not self.disk_bytes_max or len(self._wanted) > WANTED_MAX // 2:
             return
@@ -623,8 +628,8 @@ class Spilling:
             if now - max(waiter.since, self._progress_s) >= (new_wait_s if waiter.peer else FULL_WAIT_S)
         ]
         if overdue:
-            # Refuse one request at a time, because the refused process may then release the memory that the others are
-            # waiting for. For the same reason, prefer a process that has segments mapped.
+            # Refuse one request at a time, because the refused process may then release the memory that other requests
+            # are waiting for. For the same reason, prefer a process that has segments mapped.
             number, waiter = next((request for request in overdue if self._maps_segments(*request)), overdue[0])
             del self._waiters[number]
             self._progress_s = max(self._progress_s, now - FULL_WAIT_S + REFUSE_S)
