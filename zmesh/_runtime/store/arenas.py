@@ -24,7 +24,7 @@ class MappedArena:
     """A shared-memory file that holds many segments. It stays open while a slab, lease or view refers to it.
 
     Attributes:
-        lent: Offsets of the slots that a reader is using through `private`, or may have modified there.
+        lent: Offsets of the slots that a reader is using, or may have modified, through the `private` mapping.
     """
 
     def __init__(self, file: Descriptor, size: int, lifeline: list[Descriptor]) -> None:
@@ -40,7 +40,7 @@ class MappedArena:
 
     @functools.cached_property
     def private(self) -> Any:
-        """The copy-on-write mapping for readers, or None if the system cannot reuse one for successive readers."""
+        """The copy-on-write mapping for readers, or None if the system cannot reuse a mapping across readers."""
         try:
             memory = _system.map_private(self.file.fileno(), self._size) if _system.CAN_RESET_MAPPINGS else None
         except OSError:
@@ -62,7 +62,8 @@ class Arenas:
 
     Attributes:
         leases: The leased slots by segment ID, oldest first.
-        lifeline: Empty, or the write end of a pipe that tells the node that mappings still exist; see leases.py.
+        lifeline: A list that is either empty or contains the write end of a pipe. The open pipe tells the node that
+            mappings still exist; see leases.py.
     """
 
     def __init__(self) -> None:
@@ -74,7 +75,8 @@ class Arenas:
         """Return the location of each segment in the node's reply, by segment ID. `file` contains the segments."""
         arena = self._open.get(reply.arena)
         if arena is None:
-            if len(self._open) >= OPEN_MAX:  # cached leases may be keeping arenas alive that the node has closed
+            # Cached leases may still refer to arenas that the node has closed, which keeps those arenas alive.
+            if len(self._open) >= OPEN_MAX:
                 self.leases.clear()
             arena = self._open[reply.arena] = MappedArena(file, reply.arena_bytes, self.lifeline)
         return {segment: Slot(arena, offset, reply.size) for segment, offset in reply.offsets}

@@ -1,4 +1,4 @@
-"""A client's connection to the node's segment server, over which descriptors of shared memory travel."""
+"""A client's connection to the node's segment server. The connection carries shared-memory file descriptors."""
 
 import contextlib
 import errno

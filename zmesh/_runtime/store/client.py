@@ -1,11 +1,12 @@
 """The client side of a host's shared-memory object store. The node's side is in server.py.
 
-A segment is a range of shared memory that its producer fills: a file of its own if it is large, otherwise a slot in one
-of the node's arenas. Each reader maps it copy-on-write, so its changes are private. Descriptors travel over one AF_UNIX
-channel per client (SCM_RIGHTS); protocol.py declares its messages. The files have no names, so nothing is left behind
-if processes are killed. The core decides when a segment is reused or dropped, and serialization.py defines the layout
-of a value in it. Faulting in fresh pages takes several times as long as copying the data, so a producer keeps its
-segments ("slabs") mapped and reuses them by size class, and readers cache their mappings.
+A segment is a range of shared memory that its producer fills. A large segment has its own file, and a smaller segment
+is a slot in one of the node's arenas. Each reader maps the segment copy-on-write, so the reader's changes are private.
+Descriptors travel over one AF_UNIX channel per client (SCM_RIGHTS); protocol.py declares its messages. The files have
+no names, so nothing is left behind if processes are killed. The core decides when a segment is reused or dropped, and
+serialization.py defines the layout of a value in a segment. Faulting in fresh pages takes several times as long as
+copying the data, so a producer keeps its segments ("slabs") mapped and reuses them by size class, and readers cache
+their mappings.
 
 Sources: "Segments are reused" in docs/internals/segments.md; memfd_create(2), unix(7).
 """
@@ -40,7 +41,8 @@ from zmesh.exceptions import (
 
 MAPPINGS_MAX = 64  # the maximum number of mappings that a process caches for later reads of the same segments
 MAPPINGS_SHARE = 4  # cached mappings cover at most 1/4 of the store's capacity
-FULL_WAIT_S = 1.0  # how long an allocation waits in a full store for other processes to release cached segments
+# How long an allocation waits for other processes to release their cached segments when the store is full.
+FULL_WAIT_S = 1.0
 DESCRIPTORS_WANTED = 65_536  # the open-file limit to request, since a driver has a connection to each of its workers
 BATCH_SLABS_MAX, BATCH_BYTES_MAX = 32, 2 << 20  # limits on the segments requested from the node at once
 # A batch is also limited to a quarter of the number of same-size segments that the process has requested so far.
@@ -48,7 +50,10 @@ BATCH_SHARE = 4
 
 
 class _Pin:
-    """Marks a segment as in use while this process or a forked child reads it, or is requesting it from the node."""
+    """Marks a segment as in use.
+
+    A segment is in use while it is being requested from the node, and while this process or a forked child reads it.
+    """
 
     __slots__ = ("__weakref__",)
 
@@ -58,7 +63,7 @@ def _full_error(detail: str, needed: int, free: int, capacity: int, spill_error:
 
     Args:
         detail: the text after "... bytes of shared memory are needed", with its leading space or comma.
-        needed, free, capacity: bytes; attributes of the error.
+        needed, free, capacity: sizes in bytes, which become attributes of the error.
         spill_error: why no object could be moved to disk; "" if that is not the reason.
     """
     message = f"{needed:,} bytes of shared memory are needed{detail}"
@@ -78,8 +83,8 @@ class Store:
 
     Args:
         channel_path: the socket of the node's SegmentServer.
-        peer: PeerID of this process. Leave it empty to set it later, after a fork, with `begin`.
-        lazy: connect at the first request. Most workers never make one.
+        peer: PeerID of this process. If it is empty, call `begin` to set it later, after a fork.
+        lazy: whether to delay connecting until the first request. Most workers never make a request.
 
     Raises:
         NodeDiedError: in any call that contacts the node, if the node has died.
@@ -88,7 +93,7 @@ class Store:
     """
 
     def __init__(self, channel_path: str, peer: PeerID = b"", *, lazy: bool = False) -> None:
-        # Guards the tables. Finalizers must not take it, as they may run while it is held.
+        # Guards the tables. Finalizers must not take this lock, because they may run while it is already held.
         self._lock = threading.Lock()
         self._slabs: dict[int, Slab] = {}  # the segments that this process has created, in use or free, by ID
         self._free = FreeSlabs()
@@ -114,7 +119,7 @@ class Store:
             self._channel.open()
 
     def begin(self, peer: PeerID) -> None:
-        """Bind this store to the current process. Its forked children cannot use it."""
+        """Bind this store to the current process. Forked children of the process cannot use the store."""
         self._channel.begin(peer)
         descriptors.raise_limit(DESCRIPTORS_WANTED)
         forks.watch()
@@ -173,7 +178,7 @@ class Store:
         return count
 
     def _abandon(self, segments: range) -> None:
-        """Release the segments of a failed allocation, except for spare ones that other threads may have taken."""
+        """Release the segments of a failed allocation, except for spare segments that other threads may be using."""
         with self._lock:
             self._allocating.pop(segments.start, None)
             self._slabs.pop(segments.start, None)
@@ -352,23 +357,26 @@ class Store:
     # Reading.
 
     def view(self, segment: int, nbytes: int, on_unpin: Callable[[], None]) -> memoryview:
-        """Return a private view of the first `nbytes` of a segment, which stays pinned as long as the view lives.
+        """Return a private view of the first `nbytes` bytes of a segment.
 
-        Asks the node, unless this process has an unused mapping of the segment.
+        The segment stays pinned as long as the view exists. This call makes a request to the node, unless this process
+        has an unused mapping of the segment.
 
         Args:
-            segment: its ID.
+            segment: the ID of the segment.
             nbytes: length of the view.
-            on_unpin: called exactly once, when the last slice of the view is deleted, in any thread and even during a
-                garbage collection: it may append to a deque, and must take no lock. Not called at exit or in a fork.
-                If a signal handler raises during this call, it may or may not be called.
+            on_unpin: called exactly once, when the last slice of the view is deleted. The callback may run in any
+                thread, even during garbage collection, so it must not take a lock; appending to a deque is safe. It is
+                not called at exit or in a forked child. If a signal handler raises during `view`, the callback may or
+                may not be called.
 
         Returns:
-            Writable bytes, copy-on-write; read-only if the host limits private memory (vm.overcommit_memory=2, ulimit
-            -d).
+            A writable, copy-on-write view. The view is read-only if the host limits private memory
+            (vm.overcommit_memory=2, ulimit -d).
 
         Raises:
-            ObjectLostError: the node has no such segment, or it is smaller than `nbytes`; `on_unpin` is not called.
+            ObjectLostError: the node has no such segment, or the segment is smaller than `nbytes`; `on_unpin` is not
+                called.
         """
         import numpy
 
@@ -381,7 +389,8 @@ class Store:
             pins.clear()  # the traceback keeps this frame alive, which would keep the segment pinned
             raise
         if mapping.is_copy:
-            pins[0] = _Pin()  # a private copy does not read the segment, so unpin it to allow spilling
+            # A private copy does not depend on the segment, so unpin the segment to allow spilling.
+            pins[0] = _Pin()
         fork_count = forks.count()
 
         def release() -> None:
@@ -397,7 +406,8 @@ class Store:
                     on_unpin()
 
         base = numpy.frombuffer(mapping.memory, numpy.uint8, mapping.size, mapping.offset)
-        # Slices of the memoryview of an array keep the array alive, so its finalizer runs after the last of them.
+        # Every slice of the memoryview keeps the array alive, so the array's finalizer runs only after the last slice
+        # is deleted.
         weakref.finalize(base, _unpin, mapping, release, os.getpid()).atexit = False
         return memoryview(base)[:nbytes]  # type: ignore[arg-type]  # an array exports its buffer
 
@@ -456,8 +466,8 @@ class Store:
             slots = self._slots(reply, fds)
             _check_size(segment, reply.size, nbytes)
             with self._lock:
-                # The reply also locates neighbouring segments. Those are not pinned, so cache them only if no `unmap`
-                # call, which may have released them, ran during the request.
+                # The reply also contains the locations of neighbouring segments, which are not pinned. If `unmap` ran
+                # during the request, it may have released those segments, so their locations are not cached.
                 self._arenas.remember(slots if unmaps == self._unmaps else {segment: slots[segment]})
                 return self._map_slot(slots[segment])
         with _received_file(fds) as file:
@@ -522,7 +532,7 @@ class Store:
     def _unpin_inherited(self) -> None:
         """Unpin deleted views once the forked children that inherited them have exited. Requires the lock."""
         newest = forks.newest() if self._inherited else 0
-        # A view is released once no child that was forked after its creation is alive.
+        # A view is released once all children that were forked after the view was created have exited.
         while self._inherited:
             negated_fork_count, _, _, _ = self._inherited[0]
             if newest > -negated_fork_count:
@@ -546,7 +556,7 @@ class Store:
 
 
 def _received_file(fds: list[int]) -> Descriptor:
-    if not fds:  # the kernel drops a descriptor if this process may not open more
+    if not fds:  # the kernel drops a received descriptor if this process has reached its open-file limit
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
     return Descriptor(fds[0])
 

@@ -1,8 +1,9 @@
 """The memory of a node's segments. A large segment is a file of its own, and smaller ones are slots of shared files.
 
-The kernel frees a file when its last descriptor and mapping are gone. It cannot do that for a slot, so Python's
-reference counting does: whatever may still access the bytes holds the slot's Extent, and the slot is freed after the
-last holder. The holders are the segment table, disk jobs, the bulk thread's mappings and clients' leases (leases.py).
+The kernel frees a file when its last descriptor and mapping are gone. The kernel cannot track slots in this way, so
+Python's reference counting is used instead. Anything that may still access the bytes holds the slot's Extent, and the
+slot is freed when the last holder is gone. The holders are the segment table, disk jobs, the bulk thread's mappings and
+clients' leases (leases.py).
 """
 
 import errno
@@ -39,7 +40,7 @@ class Arena:
 
 @dataclass(slots=True, eq=False)
 class Extent:
-    """The byte range of a file that holds one segment. Deleting this object, in any thread, releases the range."""
+    """The range of a file in which one segment is stored. Deleting this object in any thread releases the range."""
 
     fd: int
     offset: int
@@ -69,8 +70,8 @@ class Extents:
         close: Closes a descriptor. It is called from any thread.
 
     Attributes:
-        packed_bytes_max: Segments up to this size share files (arenas). It is high enough that a store full of larger
-            segments needs few descriptors.
+        packed_bytes_max: Segments up to this size share files (arenas). The threshold is high enough that a store full
+            of larger segments needs few descriptors.
     """
 
     def __init__(self, capacity_bytes: int, close: Callable[[int], None]) -> None:

@@ -1,8 +1,8 @@
 """Tracks which forked children of this process may still read its shared memory.
 
-A forked child has all mappings of its parent, and nothing counts its reads. So each child holds the write end of a
-pipe, into which it never writes. The pipe is closed when the child and all its own children have exited or run another
-program.
+A forked child inherits all mappings of its parent, and the child's use of them is not reference-counted. So each child
+holds the write end of a pipe, into which it never writes. The pipe is closed when the child and all its own children
+have exited or run another program.
 """
 
 import functools

@@ -1,8 +1,9 @@
 """Tracks which clients may access which slots of shared memory. A slot is not freed while a client has a lease on it.
 
 A lease ends when the client sends a ClosedNotice or disconnects. However, arrays can outlive a connection, in a
-forked child or after `zmesh.shutdown()`. Before either happens, the client sends the read end of a pipe, whose write
-end lives as long as its mappings. Its leases then last until that pipe is closed as well.
+forked child or after `zmesh.shutdown()`. Before forking or shutting down, the client sends the read end of a pipe to
+the node. The write end stays open as long as the client's mappings exist. The client's leases then last until that pipe
+is closed as well.
 """
 
 import os
@@ -17,7 +18,7 @@ from zmesh._wire.ids import PeerID
 
 RECALL_DELAY_S = 0.02  # requests to unmap wait this long, so that one message can carry many segments
 RETRY_S = 1.0  # time between unmap requests for a segment that is still in use, and between checks of a pipe
-# Stands in for the pipe of a client that may have mappings after it disconnects, but sent no pipe to watch. The leases
+# A placeholder for the pipe of a client that sent no pipe but may still have mappings after disconnecting. The leases
 # of such a client never end.
 PIPE_MISSING = -1
 
@@ -30,7 +31,7 @@ class Lessee:
     extents: dict[int, Extent] = field(default_factory=dict)  # by segment
     # Freed segments that the client may still map, and must be asked to unmap.
     recalled: set[int] = field(default_factory=set)
-    # Freed segments that the client could not unmap because it still uses them. It is asked again after RETRY_S.
+    # Freed segments that the client could not unmap because they were in use. The request is repeated after RETRY_S.
     refused: set[int] = field(default_factory=set)
     kept: set[int] = field(default_factory=set)  # segments that the client will still use after its LeaveNotice
     pipe: int | None = None  # read end of the pipe that stays open while the client has mappings, or PIPE_MISSING
@@ -87,7 +88,7 @@ class Leases:
             self._retry_later(now)
 
     def leave(self, lessee: Lessee) -> None:
-        """End all of a client's leases, except on the segments that it has said it still uses."""
+        """End all of a client's leases, except on the segments that the client has reported as still in use."""
         for segment in lessee.extents.keys() - lessee.kept:
             self.end(lessee, segment)
 

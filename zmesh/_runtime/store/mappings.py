@@ -1,4 +1,4 @@
-"""Copy-on-write mappings of shared memory. Pages that a reader writes become private, all others stay shared.
+"""Copy-on-write mappings of shared memory. Pages that a reader writes become private; all others stay shared.
 
 A reader's changes must be undone before the next reader gets the mapping. Unchanged pages should stay mapped, because
 faulting them in again takes several times as long as checking whether any was written. The first write to a page causes
@@ -20,7 +20,7 @@ from zmesh._base.dataclass import dataclass
 from zmesh._runtime.store.arenas import MappedArena
 
 CHECK_BYTES_MIN = 512 * 1024  # below this size, checking for written pages takes longer than mapping them again
-CHECK_S_PER_BYTE = 3e-12  # half of the time per byte that checking for written pages takes
+CHECK_S_PER_BYTE = 3e-12  # half of the time, per byte, that it takes to check for written pages
 OWN_MAPPINGS_MAX = 16_384  # a quarter of the default vm.max_map_count
 
 _ALIGN = 64
@@ -33,13 +33,13 @@ class Mapping:
 
     Attributes:
         size: the size of the segment, in bytes.
-        memory: copy-on-write, page-aligned; stays mapped while any view of it exists.
+        memory: the page-aligned, copy-on-write memory. It stays mapped while any view of it exists.
         offset: where the segment begins in `memory`.
         arena: the file that the segment shares with others, if any.
         is_reused: whether later readers will get the same `memory`.
         is_copy: whether `memory` is independent of the segment.
-        used: whether a reader has views of it, so that no other reader may get it.
-        since: when the current reader got it, in monotonic seconds.
+        used: whether a reader has views of the mapping. If so, no other reader may use the mapping.
+        since: when the current reader acquired the mapping, in monotonic seconds.
         faults: number of page faults of this process at that time.
     """
 
@@ -76,7 +76,7 @@ class OwnMappings:
         self._live: weakref.WeakSet[Mapping] = weakref.WeakSet()
 
     def map(self, fd: int, size: int, offset: int = 0) -> Mapping:
-        """Map or copy a range of a file. The result's `is_reused` is True if it can serve later readers."""
+        """Map or copy a range of a file. If later readers can reuse the mapping, its `is_reused` attribute is True."""
         if len(self._live) < OWN_MAPPINGS_MAX:
             mapping = Mapping(size, _system.map_private(fd, size, offset), is_reused=_system.CAN_RESET_MAPPINGS)
             self._live.add(mapping)

@@ -114,7 +114,7 @@ def encode_request(number: int, request: Request) -> bytes:
 
 
 def decode_request(data: bytes) -> tuple[int, Request]:
-    """Return a request's number and the request. The items of a list of segments are not validated.
+    """Return the request number and the decoded request. The items in segment lists are not validated.
 
     Raises:
         ValueError, TypeError: The request is malformed or unknown.
@@ -193,7 +193,7 @@ class NoSpaceReply:
 class OpenFailedReply:
     """The segment cannot be opened."""
 
-    kind: str  # GONE, FULL or SPILL of _wire/messages/store.py
+    kind: str  # GONE, FULL or SPILL, as defined in _wire/messages/store.py
     reason: str
 
 

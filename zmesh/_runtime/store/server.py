@@ -36,10 +36,10 @@ from zmesh._wire.ids import PeerID
 from zmesh._wire.messages.store import FULL, GONE
 
 NEIGHBOURS_MAX = 32  # the maximum number of segments in one SlotsReply
-# After a segment could not be opened because the store was full, the node sends private copies of spilled segments for
-# this long, instead of trying to free space for them.
+# How long the node sends private copies of spilled segments, instead of trying to free space for them. The period
+# starts when a segment cannot be opened because the store is full.
 COPY_PERIOD_S = 1.0
-SMALL_SHARE = 1000  # a segment counts as small if this many of its size fit in the store
+SMALL_SHARE = 1000  # a segment counts as small if the store can hold this many segments of that size
 
 
 class Unavailable(enum.Enum):
@@ -72,24 +72,25 @@ class _Connection:
     peer: PeerID = b""  # empty until the client has sent its HelloRequest
     has_exited: bool = False  # the client has exited, but its earlier messages may still be unread
     was_reset: bool = False
-    is_cut_off: bool = False  # disconnected because it did not read its replies
+    is_cut_off: bool = False  # the client was disconnected because it did not read its replies
 
 
 class SegmentServer:
     """Serves a node's shared memory to its clients. Runs only in the node's event loop, and never blocks or raises.
 
     Poll `filenos()` for reading and call `handle`. Only processes of the same user are served. A client that sends an
-    invalid request is disconnected. A client's segments outlive it until the core calls `drop`. If spilling is enabled,
-    a request that does not fit waits until other segments are on disk.
+    invalid request is disconnected. A client's segments remain after the client exits, until the core calls `drop`. If
+    spilling is enabled, a request that does not fit waits until other segments are on disk.
 
     Args:
-        path: the socket on which it listens, in a private directory.
+        path: the socket on which the server listens, in a private directory.
         capacity_bytes: limit for all segments and reserved bytes together.
         close: called with the descriptors of dropped segments. The last close of a descriptor frees its pages, which
-            takes time, so a node does it in its helper thread.
+            takes time, so a node closes descriptors in its helper thread.
         disk: where segments are spilled when memory is short; None disables spilling.
         disk_bytes_max: limit for the bytes on disk.
-        unmap: called with (peer, segments) to ask a process to unmap them. It sends a ClosedNotice or a BusyNotice.
+        unmap: called with (peer, segments) to ask a process to unmap the segments. The process replies with a
+            ClosedNotice or a BusyNotice.
         has_memory: returns whether the host has enough memory for private copies of segments that do not fit.
     """
 
@@ -138,18 +139,20 @@ class SegmentServer:
         return fits
 
     def release(self, nbytes: int) -> None:
-        """Return the capacity that `reserve` has taken."""
+        """Release capacity that was reserved with `reserve`."""
         self.accounting.release(nbytes, monotonic())
         self._run_orders()
 
     def create(
         self, size: int, producer: PeerID, callback: Callable[[int, Extent | str], None], *, mapped: bool = False
     ) -> None:
-        """Create a segment for the node to write, without allocating pages. It is not spilled before `fill` is called.
+        """Create a segment for the node to write, without allocating pages.
+
+        The segment is not spilled until `fill` has been called.
 
         Args:
             callback: called with (segment ID, extent) once there is space, or with (0, error message) on failure.
-            mapped: whether `producer` maps it and responds to `unmap`.
+            mapped: whether `producer` maps the segment and responds to `unmap`.
         """
         segment = int.from_bytes(os.urandom(8)) >> 1  # below 2**63
 
@@ -184,15 +187,18 @@ class SegmentServer:
         self._run_orders()
 
     def reuse(self, segment: int) -> Extent:
-        """Return the extent of a spare segment for the node to overwrite. It is not spilled before `fill` is called."""
+        """Return the extent of a spare segment for the node to overwrite.
+
+        The segment is not spilled until `fill` has been called.
+        """
         self.accounting.hold(segment)
         return self._extent_of(segment)
 
     def open(self, segment: int, peer: PeerID, callback: Callable[[Extent | Unavailable], None]) -> None:
-        """Call `callback` with the extent of a segment, immediately or after restoring it from disk.
+        """Call `callback` with the extent of a segment. A spilled segment is first restored from disk.
 
         Args:
-            peer: the process that maps it and responds to `unmap`; b"" if none does.
+            peer: the process that maps the segment and responds to `unmap`, or b"" if no process maps it.
             callback: receives the extent, or the reason why it is unavailable.
         """
 
@@ -309,7 +315,7 @@ class SegmentServer:
         self._run_orders()
 
     def due(self) -> float | None:
-        """Return when to call `poll` at the latest, in monotonic seconds."""
+        """Return the monotonic time by which `poll` must be called, or None if no call is needed."""
         if self._extents.released:
             return monotonic()
         due = min(self.accounting.due(monotonic()) or inf, self._leases.due)
@@ -361,7 +367,7 @@ class SegmentServer:
         except BlockingIOError:
             return
         except OSError as error:
-            # The kernel reports the reset before the client's last requests, so keep reading.
+            # The kernel reports a reset before it delivers the client's last requests, so keep reading.
             if error.errno == errno.ECONNRESET and not connection.was_reset:
                 connection.was_reset = True
                 return
@@ -447,7 +453,7 @@ class SegmentServer:
                 raise ValueError("the request is not allowed in this state")
 
     def _unregister(self, connection: _Connection, segments: list[int]) -> None:
-        """Free segments at the request of the client that created them, which knows that they have no readers."""
+        """Free segments at the request of the client that created them. The client knows that they have no readers."""
         produced = self._produced.get(connection.peer, {})
         for segment in segments:
             self._leases.end(connection.lessee, segment)
@@ -473,7 +479,10 @@ class SegmentServer:
         self._when_space_is_free(connection, number, segment, size, add)
 
     def _allocate(self, connection: _Connection, number: int, first: int, size: int, count: int) -> None:
-        """Allocate one segment for a client, or up to `count` with consecutive IDs if the store has plenty of space."""
+        """Allocate a segment for a client.
+
+        If the store has plenty of space, allocate up to `count` segments with consecutive IDs.
+        """
         segments = range(first, first + min(count, NEIGHBOURS_MAX))
         if size > self._extents.packed_bytes_max or any(segment in self._segments for segment in segments):
             raise ValueError("not a new segment for an arena")
@@ -483,7 +492,7 @@ class SegmentServer:
             for segment in segments if self.accounting.has_plenty(len(segments) * size) else segments[:1]:
                 try:
                     extent = extents[segment] = self._extents.allocate(size)
-                except OSError as error:  # only the first slot can fail, because no other needs a new arena
+                except OSError as error:  # only the first allocation can fail, as later ones never need a new arena
                     self._reply(connection, number, self._no_space(error.strerror or FULL))
                     return
                 self._add(segment, _Segment(extent, size, connection.peer), [connection.peer])
@@ -496,7 +505,7 @@ class SegmentServer:
     def _when_space_is_free(
         self, connection: _Connection, number: int, segment: int, size: int, add: Callable[[], None]
     ) -> None:
-        """Call `add` now or when there is space for a segment, or else refuse the request."""
+        """Call `add` as soon as there is space for a segment. Refuse the request if no space becomes available."""
         if connection.has_exited:
             raise ValueError("a segment of a process that has exited would never be dropped")
         if segment in self._pending:
@@ -515,7 +524,7 @@ class SegmentServer:
             self._pending[segment] = _PendingSegment(request, connection.peer)
 
     def _lease(self, connection: _Connection, number: int, extents: dict[int, Extent]) -> None:
-        """Lease slots of one size in one arena to a client, and send it their locations."""
+        """Lease equally sized slots of one arena to a client, and reply with their locations."""
         for segment, extent in extents.items():
             self._leases.grant(connection.lessee, segment, extent)
         arena, offsets = extent.arena, [(segment, extent.offset) for segment, extent in extents.items()]
@@ -523,7 +532,7 @@ class SegmentServer:
         self._reply(connection, number, protocol.SlotsReply(extent.size, arena.number, arena.size, offsets), [arena.fd])
 
     def _with_neighbours(self, first: int, peer: PeerID) -> dict[int, Extent]:
-        """Return the extents of a segment and of the next ones in its batch, which the reader may need next."""
+        """Return the extents of a segment and of the following segments in its batch, which may be read next."""
         extents = {first: self._extent_of(first)}
         for segment in range(first + 1, first + NEIGHBOURS_MAX) if self.accounting.has_plenty(0) else ():
             if segment not in self._segments or self.accounting.state(segment) != RESIDENT:
@@ -559,8 +568,9 @@ class SegmentServer:
     def _is_quicker_to_copy(self, segment: int) -> bool:
         """Return whether to send a copy of a spilled segment without trying to free space for it.
 
-        Freeing space is slow for a small segment, because the store may hold thousands whose readers must be asked to
-        unmap them. It is likely to fail if every segment in memory was recently found to be in use.
+        Freeing space is slow for a small segment, because the store may hold thousands of such segments, and their
+        readers must be asked to unmap them. Freeing space is also likely to fail if every segment in memory was
+        recently found to be in use.
         """
         accounting = self.accounting
         if accounting.state(segment) != SPILLED:

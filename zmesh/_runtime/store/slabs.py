@@ -10,7 +10,8 @@ from zmesh._runtime.store.arenas import Slot
 
 SLAB_BYTES_MIN = 64 * 1024
 FREE_SLABS_MAX = 1024  # the maximum number of unused segments that a process caches; the rest are released to the node
-# Above this many bytes of cached free segments, a process releases some whenever it creates a segment.
+# While a process caches more than this many bytes of free segments, it releases some of them whenever it creates a new
+# segment.
 FREE_BYTES = 256 << 20
 
 
@@ -27,8 +28,8 @@ def allocate_pages(fd: int, memory: Any, start: int, size: int) -> None:
 def segment_size(nbytes: int, capacity: int) -> int:
     """Return the size of a segment for `nbytes` in a store of `capacity` bytes.
 
-    The size is normally rounded up to a size class, so that later objects can reuse the segment. Above an eighth of the
-    capacity it is rounded up only to a page, because the padding could keep the value from fitting in the store.
+    The size is normally rounded up to a size class, so that later objects can reuse the segment. A size above an eighth
+    of the capacity is rounded up only to a page, because the padding could keep the value from fitting in the store.
     """
     size = class_bytes(nbytes)
     if size <= capacity // 8:
@@ -49,13 +50,13 @@ class Slab:
     """A segment that this process has created.
 
     Attributes:
-        segment: its ID, 63 random bits.
-        size: bytes of its size class.
-        memory: its mapping.
-        view: (size,) bytes, writable, page-aligned, shared with all readers.
-        slot: its location in an arena file, or None if it has its own file.
-        written: bytes of the object in it; 0 while it is being written.
-        free: whether it is available for a new object.
+        segment: the segment ID, a random number below 2**63.
+        size: the segment's size class, in bytes.
+        memory: the mapping that contains the segment.
+        view: a writable, page-aligned view of the whole segment. The memory is shared with all readers.
+        slot: the segment's location in an arena file, or None if it has its own file.
+        written: the size of the stored object in bytes, or 0 while the object is being written.
+        free: whether the segment is available for a new object.
     """
 
     segment: int

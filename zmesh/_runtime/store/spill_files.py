@@ -53,7 +53,7 @@ class SpillDisk:
     When `fileno` is readable, call `run_callbacks`: it calls the `done` functions of finished jobs.
 
     Args:
-        directory: should be on a disk, not in memory.
+        directory: the directory for spill files. It should be on a disk, not in memory.
         compression: "none" or "lz4".
     """
 
@@ -86,7 +86,7 @@ class SpillDisk:
         self._submit(self._reads, lambda: self._read(source, extent, done))
 
     def drop(self, spilled: Spilled) -> None:
-        """Free a segment's disk space, after all reads that are already queued."""
+        """Free a segment's disk space once all reads that are already queued have finished."""
         self._submit(self._writes, lambda: self._drop(spilled))
 
     def _submit(self, jobs: "deque[Callable[[], None]]", job: Callable[[], None]) -> None:
@@ -201,7 +201,7 @@ def _round_to_pages(nbytes: int) -> int:
 
 
 def _copy(to: int, source: int, start: int, nbytes: int) -> int:
-    """Copy `nbytes` of a file to the current position of another. Return the number of bytes copied."""
+    """Copy `nbytes` bytes from one file to the current position in another. Return the number of bytes copied."""
     done = 0
     while done < nbytes:
         copied = _system.copy_range(to, source, start + done, min(STEP_BYTES, nbytes - done))

@@ -1,6 +1,6 @@
 """Retries reading the arguments of a task while the store is full.
 
-Two tasks that each hold some of their arguments while waiting for space for the rest would deadlock. A task that finds
+Two tasks would deadlock if each held some of its arguments while waiting for space for the rest. A task that finds
 no space therefore releases all its arguments, and retries after a random pause.
 """
 
@@ -21,7 +21,7 @@ def retry_while_full(attempt: Callable[[], T]) -> T:
     """Return the result of `attempt`, retrying for up to SPACE_TIMEOUT_S while it raises StoreFullError.
 
     Args:
-        attempt: must keep no references to objects when it raises.
+        attempt: the function to call. It must not keep references to objects when it raises.
 
     Raises:
         StoreFullError: the last attempt found no space.
