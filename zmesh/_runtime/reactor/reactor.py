@@ -1,13 +1,14 @@
 """Runs a client's state machine (core) under one lock. A waiting thread, or else a background thread, does the I/O.
 
-Three rules, each with a test that fails without it (tests/runtime/reactor/test_reactor.py):
+The reactor follows three rules, each enforced by a test (tests/runtime/reactor/test_reactor.py):
 
 - No lost wake-ups. ZeroMQ descriptors are edge-triggered, so a thread that uses a socket can consume the event on which
   another thread is sleeping. If there is such a sleeper, the thread that used the sockets must read them until EAGAIN,
-  feed the core and run the effects before it releases the lock. If that satisfies the sleeper's wait, it wakes the
-  sleeper through a descriptor. If there is no sleeper, the next thread to sleep reads the sockets first.
-- Signals are deferred. A KeyboardInterrupt between the two frames of a message would join it to the next message. While
-  the main thread holds the lock, the handler only records the signal, which is raised after the lock is released.
+  feed the core and run the effects before it releases the lock. If that satisfies the sleeper's wait, the thread wakes
+  the sleeper through a descriptor. If there is no sleeper, the next thread to sleep reads the sockets first.
+- Signals are deferred. A KeyboardInterrupt between the two frames of a message would merge that message with the next
+  one. While the main thread holds the lock, the handler only records the signal, which is raised after the lock is
+  released.
 - Finalizers take no lock. They append to a deque, and wake the sleeper if the item should be handled soon.
 
 At most one thread, the *leader*, sleeps on the sockets: a thread in `wait`, or else the background thread. Other
@@ -43,9 +44,11 @@ from zmesh.exceptions import InternalError, MeshError, NotRunningError, RemotePr
 if TYPE_CHECKING:
     from zmesh._core.roles.blocking import Blocking  # only workers load this module
 
-WATCH_S = 0.02  # when no thread has polled the sockets for this time, the background thread does
+# The background thread starts polling when no other thread has polled the sockets for this long.
+WATCH_S = 0.02
 WATCH_FUTURES_S = 0.0005  # replaces WATCH_S once a future exists, because no thread polls on a future's behalf
-FULL_POLL_INTERVAL_S = 0.005  # a thread that is busy with one socket polls the others, such as the node's, this often
+# How often a thread that is busy with one socket also polls the other sockets, such as the one to the node.
+FULL_POLL_INTERVAL_S = 0.005
 POLL_INTERVAL_S = 0.001  # a thread that submits tasks in a loop polls the sockets this often
 # The polling interval grows, up to this maximum, so that polling takes at most an eighth of the thread's time.
 POLL_INTERVAL_MAX_S, POLL_SHARE = 0.004, 8
@@ -76,11 +79,12 @@ class Reactor:
     """Connects a ClientCore with its sockets. Any thread may call it, unless a method says otherwise.
 
     Args:
-        handlers: {effect class: the function that carries it out}, beyond the effects that the reactor handles itself.
-        node_pidfd: a pidfd of the node, readable when it has died; None if there is none.
-        describe_node_death: returns the error message for a node that has died.
-        blocking: in a worker, is notified when the running task starts and stops waiting.
-        on_background: Called with the time before each poll by the background thread. Returns when to call it again.
+        handlers: Maps effect classes to the functions that execute them. These extend the reactor's own handlers.
+        node_pidfd: A pidfd that becomes readable when the node dies, or None.
+        describe_node_death: Returns the error message for a node that has died.
+        blocking: Is notified when the running task starts and stops waiting. Used only in workers.
+        on_background: Called before each poll by the background thread. It takes the current time, and returns the time
+            at which it should next be called.
     """
 
     def __init__(
@@ -102,7 +106,7 @@ class Reactor:
         self.lock = threading.Lock()
         self.holder = 0  # ident of the thread that holds the lock
         self.dropped: deque[Entry] = deque()  # objects for which a ref was deleted; finalizers append them
-        self.unpinned: deque[Callable[[], None]] = deque()  # callbacks for deleted views, from finalizers
+        self.unpinned: deque[Callable[[], None]] = deque()  # callbacks queued by the finalizers of deleted views
         self._nudged_for_drop = False  # the polling thread has already been woken to process `dropped`
         self.last_pump = 0.0
         self.poll_interval_s = POLL_INTERVAL_S
@@ -138,7 +142,10 @@ class Reactor:
         self._main_ident = 0
 
     def start(self, *, handle_sigint: bool) -> None:
-        """Start the background thread. In the main thread, also wrap the handler of SIGINT."""
+        """Start the background thread.
+
+        If `handle_sigint` is true and the caller is the main thread, also wrap the SIGINT handler.
+        """
         self._front_wake, self._back_wake = open_wakeup(), open_wakeup()
         self._thread = threading.Thread(target=self._background, name="zmesh", daemon=True)
         self._thread.start()
@@ -169,7 +176,7 @@ class Reactor:
         Calls on the fast path, such as `submit`, do the same without this context manager.
 
         Raises:
-            MeshError: the reactor was closed, or belongs to the process this one was forked from.
+            MeshError: the reactor was closed, or belongs to the parent of this forked process.
         """
         if self._closed or self._disowned:  # check before locking: in a forked child, the lock may be held forever
             self.check_usable()
@@ -200,12 +207,13 @@ class Reactor:
         """Pass received messages to the state machine and execute its effects until none are left. Requires the lock.
 
         Args:
-            everything: read all sockets. Otherwise read only those that this process has sent on or that a poll found
-                readable; the others will still wake a sleeping thread.
-            single_frame: read one frame per socket, usually all there is. Any more are read before a thread sleeps.
-            some: read a limited number of frames per socket, because a fast sender may never let it become empty.
-                Ignored while a foreground thread is blocked polling. A thread repeats this until the sockets are
-                drained before it blocks.
+            everything: read all sockets. Otherwise read only the sockets that were used for sending or that a poll
+                found readable. The other sockets will still wake a sleeping thread.
+            single_frame: read one frame per socket, which usually empties the socket. Any remaining frames are read
+                before a thread sleeps.
+            some: read a limited number of frames per socket, because a fast sender may keep a socket from ever becoming
+                empty. Ignored while a foreground thread is blocked polling. Before a thread blocks, it repeats the call
+                until the sockets are drained.
         """
         self.pumps += 1
         self._nudged_for_drop = False
@@ -241,7 +249,8 @@ class Reactor:
                     break
         except Exception as error:  # a bug in zmesh: waiting threads must get an error rather than hang
             self._fail(error)
-        self.last_pump = monotonic()  # read the clock again, or a long poll would make the next one due at once
+        # Read the clock again. Otherwise, the next poll would be due immediately after a long poll.
+        self.last_pump = monotonic()
         leading = self._leading
         if leading is not None and leading.sleeping:
             is_satisfied = leading.condition is not None and leading.condition()
@@ -260,7 +269,8 @@ class Reactor:
         """Pass a received frame to the state machine. Requires the lock."""
         try:
             message = decode(frame)
-        except UnknownWordError:  # ignore message types from a later release, whose senders must not depend on a reply
+        except UnknownWordError:
+            # Ignore message types from a later release. The sender of such a message must not depend on a reply.
             return
         except RemoteProtocolError as error:
             self.core.effects.append(fx.Warn(str(error)))
@@ -324,7 +334,7 @@ class Reactor:
             send_wakeup(self._back_wake, 1)
 
     def nudge_for_drop(self) -> None:
-        """Wake the polling thread after an append to `dropped`, but only once for refs that are freed together."""
+        """Wake the polling thread to process `dropped`. Refs that are freed together cause only one wake-up."""
         if self._leader != _NOBODY and self.dropped and not self._nudged_for_drop:
             self._nudged_for_drop = True
             self.nudge()
@@ -333,8 +343,8 @@ class Reactor:
         """Raise an error if this reactor can no longer be used.
 
         Raises:
-            NotRunningError: it was closed.
-            MeshError: it has failed, or this process was forked from the one that created it.
+            NotRunningError: the reactor was closed.
+            MeshError: the reactor has failed, or belongs to the parent of this forked process.
         """
         if self._error is not None:
             raise self._error
@@ -394,7 +404,7 @@ class Reactor:
 
         Args:
             prepare: called first, under the lock, to register the waiter.
-            in_task: this thread runs a task, whose CPU is released to other tasks while it waits.
+            in_task: whether this thread is running a task. If so, other tasks may use the task's CPU during the wait.
         """
         me = threading.get_ident()
         task_blocked = slept = has_left = False
@@ -461,7 +471,7 @@ class Reactor:
         Does not block if the waiter's condition already holds. Returns whether `fd` may be readable.
 
         Args:
-            fd: the loop's descriptor, the same in every call. `waiter.gate.release()` makes it readable.
+            fd: the loop's descriptor, which must be the same in every call. `waiter.gate.release()` makes it readable.
         """
         me = threading.get_ident()
         with self.lock:
@@ -519,7 +529,7 @@ class Reactor:
             self.pump(monotonic(), everything=False)
 
     def _lead(self, waiter: Waiter) -> bool:
-        """Become the thread that polls the sockets and return True, or else queue up behind that thread."""
+        """Try to become the thread that polls the sockets. Return True on success; otherwise join the queue."""
         waiter.sleeping = True
         if self._leading is None or self._leading is waiter:
             if self._leader == _BACKGROUND:
@@ -556,7 +566,7 @@ class Reactor:
                 self._back_gate.release()
 
     def _sleep(self, poll: Any, wake: int, until: float | None, loop_fd: int = -1) -> dict[int, int]:
-        """Block polling the sockets, and return the events by readable descriptor. Call this without the lock."""
+        """Wait for input on the sockets, and return the events by descriptor. The lock must not be held."""
         started_s = monotonic()
         events: Any = ()
         in_foreground = wake == self._front_wake
@@ -638,7 +648,10 @@ class Reactor:
                 self.holder = 0
 
     def close(self, linger_ms: int) -> None:
-        """Stop the background thread and close the sockets. Call it once, from another thread. Waits 6 s at most."""
+        """Stop the background thread and close the sockets, waiting at most 6 seconds.
+
+        Call this only once, and not from the background thread.
+        """
         started = self._front_wake >= 0
         with self.lock:
             self.holder = threading.get_ident()

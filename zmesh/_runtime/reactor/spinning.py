@@ -1,8 +1,10 @@
-"""Decides how long a thread busy-polls its sockets before it blocks: not at all while other processes need the CPUs.
+"""Decides how long a thread busy-polls its sockets before it blocks.
+
+A thread does not busy-poll while other processes need the CPUs.
 
 Waking an idle CPU takes longer than delivering the message, so a short busy-poll speeds up a round trip. On a busy
-machine it has the opposite effect: a polling thread uses up its time slice, waits behind the busy processes for the
-next one, and occupies the CPU that its peer needs.
+machine, busy-polling has the opposite effect: a polling thread uses up its time slice, waits behind the busy processes
+for the next slice, and occupies the CPU that its peer needs.
 
 Source: perf/benchmarks/roundtrip.py, alone and with `--busy 2`. Precedents: adaptive mutexes, MPI's polling receives.
 """
@@ -11,8 +13,8 @@ from collections.abc import Callable
 
 from zmesh import _system
 
-# After a short wait, the next one spins for twice as long, within these limits. The upper limit covers the round trip
-# of a task on another host. The thread yields the CPU between polls.
+# After a short wait, the next wait busy-polls for twice that duration, within these limits. The upper limit covers the
+# round trip of a task on another host. The thread yields the CPU between polls.
 SPIN_S, SPIN_MAX_S = 0.0001, 0.0006
 SHORT_WAIT_S = 0.0006
 COUNT_INTERVAL_S = 0.02  # time between counts of the runnable threads; counting is too slow to do for every round trip
@@ -25,7 +27,8 @@ class Spinning:
 
     Args:
         cpus: number of CPUs of the machine.
-        usable_cpus: number of CPUs that this process may use. With one, its peer could not run while it polls.
+        usable_cpus: number of CPUs that this process may use. With only one CPU, busy-polling is disabled, because it
+            would keep the peer process from running.
         count_running: returns the number of runnable threads on the machine, including this one.
     """
 

@@ -8,19 +8,23 @@ from typing import Any
 from zmesh._core.records import WAITED, Entry
 from zmesh._wire.messages import ERROR, FAILED
 
-SIGNAL_S = 0.5  # the longest sleep, because a signal that arrives just before a sleep does not interrupt it
-# The longest sleep of an idle worker, or of an event loop, which signals wake through a socket.
+# The maximum duration of a sleep. It is limited because a signal that arrives just before a sleep does not end it.
+SIGNAL_S = 0.5
+# The maximum duration of a sleep in an idle worker or an event loop. Signals wake an event loop through a socket.
 IDLE_S = 60.0
 _native_poll = select.poll
 
 
 class Waiter:
-    """A wait until `remaining` more objects are ready. `ready` collects their entries, in order of completion.
+    """The state of a thread that waits for objects.
+
+    `remaining` is the number of objects still needed. `ready` collects the entries of the objects that are ready, in
+    order of completion.
 
     Args:
-        first_error: the first error also ends the wait.
+        first_error: whether the first error also ends the wait.
         condition: called under the lock after each poll of the sockets; True ends the wait.
-        idle: the thread is an idle worker or an event loop, which need not wake to check for signals.
+        idle: whether the thread is an idle worker or an event loop, which need not wake to check for signals.
     """
 
     __slots__ = ("condition", "first_error", "gate", "idle", "ready", "remaining", "satisfied", "sleeping")
@@ -40,7 +44,8 @@ class Waiter:
         self.satisfied = remaining <= 0
         self.idle = idle
         self.sleeping = False
-        self.gate: Any = None  # the lock that this thread blocks on while another polls; created on demand
+        # The lock on which this thread blocks while another thread polls the sockets. It is created on demand.
+        self.gate: Any = None
 
     def resolved(self, entry: Entry) -> None:
         """Record that an awaited object now has its value or error."""
@@ -54,9 +59,11 @@ class Callback:
     """Calls a function when one object is ready, without blocking a thread.
 
     Args:
-        call: Called under the lock with the object's entry. It must only hand the entry over, such as to a queue.
+        call: Called under the lock with the object's entry. It must only hand the entry over, for example by putting it
+            in a queue.
         waits: A table of pending waits, which lists this callback until it runs; see _core/waiting/stalls.py.
-        future: The future that `call` completes, if any. Once it is cancelled, `is_awaited` ignores this callback.
+        future: The future that `call` completes, if any. Once the future is cancelled, `is_awaited` ignores this
+            callback.
     """
 
     __slots__ = ("_call", "_waits", "future")
@@ -108,7 +115,8 @@ def poll_of(*fds: int, native: bool = False) -> "select.poll":
     """Return a poll object that watches these descriptors for input.
 
     Args:
-        native: do not use the replacement that gevent may have installed, which lets other greenlets run.
+        native: use the original `select.poll` even if gevent has replaced it. Only gevent's version lets other
+            greenlets run.
     """
     poll = _native_poll() if native else select.poll()
     for fd in fds:
