@@ -13,7 +13,7 @@ LOG_BYTES_MAX = 4 << 20  # the log is rotated at this size, and one old file is 
 
 
 class DetachedLog:
-    """A rotating log that is limited to two files, because the run directory is in memory.
+    """A rotating log. It is limited to two files, because the run directory is in memory.
 
     Args:
         directory: run directory of the node.

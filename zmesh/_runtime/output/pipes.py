@@ -1,4 +1,4 @@
-"""The node's ends of its workers' output pipes. Each is read only as fast as the driver prints its contents.
+"""Reads the workers' output pipes in the node. A pipe is read only as fast as the driver prints the output.
 
 A pipe that is not read fills up, which blocks the worker's writes. Use this module only from the node's event loop.
 """
@@ -16,8 +16,8 @@ from zmesh._core.timers import Timers
 from zmesh._runtime.host.poller import Poller
 from zmesh._wire.ids import PeerID
 
-# The capacity of a pipe. One read empties it, so a worker's in-band marker (see worker_streams.py) is never split, or
-# read later than the text before it.
+# The capacity of a pipe. A single read empties the pipe, so a worker's in-band marker (see worker_streams.py) is never
+# split, and is never read later than the text that precedes it.
 PIPE_BYTES = 16 * os.sysconf("SC_PAGESIZE")
 STALLED_AFTER_S = 1.0  # a driver that takes longer to print one message counts as stalled
 BATCH_DELAY_S = 0.005  # the pause after a small read, so that many lines are sent in one message
@@ -52,7 +52,7 @@ class Outputs:
     Args:
         poller: The poller of the node's event loop.
         timers: the timers of the node.
-        function: returns the name of the function that a worker runs or ran last.
+        function: returns the name of the function that a worker is running, or ran most recently.
         send: Sends lines to the driver. Returns whether a ReadOutput effect will acknowledge them.
         effects: The node's effect queue, to which replies to flush requests are appended.
     """

@@ -56,7 +56,10 @@ class Printer:
             return self._change.wait_for(lambda: not self._pending, None if until is None else until - monotonic())
 
     def end_line(self, until: float | None = None) -> None:
-        """End a task's partial line, because the driver may print next. Block until that is printed, or `until`."""
+        """End a task's partial line, because the driver may print next.
+
+        Block until the line is printed or the monotonic deadline `until` passes.
+        """
         if self.begun:
             for stream in (1, 2):
                 self.put(fx.Show(stream, [], b"", b""))
@@ -75,7 +78,8 @@ class Printer:
     def _run(self) -> None:
         while (effect := self._queue.get()) is not None and not self._is_closed:
             stream = sys.stdout if effect.stream == 1 else sys.stderr
-            # The text is dropped if the driver has closed its stdout, or the process that reads it has exited.
+            # The text is dropped if the driver has closed its stdout, or the process that reads the driver's output has
+            # exited.
             with contextlib.suppress(OSError, ValueError):
                 self._show(stream, effect)
             self.begun = any(screen.last for screen in self._screens.values())
@@ -124,8 +128,9 @@ class Printer:
         context = notebook.cell().context
         # A TextIOWrapper means that IPython is running in a terminal, not in a notebook.
         if context is not None and not isinstance(stream, io.TextIOWrapper):
-            # Some versions of ipykernel print the output of a thread under the cell that started the thread, unless its
-            # context names another cell. Only one thread at a time can be in a context, so this one gets a copy.
+            # Some versions of ipykernel print the output of a thread under the cell that started the thread, unless the
+            # thread's context names another cell. Only one thread at a time can be in a context, so this thread uses a
+            # copy of the context.
             context.copy().run(_write, stream, text)
             return
         # Escape characters the stream cannot encode.
@@ -163,7 +168,7 @@ def _write(stream: TextIO, text: str) -> None:
 
 
 def _writable_bytes(fd: int) -> int:
-    """Return how many bytes can be written without waiting to a descriptor that `poll` says is ready."""
+    """Return how many bytes can be written to `fd` without blocking, once `poll` has reported it as ready."""
     mode = os.fstat(fd).st_mode
     if stat.S_ISREG(mode):
         return sys.maxsize

@@ -1,4 +1,7 @@
-"""Prints task errors that no `get` has read: the first per function and exception class, then a count of the rest."""
+"""Prints task errors that were never retrieved with `get`.
+
+Only the first error for each function and exception class is printed. The rest are reported as a count.
+"""
 
 from collections import Counter
 from collections.abc import Callable

@@ -1,8 +1,9 @@
-"""stdout and stderr of a worker: pipes to its node, into which tasks print whole lines.
+"""Connects a worker's stdout and stderr to its node through pipes. Tasks write whole lines to the pipes.
 
 The node reads the name of the running function from the worker's shared-memory status record. If a pipe is not empty
-when another function starts, the worker writes a marker into it. All output is thus labelled with its function, even
-that of C libraries and subprocesses. A partial line is written when it is flushed, followed by a marker.
+when another function starts, the worker writes a marker into the pipe. All output is thus labelled with the function
+that produced it, even the output of C libraries and subprocesses. Flushing a partial line writes the line and then a
+marker.
 """
 
 import contextlib
@@ -19,8 +20,8 @@ from zmesh._core.output.lines import mark
 from zmesh._core.output.writers import Writers
 
 UNFINISHED_BYTES_MAX = 64 * 1024  # a longer unfinished line is written at once
-# The timeout for the node to drain an exiting worker's pipes. It is needed because a subprocess may never stop writing
-# to them.
+# How long an exiting worker waits for the node to drain the pipes. The wait is limited because a subprocess may never
+# stop writing.
 LINGER_S = 60.0
 LINGER_POLL_INTERVAL_S = 0.001
 _IOLBF = 1  # line buffering, see setvbuf(3)
@@ -32,7 +33,7 @@ _c_stdout = ctypes.c_void_p.in_dll(_libc, _system.C_STDOUT)
 
 
 def _buffer_by_line() -> None:
-    """Make C's stdout and `sys.__stdout__` write each line at once. Both buffer whole blocks when they are a pipe."""
+    """Make C's stdout and `sys.__stdout__` line-buffered. By default, both are block-buffered on a pipe."""
     # `write_through` means that PYTHONUNBUFFERED is set, so the stream is already unbuffered.
     if isinstance(sys.__stdout__, io.TextIOWrapper) and not sys.__stdout__.write_through:
         sys.__stdout__.reconfigure(line_buffering=True)
@@ -40,7 +41,10 @@ def _buffer_by_line() -> None:
 
 
 class _Lines(io.RawIOBase):
-    """Raw stream for stdout or stderr. Each line is written by one call, so that lines of threads do not mix."""
+    """A raw stream for stdout or stderr.
+
+    Each line is written with a single call, so that lines from different threads are not mixed.
+    """
 
     def __init__(self, fd: int, output: "WorkerOutput") -> None:
         self._fd = fd
@@ -64,7 +68,8 @@ class _Lines(io.RawIOBase):
             text = complete + newline
         if text:
             self._output.write(self._fd, text)
-        if b"\r" in unfinished.get(key, b""):  # a progress bar; Python's own streams also flush here
+        # A carriage return indicates a progress bar. Python's own streams also flush on this character.
+        if b"\r" in unfinished.get(key, b""):
             self.flush()
         return len(data)
 
@@ -88,7 +93,7 @@ class WorkerOutput:
         self._pipes: list[int] = []
         self._stdout: io.TextIOWrapper | None = None
         self._stderr: io.TextIOWrapper | None = None
-        self._function = ""  # the function that runs or ran last
+        self._function = ""  # the running or most recent function
         self.unfinished: dict[tuple[int, int], bytes] = {}  # unfinished lines, by (descriptor, thread)
 
     def open(self) -> None:
@@ -123,7 +128,7 @@ class WorkerOutput:
             view = view[os.write(fd, view) :]
 
     def finish_lines(self, thread: int | None = None) -> None:
-        """Write the unfinished lines of a thread, by default the calling one, whose task or call has ended."""
+        """Write a thread's unfinished lines after its task or call has ended. The default is the calling thread."""
         thread = thread or get_ident()
         for fd in [fd for fd, writer in list(self.unfinished) if writer == thread]:
             text = self.unfinished.pop((fd, thread))
