@@ -16,7 +16,7 @@ NONE = _dumps(None)  # the pickled result of a function that returns None
 
 
 class Placeholder:
-    """Marks where to insert the value of the call's ObjectRef argument number `index`."""
+    """Stands in for one of a call's ObjectRef arguments. `index` is its position among those arguments."""
 
     __slots__ = ("index",)
 
@@ -68,7 +68,7 @@ def fill(values: tuple[Any, ...], dependencies: list[Any]) -> tuple[Any, ...]:
 
 
 def split_results(value: Any, count: int, name: str) -> list[Any] | Exception:
-    """Return the `count` results of a function, or an error if it returned another number of values.
+    """Split a function's return value into `count` results. Return an error if the number of values is wrong.
 
     The error is returned, not raised, so that it has no traceback inside zmesh. Runs user code, which may raise.
     """

@@ -1,9 +1,9 @@
-"""Pickles functions and classes that workers cannot import: those of a script or notebook, lambdas, local ones.
+"""Pickles functions and classes that workers cannot import, such as lambdas and script, notebook or local definitions.
 
 cloudpickle does most of the work. This module records what was captured (change_detection.py), completes classes
 (classes.py), and gives functions and classes of `__main__` the same names in the worker (definitions.py). Cached
-functions arrive with an empty cache. docs/internals/values.md explains how these parts implement the rule for the
-script's variables.
+functions arrive with an empty cache. docs/internals/values.md explains how these modules work together to give tasks
+the current values of the script's variables.
 
 Source: the pickle protocol of reducers, https://docs.python.org/3/library/pickle.html#object.__reduce__
 """
@@ -40,7 +40,7 @@ CAPSULES_MAX, CAPSULE_BYTES_MAX = 1024, 64 * 1024
 
 _Cached = type(functools.cache(len))
 _ALWAYS_IMPORTABLE = ("zmesh.", "cloudpickle.")  # module prefixes that skip cloudpickle's slow importability check
-# Attributes that need no pickling, because `lru_cache` sets them when it wraps the function again.
+# These attributes are not pickled, because `lru_cache` sets them when the receiver wraps the function again.
 _SET_BY_CACHE = ("__wrapped__", "cache_parameters", "__annotate__")
 _NOTHING_KNOWN: Mapping[str, Any] = {}
 
@@ -94,7 +94,7 @@ def split(value: Any, buffer_callback: Any) -> tuple[bytes, list[Any]]:
 
 @contextlib.contextmanager
 def join(left_out: list[Any]) -> Iterator[None]:
-    """Within this block, let this thread load a pickle from `split`, given the functions and classes it omitted."""
+    """Let this thread load a pickle made by `split`. `left_out` lists the omitted functions and classes."""
     before, THREAD.left_out = THREAD.left_out, left_out
     try:
         yield
@@ -123,7 +123,10 @@ def _register_by_value_modules() -> None:
 
 @functools.cache
 def _with_cloudpickle(mixin: type) -> Any:
-    """Combine a mixin with cloudpickle's pickler. The import is lazy, as it is slow and few processes need it."""
+    """Combine a mixin with cloudpickle's pickler.
+
+    cloudpickle is imported lazily, because the import is slow and few processes need it.
+    """
     import cloudpickle
 
     return type(mixin.__name__, (mixin, cloudpickle.Pickler), {})
@@ -145,10 +148,11 @@ class _Pickler:
         self._captured = captured
         self._reducer = reducer
         self._pool = THREAD.pool if reducer is None else None
-        # True once this pickle contains a function that cannot be looked up by name, such as a lambda. The functions
-        # that it calls must share its globals dict, so they cannot be loaded from separate, cached pickles.
+        # True once this pickle contains a function that cannot be looked up by name, such as a lambda. Such a function
+        # must share its globals dict with the functions that it calls, so those functions cannot be loaded from
+        # separate, cached pickles.
         self._shares = False
-        # What to pickle in place of each globals dict when sending to pool workers, by the id() of the dict.
+        # Maps the id() of each globals dict to the object that replaces the dict in pickles for pool workers.
         self._namespaces: dict[int, Call] = {}
         self._versions: dict[int, bytes] = {}  # the digest of each variable's value, by the id() of the value
         self._versioned: list[Any] = []  # keeps the digested values alive, so that their id() is not reused
@@ -305,7 +309,7 @@ def _left_out(index: int) -> Any:
 
 
 def _after(first: Any, value: Any) -> Call:
-    """Return an object that unpickles `first`, and then unpickles as `value`."""
+    """Wrap `value` so that the receiver unpickles `first` before it. The unpickled result is just `value`."""
     return Call(operator.getitem, (first, value), 1)
 
 
@@ -323,7 +327,10 @@ def _is_always_importable(definition: Any, name: str) -> bool:
 
 
 def _subclasses_of(bases: list[type[Any]], captured: CapturedGlobals | None) -> list[type[Any]]:
-    """Return the script's subclasses of `bases`, to be sent so that `__subclasses__()` finds them in the worker."""
+    """Return the script's subclasses of `bases`.
+
+    These subclasses must be pickled too, so that `__subclasses__()` finds them in the worker.
+    """
     descendants: list[type[Any]] = []
     todo = [cls for cls in bases if cls.__module__.partition(".")[0] not in sys.stdlib_module_names]
     for cls in todo:
@@ -392,7 +399,10 @@ def _capsule_of(definition: Any, name: str) -> CapsuleContent | None:
 
 
 def _open(digest: bytes, blob: bytes, name: str) -> Any:
-    """Load a function or class from its cached pickle, once per process. Reuses an equal function in `__main__`."""
+    """Load a function or class from its cached pickle, once per process.
+
+    If `__main__` already contains an equal function, that function is returned instead.
+    """
     if definitions.is_loading_private():
         return pickle.loads(blob)
     opened = PROCESS.opened_capsules.get(digest)
@@ -416,7 +426,7 @@ def _open(digest: bytes, blob: bytes, name: str) -> Any:
 
 
 def _are_equal(first: Any, second: Any, seen: set[tuple[int, int]]) -> bool:
-    """Return whether two functions, or values to which they refer, are equal. Pairs in `seen` count as equal."""
+    """Compare two functions recursively, including the values that they refer to. Pairs in `seen` count as equal."""
     if first is second or (id(first), id(second)) in seen:
         return True
     seen.add((id(first), id(second)))

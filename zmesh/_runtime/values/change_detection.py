@@ -37,8 +37,8 @@ class CapturedGlobals:
     """Tracks the globals, closures and classes that were pickled with a function, to detect later changes.
 
     Args:
-        previous: The tracker of the function's previous pickle. Variables that it found mutated are compared before
-            every call, however long that takes.
+        previous: The tracker of the function's previous pickle. If that tracker saw a variable being mutated, the
+            variable is checked before every call, with no time limit.
 
     Attributes:
         defined: The functions and classes that workers define in `__main__`, by name.
@@ -146,7 +146,10 @@ class CapturedGlobals:
             self._values[id(value)] = name, value
 
     def _watch(self, read: Callable[[], Collection[Any]], names: Iterable[str] = ()) -> None:
-        """Watch whether `read()` keeps returning the same objects. Those named by `names` are watched for mutation."""
+        """Watch for changes in the objects that `read()` returns.
+
+        Every object is compared by identity. If `names` gives the objects' names, they are also checked for mutation.
+        """
         objects = tuple(read())
         self._readings.append((read, objects))
         for name, value in zip(names, objects, strict=False):
@@ -212,8 +215,8 @@ def _detect_notebook() -> None:
 def changes() -> notebook.Cell:
     """Return a token whose `expired` flag is set when all functions must next be pickled again. Thread-safe.
 
-    The causes are a new notebook cell, a change of the import path and, after `wrap_os_functions`, a change of the
-    working directory or the environment.
+    The token expires when a new notebook cell starts or the import path changes. Once `wrap_os_functions` has been
+    called, the token also expires when the working directory or an environment variable changes.
     """
     if sys.path != PROCESS.import_path:
         PROCESS.import_path = list(sys.path)
@@ -222,7 +225,9 @@ def changes() -> notebook.Cell:
 
 
 def wrap_os_functions() -> None:
-    """Detect changes to this process's working directory and environment variables, until `restore_os_functions`.
+    """Detect changes to this process's working directory and environment variables.
+
+    Functions of the `os` module are wrapped until `restore_os_functions` is called.
 
     `os.environ` calls two of the wrapped functions. Reading the directory for each task would slow down submission,
     and an audit hook would be called for many unrelated events.
@@ -244,7 +249,8 @@ def restore_os_functions() -> None:
             os.supports_fd.discard(_wrapper_of(original))
 
 
-@functools.cache  # a wrapper that the script imported during one session must still pickle by name in the next
+# Reuse the wrappers, so that a wrapper imported during one session can still be pickled by name in later sessions.
+@functools.cache
 def _wrapper_of(original: Callable[..., None]) -> Callable[..., None]:
     @functools.wraps(original)
     def wrapper(*args: Any, **kwargs: Any) -> None:
@@ -258,7 +264,8 @@ def _wrapper_of(original: Callable[..., None]) -> Callable[..., None]:
 def edited_modules() -> dict[str, int]:
     """Return {name: version} for the user's modules that workers must reload.
 
-    These are the modules that the driver has reloaded or imported again, and in a notebook those that were edited.
+    These are the modules that the driver has reloaded or imported again. In a notebook, modules whose files were edited
+    are included too.
     """
     if len(sys.modules) != PROCESS.spec_module_count:
         PROCESS.spec_module_count = len(sys.modules)

@@ -1,8 +1,8 @@
 """Rebuilds a class that is pickled by value: first an empty class, then its attributes, which may refer to it.
 
 The script's `__init_subclass__` hooks, metaclasses and enum constructors do not run again, because the pickled
-attributes already include their effects. The class keyword arguments, which Python does not record, are thus not
-needed.
+attributes already include their effects. There is thus no need for the keyword arguments of the class statement, which
+Python does not record.
 
 A process has one class object for each cloudpickle tracking ID (called `identity` here). Unpickling a class in the
 process that defined it therefore returns the original class.
@@ -39,7 +39,7 @@ class Recipe(typing.NamedTuple):
 
 
 def identity_in(arguments: tuple[Any, ...]) -> str:
-    """Return cloudpickle's tracking ID from the arguments for an empty class, which end with (identity, None)."""
+    """Return cloudpickle's tracking ID, the second to last of the arguments that create an empty class."""
     identity: str = arguments[-2]
     return identity
 
@@ -52,7 +52,8 @@ def recipe_of(cls: type[Any], arguments: tuple[Any, ...], body: dict[str, Any]) 
 
     Args:
         arguments: cloudpickle's arguments for the empty class. They end with (identity, None).
-        body: the attributes from cloudpickle, sorted by name and without those that equal an inherited one.
+        body: the attributes that cloudpickle collected, sorted by name. cloudpickle omits an attribute if its value
+            equals the inherited value.
     """
     identity = identity_in(arguments)
     PROCESS.class_by_identity[identity] = cls
@@ -109,7 +110,7 @@ def _data_of(member: Any) -> tuple[type[Any], tuple[Any, ...]]:
 
 
 def make_class(create: Callable[..., type[Any]], arguments: tuple[Any, ...]) -> type[Any]:
-    """Return the class with this cloudpickle tracking ID. If it is unknown, create it without its attributes."""
+    """Return the class with this cloudpickle tracking ID. If the ID is unknown, create an empty class."""
     identity = identity_in(arguments)
     cls = PROCESS.class_by_identity.get(identity)
     if cls is None:
@@ -214,7 +215,7 @@ def is_received(cls: Any) -> bool:
 
 
 def attributes_of(cls: type[Any]) -> dict[str, Any]:
-    """Return the attributes of a received class, for `set_attributes`."""
+    """Return the attributes of a received class, in the form that `set_attributes` accepts."""
     return {name: value for name, value in vars(cls).items() if name not in _OWN_STORAGE}
 
 

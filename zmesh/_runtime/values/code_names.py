@@ -18,9 +18,10 @@ _GLOBAL_OPERATIONS = ("LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL", "LOAD_NAME
 
 @functools.lru_cache(CODES_MAX)
 def global_names(code: types.CodeType) -> tuple[str, ...]:
-    """Return the globals and builtins that code may use, and those such as `limit` in `frame.query("a > @limit")`.
+    """Return the names of the globals and builtins that a code object may use.
 
-    Other strings are not searched: `frame["price"]` would send a global `price` that is not needed.
+    This includes variables in pandas expressions, such as `limit` in `frame.query("a > @limit")`. Other strings are not
+    searched, because `frame["price"]` would then cause an unrelated global named `price` to be sent.
     """
     import dis
 
@@ -49,12 +50,12 @@ def assigned_names(code: types.CodeType) -> list[str]:
 
 
 def lists_subclasses(code: types.CodeType) -> bool:
-    """Return whether code uses `__subclasses__`."""
+    """Return whether a code object uses `__subclasses__`."""
     return _mentions(code, "__subclasses__")
 
 
 def resolve_lazy_imports(namespace: dict[str, Any], names: Collection[str], code: types.CodeType | None = None) -> bool:
-    """Perform the lazy imports of Python 3.15 that bind these globals. Return whether there were any.
+    """Resolve any of these globals that are lazy imports (Python 3.15). Return whether anything was resolved.
 
     `lazy import a.b` defers `b` even after `a` is bound, so the submodules that `code` mentions are imported too.
     """

@@ -2,7 +2,7 @@
 
 Each remote function has a private copy of the script's variables that it uses. For globals this is automatic, because
 every pickle creates its own globals dict. Class attributes and the names in `__main__`, however, exist only once per
-process. Before a remote function runs, `install` therefore swaps in that function's versions of them.
+process. Before a remote function runs, `install` therefore swaps in that function's class attributes and names.
 """
 
 import weakref
@@ -50,8 +50,8 @@ def is_loading_private() -> bool:
 def run_with(definitions: Definitions | None) -> None:
     """Activate the classes and functions that were pickled with the task or trial that is about to run.
 
-    While they are active, unpickling an instance does not overwrite its class's attributes. With None, every unpickled
-    instance updates its class, which actors need because they are long-lived.
+    While these definitions are active, unpickling an instance does not overwrite the attributes of its class. If
+    `definitions` is None, every unpickled instance updates its class. Actors need this because they are long-lived.
     """
     PROCESS.running = definitions
     if definitions is not None:
@@ -59,7 +59,7 @@ def run_with(definitions: Definitions | None) -> None:
 
 
 def step(function: Callable[..., object], *arguments: Any) -> None:
-    """Call a function, and record the call so that `install` repeats it for the pickle that is being loaded."""
+    """Call a function, and record the call with the definitions being loaded so that `install` can repeat it."""
     if THREAD.loading is not None:
         THREAD.loading.steps.append((function, arguments))
     function(*arguments)

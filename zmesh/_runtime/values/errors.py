@@ -13,7 +13,10 @@ _CONTAINERS = {dict, frozenset, list, set, tuple}
 
 
 def build_error(failure: Any) -> exceptions.MeshError:
-    """Return the exception for an ERROR value: (name of a class in zmesh.exceptions, text, attributes)."""
+    """Build the exception for an object whose status is ERROR.
+
+    `failure` is a tuple of a class name in zmesh.exceptions, the message and the exception's attributes.
+    """
     name, text, attributes = failure
     cls = getattr(exceptions, name, exceptions.MeshError)
     if cls is exceptions.TaskCancelledError and "function" in attributes:  # the task had already started
@@ -27,8 +30,9 @@ def build_error(failure: Any) -> exceptions.MeshError:
 def reduce_error(error: Any) -> Any:
     """Return a reduce tuple for an exception that default pickling could not restore; otherwise NotImplemented.
 
-    Pickle calls the class with `error.args`. Those are the arguments of `Exception.__init__`, often a message, rather
-    than those of the class itself. So an exception with a custom `__init__` is rebuilt without calling it.
+    Pickle calls the class with `error.args`. However, `args` holds what was passed to `Exception.__init__`, often a
+    message, and may not match the signature of the subclass. An exception with a custom `__init__` is therefore rebuilt
+    without a call to `__init__`.
     """
     cls = type(error)
     if not _has_custom_constructor(cls):
@@ -116,7 +120,7 @@ def text_of(error: BaseException) -> str:
 
 
 def clip(text: str, bytes_max: int) -> str:
-    """Return the text in at most `bytes_max` bytes of UTF-8, with the middle cut out and surrogates escaped."""
+    """Shorten text to at most `bytes_max` bytes of UTF-8 by cutting out the middle. Surrogates are escaped."""
     if len(text) > 2 * bytes_max:
         text = text[:bytes_max] + text[-bytes_max:]
     data = text.encode("utf-8", "backslashreplace")

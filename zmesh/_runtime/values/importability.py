@@ -18,8 +18,9 @@ def unimportable() -> tuple[bytes, ...]:
     are an example. The result is cached until the number of modules changes.
     """
     if len(sys.modules) != PROCESS.importable_module_count:
-        # Threads may scan at the same time, so each uses a copy, and publishes its result before it marks the modules
-        # as scanned. A lock could deadlock with a finder that imports, or be held at a fork.
+        # Threads may scan at the same time, so each thread works on a copy and publishes its result before marking the
+        # modules as scanned. There is no lock, because it could deadlock if a finder imports a module, and a forked
+        # child could inherit it locked.
         names, known = list(sys.modules), PROCESS.is_importable.copy()
         unimportable = [name.encode() for name in names if name not in known and not _is_importable(name, known)]
         added = tuple(name for name in unimportable if name not in PROCESS.unimportable)
@@ -30,7 +31,7 @@ def unimportable() -> tuple[bytes, ...]:
 
 
 def is_by_value(module: types.ModuleType) -> bool:
-    """Return whether a module is pickled with its contents, as no import would find it."""
+    """Return whether a module must be pickled with its contents because it cannot be imported."""
     return module.__name__ not in sys.modules or module.__name__.encode() in unimportable()
 
 

@@ -1,7 +1,8 @@
 """Manages a worker's `__main__` module, which holds the script's functions and classes that tasks have sent.
 
 Workers do not import the script. Its functions and classes arrive by value (by_value.py), and are defined here under
-their names. So code that looks them up by name works in tasks as in the script: pickle, joblib and multiprocessing.
+their names. Libraries that look up definitions by name, such as pickle, joblib and multiprocessing, therefore work in
+tasks as they do in the script.
 """
 
 import importlib
@@ -40,12 +41,12 @@ def is_worker() -> bool:
 
 
 def is_defined(name: str, definition: Any) -> bool:
-    """Return whether a function or class has this name in the `__main__` of a worker."""
+    """Return whether a function or class is bound to `name` in a worker's `__main__`."""
     return name in names() and names()[name] is definition
 
 
 def names() -> dict[str, Any]:
-    """Return the contents of `__main__` in a worker; an empty dict in a driver."""
+    """Return the contents of `__main__` in a worker, or an empty dict in a driver."""
     return {} if PROCESS.main is None else vars(PROCESS.main)
 
 

@@ -23,8 +23,8 @@ _WRAPPERS_MAX = 32
 def reduce_wrapped(definition: Any, captured: CapturedGlobals | None) -> tuple[Any, ...] | None:
     """Return a reduce tuple that imports and unwraps a decorated function or class, or None if that does not apply.
 
-    The tuple includes the scalar module globals that the definition uses. They are also added to `captured`, so that
-    reassigning one causes the function to be pickled again.
+    The tuple includes the scalar module globals that the definition uses. These globals are also added to `captured`,
+    so that the function is pickled again if any of them is reassigned.
     """
     module = sys.modules.get(definition.__module__)
     if module is None or definition.__module__ == "__main__":
@@ -79,7 +79,7 @@ def _plain_globals(definition: Any, namespace: dict[str, Any]) -> dict[str, Any]
 
 
 def _unwrap(module: str, name: str, depth: int, settings: dict[str, Any]) -> Any:
-    """Apply the driver's globals to a module, and return its attribute `name` without `depth` layers of wrappers."""
+    """Apply the driver's globals to a module, look up `name` in the module, and unwrap the result `depth` times."""
     definitions.step(main_module.settle, module, settings)
     definition = operator.attrgetter(name)(sys.modules[module])
     for _ in range(depth):

@@ -1,4 +1,6 @@
-"""Keeps one copy of the script's globals in each Executor or Pool worker, shared by calls as in `multiprocessing`.
+"""Keeps one copy of the script's globals in each Executor or Pool worker.
+
+All calls in a worker share that copy, as they do in `multiprocessing`.
 
 A variable is sent with every function that uses it, together with a version: a digest of its value in the driver. The
 worker's value is replaced only when the version changes, so a value that a call assigns persists until the driver
@@ -24,7 +26,8 @@ def _merge(scope: Scope, values: dict[str, Any], versions: dict[str, bytes]) -> 
             if name not in keep:
                 scope.target[name] = value
             elif main_module.is_defined(name, value) and name in scope.values:
-                # Unpickling bound this name to a new copy. Rebind it to the copy in use, so that pickle finds that one.
+                # Unpickling bound this name to a new copy. Rebind the name to the existing copy, because pickle looks
+                # up functions and classes by name.
                 main_module.define(name, scope.values[name])
     else:
         scope.versions = versions  # a class always arrives with all its attributes
@@ -87,7 +90,10 @@ def fill_class(cls: type[Any], attributes: dict[str, Any], versions: dict[str, b
 
 
 def known_to_caller() -> Mapping[str, Any] | None:
-    """In a pool worker, return the driver's classes by name. Results refer to them by name, without worker globals."""
+    """In a pool worker, return the driver's classes by name.
+
+    Pickled results refer to these classes by name, so the worker's globals are not sent back to the driver.
+    """
     if not PROCESS.is_pool_worker:
         return None
     return {

@@ -15,9 +15,9 @@ from zmesh._runtime.values import slices
 from zmesh._runtime.values.importability import unimportable
 from zmesh._runtime.values.state import PROCESS
 
-# Objects that are pickled by name, so that each process uses its own. Each key is the (module, name) of the object's
-# class, and each value is the (module, attribute) that holds the object. A copy of a global random generator would
-# repeat its numbers in every worker, and a copy of a sentinel would fail `is`.
+# Objects that are pickled by name, so that each process uses its own instance. Each key is the (module, name) of the
+# object's class, and each value is the (module, attribute) that holds the object. A copy of a global random generator
+# would repeat its numbers in every worker, and a copy of a sentinel would fail identity checks.
 _GENERATORS = {
     ("random", "Random"): ("random", "_inst"),
     ("numpy.random.mtrand", "RandomState"): ("numpy.random.mtrand", "_rand"),
@@ -31,16 +31,20 @@ _SINGLETONS = _GENERATORS | {
 
 
 def plain_table() -> DispatchTable | None:
-    """Return the dispatch table for the standard pickler, or None if zmesh has no reducers to add to `copyreg`'s.
+    """Return the dispatch table for the standard pickler, or None if `copyreg.dispatch_table` is sufficient.
 
-    A reducer that the program has registered for an array or tensor class takes precedence over that of slices.py.
+    A reducer that the program has registered for an array or tensor class takes precedence over the reducer in
+    slices.py.
     """
     for_slices = slices.reducers()
     return {**for_slices, **copyreg.dispatch_table, **REDUCERS} if for_slices or REDUCERS else None
 
 
 def table() -> DispatchTable:
-    """Return the dispatch table for cloudpickle's pickler, as a dict because lookups in its ChainMap are slow."""
+    """Return the dispatch table for cloudpickle's pickler.
+
+    The table is a plain dict, because lookups in cloudpickle's own ChainMap are slow.
+    """
     reducers: DispatchTable = {**(plain_table() or copyreg.dispatch_table), **_own_reducers()}
     tempfile = sys.modules.get("tempfile")
     if tempfile is not None:
@@ -90,7 +94,9 @@ def may_hold_global_generator(data: bytes) -> bool:
 
 
 def reduce_singleton(value: Any, *, stored: bool) -> Any:
-    """Return how to pickle a global generator or a module's sentinel by name; NotImplemented for other values.
+    """Return a reduce tuple that refers to a global random generator or a module's sentinel by name.
+
+    Return NotImplemented for any other value.
 
     Args:
         stored: the pickle will be saved to a file, so a random generator is pickled with its state, not by name.
@@ -131,7 +137,7 @@ def attribute_of(module: str, name: str) -> Any:
 
 
 def _reduce_temporary(wrapper: Any) -> Any:
-    """Return how to reopen a NamedTemporaryFile at its current position."""
+    """Return a reduce tuple that reopens a NamedTemporaryFile at its current position."""
     wrapper.flush()
     mode = "r+b" if "b" in wrapper.file.mode else "r+"
     return open_temporary, (wrapper.name, mode, getattr(wrapper.file, "encoding", None), wrapper.tell())
@@ -147,7 +153,7 @@ def open_temporary(name: str, mode: str, encoding: str | None, position: int) ->
 
 
 def make_cached_property(function: Any, name: str | None) -> Any:
-    """Make a new cached_property. Before Python 3.12 it has a lock, which cannot be pickled."""
+    """Recreate a cached_property. Before Python 3.12, the original contains a lock and cannot be pickled."""
     lazy = functools.cached_property(function)
     lazy.attrname = name
     return lazy

@@ -13,14 +13,14 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
-# (function, arguments): `function(cls, *arguments)` registers a class.
+# A (function, arguments) pair. Calling `function(cls, *arguments)` registers a class.
 Registration = tuple[Callable[..., object], tuple[Any, ...]]
 
 _TREES = "jax._src.tree_util"
 
 
 def registrations_of(cls: type[Any]) -> list[Registration]:
-    """Return the calls that repeat a class's registrations as a virtual subclass and as a JAX pytree."""
+    """Return the calls that register a class in another process, as a virtual subclass and as a JAX pytree."""
     bases = _virtual_bases(abc.get_cache_token()).get(weakref.ref(cls), ())
     registrations: list[Registration] = [(register_virtual, (base,)) for base in bases]
     entry = getattr(sys.modules.get(_TREES), "_registry", {}).get(cls)
@@ -86,13 +86,19 @@ def register_pytree(cls: type[Any], function: str, arguments: tuple[Any, ...]) -
 
 
 def complete_model(cls: Any) -> None:
-    """Resolve a pydantic model's forward references before pickling, as workers may lack the classes they name."""
+    """Resolve a pydantic model's forward references before pickling.
+
+    Workers may not have the classes that the references name.
+    """
     if vars(cls).get("__pydantic_complete__") is False and hasattr(cls, "model_rebuild"):
         cls.model_rebuild(raise_errors=False, _parent_namespace_depth=0)
 
 
 def origin_of_model(cls: type[Any]) -> tuple[type[Any], tuple[Any, ...]] | None:
-    """Return (Model, (int,)) for a generic pydantic model's cached subclass `Model[int]`; None for other classes."""
+    """Return the origin and type arguments of a parametrized pydantic model, or None for any other class.
+
+    For example, the result for `Model[int]`, a subclass that pydantic caches, is `(Model, (int,))`.
+    """
     generic = vars(cls).get("__pydantic_generic_metadata__")
     return (generic["origin"], generic["args"]) if generic and generic["origin"] else None
 

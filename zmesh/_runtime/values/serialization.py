@@ -1,8 +1,8 @@
 """Turns values and functions into bytes and back, with pickle.
 
 A value is pickled once (protocol 5). Its buffers, such as the data of arrays, are not part of the pickle stream. They
-are copied once, into a message (`to_inline`) or a shared segment (`write_segment`). They come back as writable views of
-private memory. _runtime/store has the segments; the core counts the refs inside a value.
+are copied once, into a message (`to_inline`) or a shared segment (`write_segment`). The reader receives the buffers as
+writable views of private memory. _runtime/store manages the segments, and the core counts the refs inside a value.
 
     inline    the pickle stream itself (starts with 0x80), or a header (starts with 0x00), the stream, the buffers
     segment   a header, the stream, the buffers
@@ -34,8 +34,8 @@ _SEARCH_OBJECTS_MAX = 2000
 
 _INLINE_ALIGN = 16  # bytes objects start at multiples of 16, and no dtype needs more
 _SEGMENT_ALIGN = 64  # a cache line, and the size of the widest vector loads
-# The header: 0x00, whether any buffer was read-only, the number of buffers and the size of the pickle stream. The size
-# of each buffer follows it.
+# The header contains 0x00, a flag that is set if any buffer was read-only, the number of buffers and the size of the
+# pickle stream. The header is followed by the size of each buffer.
 _HEAD = struct.Struct("<B?2xIQ")
 
 # Buffers of at least this size are copied by NumPy, which releases the GIL but has more overhead.
@@ -54,7 +54,7 @@ class Packed:
     Attributes:
         data: the pickle stream.
         buffers: flat views of the value's own memory, in the order of the stream; valid while the value is unchanged.
-        refs: the ObjectRefs inside the value, in order; one that occurs twice may be listed once.
+        refs: the ObjectRefs inside the value, in order. A ref that occurs twice may be listed only once.
         nbytes: the total size of `data` and the buffers.
     """
 
@@ -88,12 +88,13 @@ def pack(value: Any, what: str = "value", known: Mapping[str, Any] | None = None
     """Pickle a value. Functions and classes of the script are pickled by value. Thread-safe; runs user code.
 
     Args:
-        value: anything. Contiguous arrays are not copied; others are copied into the stream.
+        value: the value to pickle. Non-contiguous arrays are copied into the stream; contiguous arrays are not copied.
         what: the name of the value in errors, e.g. "args".
         known: the functions and classes that the reader already has in `__main__`, by name.
 
     Raises:
-        SerializationError: a part of the value cannot be pickled; the message and `path` name it.
+        SerializationError: a part of the value cannot be pickled; the error's message and `path` attribute identify
+            that part.
     """
     pickle_buffers: list[pickle.PickleBuffer] = []
     refs: list[Any] = []
@@ -184,7 +185,7 @@ class _ErrorPickler(pickle.Pickler):
     """A pickler that supports exceptions with custom constructors, however deeply they are nested in a value."""
 
     def reducer_override(self, value: Any) -> Any:
-        """Return how to pickle an error."""
+        """Return a reduce tuple for an exception that needs special handling, or NotImplemented."""
         return reduce_error(value)
 
 
@@ -223,7 +224,7 @@ def _unpicklable(value: Any, what: str, error: Exception) -> Exception:
 
 
 def to_inline(packed: Packed) -> bytes:
-    """Return the value as one bytes object. Buffers are copied; without buffers this is `packed.data` itself."""
+    """Join the pickle stream and its buffers into one bytes object. If there are no buffers, return `packed.data`."""
     return b"".join(inline_parts(packed)) if packed.buffers else packed.data
 
 
@@ -244,10 +245,10 @@ def inline_parts(packed: Packed) -> list[bytes | memoryview]:
 def unpack_inline(blob: bytes | bytearray, *, read_only: bool = False) -> Any:
     """Return the value that `to_inline` packed. Thread-safe; runs user code.
 
-    Its arrays are private copies, or views if `blob` is a bytearray.
+    Arrays in the value are private copies, or views if `blob` is a bytearray.
 
     Raises:
-        SerializationError: the bytes are not from `to_inline`. Errors of the user's classes are not caught.
+        SerializationError: the bytes were not produced by `to_inline`. Exceptions from user code propagate unchanged.
     """
     if blob[:1] == b"\x80":
         return pickle.loads(blob)
@@ -268,18 +269,19 @@ def loads(data: bytes) -> Any:
 def dumps_function(function: Any, what: str = "", captured: CapturedGlobals | None = None) -> tuple[bytes, list[Any]]:
     """Pickle a function or class: by name if it can be imported, else by value. Thread-safe; runs user code.
 
-    Arrays to which it refers are copied into the bytes. In a notebook, the reader first reloads edited modules.
+    Any arrays that the function refers to are copied into the pickle. In a notebook, the reader first reloads edited
+    modules.
 
     Args:
         function: a function or class, or a tuple that begins with one.
-        what: its name in errors; by default its qualified name.
-        captured: records the script's globals that are pickled with it.
+        what: the name to use in error messages. Defaults to the function's qualified name.
+        captured: records the script's globals that are pickled with the function.
 
     Returns:
-        (bytes, the ObjectRefs to which it refers).
+        The pickle, and a list of the ObjectRefs that the function refers to.
 
     Raises:
-        SerializationError: it refers to something that cannot be pickled.
+        SerializationError: the function refers to something that cannot be pickled.
     """
     refs: list[Any] = []
     first = function
@@ -327,7 +329,7 @@ def write_segment(packed: Packed, target: memoryview) -> None:
     """Copy the value into shared memory. Thread-safe; large buffers are copied without the GIL.
 
     Args:
-        packed: the buffers must not have changed since the value was pickled.
+        packed: the pickled value. Its buffers must not have changed since the value was pickled.
         target: a writable, 64-byte aligned buffer of at least `segment_bytes(packed)` bytes.
     """
     offset = 0
@@ -347,13 +349,16 @@ def _head(packed: Packed) -> bytes:
 
 
 def unpack_segment(view: memoryview) -> Any:
-    """Return the value in a segment. Its arrays are slices of `view` and keep it alive. Thread-safe; runs user code.
+    """Return the value in a segment. Thread-safe; runs user code.
+
+    Arrays in the value share memory with `view` and keep `view` alive.
 
     Args:
-        view: the segment, flat bytes; may be longer than the value. The caller of `get` may write to it.
+        view: a flat byte view of the segment, which may be longer than the value. The caller of `get` may write to this
+            memory.
 
     Raises:
-        SerializationError: the segment holds no packed value. Errors of the user's classes are not caught.
+        SerializationError: the segment holds no packed value. Exceptions from user code propagate unchanged.
     """
     return _load(view, _SEGMENT_ALIGN)
 
@@ -397,7 +402,7 @@ def _copy(target: memoryview, source: bytes | memoryview) -> None:
 
 
 def _split(view: memoryview, align: int) -> tuple[memoryview, list[memoryview], bool]:
-    """Return the stream and the buffers of a packed value, and whether some of them were read-only."""
+    """Return the stream and the buffers of a packed value, and whether any buffer was read-only."""
     try:
         zero, frozen, count, length = _HEAD.unpack_from(view)
         offset = _HEAD.size + 8 * count

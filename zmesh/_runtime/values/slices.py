@@ -1,4 +1,4 @@
-"""Pickles a slice of an Arrow array or of a torch tensor without the rest of the memory that it is a view of.
+"""Pickles a slice of an Arrow array or torch tensor without including the rest of the underlying buffer.
 
 Both libraries pickle whole buffers, so ten rows of a table would cost as much as the table. Tables, record batches and
 chunked arrays are pickled through their arrays.

@@ -20,7 +20,7 @@ from zmesh._base import pickling
 from zmesh._base.log import Log
 from zmesh._runtime.values import main_module, reducers
 
-CHEAP_S = 0.00025  # a value that takes less time than this to compare is compared before every call
+CHEAP_S = 0.00025  # a value is checked before every call if comparing it takes less than this
 BUDGET_S = 1.0  # total time allowed for comparing a slower value during a burst of remote calls
 BUDGET_SHARE = 0.2  # the comparison budget is refilled by this fraction of the elapsed time
 EXACT_BYTES_MAX = 1 << 20  # a snapshot keeps this many bytes of a pickle, and only a CRC-32 of each later chunk
@@ -107,7 +107,7 @@ class Snapshot:
         self._budget_s = math.inf
 
     def changed(self, exactly: bool = False) -> bool:
-        """Return whether the value has changed. If comparing has become too expensive, warn and assume it has not."""
+        """Return whether the value has changed. If comparing has become too expensive, warn and return False."""
         if self._plain is not None:
             try:
                 return pickle.dumps(self.value, 5) != self._plain

@@ -32,7 +32,7 @@ class _Spec(importlib.machinery.ModuleSpec):
 
 
 class _Name(str):
-    """A module name that, when multiprocessing unpickles it in a spawned process, populates that `__main__`.
+    """A module name that populates a spawned process's `__main__` as a side effect of being unpickled.
 
     Source: get_preparation_data and _fixup_main_from_name in CPython's Lib/multiprocessing/spawn.py
     """

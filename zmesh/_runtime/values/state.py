@@ -1,7 +1,8 @@
 """Owns the mutable state of this package: `PROCESS` for the whole process, and `THREAD` for each thread.
 
 The state cannot belong to a session. Pickle calls the loaders by name, with no context, and values are also pickled
-while no session exists. This module only holds data; the heading of each group names the module that modifies it.
+while no session exists. This module only holds data; a comment above each group of attributes names the module that
+modifies the group.
 """
 
 import sys
@@ -22,8 +23,8 @@ class Pool:
     """Identifies the Executor whose workers will load a pickle. See pool_globals.py.
 
     Attributes:
-        initialized: (id() of a namespace, name) of the globals that its initializer assigns. Those that cannot be
-            pickled are omitted, because the workers have their own.
+        initialized: The globals that the pool's initializer assigns, as (id() of the namespace, name) pairs. If such a
+            global cannot be pickled, it is not sent, because each worker has its own value.
     """
 
     def __init__(self) -> None:
@@ -34,7 +35,8 @@ class Capsule:
     """The cached pickle of a script's function or class, reused until the function or class changes.
 
     Attributes:
-        content: None if the pickle cannot be reused, so the definition is pickled with each value.
+        content: The digest, pickle and name. None means that the pickle cannot be reused, so the definition is pickled
+            with each value.
         is_outdated: Returns whether the definition has changed since it was pickled.
     """
 
@@ -51,9 +53,11 @@ class Definitions:
 
     Attributes:
         is_private: The definitions belong to one remote function or trial, and share nothing with earlier pickles.
-        steps: The calls that `install` repeats, to bind names in `__main__` and set module and pool worker globals.
+        steps: The calls that `install` repeats. They bind names in `__main__`, and set the globals of modules and of
+            pool workers.
         names: The names that private definitions have in `__main__`.
-        classes: The attributes of each class, saved so that they can be restored after other definitions were active.
+        classes: The attributes of each class, saved so that `install` can restore them when it switches back to these
+            definitions.
     """
 
     __slots__ = ("__weakref__", "classes", "is_private", "names", "steps")
@@ -83,7 +87,8 @@ class Scope:
 class ProcessState:
     """The state that all threads share. A forked child inherits it.
 
-    Each `*_module_count` is `len(sys.modules)` at the last scan of the modules, which is repeated when that changes.
+    Each `*_module_count` is `len(sys.modules)` as of the last scan of the modules. The scan is repeated when the number
+    of modules changes.
     """
 
     def __init__(self) -> None:
@@ -151,7 +156,7 @@ class ProcessState:
 
 
 class ThreadState(threading.local):
-    """The context of the pickles that one thread is writing or reading."""
+    """The state of the pickling and unpickling operations that are in progress in one thread."""
 
     def __init__(self) -> None:
         # serialization.py

@@ -1,4 +1,4 @@
-"""Packs exceptions of tasks in the worker, and builds the TaskError that `get` raises.
+"""Serializes task exceptions in the worker, and builds the TaskError that `get` raises.
 
 A packed error is a msgpack list: [type name, message, function, pid, traceback, argument types, pickle or None].
 """
@@ -48,12 +48,12 @@ def unpack_error(blob: bytes) -> BaseException:
     """Unpack a task's error into the exception that `get` raises. Thread-safe; runs user code; never raises.
 
     Returns:
-        A MeshError is returned unchanged, and so is an exception whose class cannot be subclassed. Any other becomes an
-        instance of both TaskError and its own class, such as `TaskError(ValueError)`, with the same attributes and
-        message. StopIteration becomes a `TaskError(RuntimeError)` whose `cause` is the original. An exception that
-        cannot be unpickled, or that would make the caller exit, becomes a plain TaskError that names its class. An
-        error that passed through several tasks has the function and pid of the first. `__cause__` holds the task's
-        traceback.
+        A MeshError is returned unchanged, and so is an exception whose class cannot be subclassed. Any other exception
+        becomes an instance of both TaskError and its own class, such as `TaskError(ValueError)`, with the same
+        attributes and message. StopIteration becomes a `TaskError(RuntimeError)` whose `cause` is the original. An
+        exception that cannot be unpickled, or that would make the caller exit, becomes a plain TaskError that names its
+        class. An error that passed through several tasks reports the function and pid of the task that first raised it.
+        `__cause__` holds the task's traceback.
     """
     try:
         name, text, function, pid, traceback_text, *_, pickled = msgpack.unpackb(blob)  # older pickles lack a field
@@ -76,7 +76,10 @@ def describe_error(blob: bytes) -> tuple[str, str, str]:
 
 
 def _with_source(frame: re.Match[str]) -> str:
-    """Add the source line to a frame. The worker lacks it if the code is in a notebook or on another host."""
+    """Add the source line to a frame.
+
+    The worker cannot read the line itself if the source is in a notebook or on another host.
+    """
     indent, path, line_number = frame.groups()
     line = linecache.getline(path, int(line_number)).strip()
     return f"{frame.group()}{indent}  {line}\n" if line else frame.group()
@@ -107,7 +110,10 @@ def _task_error(
 
 
 def _combined(cause: BaseException) -> TaskError:
-    """Return an instance of TaskError and of the class of `cause`, with its attributes. Does not call its __init__."""
+    """Copy `cause` into an exception that is an instance of both TaskError and `type(cause)`.
+
+    The attributes are copied directly, without a call to `__init__`.
+    """
     combined = _task_error_class(type(cause))
     error: TaskError = bare(combined, arguments(cause))
     restore(error, attributes_of(cause))
@@ -193,7 +199,7 @@ def _traceback_of(error: BaseException) -> str:
 
 
 def _arguments_of(error: BaseException) -> str:
-    """Return the arguments of the function that failed, by type and size, never their values: `rows: list of 3`."""
+    """Describe the failed function's arguments by type and size, as in `rows: list of 3`. Values are never shown."""
     trace = error.__traceback__
     while trace is not None and trace.tb_frame.f_code.co_filename.startswith(_ZMESH_DIRECTORY):
         trace = trace.tb_next

@@ -1,8 +1,8 @@
 """Pickles the CPU storage of a torch tensor as an out-of-band buffer, like an array.
 
-torch itself calls `torch.save` for each storage, which copies it several times. Only the storage is replaced here, so
-torch still rebuilds dtypes, strides, subclasses and autograd flags. The pickle refers to no zmesh code, so workers of
-any release can read it.
+torch itself calls `torch.save` for each storage, which copies the data several times. Only the storage is replaced
+here, so torch still rebuilds dtypes, strides, subclasses and autograd flags. The pickle refers to no zmesh code, so
+workers of any release can load the tensor.
 
 A reader gets a copy by default, because torch cannot resize memory that it has not allocated.
 """
