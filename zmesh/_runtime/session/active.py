@@ -1,4 +1,7 @@
-"""Holds the session of this process, for the modules that session.py imports. Only session.py assigns it."""
+"""Holds the current session, so that modules imported by session.py can reach it without an import cycle.
+
+Only session.py assigns the `session` variable.
+"""
 
 from typing import TYPE_CHECKING
 

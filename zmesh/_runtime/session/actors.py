@@ -1,4 +1,4 @@
-"""Creates, finds, calls and kills actors for the public functions. Thread-safe.
+"""Creates, finds, calls and kills actors on behalf of the public API. Thread-safe.
 
 All rules about actors are in _core/actors/caller.py. This module packs arguments and drives the reactor.
 """
@@ -29,7 +29,8 @@ if TYPE_CHECKING:
 
 # How many killed actors a process remembers. Lookups must skip them, because their names stay registered briefly.
 KILLED_MAX = 1000
-NAME_ATTEMPTS_MAX = 150  # retries while a dead actor or placement group still holds a name; about 12 s in total
+# How many times to retry registering a name that a dead actor or placement group still holds (about 12 s in total).
+NAME_ATTEMPTS_MAX = 150
 
 
 class Actors:
@@ -59,7 +60,9 @@ class Actors:
         self._event_loop_thread = threading.get_ident() if enabled else None
 
     def create(self, spec: Spec, args: tuple[Any, ...], kwargs: dict[str, Any], *, name: str, ordered: bool) -> Handle:
-        """Create an actor without blocking. Return its handle's object entry, to which the caller owns one reference.
+        """Create an actor without blocking, and return the object entry of its handle.
+
+        The caller owns one reference to the entry.
 
         Raises:
             SerializationError: an argument cannot be pickled.
@@ -88,17 +91,17 @@ class Actors:
         """Create a named actor, or find the actor that already has the name. Blocks until the name is registered.
 
         Args:
-            called: (namespace, name).
+            called: the (namespace, name) under which to register the actor.
             description: the class metadata from which `get_actor` builds a handle in other processes.
-            detached: the actor outlives this job. See detached.py.
-            here: a detached actor should run on this node.
+            detached: whether the actor outlives this job. See detached.py.
+            here: whether a detached actor should run on this node.
 
         Returns:
             (the named actor's object entry, its description, whether this call created the actor). The caller owns one
             reference to the entry, whether the actor is new or not.
 
         Raises:
-            SerializationError, StoreFullError: as `create`.
+            SerializationError, StoreFullError: see `create`.
             MeshError: the node was lost.
         """
         packed_description = f"{name}\0".encode() + serialization.to_inline(serialization.pack(description))
@@ -166,7 +169,7 @@ class Actors:
         return NameHolder(holder_id, holder_description)
 
     def claim(self, oid: bytes) -> Entry | None:
-        """Register a reference to an actor or object that is known by its ID only; None if it no longer exists."""
+        """Register a reference to an actor or object by ID. Return its entry, or None if it no longer exists."""
         if actor_identity(oid) in self._killed:
             return None
         session, nested = self._session, self._session.core.nested
@@ -193,13 +196,15 @@ class Actors:
         return look_up() or (look_up() if self.detached.await_move(namespace, name) else None)
 
     def await_name(self, name: str, attempts: int) -> None:
-        """Sleep briefly before retrying a name that a dead actor or placement group holds. It will soon be freed.
+        """Sleep briefly before another attempt to register a name.
+
+        The name is still held by a dead actor or placement group, and will soon be freed.
 
         Args:
             attempts: number of earlier calls for this name.
 
         Raises:
-            MeshError: the name is still not free after NAME_ATTEMPTS_MAX.
+            MeshError: the name is still not free after NAME_ATTEMPTS_MAX attempts.
         """
         if attempts >= NAME_ATTEMPTS_MAX:
             raise MeshError(
@@ -212,7 +217,7 @@ class Actors:
         """Return the (namespace, name) of every named actor in the mesh.
 
         Raises:
-            GetTimeoutError: a node did not answer; the message names it.
+            GetTimeoutError: a node did not answer; the message says which node.
         """
         status = self._session.status()
         names = list(status["names"])
@@ -240,8 +245,8 @@ class Actors:
 
         Raises:
             PendingCallsLimitExceededError: this process already has `pending_max` unfinished calls to the actor.
-            SerializationError, StoreFullError: as `create`.
-            MeshError: the session was shut down, or belongs to the process this one was forked from.
+            SerializationError, StoreFullError: see `create`.
+            MeshError: the session was shut down, or was inherited through a fork.
         """
         session = self._session
         reactor, core = session.reactor, session.core
@@ -281,7 +286,7 @@ class Actors:
         """Call a method once for each tuple of arguments, and return the refs. The calls are sent in one message.
 
         Raises:
-            SerializationError, StoreFullError, MeshError: as `call`. No call was made.
+            SerializationError, StoreFullError, MeshError: see `call`. No call was made.
         """
         session = self._session
         session.check_open()
@@ -306,8 +311,8 @@ class Actors:
     def kill(self, handle: Entry, name: str, *, ordered: bool, no_restart: bool) -> None:
         """Kill an actor.
 
-        This blocks only for a detached actor that can move between nodes, whose replicated record must be updated so
-        that the actor is not restarted.
+        This blocks only for a detached actor that can move between nodes. The actor's replicated record must be updated
+        so that the actor is not restarted.
         """
         core, oid = self._session.core, self._session.object_id(handle)
         if no_restart:

@@ -1,4 +1,4 @@
-"""Detached actors. A hidden owner actor creates them, and its process outlives the driver.
+"""Detached actors. They are created by a hidden owner actor, whose process outlives the driver.
 
     driver --make--> owner       at the first call, the owner becomes a job of its own (see Outlive)
                      owner --creation task--> the detached actor, created like any named actor
@@ -8,7 +8,7 @@ packed class and arguments. It exits once its driver and all its actors have exi
 
 An actor dies with its owner, so the owner is started on the node where the actor is expected to run. An actor that may
 restart on another node is also *durable*: zmesh/_detached/ replicates its creation request (the *order*), and passes
-that to a new owner.
+the request to a new owner.
 """
 
 import os
@@ -43,7 +43,8 @@ if TYPE_CHECKING:
 NAME = "DetachedActors"  # the name of the hidden owner actor in errors and status reports
 # Inline size limit for all of an actor's arguments together. Larger arguments are stored as separate objects.
 ARGUMENTS_BYTES_MAX = 32 * 1024
-# Size limit for the arguments and files in an actor's replicated creation request, which three hosts hold in memory.
+# Size limit for the arguments and files in an actor's replicated creation request. Three hosts keep the request in
+# memory.
 ORDER_BYTES_MAX = 256 << 20
 ALLOCATION_TIMEOUT_S = 5.0  # how long the owner actor waits for a new actor's resources to be allocated
 ARGUMENTS_TIMEOUT_S = 5.0  # how long to wait for pending arguments, in order to check their size
@@ -66,14 +67,20 @@ def can_supervise(member: dict[str, Any]) -> bool:
 
 
 def records_of(session: "SessionInterface") -> "Records":
-    """Return a client for the replicated records of detached actors and groups. Rarely needed, so imported lazily."""
+    """Return a client for the replicated records of detached actors and groups.
+
+    The client is rarely needed, so its module is imported lazily.
+    """
     from zmesh._detached.records import Records
 
     return Records(session)  # type: ignore[arg-type]  # Session is the only implementation
 
 
 def suitable_hosts(shapes: Sequence[Shape], totals: Sequence[Shape]) -> tuple[list[NodeID], dict[str, float]]:
-    """Find the first resource request that some host can satisfy. Return those hosts and the requested resources."""
+    """Find the first resource request that some host can satisfy.
+
+    Return the hosts that can satisfy that request, and the requested resources.
+    """
     for shape in map(without_environment, shapes):
         hosts = [
             host_of(total) for total in totals if total and all(amount_of(n, total) >= a for n, a in shape.items())
@@ -96,8 +103,8 @@ class Owner:
     def keep_group(self, order: dict[str, Any]) -> None:
         """Replicate the record of a detached placement group that this node coordinates.
 
-        The driver delegates this to the owner actor, so that the actors that store the record do not inherit the
-        driver's runtime_env.
+        The record is stored by other actors. If the driver started those actors itself, they would inherit its
+        runtime_env, so the driver calls this method instead.
         """
         records_of(self._session).add(order["group"], order, [], [])
 
@@ -107,10 +114,11 @@ class Owner:
         Args:
             order: the creation request, as built by `Detached.create`.
             deps: the arguments that are refs.
-            held: the refs inside arguments, and those to which the class refers.
+            held: the refs that are nested in arguments or captured by the class.
 
         Returns:
-            (handle of the actor that has the name, its packed description, whether it was created, *warnings).
+            A tuple of the named actor's handle, its packed description and whether this call created the actor,
+            followed by any warnings.
         """
         session = self._session
         core, actors = session.core, session.actors
@@ -159,7 +167,10 @@ class Owner:
 
     @staticmethod
     def _copy_arguments(session: "SessionInterface", refs: list[ObjectRef[Any]], name: str) -> None:
-        """Copy arguments to this host and keep them as long as the actor may need them, since other hosts may die."""
+        """Copy an actor's arguments to this host, in case the hosts that store them die.
+
+        The copies are kept for as long as the actor may need them.
+        """
         entries = [ref._entry for ref in refs]
         session.wait(entries, len(entries), None)
         session.values.localize(entries)
@@ -206,7 +217,7 @@ class Detached:
         return bool(information.get("relay") or not information.get("private", True))
 
     def await_move(self, namespace: str, name: str) -> bool:
-        """If the actor or group with this name is moving to another node, wait until it has, and return True."""
+        """If the named actor or group is moving to another node, wait for the move to finish and return True."""
         # Skip internal namespaces: libraries poll for their per-host actors, and those lookups should not wait.
         is_internal = namespace.startswith("_") or namespace == "serve"
         return self.is_in_mesh and not is_internal and records_of(self._session).await_name((namespace, name))
@@ -274,7 +285,10 @@ class Detached:
         return ref._entry, holder_description, created
 
     def _can_record(self, node: NodeID, inputs: Inputs) -> bool:
-        """Return whether `node` can replicate the actor's creation request, given its version and the argument size."""
+        """Return whether `node` can replicate the actor's creation request.
+
+        This depends on the node's zmesh version and on the size of the arguments.
+        """
         if inputs.deps:
             self._session.wait(inputs.deps, len(inputs.deps), ARGUMENTS_TIMEOUT_S)
         if any(entry.status == PENDING for entry in inputs.deps):
@@ -314,14 +328,14 @@ class Detached:
         return session.get([reply._entry], None)[0]
 
     def owner_on(self, node: NodeID) -> Handle:
-        """Return this process's owner actor on a node, and start one if there is none or it has died."""
+        """Return this process's owner actor on a node. Start a new owner if there is no live one."""
         with self._lock:
             if node not in self._owners or self._owners[node].actor.failure is not None:
                 self._owners[node] = self.new_owner(node)
             return self._owners[node]
 
     def new_owner(self, node: NodeID) -> Handle:
-        """Start an actor that owns detached actors. Return its handle, to which the caller owns one reference."""
+        """Start an actor that owns detached actors. The caller owns one reference to the returned handle."""
         # A unique environment constraint forces a fresh worker process, which has run none of the job's tasks.
         shape = _constraint_for(node) | {f"{ENVIRONMENT}{NAME}": 1}
         plan = {"places": {"": 1}, "async": False, "lent": {}, "name": ""}

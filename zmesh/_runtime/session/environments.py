@@ -1,7 +1,7 @@
 """Runtime environments of a session: packs their directories and shares them with workers.
 
-A directory is packed again only if its files have changed. Identical content is stored once, as an object that the
-driver holds until it exits, because workers that start later need it too.
+A directory is packed again only if its files have changed. Identical content is stored once, as a single object. The
+driver keeps that object until exit, because workers that start later need it too.
 """
 
 import sys
@@ -42,7 +42,7 @@ class Environments:
         self._for_workers: Any = None  # the same runtime_env in wire format; see `envs.describe`
         self._program: dict[str, Any] = {}  # in a worker: the driver's `program_package()`
         self._inherited_context: Any = None  # in a worker: the driver's `task_context()` for the running task
-        # In a driver: (process state, the `task_context()` computed for it).
+        # In a driver: the last observed process state, and the result of `task_context()` for that state.
         self._cached_context: tuple[Any, Any] = (
             self._state() if began and not importability.extensions() else None,
             None,
@@ -61,8 +61,8 @@ class Environments:
         """In a worker, make child tasks inherit the running task's runtime environment.
 
         Args:
-            context, program, for_workers: from the running task's options. None for `program` or `for_workers` keeps
-                the current value.
+            context, program, for_workers: values from the running task's options. If `program` or `for_workers` is
+                None, its current value is kept.
             here: the same runtime_env as `for_workers`, in the format that users see.
         """
         self._inherited_context = context
@@ -76,7 +76,7 @@ class Environments:
         self._program = {}
 
     def of_task(self, runtime_env: Mapping[str, Any] | None) -> Any:
-        """Return a task's environment as workers receive it: this process's, overridden by `runtime_env`.
+        """Merge `runtime_env` over this process's runtime environment, and return the result in wire format.
 
         Returns:
             None if there is no environment.
@@ -137,9 +137,9 @@ class Environments:
     def program_package(self) -> dict[str, Any]:
         """Return the task options for hosts that lack the driver's directory, or have an outdated copy.
 
-        "program" is the (digest, ObjectID, path) of the zipped directory, and "fingerprint" summarizes its files. Both
-        are omitted if no other hosts run the job's tasks, or the directory is empty. For "modules", see
-        outdated_modules.py.
+        The "program" option is the (digest, ObjectID, path) of the zipped directory, and "fingerprint" summarizes its
+        files. Both are omitted if no other hosts run the job's tasks, or the directory is empty. For the "modules"
+        option, see outdated_modules.py.
         """
         if not (self._remote_workers or (self.began and self._session.core.others_lack_files)):
             return self._program
@@ -154,7 +154,7 @@ class Environments:
             return others | {"program": (*self._packed(root, files), root), "fingerprint": tuple(summary)}
 
     def _packed(self, key: Any, files: list[archives.File]) -> envs.Package:
-        """Return a package of these files, packed again only if they have changed. The caller holds `_packing`."""
+        """Zip these files, or reuse the last package if they are unchanged. The caller must hold `_packing`."""
         known, package = self._packages.get(key, (None, None))
         if package is None or known != files:
             digest, data = archives.pack(files)

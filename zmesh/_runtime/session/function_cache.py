@@ -22,7 +22,9 @@ class PickledFunction:
     captured: CapturedGlobals
     modules: list[str]  # the slow-to-import packages that the function uses
     retry_classes: Any
-    context: tuple[Any, ...]  # the by-value and edited modules at pickling time; a change invalidates the pickle
+    # The modules that were registered for pickling by value, and the edited modules. The pickle is invalid once either
+    # set changes.
+    context: tuple[Any, ...]
     siblings: Siblings
 
 

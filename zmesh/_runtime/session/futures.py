@@ -64,7 +64,10 @@ class Futures:
             stalls.watch(monotonic())
 
     def settle_later(self, future: "Future[Any]", action: Callable[[], Any]) -> None:
-        """Queue `action` for the futures thread, which completes `future` with its result. Needs the reactor's lock."""
+        """Queue `action` for the futures thread, which completes `future` with its result.
+
+        The caller must hold the reactor's lock.
+        """
         if self._actions is None:
             from queue import SimpleQueue
 
@@ -99,9 +102,13 @@ def settle(future: "Future[Any] | asyncio.Future[Any]", action: Callable[[], Any
 
 
 def _complete(future: "Future[Any] | asyncio.Future[Any]", setter: Callable[[Any], None], outcome: Any) -> None:
-    """Set a future's outcome, unless it is done. Checking first would race with a thread that cancels it."""
+    """Set a future's outcome, unless the future is already done.
+
+    Calling `done()` first would not be enough, because another thread may cancel the future at any time.
+    """
     try:
         setter(outcome)
-    except Exception:  # the InvalidStateError of asyncio or concurrent.futures, which are slow to import
+    # This catches InvalidStateError without importing asyncio or concurrent.futures, which would be slow.
+    except Exception:
         if not future.done():
             raise

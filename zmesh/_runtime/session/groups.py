@@ -1,4 +1,4 @@
-"""Creates, finds and removes placement groups for the public functions. The rules are in _core/groups/."""
+"""Creates, finds and removes placement groups on behalf of the public API. The rules are in _core/groups/."""
 
 import os
 from typing import TYPE_CHECKING, Any
@@ -31,11 +31,11 @@ class Groups:
     def create(
         self, name: str, strategy: str, bundles: list[dict[str, int]], *, detached: bool = False, own: bool = False
     ) -> bytes:
-        """Create a placement group, and return its ID once its node has accepted it.
+        """Create a placement group, wait for the managing node to accept it, and return the group's ID.
 
         Args:
-            detached: the group outlives the job.
-            own: the group is removed when this process exits.
+            detached: whether the group outlives the job.
+            own: whether the group is removed when this process exits.
 
         Raises:
             ConfigError: the node refused; the message says why.
@@ -79,7 +79,10 @@ class Groups:
         return group
 
     def _live_group(self, holder: bytes) -> dict[str, Any] | None:
-        """Return a placement group's status, or None if it is gone. `holder` is its managing node's ID plus its key."""
+        """Return a placement group's status, or None if the group no longer exists.
+
+        `holder` is the ID of the managing node followed by the group's key.
+        """
         status = self._session.status()
         node, key = holder[:NODE_ID_BYTES].hex(), holder[NODE_ID_BYTES:].hex()
         if node != status["node"]:
@@ -89,7 +92,7 @@ class Groups:
         return next((row for group, row in rows if group.endswith(key) and row["state"] != "REMOVED"), None)
 
     def find(self, name: str) -> tuple[bytes, list[dict[str, float]]] | None:
-        """Return (ID, resources of each bundle) of the group with this name; None if the mesh has none."""
+        """Return (ID, resources of each bundle) for the named group, or None if there is no such group."""
         return self._find(name) or (
             self._find(name) if self._session.actors.detached.await_move(GROUPS, name) else None
         )
@@ -115,7 +118,10 @@ class Groups:
         return node
 
     def only_host(self, shape: Shape) -> NodeID | None:
-        """Return the node on which a placement group request must run, or None unless its bundles are on one node."""
+        """Return the node on which a placement group request must run.
+
+        Return None unless all the bundles that the request may use are on the same node.
+        """
         group = group_of(shape)
         row = self._live_group(self.coordinator(group) + group[NODE_ID_BYTES:])
         nodes = row["bundles_to_node_id"] if row is not None else {}
@@ -124,7 +130,10 @@ class Groups:
         return bytes.fromhex(hosts.pop()) if len(hosts) == 1 else None
 
     def persistent_node(self) -> NodeID:
-        """Return the default node for detached actors and groups: the driver's, or a mesh member for remote clients."""
+        """Return the default node for detached actors and placement groups.
+
+        This is the driver's own node. For a remote client, a member of the mesh is chosen instead.
+        """
         relay = self._session.information.get("relay")
         if not relay:
             return self._core.node[:NODE_ID_BYTES]
@@ -143,7 +152,7 @@ class Groups:
             )
 
     def remove(self, group: bytes) -> None:
-        """Remove a placement group. Waits until the node that manages it has done so, or has died."""
+        """Remove a placement group. Blocks until the managing node confirms the removal or dies."""
         self._reactor.check_usable()
         if is_durable(group):
             self.coordinator(group)
@@ -153,7 +162,7 @@ class Groups:
         self._session.redeem(ticket)
 
     def ready(self, group: bytes, value: Any) -> ObjectRef[Any]:
-        """Return a ref that gets `value` when all bundles of the group are reserved."""
+        """Return a ref that resolves to `value` when all bundles of the group are reserved."""
         _, packed, _, _ = self._session.values.pack(value, "a placement group")
         with self._reactor.turn() as now:
             entry = self._core.references.put(PENDING, None, [])

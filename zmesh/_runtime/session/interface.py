@@ -1,7 +1,7 @@
 """Protocols through which a session's components and ObjectRefs call each other. For type checking only.
 
-`Session` creates its components, and they call back into it. They depend on these protocols instead of on `Session`,
-so imports in this package run in one direction. The implementing classes document the methods.
+`Session` creates its components, which call back into the session. The components depend on these protocols instead of
+on `Session`, so imports in this package run in one direction. The implementing classes document the methods.
 """
 
 from collections import deque

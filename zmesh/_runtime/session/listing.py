@@ -1,4 +1,7 @@
-"""Lists all objects in the mesh, by asking each node for its processes' objects and its copies of remote objects."""
+"""Lists all objects in the mesh.
+
+Each node reports the objects of its own processes, and the copies that it keeps of remote objects.
+"""
 
 import contextlib
 from typing import Any

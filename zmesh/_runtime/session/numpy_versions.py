@@ -17,7 +17,7 @@ _SYMPTOMS = ("named 'numpy.", "module 'numpy", "BitGenerator", "SeedSequence")
 
 
 def add_note(error: BaseException, session: "SessionInterface", of_program: str = "") -> None:
-    """Add a note to an exception that lists the hosts' NumPy versions, if a mismatch may have caused it.
+    """If a NumPy version mismatch may have caused an exception, add a note that lists the versions in use.
 
     Args:
         of_program: the driver's NumPy version, if this is a worker.

@@ -20,22 +20,22 @@ T = TypeVar("T", covariant=True)  # covariant, so an ObjectRef[int] is also an O
 Item = TypeVar("Item")
 
 
-class ActorExit(SystemExit):  # a SystemExit, because asyncio tasks let that propagate out of the event loop
+class ActorExit(SystemExit):  # asyncio tasks let a SystemExit propagate out of the event loop
     """Raised by `zmesh.actor.exit_actor()` to stop the actor. User code must not catch it."""
 
 
 class ObjectRef(Generic[T]):
     """A reference to an object that exists or will exist. `zmesh.get(ref)` returns its value. Thread-safe.
 
-    A ref passed as a task argument is replaced by its value. One nested in a list or object is passed as a ref. Refs
-    are hashable, and are equal if they refer to the same object. They can be pickled only as part of an argument, a
-    result or a value passed to `put`; pickling one elsewhere raises LocalProtocolError.
+    A ref passed as a task argument is replaced by its value. A ref nested in a list or object stays a ref. Refs are
+    hashable, and are equal if they refer to the same object. They can be pickled only as part of an argument, a result
+    or a value passed to `put`; pickling one elsewhere raises LocalProtocolError.
 
-    The object is freed when no process holds a ref to it. Arrays returned by `get` keep its memory alive.
+    The object is freed when no process holds a ref to it. Arrays returned by `get` keep the object's memory alive.
 
     In an asyncio event loop, `await ref` returns the value. If the wait is cancelled, for example by
     `asyncio.wait_for`, the task is cancelled too, unless something else is waiting for the ref or the ref was passed
-    on. `asyncio.shield` and `init(ray_semantics=True)` prevent this.
+    on. `asyncio.shield` and `init(ray_semantics=True)` prevent the task from being cancelled.
 
     Example:
         >>> double = zmesh.remote(lambda x: 2 * x)
@@ -63,7 +63,7 @@ class ObjectRef(Generic[T]):
             self._session.nudge_for_drop()
 
     def binary(self) -> bytes:
-        """Return the object's ID, 28 bytes."""
+        """Return the object's ID as 28 bytes."""
         return self._session.object_id(self._entry)
 
     def hex(self) -> str:
@@ -72,12 +72,12 @@ class ObjectRef(Generic[T]):
 
     @has_ray_variant
     def task_id(self) -> str:
-        """Return the ID of the task that creates the object, 48 hexadecimal digits."""
+        """Return the ID of the task that creates the object, as 48 hexadecimal digits."""
         return self.binary()[:24].hex()
 
     @has_ray_variant
     def job_id(self) -> str:
-        """Return the ID of the process that owns the object, 32 hexadecimal digits.
+        """Return the ID of the process that owns the object, as 32 hexadecimal digits.
 
         The owner is the driver or worker that submitted the task or called `put`.
         """
@@ -86,12 +86,15 @@ class ObjectRef(Generic[T]):
     def future(self) -> "Future[T]":
         """Return a `concurrent.futures.Future` for the value.
 
-        Cancelling the future does not cancel the task. Its callbacks run in a separate thread.
+        Cancelling the future does not cancel the task. The future's callbacks run in a separate thread.
         """
         return self._session.futures.of(self)
 
     def as_future(self) -> "asyncio.Future[T]":
-        """Return an `asyncio.Future` for the value, in the current event loop. Cancelling it cancels no task."""
+        """Return an `asyncio.Future` for the value, in the current event loop.
+
+        Cancelling the future does not cancel the task.
+        """
         import asyncio
 
         return asyncio.wrap_future(self.future())
@@ -132,7 +135,7 @@ class ObjectRef(Generic[T]):
 
     if TYPE_CHECKING:
         # Calling a generator task returns an ObjectRefGenerator, but type checkers infer ObjectRef[Iterator]. These
-        # stubs make them accept iteration over that type.
+        # stubs make type checkers accept iteration over that type.
         def __iter__(self: "ObjectRef[Iterator[Item]]") -> "Iterator[ObjectRef[Item]]": ...
         def __next__(self: "ObjectRef[Iterator[Item]]") -> "ObjectRef[Item]": ...
         def __aiter__(self: "ObjectRef[Iterator[Item]]") -> "AsyncIterator[ObjectRef[Item]]": ...
@@ -141,7 +144,7 @@ class ObjectRef(Generic[T]):
         return f"ObjectRef({self.hex()})"
 
     def _repr_pretty_(self, printer: Any, cycle: bool) -> None:
-        """Show the ref's task and state in a notebook, also inside a list."""
+        """Show the ref's task and state in a notebook, even when the ref is inside a list."""
         del cycle
         printer.text(f"<ObjectRef: {self._session.describe(self._entry)}>")
 
@@ -159,8 +162,8 @@ class ObjectRefGenerator:
     the task raises an exception, `get` raises it for the next ref, and the stream ends.
 
     When this object is deleted, unconsumed values are freed and GeneratorExit is raised in the task at its next
-    `yield`; with `init(ray_semantics=True)`, a task without backpressure runs to its end. It is not thread-safe,
-    and pickling it raises TypeError.
+    `yield`; with `init(ray_semantics=True)`, a task without backpressure runs to its end. An ObjectRefGenerator is not
+    thread-safe, and pickling it raises TypeError.
 
     Example:
         >>> @zmesh.remote
@@ -170,7 +173,7 @@ class ObjectRefGenerator:
         [0, 1, 2]
     """
 
-    __class_getitem__: Any = classmethod(GenericAlias)  # Ray programs subscript it in annotations
+    __class_getitem__: Any = classmethod(GenericAlias)  # Ray programs subscript this class in annotations
 
     __module__ = "zmesh"
 

@@ -41,8 +41,8 @@ from zmesh.exceptions import GetTimeoutError, LocalProtocolError
 
 _log = Log("zmesh.session")
 
-# A GetTimeoutError asks other processes why the object is not ready only if the timeout was at least this long, because
-# asking is slow.
+# After a timeout of at least this length, `get` asks other processes why the object is not ready, and reports the
+# reason in the GetTimeoutError. Shorter timeouts skip this slow query.
 EXPLAIN_TIMEOUT_MIN_S = 1.0
 
 
@@ -53,11 +53,10 @@ class Session:
         core: this process's state machine.
         reactor: drives the core and its sockets.
         store: shared memory of this host.
-        job: PeerID of the driver for which this process works; in a driver its own.
+        job: the PeerID of the job's driver, which may be this process.
         information: what `zmesh.init()` returns: "node", "pid" and more.
-        began: directory, arguments and environment of the driver when it started, as `job_config` returns them; None
-            in a worker.
-        remote_workers: workers on other hosts may run tasks of this job.
+        began: the driver's initial directory, arguments and environment, as returned by `job_config`. None in a worker.
+        remote_workers: whether workers on other hosts may run tasks of this job.
         log_to_driver: whether to print the output of tasks in the driver.
     """
 
@@ -84,7 +83,7 @@ class Session:
         self.dropped: deque[Entry] = reactor.dropped
         self.nudge, self.nudge_for_drop = reactor.nudge, reactor.nudge_for_drop
         self.closed = False  # also set in a forked child, which needs a session of its own
-        self.ending: list[Callable[[], None]] = []  # exit hooks that stop remote calls that would never return
+        self.ending: list[Callable[[], None]] = []  # exit hooks that stop never-ending remote calls
         self._task_thread = 0  # ident of a worker's main thread
         # The `Stalls.waits` record of each thread whose last wait timed out, by thread ID. The thread's next wait
         # reuses the record, so that stall detection treats a loop of short waits as one long wait.
@@ -108,7 +107,9 @@ class Session:
     # Requests.
 
     def check_open(self) -> None:
-        """Check that the session is still usable. Takes no lock, because a forked child may inherit it locked.
+        """Check that the session is still usable.
+
+        This does not take the lock, which a forked child may have inherited in its locked state.
 
         Raises:
             MeshError: the session was shut down, or was inherited through a fork.
@@ -128,7 +129,10 @@ class Session:
         return ticket.value
 
     def promote(self, entries: list[Entry]) -> None:
-        """Register objects with the node, so that their refs may be sent to other processes. Blocks for the reply."""
+        """Register objects with the node, so that their refs may be sent to other processes.
+
+        Blocks until the node replies.
+        """
         if not entries:
             return
         with self.reactor.lock:
@@ -145,7 +149,7 @@ class Session:
         """Wait for the objects and return their values. If any of them fails, raise the earliest error.
 
         Raises:
-            GetTimeoutError: some objects were not ready in time. The message explains why the first one is pending.
+            GetTimeoutError: some objects were not ready in time. The message explains why the first of them is pending.
         """
         # With a timeout of 0, objects that are ready on other hosts are still fetched, without a deadline.
         deadline = monotonic() + timeout if timeout else None
@@ -264,7 +268,7 @@ class Session:
             self.output.end_line()
 
     def completed(self, entries: list[Entry], timeout: float | None) -> Iterator[Entry]:
-        """Yield the entries in the order in which they resolve. The cost is linear in their number."""
+        """Yield the entries in the order in which they resolve. The cost is linear in the number of entries."""
         deadline = None if timeout is None else monotonic() + timeout
         reactor = self.reactor
         reactor.check_usable()
@@ -303,7 +307,10 @@ class Session:
     # Cancellation and inspection.
 
     def cancel(self, entry: Entry, *, force: bool, recursive: bool) -> None:
-        """Cancel the task that produces an object, if unfinished. For a borrowed object, ask the owner to do so."""
+        """Cancel the task that produces an object, unless the task has finished.
+
+        If another process owns the object, the request is forwarded to that process.
+        """
         task = self.core.tasks.producer_of(entry)
         if task is not None:
             with self.reactor.turn() as now:
@@ -356,7 +363,7 @@ class Session:
         """Return one line that says why an object has no value yet.
 
         Args:
-            ask: also ask other processes, for 1 s at most.
+            ask: also ask other processes, and wait up to 1 s for their replies.
         """
         self.reactor.check_usable()
         if entry.status != PENDING:
@@ -386,13 +393,13 @@ class Session:
         """Set the context of the task or actor call that is about to run.
 
         Args:
-            depth: the nesting level of the tasks that it submits.
+            depth: the nesting level of the tasks that this task or call submits.
             group: the placement group that its child tasks inherit, or None. See zmesh/_options/tasks.py.
         """
         self.depth, self.group = depth, group
 
     def in_task_thread(self) -> None:
-        """Mark the calling thread as the one that runs tasks. The worker's CPU is released while it blocks."""
+        """Mark the calling thread as the one that runs tasks. While this thread blocks, the worker releases its CPU."""
         self._task_thread = get_ident()
 
     def in_actor(self) -> Any:
@@ -409,7 +416,7 @@ class Session:
         return None
 
     def caller(self) -> bytes:
-        """Return the PeerID of the caller of the actor method that this thread is running, or b"" if there is none."""
+        """If this thread is running an actor method, return the caller's PeerID. Otherwise return b""."""
         return b""
 
     # Releasing resources.
@@ -430,7 +437,7 @@ class Session:
         return self.core.lost is not None
 
     def disown(self) -> None:
-        """Abandon the session in a forked child, because it belongs to the parent."""
+        """Abandon the session in a forked child, because the session belongs to the parent."""
         self.closed = True
         self.reactor.disown()
 

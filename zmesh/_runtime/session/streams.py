@@ -24,7 +24,7 @@ class Streams:
         self._core, self._reactor = session.core, session.reactor
 
     def next_item(self, task: Task, index: int, timeout: float | None) -> Entry | None:
-        """Wait for item `index` of a stream, and return its entry; None if the stream has ended before it.
+        """Wait for the stream item at `index` and return its entry, or None if the stream ends first.
 
         Raises:
             GetTimeoutError: the item was not ready within `timeout` seconds.
@@ -71,7 +71,9 @@ class Streams:
         return future
 
     def wait(self, awaited: list[tuple[Entry, int | None]], needed: int, timeout: float | None) -> None:
-        """Wait until `needed` refs and streams are ready. A stream is ready if it has another item or has ended.
+        """Wait until the number of ready refs and streams reaches `needed`.
+
+        A stream is ready if it has another item or has ended.
 
         Args:
             awaited: (entry, None) for a ref; (task, number of items taken) for a stream.

@@ -69,7 +69,10 @@ class TaskOutput:
             self._lazy_printer.end_line(monotonic() + FLUSH_TIMEOUT_S)
 
     def flush_at_exit(self) -> None:
-        """Print the output that remains in the workers' pipes. Blocks if nothing reads the driver's own output."""
+        """Print the output that remains in the workers' pipes.
+
+        This blocks if the driver's own output goes to a pipe that is not being read.
+        """
         if not self._enabled:
             return
         try:

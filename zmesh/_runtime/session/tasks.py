@@ -21,7 +21,8 @@ if TYPE_CHECKING:
 # Limits of the LRU cache of task specs. The cache keeps a spec alive after its RemoteFunction is garbage collected, so
 # that `f.options(...).remote()` does not resend `f` each time.
 RECENT_MAX, RECENT_BYTES_MAX = 256, 16 << 20
-# From this task nesting depth on, a module that submits its own task on import is rejected as infinite recursion.
+# A module that submits its own task on import would recurse forever. Such a submission is rejected once tasks are
+# nested this deeply.
 IMPORT_DEPTH_MAX = 8
 
 
@@ -50,11 +51,11 @@ class Tasks:
         """Register a function with its options.
 
         Args:
-            previous: the captured globals of its last registration.
+            previous: the captured globals from the function's last registration.
             cache: the function's pickle cache, shared by all of its `.options()` variants.
 
         Returns:
-            Its spec, which is shared by equal functions with equal options, and its captured globals.
+            The function's task spec and captured globals. Equal functions with equal options share one spec.
 
         Raises:
             SerializationError: the function captures something that cannot be pickled.

@@ -58,13 +58,16 @@ class Values:
         self._core, self._reactor, self._store = session.core, session.reactor, session.store
         self._reading = _Reading()
         self.borrows = 0  # the number of refs that have been deserialized from values and functions
-        # (copies requested, copies made) for the last `put` with replicas, used to suppress repeated warnings.
+        # (copies requested, copies made) for the last `put` with replicas, kept to avoid repeating a warning.
         self._last_replication: tuple[int, int] | None = None
 
     # Serializing and storing values.
 
     def put(self, value: Any, replicas: int = 1) -> ObjectRef[Any]:
-        """Store a value and return its ref. Wait until `replicas` hosts have a copy, or as many hosts as possible.
+        """Store a value and return its ref.
+
+        `replicas` is the number of hosts that should keep a copy. The call blocks until that many copies exist, or
+        until no more can be made.
 
         Raises:
             ArgumentError: the value is itself a ref.
@@ -116,10 +119,13 @@ class Values:
     def pack(
         self, value: Any, what: str, *, inline: bool = True, known: Mapping[str, Any] | None = None
     ) -> tuple[int, Any, list[Entry], int]:
-        """Serialize a value. Return (INLINE or STORED, its bytes or location, nested refs' entries, message bytes).
+        """Serialize a value.
+
+        Return a tuple of the status (INLINE or STORED), the value's bytes or location, the entries of its nested refs,
+        and the number of bytes that the value takes up in a message.
 
         Args:
-            inline: small values may be sent in messages. If False, they go to shared memory too.
+            inline: whether small values may be sent in messages. If False, they go to shared memory too.
             known: the functions and classes that the reader already has in `__main__`, by name.
         """
         packed = serialization.pack(value, what, known)
@@ -136,8 +142,8 @@ class Values:
         """Serialize call arguments of any kind, replacing each top-level ObjectRef with a placeholder.
 
         Returns:
-            (payload, inputs). `inputs` lists the objects that the task waits for or keeps alive, or is None if it has
-            none.
+            (payload, inputs). `inputs` lists the objects that the task waits for or keeps alive. It is None if there
+            are no such objects.
         """
         self._reactor.check_usable()
         deps: list[ObjectRef[Any]] = []
@@ -207,7 +213,7 @@ class Values:
         return status, bytes(self._store.view(segment, nbytes, lambda: None))
 
     def restore(self, status: int, data: bytes) -> ObjectRef[Any]:
-        """Return the ref of a new object with the value that `export` returned."""
+        """Create an object from the result of `export`, and return its ref."""
         value: Any = data
         if status == STORED:
             slab = self._store.allocate(len(data))
@@ -274,7 +280,7 @@ class Values:
             pin.release_later()
             if not may_recover or entry.share is None or entry.share.oid is None:
                 raise
-            # Locate the object again: its owner's node may have left the mesh and handed it to another node.
+            # Locate the object again: its owner's node may have left the mesh and handed the object to another node.
             with self._reactor.lock:
                 ticket = self._core.locations.recover(entry, str(error))
             self._session.redeem(ticket)
@@ -305,7 +311,10 @@ class Values:
                 )
 
     def _borrowed(self, entry: Entry, read: Callable[[], Any]) -> Any:
-        """Read a value that another process owns, and register as a borrower of its nested refs even if that fails."""
+        """Read a value that another process owns, and register as a borrower of its nested refs.
+
+        The refs found so far are registered even if deserialization fails.
+        """
         reading = self._reading
         before = reading.entries
         nested: list[Entry] = []
@@ -336,7 +345,7 @@ class Values:
 def _in_terms_of_the_call(
     error: SerializationError, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> SerializationError:
-    """Return the error with a path in terms of the user's call, such as `args[0].model.lock`."""
+    """Return an error that identifies the unpicklable argument by a path such as `args[0].model.lock`."""
     named = [(f"args[{index}]", value) for index, value in enumerate(args)]
     named += [(f"kwargs[{key!r}]", value) for key, value in kwargs.items()]
     for where, value in named:

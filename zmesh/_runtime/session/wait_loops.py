@@ -34,7 +34,9 @@ class RestList(list[Any]):
 
 
 class WaitLoop:
-    """Tracks which refs of a list are ready across `wait` calls. Concurrent calls from other threads return None.
+    """Tracks which refs of a list are ready across `wait` calls.
+
+    While one thread is inside the `wait` method, calls from other threads return None.
 
     Args:
         session: the session of the refs.
@@ -82,7 +84,7 @@ class WaitLoop:
             self._in_use.release()
 
     def _extend_to(self, refs: list[Any]) -> bool:
-        """If `refs` consists of the known refs followed by any new ones, add those and return True."""
+        """If `refs` consists of the known refs followed by any new refs, add the new refs and return True."""
         known = len(self._refs)
         more = refs[known:]
         if (refs[:known] if more else refs) != self._refs:
@@ -136,6 +138,6 @@ def _unlisten_all(entries: list[Entry], waiter: Waiter) -> None:
 
 
 def rest_of(session: "SessionInterface", waited_for: Any, rest: list[Any]) -> RestList:
-    """Wrap the pending refs of a `wait`. They get a WaitLoop if `waited_for` came from an earlier `wait`."""
+    """Wrap the pending refs of a `wait`. Attach a WaitLoop if `waited_for` came from an earlier `wait`."""
     # A second wait suggests a loop. For a single wait, a WaitLoop would cost more than it saves.
     return RestList(rest, WaitLoop(session, rest) if rest and isinstance(waited_for, RestList) else None)
