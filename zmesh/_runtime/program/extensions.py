@@ -1,4 +1,4 @@
-"""Lets workers import extension modules that the driver has loaded from outside its import path, as pyximport does."""
+"""Lets workers import extension modules that the driver loaded from outside its import path, e.g. with pyximport."""
 
 import importlib.util
 import os

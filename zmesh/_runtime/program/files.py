@@ -1,7 +1,7 @@
 """Decides which of the driver's directories its workers use, on the same host or another.
 
 Workers on the same host import from the same paths as the driver. On another host a path may be missing, or belong to
-another job. Then a copy of the files beside the script takes its place (_options/environments.py).
+another job. In that case, workers use a copy of the files in the script's directory (_options/environments.py).
 """
 
 import contextlib
@@ -40,7 +40,7 @@ def program_context() -> dict[str, Any]:
 
 
 def _encode_path(path: str) -> str | bytes:
-    """Return a path for a message: as bytes if it is not valid UTF-8."""
+    """Prepare a path for sending in a message. A path that is not valid UTF-8 is converted to bytes."""
     return path if is_text(path) else os.fsencode(path)
 
 
@@ -55,8 +55,8 @@ def program_root() -> str:
     """Return the directory with the driver's source files, which is copied to other hosts.
 
     This is the working directory if it contains the script, or if there is no script, as in a notebook. The same holds
-    for `python -m`. Otherwise it is the script's directory. The result is "" if the directory was deleted, and for the
-    `zmesh` command unless the directory is on its import path.
+    for `python -m`. Otherwise it is the script's directory. The result is "" if the directory was deleted. The result
+    is also "" in the `zmesh` command, unless the working directory is on the import path.
     """
     cwd = current_directory()
     if "zmesh_cli.main" in sys.modules:
@@ -88,7 +88,7 @@ class ProgramFiles:
         self._files = _system.file_view_id()
         self._context: dict[str, Any] = {}
         self._added: list[str] = []  # paths that were added to sys.path
-        # (the driver's directory, its copy on this host).
+        # The path of the driver's directory, and the path of its copy on this host.
         self._copy: tuple[str, str] | None = None
         self.elsewhere = False  # whether the driver runs on another host or in another container
         # Whether `py_executable` started this worker. If so, the driver's installed packages stay off the import path.
@@ -156,8 +156,8 @@ class ProgramFiles:
 def is_trusted(path: str, owner: int) -> bool:
     """Return whether code may be imported from a directory that a driver on another host has named.
 
-    The directory and all above it must belong to this user, to root or to `owner`, and other users must not be able to
-    write to them. Otherwise any user of this host could put modules there for the job of another user.
+    The directory and all its ancestors must belong to this user, to root or to `owner`, and other users must not be
+    able to write to them. Otherwise any user of this host could plant modules that another user's job would import.
 
     Args:
         path: the directory.

@@ -11,14 +11,14 @@ from typing import Any
 
 from zmesh._runtime.program.files import is_installed
 
-# Modules that generate an ID on import which workers may share, because it only labels logs or telemetry.
+# These modules generate an ID on import. Workers may share that ID, because it only labels logs or telemetry.
 HARMLESS_IDS = ("opentelemetry.", "transformers.utils.hub")
 
 _unseeded: list[Any] = []  # random number generators that imported modules created without a seed
 
 
 def reseed() -> None:
-    """Seed the global generators of `random`, NumPy and torch, and those that imports created without a seed."""
+    """Reseed the global generators of `random`, NumPy and torch, and any unseeded generators created on import."""
     random.seed()
     numpy_random, torch = sys.modules.get("numpy.random"), sys.modules.get("torch")
     if numpy_random is not None:
@@ -34,10 +34,11 @@ def reseed() -> None:
 
 @contextlib.contextmanager
 def watching_imports() -> Iterator[list[str]]:
-    """Record the random number generators that imports create without a seed, for `reseed`.
+    """Record the unseeded random number generators that are created on import, so that `reseed` can find them.
 
     Yields:
-        A list that collects the installed modules that generate a random ID on import, which all forks would share.
+        A list of the installed modules that generate a random ID on import, filled in as the imports run. All forked
+        workers would share such an ID.
     """
     urandom, seed = os.urandom, random.Random.seed
     with_ids: list[str] = []
@@ -74,7 +75,10 @@ def watching_imports() -> Iterator[list[str]]:
 
 
 def _importing_module(frame: FrameType | None) -> list[str]:
-    """Return [name] of the installed module being imported in this call stack, or [] if none or in HARMLESS_IDS."""
+    """Return a one-item list with the name of the installed module that this call stack is importing.
+
+    The list is empty if there is no such module, or if the module matches HARMLESS_IDS.
+    """
     while frame is not None and frame.f_code.co_name != "<module>":
         frame = frame.f_back
     if frame is None or not is_installed(frame.f_code.co_filename):

@@ -117,7 +117,7 @@ class _ProgramHandler(logging.StreamHandler[Any]):
         self.setFormatter(logging.Formatter(form, dates, style, validate=False))
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Write a record, unless this is a non-root logger that also has its own handler, which would duplicate it."""
+        """Write a log record. To avoid duplicates, skip it if the logger is not the root and has its own handler."""
         if self._logger is logging.root or all(
             isinstance(handler, _ProgramHandler) for handler in self._logger.handlers
         ):

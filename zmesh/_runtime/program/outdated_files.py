@@ -1,4 +1,4 @@
-"""Detects whether this host's directory at the driver's path is shared with the driver or is an outdated copy.
+"""Detects whether the driver's directory, as seen on this host, is on a shared file system or is an outdated copy.
 
 A shared directory must be used in place, because tasks write their results there. Its files may have changed since the
 driver zipped them, so a difference alone does not show that a directory is a copy. The directory counts as shared if it
@@ -31,7 +31,7 @@ def fingerprint(root: str, names: Sequence[str]) -> Fingerprint:
 
 
 def files_to_compare(root: str, theirs: Fingerprint) -> list[str]:
-    """Return the files whose contents must be compared with the driver's, because metadata cannot settle it."""
+    """Return the files whose contents must be compared with the driver's, because their metadata is inconclusive."""
     names = os.fsdecode(zlib.decompress(theirs.names)).split("\0")
     ours = fingerprint(root, names)
     if ours.metadata == theirs.metadata:
@@ -61,7 +61,10 @@ def link_other_entries(root: str, copy: str) -> None:
 
 
 def _stat(path: str) -> os.stat_result:
-    """Stat a file or, if it is missing, its directory, whose ctime shows when the file may have been deleted."""
+    """Return `os.stat` of a file, or of its directory if the file is missing.
+
+    The directory's ctime shows when the file may have been deleted.
+    """
     try:
         return os.stat(path)
     except OSError:

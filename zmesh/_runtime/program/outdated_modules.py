@@ -43,7 +43,7 @@ def _checksum(path: bytes) -> int:
 
 @functools.lru_cache(8)
 def warn_of_differences(theirs: bytes) -> None:
-    """Warn once if a module file on this host differs from the driver's, as described by its `summary`."""
+    """Warn once if a module file on this host differs from the driver's. `theirs` is the driver's `summary()`."""
     for path, checksum in msgpack.unpackb(zlib.decompress(theirs)):
         with contextlib.suppress(OSError):  # importing a missing module raises its own error
             if _checksum(path) != checksum:

@@ -26,7 +26,8 @@ from zmesh._runtime.program.files import ProgramFiles, is_installed
 HEAVY_MODULES = 50
 MODULES_MAX = 64  # the most heavy packages that a driver reports for one function
 # Threads that forked workers do not need. The first deletes polars' spill files. The second releases memory freed by
-# Arrow, which pandas and scikit-learn import; in a fork, jemalloc does that during its own calls.
+# Arrow, which pandas and scikit-learn import; in a forked process, jemalloc releases that memory during ordinary
+# allocator calls.
 DISPENSABLE_THREADS = ("polars-ooc-clea", "jemalloc_bg_thd")
 
 
@@ -37,7 +38,7 @@ def heavy_modules(values: Iterable[Any]) -> list[str]:
     """Return the slow-to-import packages that these modules, functions, classes and objects come from.
 
     For a value from one of the user's modules, the whole module is searched. A class, object or function can declare
-    `__preload__`: the names of modules that it imports later, and values that it will receive.
+    a `__preload__` attribute, which lists the names of modules that it will import and any values that it will receive.
     """
     seen: set[str] = set()
     todo = list(values)
@@ -99,7 +100,10 @@ def preload_modules(order: dict[str, Any]) -> bool:
 
 
 def _has_threads() -> bool:
-    """Return whether extra threads remain after a trial fork. Some libraries stop and restart theirs around forks."""
+    """Return whether extra threads remain after a trial fork.
+
+    The fork is needed because some libraries stop their threads before a fork and restart them later.
+    """
     pid = fork()
     if pid == 0:
         os._exit(0)

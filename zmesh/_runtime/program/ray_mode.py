@@ -1,4 +1,4 @@
-"""Two settings that workers inherit from their driver: whether `import ray` gives zmesh, and Ray's semantics.
+"""Two settings that workers inherit from their driver: whether `import ray` imports zmesh, and `ray_semantics`.
 
 The `ray` stand-in is a directory that contains a module named `ray` and its package metadata. Putting it first on the
 import path makes `import`, `importlib.metadata`, pip and subprocesses find zmesh instead of an installed Ray.
@@ -14,7 +14,8 @@ from typing import Any
 _PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 _SUFFIX = "/as_ray/site"
 STAND_IN = _PACKAGE + _SUFFIX
-# Name prefix of a directory that precedes the `ray` stand-in on the import path, to override its version number.
+# Name prefix of a directory that precedes the `ray` stand-in on the import path, in order to override the version
+# number that the stand-in reports.
 METADATA_PREFIX = "ray-metadata-"
 _COMMANDS = _PACKAGE + "/as_ray/bin"
 
@@ -41,7 +42,10 @@ def stand_in_first(paths: list[str]) -> list[str]:
 
 
 def keep_stand_in(variables: dict[str, str]) -> dict[str, str]:
-    """Return these environment variables with the `ray` stand-in first on PYTHONPATH, if both are in use."""
+    """Return these environment variables with the `ray` stand-in first on PYTHONPATH.
+
+    The variables are returned unchanged if they do not include PYTHONPATH, or if the stand-in is not in use.
+    """
     if "PYTHONPATH" not in variables or not is_standing_in():
         return variables
     others = [path for path in variables["PYTHONPATH"].split(os.pathsep) if path]
@@ -80,7 +84,10 @@ def has_semantics() -> bool:
 
 
 def allows_pickled_refs() -> bool:
-    """Return whether user code may pickle refs and actor handles, as in Ray. Their objects then live until shutdown."""
+    """Return whether user code may pickle refs and actor handles, as in Ray.
+
+    An object whose ref was pickled in this way stays alive until shutdown.
+    """
     return (has_semantics() or is_standing_in()) and not getattr(_thread_state, "is_durable", False)
 
 
@@ -100,7 +107,10 @@ def state() -> dict[str, bool]:
 
 
 def take_over(context: Mapping[str, Any]) -> None:
-    """Apply the driver's Ray compatibility settings, using this host's zmesh directory, which may differ."""
+    """Apply the driver's Ray compatibility settings.
+
+    The `ray` stand-in comes from this host's zmesh installation, whose path may differ from the driver's.
+    """
     set_semantics(context.get("ray_semantics", False))
     if context.get("as_ray"):
         stand_in()

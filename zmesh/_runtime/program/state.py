@@ -1,7 +1,7 @@
 """What tasks inherit from their driver's process: environment variables, arguments and logging.
 
-Workers start with their node's environment variables. On the driver's host, they also get those with which the driver
-was started. On every host, they get the changes that the driver has since made to `os.environ`.
+Workers start with their node's environment variables. On the driver's host, workers also get the driver's initial
+environment variables. On every host, workers get the changes that the driver has since made to `os.environ`.
 """
 
 import os
@@ -22,7 +22,8 @@ _WARNING = 30  # the default level of the root logger
 
 # The driver's initial environment variables that are missing or different in its node's environment.
 _missing_in_node: dict[bytes, bytes] = {}
-# The original values of the environment variables that the driver's values replaced. Forked children inherit this.
+# The original value of each environment variable that was overwritten with the driver's value. Forked children inherit
+# this dict.
 _replaced: dict[bytes, bytes | None] = {}
 
 
@@ -61,7 +62,7 @@ def compare_with(pid: int) -> None:
     """Record which of the driver's initial environment variables are missing or different in its node.
 
     Args:
-        pid: the process ID of a node on this host, whose workers inherit its environment.
+        pid: the process ID of a node on this host. Workers inherit that node's environment.
     """
     theirs = _system.initial_environment(pid)
     ours = _system.initial_environment(os.getpid())
