@@ -28,7 +28,7 @@ class LocalEnvironments(Environments):
             self._until_left.close()
 
     def of_task(self, runtime_env: Mapping[str, Any] | None) -> Any:
-        """Return the environment of a task, merged with that of init(); None if the task has none of its own."""
+        """Merge a task's runtime_env with the one passed to `init()`. Return None if the task has no runtime_env."""
         if not runtime_env:
             return None
         self._refuse_pip(runtime_env)

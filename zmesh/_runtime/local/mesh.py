@@ -148,7 +148,8 @@ class LocalMesh:
         self._program = program
         self.lock = threading.RLock()  # guards all state machines; not held while user code runs
         self.entered: list[LocalWorker] = []  # workers whose user code is on the call stack, innermost last
-        self.later: deque[Callable[[], None]] = deque()  # callbacks to run without the lock, such as those of futures
+        # Callbacks that must run without the lock, such as those that complete futures.
+        self.later: deque[Callable[[], None]] = deque()
         self._workers: dict[PeerID, LocalWorker] = {}
         self.may_wait = True  # False during shutdown
         self._boxes = BlackBoxes(Limits().workers_max)

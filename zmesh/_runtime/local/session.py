@@ -37,7 +37,8 @@ from zmesh._wire.ids import local_peer
 from zmesh._wire.messages import Hello
 from zmesh.exceptions import LocalProtocolError, TaskError
 
-POLL_INTERVAL_S = 0.001  # how often the driver checks for work while it waits for a timeout or its other threads
+# How often a blocked driver checks for work while waiting for a timeout to expire or for another thread to act.
+POLL_INTERVAL_S = 0.001
 STUCK_S = 2.0  # a wait that can never finish raises an error after this time
 AHEAD_MAX = 100  # a generator task pauses after this many unread items, because it may be infinite
 
@@ -189,10 +190,10 @@ class LocalValues(Values):
     """`Values` for local mode, which keeps every value on the heap instead of in shared memory."""
 
     inline_bytes_max = sys.maxsize
-    _failed: tuple[Any, Any] = (None, None)  # the most recent task exception, pickled, and its traceback
+    _failed: tuple[Any, Any] = (None, None)  # the last failed task's pickled exception and traceback
 
     def failed(self, error: Any, trace: Any) -> None:
-        """Record the error of a task, pickled, and its traceback."""
+        """Record a failed task's pickled exception and traceback."""
         self._failed = error, trace
 
     def read(self, entry: Entry) -> Any:

@@ -1,6 +1,6 @@
 """A local-mode worker, which runs in the driver's thread one step at a time, as `LocalMesh` schedules it.
 
-The driver owns the tasks and objects that this worker's tasks create, because both share one process.
+The worker and the driver share one process, so the driver owns any tasks and objects that are created inside a task.
 """
 
 import asyncio
@@ -155,7 +155,10 @@ class LocalWorker(Worker):
         return Loaded(function, retry_classes, None)
 
     def _hold_refs(self, running: Running, nested_refs: list[Entry]) -> list[bytes]:
-        """Keep the refs inside a result alive until the driver, whose session counts them, has read the result."""
+        """Keep the refs inside a result alive until the driver has read the result.
+
+        In local mode, the driver's session keeps the reference counts.
+        """
         for entry in nested_refs:
             entry.refs += 1
         self._held_refs += nested_refs
@@ -164,7 +167,8 @@ class LocalWorker(Worker):
     def failure(self, error: BaseException, spec: WorkSpec, *, started: bool = True) -> Outcome:
         """See Worker.failure. KeyboardInterrupt, pytest.skip() and the like are raised in the driver instead."""
         if isinstance(error, Exception | SystemExit):
-            self._functions.of(spec)  # load the exception classes to retry; an actor method has not done so yet
+            # Load the exception classes that trigger a retry. For an actor method, they have not been loaded yet.
+            self._functions.of(spec)
             trace = error.__traceback__
             outcome = super().failure(error, spec, started=started)
             _, pickled_error, _, _ = outcome
