@@ -30,7 +30,7 @@ def plain_type(kind: Any) -> type[Any]:
 
 
 class Codec:
-    """Encodes and decodes one set of message classes, given by code.
+    """Encodes and decodes one set of messages. `classes` maps message codes to message classes.
 
     The field names and types of each class are looked up on first use, and cached.
     """
@@ -54,7 +54,7 @@ class Codec:
         self._fields[cls] = attrgetter("CODE", *names) if names else lambda message: (message.CODE,)
 
     def encode(self, message: Any) -> bytes:
-        """Return the frame of a message. The caller must ensure that msgpack can serialize its fields."""
+        """Encode a message as a frame. The caller must ensure that msgpack can serialize the message's fields."""
         cls = type(message)
         try:
             fields = self._fields[cls]
@@ -65,13 +65,13 @@ class Codec:
         return _pack(fields(message))  # type: ignore[no-any-return]
 
     def decode(self, frame: bytes) -> Any:
-        """Return the message of a frame.
+        """Decode a frame, and return the message.
 
-        Extra trailing fields, which a newer minor version may send, are ignored. Missing ones take their defaults.
+        Extra trailing fields, which a newer minor version may send, are ignored. Missing fields take their defaults.
 
         Raises:
-            UnknownWordError: an unknown code.
-            RemoteProtocolError: not msgpack, too few fields or one of the wrong type.
+            UnknownWordError: The message code is unknown.
+            RemoteProtocolError: The frame is not valid msgpack, has too few fields, or has a field of the wrong type.
         """
         try:
             code, *values = msgpack.unpackb(frame, use_list=False, strict_map_key=False)
@@ -104,7 +104,8 @@ class Codec:
         """Decode a frame that may come from any process, and validate all fields, including nested values.
 
         Raises:
-            UnknownWordError, RemoteProtocolError: as in `decode`, and if a field does not match its annotation.
+            UnknownWordError, RemoteProtocolError: As in `decode`. RemoteProtocolError is also raised if a field does
+                not match its annotation.
         """
         message = self.decode(frame)
         field = malformed(message)

@@ -1,4 +1,4 @@
-"""Constraints: pseudo-resources in a task's resource request that restrict its node or select its runtime environment.
+"""Constraints: pseudo-resources that a task requests in order to select its node or its runtime environment.
 
     node:<id>           the node with this hexadecimal ID
     label:zone          a node that has this label; label:zone=a also requires its value
@@ -14,7 +14,8 @@ UNIT = 10_000  # resource amounts are integers, in units of 1/10,000
 NODE = "node:"
 LABEL = "label:"
 LABEL_SELECTOR = "labels:"
-ENVIRONMENT = "env:"  # any node can set up any environment; a worker keeps the same one for its lifetime
+# Any node can set up any runtime environment. A worker keeps the same environment for its lifetime.
+ENVIRONMENT = "env:"
 # Separates a runtime environment's digest from the environment variables with which its workers start.
 START_VARIABLES = "="
 SPREAD = "spread"

@@ -20,13 +20,13 @@ GOSSIP_MINOR = 0  # sent for display only: older minor versions ignore the addit
 
 ALIVE, SUSPECT, DEAD, LEAVING, LEFT = 0, 1, 2, 3, 4
 
-# The largest incarnation number. A member refutes a suspicion by incrementing the number, which must still fit in 32
-# bits.
+# The largest incarnation number. A member that is wrongly suspected of being dead increments its number, and the result
+# must still fit in 32 bits.
 INC_MAX = 2**32 - 2
 BUCKETS = 256
 FINGERPRINT_BYTES = 8
 TEXT_MAX = 255
-# The maximum nesting depth, so that data that the sender could pack cannot overflow the receiver's stack.
+# The maximum nesting depth of gossip data. Without a limit, deeply nested data could overflow the receiver's stack.
 DEPTH_MAX = 6
 _SEQ_MAX = 2**63
 _HOST_CHARS = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789.-:_%[]"
@@ -66,9 +66,9 @@ class Row:
 
     @property
     def relay(self) -> bytes:
-        """The member that forwards traffic for this node, if it is a remote client's node; otherwise b"".
+        """The ID of the member that forwards traffic for this node, or b"" if the node needs no relay.
 
-        Such a node needs a relay because it accepts no connections.
+        Only a remote client's node needs a relay, because it accepts no connections.
         """
         relay: bytes = self.meta.get("relay", b"")
         return relay
@@ -128,7 +128,10 @@ class News:
 
 @message(2, GOSSIP)
 class Join:
-    """To a seed: a request to join. The reply, Rows, JoinRefused or Busy, goes to the address in the row."""
+    """A request to join the mesh, sent to a seed node.
+
+    The reply is Rows, JoinRefused or Busy. It is sent to the address in `row`.
+    """
 
     cluster: bytes
     node: NodeID
@@ -139,7 +142,11 @@ class Join:
 
 @message(3, GOSSIP)
 class JoinRefused:
-    """The node `to` may not join. `why` is one line for the user, and `version` the sender's version of zmesh."""
+    """The reply that rejects a Join.
+
+    `to` is the rejected node, `why` is a one-line explanation for the user, and `version` is the sender's version of
+    zmesh.
+    """
 
     cluster: bytes
     node: NodeID
@@ -152,7 +159,7 @@ class JoinRefused:
 class Busy:
     """The reply to Join from a seed that is handling too many join requests.
 
-    `ask` has `[host, port]` of other members to try, and `members` is the size of the mesh.
+    `ask` lists the `[host, port]` addresses of other members to try, and `members` is the size of the mesh.
     """
 
     cluster: bytes
@@ -163,9 +170,9 @@ class Busy:
 
 @message(5, GOSSIP)
 class Rows:
-    """The sender's member table rows in these hash buckets.
+    """The rows of the sender's member table that belong to the given hash buckets.
 
-    With `answer`, the receiver should reply with its own rows. `more` means that further Rows messages follow.
+    If `answer` is true, the receiver should reply with its own rows. `more` means that further Rows messages follow.
     """
 
     cluster: bytes
@@ -180,7 +187,7 @@ class Rows:
 class Digest:
     """An 8-byte fingerprint for each of the 256 hash buckets of the member table.
 
-    The reply is Rows, for the buckets whose fingerprints differ.
+    The reply is a Rows message that covers the buckets whose fingerprints differ.
     """
 
     cluster: bytes
@@ -191,7 +198,11 @@ class Digest:
 
 @message(7, GOSSIP)
 class Ping:
-    """A liveness probe. The reply is Pong. `accused` is the incarnation in which `to` is suspected, or -1."""
+    """A liveness probe. The reply is Pong.
+
+    If the receiver is suspected of being dead, `accused` is the incarnation number to which the suspicion applies.
+    Otherwise `accused` is -1.
+    """
 
     cluster: bytes
     node: NodeID
@@ -280,8 +291,8 @@ def parse_row(raw: Any, bytes_max: int, known: Callable[[NodeID], Row | None] = 
     """Parse a row from its wire format. Returns None if a field is invalid.
 
     Args:
-        known: Returns a member's last known row. Most received rows have the same name, address and metadata, which
-            then need not be validated again.
+        known: Returns a member's last known row. Most received rows repeat the known name, address and metadata, so
+            those fields need not be validated again.
     """
     # Ignore extra trailing fields, which a newer minor version may add.
     if not _sequence(raw) or len(raw) < 7:
@@ -315,7 +326,10 @@ def _has_valid_values(values: dict[Any, Any], checks: dict[str, Check]) -> bool:
 
 
 def _records(*checks: Check, extensible: bool = False) -> Check:
-    """Return a validator for a list of records with one check per field. If `extensible`, more fields may follow."""
+    """Return a validator for a list of records. `checks` contains one validator for each field of a record.
+
+    If `extensible` is true, a record may have extra trailing fields.
+    """
 
     def validate(records: Any) -> bool:
         if not _sequence(records):
@@ -355,7 +369,7 @@ def _is_string(value: Any) -> bool:
     return type(value) is str
 
 
-# Validators for the keys of a member's metadata and load report that this version reads.
+# Validators for a member's metadata and load report, by key. Only the keys that this version reads are validated.
 _META: dict[str, Check] = {
     "total": is_shape,
     "version": _is_string,
@@ -384,14 +398,14 @@ _LOAD: dict[str, Check] = {
 
 
 def row_major(row: Row) -> Any:
-    """Return a member's major protocol version, which defaults to this node's."""
+    """Return a member's major protocol version. If the row does not specify a version, assume this node's version."""
     return row.meta.get("major", GOSSIP_MAJOR)
 
 
 def is_valid_rumour(rumour: Any) -> bool:
     """Whether a gossip update has a known kind and fields of the right types.
 
-    The member row or load report inside it is validated by the code that reads it.
+    A member row or load report inside the update is validated later, when it is read.
     """
     if not _sequence(rumour) or len(rumour) < 4:
         return False

@@ -1,13 +1,13 @@
 """Identifiers. An ID contains the ID of its owner, so finding the owner needs no lookup.
 
-    NodeID    8 bytes, random per start of a node process, never used again
-    PeerID   16 bytes: the NodeID of its host, then 8 of its own; a node's own PeerID has eight zeros there
+    NodeID    8 bytes, chosen at random when a node process starts, and never reused
+    PeerID   16 bytes: the NodeID of its host, then 8 bytes for the process (all zero for the node itself)
     ObjectID 28 bytes: the owner's PeerID, a sequence number (8), the index among the task's results (4)
 
 Each client numbers its tasks and `put` objects with one sequence, which starts at 1.
 
-A detached actor has a random *key* instead of a sequence number. It keeps the key when it gets a new owner, and thus a
-new ID. The second half of a detached placement group's ID is such a key too.
+A detached actor has a random *key* instead of a sequence number. When the actor gets a new owner, its ID changes, but
+the key stays the same. The second half of a detached placement group's ID is such a key too.
 """
 
 import struct
@@ -18,8 +18,8 @@ PEER_ID_BYTES = 16
 TOKEN_BYTES = PEER_ID_BYTES - NODE_ID_BYTES
 OBJECT_ID_BYTES = 28
 ACTOR_INDEX = 1
-# Prefixes of the random key in the ID of a detached actor or placement group. "Durable" means that its record is
-# replicated, so that another host can recreate it.
+# Prefixes of the random key in the ID of a detached actor or placement group. "Durable" means that the record of the
+# actor or group is replicated, so that another host can recreate the actor or group.
 DETACHED_MARK, DURABLE_MARK = b"\x3f\xd7\xa0", b"\x3f\xd7\xa1"
 
 # The annotation is the length that a message field must have; see zmesh/_wire/schema.py.
@@ -37,24 +37,25 @@ def node_peer(node: NodeID) -> PeerID:
 
 
 def home_of(identifier: ObjectID | PeerID) -> PeerID:
-    """Return the PeerID of the node that a process, or an object's owner, belongs to."""
+    """Return the PeerID of a process's node. For an ObjectID, return the PeerID of the owner's node."""
     return node_peer(identifier[:NODE_ID_BYTES])
 
 
 def local_peer(node: NodeID, random_bytes: bytes) -> PeerID:
-    """Return the PeerID of a process on a node's host, from 8 random bytes."""
+    """Build the PeerID of a process from its node's ID and 8 random bytes."""
     return node + random_bytes[:TOKEN_BYTES]
 
 
 def object_id(owner: PeerID, seq: int, index: int = 0) -> ObjectID:
-    """Return the ID of result `index` of the owner's task `seq`."""
+    """Return the ID of a task's result, given the task's owner, its sequence number and the index of the result."""
     return owner + _TAIL.pack(seq, index)
 
 
 def actor_id(owner: PeerID, seq: int) -> ObjectID:
-    """Return the ID of the actor whose creation task is `seq`. Its handles are counted like references to an object.
+    """Return the ID of an actor, given the owner and sequence number of its creation task.
 
-    Index 0 is taken by the task's only stream item, which signals that the actor has been constructed.
+    The ID is an ObjectID, because actor handles are counted like object references. Index 0 is already taken by the
+    creation task's only stream item, which signals that the actor has been constructed.
     """
     return object_id(owner, seq, ACTOR_INDEX)
 

@@ -1,8 +1,8 @@
 """The rows of a monitoring reply, with one class per kind.
 
-A QueryReply carries each row as the array `[kind, *fields]`, so the order of the fields is part of the protocol. Their
-annotations define what a node accepts, as in schema.py. A client reports timestamps in its host's monotonic time, and
-its node converts them to the clock of the process that sent the query.
+A QueryReply carries each row as the array `[kind, *fields]`, so the order of the fields is part of the protocol. The
+field annotations define what a node accepts, as in schema.py. A client reports timestamps in its host's monotonic time,
+and its node converts the timestamps to the clock of the process that sent the query.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -135,7 +135,7 @@ class DurationHistogram(Row):
 
 @dataclass(slots=True)
 class FailureGroup(Row):
-    """Failures with the same function, exception class and line. The last three fields describe the latest one."""
+    """Failures with the same function, exception class and line. The last three fields describe the latest failure."""
 
     KIND = "failure"
     TIMESTAMPS = ("first_at", "last_at")
@@ -160,7 +160,7 @@ class WorkerRuns(ProcessRow):
     clock: Time  # the offset from the times in `data` to the requester's clock
     functions: Annotated[dict[int, str], _dict_of(int, str)]  # {Run.function: name}
     data: Annotated[bytes, _are_runs]
-    # Error messages, keyed by Run.error_position. If the worker died, key 0 has the cause.
+    # Error messages, keyed by Run.error_position. If the worker died, the cause is stored under key 0.
     errors: Annotated[dict[int, str], _dict_of(int, str)]
 
 
@@ -202,7 +202,7 @@ class DriverInfo(ProcessRow):
 
 @dataclass(slots=True)
 class HostInfo(Row):
-    """A host's current and past load, when its node started, and when it became idle."""
+    """A host's current and past load, the start time of its node, and the time at which the host became idle."""
 
     KIND = "host"
     node: NodeID
@@ -267,7 +267,7 @@ class PendingTask(Row):
     attempt: Count
     function: str
     state: PendingState
-    since: Time  # the start time if it is RUNNING, and otherwise the submission time
+    since: Time  # the start time if the task is RUNNING, and otherwise the submission time
     reason: str = ""
     parent: TaskKey | tuple[()] = ()
     actor: ObjectID | Empty = b""
@@ -337,7 +337,10 @@ class WaitReason(Row):
 
 @dataclass(slots=True)
 class Dependents(Row):
-    """The tasks of one function that take the queried object as an argument. `task` is one of these tasks."""
+    """A group of tasks that run the same function and take the queried object as an argument.
+
+    `task` identifies one of these tasks.
+    """
 
     KIND = "next"
     function: str

@@ -2,8 +2,9 @@
 
     owner (16), seq, start, end, seconds in user code, count, position of its error, function, attempt, outcome, spare
 
-Times are monotonic seconds of the host. `count` is above 1 for short runs of one function that were merged into one;
-`seq` is then that of the first. `function` is the index of the function's name in the run log's name table.
+Times are in seconds on the host's monotonic clock. `count` is greater than 1 if several short runs of one function were
+merged into one record. `seq` is then the sequence number of the first run. `function` is the index of the function's
+name in the run log's name table.
 """
 
 import struct
@@ -26,7 +27,10 @@ def error_parts(text: str) -> tuple[str, str, str, str]:
 
 
 def matches_function(name: str, function: str) -> bool:
-    """Return whether `name` equals `function`, or is a method of a class with that name. "" matches every name."""
+    """Return whether a task's name matches the filter `function`.
+
+    A function name matches that function, a class name matches all methods of the class, and "" matches every name.
+    """
     return not function or name == function or name.startswith(f"{function}.")
 
 

@@ -11,8 +11,8 @@
 
 Any process of the same user can send frames to a node, and no frame may crash the node. `checked`
 (zmesh/_wire/codec.py) rejects a malformed message before any handler runs, so a message is never partially applied.
-Clients skip this validation: they receive messages only from their own node and their own job, and it would slow down
-every task.
+Clients skip this validation: they receive messages only from their own node and their own job, and validation would
+slow down every task.
 """
 
 from collections.abc import Callable

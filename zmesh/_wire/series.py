@@ -10,7 +10,7 @@ from typing import Any
 from zmesh._wire.rows import MetricSample
 
 SERIES_MAX, SERIES_BYTES = 1000, 512
-NODE_SERIES_MAX = 10_000  # limit on the total number of series of a node's workers and exited drivers
+NODE_SERIES_MAX = 10_000  # the maximum total number of series that a node keeps for its workers and exited drivers
 TABLE_BYTES = SERIES_MAX * SERIES_BYTES
 _HEAD = struct.Struct("=ddH")
 _CELLS = SERIES_BYTES // 8  # 8-byte cells per entry
@@ -29,7 +29,10 @@ class SeriesTable:
         self._entries: dict[str, int] = {}  # index of each series' first cell, by its JSON description
 
     def entry(self, kind: str, name: str, text: str, part: str, tags: dict[str, str]) -> int:
-        """Return the index of a series, adding it if needed; -1 if the table is full or the description too long."""
+        """Return the index of a series, adding the series if necessary.
+
+        Returns -1 if the table is full, or if the description of the series is too long.
+        """
         described = json.dumps([kind, name, text, part, tags], ensure_ascii=False, separators=(",", ":"))
         index = self._entries.get(described)
         if index is not None:

@@ -8,7 +8,7 @@ FIRST_VERSION = "0.1.0.dev0"  # assumed for releases that use protocol 1, whose 
 
 
 def incompatible(party: str, its_version: str, other: str, other_version: str = __version__) -> str:
-    """Return the error text for two parties, such as "the node" and "this program", that have different protocols."""
+    """Return the error message for a protocol mismatch between two parties, such as "the node" and "this program"."""
     return (
         f"{party} runs zmesh {its_version or FIRST_VERSION} and {other} runs zmesh {other_version or FIRST_VERSION}, "
         "which cannot work together"
@@ -16,5 +16,5 @@ def incompatible(party: str, its_version: str, other: str, other_version: str = 
 
 
 def different_release(of_joiner: str, of_mesh: str) -> str:
-    """Return why a node or driver may not join a mesh that has another protocol."""
+    """Return the error message for a node or driver that cannot join because the mesh uses a different protocol."""
     return f"{incompatible('this host', of_joiner, 'the mesh', of_mesh)}: install the same version on all hosts"

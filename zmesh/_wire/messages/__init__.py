@@ -1,7 +1,8 @@
-"""All messages between nodes and clients, in any combination. zmesh/_wire/codec.py encodes them.
+"""All messages that nodes and clients send to one another. zmesh/_wire/codec.py encodes them.
 
-Each is declared in the module for its subsystem, with its code and field types. docs/internals/protocol.md lists them
-and describes the exchanges. A host has two kinds of links. Both are FIFO, and lossless while both ends are alive:
+Each subsystem has a module that declares the codes and field types of its messages. docs/internals/protocol.md lists
+the messages and describes the exchanges. A host has two kinds of links. Both are FIFO, and lossless while both ends are
+alive:
 
     client -> node    its DEALER to the node's ROUTER; the node replies on the same connection
     thief  -> victim  the worker's DEALER to the client's ROUTER; the victim replies on the same connection
@@ -10,8 +11,8 @@ Messages for a peer on another host are routed through both nodes: a PeerID begi
 nodes are connected by reliable links (_core/links/reliable_link.py). A worker (the thief) can therefore run the tasks
 of a remote client (the victim).
 
-A *client* is a process that may submit tasks: a driver or a worker. Fields are only ever appended, with a default, so
-that a process of an older minor version can still read the ones it knows.
+A *client* is a process that may submit tasks: a driver or a worker. New fields are always added at the end of a message
+and have a default, so that a process of an older minor version can still read the fields that it knows.
 """
 
 from zmesh._wire.messages.actors import *

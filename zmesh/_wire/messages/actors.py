@@ -24,7 +24,7 @@ NameEntry = tuple[str, str, bytes, bytes]  # (namespace, name, ActorID or GroupI
 class BecomeActor:
     """Worker to node: the worker now hosts an actor, until it exits.
 
-    It releases the resources in `shape`, which were needed only to create the actor.
+    The worker releases the resources in `shape`, which were needed only to create the actor.
     """
 
     shape: Shape
@@ -32,9 +32,10 @@ class BecomeActor:
 
 @message(68)
 class Follow:
-    """Caller to an actor's node: if the caller or the actor's `worker` dies, notify the other.
+    """Caller to an actor's node: notify the caller if the actor's worker dies, and the worker if the caller dies.
 
-    The reply is WorkerDied if the worker is gone, and otherwise Followed. The caller sends calls only after Followed.
+    The reply is WorkerDied if the worker is gone, and otherwise Followed. The caller sends calls only after receiving
+    Followed.
     """
 
     worker: PeerID
@@ -49,12 +50,15 @@ class CallerGone:
 
 @message(70)
 class Call:
-    """Caller to actor: run these calls in order. The reply is Done, with only `results` and `kept`.
+    """Caller to actor: run these calls in order. The reply is a Done that uses only `results` and `kept`.
 
-    `specs` are as in Work, each sent once per process of the actor, with the exception classes to retry instead of the
-    function; `options["method"]` names the method. `calls` are like the tasks of Work. If the actor runs one call at a
-    time, `lost` is the number of LOST results that the caller has received from this process. The actor skips calls
-    that were sent after a LOST call but before the caller knew of it, and the caller resends them.
+    `specs` has the same format as in Work, except that the function is replaced by the exception classes that allow a
+    retry. `options["method"]` names the method. Each spec is sent once to each process of the actor. `calls` has the
+    same format as `Work.tasks`.
+
+    If the actor runs one call at a time, `lost` is the number of LOST results that the caller has received from this
+    process. The actor skips calls that were sent after a LOST call but before the caller learned of the loss. The
+    caller resends the skipped calls.
     """
 
     specs: list[Any]
@@ -64,7 +68,7 @@ class Call:
 
 @message(71)
 class Retire:
-    """Owner to actor: no handle to the actor remains, so it should exit when its pending calls are done."""
+    """Owner to actor: no handle to the actor remains, so the actor should exit when its pending calls are done."""
 
 
 @message(72)
@@ -72,8 +76,8 @@ class ActorState:
     """Owner to the actor's home node, and home node to callers that asked: the actor's location.
 
     `version` is twice the number of restarts, plus 1 while the actor is alive at `peer`. The version is 2^62 once the
-    actor is dead; `failure` is then the `[status, value]` of every call. `first` marks the first message about this
-    actor.
+    actor is dead; `failure` is then the `[status, value]` with which every call fails. `first` marks the first message
+    about this actor.
     """
 
     actor: ObjectID
@@ -100,9 +104,9 @@ class NoHandles:
 
 @message(75)
 class KillActor:
-    """Caller to an actor's home node, which forwards it to the owner: kill the actor.
+    """Caller to an actor's home node: kill the actor. The node forwards the message to the actor's owner.
 
-    With `no_restart`, the actor is not restarted.
+    If `no_restart` is true, the actor is not restarted.
 
     `superseded` means that a partition has left two instances of a detached actor, and callers should switch to the
     surviving instance.
@@ -115,7 +119,7 @@ class KillActor:
 
 @message(102)
 class ShareActor:
-    """Actor to its owner: ask the owner's node to count the actor's handle to itself as a reference.
+    """Actor to its owner: the actor has a handle to itself, which the owner's node should count as a reference.
 
     The reply is ActorShared.
     """
@@ -126,7 +130,10 @@ class ShareActor:
 
 @message(103)
 class ActorShared:
-    """Owner to actor: the home node has counted the actor's own handle. `error` is "" or why that failed."""
+    """Owner to actor: the home node has counted the actor's own handle.
+
+    If the handle could not be counted, `error` gives the reason. Otherwise it is "".
+    """
 
     request: int
     error: str = ""
@@ -134,9 +141,10 @@ class ActorShared:
 
 @message(140)
 class CallsPaused:
-    """Actor to caller: the actor is about to move, and starts no more calls. Only those in `running` will be answered.
+    """Actor to caller: the actor is about to move, and starts no more calls.
 
-    The caller sends the other calls to the actor's next process, which does not count as a retry.
+    Only the calls listed in `running` will be answered. The caller resends the other calls to the actor's next process.
+    Resending a call in this way does not count as a retry.
     """
 
     running: list[int]
@@ -149,9 +157,9 @@ class CallsPaused:
 class NameRequest:
     """Client to its node: register (kind 0), look up (1) or release (2) the name of an actor or placement group.
 
-    The node forwards the request to the node responsible for that name. When another node becomes responsible, names
-    are registered there again with kind 3. The reply is NameReply, except for kind 2. The empty namespace is for
-    placement groups, whose coordinator sends the request.
+    The node forwards the request to the node responsible for that name. When another node becomes responsible, a
+    request of kind 3 registers the name with that node. The reply is NameReply; a release has no reply. Placement
+    groups use the empty namespace, and their requests are sent by the group's coordinator.
     """
 
     request: int
@@ -175,10 +183,10 @@ class NameReply:
 
 @message(114)
 class Outlive:
-    """Worker to its node: this actor owns detached actors, which must outlive its job.
+    """Worker to its node: the worker's actor owns detached actors, which must outlive the worker's job.
 
-    From now on the worker counts as a job of its own. It uses `config`, or else the settings of the job that created
-    it.
+    From now on the worker counts as a job of its own. The new job uses the settings in `config`. If `config` is empty,
+    it uses the settings of the original job.
     """
 
     config: dict[str, Any] = field(default_factory=dict)

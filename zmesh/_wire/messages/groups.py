@@ -1,7 +1,8 @@
 """Placement groups: resources reserved together.
 
-A group's ID is the NodeID of its *coordinator*, the node of the client that created it, and 8 random bytes. A
-*participant* is a node that holds bundles of it. A detached group keeps its ID when it gets another coordinator.
+A group's ID is the NodeID of its *coordinator*, followed by 8 random bytes. The coordinator is the node of the client
+that created the group. A *participant* is a node that holds some of the group's bundles. A detached group keeps its ID
+when it gets another coordinator.
 """
 
 from dataclasses import field
@@ -19,7 +20,7 @@ GAVE_UP = "the search for a way to fit its bundles on the nodes gave up; use few
 
 
 class GroupStatus(StrEnum):
-    """The state of a placement group. GroupState and the status of a node carry the plain string."""
+    """The state of a placement group. GroupState messages and node status reports contain it as a plain string."""
 
     PENDING = "PENDING"
     CREATED = "CREATED"
@@ -32,8 +33,9 @@ class GroupStatus(StrEnum):
 class CreateGroup:
     """Client to its own node, the coordinator: reserve these bundles with this `strategy`. The reply is GroupReply.
 
-    The group is removed when the driver `job` exits; `job` is empty for a detached group. `description` is returned to
-    clients that look the group up by name. If the node takes over a detached group, `nodes` locates its bundles.
+    `job` identifies the driver whose exit removes the group; it is empty for a detached group. `description` is
+    returned to clients that look the group up by name. If the node takes over a detached group, `nodes` lists the node
+    that holds each bundle.
     """
 
     request: int
@@ -62,7 +64,8 @@ class RemoveGroup:
 class GroupReply:
     """Coordinator to client: `request` has completed.
 
-    `error` is "" or why it failed. If the name is taken, `holder` is the group that has it.
+    `error` explains a failure, and is "" on success. If the requested name is taken, `holder` is the group with that
+    name.
     """
 
     request: int
@@ -79,7 +82,10 @@ class WatchGroup:
 
 @message(57)
 class GroupState:
-    """Coordinator to client: "PENDING", "CREATED", "RESCHEDULING", "INFEASIBLE" or "REMOVED", with an explanation."""
+    """Coordinator to client: the current state of a placement group.
+
+    `state` is "PENDING", "CREATED", "RESCHEDULING", "INFEASIBLE" or "REMOVED", and `text` explains the state.
+    """
 
     group: GroupID
     state: str
@@ -110,7 +116,7 @@ class Reserved:
 
 @message(60)
 class Refused:
-    """Participant to coordinator: the bundles do not fit into its `free` resources."""
+    """Participant to coordinator: the bundles do not fit. `free` contains the participant's free resources."""
 
     group: GroupID
     epoch: int
@@ -127,7 +133,10 @@ class Commit:
 
 @message(62)
 class ReleaseBundles:
-    """Coordinator to participant: release the bundles of reservation `epoch`, or all of the group's if it is 0."""
+    """Coordinator to participant: release the bundles of the reservation with this epoch.
+
+    If `epoch` is 0, all of the group's bundles are released.
+    """
 
     group: GroupID
     epoch: int
@@ -135,9 +144,9 @@ class ReleaseBundles:
 
 @message(63)
 class AskGroup:
-    """Participant to coordinator, after 5 s without Commit: ask for the outcome of a reservation.
+    """Participant to coordinator: ask for the outcome of a reservation that has not been committed within 5 s.
 
-    Commit or ReleaseBundles follows, possibly later.
+    The reply is Commit or ReleaseBundles, and may be delayed.
     """
 
     group: GroupID
@@ -146,14 +155,14 @@ class AskGroup:
 
 @message(142)
 class ReleaseUnused:
-    """Coordinator to participant: the group is only partly placed, so release its reservations that are idle."""
+    """Coordinator to participant: the group is only partly placed, so release its unused reservations."""
 
     group: GroupID
 
 
 @message(143)
 class BundlesReleased:
-    """Participant to coordinator: it has released the bundles of that epoch, in reply to ReleaseUnused."""
+    """Participant to coordinator: the reply to ReleaseUnused. The bundles of this epoch have been released."""
 
     group: GroupID
     epoch: int

@@ -6,7 +6,7 @@ from zmesh._wire.schema import Empty, message
 
 @message(48)
 class OfferDirectLink:
-    """Node to a remote driver that its workers serve: connect to the node's control port with `token`.
+    """Node to a remote driver whose tasks run on that node: connect to the node's control port, using `token`.
 
     See [Direct links](#between-hosts).
     """
@@ -18,16 +18,19 @@ class OfferDirectLink:
 
 @message(49)
 class Switch:
-    """Driver to remote node, and back: the last message through the driver's node. Later ones use the direct link."""
+    """Driver to remote node, or the reverse: this is the last message that is routed through the driver's node.
+
+    Later messages use the direct link.
+    """
 
     token: Token
 
 
 @message(50)
 class Carry:
-    """Driver to remote node, and back: a frame sent through the driver's node while the direct link is disconnected.
+    """Driver to remote node, or the reverse: a frame routed through the driver's node while the direct link is down.
 
-    With `seq` 0, it is an acknowledgement.
+    If `seq` is 0, the message is an acknowledgement.
     """
 
     token: Token

@@ -28,7 +28,7 @@ _FILTER_TYPES: dict[str, Any] = {
     "function": str,
     "input": str,  # a line for a debugger
     "job": bytes,
-    "number": int,  # identifies a debugger session within "worker"
+    "number": int,  # identifies a debugger session in the worker that the "worker" filter selects
     "object": ObjectID,
     "pid": int,
     "seconds": float,  # the duration of a profile
@@ -60,11 +60,12 @@ def is_metric_row(value: Any) -> bool:
 
 @message(115)
 class Query:
-    """To a node, or from a node to its clients: query monitoring rows of the kinds `what`. The reply is QueryReply.
+    """To a node, or from a node to its clients: request monitoring rows. The reply is QueryReply.
 
-    `filters` has `{name: value}` that a row must match. `since` excludes work that finished earlier. `limit` is the
-    maximum number of rows of each kind. Times in the reply are relative to the sender's `clock`. The node also queries
-    `members`.
+    `what` lists the kinds of rows to return. `filters` maps filter names to the values that a row must match. Work that
+    finished before the time in `since` is excluded. `limit` is the maximum number of rows of each kind. `clock` is the
+    sender's current time, and times in the reply use the sender's clock. The node also forwards the query to the nodes
+    listed in `members`.
     """
 
     request: int
@@ -80,7 +81,8 @@ class Query:
 class QueryReply:
     """The reply to Query.
 
-    `rows` has `[kind, ...]`. `more` counts rows beyond the limit; `silent` lists the processes that did not reply.
+    Each item of `rows` is `[kind, ...]`. `more` is the number of rows omitted because of the limit. `silent` lists the
+    processes that did not reply.
     """
 
     request: int

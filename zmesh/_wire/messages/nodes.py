@@ -1,4 +1,4 @@
-"""Messages between a process and its node, worker assignment, and leases between nodes."""
+"""Messages for connecting a process to its node, assigning workers, and leasing workers between nodes."""
 
 from dataclasses import field
 from typing import Annotated, Any
@@ -19,9 +19,9 @@ KILL_GROUP_REMOVED, KILL_JOB_ENDED = "group", "over"
 class Hello:
     """Client to node: the first message. `kind` is "driver", "worker" or "observer" (which only reads status).
 
-    `config` is the state of a driver that its workers adopt before they run its code: `{"cwd", "sys_path", "owners",
-    "files", "argv", "environment", "inherited", "logging", "python", "numpy", "namespace", "preload"}`. `major` is the
-    protocol version, and `version` that of zmesh.
+    `config` contains a driver's settings, which workers apply before they run the driver's code. Its keys are `{"cwd",
+    "sys_path", "owners", "files", "argv", "environment", "inherited", "logging", "python", "numpy", "namespace",
+    "preload"}`. `major` is the protocol version, and `version` is the zmesh version.
     """
 
     kind: str
@@ -33,7 +33,11 @@ class Hello:
 
 @message(1)
 class Welcome:
-    """Node to client: the reply to Hello, with the node's `total` resources. `refused` is "" or why it is rejected."""
+    """Node to client: the reply to Hello.
+
+    `total` contains the node's total resources. If the client is rejected, `refused` gives the reason; otherwise it is
+    "".
+    """
 
     node: NodeID
     pid: int
@@ -45,7 +49,7 @@ class Welcome:
 class Goodbye:
     """Client to node: the client is disconnecting. The node cleans up as it does after a client's death.
 
-    `metrics` are the final values of the driver's counters and histograms, which the node retains.
+    `metrics` contains the final values of the driver's counters and histograms, which the node retains.
     """
 
     metrics: list[Annotated[Any, is_metric_row]] = field(default_factory=list)
@@ -53,14 +57,20 @@ class Goodbye:
 
 @message(98)
 class Expelled:
-    """Node to client: the client sent an invalid frame and is disconnected. A worker is also killed."""
+    """Node to client: the client sent an invalid frame and is disconnected.
+
+    If the client is a worker, it is also killed.
+    """
 
     why: str
 
 
 @message(120)
 class HostLeaves:
-    """Node to client: this host leaves the mesh within `seconds`. State should be saved now."""
+    """Node to client: this host is about to leave the mesh, so the client should save its state now.
+
+    `seconds` is the maximum time until the host leaves.
+    """
 
     seconds: float
 
@@ -82,13 +92,14 @@ class EndJob:
 
 @message(3)
 class Demand:
-    """Client to node: the client could keep `workers` workers of this resource shape busy.
+    """Client to node: the number of workers of this resource shape that the client could keep busy.
 
-    Each Demand replaces the previous one, and 0 workers withdraws it.
+    Each Demand replaces the previous one. A Demand for 0 workers withdraws the request.
 
-    `modules` are the heavy modules that its tasks import. `tasks` is the number of queued tasks, with `seconds` of work
-    in total. `stalled_s` is how much longer than expected the queue has not moved. `actors` is how many of the tasks
-    create actors. The client has no use for workers of the nodes in `avoid`, because the next tasks have failed there.
+    `modules` lists the heavy modules that the client's tasks import. `tasks` is the number of queued tasks, and
+    `seconds` is their estimated total run time. `stalled_s` is how long ago the next queued task should have started.
+    `actors` is the number of queued tasks that create actors. `avoid` lists nodes whose workers the client cannot use,
+    because the next tasks in the queue have already failed on those nodes.
     """
 
     job: PeerID
@@ -108,7 +119,8 @@ class Demand:
 class Attach:
     """Node to worker: take tasks of this resource shape from the client `victim`, until Detach.
 
-    `config` is the job's configuration. Only the first Attach has it, because a worker serves one job for its lifetime.
+    `config` is the job's configuration. Only the first Attach includes it, because a worker serves one job for its
+    lifetime.
     """
 
     victim: PeerID
@@ -121,9 +133,10 @@ class Attach:
 
 @message(6)
 class Detach:
-    """Node to worker: stop taking tasks from the client `victim`. A `dead` client will not reply to an Unsteal.
+    """Node to worker: stop taking tasks from the client `victim`.
 
-    With `run_first`, a worker that has run nothing since Attach still runs the first task that was already sent to it.
+    If `dead` is true, that client has died, and will not reply to an Unsteal. If `run_first` is true, a worker that has
+    run nothing since Attach still runs the first task that was already sent to it.
     """
 
     victim: PeerID
@@ -134,9 +147,9 @@ class Detach:
 
 @message(7)
 class WorkerFree:
-    """Worker to node: the worker has stopped serving the client of Attach `epoch`, and runs none of its tasks.
+    """Worker to node: the worker has stopped serving a client, and is running none of that client's tasks.
 
-    A worker also sends this message to reject a Stop.
+    `epoch` identifies the Attach that assigned the client. A worker also sends this message to reject a Stop.
     """
 
     epoch: int
@@ -146,7 +159,7 @@ class WorkerFree:
 class Blocked:
     """Worker to node and the task's owner: the running task has been blocked on other tasks for BLOCK_AFTER_S.
 
-    Other tasks may use its resources meanwhile, except GPUs.
+    Other tasks may use the blocked task's resources in the meantime, except for its GPUs.
     """
 
 
@@ -161,7 +174,7 @@ class Stop:
 
     A worker that owns objects refuses, by replying with WorkerFree.
 
-    With `over`, the job has finished, so the worker exits regardless. An actor first completes its pending calls.
+    If `over` is true, the job has finished, so the worker exits regardless. An actor first completes its pending calls.
     """
 
     over: bool = False
@@ -184,11 +197,11 @@ class Kill:
 class WorkerDied:
     """Node to each live client that a worker has served: the worker has died.
 
-    `owner`, `seq` and `attempt` identify the task that it was running; `seq` is 0 if there was none. `status` is from
-    waitpid. `reason` is "", "timeout", "cancel", "oom" or "group" (its placement group was removed), and `detail`
-    explains it. `over` means that the task had finished, but its result may not have been sent. For an actor, `call` is
-    the last call that started and `caller` its sender; `call` is 0 if there was none, or if the call made the process
-    exit.
+    `owner`, `seq` and `attempt` identify the task that the worker was running; `seq` is 0 if there was none. `status`
+    is from waitpid. `reason` is "", "timeout", "cancel", "oom" or "group" (its placement group was removed), and
+    `detail` explains the reason. `over` means that the task had finished, but its result may not have been sent. For an
+    actor, `call` is the last call that started and `caller` is the sender of that call. `call` is 0 if no call has
+    started, or if the call made the process exit.
     """
 
     worker: PeerID
@@ -209,7 +222,7 @@ class WorkerDied:
 class DeathHandled:
     """Client to node: the client has handled the death of `worker`.
 
-    The references that it borrowed from that worker are now counted.
+    The references that the client borrowed from that worker are now counted.
     """
 
     worker: PeerID
@@ -224,7 +237,10 @@ class Followed:
 
 @message(13)
 class StatusRequest:
-    """Client to node: request its status. With `brief`, only the members and the node's own resources."""
+    """Client to node: request the node's status.
+
+    If `brief` is true, the reply contains only the members and the node's own resources.
+    """
 
     request: int
     brief: bool = False
@@ -243,9 +259,10 @@ class StatusReply:
 
 @message(37)
 class MembersChanged:
-    """Node to client: membership has changed. `totals` has the resources of each live member, its own node first.
+    """Node to client: the membership of the mesh has changed.
 
-    With `others_lack_files`, some member runs on another host, in a container or as another user.
+    `totals` lists the resources of each live member, starting with the client's own node. `others_lack_files` is true
+    if some member runs on another host, in a container or as another user.
     """
 
     totals: list[Shape]
@@ -267,9 +284,10 @@ class NodeGone:
 class FreeResources:
     """Node to a backlogged node: an offer of free resources, valid until used.
 
-    Each offer replaces the previous one, and {} withdraws it.
+    Each offer replaces the previous one, and an empty offer withdraws it.
 
-    `claimable` has `[job, shape, workers]`: further workers that other jobs would yield to a job's fair share.
+    Each item of `claimable` is `[job, shape, workers]`. It gives the number of additional workers that other jobs would
+    give up so that this job gets its fair share.
     """
 
     free: Shape
@@ -278,7 +296,7 @@ class FreeResources:
 
 @message(40)
 class NodeLease:
-    """Backlogged node to offering node: assign up to `workers` workers in total to `client`.
+    """Backlogged node to offering node: assign workers to `client`, up to the total given in `workers`.
 
     This is a Demand on behalf of a client on another node. Each lease replaces the previous one. `config` is the job's
     configuration, as in Attach. `number` is a sequence number.
@@ -296,9 +314,10 @@ class NodeLease:
 
 @message(41)
 class ReduceNodeLease:
-    """Offering node to backlogged node: lease `number` is reduced to `workers`.
+    """Offering node to backlogged node: a lease has been reduced.
 
-    Ignored if a later lease is in flight.
+    `number` identifies the lease, and `workers` is its new number of workers. The message is ignored if a later lease
+    is in flight.
     """
 
     client: PeerID
@@ -309,7 +328,7 @@ class ReduceNodeLease:
 
 @message(128)
 class LeasePending:
-    """Offering node to backlogged node: this many leased `workers` must wait for other jobs' tasks to finish.
+    """Offering node to backlogged node: the number of leased workers that must wait for other jobs' tasks to finish.
 
     Each message replaces the previous one.
     """
@@ -337,10 +356,10 @@ class PeersGone:
 class PeersDied:
     """Node to node: these clients are dead.
 
-    The receiver sends DeathHandled for each, once its own clients have handled the death.
+    The receiver sends DeathHandled for each dead client, once its own clients have handled the death.
 
-    The clients belong to the sender, or to a node that the sender has lost contact with. `back` withdraws the report,
-    because that node has reappeared.
+    The clients belong to the sender, or to a node that the sender has lost contact with. If `back` is true, that node
+    has reappeared, and the earlier report is withdrawn.
     """
 
     peers: list[PeerID]
@@ -351,7 +370,7 @@ class PeersDied:
 class HostAvoided:
     """Client to any node: the client avoids running tasks on that node.
 
-    The node shows `reason` in its status for `seconds`.
+    The node shows `reason` in its status for the given number of seconds.
     """
 
     reason: str

@@ -1,7 +1,7 @@
 """Reference counting, object locations, reconstruction and replication.
 
-An object's references are counted at its *home*, the node of the process that owns it, regardless of where its data is
-stored. A *holder* is a process whose references are counted there.
+An object's references are counted at its *home*, which is the node of the object's owner. The object's data may be
+stored elsewhere. A *holder* is a process whose references are counted at the home node.
 """
 
 from typing import Annotated, Any
@@ -47,9 +47,11 @@ def _is_fetched(value: Any) -> bool:
 class Promote:
     """Owner to home node: start counting references to these objects.
 
-    It is sent before a reference leaves the owner inside a value. The reply is Ack.
+    The owner sends this message before it sends out a value that contains a reference to one of the objects. The reply
+    is Ack.
 
-    `objects` has `[ObjectID, status, value, ObjectIDs inside]`. The owner holds one reference to each.
+    Each item of `objects` is `[ObjectID, status, value, nested ObjectIDs]`. The owner holds one reference to each
+    object.
     """
 
     request: int
@@ -58,7 +60,7 @@ class Promote:
 
 @message(17)
 class Ack:
-    """Node to client: `request` has completed. `error` is "" or why it failed."""
+    """Node to client: `request` has completed. `error` explains a failure, and is "" on success."""
 
     request: int
     error: str = ""
@@ -66,7 +68,10 @@ class Ack:
 
 @message(18)
 class Resolve:
-    """Owner to home node: objects that were registered as PENDING now have a value. `objects` is as in Promote."""
+    """Owner to home node: objects that were registered as PENDING now have a value.
+
+    `objects` has the same format as in Promote.
+    """
 
     objects: list[Annotated[Any, _is_object]]
 
@@ -85,9 +90,10 @@ class Hold:
 
 @message(20)
 class Release:
-    """Client to home node: drop n of the sender's references for each `[ObjectID, n, clean]`.
+    """Client to home node: drop some of the sender's references to these objects.
 
-    `clean` is false if a reader of the sender died without unpinning; the segment is then never reused. A Release may
+    Each item of `objects` is `[ObjectID, number of references, clean]`. `clean` is false if a process that was reading
+    the object for the sender died without unpinning it. The object's segment is then never reused. A Release may
     overtake another client's Hold, so a count may briefly be negative.
     """
 
@@ -96,7 +102,10 @@ class Release:
 
 @message(21)
 class Fetch:
-    """Client to home node: request the values of these objects. Fetched follows for each as soon as it has a value."""
+    """Client to home node: request the values of these objects.
+
+    The node replies with Fetched as soon as each value is available.
+    """
 
     objects: list[ObjectID]
 
@@ -114,7 +123,10 @@ _Listed = tuple[ObjectID, _Status, Size, Segment, Count, bool | Count, Count, st
 
 @message(65)
 class ListObjects:
-    """Client to node: list the objects of the host. Node to client: list those that it owns. The reply is Objects."""
+    """Client to node, or node to client: request a list of objects. The reply is Objects.
+
+    A node lists the objects of its host. A client lists the objects that it owns.
+    """
 
     request: int
 
@@ -140,7 +152,8 @@ class Objects:
 class HoldsChecksum:
     """Holder to home node, every 10 s: a checksum of the sender's reference counts.
 
-    It is the sum of each object's weight times the sender's references to it, modulo 2^64.
+    Each object's weight is multiplied by the sender's reference count for that object. The checksum is the sum of these
+    products, modulo 2^64.
     """
 
     total: Segment
@@ -153,7 +166,10 @@ class Recount:
 
 @message(93)
 class AllHolds:
-    """Holder to home node: `[ObjectID, references]` for all objects of that node that the sender references."""
+    """Holder to home node: the sender's reference counts for all of that node's objects.
+
+    Each item of `objects` is `[ObjectID, number of references]`.
+    """
 
     objects: list[tuple[ObjectID, Count]]
 
@@ -172,9 +188,9 @@ class Uncounted:
 class HoldAtLeast:
     """Holder to home node: raise the sender's reference counts to at least these values.
 
-    The process that should have reported the references may be dead.
+    This message is sent when the process that should have reported the references may be dead.
 
-    `objects` has `[ObjectID, references]`. Ack follows unless `request` is 0.
+    Each item of `objects` is `[ObjectID, number of references]`. Ack follows unless `request` is 0.
     """
 
     request: int
@@ -186,9 +202,10 @@ class HoldAtLeast:
 
 @message(80)
 class Missing:
-    """Borrower to home node, home node to owner: the data was not found at `[ObjectID, segment, producer]`.
+    """Borrower to home node, or home node to owner: the data of these objects was not found at its known location.
 
-    The home node replies with Fetched, and the owner with Resolve. Either reply has another location or an error.
+    Each item of `objects` is `[ObjectID, segment, producer]`. The home node replies with Fetched, and the owner replies
+    with Resolve. Either reply contains another location or an error.
     """
 
     objects: list[tuple[ObjectID, Segment, PeerID]]
@@ -216,7 +233,10 @@ class Forget:
 
 @message(83)
 class Replicate:
-    """Owner to home node: store this registered object on `copies` hosts in total. The reply is ReplicaCount."""
+    """Owner to home node: replicate this registered object. The reply is ReplicaCount.
+
+    `copies` is the total number of hosts that should store the object.
+    """
 
     request: int
     oid: ObjectID
@@ -225,7 +245,10 @@ class Replicate:
 
 @message(84)
 class ReplicaCount:
-    """Home node to owner: the number of hosts that store the object. `why` explains a lower number than requested."""
+    """Home node to owner: the number of hosts that store the object.
+
+    If the number is lower than requested, `why` gives the reason.
+    """
 
     request: int
     copies: int
@@ -234,7 +257,10 @@ class ReplicaCount:
 
 @message(85)
 class KeepReplica:
-    """Home node to another node: keep a copy of the data at `place` until DropReplica. The reply is Replicated."""
+    """Home node to another node: copy this object, and keep the copy until DropReplica arrives.
+
+    `place` is the location to copy from. The reply is Replicated.
+    """
 
     oid: ObjectID
     place: Location
@@ -242,7 +268,7 @@ class KeepReplica:
 
 @message(86)
 class Replicated:
-    """Node to home node: the copy is complete, or `why` says why it failed."""
+    """Node to home node: the reply to KeepReplica. `why` explains a failure, and is "" if the copy is complete."""
 
     oid: ObjectID
     why: str = ""
@@ -257,7 +283,10 @@ class DropReplica:
 
 @message(88)
 class Seek:
-    """Client to its own node: look for replicas of these objects, whose home node is gone. Fetched follows for each."""
+    """Client to its own node: look for replicas of these objects, whose home node is gone.
+
+    The node replies with Fetched for each object.
+    """
 
     objects: list[ObjectID]
 
@@ -271,7 +300,7 @@ class AskReplica:
 
 @message(90)
 class ReplicaAt:
-    """Node to node: the replica is at `place`, which is `[]` if there is none."""
+    """Node to node: the reply to AskReplica. `place` is the replica's location, or `[]` if there is no replica."""
 
     oid: ObjectID
     place: Location | Nothing
@@ -279,7 +308,10 @@ class ReplicaAt:
 
 @message(141)
 class SmallReplica:
-    """Node to node: keep this inline value or error, because the sender is leaving. Also a reply to AskReplica."""
+    """Node to node: keep this inline value or error, because the sender is leaving.
+
+    This message can also be the reply to AskReplica.
+    """
 
     oid: ObjectID
     value: Resolved

@@ -8,10 +8,10 @@ from zmesh._wire.schema import message
 
 @message(12)
 class Log:
-    """Node to the job's driver: `worker` has written to `stream` 1 (stdout) or 2 (stderr).
+    """Node to the job's driver: a worker has printed output. `stream` is 1 for stdout and 2 for stderr.
 
-    `texts` has `[function, bytes]`; the last line of one entry may continue in the next. No further Log of this stream
-    is sent before the reply, Shown.
+    Each item of `texts` is `[function, bytes]`. The last line of one item may continue in the next item. The node sends
+    no further Log for this stream until the driver has replied with Shown.
     """
 
     worker: PeerID
@@ -30,7 +30,7 @@ class Shown:
 
 @message(111)
 class Flush:
-    """Driver to node: send the pending output of these workers, or if none is named, of all workers of the job.
+    """Driver to node: send the pending output of these workers. An empty list selects all workers of the job.
 
     Flushed follows the last Log.
     """

@@ -1,4 +1,4 @@
-"""Autoscaling pools: hosts of one kind, which two shell commands start and stop."""
+"""Autoscaling pools. A pool is a set of similar hosts that are started and stopped by two shell commands."""
 
 from dataclasses import field
 from typing import Annotated, Any, Final, Literal
@@ -18,13 +18,16 @@ HostRow = tuple[Count, HostState, int, NodeID | Empty, str, str, Annotated[int, 
 
 @message(121)
 class Pool:
-    """Node to node: the state of a pool, from its leader. The reply is PoolKept, or a later `version`.
+    """Node to node: the state of a pool, sent by the pool's leader.
 
-    The `keepers` store the whole state, and the first live one leads. Other nodes receive only the `hosts` that are
-    leaving, dead or stopping. `resources` are those of one host, and `places` the values of {host}. Only nodes with the
-    labels `where` can lead. `number` is that of the next host, `came_s` how long hosts took to join, and `failed_s`
-    when a host last failed to join. `stuck` means that no host can be started now. `why` tells clients why the pool is
-    inactive.
+    The reply is PoolKept, or a Pool message if the receiver has a later version. The nodes listed in `keepers` store
+    the whole state, and the first live node in that list is the leader. When the message is sent to any other node,
+    `hosts` lists only the hosts that are leaving, dead or stopping.
+
+    `resources` contains the resources of one host, and `places` lists the values for the {host} placeholder. `where`
+    lists the labels that a node must have to become the leader. `number` is the number of the next host, `came_s` is
+    how long hosts took to join, and `failed_s` is when a host last failed to join. `stuck` means that no host can be
+    started now. `why` tells clients why the pool is inactive.
     """
 
     name: str
@@ -81,9 +84,10 @@ class PoolRequest:
 
 @message(125)
 class PoolReply:
-    """Node to client: the reply to PoolRequest. `pools` has the fields of each Pool.
+    """Node to client: the reply to PoolRequest. `pools` lists the fields of each Pool.
 
-    If `ask` is set, the client must send its request to that node, the leader. `error` says why there is no leader.
+    If `ask` is set, the client must send its request to that node, which is the pool's leader. If there is no leader,
+    `error` gives the reason.
     """
 
     request: int

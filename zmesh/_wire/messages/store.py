@@ -32,9 +32,9 @@ class Trim:
 
 @message(64)
 class Unmap:
-    """Node to client: unmap these shared-memory segments, unless they are in use, so that they can be spilled.
+    """Node to client: unmap these shared-memory segments, so that they can be spilled.
 
-    The client replies on the segment channel.
+    Segments that are in use stay mapped. The client replies on the segment channel.
     """
 
     segments: list[int]
@@ -49,9 +49,10 @@ class KeepSegments:
 
 @message(45)
 class Pull:
-    """Client to its own node: copy these remote `[ObjectID, segment, nbytes, producer]` to this host.
+    """Client to its own node: copy these remote objects to this host.
 
-    Pulled follows for each. The client may read them until ReleaseCopies.
+    Each item of `objects` is `[ObjectID, segment, nbytes, producer]`. The node replies with Pulled for each object. The
+    client may read the copies until it sends ReleaseCopies.
     """
 
     objects: list[tuple[ObjectID, Segment, Size, PeerID]]
@@ -68,7 +69,7 @@ class Pulled:
 class ReleaseCopies:
     """Client to its own node: the client no longer needs the local copies of these remote objects.
 
-    `objects` has `[ObjectID, clean]`, with `clean` as in Release.
+    Each item of `objects` is `[ObjectID, clean]`, where `clean` has the same meaning as in Release.
     """
 
     objects: list[tuple[ObjectID, bool]]
@@ -76,9 +77,9 @@ class ReleaseCopies:
 
 @message(51)
 class Leaving:
-    """Node to members, which forward it to their clients: `node` is leaving, so copy any needed objects from it.
+    """Node to all members: `node` is leaving, so copy any needed objects from that node.
 
-    The reply, Evacuated, follows when the copying is done.
+    Each member forwards the message to its clients. The reply, Evacuated, is sent when the copying is done.
     """
 
     node: NodeID
@@ -86,7 +87,11 @@ class Leaving:
 
 @message(52)
 class Evacuated:
-    """The reply to Leaving: `moved` objects were copied from `node`, and `lost` were not. `why` is the first error."""
+    """The reply to Leaving.
+
+    `moved` is the number of objects that were copied from the leaving node, and `lost` is the number that could not be
+    copied. `why` describes the first error.
+    """
 
     node: NodeID
     moved: Count

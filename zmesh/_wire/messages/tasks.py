@@ -10,11 +10,11 @@ from zmesh._wire.schema import RESOLVED, Count, Segment, Shape, are_ids, by_stat
 
 # Statuses that occur only in Done.results, in addition to those in schema.py.
 CANCELLED = 5  # the task was interrupted; the value is None
-RETRYABLE = 6  # as FAILED, but the task's options allow a retry
-MANY = 7  # the value has a ReturnValue for each of several results
+RETRYABLE = 6  # like FAILED, but the task's options allow a retry
+MANY = 7  # the value contains a ReturnValue for each of several results
 ITEM = 8  # the value is a StreamItem; the task continues
 END = 9  # a stream has finished; the value is its number of items
-LOST = 10  # the value has a LostArgument for each argument that could not be fetched
+LOST = 10  # the value contains a LostArgument for each argument that could not be fetched
 ABANDONED = -1  # a special value of Consumed.count: the stream's reader is gone
 
 # Identifies an object that a worker still uses: by ObjectID if a node counts the object's references, and otherwise by
@@ -28,7 +28,8 @@ Attempt = tuple[int, Count]  # (seq, attempt)
 
 StoredArguments = tuple[int, int, PeerID, int]  # (segment, nbytes, producer, seq of the owner's entry)
 PackedArguments = bytes | StoredArguments
-Dependency = tuple[int, Any, Any]  # (status, value, its Key if it is stored and otherwise None)
+# A task argument that is an object: (status, value, key). The key is None unless the value is in the object store.
+Dependency = tuple[int, Any, Any]
 # (seq, attempt, spec index, depth, arguments, dependencies?)
 TaskRecord = tuple[int, int, int, int, PackedArguments] | tuple[int, int, int, int, PackedArguments, list[Dependency]]
 TASK_FIELDS: Final = 5  # the length of a TaskRecord without the dependencies
@@ -109,12 +110,15 @@ class Steal:
 class Work:
     """Client to worker: tasks to run.
 
-    `specs` has `[index, job, name, num_returns, options, digest, function]`, each sent once per attachment.
-    `num_returns` is -1 for a stream. `[index, earlier index, name]` is a renamed copy of a spec, and `[index]` alone
-    evicts one. `tasks` has `[seq, attempt, spec index, depth, arguments, dependencies?]`. `arguments` is bytes, or
-    `[segment, nbytes, producer, seq]` of an object of the client. A dependency is `[status, value, key]`. The key
-    identifies it in `Done.kept`: an ObjectID if the node counts the object, `[seq, index]` if only the client does, and
-    nil if it is not in the store.
+    Each item of `specs` is `[index, job, name, num_returns, options, digest, function]`, and is sent once per
+    attachment. `num_returns` is -1 for a stream. The short form `[index, earlier index, name]` defines a renamed copy
+    of an earlier spec, and `[index]` alone evicts a spec.
+
+    Each item of `tasks` is `[seq, attempt, spec index, depth, arguments, dependencies?]`. `arguments` is either bytes
+    or `[segment, nbytes, producer, seq]`, which locates an object that the client owns. A dependency is
+    `[status, value, key]`, where the key identifies the dependency in `Done.kept`. The key is an ObjectID if the node
+    counts the object's references, `[seq, index]` if only the client counts them, and nil if the object is not in the
+    store.
     """
 
     specs: list[Any]
@@ -126,9 +130,10 @@ class Work:
 class Done:
     """Worker to client: task results. Each finished task makes room for the client to send more work.
 
-    `results` has `[seq, attempt, status, value, ObjectIDs inside?]`. `timings` has `[spec index, longest run in
-    seconds]` since the last Done. `kept` has the keys of dependencies and the ObjectIDs of references that the worker
-    still holds after their task has finished, until Unpin or Release.
+    Each item of `results` is `[seq, attempt, status, value, nested ObjectIDs?]`. Each item of `timings` is
+    `[spec index, longest run in seconds]`, and covers the runs since the last Done. `kept` lists the objects that the
+    worker still holds after a task has finished: dependencies by key, and references by ObjectID. The worker holds
+    these objects until it sends Unpin or Release.
     """
 
     results: list[Annotated[Result, _is_result]]
@@ -138,7 +143,10 @@ class Done:
 
 @message(29)
 class GiveBack:
-    """Worker to client: return tasks that have not started. The client sends no more before the worker's next Done."""
+    """Worker to client: return tasks that have not started.
+
+    The client sends no more tasks until it receives the worker's next Done.
+    """
 
     tasks: list[Attempt]
 
@@ -164,7 +172,10 @@ class Unstolen:
 
 @message(32)
 class Cancel:
-    """Client to worker: drop this task, or interrupt it if it is running. `recursive` includes its child tasks."""
+    """Client to worker: drop this task, or interrupt it if it is running.
+
+    If `recursive` is true, the task's child tasks are cancelled too.
+    """
 
     seq: int
     attempt: int
@@ -173,7 +184,10 @@ class Cancel:
 
 @message(127)
 class CancelObject:
-    """Client to the owner's node, which forwards it to the owner: cancel the task that produces this object."""
+    """Client to the owner's node: cancel the task that produces this object.
+
+    The node forwards the message to the object's owner.
+    """
 
     object: ObjectID
     force: bool
@@ -193,9 +207,9 @@ class Consumed:
 
 @message(34)
 class Unpin:
-    """Worker to client: the worker no longer has array views of these objects, which a Done listed as kept.
+    """Worker to client: the worker no longer has array views of these objects.
 
-    Each object is given as `[seq, index]`.
+    The objects were listed in an earlier `Done.kept`. Each object is given as `[seq, index]`.
     """
 
     objects: list[tuple[int, Count]]
@@ -217,8 +231,8 @@ class Taken:
 class Wrote:
     """Worker to client, before a Done: these workers have printed something since the last such message.
 
-    `versions` has a number for each worker, which increases when the worker prints. The client ignores versions that it
-    has already seen.
+    `versions` contains a number for each worker, which increases when the worker prints. The client ignores versions
+    that it has already seen.
     """
 
     workers: list[PeerID]

@@ -31,7 +31,7 @@ class NoRoom:
 class AskBooked:
     """Client to node: ask which tasks and actors hold the resources in `shape`, which the client is waiting for.
 
-    With `process`, the client asks instead why that process on the node does not respond.
+    If `process` is set, the client asks instead why that process on the node does not respond.
     """
 
     request: int
@@ -55,9 +55,10 @@ class Booked:
 
 @message(107)
 class AskWhy:
-    """Client to client: ask an owner why an object is not ready, or an actor why the call `seq` has no result.
+    """Client to client: ask an owner why an object is not ready, or ask an actor why the call `seq` has no result.
 
-    `path` lists the processes that wait for each other, from the first one that asked to the sender.
+    `path` lists the processes that wait for each other, starting with the process that asked first and ending with the
+    sender.
     """
 
     request: int
