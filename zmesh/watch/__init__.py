@@ -13,8 +13,9 @@ def timeline(filename: str | None = None) -> list[dict[str, Any]] | None:
     Open the file at https://ui.perfetto.dev, which shows one row per worker. Each worker keeps its last 4,096 runs.
 
     Args:
-        filename: The file to write. If it is given, the function returns None. It holds an object with the key
-            "traceEvents" or, with `init(ray_semantics=True)`, the list itself.
+        filename: The file to write. If it is given, the function returns None. The file contains a JSON object that
+            lists the events under the key "traceEvents". With `init(ray_semantics=True)`, the file contains just the
+            list of events.
 
     Example:
         >>> zmesh.timeline("trace.json")

@@ -1,15 +1,17 @@
 """Keeps counters monotonic between scrapes. Prometheus treats a decrease as a restart and shows a false peak.
 
-The values that nodes report can decrease: nodes merge rare functions into "others", the counters of a driver
-disappear when it is killed, and a node that is restarted begins at zero. Nodes are identified by their label here.
+The values that nodes report can decrease: nodes merge rare functions into "others", the counters of a killed driver
+disappear, and a node that is restarted begins at zero. Nodes are identified by their label here.
 """
 
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
-FUNCTIONS_MAX = 50  # functions that get their own Prometheus label value; the rest are summed under OTHERS
+# The maximum number of functions that get their own Prometheus label value. The rest are summed under OTHERS.
+FUNCTIONS_MAX = 50
 OTHERS = "others"
-SERIES_MAX = 20_000  # if a node has more metric series than this, those that it no longer reports are dropped
+# If a node has more metric series than this, the series that the node no longer reports are dropped.
+SERIES_MAX = 20_000
 
 
 class Counters:
@@ -44,13 +46,13 @@ class Counters:
         self._series[node] = {key: ({}, returned) for key, (_, returned) in self._series.get(node, {}).items()}
 
     def label(self, functions: Iterable[str]) -> None:
-        """Give each function its own Prometheus label value, permanently, until FUNCTIONS_MAX functions have one."""
+        """Give each function its own permanent Prometheus label value, up to a total of FUNCTIONS_MAX functions."""
         for name in functions:
             if name != OTHERS and len(self._labelled) < FUNCTIONS_MAX:
                 self._labelled.add(name)
 
     def of_functions(self, node: str, counter: str, counts: Mapping[str, float]) -> dict[str, float]:
-        """Convert the per-function counts that a node reports to values that never decrease, by function label."""
+        """Adjust a node's per-function counts so that they never decrease. The result is keyed by function label."""
         last = self._functions.setdefault(node, {}).setdefault(counter, {})
         for name in filter(self._labelled.__contains__, counts):
             last[name] = max(last.get(name, 0), counts[name])

@@ -39,7 +39,8 @@ def check_filters(
         if key not in known:
             raise ConfigError(f"unknown filter key {name!r}: use one of {', '.join(known)}")
         if name == "is_alive" and str(value).lower() in ("true", "false"):
-            key = name  # no single state corresponds to a boolean, so `passes` derives it
+            # Several states count as alive, so `passes` computes the boolean from the row's state.
+            key = name
         checked.append((key, relation, value))
     return checked
 

@@ -1,6 +1,6 @@
 """Searches lines for a user's regular expression, with a time limit.
 
-A match can take exponential time, during which `re` holds the GIL. It therefore runs in a child process.
+A match can take exponential time, during which `re` holds the GIL. The search therefore runs in a child process.
 """
 
 import json

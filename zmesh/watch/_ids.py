@@ -1,7 +1,7 @@
 """Short IDs, which tables show and users can type. JSON output always has full IDs.
 
-A task ID has 48 hexadecimal digits: 16 for its node, 16 random ones for its job, and 16 for its sequence number.
-The short form is the first 6 random digits and the sequence number: `5bc2ef-147a`. An actor has the short ID of its
+A task ID has 48 hexadecimal digits: 16 for its node, 16 random digits for its job, and 16 for its sequence number. The
+short form is the first 6 random digits and the sequence number: `5bc2ef-147a`. An actor has the short ID of its
 creation task, and a job's short ID is `5bc2ef`.
 """
 
@@ -42,7 +42,7 @@ def expand_id(text: str, programs: Callable[[], Iterable[str]]) -> str:
 
 
 def unique_names(hosts: Sequence[Sequence[str]]) -> list[str]:
-    """Return a name for each host: the first of its candidate names that is unique, or else the last one.
+    """Return the first unique candidate name of each host, or the host's last candidate if none is unique.
 
     `zmesh up` names every node `default`, so the node name alone is often ambiguous.
     """

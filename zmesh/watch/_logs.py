@@ -25,7 +25,9 @@ def read_lines(
     pattern: re.Pattern[str],
     tail: int,
 ) -> tuple[list[LogLine], list[str]]:
-    """Page backwards through each node's output until `tail` lines match the pattern.
+    """Page backwards through each node's output to find the most recent lines that match the pattern.
+
+    `tail` is the maximum number of lines to return.
 
     Returns:
         The lines, oldest first, and messages about processes that did not respond.

@@ -28,8 +28,8 @@ SPENT_S = 60.0  # the CPU time breakdown covers this many seconds
 LANES_S = 30.0
 RATE_S = 5.0  # the task completion rate is averaged over this many seconds
 LANES_MAX, RUNS_MAX = 64, 20_000
-# CPU time that was idle while tasks waited is reported only above this many core-seconds, because workers take a moment
-# to start.
+# CPU time that went unused while tasks were waiting is reported only if it exceeds this many core-seconds. A smaller
+# amount is normal, because workers take a moment to start.
 STARVED_MIN_S = 0.5
 # This phrase occurs in the wait reason of a task that is queued only behind other calls of the same function.
 BEHIND = "run other calls of it"
@@ -70,7 +70,7 @@ def _longest_running(rows: Sequence[Row]) -> dict[str, tuple[float, int]]:
 
 
 def _count_running_calls(rows: Sequence[Row]) -> Counter[str]:
-    """Return the number of running calls of each actor method. Workers' run records have only finished calls."""
+    """Return the number of running calls of each actor method. Workers' run records cover only finished calls."""
     counts: Counter[str] = Counter()
     for group in of_type(PendingGroup, rows):
         if group.state == "RUNNING":
@@ -92,8 +92,8 @@ def wait_rows(rows: Sequence[Row], now: float) -> list[Wait]:
             )
         elif isinstance(row, PendingGroup) and row.state != "RUNNING":
             count = row.count
-            # A task that was sent to a worker starts soon, so it does not count as waiting. An actor call counts until
-            # it runs, because it may be queued inside the actor.
+            # A task that was sent to a worker starts soon, so it does not count as waiting. An actor call counts as
+            # waiting until it runs, because it may be queued inside the actor.
             if row.state == "SENT":
                 count = count - running[row.function] if row.needs.startswith("actor ") else 0
             if count > 0:
@@ -102,7 +102,7 @@ def wait_rows(rows: Sequence[Row], now: float) -> list[Wait]:
 
 
 def _describe_wait(group: PendingGroup, count: int, longest: Mapping[str, tuple[float, int]], now: float) -> Wait:
-    """Describe `count` waiting tasks of a group, and name the holder of their resources if it is known."""
+    """Describe a group of waiting tasks. If possible, name what is holding the resources that the tasks need."""
     function, needs, why = group.function, group.needs, group.reason
     holder = why.partition(" held by ")[2].partition(". ")[0].partition(" (")[0]
     scarce = ", ".join(need for need in needs.split(", ") if not need.startswith("CPU "))
@@ -161,7 +161,7 @@ def function_rows(rows: Sequence[Row], cpus: float) -> list[FunctionRow]:
         else:
             row["waiting" if group.state == "WAITING" else "queued"] += group.count
     for row in by_name.values():
-        # Owners report running tasks as SENT, so those were also counted as queued above.
+        # Owners report running tasks as SENT, so the running tasks were also counted as queued above.
         row["queued"] = max(0, row["queued"] - row["running"])
         remaining = row["queued"] + row["waiting"]
         if row["mean_s"] and (remaining or row["running"]):
@@ -171,7 +171,7 @@ def function_rows(rows: Sequence[Row], cpus: float) -> list[FunctionRow]:
 
 
 def running_calls(rows: Iterable[Row], now: float) -> list[WorkerRuns]:
-    """Build run records for the actor calls in progress, which workers record only once they have finished."""
+    """Build run records for the actor calls in progress. Workers record a call only after it has finished."""
     calls = []
     for group in of_type(PendingGroup, rows):
         if group.state == "RUNNING":
@@ -188,7 +188,8 @@ def _seconds(rows: Iterable[Row], since: float, now: float) -> dict[str, float]:
     """Return each function's run time within an interval.
 
     The calls of an actor can overlap, but one process should not count for more than the elapsed time. Each worker's
-    run times are therefore scaled by the length of the union of its runs, divided by the sum of their lengths.
+    run times are therefore scaled by a ratio: the time during which at least one run was in progress, divided by the
+    total duration of all runs.
     """
     by_function: dict[str, float] = {}
     for row in of_type(WorkerRuns, rows):
@@ -210,8 +211,9 @@ def _seconds(rows: Iterable[Row], since: float, now: float) -> dict[str, float]:
 
 
 def spent(rows: Sequence[Row], waits: list[Wait], cpus: float, now: float) -> dict[str, Any]:
-    """Break down the last minute's CPU time into time per function, idle while tasks waited, and otherwise idle.
+    """Return a breakdown of the last minute's CPU time.
 
+    The parts are the time used by each function, the idle time while tasks were waiting, and the remaining idle time.
     The parts add up to at least the available core-seconds.
     """
     seconds = _seconds(rows, now - SPENT_S, now)

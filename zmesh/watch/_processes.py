@@ -42,7 +42,7 @@ def worker_rows(rows: Sequence[Row], names: Mapping[str, str]) -> list[WorkerRow
 
 
 def actor_rows(rows: Sequence[Row], names: Mapping[str, str]) -> list[ActorRow]:
-    """Return the actors: those that are not alive first, then by number of pending calls."""
+    """Return the actors. Actors that are not alive come first, followed by the actors with the most pending calls."""
     workers = {row.process.peer: row.process for row in of_type(WorkerInfo, rows)}
     oldest_by_worker: dict[bytes, PendingTask] = {}
     for task in of_type(PendingTask, rows):
@@ -51,8 +51,8 @@ def actor_rows(rows: Sequence[Row], names: Mapping[str, str]) -> list[ActorRow]:
             oldest_by_worker[task.worker] = task
     actors: list[ActorRow] = []
     for row in of_type(ActorInfo, rows):
-        # If no node reported the actor's worker, take the node from the worker's ID, and use the owner in the actor's
-        # ID as the job.
+        # If no node reported the actor's worker, take the node from the worker's ID. As the job ID, use the owner's ID,
+        # which is part of the actor's ID.
         process = workers.get(row.worker, ProcessIdentity(row.worker[:8], pid=0, peer=b"", job=row.actor[:16]))
         call = oldest_by_worker.get(row.worker)
         actors.append(

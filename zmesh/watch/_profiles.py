@@ -13,8 +13,8 @@ def speedscope(stacks: Iterable[dict[str, int]], name: str) -> dict[str, Any]:
     """Return a profile that https://www.speedscope.app can display.
 
     Args:
-        stacks: {stack: number of samples} for each worker. A stack has one line per frame, outermost first, with the
-            name, file and first line number separated by tabs.
+        stacks: One dict per worker, which maps each stack to its number of samples. A stack has one line per frame,
+            outermost first. Each line contains the function's name, file and first line number, separated by tabs.
         name: The title of the profile.
     """
     indexes: dict[str, int] = {}

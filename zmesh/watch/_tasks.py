@@ -1,4 +1,4 @@
-"""Merges the runs recorded by workers with the pending tasks reported by owners, into one row per task attempt."""
+"""Builds one row per task attempt, from the runs that workers record and the pending tasks that owners report."""
 
 from collections.abc import Mapping, Sequence
 
@@ -34,7 +34,7 @@ def task_rows(rows: Sequence[Row], names: Mapping[str, str]) -> list[TaskRow]:
 
     Args:
         rows: WorkerRuns, WorkerInfo, PendingTask, FailedTask, SubmissionTime and CallSite rows.
-        names: {NodeID: name}.
+        names: Node names, by node ID.
     """
     submitted = {row.task: row.submitted_at for row in of_type(SubmissionTime, rows)}
     call_sites = {(row.owner, row.function): row.location for row in of_type(CallSite, rows)}

@@ -13,7 +13,7 @@ def chrome_trace(tasks: Iterable[TaskRow], names: Mapping[str, str], *, now: flo
 
     Args:
         tasks: The tasks to include.
-        names: {NodeID: name}.
+        names: Node names, by node ID.
         now: The Unix time at which the slices of running tasks end.
     """
     runs = sorted((task for task in tasks if task["started_s"] is not None), key=lambda task: task["started_s"] or 0.0)

@@ -52,8 +52,8 @@ def families(
     """Return the metric families of a mesh.
 
     Args:
-        seen: {NodeID: its rows of the kinds function, duration, open, host, worker, actor, job and metric}, as
-            records or in their wire form.
+        seen: Maps each node ID to that node's monitoring rows, which are either Row objects or in wire form. The row
+            kinds are "function", "duration", "open", "host", "worker", "actor", "job" and "metric".
         members: The members, as listed by `zmesh.status()`.
         version: The zmesh version, for `zmesh_build_info`.
         python: The Python version, for `zmesh_build_info`.

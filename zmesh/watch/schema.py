@@ -18,13 +18,13 @@ class TaskRow(TypedDict):
     name: str
     function: str
     state: State
-    node: str  # ID of the node on which it ran or is running; "" while it is waiting
+    node: str  # the ID of the node on which the task ran or is running; "" while the task is waiting
     node_name: str
     pid: int  # PID of the worker; 0 while the task is waiting
-    job: str  # the PeerID of its driver
+    job: str  # the PeerID of the task's driver
     actor_id: str
     parent_id: str  # the task that submitted this task; "" if the driver did
-    submitted_s: float | None  # None if it is no longer known
+    submitted_s: float | None  # None if the submission time is no longer known
     started_s: float | None
     ended_s: float | None
     waits_for: str  # why a runnable task has not started; otherwise ""
@@ -36,7 +36,7 @@ class TaskRow(TypedDict):
 
 
 class NextRow(TypedDict):
-    """The tasks of one function that are waiting for another task's result."""
+    """A group of tasks that run the same function and are waiting for another task's result."""
 
     function: str
     count: int
@@ -99,8 +99,8 @@ class HostRow(TypedDict):
     address: str
     labels: dict[str, str]
     link: str  # the state of the connection to this member
-    since_s: float | None  # when its node started
-    idle_s: float | None  # how long it has been idle; None while it is busy
+    since_s: float | None  # when the host's node started
+    idle_s: float | None  # how long the host has been idle; None while it is busy
     last_words: str  # why the member's statistics are missing; "" if it responded
     problem: str  # why the host gets less work than its resources allow
     cpus: float
@@ -203,7 +203,7 @@ class Part(TypedDict):
 
 
 class Wait(TypedDict):
-    """The tasks of one function that are waiting for the same thing."""
+    """A group of tasks that run the same function and are waiting for the same thing."""
 
     count: int
     function: str
@@ -240,15 +240,16 @@ class Now(TypedDict):
     nodes: dict[str, int]  # {"alive": 3, "total": 3}
     cpus: dict[str, float]  # {"busy": 5.5, "total": 8.0}
     memory: dict[str, int]  # {"used": bytes, "total": bytes}
-    # Tasks finished per second ("per_s"), and the counts "done", "failed", "running", "queued" and "waiting".
+    # "per_s" is the number of tasks finished per second. "done", "failed", "running", "queued" and "waiting" are task
+    # counts.
     tasks: dict[str, float]
     rest_s: float | None
     queued_work_s: float
     # The CPU time breakdown, e.g. {"span_s": 60.0, "core_s": 480.0, "parts": [Part]}. The parts add up to "core_s".
     spent: dict[str, Any]
     # The worker timelines from "from_s" to "to_s". "functions" lists function names, and "more" counts omitted workers.
-    # "rows" has one dict per worker, with "node", "node_name", "pid" and "runs". Each run is [started_s, ended_s or
-    # None, index in "functions", outcome, count, task_id].
+    # "rows" contains one dict per worker, with "node", "node_name", "pid" and "runs". Each run is [started_s, ended_s
+    # or None, index in "functions", outcome, count, task_id].
     lanes: dict[str, Any]
     waits: list[Wait]
     failures: list[FailureRow]  # up to 20, newest first
@@ -272,7 +273,10 @@ class Source(Protocol):
     """
 
     def now(self, cursor: str = "") -> Now:
-        """Return the overview. Given the previous result's cursor, the worker timelines contain only newer runs."""
+        """Return the overview.
+
+        If the cursor of an earlier result is passed, the worker timelines contain only runs newer than that result.
+        """
 
     def tasks(
         self, *, state: str = "", function: str = "", job: str = "", node: str = "", limit: int = 100, cursor: str = ""
@@ -284,16 +288,19 @@ class Source(Protocol):
         """
 
     def task(self, task_id: str) -> dict[str, Any]:
-        """Return a TaskRow plus "attempts" ([TaskRow]), "why" ([str]) and "next" ([NextRow]), or {} if unknown."""
+        """Return the details of one task, or {} if the task is unknown.
+
+        The result is a TaskRow with the extra keys "attempts" ([TaskRow]), "why" ([str]) and "next" ([NextRow]).
+        """
 
     def failures(self, *, limit: int = 100) -> dict[str, Any]:
-        """Return {"rows": [FailureRow], "more": int}, newest first."""
+        """List failures, newest first. Returns {"rows": [FailureRow], "more": int}."""
 
     def hosts(self) -> dict[str, Any]:
         """Return {"rows": [HostRow], "more": int}."""
 
     def objects(self, *, limit: int = 100) -> dict[str, Any]:
-        """Return {"rows": as zmesh.util.state.list_objects, "more": int}."""
+        """List objects in the format of zmesh.util.state.list_objects. Returns {"rows": [dict], "more": int}."""
 
     def logs(
         self,
@@ -308,7 +315,7 @@ class Source(Protocol):
         tail: int = 200,
         cursor: str = "",
     ) -> dict[str, Any]:
-        """Return {"rows": [LogLine], "cursor": str}, oldest first."""
+        """List lines of task output, oldest first. Returns {"rows": [LogLine], "cursor": str}."""
 
     def jobs(self) -> dict[str, Any]:
         """Return {"rows": [JobRow], "pools": [PoolRow], "searches": [SearchRow], "served": [ServedRow]}.
@@ -320,10 +327,10 @@ class Source(Protocol):
         """Return a Chrome trace: {"traceEvents": [...], "displayTimeUnit": "ms"}."""
 
     def stack(self, *, node: str, pid: int) -> dict[str, Any]:
-        """Return {"text": the Python stacks of that process}."""
+        """Return a dict that contains the Python stacks of the given process under the key "text"."""
 
     def profile(self, *, function: str = "", seconds: float = 5.0) -> dict[str, Any]:
-        """Sample the stacks of busy workers for `seconds`, and return a speedscope profile."""
+        """Sample the stacks of busy workers for the given duration, and return a speedscope profile."""
 
     def metrics(self, *, node: str = "") -> list[Family]:
         """Return all metrics of the mesh, or of one node."""

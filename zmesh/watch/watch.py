@@ -60,8 +60,8 @@ from zmesh.watch.schema import Family, NextRow, Now, TaskRow
 MEMBERS_TTL_S = 1.0  # how long the member list is cached
 SUBMISSIONS_MAX = 1000  # a query asks owners for the submission times of at most this many tasks
 OVERLAP_S = 0.5  # consecutive queries overlap by this much, because a run may be recorded during a query
-# Output up to this long after a task has ended is attributed to that task, because a busy node may read it late. This
-# may include lines of the next task, which is better than losing lines.
+# Output that arrives up to this long after a task has ended is attributed to that task, because a busy node may read
+# output late. Some lines of the next task may be included as a result, which is better than losing lines.
 LATE_S = 0.2
 ROWS_MAX = 100_000  # the maximum number of rows fetched for a filter that nodes cannot apply themselves
 TRACE_MAX = 200_000  # the maximum number of task runs in a timeline; also the row limit of most other queries
@@ -72,8 +72,8 @@ SHORT_MAX = 10_000  # the maximum number of task runs searched to expand a short
 class Watch:
     """A client that queries the state of one mesh.
 
-    Methods can be called from any thread. A query waits up to 1.5 s for a busy process, and then reports it in the
-    result's "silent" list. Where a method takes `limit`, "more" is the number of rows that were omitted.
+    Methods can be called from any thread. A query waits up to 1.5 s for a busy process, and then reports that process
+    in the result's "silent" list. Where a method takes `limit`, "more" is the number of rows that were omitted.
 
     Args:
         node: The name of a node on this host, or the HOST:PORT of a remote member. None selects this program's mesh.
@@ -133,14 +133,14 @@ class Watch:
             return self._members
 
     def names(self) -> dict[str, str]:
-        """Return {NodeID: name} of the members."""
+        """Return the names of the members, by node ID."""
         return {member["node"]: member["name"] for member in self.members()}
 
     def _live_nodes(self) -> list[str]:
         return [member["node"] for member in self.members() if member["state"] in ("alive", "suspect", "leaving")]
 
     def _select_nodes(self, node: str) -> list[str]:
-        """Return the IDs of the members to query: the one with this name or ID, or all live ones."""
+        """Return the IDs of the members to query. `node` is a member's name or ID, or "" for all live members."""
         if not node:
             return self._live_nodes()
         matching = [member["node"] for member in self.members() if node in (member["node"], member["name"])]
@@ -173,7 +173,10 @@ class Watch:
     # Queries. zmesh/watch/schema.py defines their results.
 
     def now(self, cursor: str = "") -> Now:
-        """Return the overview. Given the previous result's cursor, the worker timelines contain only newer runs."""
+        """Return the overview.
+
+        If the cursor of an earlier result is passed, the worker timelines contain only runs newer than that result.
+        """
         cursor_s = _parse_cursor(cursor)
         what = _kinds(FunctionStats, FailureGroup, WorkerRuns, PendingGroup, HostInfo, DebugSession)
         with self._overview_lock:  # one query at a time, because each fetches only the runs that are not cached yet
@@ -198,7 +201,7 @@ class Watch:
         """List tasks: failed ones first, then running and waiting ones, then the most recent.
 
         Args:
-            state: Only tasks in this state, which is case-insensitive. "" selects all.
+            state: Only tasks in this state. The state's name is case-insensitive, and "" selects all states.
             function: Only tasks of this function, method or class.
             job: Only tasks of the job with this ID.
             node: Query only the member with this name or ID.
@@ -206,7 +209,7 @@ class Watch:
             cursor: The cursor of an earlier result. Omits tasks that had finished by then.
 
         Returns:
-            {"rows": [TaskRow], "more", "cursor", "silent"}.
+            A dict with the keys "rows" (a list of TaskRow), "more", "cursor" and "silent".
         """
         limit = as_integer("limit", limit, maximum=INT32_MAX)
         state = check_state(state)
@@ -251,7 +254,7 @@ class Watch:
             A TaskRow plus "attempts" ([TaskRow]), "why" ([str]) and "next" ([NextRow]), or {} if the task is unknown.
 
         Raises:
-            GetTimeoutError: The task was not found, and a process that may know it did not respond.
+            GetTimeoutError: The task was not found, and a process that may know about the task did not respond.
         """
         wanted = _parse_id(self._expand_id(task_id)[:48], "a task", 24)
         rows, _, silent = self._rows(self._live_nodes(), {"task": wanted}, 0.0, 100)
@@ -270,11 +273,11 @@ class Watch:
         """Explain what a task, actor, placement group or object reference is waiting for.
 
         Args:
-            what: Its ID, or the short ID of a task or an actor.
+            what: The ID to look up. A task or an actor can also be given by its short ID.
 
         Returns:
-            {"id", "kind", "state", "why"}, where "why" has one sentence per step in the chain of causes, or {} if
-                nothing has that ID.
+            A dict with the keys "id", "kind", "state" and "why", or {} if the ID is unknown. "why" lists one sentence
+            for each step in the chain of causes.
         """
         what = self._expand_id(what).lower()
         if len(what) not in (32, 48, 56) or what.strip("0123456789abcdef"):
@@ -359,7 +362,7 @@ class Watch:
         return list(groups.values())
 
     def actors(self, *, state: str = "", function: str = "", job: str = "", limit: int = 100) -> dict[str, Any]:
-        """List actors, those that are not alive first.
+        """List actors, starting with those that are not alive.
 
         Args:
             state: Only actors whose state starts with this case-insensitive string.
@@ -368,7 +371,7 @@ class Watch:
             limit: The maximum number of rows.
 
         Returns:
-            {"rows": [ActorRow], "more", "silent"}.
+            A dict with the keys "rows" (a list of ActorRow), "more" and "silent".
         """
         limit = as_integer("limit", limit, maximum=INT32_MAX)
         job = self._expand_id(job)
@@ -383,7 +386,10 @@ class Watch:
         return {"rows": rows[:limit], "more": max(0, len(rows) - limit), "silent": self._with_names(result.silent)}
 
     def workers(self, *, state: str = "", function: str = "", job: str = "", limit: int = 100) -> dict[str, Any]:
-        """Return {"rows": [WorkerRow], "more", "silent"}, busy workers first."""
+        """List workers, starting with those that are busy.
+
+        Returns a dict with the keys "rows" (a list of WorkerRow), "more" and "silent".
+        """
         limit = as_integer("limit", limit, maximum=INT32_MAX)
         job = self._expand_id(job)
         result = self._observer.query(self._live_nodes(), _kinds(WorkerInfo), limit=TRACE_MAX)
@@ -397,7 +403,10 @@ class Watch:
         return {"rows": rows[:limit], "more": max(0, len(rows) - limit), "silent": self._with_names(result.silent)}
 
     def failures(self, *, limit: int = 100) -> dict[str, Any]:
-        """Return {"rows": [FailureRow], "more", "silent"}, newest first."""
+        """List failures, newest first.
+
+        Returns a dict with the keys "rows" (a list of FailureRow), "more" and "silent".
+        """
         limit = as_integer("limit", limit, maximum=INT32_MAX)
         result = self._observer.query(self._live_nodes(), _kinds(FailureGroup), limit=limit)
         rows = _overview.failure_rows(result.rows, self.names())
@@ -430,7 +439,7 @@ class Watch:
             cursor: The cursor of an earlier result. Only newer output is returned.
 
         Returns:
-            {"rows": [LogLine], "cursor", "silent"}.
+            A dict with the keys "rows" (a list of LogLine), "cursor" and "silent".
         """
         tail = as_integer("tail", tail, maximum=INT32_MAX)
         try:
@@ -473,21 +482,25 @@ class Watch:
         raise ConfigError(f"no actor {actor!r} has run in this mesh: `zmesh actors` lists the actors")
 
     def objects(self, *, limit: int = 100) -> dict[str, Any]:
-        """Return {"rows": as `zmesh.util.state.list_objects`, "more"}."""
+        """List objects.
+
+        Returns a dict with the keys "rows" and "more". The rows are in the format of `zmesh.util.state.list_objects`.
+        """
         limit = as_integer("limit", limit, maximum=INT32_MAX)
         rows = self._observer.objects()
         return {"rows": rows[:limit], "more": max(0, len(rows) - limit)}
 
     def hosts(self) -> dict[str, Any]:
-        """Return {"rows": [HostRow], "more", "silent"}."""
+        """List the hosts. Returns a dict with the keys "rows" (a list of HostRow), "more" and "silent"."""
         result = self._observer.query(self._live_nodes(), _kinds(HostInfo, WorkerInfo), limit=TRACE_MAX)
         rows = host_rows(result.rows, self.members(), time())
         return {"rows": rows, "more": 0, "silent": self._with_names(result.silent)}
 
     def jobs(self) -> dict[str, Any]:
-        """Return {"rows", "pools", "searches", "served", "operators", "silent"}.
+        """List jobs, autoscaling pools, Tune searches, Serve deployments and dataset operators.
 
-        The first five are lists of JobRow, PoolRow, SearchRow, ServedRow and OperatorRow.
+        Returns a dict of lists, with the keys "rows" (JobRow), "pools" (PoolRow), "searches" (SearchRow), "served"
+        (ServedRow), "operators" (OperatorRow) and "silent".
         """
         result = self._observer.query(
             self._live_nodes(), _kinds(DriverInfo, ActorReport, MetricSample), limit=TRACE_MAX
@@ -537,7 +550,8 @@ class Watch:
             pid: Only the process with this PID.
 
         Returns:
-            {"rows": [{"node", "node_name", "pid", "what", "stacks"}], "silent"}.
+            A dict with the keys "rows" and "silent". Each row is a dict with the keys "node", "node_name", "pid",
+            "what" and "stacks".
         """
         if task:
             row = self._locate(task, "")
@@ -561,7 +575,7 @@ class Watch:
         return {"rows": rows, "silent": self._with_names(result.silent)}
 
     def stack(self, *, node: str, pid: int) -> dict[str, Any]:
-        """Return {"text": the Python stacks of that process}."""
+        """Return a dict that contains the Python stacks of the given process under the key "text"."""
         return {"text": "\n".join(row["stacks"] for row in self.stacks(node=node, pid=pid)["rows"])}
 
     def profile(self, *, function: str = "", seconds: float = 5.0) -> dict[str, Any]:
@@ -590,7 +604,7 @@ class Watch:
 
         Args:
             one: The debugger's dict, as returned by `debuggers` or by the previous call.
-            line: The input, or None to only read.
+            line: The input, or None to read the output without sending anything.
 
         Returns:
             The debugger's dict with the current "output", "seen" and "state", or {} if its task has finished.
