@@ -1,8 +1,8 @@
-"""A client's replies to monitoring queries: its pending tasks and calls, why they wait, and its actors.
+"""A client's replies to monitoring queries about its actors, its pending tasks and calls, and why those are waiting.
 
 Tasks that wait for the same resources, actor or arguments form one row with a count. The row shows why its first task
-is waiting. Finding that reason may involve other processes, as in `zmesh.explain`, so it is done only in response to a
-query.
+is waiting. Finding that reason may involve other processes, as in `zmesh.explain`, so the reason is looked up only in
+response to a query.
 """
 
 from collections.abc import Callable, Hashable, Iterable, Iterator
@@ -60,7 +60,10 @@ _STATE_NAMES: dict[int, PendingState] = {WAITING: "WAITING", QUEUED: "QUEUED", L
 
 @dataclass(slots=True)
 class _Wait:
-    """Groups of tasks with a common cause for waiting. The reason is looked up only for the task `representative`."""
+    """Groups of tasks that are waiting for the same reason.
+
+    The reason is looked up for just one of the tasks, which is stored in `representative`.
+    """
 
     representative: Task | None
     rows: list[PendingGroup]
@@ -92,11 +95,11 @@ class ClientReports:
         self._failures = failures
         self._process = process
         self._running = running
-        # (time of lookup, reason) for each group of waiting tasks.
+        # Maps each group of waiting tasks to (time of the lookup, reason for waiting).
         self._cached_reasons: dict[Hashable, tuple[float, Reason]] = {}
 
     def handle_query(self, peer: PeerID, query: Query, now: float) -> None:
-        """Reply to a query, immediately or once the reasons for waiting tasks are known."""
+        """Reply to a query. The reply may be delayed while the client looks up why its tasks are waiting."""
 
         def reply(rows: Iterable[Row], more: int = 0) -> None:
             self._effects.append(Send(peer, QueryReply(query.request, pack_rows(rows), more)))
@@ -114,7 +117,10 @@ class ClientReports:
             self._fill_in_reasons(waits, lambda: reply(rows, more), now)
 
     def _immediate_rows(self, query: Query) -> tuple[list[Row], int]:
-        """Return the requested rows that are available without asking another process, and the omitted task count."""
+        """Return the requested rows that are available without asking another process.
+
+        Also returns the number of tasks that were omitted.
+        """
         rows: list[Row] = []
         more = 0
         if ActorInfo.KIND in query.what:
@@ -140,7 +146,7 @@ class ClientReports:
         return rows, more
 
     def _explain(self, oid: ObjectID, then: Callable[[Reason, float], None], now: float) -> None:
-        """Find out why an object or actor that this client owns is not ready, and pass the reason to `then`."""
+        """Find out why one of this client's objects or actors is not ready. Calls `then` with the reason."""
         _, seq, index = split_object_id(oid)
         task = next((task for task in self._pending_tasks() if task.seq == seq), None) if not index else None
         if task is None:
@@ -237,7 +243,10 @@ class ClientReports:
     # Rows for individual tasks.
 
     def _matching_tasks(self, filters: dict[str, Any]) -> Iterator[Task]:
-        """Yield the pending tasks that match the filters. Scans at most LISTED_MAX, unless filtering by task ID."""
+        """Yield the pending tasks that match the filters.
+
+        At most LISTED_MAX tasks are scanned, unless the filters include a task ID.
+        """
         task_id, function = filters.get("task"), filters.get("function", "")
         states = _STATES_BY_FILTER.get(str(filters.get("state", "")), ())
         for task in self._pending_tasks() if task_id else islice(self._pending_tasks(), LISTED_MAX):
@@ -271,7 +280,7 @@ class ClientReports:
         )
 
     def _running_row(self, call: Running) -> PendingTask:
-        """Return a row for an actor call that is running in this process. The caller reports a row for it too."""
+        """Return a row for an actor call that is running in this process. The caller also reports the call."""
         key = call.victim, call.seq
         return PendingTask(key, call.attempt, call.spec.name, "RUNNING", call.started, worker=self.me)
 
@@ -305,7 +314,7 @@ class ClientReports:
         """Return the submission times of this client's tasks, and the first call site of each function.
 
         Args:
-            tasks: concatenated task IDs, each 24 bytes of owner and seq.
+            tasks: concatenated task IDs. Each ID is 24 bytes long: the owner's PeerID and a sequence number.
         """
         rows: list[Row] = []
         for offset in range(0, len(tasks), 24):
@@ -359,7 +368,7 @@ class ClientReports:
             self._timers.set(now + REASONS_TIMEOUT_S, lambda at: reply.send())
 
     def _find_reason(self, key: Hashable, task: Task, then: Callable[[Reason], None], now: float) -> None:
-        """Pass the reason why a task is waiting to `then`, possibly before returning."""
+        """Look up why a task is waiting, and call `then` with the reason. The call may be synchronous."""
         if key in self._cached_reasons:
             cached_at, cached = self._cached_reasons[key]
             if now - cached_at < REASON_TTL_S:
@@ -383,7 +392,7 @@ def _matches_filters(row: PendingTask | FailedTask, filters: dict[str, Any]) -> 
 
 
 class _PendingReply:
-    """A query reply that is delayed until `missing` wait reasons have been looked up."""
+    """A query reply that is delayed while wait reasons are looked up. `missing` is the number of lookups."""
 
     def __init__(self, missing: int, send: Callable[[], None]) -> None:
         self._missing = missing
@@ -391,7 +400,10 @@ class _PendingReply:
         self.is_sent = False
 
     def callback_for(self, rows: list[PendingGroup]) -> Callable[[Reason], None]:
-        """Return a callback that stores a wait reason in these rows, and sends the reply if no other is missing."""
+        """Return a callback that stores a wait reason in these rows.
+
+        The callback also sends the reply if no other lookup is outstanding.
+        """
 
         def set_reason(reason: Reason) -> None:
             for row in rows:

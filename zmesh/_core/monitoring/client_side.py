@@ -1,4 +1,7 @@
-"""Receives a client's monitoring queries. Most drivers get none, so the handler is imported on first use."""
+"""Receives the monitoring queries that are sent to a client.
+
+Most drivers are never queried, so the query handler is imported on first use.
+"""
 
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, ClassVar
@@ -20,7 +23,7 @@ if TYPE_CHECKING:
 class ClientMonitoring:
     """Receives one client's monitoring queries.
 
-    It also records tasks that fail without running, because those leave no other trace for a later query.
+    This class also records tasks that fail without running, because such tasks leave no other trace for a later query.
     """
 
     def __init__(self, me: PeerID, effects: list[Effect], timers: Timers, parts: ClientParts) -> None:
@@ -50,7 +53,7 @@ class ClientMonitoring:
         self._running = running
 
     def handle_query(self, peer: PeerID, query: Query, now: float) -> None:
-        """Reply to a query, immediately or once the reasons for waiting tasks are known."""
+        """Reply to a query. The reply may be delayed while the client looks up why its tasks are waiting."""
         if self._reports is None:
             self._reports = self._create_reports()
         self._reports.handle_query(peer, query, now)

@@ -1,7 +1,7 @@
 """Handles monitoring queries on a node, by merging its workers' records with its clients' pending tasks.
 
 With more than FAN_OUT members, a query is forwarded along a tree: each node queries up to FAN_OUT others and merges
-their replies. Two levels reach a thousand hosts, and no process receives replies from more than FAN_OUT of them.
+their replies. Two levels reach a thousand hosts, and no process receives replies from more than FAN_OUT nodes.
 """
 
 from collections.abc import Callable
@@ -31,10 +31,12 @@ FAN_OUT = 32
 REPLY_TIMEOUT_S = 1.0  # the timeout for a client's reply; the client may be busy
 SKIP_LATE_CLIENT_S = 10.0  # a client that timed out is skipped for this long, or until it replies
 PROFILE_S_MAX = 60.0
-EXPLAIN_TIMEOUT_S = 2.0  # the timeout for a wait reason, since the client may have to ask other processes
+# The timeout for looking up why a task is waiting. It is longer because the client may have to ask other processes.
+EXPLAIN_TIMEOUT_S = 2.0
 LEVEL_TIMEOUT_S = 0.5  # added to a query's timeout for each level of nodes that it is forwarded through
 SKEW_S = 2.0  # clock skew between hosts is corrected only if it exceeds this
-FORWARDED_LIMIT_MIN = 50  # each node may return this many rows per kind, however many nodes are queried
+# Each node may return this many rows of each kind, regardless of how many nodes are queried.
+FORWARDED_LIMIT_MIN = 50
 QUERIES_MAX = 256  # the maximum number of concurrent queries; further queries are refused
 _CLIENT_KINDS = [cls.KIND for cls in CLIENT_ROWS]
 TASK_ID_BYTES = PEER_ID_BYTES + 8  # the length of a task ID: owner and sequence number
@@ -56,7 +58,10 @@ class _PendingQuery:
 
 
 def split_into_subtrees(members: list[NodeID]) -> list[list[NodeID]]:
-    """Split members into at most FAN_OUT lists. The first node of each gets the query and forwards it to the rest."""
+    """Split members into at most FAN_OUT lists.
+
+    The first node of each list receives the query, and forwards it to the other nodes in that list.
+    """
     return [members[at::FAN_OUT] for at in range(min(FAN_OUT, len(members)))]
 
 
@@ -75,8 +80,8 @@ class NodeMonitoring:
     """Handles the monitoring queries of one node.
 
     Args:
-        clients: returns the pids of the live clients that own tasks, by PeerID. If its argument is True, idle workers
-            are included.
+        clients: returns the pids of the live clients that own tasks, by PeerID. When called with True, it also includes
+            idle workers.
     """
 
     def __init__(
@@ -155,7 +160,7 @@ class NodeMonitoring:
     def _refusal(self, query: Query) -> str | None:
         """Return the reason for refusing a query, or None to accept it.
 
-        The types of the filter values are validated only here; later code relies on that.
+        The types of the filter values are validated only here; later code assumes that the types are correct.
         """
         if len(self._pending) >= QUERIES_MAX:
             return f"node {self._node.hex()} has too many monitoring requests"

@@ -12,7 +12,7 @@ from zmesh._core.timers import Timers
 
 KEPT_MAX = 200
 TEXT_MAX = 1000  # characters
-# Errors that a worker or its node records are excluded, so that they are not reported twice.
+# The error types to record. To avoid duplicate reports, this list omits the errors that workers and nodes record.
 NOT_RUN = (
     "TaskUnschedulableError",
     "NodeDiedError",
@@ -49,7 +49,7 @@ class OwnFailures:
         return iter(self._kept)
 
     def note(self, task: Task) -> None:
-        """Record a task that failed with a system error, if the error is one of NOT_RUN."""
+        """Record a task that failed with a system error, if the error's type is listed in NOT_RUN."""
         error_type, message = task.value[:2]
         if error_type in NOT_RUN and len(self._unstamped) < KEPT_MAX:
             spec = task.spec

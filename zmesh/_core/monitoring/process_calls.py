@@ -16,8 +16,8 @@ class ProcessCalls:
     """Callbacks that provide monitoring rows. The defaults report nothing.
 
     Args:
-        metrics: returns this process's user-defined metrics, in wire form. Workers do not use it, because the node
-            reads their metrics from shared memory.
+        metrics: returns this process's user-defined metrics, in wire form. Workers do not use this callback, because
+            the node reads their metrics from shared memory.
         actor_reports: returns the status that the actors in this process publish.
         debug: passes input to a task that is paused in the debugger, and returns a row for each paused task.
         profile: samples this process's stacks for a while, then passes the rows to the callback.

@@ -1,7 +1,7 @@
 """Merges the monitoring rows of several processes, and selects the task run records for a reply.
 
-`_wire/rows.py` defines the rows. They are aggregated wherever possible, so a reply for a thousand hosts is no larger
-than for one.
+`_wire/rows.py` defines the rows. Rows are aggregated wherever possible, so a reply for a thousand hosts is no larger
+than a reply for one host.
 """
 
 from collections.abc import Callable, Iterable
@@ -136,7 +136,10 @@ def _merge_tasks(rows: list[PendingTask], limit: int) -> tuple[list[PendingTask]
 
 
 def _merge_runs(rows: list[WorkerRuns], limit: int) -> tuple[list[WorkerRuns], int]:
-    """Keep `limit` runs in their original order, preferring failures, then running tasks, then the newest."""
+    """Keep at most `limit` runs, in their original order.
+
+    Failed runs have the highest priority, followed by runs in progress, and then by the newest runs.
+    """
     total = sum(len(row.data) // RUN_BYTES for row in rows)
     if total <= limit:
         return rows, 0
@@ -185,7 +188,8 @@ def pick(
         data: the worker's packed run records, oldest first.
         outcomes: the outcomes to include; empty for all.
         function: the index of the function to include; None for all.
-        task: owner and seq of a single task, packed as in a run. A merged run matches only its first task.
+        task: selects a single task by its owner and sequence number, packed as in a run record. A record of merged runs
+            matches only the first of its tasks.
     """
     count = len(data) // RUN_BYTES
     column = data[OUTCOME_OFFSET::RUN_BYTES]  # the outcome byte of each record; cheaper than unpacking the records
