@@ -20,7 +20,8 @@ class OutputFlow:
 
     Args:
         alive: returns whether a local or remote client is alive.
-        watchers: returns the other nodes that track a given local client, and so may have workers of its job.
+        watchers: returns the other nodes that track a given local client. Those nodes may have workers that belong to
+            the client's job.
     """
 
     def __init__(
@@ -41,7 +42,7 @@ class OutputFlow:
         }
 
     def wrote(self, peer: PeerID, stream: int, texts: list[Text]) -> bool:
-        """Forward a worker's stdout (1) or stderr (2). Returns whether the driver will acknowledge it.
+        """Forward a worker's stdout (1) or stderr (2). Returns whether the driver will acknowledge the output.
 
         The output is discarded if the worker has no live driver.
         """

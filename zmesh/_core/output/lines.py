@@ -1,7 +1,7 @@
 """Splits worker output into whole lines, labelled with the function that wrote them.
 
 A worker writes a marker into its output when it switches functions, and when a partial line should be displayed; see
-`mark`. The end of stderr is kept for the error that reports the worker's death.
+`mark`. The end of stderr is kept so that it can be included in the error message if the worker dies.
 """
 
 MARK = b"\x00\x1dzmesh:"  # starts a marker; never occurs in text, and is very unlikely in binary data
@@ -13,10 +13,11 @@ Text = tuple[str, bytes]  # (function, lines); the last line may continue in the
 
 
 def mark(before: str, after: str) -> bytes:
-    """Return a marker that attributes the preceding output to function `before`, and what follows to `after`.
+    """Return a marker that separates the output of two functions.
 
-    A marker is needed only if the pipe has unread output; see _runtime/output/worker_streams.py. If both names are
-    equal, the marker flushes the partial line.
+    `before` names the function that wrote the preceding output, and `after` names the function that writes next. If
+    both names are equal, the marker flushes the partial line. A marker is needed only if the pipe contains unread
+    output; see _runtime/output/worker_streams.py.
     """
     return MARK + before.encode(errors="replace") + _BETWEEN + after.encode(errors="replace") + _END
 
@@ -33,8 +34,8 @@ class LogStream:
         """Process data from the pipe, and return the text to display, grouped by function.
 
         Args:
-            name: the function that the worker ran just before the read. The text is attributed to it, unless a marker
-                says otherwise.
+            name: the function that the worker ran just before the read. The text is attributed to this function, unless
+                a marker says otherwise.
         """
         shown: list[Text] = []
         first, *others = data.split(MARK)

@@ -1,4 +1,4 @@
-"""The driver's side of output: requests pending worker output from nodes, and acknowledges what it has shown.
+"""The driver's side of output forwarding: requests worker output from nodes, and acknowledges displayed output.
 
 _core/output/flow.py is the node's side, and _core/output/writers.py tracks which workers have produced output.
 """
@@ -23,7 +23,7 @@ class OutputReader:
         self._writers = writers
 
     def flush(self, node: PeerID, workers: list[PeerID]) -> Entry:
-        """Request the pending output of these workers from a node, or of all the job's workers if the list is empty.
+        """Ask a node for the pending output of the given workers. An empty list selects all of the job's workers.
 
         Returns a future-like entry that resolves once all of that output has been passed on for display.
         """
@@ -39,7 +39,7 @@ class OutputReader:
         return [self.flush(node, workers) for node, workers in nodes.items()]
 
     def shown(self, effect: Show) -> None:
-        """Acknowledge displayed output, so that its node may send more."""
+        """Acknowledge displayed output, so that the worker's node may send more."""
         self._effects.append(Send(effect.node, Shown(effect.worker, effect.stream)))
 
     def log(self, peer: PeerID, message: Log, now: float) -> None:

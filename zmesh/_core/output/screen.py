@@ -8,7 +8,8 @@ from zmesh._wire.ids import PeerID
 Writer = tuple[PeerID, int, str]  # (worker, stream, prefix of its lines)
 
 ERASED = "\r\x1b[K"  # clears the current line. Source: ECMA-48, "erase in line"
-# The maximum number of unfinished progress bars that are tracked. An evicted bar may end up as an empty line.
+# The maximum number of unfinished progress bars that are tracked. A bar that is no longer tracked may be displayed as
+# an empty line.
 BARS_MAX = 1024
 
 
@@ -43,7 +44,8 @@ class Terminal(Screen):
     """A terminal, where a progress bar is redrawn in place. Other output erases the bar until its next update.
 
     Args:
-        columns: The terminal's width, or 0 if unknown. Bars are truncated to it, since a wrapped line cannot be erased.
+        columns: The terminal's width, or 0 if unknown. Bars are truncated to this width, since a wrapped line cannot be
+            erased.
     """
 
     def __init__(self, columns: int) -> None:
@@ -70,7 +72,7 @@ class Terminal(Screen):
         return shown
 
     def end(self) -> str:
-        """Return the string that ends the unterminated line, or erases it if it is a progress bar."""
+        """Return the string that ends the unterminated line. If that line is a progress bar, the string erases it."""
         if self.last not in self._bars:
             return super().end()
         self.last = None

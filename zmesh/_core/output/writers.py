@@ -1,8 +1,8 @@
 """Tracks the workers with output that may not be displayed yet, so that output can be shown before results.
 
-Before a worker sends results, it tells the client which workers have printed: itself, and any whose results it
-received. Nothing is sent if nothing was printed. Each worker's output has a version number, so that actors that call
-each other do not forward the same notification forever.
+Before a worker sends results, it tells the client which workers have printed. The list can include the worker itself,
+and any workers from which it has received results. Nothing is sent if nothing was printed. Each worker's output has a
+version number, so that actors that call each other do not forward the same notification forever.
 """
 
 from collections.abc import Sequence
@@ -10,8 +10,8 @@ from itertools import chain, repeat
 
 from zmesh._wire.ids import PeerID
 
-# The maximum number of workers, and of notified clients, that are tracked. Evicting an entry can delay output, but
-# never loses it.
+# The maximum number of workers, and of notified clients, that are tracked. If an entry is evicted, output may be
+# delayed, but it is never lost.
 KNOWN_MAX = 1024
 
 
@@ -26,8 +26,10 @@ class Writers:
         self.me = me
         self.wrote = False  # whether this process has printed since the last call of `news_for`
         self.unseen = False  # whether any worker has printed since the last call of `take`
-        self._latest: dict[PeerID, int] = {}  # `self.number` when each worker last printed, oldest first
-        self._last_sent: dict[PeerID, int] = {}  # `self.number` when each client was last notified
+        # For each worker, the value of `self.number` when that worker last printed. The oldest entry comes first.
+        self._latest: dict[PeerID, int] = {}
+        # For each client, the value of `self.number` when that client was last notified.
+        self._last_sent: dict[PeerID, int] = {}
         # The latest known version number of each worker's output, oldest first. `take` does not clear this.
         self._versions: dict[PeerID, int] = {}
         self._own_version = 0
@@ -56,7 +58,7 @@ class Writers:
             self._latest.pop(oldest, None)
 
     def news_for(self, victim: PeerID) -> dict[PeerID, int]:
-        """Return {worker: output version} for the workers that have printed since `victim` was last notified."""
+        """Return the output version of each worker that has printed since the client `victim` was last notified."""
         if self.wrote:
             self.wrote = False
             self._own_version += 1
