@@ -2,13 +2,15 @@
 
 Up to three nodes, listed in `Pool.keepers`, hold a pool's full record. The first live one is the *leader*, and the
 others are *followers*. The leader updates the record, and runs start and stop commands only after all live followers
-have acknowledged it. A follower that takes over therefore knows every host that was ordered, and waits for it instead
-of ordering another. A node that sees fewer than half of the members of the last ten minutes may be partitioned, and
-makes no decisions. Otherwise both sides would order hosts, or stop each other's.
+have acknowledged the update. A follower that takes over therefore knows every host that was ordered, and waits for that
+host instead of ordering another. A node makes no decisions if it has lost contact with more than half of the members
+seen in the last ten minutes, because the network may be partitioned. Otherwise both sides of the partition would order
+hosts, or stop each other's hosts.
 
 If the leader and all followers die at once, another eligible node takes over, even one that has just joined. The other
-members send it the settings, and the hosts that still have to be stopped. If there is no eligible node, the pool's
-hosts leave on their own. The last eligible node asks them to leave when it shuts down gracefully.
+members send the new leader the pool's settings and the list of hosts that still have to be stopped. If there is no
+eligible node, the pool's hosts leave on their own. When the last eligible node shuts down gracefully, it asks the hosts
+to leave.
 """
 
 import dataclasses
@@ -36,7 +38,8 @@ REVIEW_INTERVAL_S = 1.0  # how often a pool's leader and followers review the po
 BYSTANDER_INTERVAL_S = 10.0  # how often all other nodes review the pools
 REPLICAS = 3
 ACK_TIMEOUT_S = 20.0  # a live follower that acknowledges nothing for this long is replaced
-STOP_RETRY_S = 60  # a failed stop command is retried until it succeeds; each failure adds this to the delay
+# A failed stop command is retried until it succeeds. Each failure lengthens the retry delay by this many seconds.
+STOP_RETRY_S = 60
 STOP_FAILURES_MAX = 10  # the delay stops growing after this many failures
 SEEDS = 3  # the number of member addresses that a new host is given to join the mesh
 # A new leader rounds the pool record's version up to the next multiple of TERM, so that records from the previous
@@ -82,14 +85,14 @@ class Autoscaler:
         self._guest = guest
         self._clock = clock
         self.known: dict[str, Pool] = {}
-        # The latest version of a pool's record that a member has, by (pool name, member).
+        # The latest version of each pool's record that each member has received, keyed by (pool name, member).
         self._acked_versions: dict[tuple[str, NodeID], int] = {}
         # For each pool, the summary that was sent to all members, and the version at which that summary last changed.
         self._summaries: dict[str, tuple[Pool, int]] = {}
         # When the wait for a member's acknowledgement began, by (pool, member).
         self._unacked_s: dict[tuple[str, NodeID], float] = {}
-        # The host state for which a start or stop command was already run, by (pool name, host number). This prevents
-        # running the command twice.
+        # Maps (pool name, host number) to the state that the host was in when its start or stop command was run. This
+        # prevents running the command twice.
         self._begun: dict[tuple[str, int], str] = {}
         self._busy_s: dict[NodeID, float] = {}  # when each member was last seen running work
         self._seen_s: dict[NodeID, float] = {}  # when each member was last seen alive
@@ -97,7 +100,7 @@ class Autoscaler:
         self._is_leaving = False
         self._unstopped: dict[str, bool] = {}  # hosts whose stop command has failed during this node's shutdown
         self._timer = 0
-        # If a pool started this host: the last time that a node able to stop the host was alive.
+        # The last time at which some live node could have stopped this host. Used only if a pool started this host.
         self._stoppable_s = 0.0
         self.node_handlers: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
             Pool: self._on_pool,
@@ -154,14 +157,17 @@ class Autoscaler:
             self._effects.append(Send(peer, PoolReply(message.request, [_packed(self.known[requested.name])])))
 
     def _backoff_reason(self, pool: Pool, now: float) -> str:
-        """Describe the backoff after a host failed to join in time, or return "" if there is none."""
+        """Return a message if the pool is backing off because a host did not join in time, and otherwise ""."""
         left_s = pool.failed_s + LATE_FACTOR * pool.boot_s - now - self._clock() if pool.failed_s else 0.0
         return f"a host did not join in time, so no host is started for {left_s:.0f} s" if left_s > 0 else ""
 
     # Replication.
 
     def _on_pool(self, node: NodeID, message: Pool, now: float) -> None:
-        """Store and acknowledge a pool record from another node. If it is stale, reply with ours instead."""
+        """Store and acknowledge a pool record from another node.
+
+        If the received record is stale, reply with this node's record instead.
+        """
         self._unacked_s.pop((message.name, node), None)
         known = self.known.get(message.name)
         if known is not None and _rank(known) > _rank(message):
@@ -228,7 +234,10 @@ class Autoscaler:
         ]
 
     def _change(self, pool: Pool, statuses: list[MemberStatus], now: float) -> None:
-        """Store a new version of a pool's record, with this node as leader, and send it to the followers."""
+        """Store a new version of a pool's record, and send that version to the followers.
+
+        The new version names this node as the leader.
+        """
         took_over = pool.keepers[:1] != [self._node]
         others = [
             node
@@ -242,8 +251,8 @@ class Autoscaler:
         ]
         keepers = [self._node, *list(dict.fromkeys(others))[: REPLICAS - 1]]
         version = (pool.version // TERM + 1) * TERM if took_over else pool.version + 1
-        # The pool is new, or its host counter was lost with the leader and all followers. Start the counter from the
-        # clock, to avoid reusing a host name.
+        # The pool is new, or its host counter was lost when the leader and all followers died. Initialize the counter
+        # from the current time, to avoid reusing a host name.
         if not pool.number:
             pool = dataclasses.replace(pool, number=int(self._clock() + now) % 10**9)
         why = UNSTOPPED if any(host.failures for host in _hosts(pool)) else ""
@@ -328,7 +337,10 @@ class Autoscaler:
             self._effects.append(LeaveNow())
 
     def _take_over(self, statuses: list[MemberStatus], now: float) -> None:
-        """Take over pools whose leader and followers are all dead, or send their records to the next leader."""
+        """Take over the pools whose leader and followers are all dead.
+
+        If another node is next in line to lead such a pool, send the pool's record to that node instead.
+        """
         orphaned = [known for known in self.known.values() if not any(map(self._lives, known.keepers))]
         for pool in [known for known in orphaned if known.hosts or not known.removed]:
             first = min(self._eligible_leaders(pool, statuses), default=b"")
@@ -344,7 +356,10 @@ class Autoscaler:
         return not any(node != self._node for node in self._eligible_leaders(pool, statuses))
 
     def _track_members(self, statuses: list[MemberStatus], now: float) -> list[Member]:
-        """Return the members, and record when each was last alive and busy, to detect idleness and partitions."""
+        """Return the members, and record when each member was last alive and last busy.
+
+        These times are used to detect network partitions and idle hosts.
+        """
         members = []
         for status in statuses:
             node, alive = status.node, status.is_alive
@@ -367,7 +382,7 @@ class Autoscaler:
     def _may_be_partitioned(self, now: float) -> bool:
         """Return whether this node may be on the minority side of a network partition.
 
-        That is assumed if most members seen in the last ten minutes are gone.
+        A partition is assumed if most members seen in the last ten minutes are gone.
 
         In an even split, the side with the lowest node ID stays active.
         """
@@ -377,7 +392,10 @@ class Autoscaler:
         return bool(recent) and (half or 2 * len(living) < len(recent))
 
     def publish_summaries(self) -> None:
-        """Send all members a summary of each pool that this node leads, with the pool's resources and leader."""
+        """Send all members a summary of each pool that this node leads.
+
+        The summary includes the pool's resources and its leader.
+        """
         others = self._others()
         for key in [(name, node) for name, node in self._acked_versions if node not in others]:
             del self._acked_versions[key]
@@ -392,7 +410,7 @@ class Autoscaler:
     # Running commands.
 
     def _run_commands(self, pool: Pool, now: float) -> None:
-        """Start and stop hosts according to the record, once all live followers have acknowledged it."""
+        """Start and stop hosts as the pool's record specifies, once all live followers have acknowledged the record."""
         if self._unacked_followers(pool):
             return
         for host in _hosts(pool):
@@ -454,7 +472,7 @@ class Autoscaler:
     def stopping(self) -> bool:
         """Return whether this leaving node should keep waiting for hosts that no other node can stop.
 
-        A host whose stop command has failed is not waited for.
+        The node does not wait for a host whose stop command has failed.
         """
         return any(host not in self._unstopped for host in self.abandoned())
 
@@ -488,7 +506,7 @@ def _hosts(pool: Pool) -> list[Host]:
 def _summary(pool: Pool) -> Pool:
     """Return the shortened pool record for members other than the leader and its followers.
 
-    It lists only hosts that are leaving, stopping or dead.
+    The shortened record lists only hosts that are leaving, stopping or dead.
     """
     hosts = _hosts(pool)
     going = [host for host in hosts if host.state in (LEAVING, STOPPING) or (host.state == UP and host.error)]

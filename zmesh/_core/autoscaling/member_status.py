@@ -9,7 +9,7 @@ from zmesh._wire.constraints import CONSTRAINT_PLENTY, LABEL
 from zmesh._wire.ids import NodeID
 from zmesh._wire.messages import UNIT, Shape
 
-# (group ID, strategy, [(bundle resources, number of unplaced bundles)]).
+# A pending placement group: (group ID, strategy, [(bundle resources, number of unplaced bundles)]).
 ReportedGroup = tuple[str, str, Sequence[tuple[Shape, int]]]
 
 

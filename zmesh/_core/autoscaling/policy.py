@@ -1,9 +1,9 @@
 """The scaling policy: a pure function from the leader's view of the mesh to the hosts that a pool should have.
 
-A host is worth starting only for work that will remain when it has booted. If `W` seconds of work are queued, running
-and booting hosts can run `C` tasks at once, and a host boots in `B` seconds, then W - C x B seconds remain for new
-hosts. A stalled queue, in which no task starts, has no such estimate. It gets a host once it has waited as long as a
-host takes to boot.
+A host is worth starting only for work that will remain after the host has booted. Suppose that `W` seconds of work are
+queued, that the running and booting hosts can run `C` tasks at once, and that a host boots in `B` seconds. Then W - C x
+B seconds of work remain for new hosts. A stalled queue, in which no task starts, has no such estimate. A host is
+started for such a queue once the stall has lasted as long as a host takes to boot.
 
 _core/autoscaling/autoscaler.py chooses the leader, and replicates each decision before it takes effect.
 """
@@ -22,7 +22,7 @@ from zmesh._wire.messages.pools import LEAVING, ORDERED, STOPPING, UP, HostState
 
 LATE_FACTOR = 3  # a host that has not joined within this multiple of `boot_s` is stopped
 DEAD_S = 600.0  # a host is stopped only after appearing dead this long, since it may just be partitioned
-# A new host must have at least this much work for each task that it can run in parallel, however fast it boots.
+# However fast a host boots, it is started only if each of its task slots would get this many seconds of work.
 MIN_WORK_PER_SLOT_S = 60.0
 STALL_MIN_S = 5.0  # shorter queue stalls are ignored, since they may have ended before gossip reports them
 
@@ -35,7 +35,7 @@ class Host(NamedTuple):
     since_s: int  # the Unix time at which the host entered this state
     node: NodeID = b""
     machine: str = ""  # the value of `{host}` in the start and stop commands
-    error: str = ""  # the output of a failed command, or another problem
+    error: str = ""  # the output of a failed command, or a description of another problem
     failures: int = 0  # how often the stop command has failed
 
 
@@ -59,7 +59,10 @@ class Stall(NamedTuple):
 
 
 class Group(NamedTuple):
-    """A pending placement group: the resources of its unplaced bundles by index, and how long it has waited."""
+    """A pending placement group.
+
+    `bundles` maps the index of each unplaced bundle to its resources. `waited_s` is how long the group has waited.
+    """
 
     strategy: str
     bundles: dict[int, Shape]
@@ -81,7 +84,10 @@ class Member(NamedTuple):
 
 
 def slots(total: Shape, needs: Shape) -> int:
-    """Return how many tasks that each request `needs` fit in the resources `total`; 0 if they request nothing."""
+    """Return how many tasks fit in the resources `total`, if each task requests the resources `needs`.
+
+    Returns 0 if the tasks request no resources.
+    """
     wanted = {name: amount for name, amount in needs.items() if amount and name != SPREAD}
     return min((amount_of(name, total) // amount for name, amount in wanted.items()), default=0)
 
@@ -165,7 +171,10 @@ def _serves(host: Host, alive: dict[NodeID, Member]) -> bool:
 
 
 def _shrink(pool: Pool, hosts: list[Host], members: dict[NodeID, Member], most: int, wall_s: int) -> list[Host]:
-    """Mark hosts as LEAVING: those above the maximum, or else the idle host with the least data to move."""
+    """Mark the hosts that exceed the pool's maximum size as LEAVING.
+
+    If there are no such hosts and the pool is above its minimum size, mark the idle host with the least data to move.
+    """
     up = [host for host in hosts if _serves(host, members)]
     up.sort(key=lambda host: (-members[host.node].idle_s, members[host.node].store_bytes))
     leaving = up[: max(0, _count_active(hosts) - most)]
@@ -191,7 +200,8 @@ def _hosts_for_work(
             continue
         serving = max(1, sum(_slots_for_tasks(member, needs) for member in able) + slots_per_host * (coming + needed))
         left_s = seconds - serving * boot_s
-        most = max(1, _count_active(hosts))  # at most double the pool, which limits the cost of a wrong estimate
+        # Grow the pool to at most twice its size, to limit the cost of a wrong estimate.
+        most = max(1, _count_active(hosts))
         needed += max(
             0,
             min(
@@ -206,7 +216,8 @@ def _hosts_for_work(
 def _for_stalls(pool: Pool, hosts: list[Host], stalls: Sequence[Stall], boot_s: float, wall_s: int) -> int:
     """Return how many hosts to start for stalled queues.
 
-    That is enough hosts for the queued actors. If only tasks are queued, it is one host, to measure their run times.
+    Enough hosts are started to run the queued actors. If only tasks are queued, one host is started, so that the run
+    times of the tasks can be measured.
     """
     patience_s = max(boot_s, STALL_MIN_S)
     if any(host.state == UP and wall_s - host.since_s <= patience_s for host in hosts):
@@ -237,8 +248,8 @@ def hosts_for(group: Group, pool: Pool, members: Sequence[Member], coming: int, 
     least = max(coming, _hosts_at_least(group, pool, existing))
     if least > most or not is_enough(most):
         return 0
-    # Searching for a placement is slow. If the lower bound is not enough, request just one host more, and let the next
-    # periodic review add any others.
+    # Searching for a placement is slow. If the lower bound on the number of hosts is too low, request just one extra
+    # host. The next periodic review adds more hosts if they are needed.
     return least - coming if is_enough(least) else least + 1 - coming
 
 
