@@ -1,1 +1,1 @@
-"""Records task runs, profiles and debugs workers, and sends monitoring queries. See docs/internals/monitoring.md."""
+"""Task run recording, worker profiling and debugging, and monitoring queries. See docs/internals/monitoring.md."""

@@ -67,7 +67,7 @@ def query(
 def _send_queries(
     session: Session, subtrees: list[list[NodeID]], what: list[str], filters: dict[str, Any], since: float, limit: int
 ) -> list[QueryReply | None]:
-    """Send a query to the first node of each list, which forwards it to the rest of that list.
+    """Send a query to the first node of each list. That node forwards the query to the rest of its list.
 
     Returns one reply per list, or None in place of a reply that timed out.
     """

@@ -1,6 +1,6 @@
 """Keeps the dashboard of `zmesh up --dashboard PORT` running, as a child process of the node.
 
-The node restarts it with exponential backoff, and terminates it at shutdown.
+The node restarts the dashboard with exponential backoff, and terminates it at shutdown.
 """
 
 import os

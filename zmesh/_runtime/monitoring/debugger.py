@@ -1,4 +1,4 @@
-"""Makes `breakpoint()` in a task wait for `zmesh debug`, which can drive its pdb from any host.
+"""Makes `breakpoint()` in a task wait for `zmesh debug`, which can control the task's pdb session from any host.
 
 Input and output are carried by monitoring queries, so no port is opened. Only the task's thread is paused, and its
 process keeps handling messages.
@@ -66,7 +66,10 @@ class _Session:
 
 
 def as_bdb_quit(error: BaseException) -> BaseException:
-    """Convert the SystemExit that pdb raises on quit since Python 3.14 to BdbQuit. Other errors are unchanged."""
+    """Convert a SystemExit raised by pdb to BdbQuit, and return any other error unchanged.
+
+    Since Python 3.14, pdb raises SystemExit when the user quits.
+    """
     entry = error.__traceback__ if isinstance(error, SystemExit) else None
     while entry is not None and entry.tb_next is not None:
         entry = entry.tb_next
@@ -147,8 +150,8 @@ class Debugger:
         The session that the query selects is included even if it has ended.
 
         Args:
-            filters: "worker" and "number" select a session, and only its row contains output. "seen" is the number of
-                characters that the requester already has. "input" is a line for pdb.
+            filters: "worker" and "number" select a session, and only that session's row contains output. "seen" is the
+                number of characters that the requester already has. "input" is a line for pdb.
         """
         selected = int(filters.get("number", 0)) if filters.get("worker") == self.peer else 0
         if selected in self._sessions and "input" in filters:

@@ -36,11 +36,11 @@ class Profiler:
     def start(self, filters: dict[str, Any], then: Callable[[list[Row]], None]) -> None:
         """Start sampling, and pass a StackSamples row to `then` when the time is up.
 
-        A stack has one line per frame, outermost first, with the function's name, file and first line number separated
-        by tabs.
+        A stack has one line per frame, outermost first. Each line contains the function's name, file and first line
+        number, separated by tabs.
 
         Args:
-            filters: "seconds" is the duration. With "function", samples are taken only while that function runs.
+            filters: "seconds" is the duration. If "function" is given, samples are taken only while that function runs.
         """
         thread = threading.Thread(target=self._sample, args=(filters, then), name="zmesh-profile", daemon=True)
         thread.start()

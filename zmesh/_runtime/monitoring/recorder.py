@@ -17,14 +17,16 @@ Pages that were never written use no memory.
 The reader takes no lock, so it can never block the worker. It detects concurrent writes in three ways:
 
 - Runs. The worker writes an entry, and then increments the _WRITTEN cell. The reader copies entries, reads the cell
-  again, and discards those that the worker has overwritten since, along with the one that it may be overwriting now.
+  again, and discards the entries that the worker has overwritten in the meantime. It also discards the entry that the
+  worker may be overwriting at that moment.
 - Counters use a sequence lock. The worker increments the _CHANGES cell before and after each update, so the cell is odd
-  during one. The reader accepts a copy if the cell had the same even value before and after it, and otherwise retries.
+  during an update. The reader copies the counters, and retries unless the cell had the same even value before and after
+  the copy.
 - Failures. The worker sets an entry's count to zero while it rewrites the entry, and the reader skips such entries.
 
-Consecutive short runs of one function are merged into the newest entry, which is updated in place and is added to the
-counters only once it stops growing. Until then the _COUNTED cell is behind _WRITTEN, and the reader adds the entry
-itself.
+Consecutive short runs of one function are merged into the newest entry. That entry is updated in place, and is added to
+the counters only once it stops growing. Until then the _COUNTED cell is behind _WRITTEN, and the reader adds the entry
+to its own copy of the counters.
 """
 
 import mmap
@@ -47,9 +49,10 @@ from zmesh._wire.runs import CANCELLED as CANCELLED_RUN
 from zmesh._wire.runs import ENDED_AT, ENDED_OFFSET, FAILED, FINISHED, RUN, RUN_BYTES
 from zmesh._wire.series import SERIES_BYTES, TABLE_BYTES, read_series
 
-SHORT_S = 0.001  # consecutive runs of one function that are shorter than this are merged
+SHORT_S = 0.001  # consecutive runs of one function are merged if each is shorter than this
 BURST_S = 0.1  # the longest time span that one entry of merged runs may cover
-STREAK = 16  # merging starts only after this many consecutive runs, so that a few calls are listed individually
+# Merging starts only after this many consecutive runs, so that a short series of calls is listed call by call.
+STREAK = 16
 DURATIONS_S = (0.001, 0.01, 0.1, 0.5, 1.0, 5.0, 15.0, 60.0, 300.0, 900.0, 1800.0, 3600.0)  # bounds of the histogram
 
 RUNS_MAX = 4096
@@ -63,7 +66,7 @@ _WRITTEN, _COUNTED, _CHANGES, _NAMES, _TEXTS = range(5)  # indexes of 8-byte cel
 # Byte offsets in the header: the job ID, the owner and seq of the actor's creation task, and the 13 histogram buckets.
 _JOB, _ACTOR, _HISTOGRAM = 48, 64, 96
 _COUNTER = struct.Struct("=QQQQdd")  # runs, failed, cancelled, died, seconds, longest
-# The fields of Failure, with the function stored as an index and the text as its length.
+# The binary layout of a Failure. It stores the function's index instead of its name, and the length of the text.
 _FAILURE = struct.Struct("=QddQ16sHH")
 _COUNTERS_AT = _HEAD_BYTES
 _NAMES_AT = 8192
@@ -84,7 +87,7 @@ Record = Callable[[Running, int, Any, float], None]
 class Recorders:
     """The in-memory file in which a node's workers record their task runs, with one region per worker slot.
 
-    It is created before the fork server, so workers inherit it.
+    The file is created before the fork server starts, so that workers inherit it.
     """
 
     def __init__(self, fd: int | None = None) -> None:
@@ -150,12 +153,15 @@ class Recorder:
         """Return `record(running, status, value, now)`, which records a task run that has ended.
 
         The overhead matters only for short runs, which usually follow another short run of the same function. That case
-        updates just three numbers. The state is in a closure because its variables are faster than attributes.
+        updates just three numbers. The state is kept in a closure, because closure variables are faster to access than
+        attributes.
         """
         memory, numbers, times = self._memory, self._numbers, self._times
         functions, pack = self._functions, RUN.pack_into
-        merging: Any = None  # the task spec of the newest ring entry, while more runs can be merged into that entry
-        previous: Any = None  # the task spec of the newest entry, and of the `streak` entries before it
+        # The task spec of the newest ring buffer entry, or None if no more runs can be merged into that entry.
+        merging: Any = None
+        # The task spec of the newest entry. `streak` counts the consecutive earlier entries with the same spec.
+        previous: Any = None
         merge_until = busy = 0.0
         count = written = cell = function = streak = 0
 
@@ -231,7 +237,10 @@ class Recorder:
     # Failures.
 
     def _record_error(self, running: Running, function: int, status: int, value: Any, now: float) -> int:
-        """Record a task's error. Returns its offset in the traceback ring buffer plus one, since 0 means no error."""
+        """Record a task's error, and return the error's position in the traceback ring buffer.
+
+        The position is the offset plus one, because position 0 means that a run had no error.
+        """
         error_type, traceback, arguments = (value[0], value[1], "") if status == ERROR else describe_error(value)
         location = last_line(traceback)
         text = _clip(f"{error_type}\0{location}\0{arguments}\0", TEXT_BYTES_MAX // 2)
@@ -269,7 +278,7 @@ _UNSUCCESSFUL = {RAISED: FAILED, RETRYABLE: FAILED, ERROR: FAILED, CANCELLED: CA
 
 @dataclass(slots=True)
 class Failure:
-    """Errors with the same function, exception class and line. `text` is in the format of `error_parts`."""
+    """Errors with the same function, exception class and line. `text` can be parsed with `error_parts`."""
 
     count: int
     first_s: float
@@ -358,7 +367,10 @@ class Recording:
         return float(ENDED_AT.unpack_from(data, ENDED_OFFSET)[0])
 
     def _last_runs(self, written: int, count: int) -> bytes:
-        """Read the `count` runs before position `written`, omitting those that may have been overwritten meanwhile."""
+        """Read the last `count` run records that precede the position `written`.
+
+        Records that the worker may have overwritten during the read are omitted.
+        """
         first, last = (written - count) % RUNS_MAX, written % RUNS_MAX
         if first < last or not count:
             data = self._read(_RUNS_AT + first * RUN_BYTES, count * RUN_BYTES)
@@ -371,8 +383,8 @@ class Recording:
     def counters(self) -> tuple[dict[str, FunctionStats], list[int]]:
         """Return each function's counters, and the number of runs in each histogram bucket.
 
-        For merged runs, `longest_s` considers only their mean. The read is retried if the worker updates the counters
-        meanwhile. After _READ_TRIES attempts the last read is used, and may include only part of an update.
+        For merged runs, `longest_s` considers only their mean run time. The read is retried if the worker updates the
+        counters meanwhile. After _READ_TRIES attempts the last read is used, and may include only part of an update.
         """
         for _ in range(_READ_TRIES):
             changes = self._cell(_CHANGES)
@@ -433,7 +445,10 @@ class Recording:
 
 
 def last_line(traceback: str) -> str:
-    """Return file:line of a traceback's last frame, or "" if it has none. zmesh's frames are already removed."""
+    """Return the "file:line" of a traceback's last frame, or "" if the traceback has no frames.
+
+    zmesh's own frames have already been removed from the traceback.
+    """
     at = traceback.rfind('File "')
     if at < 0:
         return ""
@@ -449,7 +464,10 @@ def _clip(text: str, max_bytes: int) -> bytes:
 
 
 def _elide_middle(text: str, max_bytes: int) -> bytes:
-    """Encode a string. If it exceeds `max_bytes`, keep a little of its start, and its more informative end."""
+    """Encode a string, and cut out its middle if it is longer than `max_bytes`.
+
+    More of the end is kept than of the start, because the end is more informative.
+    """
     data = text.encode(errors="replace")
     if len(data) <= max_bytes:
         return data

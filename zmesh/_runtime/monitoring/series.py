@@ -12,7 +12,10 @@ _pid = 0
 
 
 def use(memory: Any) -> None:
-    """Store the metrics table in `memory`. A worker passes memory that its node can read, before its first task."""
+    """Store the metrics table in `memory`.
+
+    A worker calls this function before its first task, and passes memory that the node can read.
+    """
     global _table, _memory, _pid
     _table, _memory, _pid = SeriesTable(memory), memory, os.getpid()
 
