@@ -31,10 +31,10 @@ class Commands:
         self._running: dict[int, _Command] = {}  # {pidfd: command}
 
     def run(self, text: str, seconds: float, then: Callable[[int, str], None]) -> None:
-        """Start a command, and call `then` with its exit code and the end of its output when it exits.
+        """Start a command. When the command exits, call `then` with the exit code and the end of the output.
 
-        After `seconds`, the command is killed along with all processes in its session, and its exit code is negative.
-        A command that cannot be started has the exit code 126, as in a shell.
+        `seconds` is the timeout. A command that times out is killed along with all processes in its session, and its
+        exit code is negative. A command that cannot be started has the exit code 126, as in a shell.
         """
         output = -1
         process: processes.Child | None = None

@@ -1,6 +1,7 @@
 """`zmesh up --leave-when CMD`: polls a command to learn whether this host is about to be preempted.
 
-Each cloud announces this in its own way, 30 to 120 s ahead. docs/operations/clusters.md has a command for each.
+Each cloud announces preemption in its own way, 30 to 120 s in advance. docs/operations/clusters.md lists a command for
+each cloud.
 """
 
 from collections.abc import Callable
