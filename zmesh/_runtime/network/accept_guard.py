@@ -1,9 +1,9 @@
 """Prevents connections from other hosts from taking the last file descriptors of a node.
 
 A connection needs a descriptor before its other end is authenticated, and libzmq accepts all connections. When few
-descriptors are left, the node closes recently accepted connections, oldest first. If one belongs to a member, that
-member reconnects and retransmits, so no message is lost. Closing the port for a while would make members believe that
-this node is dead.
+descriptors are left, the node closes recently accepted connections, oldest first. If such a connection belongs to a
+member, that member reconnects and retransmits, so no message is lost. Closing the port for a while would make members
+believe that this node is dead.
 """
 
 import contextlib
@@ -20,7 +20,7 @@ from zmesh._runtime.network.monitors import open_monitor, read_event
 
 
 def guard(port: Any) -> None:
-    """Protect a socket from connection floods until it is closed. Call this before binding it to a TCP port."""
+    """Protect a socket from connection floods for its lifetime. Call this before binding the socket to a TCP port."""
     events = open_monitor(port, zmq.EVENT_ACCEPTED | zmq.EVENT_ACCEPT_FAILED | zmq.EVENT_MONITOR_STOPPED)
     # By this age, a connection has either been authenticated or been closed by libzmq.
     recent_s = port.handshake_ivl / 1000 + 1
@@ -29,7 +29,7 @@ def guard(port: Any) -> None:
 
 
 def _watch(events: Any, recent_s: float) -> None:
-    # (accept time, descriptor) of recent connections, oldest first; some may be closed.
+    # The (accept time, descriptor) pairs of recent connections, oldest first. Some connections may already be closed.
     accepted: deque[tuple[float, int]] = deque()
     with contextlib.suppress(zmq.ZMQError):  # the context was terminated
         while True:

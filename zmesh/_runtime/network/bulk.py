@@ -1,11 +1,11 @@
-"""Transfers object data between hosts, on a separate thread and sockets so that control messages are not delayed.
+"""Transfers object data between hosts. It uses its own thread and sockets, so that control messages are not delayed.
 
-bulk_server.py sends slices of a mapped segment with copy=False, and bulk_receiver.py receives directly into one. This
-module runs both in the *bulk thread*, which exchanges calls with the node's loop thread through two queues.
-_core/store/object_transfer.py decides which chunk to request from which node, and _core/store/copies.py what happens to
-an object that has arrived.
+bulk_server.py sends slices of a mapped segment with copy=False, and bulk_receiver.py receives directly into a mapped
+segment. This module runs both in the *bulk thread*, which exchanges calls with the node's event loop thread through two
+queues. _core/store/object_transfer.py decides which chunk to request from which node. _core/store/copies.py decides
+what happens to an object after it has arrived.
 
-Sources: "copy=False" and recv_into: pyzmq's documentation.
+Source: pyzmq's documentation of `copy=False` and `recv_into`.
 """
 
 import sys
@@ -30,7 +30,7 @@ from zmesh._wire.ids import NodeID, ObjectID
 
 CHECK_INTERVAL_S = 1.0  # time between checks for overdue chunks and idle mappings
 # The maximum number of I/O threads, and of parallel connections (lanes) to one node. Several connections are faster
-# because libzmq encrypts each in a single thread.
+# because libzmq encrypts each connection in a single thread.
 LANES_MAX = 8
 
 
@@ -42,7 +42,8 @@ class Bulk:
             connection.
 
     Attributes:
-        failure: Why the thread has ended unexpectedly, or "". The node must then stop, or transfers would wait forever.
+        failure: The reason why the thread ended unexpectedly, or "" if it has not failed. After a failure the node must
+            stop, because transfers would otherwise wait forever.
 
     Raises:
         ConfigError: The port is in use.
@@ -78,7 +79,7 @@ class Bulk:
         return self._bulk_receiver.received_bytes
 
     def is_blocked(self, node: NodeID) -> bool:
-        """Return whether a transfer has found a member's object transfer port unreachable."""
+        """Return whether a transfer has failed to connect to a member's object transfer port."""
         return self._bulk_receiver.is_blocked(node)
 
     def fileno(self) -> int:
@@ -103,7 +104,7 @@ class Bulk:
         self._to_bulk.put(lambda: self._remove_member(node))
 
     def receive_tunnelled(self, node: NodeID, frames: list[bytes]) -> None:
-        """Handle a message from another node's transfer thread that arrived through the control sockets."""
+        """Handle a message that another node's transfer thread has sent through the control sockets."""
         if frames and frames[0].startswith(REQUEST):
             self._to_bulk.put(lambda: self._bulk_server.receive_tunnelled(node, frames[0]))
         else:
@@ -112,7 +113,11 @@ class Bulk:
     def fetch(
         self, oid: ObjectID, segment: int, nbytes: int, origin: NodeID, extent: Extent, local_segment: int
     ) -> None:
-        """Start fetching an object from `segment` on the node `origin` into `local_segment`, located at `extent`."""
+        """Start fetching an object from the node `origin`.
+
+        The data is copied from `segment` on that node to `local_segment` on this node. `extent` is the location of the
+        local segment's memory.
+        """
         self._to_bulk.put(lambda: self._bulk_receiver.fetch(oid, segment, nbytes, origin, extent, local_segment))
 
     def drop(self, oid: ObjectID) -> None:

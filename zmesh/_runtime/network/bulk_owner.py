@@ -24,10 +24,13 @@ class BulkOwner(Protocol):
         """Send a message to another node's transfer thread through the control sockets."""
 
     def on_transfer_finished(self, oid: ObjectID, error: str, store_full: bool) -> None:
-        """Handle the end of a fetch. `error` is "" on success; `store_full` means that it failed for lack of space."""
+        """Handle the end of a fetch.
+
+        `error` is "" on success. `store_full` is True if the fetch failed for lack of space.
+        """
 
     def on_port_blocked(self, address: Address) -> None:
-        """Report that the object transfer port of the member with this base address cannot be reached."""
+        """Report that a member's object transfer port is unreachable. `address` is the member's base address."""
 
     def on_source_silent(self, node: NodeID) -> None:
         """Report that a node has stopped sending the chunks requested from it."""

@@ -22,7 +22,7 @@ from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID
 
 
 class _TunnelledMessage:
-    """Wraps a message that arrived through the control sockets, so that it can be read like a ZeroMQ socket."""
+    """Provides the read methods of a ZeroMQ socket for a message that arrived through the control sockets."""
 
     def __init__(self, frames: list[bytes]) -> None:
         self._frames = frames
@@ -56,7 +56,7 @@ class BulkReceiver:
 
     Attributes:
         received_bytes: The number of object bytes received, after decompression.
-        own_key: This node's server key, which is also tried for members whose key this node lacks.
+        own_key: This node's server key. It also serves as a fallback if this node does not have a member's key.
         sockets_changed: Whether the result of `sockets` has changed since its last call.
     """
 
@@ -84,10 +84,10 @@ class BulkReceiver:
         self._to_loop = to_loop
         self._addresses: dict[NodeID, Address] = {}
         self._key_ids: dict[NodeID, str] = {}  # the ID of each member's server key
-        # Nodes reached through the control sockets: remote clients' nodes, or every member if this is a remote client's
-        # node.
+        # The nodes that are reached through the control sockets. On a member, these are the nodes of remote clients. On
+        # a remote client's node, they are all the members.
         self._tunnelled: dict[NodeID, bool] = {}
-        # Members whose transfer port is unreachable. Requests to them use the control sockets until it responds.
+        # Members whose transfer port is unreachable. Requests to them use the control sockets until the port responds.
         self._blocked: dict[NodeID, bool] = {}
         self._links: dict[tuple[NodeID, int], Dialled] = {}  # connections, by (node, connection index)
         self._effects: list[Ask | Finished] = []
@@ -129,7 +129,10 @@ class BulkReceiver:
         return node in self._blocked
 
     def sockets(self) -> dict[Any, tuple[NodeID, int]]:
-        """Return the sockets to poll, each with the (node, connection index) to pass to `read` when it is readable."""
+        """Return the sockets to poll, as a dict of {socket: (node, connection index)}.
+
+        When a socket is readable, pass its node and connection index to `read`.
+        """
         self.sockets_changed = False
         return {socket: key for key, link in self._links.items() for socket in (link.socket, link.monitor)}
 
@@ -170,7 +173,11 @@ class BulkReceiver:
     def fetch(
         self, oid: ObjectID, segment: int, nbytes: int, origin: NodeID, extent: Extent, local_segment: int
     ) -> None:
-        """Start fetching an object from `segment` on the node `origin` into `local_segment`, located at `extent`."""
+        """Start fetching an object from the node `origin`.
+
+        The data is copied from `segment` on that node to `local_segment` on this node. `extent` is the location of the
+        local segment's memory.
+        """
         try:
             self._segments.expect(oid, nbytes, extent, local_segment)
         except OSError as error:
@@ -306,7 +313,8 @@ class BulkReceiver:
         self._receiver.arrived(node, oid, offset, monotonic())
         if mapped.parked:
             self._bulk_server.serve_parked(oid, mapped, offset)
-        # A small object's view is the shared receive buffer, which the next object will overwrite, so do not keep it.
+        # Forget a small object immediately. Its view points into the shared receive buffer, which the next object will
+        # overwrite.
         if mapped.extent is not None:
             self._segments.forget(oid)
 

@@ -1,8 +1,8 @@
 """Manages the memory mappings of objects that are being received from or sent to other hosts.
 
-Segments stay mapped between transfers, because receiving into a fresh mapping is several times slower. An object of one
-chunk is read and written through its descriptor instead, which costs less than mapping it. Only the transfer thread may
-use this module.
+Segments stay mapped between transfers, because receiving into a fresh mapping is several times slower. A single-chunk
+object is read and written through its descriptor instead, which costs less than mapping it. Only the transfer thread
+may use this module.
 """
 
 import os
@@ -37,9 +37,9 @@ class Mapped:
     parked: list[ChunkRequest] = field(default_factory=list)  # requests for chunks that have not arrived yet
     compress: bool = False
     served: int = 0  # number of chunks sent
-    # Whether the object was produced on this host, in which case this node knows every node that fetches it.
+    # Whether the object was produced on this host. If so, this node knows every node that fetches the object.
     original: bool = False
-    # For a single-chunk object, where to write the data once it has arrived in the temporary buffer `view`.
+    # The final location of a single-chunk object. The data is first received into `view`, a temporary buffer.
     extent: Extent | None = None
 
     def store(self) -> None:
@@ -59,14 +59,14 @@ class Segments:
     def __init__(self) -> None:
         self.objects: dict[ObjectID, Mapped] = {}
         self._destinations: dict[int, memoryview] = {}  # writable views of this node's segments, by ID
-        # Read-only views of the segments that are being served, each with the time of its last use, by segment ID.
+        # Maps the ID of each segment that is being served to (read-only view, time of last use).
         self._sources: dict[int, tuple[memoryview, float]] = {}
         self._buffer = memoryview(bytearray(CHUNK_BYTES))  # holds a small object until it is written to its segment
         self._served: deque[tuple[ObjectID, int]] = deque()  # (object, segment) in the order they were mapped
 
     @property
     def can_expire(self) -> bool:
-        """Whether any mappings exist that `expire` may need to release later."""
+        """Whether there are mappings that `expire` may need to release later."""
         return bool(self.objects or self._sources)
 
     def expire(self, now: float) -> None:
@@ -125,7 +125,7 @@ class Segments:
             del self.objects[oid]
 
     def _unmap_served(self, oid: ObjectID, segment: int) -> None:
-        """Drop a mapping that was made to serve an object. A further request maps it again."""
+        """Drop a mapping that was made to serve an object. A further request maps the object again."""
         self._sources.pop(segment, None)
         if oid in self.objects and self.objects[oid].view.readonly:
             del self.objects[oid]
@@ -141,7 +141,7 @@ class Segments:
         self._destinations.pop(segment, None)
 
     def unmap(self, segments: list[int]) -> tuple[list[int], list[int]]:
-        """Unmap those of the segments that are not in use. Return (unmapped, still in use)."""
+        """Unmap the given segments unless they are in use. Return (unmapped segments, segments still in use)."""
         now = monotonic()
         wanted = set(segments)
         busy: dict[int, bool] = {}

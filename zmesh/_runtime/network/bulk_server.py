@@ -22,8 +22,8 @@ from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID
 
 SAMPLE_BYTES = 32 * 1024
 SAMPLE_EVERY = 16  # compressibility is sampled once in this many chunks
-# Compress if a sample shrinks below this ratio. Compressing with lz4 takes about as long as the encryption that it
-# saves.
+# Compress chunks if a sample shrinks to less than this fraction of its size. The time spent on lz4 compression roughly
+# equals the time saved on encryption.
 COMPRESS_BELOW = 0.6
 TUNNEL_ID = b"\x04"  # replaces the ROUTING_ID prefix for a node whose requests arrive through the control sockets
 STORE_FULL_MESSAGE = (
@@ -90,7 +90,7 @@ class BulkServer:
         self.router = router
 
     def rekey(self, key: CurveKeys) -> None:
-        """Replace `router` with a socket that has another server key, on the same port."""
+        """Replace `router` with a new socket that listens on the same port but uses the given server key."""
         self.router.close(linger=0)
         rebind(lambda: self._bind(key))
 
@@ -173,7 +173,7 @@ class BulkServer:
     def _on_opened(
         self, oid: ObjectID, segment: int, extent: Extent | Unavailable, waiting: list[ChunkRequest], *, original: bool
     ) -> None:
-        # `fail_requests` has already answered these requests, because fetching the object to this host failed.
+        # If the fetch of the object to this host has failed, `fail_requests` has already answered these requests.
         if self._opening.get(oid) is not waiting:
             return
         del self._opening[oid]
@@ -201,7 +201,7 @@ class BulkServer:
             self._send_chunk(oid, mapped, request)
 
     def fail_requests(self, oid: ObjectID, error: str) -> None:
-        """Send an error for every pending request for an object whose transfer to this host has failed."""
+        """Answer all pending requests for an object with an error, because this host has failed to fetch the object."""
         mapped = self._segments.objects.get(oid)
         for request in self._opening.pop(oid, []) + (mapped.parked if mapped is not None else []):
             self._send_status(request.client, wire.ERROR, oid, error.encode())

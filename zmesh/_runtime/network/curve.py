@@ -1,4 +1,4 @@
-"""Authentication: the CURVE key pairs of a mesh key, and the authenticator that accepts or denies connections.
+"""Derives CURVE key pairs from a mesh key, and provides the authenticator that accepts or denies connections.
 
 The authenticator handles the ZAP requests of all sockets in one context. It denies unknown client keys and invalid
 requests. libzmq accepts every connection if there is no ZAP handler, so each received message must also carry the
@@ -24,7 +24,7 @@ _readable = zmq.backend.zmq_poll
 
 @dataclass(slots=True, frozen=True)
 class CurveKeys:
-    """The server and client CURVE key pairs, Z85-encoded, that are derived from one mesh key; see keyring.py."""
+    """The Z85-encoded server and client CURVE key pairs that are derived from one mesh key. See keyring.py."""
 
     id: str
     server_public: bytes
@@ -34,7 +34,7 @@ class CurveKeys:
 
     @property
     def client_raw(self) -> bytes:
-        """The 32 bytes of the public client key, as in ZAP requests."""
+        """The public client key as 32 raw bytes, the form in which it appears in ZAP requests."""
         raw: bytes = z85.decode(self.client_public)
         return raw
 
@@ -62,7 +62,7 @@ def check_library() -> None:
 
 
 class ZapAuthenticator:
-    """Accepts connections with a client key of the mesh, and denies all others."""
+    """Accepts connections that use one of the mesh's client keys, and denies all other connections."""
 
     def __init__(self, context: Any, keys: list[CurveKeys]) -> None:
         self._accepted: dict[bytes, str] = {}  # mesh key IDs, by 32-byte public client key
@@ -73,7 +73,7 @@ class ZapAuthenticator:
         self.accept(keys)
 
     def accept(self, keys: list[CurveKeys]) -> None:
-        """Accept only these keys. Messages on existing connections with other keys are dropped from now on."""
+        """Accept only these keys from now on. If an existing connection uses another key, its messages are dropped."""
         self._accepted = {key.client_raw: key.id for key in keys}
 
     def fileno(self) -> int:
@@ -120,7 +120,7 @@ def secure_server(socket: Any, keys: CurveKeys) -> None:
 
 
 def secure_client(socket: Any, keys: CurveKeys) -> None:
-    """Give a socket the client key and the expected server key before it connects."""
+    """Give a socket the client key and the expected server key. Call this before connecting the socket."""
     socket.curve_serverkey = keys.server_public
     socket.curve_publickey = keys.client_public
     socket.curve_secretkey = keys.client_secret

@@ -1,7 +1,7 @@
 """A driver's direct connections to remote nodes: one CURVE-encrypted DEALER socket to each node's control port.
 
-_core/links/direct_links.py decides which frames they carry. If a driver cannot read the key of the mesh, or cannot
-reach a node, its messages go through its own node. Not thread-safe: the caller holds the reactor's lock.
+_core/links/direct_links.py decides which frames these connections carry. If a driver cannot read the key of the mesh,
+or cannot reach a node, its messages go through its own node. Not thread-safe: the caller holds the reactor's lock.
 """
 
 import contextlib
@@ -157,7 +157,10 @@ class DirectSockets:
                 self._on_handshake_failed(effect, dialled)
 
     def _on_handshake_failed(self, effect: fx.DialNode, dialled: Dialled) -> None:
-        """Count a failed handshake. After FAILURES_MAX failures, try the next key, as the node may be using that."""
+        """Count a failed handshake.
+
+        After FAILURES_MAX failures, reconnect with the next key, because the node may be using a different key.
+        """
         dialled.failures += 1
         if dialled.failures < FAILURES_MAX:
             return

@@ -33,7 +33,7 @@ def refusal_of(sender: bytes, frames: list[bytes], me: NodeID) -> bytes | None:
 class Probe:
     """Detects whether an unresponsive `--join` address runs zmesh's first release.
 
-    It sends a connection request in that release's format, to which only first-release members reply.
+    The probe sends a connection request in the first release's format. Only first-release members reply to it.
     """
 
     def __init__(self, context: Any, endpoints: dict[str, Address], keys: list[CurveKeys]) -> None:

@@ -1,4 +1,4 @@
-"""The connection of a remote client's node (a *guest*) to the mesh member that forwards its messages (its *relay*).
+"""Connects a remote client's node (a *guest*) to the mesh member (the *relay*) that forwards the guest's messages.
 
 Such a node accepts no connections. GuestSockets has the same methods as MeshSockets. Only the base port of one member
 must be reachable. If the relay dies, another member takes its place, and links send unacknowledged messages again. All
@@ -41,7 +41,7 @@ from zmesh._runtime.network.monitors import read_event
 from zmesh._runtime.network.tcp import CONNECT_MS, endpoint, process_events, receive, send
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID
 
-RELAY_TIMEOUT_S = 3.0  # time for a member to respond before the next one is tried
+RELAY_TIMEOUT_S = 3.0  # how long to wait for a member's response before trying the next member
 PAUSE_S = 0.5  # pause before starting over, once every member has been tried as a relay
 CLOSE_LINGER_MS = 200  # how long a closing socket may take to send its queued messages
 NO_RELAY = bytes(NODE_ID_BYTES)
@@ -61,7 +61,7 @@ class GuestSockets:
         on_connected: called with the relay's NodeID after each successful connection.
 
     Attributes:
-        problem: why there is no relay, or "" if there is one.
+        problem: the reason why this node has no relay, or "" if it has a relay.
         lost_at_s: when the last relay was lost, in monotonic seconds.
     """
 
@@ -145,7 +145,7 @@ class GuestSockets:
         self._relay, self.problem = NO_RELAY, problem
 
     def redial(self, node: NodeID) -> None:
-        """Handle an unresponsive member: if it is the relay, find another."""
+        """Handle an unresponsive member. If that member is the relay, look for a new relay."""
         if node == self._relay:
             self._dial_next(monotonic())
 
@@ -172,7 +172,7 @@ class GuestSockets:
         self.redial(node)
 
     def subscribe(self, node: NodeID, address: Address) -> None:
-        """Do nothing, because the relay already sends its remote clients everything that it publishes."""
+        """Do nothing, because the relay already forwards all published messages to its remote clients."""
 
     def unsubscribe(self, node: NodeID) -> None:
         """Do nothing, as in `subscribe`."""
@@ -272,11 +272,14 @@ class GuestSockets:
         return f"this program has reached no member of the mesh for {self._give_up_s:g} s: {self.problem}"
 
     def link_state(self, node: NodeID) -> str:
-        """Return "connected", or why this node cannot reach any member."""
+        """Return "connected", or the reason why this node cannot reach any member."""
         return self.problem or "connected"
 
     def is_rejected(self, seeds: list[Address]) -> bool:
-        """Return whether every member has refused this node repeatedly. A single refusal may just mean overload."""
+        """Return whether every member has refused this node repeatedly.
+
+        A single refusal may only mean that the member is overloaded.
+        """
         return self._rounds >= REJECTIONS_MAX and self.problem != "no answer"
 
     def seed_state(self, seeds: list[Address]) -> str:

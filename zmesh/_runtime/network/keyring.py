@@ -2,10 +2,10 @@
 
     $XDG_CONFIG_HOME/zmesh/<mesh>/keyring.json, or ~/.config/...     mode 0600, in a directory with mode 0700
 
-Each key is a secret of 32 bytes. A keyring holds up to KEYS_MAX keys. Nodes use the newest key that all members have
-and accept all of them, so that keys can be rotated one node at a time. CURVE keys and other secrets are derived from
-these keys with HKDF-SHA256. A file that is damaged, or that other users can read, is refused. Secrets pass through
-files and pipes, never through argv, the environment or logs.
+Each key is a secret of 32 bytes. A keyring holds up to KEYS_MAX keys. A node uses the newest key that all members have,
+but accepts any key in its keyring, so that keys can be rotated one node at a time. CURVE keys and other secrets are
+derived from these keys with HKDF-SHA256. A file that is damaged, or that other users can read, is refused. Secrets pass
+through files and pipes, never through argv, the environment or logs.
 
 Source: HKDF, RFC 5869.
 """
@@ -67,7 +67,7 @@ class Secret:
 
 
 def hkdf(secret: bytes, info: bytes, nbytes: int, salt: bytes = b"") -> bytes:
-    """Return `nbytes` derived from a secret for the purpose `info`. Source: RFC 5869, 2.2 and 2.3."""
+    """Derive `nbytes` bytes from a secret. `info` identifies their purpose. Source: RFC 5869, 2.2 and 2.3."""
     pseudo_random = hmac.digest(salt or bytes(32), secret, "sha256")
     block, output, count = b"", b"", 1
     while len(output) < nbytes:
@@ -121,7 +121,7 @@ def keyring_path(mesh: str = "default", key_file: str | None = None) -> str:
     """Return the path of the keyring of a mesh.
 
     Raises:
-        ConfigError: There is no `key_file`, and the user has no home directory.
+        ConfigError: `key_file` is not given, and the user has no home directory.
     """
     if key_file:
         return absolute_path(os.path.expanduser(key_file))
@@ -147,7 +147,7 @@ def _check_directories(path: str) -> None:
     Group-writable directories are allowed, because many systems give each user a private group.
 
     Raises:
-        ConfigError: all users can write to a directory above the file, and it has no sticky bit.
+        ConfigError: a directory above the file is world-writable and has no sticky bit.
     """
     directory = os.path.dirname(os.path.realpath(path))
     while True:
@@ -313,11 +313,14 @@ class Keyring:
     # Key rotation.
 
     def rotated(self) -> "Keyring":
-        """Return a copy of this keyring with a new key first, dropping the oldest if there are more than KEYS_MAX."""
+        """Return a copy of this keyring with a new key at the front.
+
+        The oldest key is dropped if the copy would have more than KEYS_MAX keys.
+        """
         return Keyring(self.path, self.cluster, (Key.new(), *self.keys)[:KEYS_MAX])
 
     def finished(self) -> "Keyring":
-        """Return a keyring with the newest key only: peers that have only older ones can no longer connect."""
+        """Return a keyring that contains only the newest key. Peers that lack this key can then no longer connect."""
         return Keyring(self.path, self.cluster, self.keys[:1])
 
     def merged(self, other: "Keyring") -> "Keyring":
@@ -336,7 +339,7 @@ class Keyring:
     # Export and import.
 
     def export(self) -> str:
-        """Return the keys as one line of text, for another host."""
+        """Return the keys as one line of text that another host can import."""
         keys = [[key.secret.reveal().hex(), key.created] for key in self.keys]
         data = json.dumps([self.cluster.hex(), keys], separators=(",", ":")).encode()
         return _TEXT + base64.urlsafe_b64encode(data + hashlib.sha256(data).digest()[:_CHECKSUM_BYTES]).decode()
@@ -346,7 +349,7 @@ class Keyring:
         """Parse a keyring from the text that `export` returns.
 
         Raises:
-            ConfigError: the text is not from `export`, or is incomplete.
+            ConfigError: the text was not produced by `export`, or is incomplete.
         """
         # Remove the whitespace and quotes that mail and chat programs add to pasted text.
         text = re.sub(r"[\s\ufeff\u200b]", "", text).strip("\"'`")

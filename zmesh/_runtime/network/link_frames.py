@@ -21,7 +21,7 @@ _HEADER = struct.Struct(">cIQQ?")
 
 
 def parcel_header(epoch: int, seq: int, ack: int, more: bool, ids: bytes) -> bytes:
-    """Return the header of a sequenced data frame; `ids` are the PeerIDs of sender and receiver."""
+    """Return the header of a sequenced data frame. `ids` is the sender's PeerID followed by the receiver's."""
     return _HEADER.pack(_PARCEL, epoch, seq, ack, more) + ids
 
 
@@ -31,7 +31,7 @@ def envelope(source: NodeID, to: NodeID) -> bytes:
 
 
 def read_envelope(frame: bytes) -> tuple[NodeID, NodeID] | None:
-    """Return (source, to) if this frame is a routing header; otherwise None."""
+    """Return (source, destination) if this frame is a routing header; otherwise None."""
     if len(frame) != 1 + 2 * NODE_ID_BYTES or frame[:1] != _ENVELOPE:
         return None
     return frame[1 : 1 + NODE_ID_BYTES], frame[1 + NODE_ID_BYTES :]

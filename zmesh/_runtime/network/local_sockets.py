@@ -1,12 +1,12 @@
-"""The ZeroMQ sockets between processes of one host. Those between hosts are in mesh_sockets.py.
+"""The ZeroMQ sockets between processes of one host. The sockets between hosts are in mesh_sockets.py.
 
-All links are ipc:// in a private directory, which other users cannot open. A client binds a ROUTER, to which workers
-connect to take its tasks. It uses DEALERs to connect to its node and to the clients whose tasks it takes. Sending never
-waits, and nothing is lost while both ends live: flow control is credit-based instead of using high-water marks. Not
-thread-safe: the owner holds a lock.
+All connections use ipc:// endpoints in a private directory, which other users cannot open. A client binds a ROUTER
+socket, from which workers take the client's tasks. A client also uses DEALER sockets to connect to its node and to the
+clients whose tasks it takes. Sending never blocks, and no message is lost while both ends are alive, because flow
+control uses credits instead of high-water marks. The sockets are not thread-safe, so their owner must hold a lock.
 
-A message is one frame. Messages to and from other hosts go through the node, preceded by a frame with the PeerID of the
-receiver or sender.
+A message is one frame. Messages to and from other hosts go through the node. Each such message is preceded by a frame
+that contains the PeerID of the receiver or sender.
 
 Source: pitfalls and settings in docs/internals/network.md.
 """
@@ -21,7 +21,8 @@ import zmq
 
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
 
-# Use plain integers, because operations on zmq's enum flags are slow, and each round trip would need five of them.
+# Use plain integers, because operations on zmq's enum flags are slow, and each round trip would need five such
+# operations.
 _IN = int(zmq.POLLIN)
 _DONTWAIT = int(zmq.DONTWAIT)
 _MORE = int(zmq.SNDMORE | zmq.DONTWAIT)
@@ -39,8 +40,8 @@ _MORE_FOLLOWS = int(zmq.RCVMORE)
 FD, _BLOCKY, _MAX_SOCKETS = int(zmq.FD), int(zmq.BLOCKY), int(zmq.MAX_SOCKETS)
 
 SOCKETS_MAX = 16_384  # socket limit for a node, which may connect to every member; libzmq's default is 1,023
-# Socket limit for a driver or worker, which may connect to every actor on its host (at most 4,096). It is kept low
-# because libzmq initializes a table of this size in every worker.
+# Socket limit for a driver or worker, which may connect to every actor on its host (at most 4,096). The limit is kept
+# low because libzmq initializes a table of this size in every worker.
 CLIENT_SOCKETS_MAX = 4_352
 FEW_SOCKETS = 8  # with at most this many sockets, read each one instead of polling for the readable ones
 SOME_FRAMES = 32  # frames read per socket before a waiting caller checks whether its result has arrived
@@ -70,9 +71,9 @@ def _receive_all(socket: Any) -> list[bytes]:
 class ClientSockets:
     """The sockets of a driver or worker. They are created by `open`.
 
-    A ZeroMQ descriptor is edge-triggered, and any operation on its socket can consume the edge. A socket that has been
-    used since it was last found empty is *touched*: it may hold a frame that no poll will report, so it must be read
-    before a thread sleeps.
+    A ZeroMQ descriptor is edge-triggered, and any operation on its socket can consume the event. A socket is called
+    *touched* if it has been used since it was last found empty. A touched socket may hold a frame that no poll will
+    report, so the socket must be read before a thread sleeps.
 
     Args:
         node: PeerID of the node.
@@ -92,7 +93,8 @@ class ClientSockets:
         # event. The entries have the same form as in `_by_fd`.
         self._touched: dict[int, tuple[PeerID, Any]] = {}
         self._seen: dict[int, bool] = {}  # descriptors that a poll found readable; some may be closed by now
-        # Outgoing connections as (descriptor, DEALER), by peer: the node, or a client whose tasks this process takes.
+        # Maps each peer to the (descriptor, DEALER socket) of the outgoing connection. A peer is either the node or a
+        # client whose tasks this process takes.
         self._links: dict[PeerID, tuple[int, Any]] = {}
         self._direct_links: Container[NodeID] = ()  # remote nodes to which this process is connected directly
         self._send_direct: Callable[[PeerID, bytes], None] = lambda to, frame: None  # sends over a direct link
@@ -144,9 +146,9 @@ class ClientSockets:
         """Route messages for the given remote nodes over direct connections instead of through the local node.
 
         Args:
-            nodes: nodes with a direct link; changes as links open and close.
+            nodes: the nodes that have a direct link. The contents change as links open and close.
             send: sends a frame to a peer on one of these nodes.
-            close: closes the sockets of the direct links; called before these sockets are closed.
+            close: closes the sockets of the direct links. It is called before the local sockets are closed.
         """
         self._direct_links, self._send_direct, self._before_close = nodes, send, close
 
@@ -223,17 +225,20 @@ class ClientSockets:
         self.changed, self._poll = True, None
 
     def touch(self, fd: int) -> None:
-        """Mark a socket registered with `adopt` for reading, because a send on it may have consumed its poll event."""
+        """Mark a socket as needing to be read, because a send may have consumed its poll event.
+
+        This applies to sockets that were registered with `adopt`.
+        """
         entry = self._by_fd.get(fd)
         if entry is not None:
             self._touched[fd] = entry
 
     def ready(self, fd: int) -> None:
-        """Record that a poll found a descriptor readable, so that `drain_touched` reads it. Takes no lock."""
+        """Mark a descriptor as readable after a poll, so that `drain_touched` reads it. This method takes no lock."""
         self._seen[fd] = True
 
     def take_seen(self, deliver: Deliver) -> None:
-        """Read one frame from each socket that a poll found readable, and mark the socket to be read again."""
+        """Read one frame from each socket that a poll reported as readable, and mark the socket to be read again."""
         seen = self._seen
         while seen:
             fd, _ = seen.popitem()
@@ -259,7 +264,9 @@ class ClientSockets:
             deliver(sender, frame)
 
     def take_some(self, deliver: Deliver, *, of_all: bool) -> None:
-        """Read a limited number of frames from each socket marked for reading. Those with more frames stay marked.
+        """Read a limited number of frames from each socket that is marked for reading.
+
+        A socket stays marked if more frames remain.
 
         Args:
             of_all: also read the sockets that are not marked.
@@ -384,7 +391,7 @@ class NodeSocket:
             _send(self._router, frame, _DONTWAIT)
 
     def relay(self, to: PeerID, source: PeerID, frame: bytes) -> None:
-        """Forward a frame from a peer on another host to a client."""
+        """Deliver a frame that a peer on another host has sent to a local client."""
         with contextlib.suppress(zmq.ZMQError):
             _send(self._router, to, _MORE)
             _send(self._router, source, _MORE)
@@ -394,8 +401,8 @@ class NodeSocket:
         """Read up to `frames_max` messages from local clients. Return whether more may be waiting.
 
         Args:
-            deliver: called with (client, frame) for the node itself.
-            forward: called with (client, receiver, frame) for other hosts.
+            deliver: called with (client, frame) for each message to the node itself.
+            forward: called with (client, receiver, frame) for each message to another host.
         """
         router = self._router
         item = [(router, _IN)]

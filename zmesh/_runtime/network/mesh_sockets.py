@@ -4,11 +4,11 @@
     P + 1  XPUB, gossip: what this node publishes
     P + 2  ROUTER, object transfer, in bulk.py
 
-Each bound socket has the server key of the mesh and a ZAP domain, each connecting one the client key; curve.py decides
-which keys may connect. The sockets are used only from the event loop thread, and never block. A message to a
+Each bound socket has the server key of the mesh and a ZAP domain. Each connecting socket has the client key. curve.py
+decides which keys may connect. The sockets are used only from the event loop thread, and never block. A message to a
 disconnected node is dropped, because _core/links/reliable_link.py retransmits it.
 
-Source: settings, docs/internals/network.md.
+Source: docs/internals/network.md explains the socket settings.
 """
 
 import contextlib
@@ -69,16 +69,20 @@ REJECTIONS_MAX = 3  # after this many consecutive failed handshakes, the key is 
 # is repeated.
 PENDING_GOSSIP_MAX = 4
 
-ROUTING_ID = b"\x01"  # prefix for a NodeID in a routing ID, which ZeroMQ does not allow to start with a zero byte
-# Random bytes after the NodeID, so that each connection of a node has its own routing ID. If two shared an ID, the
-# ROUTER would stop reading the first, and libzmq would never close its descriptor if data is left on it.
+# The prefix before the NodeID in a routing ID. ZeroMQ does not allow a routing ID to start with a zero byte.
+ROUTING_ID = b"\x01"
+# The number of random bytes after the NodeID, which give each connection of a node its own routing ID. If two
+# connections shared an ID, the ROUTER would stop reading the first connection. If unread data remained, libzmq would
+# then never close that connection's descriptor.
 DIAL_BYTES = 4
 GUEST_ID = b"\x02"  # routing ID prefix of a remote client's node, which accepts no connections
 # Routing ID prefix of a driver's direct link. The prefix and the link's token together form the link's name.
 DIRECT_LINK_ID = LINK_NAME
 _KINDS = (ROUTING_ID, GUEST_ID, DIRECT_LINK_ID)
 FORWARDED_FRAMES_MAX = 5  # enough frames for two routing headers and a forwarded object chunk message
-SEEDS_MAX = 64  # limit on connections to addresses whose NodeID is unknown; beyond it, the oldest is closed
+# The maximum number of connections to addresses whose NodeID is unknown. At the limit, opening a new connection closes
+# the oldest connection.
+SEEDS_MAX = 64
 
 
 class Dialled:
@@ -114,7 +118,7 @@ class Dialled:
         self.pending_gossip: list[bytes] = []  # membership messages to send once the connection is up
 
     def read_events(self) -> bool:
-        """Update the connection state from pending monitor events. Return whether any was a successful handshake."""
+        """Update the connection state from pending monitor events. Return whether a handshake succeeded."""
         succeeded = False
         while True:
             try:
@@ -156,8 +160,9 @@ class MeshSockets:
     Args:
         me: NodeID of this node.
         host, port: address or name to bind, and the base port P.
-        keys: all keys of the mesh, newest first. This node uses the first as server key until `rekey`, and connects to
-            each node with the key that this peer has announced. The authenticator decides which clients are accepted.
+        keys: all keys of the mesh, newest first. The first key is this node's server key until `rekey` is called. A
+            connection to another node uses the key which that node has announced. The authenticator decides which
+            clients are accepted.
         handlers: the functions to call with received messages.
     """
 
@@ -193,7 +198,7 @@ class MeshSockets:
         # Routing IDs of the remote clients' nodes that are connected to this node.
         self._guests: dict[NodeID, bytes] = {}
         self._relays: dict[NodeID, NodeID] = {}  # for each remote client's node, the member that relays its messages
-        # (node, connection), by the descriptor of the connection's monitor.
+        # Maps the descriptor of each connection's monitor to (node, connection).
         self._monitored: dict[int, tuple[NodeID, Dialled]] = {}
         self._subscriptions: dict[int, Dialled] = {}  # {descriptor: subscription}
         self._first_release_node = b""  # the most recent node that asked to join while running zmesh's first release
@@ -238,9 +243,9 @@ class MeshSockets:
     def set_keys(self, keys: list[CurveKeys]) -> None:
         """Replace the keys of the mesh.
 
-        Connections that use a retired key are reopened with the newest one. Waiting for the member to announce its new
-        key would not work, because the announcement cannot arrive over such a connection. Connections to a member that
-        announced a key before this node had it are reopened too.
+        Connections that use a retired key are reopened with the newest key. Waiting for the member to announce its new
+        key would not work, because the announcement cannot arrive over such a connection. A connection is also reopened
+        if this node has only now received the key that the member announced earlier.
         """
         old_keys, self._keys = self._keys, {key.id: key for key in keys}
         for node, address in list(self._addresses.items()):
@@ -310,7 +315,7 @@ class MeshSockets:
             self.changed = True
 
     def add_member(self, node: NodeID, address: Address, key_id: str, relay: NodeID = b"") -> None:
-        """Record the address and server key of a node, or the relay of a remote client's node."""
+        """Record a node's address and server key. For a remote client's node, record its relay instead."""
         if relay:
             self._relays[node] = relay
             if relay != self._me:
@@ -341,7 +346,7 @@ class MeshSockets:
         self._connection_to(node)
 
     def _connection_to(self, node: NodeID) -> Dialled | None:
-        """Return the connection to a node, opening it if necessary, or None if it cannot be opened."""
+        """Return the connection to a node, connecting first if necessary. Return None if no socket can be opened."""
         dialled = self._nodes.get(node)
         if dialled is None and node in self._addresses and node != self._me:
             dialled = self._dial(self._nodes, node, node, self._addresses[node])
@@ -426,8 +431,8 @@ class MeshSockets:
     def _forward(self, to: NodeID, frames: tuple[Any, ...], *, allow_remote: bool = True) -> bool:
         """Forward a message, and return whether it was sent.
 
-        Without `allow_remote`, the destination must be a remote client that is connected to this node. Otherwise the
-        message may also go to another member, or to the member that relays for the destination.
+        If `allow_remote` is False, the destination must be a remote client that is connected to this node. Otherwise
+        the message may also go to another member, or to the member that relays for the destination.
         """
         connection = self._guests.get(to)
         if connection is None:
@@ -476,7 +481,7 @@ class MeshSockets:
             readers[fd], owners[fd] = functools.partial(self._drain_subscription, dialled), dialled.socket
         for fd, (node, dialled) in self._monitored.items():
             readers[fd], owners[fd] = functools.partial(self._drain_monitor, node, dialled), dialled.monitor
-        # Read each new socket once, because messages that arrived before it is first polled may trigger no event.
+        # Read each new socket once, because messages that arrived before its first poll may trigger no event.
         self._touched |= {fd: True for fd, owner in owners.items() if self.owners.get(fd) is not owner}
         self._readers, self.owners = readers, owners
         return list(readers)
@@ -528,7 +533,8 @@ class MeshSockets:
     def _on_envelope(self, sender: bytes, source: NodeID, to: NodeID, frames: list[bytes]) -> None:
         """Deliver or forward a message whose first frame is a routing header (envelope).
 
-        A remote client's node registers by sending an envelope alone, and learns this node's ID from the reply.
+        A remote client's node registers by sending an envelope without a payload, and learns this node's ID from the
+        reply.
         """
         from_guest = sender[:1] == GUEST_ID
         if from_guest and sender[1 : 1 + NODE_ID_BYTES] != source:
@@ -608,7 +614,7 @@ class MeshSockets:
         return dialled is not None and dialled.connected
 
     def link_state(self, node: NodeID) -> str:
-        """Return the state of the connection to a member: "connected", "unused", or why it is down."""
+        """Return the state of the connection to a member: "connected", "unused", or a description of the failure."""
         dialled = self._nodes.get(node) or self._publishers.get(node)
         if dialled is None:
             return "unused"
@@ -635,14 +641,17 @@ class MeshSockets:
         )
 
     def _dial_again(self, dialled: Dialled) -> None:
-        """Reconnect to a seed with the next key, because it refused the previous key."""
+        """Reconnect to a seed with the next key, because the seed refused the previous key."""
         failures, pending_gossip = dialled.failures, dialled.pending_gossip
         replacement = self._dial(self._seeds, dialled.address, b"", dialled.address, dialled.kind)
         if replacement is not None:
             replacement.failures, replacement.pending_gossip = failures, pending_gossip
 
     def seed_state(self, seeds: list[Address]) -> str:
-        """Describe the connections to the `--join` addresses for an error message. This may block for seconds."""
+        """Describe the connections to the `--join` addresses, for use in an error message.
+
+        This call may block for several seconds.
+        """
         states = []
         for seed in seeds:
             dialled = self._seeds.get(seed)

@@ -12,7 +12,7 @@ _numbers = itertools.count()
 
 
 def open_monitor(socket: Any, events: int) -> Any:
-    """Return a socket that receives these events of `socket`.
+    """Return a monitor socket that reports the given events for `socket`.
 
     The call is retried if a signal interrupts it: pyzmq does not retry this call, and a node gets a signal whenever a
     child exits. Each monitor gets a unique address, because pyzmq's default is based on the socket's descriptor, which

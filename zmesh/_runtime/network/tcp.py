@@ -13,7 +13,7 @@ from zmesh._runtime.host import addresses, descriptors
 from zmesh._runtime.network import accept_guard
 from zmesh.exceptions import ConfigError
 
-CONNECT_MS = 3000  # an attempt to connect that gets no response is repeated after this time
+CONNECT_MS = 3000  # a connection attempt is repeated if it gets no response within this time
 HANDSHAKE_MS = 10_000  # timeout for a connection's handshake, which can take seconds on an overloaded node
 # A connection whose data stays unacknowledged for this long is dead. Source: TCP_USER_TIMEOUT in tcp(7).
 UNACKNOWLEDGED_MS = 10_000
@@ -45,7 +45,10 @@ def send(socket: Any, *frames: bytes) -> None:
 
 
 def receive(socket: zmq.Socket[bytes]) -> tuple[list[bytes], zmq.Frame]:
-    """Receive a message faster than `recv_multipart`. Return its parts as bytes, and the last as a zmq.Frame."""
+    """Receive a message, with less overhead than `recv_multipart`.
+
+    Return a pair: the list of all parts as bytes, and the last part as a zmq.Frame.
+    """
     frame = _recv(socket, DONTWAIT, False)
     frames = [frame.bytes]
     while frame.more:
@@ -65,7 +68,7 @@ def process_events(socket: Any) -> bool:
 
 
 def endpoint(host: str, port: int) -> str:
-    """Return the ZeroMQ address of a TCP port; IPv6 in brackets."""
+    """Return the ZeroMQ address of a TCP port. An IPv6 address is enclosed in brackets."""
     return f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"
 
 
@@ -105,7 +108,7 @@ def rebind(bind: Callable[[], None]) -> None:
 
 
 def tune(socket: Any, host: str, bytes_max: int) -> Any:
-    """Set the options that all sockets between hosts have in common, before they bind or connect."""
+    """Set the options that all sockets between hosts share. Call this before binding or connecting the socket."""
     socket.linger = 0
     socket.ipv6 = addresses.needs_ipv6(host)
     socket.maxmsgsize = bytes_max
