@@ -25,8 +25,8 @@ from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID, node_peer
 from zmesh._wire.messages.store import FULL
 
 SPARE_BYTES_SHARE = 4  # segments of dropped object copies are kept for reuse, up to a quarter of the store
-# Unfinished transfers may use only half of the store, because they cannot be spilled. If they filled the stores of two
-# hosts, neither could restore the spilled objects that the other is fetching.
+# Unfinished transfers may use only half of the store, because they cannot be spilled. If unfinished transfers filled
+# the stores of two hosts, neither host could restore the spilled objects that the other host is fetching.
 INCOMING_SHARE = 2
 
 
@@ -85,7 +85,8 @@ class FetchedCopies:
     def _admit(self, finished: ObjectID | None = None) -> None:
         """Start queued fetches, as long as the fetches in progress fit into half of the store.
 
-        A fetch of any size may start if no other is in progress. `finished` is an object whose fetch has just ended.
+        A fetch of any size may start if no other fetch is in progress. `finished` is an object whose fetch has just
+        ended.
         """
         if finished is not None:
             self._incoming_bytes -= self._incoming.pop(finished, 0)
@@ -161,7 +162,7 @@ class FetchedCopies:
     # The methods of BulkOwner.
 
     def open_object(self, oid: ObjectID, segment: int, callback: OpenCallback) -> None:
-        """Open this node's fetched copy of an object or, if there is none, the segment that its producer wrote."""
+        """Open this node's fetched copy of an object. If there is no copy, open the object's original segment."""
         copy = self._copies.get(oid)
         local_segment = copy.segment if copy is not None else segment
         self._segments.open(local_segment, self._me, lambda extent: callback(extent, local_segment))

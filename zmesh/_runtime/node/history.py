@@ -1,4 +1,7 @@
-"""Keeps a 34 kB history of the host's load: per second for the last five minutes, and per minute for the last day."""
+"""Keeps a 34 kB history of the host's load.
+
+There is one sample per second for the last five minutes, and one sample per minute for the last day.
+"""
 
 from array import array
 from collections.abc import Callable
@@ -14,7 +17,7 @@ VALUES = ("cpu", "memory", "store", "net")
 
 
 class _Series:
-    """A ring buffer of samples, each the mean over `interval_s`."""
+    """A ring buffer of samples. Each sample is an average over `interval_s` seconds."""
 
     def __init__(self, interval_s: float, capacity: int) -> None:
         self.interval_s = interval_s
@@ -81,6 +84,7 @@ class History:
     def last(self, seconds: float, limit: int) -> dict[str, list[float]]:
         """Return the last `limit` samples of each metric, oldest first.
 
-        They come from the finest series whose interval is at least `seconds`, or else from the coarsest series.
+        The samples come from the finest series whose interval is greater than or equal to the `seconds` argument. If
+        there is no such series, the coarsest series is used.
         """
         return next((series for series in self._series if series.interval_s >= seconds), self._series[-1]).last(limit)

@@ -21,7 +21,7 @@ from zmesh._wire.runs import matches_function
 
 FILE_BYTES_MAX = 4 << 20  # a job's log is rotated at this size, and only its two newest files are kept
 JOBS_MAX = 32  # output is kept for at most this many jobs
-SCAN_BYTES = 1 << 20  # maximum number of bytes that one query reads, because it blocks the node's event loop
+SCAN_BYTES = 1 << 20  # maximum number of bytes that one query reads; reading blocks the node's event loop
 TEXT_BYTES_MAX = 64 * 1024
 _HEADER = struct.Struct("=IdIBB")
 _LENGTH = struct.Struct("=I")

@@ -53,15 +53,16 @@ if TYPE_CHECKING:
     from zmesh._runtime.monitoring.dashboard import DashboardProcess
     from zmesh._runtime.node.mesh import Mesh
 
-# The default time limit for a graceful shutdown. After subtracting END_S, half is for finishing other hosts' tasks, and
-# half for members to copy the objects that are stored only here.
+# The default time limit for a graceful shutdown. END_S is subtracted first. The node has half of the remaining time to
+# finish other hosts' tasks. In the other half, members copy the objects that are stored only on this node.
 LEAVE_S = 62.0
 GOODBYE_S = 1.1  # time to announce this node's departure three times
 END_S = GOODBYE_S + 0.9
-WORKERS_END_S = 0.5  # time for a remote client's workers on other hosts to drop their refs after the driver has exited
+# After a remote client has exited, its workers on other hosts have this long to drop their refs.
+WORKERS_END_S = 0.5
 DELIVERY_S = 0.1  # time for messages in flight to arrive
 GUEST_GOODBYE_S = 0.03  # time for a remote client's node to announce its departure once, to its relay
-TRIM_INTERVAL_S = 0.1  # minimum time between requests that drivers and workers free their cached segments
+TRIM_INTERVAL_S = 0.1  # the node asks drivers and workers to free their cached segments at most this often
 DIRECTORY_CHECK_INTERVAL_S = 2.0
 RESOLVE_INTERVAL_S = 2.0
 ACCEPT_RETRY_S = 1.0  # the pause after the store has failed to accept a connection
@@ -79,7 +80,7 @@ class Node:
         run_dir: the node's run directory, already locked.
         forks: the forkserver, started before any socket or thread.
         boxes: the workers' shared-memory status records, mapped before the forkserver was forked.
-        driver: process ID of the driver that a private node serves, else 0.
+        driver: process ID of the driver that a private node serves, or 0 if the node is not private.
     """
 
     def __init__(
@@ -180,7 +181,7 @@ class Node:
         )
 
     def _watch_all(self, driver: int) -> None:
-        """Watch sockets, pipes, signals and, for a private node, the driver that started it."""
+        """Watch sockets, pipes and signals. A private node also watches the driver that started it."""
         self._watch.add(self._socket.fileno(), lambda fd: None)
         for disk in self._segments.disk_filenos():
             self._watch.add(disk, lambda fd: self._segments.disk_done())
@@ -244,7 +245,7 @@ class Node:
             fx.DropSegments: lambda effect: self._segments.drop(effect.segments),
             fx.DropUnused: self._drop_unused,
             fx.Warn: lambda effect: log_line(f"zmesh node: {effect.text}"),
-            # Ignore the request if the node is draining: it is already shutting down, and `_stop` would cut that short.
+            # Ignore the request if the node is draining, because `_stop` would cut the graceful shutdown short.
             fx.LeaveNow: lambda effect: None if self.core.remote_work.draining else self._stop(),
             fx.RunCommand: lambda effect: run_for_pool(effect, self._commands, self.core.pools, log_line),
             **self._workers.handlers,
@@ -263,8 +264,8 @@ class Node:
         if settings.get("alone"):
             self._warn_alone()
         path = keyring_path("default", settings.get("key_file"))
-        # The key must already exist when joining, because a new key would not match the mesh's. It must also exist if a
-        # key file is named, because a typo in the path would otherwise start a separate mesh.
+        # The key must already exist when joining, because a new key would not match the mesh's. The key must also exist
+        # if a key file is named, because a typo in the path would otherwise start a separate mesh.
         must_exist = settings.get("join") or settings.get("key_file")
         keyring = Keyring.load(path) if must_exist else Keyring.load_or_create(path)
         self._mesh = Mesh(
@@ -311,7 +312,7 @@ class Node:
             self._mesh.announce(load, now, urgent)
 
     def _receive_remote(self, source: PeerID, frame: bytes) -> None:
-        """Handle a message from another host to this node."""
+        """Handle a message that a peer on another host has sent to this node."""
         try:
             message = checked(frame)
         except RemoteProtocolError as error:
@@ -328,7 +329,7 @@ class Node:
         log_line(f"zmesh node: {source.hex()}: {error}")
 
     def _forward(self, source: PeerID, to: PeerID, frame: bytes) -> None:
-        """Forward a message from a local driver or worker to a peer that it is not directly connected to."""
+        """Forward a message for a local driver or worker that has no direct connection to the receiver."""
         if self._is_client(source) and len(to) == PEER_ID_BYTES:
             self.core.forward(source, to, frame, monotonic())
 
@@ -384,7 +385,7 @@ class Node:
 
     @property
     def _fatal_error(self) -> str:
-        """Why this node cannot continue, or ""."""
+        """The reason why this node cannot continue, or "" if there is no fatal error."""
         if self._forks.died:
             return "the process that starts workers was killed"
         return self._mesh.give_up_reason if self._mesh is not None else ""
@@ -438,22 +439,23 @@ class Node:
         self._serve_until(lambda: False, GOODBYE_S)
 
     def _held_objects(self) -> list[bytes]:
-        """Return this node's objects that other hosts hold references to, except the handles of live actors."""
+        """Return the local objects that are referenced by other hosts. Handles of live actors are excluded."""
         actors = self.core.actors.directory
         described = {oid: actors.describe(oid) for oid in self.core.directory.held_elsewhere()}
         return [oid for oid, (state, _) in described.items() if state == "dead"]
 
     def _finish_returned_tasks(self, deadline: float) -> None:
-        """Wait for pending tasks that local workers have submitted and whose ObjectRefs other hosts hold."""
+        """Wait for the pending tasks that local workers have submitted, if other hosts hold their ObjectRefs."""
         directory, workers = self.core.directory, self.core.matchmaking.workers
         while self._running and not self._forks.died and monotonic() < deadline:
-            # Pause first: a host that has just received a result may not yet have registered the ObjectRefs inside it.
+            # Pause first: a host that has just received a result may not yet have registered the ObjectRefs inside that
+            # result.
             self._serve_until(lambda: False, DELIVERY_S)
             if not any(directory.is_pending(oid) and oid[:PEER_ID_BYTES] in workers for oid in self._held_objects()):
                 return
 
     def _leave_as_guest(self, mesh: "Mesh") -> None:
-        """Move a remote client's objects that are still referenced to other hosts, and leave the mesh."""
+        """Leave the mesh as a remote client's node. Objects that are still referenced move to other hosts first."""
         self._running, held = True, self.core.directory.held_elsewhere
         self._serve_until(lambda: mesh.connected, GOODBYE_S)
         self._serve_until(lambda: not held(), WORKERS_END_S)
@@ -479,7 +481,8 @@ class Node:
         """Run the event loop until this node has joined the mesh.
 
         Args:
-            give_up_s: how long to try. By default JOIN_TIMEOUT_S, and longer if a member is connected but busy.
+            give_up_s: how long to keep trying. The default is JOIN_TIMEOUT_S, which is extended if a member is
+                connected but busy.
 
         Raises:
             ConfigError: the mesh refused this node, or no member responded in time.
@@ -642,7 +645,7 @@ class Node:
         self._segments.poll()
 
     def _unmap(self, peer: PeerID, segments: list[int]) -> None:
-        """Ask a process, or the object transfer thread of this node, to unmap segments."""
+        """Ask a process, or this node's object transfer thread, to unmap segments."""
         if peer != self._me:
             self._socket.send(peer, encode(Unmap(segments)))
         elif self._mesh is not None:

@@ -8,7 +8,7 @@ class MemoryGauge:
     """Reads the fraction of memory that is in use.
 
     Args:
-        limit_bytes: the combined limit for this node's workers. With 0, only the host and cgroup limits apply.
+        limit_bytes: the combined limit for this node's workers. If it is 0, only the host and cgroup limits apply.
     """
 
     def __init__(self, limit_bytes: int = 0) -> None:
@@ -16,7 +16,9 @@ class MemoryGauge:
         self._cgroups = list(cgroups.memory_limits())
 
     def read(self, anonymous_bytes: int) -> float:
-        """Return the highest fraction in use among the host, the cgroups and `limit_bytes`.
+        """Return the memory usage as a fraction of the host's memory, a cgroup's limit or `limit_bytes`.
+
+        The highest of these fractions is returned.
 
         Args:
             anonymous_bytes: the private memory of all workers.

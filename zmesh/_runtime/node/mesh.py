@@ -1,7 +1,7 @@
-"""Connects a node to other nodes: membership, the sockets between hosts, and copies of objects of other hosts.
+"""Connects a node to other nodes. Manages membership, the sockets between hosts, and local copies of remote objects.
 
-It executes the state machines' effects that concern other hosts, and feeds the state machines the messages from those
-hosts. A private node has no Mesh, unless it belongs to a remote client. Event loop thread only.
+This module executes the effects that concern other hosts, and passes messages from those hosts to the state machines. A
+private node has no Mesh, unless it belongs to a remote client. Event loop thread only.
 """
 
 import os
@@ -47,7 +47,7 @@ PROBE_S = 0.5
 # this time are batched.
 KEY_CHOICE_S = 0.05
 KEY_NOTICE_S = 0.3  # time between the announcement of this node's next key and its first use
-KEY_SWITCH_S = 30.0  # all members are assumed to have switched keys this long after this node did
+KEY_SWITCH_S = 30.0  # after this node switches keys, all other members are assumed to switch within this time
 LOAD_S = 0.5  # the maximum age of the load figures that heartbeats carry
 
 
@@ -55,8 +55,8 @@ class Mesh:
     """One node's mesh membership, its sockets to other hosts, and its copies of their objects.
 
     Args:
-        settings: "host", "port", "advertise", "join", "name"; see _runtime/host/machine.py. "guest": for how many
-            seconds a remote client's node looks for a relay.
+        settings: the node's settings. For "host", "port", "advertise", "join" and "name", see _runtime/host/machine.py.
+            "guest" is the number of seconds for which a remote client's node looks for a relay.
         keyring: the keys of the mesh (_runtime/network/keyring.py).
         relay: called with (to, source, frame) to pass an incoming frame to a local driver or worker.
         deliver: called with (source, frame) to pass an incoming frame to this node's state machine.
@@ -207,7 +207,7 @@ class Mesh:
 
     @property
     def relay(self) -> NodeID:
-        """The member that relays messages to this node if it belongs to a remote client; otherwise b""."""
+        """The member that relays messages for this node, or b"" if this is not a remote client's node."""
         return self.membership.me.relay
 
     @property
@@ -219,8 +219,8 @@ class Mesh:
     def give_up_reason(self) -> str:
         """Why this node must stop, or "" if it can continue.
 
-        It must stop if the object transfer thread has failed, or if it is a remote client's node that has had no relay
-        for too long.
+        Any node must stop if its object transfer thread has failed. A remote client's node must also stop if it has had
+        no relay for too long.
         """
         if self._bulk.failure:
             return self._bulk.failure
@@ -257,7 +257,10 @@ class Mesh:
         return self._sockets.changed
 
     def descriptors(self) -> dict[int, object]:
-        """Return the descriptors to poll, each with its socket. They are edge-triggered, so call `drain` first."""
+        """Return the descriptors to poll, as a dict of {descriptor: socket}.
+
+        The descriptors are edge-triggered, so call `drain` before each poll.
+        """
         fds = self._sockets.descriptors()
         known = self._sockets.owners if isinstance(self._sockets, MeshSockets) else {}
         return {fd: known.get(fd) or object() for fd in fds} | {self._bulk.fileno(): self._bulk}
@@ -365,7 +368,10 @@ class Mesh:
             self._key_timer = self._timers.set(monotonic() + KEY_CHOICE_S, self._choose_key)
 
     def _choose_key(self, now: float) -> None:
-        """Choose the newest key that all live members have as the server key, so all can connect during a rotation."""
+        """Choose this node's server key.
+
+        The newest key that all live members have is chosen, so that every member can connect during a key rotation.
+        """
         self._timers.cancel(self._key_timer)
         self._key_timer = 0
         member_key_ids = [row.meta.get("keys", ()) for row in self.membership.living() if row.node != self._core.node]
@@ -413,7 +419,7 @@ class Mesh:
         log_line(f"zmesh node: ignored an invalid message: {what}")
 
     def describe(self, now: float) -> list[dict[str, Any]]:
-        """Return the members for `zmesh status`, this node first.
+        """Return descriptions of the members for `zmesh status`, starting with this node.
 
         Remote clients are omitted, and so are dead nodes that a newer node has replaced.
         """
@@ -457,7 +463,7 @@ class Mesh:
         return state
 
     def guests(self) -> dict[NodeID, dict[str, Any]]:
-        """Return the remote clients whose messages this node relays, with their loads."""
+        """Return the load of each remote client's node whose messages this node relays."""
         members, relay = self.membership.members, self.membership.me.node
         if not members.guests:
             return {}
@@ -503,7 +509,7 @@ class Mesh:
     # Lag and shutdown.
 
     def lagged(self, seconds: float) -> None:
-        """Report an event loop stall to the failure detector, so that it does not blame others for the delay."""
+        """Report an event loop stall, so that the failure detector does not blame other members for the delay."""
         self.membership.lagged(seconds, monotonic())
 
     def leave(self, now: float) -> None:

@@ -1,7 +1,7 @@
-"""Answers monitoring queries from the task history and metrics that a node's live and exited workers have recorded.
+"""Answers monitoring queries, using the task history and metrics recorded by a node's live and exited workers.
 
 The node reads these recordings from shared memory, without involving the workers. Task runs are sent in the binary form
-in which they were recorded, and the requester decodes them, because that would take too long in the node's event loop.
+in which they were recorded. The requester decodes them, because decoding would take too long in the node's event loop.
 """
 
 import os
@@ -67,8 +67,8 @@ _OUTCOMES_BY_STATE = {
     "FAILED": bytes([FAILED, DIED]),
     "CANCELLED": bytes([CANCELLED]),
     "RUNNING": bytes([RUNS]),
-    # Queued and waiting tasks have no recorded run. Match running tasks instead, because a task that its owner reports
-    # as queued may have started since.
+    # Queued and waiting tasks have no recorded run. Match running tasks instead, because a task may have started after
+    # its owner reported it as queued.
     "QUEUED": bytes([RUNS]),
     "WAITING": bytes([RUNS]),
 }
@@ -82,7 +82,7 @@ _INTENDED_KILLS = ("cancel", "group", "over")  # a worker that is killed for the
 
 @dataclass(slots=True)
 class _WorkerRecord:
-    """A worker's recorded task history, plus the task that it was still running when it exited, if any."""
+    """A worker's recorded task history. If the worker exited during a task, the record also describes that task."""
 
     identity: ProcessIdentity
     recording: Recording
@@ -98,7 +98,7 @@ class Recordings:
         workers: Returns the live workers.
         logs: The workers' output.
         history: The host's load over time.
-        programs: Returns this host's drivers, with their pids.
+        programs: Returns the pids of this host's drivers, by PeerID.
         links: Returns the counters of traffic to and from other hosts.
     """
 
@@ -164,7 +164,7 @@ class Recordings:
             self._logs.add(worker.job, worker.pid, stream, texts, now)
 
     def keep_metrics(self, rows: list[Any]) -> None:
-        """Keep the metrics of a process that has exited. `rows` are packed rows with monotonic timestamps."""
+        """Keep the metrics of a process that has exited. `rows` contains packed rows with monotonic timestamps."""
         self._keep_samples(unpack_rows(rows))
 
     def _keep_samples(self, rows: Sequence[Row]) -> None:
@@ -255,7 +255,7 @@ class Recordings:
         return self._boxes.label(worker.slot).function
 
     def _current_task(self, worker: Worker) -> Executing | None:
-        """Return the task that a worker is running, or None if it is idle or an actor."""
+        """Return the task that a worker is running, or None if the worker is idle or hosts an actor."""
         box = self._boxes.read(worker.slot)
         if box is None or box.finished or worker.state == SERVING:
             return None
@@ -301,7 +301,10 @@ class Recordings:
         return rows
 
     def _runs(self, workers: list[Worker], query: Query, clock: float, now: float) -> tuple[list[Row], int]:
-        """Return the task runs that match a query, as one row per live or exited worker, and the number omitted."""
+        """Return the task runs that match a query, and the number of runs omitted.
+
+        The runs are grouped into one row per live or exited worker.
+        """
         sources: list[tuple[_WorkerRecord, Worker | None]] = [(record, None) for record in self._ended]
         sources += [(self._record_of(worker), worker) for worker in workers]
         rows, more = [], 0
@@ -329,7 +332,7 @@ class Recordings:
 
     @staticmethod
     def _errors(record: _WorkerRecord, data: bytes) -> dict[int, str]:
-        """Return the errors of the newest failed runs in `data`, as in `WorkerRuns.errors`."""
+        """Return the errors of the newest failed runs in `data`, in the format of `WorkerRuns.errors`."""
         errors: dict[int, str] = {}
         outcomes = data[OUTCOME_OFFSET::RUN_BYTES]
         index = outcomes.rfind(FAILED)

@@ -1,7 +1,7 @@
 """Starts a node process: imports the modules shared with workers, forks the fork server, then imports the rest.
 
-A driver waits for this each time it starts a private node. After the fork, the node and the forkserver import their
-own modules in parallel. If the driver uses a library with long-lived processes, memory matters more than start-up
+A driver waits for these steps each time it starts a private node. After the fork, the node and the forkserver import
+their own modules in parallel. If the driver uses a library with long-lived processes, memory matters more than start-up
 time. Everything is then imported before the fork, because a later import would trigger copy-on-write of most shared
 pages.
 """
@@ -38,14 +38,18 @@ PICKLED = ("cloudpickle", "zmesh.actor", "zmesh.runtime_context")
 
 
 def main(ready: int) -> None:
-    """Run a node. It reads its settings as JSON from stdin, and writes a line of JSON to `ready` when it is up."""
+    """Run a node.
+
+    The node reads its settings as JSON from stdin. Once it is running, it writes a line of JSON to the descriptor
+    `ready`.
+    """
     os.umask(0o077)
     time_slices.shorten()  # workers inherit the short time slices
-    # Clear the marker that identifies processes started by a task. This node inherits the marker if a task started its
-    # driver.
+    # Clear the marker that identifies processes started by a task. This node has inherited the marker if the node's
+    # driver was started by a task.
     _system.mark_descendants(0)
     _leave_terminal()
-    # Keep the original stderr, which the waiting driver reads, because `_start` redirects stderr to the log.
+    # Duplicate stderr before `_start` redirects it to the log. The waiting driver reads the original stderr.
     errors = os.dup(2)
     try:
         settings = json.load(sys.stdin)
@@ -101,7 +105,8 @@ def _start(settings: dict[str, Any], to_program: list[int]) -> "Node":
     """Lock the run directory, start the fork server and create the node, which opens sockets only after the fork.
 
     Args:
-        to_program: descriptors that workers must not keep: the process that starts this node reads them until EOF.
+        to_program: descriptors that workers must not keep open, because the process that starts this node reads them
+            until EOF.
     """
     machine.total_resources(settings)  # validates the settings before anything is created
     machine.store_bytes(settings)
@@ -180,8 +185,8 @@ def _make_worker(node: PeerID, run_dir: RunDir) -> Callable[[WorkerStart], None]
 def _in_own_session(make_worker: Callable[[], Callable[[WorkerStart], None]]) -> Callable[[WorkerStart], None]:
     """Move the fork server and its workers to a new Unix session, so that they cannot starve the node of CPU time.
 
-    A starved node would be declared dead. Linux divides CPU time between sessions first (autogroup, see sched(7)). A
-    higher niceness would work everywhere, but jobs of `zmesh map` could not undo it.
+    A starved node would be declared dead. Linux divides CPU time between sessions first (autogroup, see sched(7)).
+    Raising the workers' nice value would work on every system, but `zmesh map` jobs could not lower the value again.
     """
     os.setsid()
     return make_worker()

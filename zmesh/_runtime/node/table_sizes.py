@@ -13,7 +13,7 @@ def table_sizes(root: Any, packages: tuple[str, ...] = ("zmesh._core.",)) -> dic
     """Return the length of every dict, list and deque reachable from `root`, by dotted attribute path.
 
     Args:
-        packages: only objects of modules whose names begin with one of these are searched.
+        packages: module name prefixes. An object is searched only if the module of its class matches a prefix.
     """
     sizes: dict[str, int] = {}
     seen = {id(root): True}

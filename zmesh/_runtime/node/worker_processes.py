@@ -1,4 +1,4 @@
-"""Forks a node's workers, reads their output and reaps them. _core/scheduling/ decides how many there are."""
+"""Forks a node's workers, reads their output and reaps them. _core/scheduling/ decides how many workers to run."""
 
 import contextlib
 import errno
@@ -126,7 +126,7 @@ class WorkerProcesses:
     # Output and exits.
 
     def _function(self, peer: PeerID) -> str:
-        """Return the name of the function that a worker runs or ran last."""
+        """Return the name of the function that a worker is running, or ran most recently."""
         return self._boxes.label(self._slots[peer]).function
 
     def _on_output(self, peer: PeerID, stream: int, texts: list[Text]) -> bool:
@@ -183,7 +183,7 @@ class WorkerProcesses:
         return _system.anonymous_bytes(pid), *self._boxes.label(slot)
 
     def _check_descriptors(self) -> str:
-        """Tell the scheduler whether file descriptors are scarce. Return the error message, or "" if they are not."""
+        """Tell the scheduler whether descriptors are scarce. Return an error message if so, and "" otherwise."""
         starting = sum(worker.state == STARTING for worker in self._core.matchmaking.workers.values())
         shortage = descriptors.shortage(starting * DESCRIPTORS_PER_WORKER)
         self._core.job_workers.short_of_files(shortage, monotonic())
