@@ -1,6 +1,6 @@
 """Resolves `--join NAME` to member addresses, and `--host auto` to a local address that members can reach.
 
-For a name with both IPv4 and IPv6 addresses libzmq tries IPv6 alone (zeromq/libzmq#4313), so such names are resolved
+If a name has both IPv4 and IPv6 addresses, libzmq tries only IPv6 (zeromq/libzmq#4313), so such names are resolved
 here. This module connects to another host only if a name has several addresses, to find the one that a member listens
 on.
 """
@@ -22,10 +22,11 @@ _ANYWHERE = ("198.51.100.1", 9)  # a documentation address (RFC 5737), so it is 
 def resolve(settings: dict[str, Any]) -> dict[str, Any]:
     """Return a node's settings with "host", "port" and "join" resolved for this machine.
 
-    "alone" is True if the names to join resolve only to this node, which is then the first member of its mesh.
+    The "alone" entry is True if the `--join` names resolve only to this node. The node is then the first member of its
+    mesh.
 
     Raises:
-        ConfigError: the host or port is invalid, or this host has no route to others.
+        ConfigError: the host or port is invalid, or this host has no route to other hosts.
     """
     join: list[Address] = [(host, port) for host, port in settings.get("join") or ()]
     if settings.get("host") == AUTO:
@@ -41,12 +42,13 @@ def resolve(settings: dict[str, Any]) -> dict[str, Any]:
 
 
 def own(join: list[Address]) -> str:
-    """Return this host's address on the route to the members in `join`.
+    """Return the local IP address from which the members listed in `join` can be reached.
 
-    Without such a route, use the address at which the user's ssh connection arrived, or that of the default route.
+    If there is no route to those members, return the address at which the user's ssh connection arrived. Failing that,
+    return the local address of the default route.
 
     Raises:
-        ConfigError: this host has no route to others.
+        ConfigError: this host has no route to other hosts.
     """
     for name, port in join:
         ips = _numeric(name, port)
@@ -93,7 +95,7 @@ def seeds(join: list[Address], host: str, port: int) -> list[Address]:
 
 
 def reachable(name: str, port: int) -> Address:
-    """Return the first IP address of a host name that accepts connections, with the port.
+    """Resolve a host name, and return (IP address, port) for the first address that accepts connections.
 
     The name is returned unresolved if it has only one address, or if no address accepts connections.
     """
@@ -136,12 +138,12 @@ def _source(host: str, port: int) -> str:
 
 
 def _listens_on(host: str, address: str) -> bool:
-    """Return whether a node with this `--host` accepts connections to a numeric address."""
+    """Return whether a node that is bound to `host` accepts connections to the given IP address."""
     return _is_here(address) if host in machine.WILDCARDS else address in _numeric(host, 0)
 
 
 def is_assigned(host: str) -> bool:
-    """Return whether an IP address is assigned to this machine. Host names are not checked, and return True."""
+    """Return whether an IP address is assigned to this machine. For a host name, always return True."""
     return not _is_numeric(host) or _is_here(host)
 
 

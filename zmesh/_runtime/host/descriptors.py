@@ -13,11 +13,11 @@ from zmesh import _system
 from zmesh.exceptions import ConfigError
 
 RESERVE_SHARE, RESERVE_MAX = 4, 8192  # the reserve is a quarter of the limit, but at most 8,192
-# The minimum reserve, unless that exceeds half of the limit. A connection flood can use up 100 descriptors before the
-# node reacts.
+# The minimum size of the reserve, capped at half of the open-file limit. A connection flood can use up 100 descriptors
+# before the node reacts.
 RESERVE_MIN = 256
 CONNECTION_RESERVE = 32  # descriptors that the object store must leave free; a driver needs three to connect
-# A node needs three to four descriptors per worker (up to 4,096 workers) and per member that it is connected to.
+# A node needs three to four descriptors for each worker and each connected member. It may have up to 4,096 workers.
 RECOMMENDED_LIMIT = _system.OPEN_FILES_MAX or 16_384
 
 REQUIRED_LIMIT = 64  # a node uses 46 descriptors when it starts
@@ -58,13 +58,16 @@ def free() -> int:
 
 
 def reserve(soft_limit: int = 0) -> int:
-    """Return how many descriptors a node reserves for incoming connections. The limit defaults to this process's."""
+    """Return how many descriptors a node reserves for incoming connections.
+
+    `soft_limit` defaults to the open-file limit of this process.
+    """
     soft_limit = soft_limit or limit()
     return min(max(soft_limit // RESERVE_SHARE, min(RESERVE_MIN, soft_limit // 2)), RESERVE_MAX)
 
 
 def capacity(soft_limit: int) -> str:
-    """Describe how many workers a node can run under an open-file limit. A node always starts at least one."""
+    """Describe how many workers a node can run under an open-file limit. A node always starts at least one worker."""
     count = (soft_limit - reserve(soft_limit) - BASELINE) // PER_WORKER
     return f"about {count:,} workers" if count > 1 else "only one worker"
 

@@ -1,8 +1,10 @@
 """Detects this host's GPUs without initializing CUDA or ROCm, and selects those that a process may use.
 
-A GPU driver reads its environment variables once per process, so they must be set before the first call to it.
+A GPU driver reads its environment variables once per process, so the variables must be set before the first call to the
+GPU driver.
 
-Source: "CUDA Environment Variables" in NVIDIA's programming guide, and "GPU isolation techniques" in AMD's for ROCm.
+Source: "CUDA Environment Variables" in NVIDIA's programming guide, and "GPU isolation techniques" in AMD's ROCm
+documentation.
 """
 
 import contextlib
@@ -15,7 +17,8 @@ from zmesh import _system
 
 CUDA = "CUDA_VISIBLE_DEVICES"
 HIP = "HIP_VISIBLE_DEVICES"  # on AMD GPUs, this takes precedence over CUDA_VISIBLE_DEVICES
-ROCR = "ROCR_VISIBLE_DEVICES"  # applied first: the HIP and CUDA variables index into the devices that this one selects
+# This variable is applied first. The HIP and CUDA variables index into the resulting list of devices.
+ROCR = "ROCR_VISIBLE_DEVICES"
 VARIABLES = (CUDA, HIP, ROCR)
 NVIDIA_GPUS = _system.NVIDIA_GPUS
 AMD_NODES = _system.AMD_NODES
@@ -39,7 +42,10 @@ _AMD_INSTINCT = {
 
 
 def parse(text: str) -> list[str]:
-    """Parse a device list such as CUDA_VISIBLE_DEVICES. As in CUDA, it ends at the first invalid entry, such as -1."""
+    """Parse a device list, such as the value of CUDA_VISIBLE_DEVICES.
+
+    As in CUDA, the list ends at the first invalid entry, for example -1.
+    """
     names = (name.strip() for name in text.split(","))
     valid = itertools.takewhile(lambda name: name.isdecimal() or name.startswith(("GPU-", "MIG-")), names)
     return list(dict.fromkeys(valid))
@@ -61,7 +67,7 @@ def visible() -> list[str]:
 
 
 def select(devices: Sequence[str]) -> None:
-    """Restrict this process, and those that it starts, to some of the devices that `visible` returned."""
+    """Restrict this process and its future children to a subset of the devices that `visible` returned."""
     os.environ[CUDA] = ",".join(devices)
     if HIP in os.environ or ROCR in os.environ:  # if either is set, torch ignores CUDA_VISIBLE_DEVICES
         os.environ[HIP] = os.environ[CUDA]
@@ -113,7 +119,7 @@ class Allocation:
         return self._has_ray_semantics() and ray_leaves_visible(env_vars, has_gpus=bool(self.devices))
 
     def conflict(self, env_vars: Mapping[str, str]) -> str:
-        """Return a warning if a runtime environment names other devices than the allocated ones, or else ""."""
+        """Return a warning if a runtime environment names GPUs that differ from the allocation, and "" otherwise."""
         for name in () if self._is_unrestricted(env_vars) else VARIABLES:
             text = env_vars.get(name)
             if text is None or text == self._variables[name]:
@@ -134,7 +140,7 @@ def _assign(variables: Mapping[str, str | None]) -> None:
 
 
 def installed() -> list[str]:
-    """Return the accelerator type of each GPU that a GPU driver lists, or "" where it is unknown."""
+    """Return the accelerator type of each GPU that a GPU driver lists. An unknown type is given as ""."""
     nvidia = [_fields(f"{path}/information", ":").get("Model", "") for path in _entries(NVIDIA_GPUS)]
     if nvidia or not os.path.exists(AMD_DEVICE):
         return [*map(accelerator_type, nvidia)]
@@ -146,7 +152,7 @@ def installed() -> list[str]:
 def accelerator_type(model: str) -> str:
     """Return Ray's name for an NVIDIA model.
 
-    The name consists of the upper-case words after the brand, up to and including the first that contains a digit:
+    The name consists of the upper-case words after the brand, up to and including the first word that contains a digit:
     "NVIDIA A100-SXM4-40GB" is A100. Other models keep their whole name: "NVIDIA GeForce RTX 3090 Ti" is
     GeForce-RTX-3090-Ti.
     """

@@ -1,6 +1,6 @@
 """Keeps a signal from leaking one of zmesh's locks on Python 3.14.
 
-In that version, a signal handler can run after `with lock:` has acquired the lock but before the block that releases it
+In that version, a signal handler can run after `with lock:` has acquired the lock, but before the body of the statement
 has begun. If the handler raises, the lock stays acquired, and the next call into zmesh hangs.
 """
 
@@ -20,7 +20,7 @@ _LOAD_ENTER = bytes((opcode.opmap["LOAD_SPECIAL"], 0)) if "LOAD_SPECIAL" in opco
 
 
 def defer_if_entering(number: int, frame: FrameType | None) -> bool:
-    """If a signal interrupted zmesh as it entered a `with` block, send the signal again and return True."""
+    """If a signal arrived while zmesh was entering a `with` block, send the signal again and return True."""
     if _LOAD_ENTER is None or not _is_entering(frame):
         return False
     _thread.start_new_thread(_send_again, (threading.main_thread().ident or 0, number))

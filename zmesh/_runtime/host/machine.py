@@ -26,7 +26,7 @@ DEFAULT_PORT = 27700
 PORTS = range(DEFAULT_PORT, DEFAULT_PORT + 1000, 10)  # tried in turn if no port was given
 CONNECT_TIMEOUT_S = 2.0  # a host that has not responded within this time counts as unreachable
 _OPTIONS = {"CPU": "num_cpus", "GPU": "num_gpus", "memory": "memory"}  # {resource: the option that sets it}
-_claims: "list[socket.socket]" = []  # sockets that reserve this process's base port; they stay open until it exits
+_claims: "list[socket.socket]" = []  # sockets that reserve this process's base port until the process exits
 WILDCARDS = ("0.0.0" + ".0", "::", "*")
 _NAME = r"[A-Za-z0-9._-]{1,255}"
 COMPRESSIONS = ("none", "lz4")
@@ -36,7 +36,10 @@ STORE_FRACTION = 0.3  # the object store's default share of usable memory, as in
 
 
 def cpus() -> int:
-    """Return the number of CPUs that this process may use: its affinity, limited by its cgroup quota, rounded up."""
+    """Return the number of CPUs that this process may use.
+
+    This is the size of the CPU affinity mask or the cgroup's CPU quota, whichever is smaller, rounded up.
+    """
     allowed = len(_system.allowed_cpus())
     return math.ceil(min(allowed, cgroups.cpu_limit() or allowed))
 
@@ -71,7 +74,7 @@ def python_minor() -> str:
 
 
 def numpy_version() -> str:
-    """Return the version of the installed NumPy, or "" if it is unknown. Importing NumPy would be too slow."""
+    """Return the installed NumPy version, or "" if it is unknown. NumPy is not imported, because that is slow."""
     with contextlib.suppress(OSError, StopIteration):
         folder = next(path for path in sys.path if os.path.isdir(os.path.join(path, "numpy")))
         name = next(name for name in os.listdir(folder or ".") if name.startswith("numpy-") and name.endswith("-info"))
@@ -117,7 +120,7 @@ def total_resources(settings: dict[str, Any]) -> dict[str, int]:
 
 
 def _label_resources(settings: dict[str, Any]) -> dict[str, int]:
-    """Return the resources that represent a node's labels, in practically unlimited amounts."""
+    """Return the resources that represent a node's labels. Their amounts are practically unlimited."""
     labels = settings.get("labels") or {}
     names = [name for key, value in labels.items() for name in (f"{LABEL}{key}", f"{LABEL}{key}={value}")]
     return dict.fromkeys(names, 1 << 40)
@@ -164,7 +167,10 @@ def _is_host(text: str) -> bool:
 
 
 def why_unreachable(host: str, port: int, timeout_s: float = CONNECT_TIMEOUT_S) -> str:
-    """Return why a port of another host cannot be reached; "" if it can. May take as long as the timeout."""
+    """Return the reason why a port of another host is unreachable, or "" if the port is reachable.
+
+    This call may block until the timeout expires.
+    """
     import socket
 
     try:
@@ -181,7 +187,7 @@ def why_unreachable(host: str, port: int, timeout_s: float = CONNECT_TIMEOUT_S) 
 
 
 def _try_claim(host: str, port: int) -> bool:
-    """Reserve `port` and the next two for this process. Return False if they are in use or already reserved."""
+    """Reserve three ports, starting at `port`, for this process. Return False if they are in use or reserved."""
     claim = _system.claim_port(port)
     if claim is None:
         return False
@@ -193,7 +199,10 @@ def _try_claim(host: str, port: int) -> bool:
 
 
 def is_free(host: str, port: int) -> bool:
-    """Return whether `port` and the next two are free. Another process may still bind them before the node does."""
+    """Return whether `port` and the next two ports are free.
+
+    Another process may still bind these ports before the node does.
+    """
     import socket
 
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -208,15 +217,15 @@ def is_free(host: str, port: int) -> bool:
 
 
 def format_address(host: str, port: int) -> str:
-    """Return HOST:PORT as `parse_address` reads it, with an IPv6 address in brackets."""
+    """Format an address as HOST:PORT, which `parse_address` accepts. An IPv6 address is enclosed in brackets."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def parse_address(text: str, port: int = DEFAULT_PORT) -> tuple[str, int]:
-    """Return (host, port) of `host`, `host:port`, `[v6]:port` or a plain IPv6 address.
+    """Parse `host`, `host:port`, `[v6]:port` or a plain IPv6 address into a (host, port) pair.
 
     Raises:
-        ConfigError: the text is none of these.
+        ConfigError: the text has none of these forms.
     """
     host, colon, number = text.rpartition(":")
     if text.startswith("["):
@@ -288,7 +297,7 @@ def spill_settings(settings: dict[str, Any]) -> SpillSettings:
 
 
 def _usable(path: str) -> bool:
-    """Return whether this user can write files to a directory. It is created if it does not exist."""
+    """Return whether this user can write files to a directory. The directory is created if it does not exist."""
     try:
         os.makedirs(path, 0o700, exist_ok=True)
         # Create a real file, because permission bits do not show where root can write.

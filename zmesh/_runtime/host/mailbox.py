@@ -23,7 +23,7 @@ class Mailbox:
         _system.send_wakeup(self._fd, 1)
 
     def stage(self, call: Callable[[], None]) -> None:
-        """Queue a call without waking the thread until `flush`, because a wake-up costs more than most calls."""
+        """Queue a call, but leave it to `flush` to wake the receiving thread. A wake-up costs more than most calls."""
         self._calls.put(call)
 
     def flush(self) -> None:

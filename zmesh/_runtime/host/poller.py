@@ -26,13 +26,13 @@ class Poller:
         self._poll.register(fd, select.POLLIN)
 
     def remove(self, fd: int) -> None:
-        """Stop watching a descriptor. Call this before closing it, as its number may be used again."""
+        """Stop watching a descriptor. Call this before closing the descriptor, as its number may be reused."""
         del self._readers[fd]
         with contextlib.suppress(OSError):
             self._poll.unregister(fd)
 
     def replace(self, owners: Mapping[int, object], read: Read) -> None:
-        """Watch these descriptors with `read`, instead of those passed to the previous `replace`.
+        """Watch these descriptors instead of those passed to the previous `replace`. `read` is their callback.
 
         Args:
             owners: the socket that owns each descriptor. ZeroMQ closes descriptors itself, so the sockets are compared
@@ -51,7 +51,7 @@ class Poller:
         self._readers[fd](fd)
 
     def wait(self, timeout_s: float | None) -> list[int]:
-        """Sleep until a descriptor is readable, or for `timeout_s` at most. Return the readable ones."""
+        """Wait up to `timeout_s` seconds for a descriptor to become readable. Return the readable descriptors."""
         return [fd for fd, _ in self._poll.poll(timeout_s)]
 
     def dispatch(self, ready: list[int]) -> None:

@@ -26,7 +26,7 @@ COMMAND_BYTES_MAX = 1024
 CLOCK_STEP_S = 0.01
 NOW_TIMEOUT_S = 5.0
 SIGTERM_INTERVAL_S = 0.2
-SILENT_S = 10.0  # tell the user if a stopping node has not said what it is waiting for within this time
+SILENT_S = 10.0  # the user is told if a stopping node goes this long without reporting what it is waiting for
 # Time between progress reports while a node stops. A node that no other host depends on exits before the first report.
 PROGRESS_INTERVAL_S = 1.5
 # Settings and environment variables that hold paths. The paths are made absolute, as the node runs in another
@@ -34,7 +34,7 @@ PROGRESS_INTERVAL_S = 1.5
 _PATH_SETTINGS = ("key_file", "spill_directory")
 PATH_VARIABLES = ("TMPDIR", "XDG_CACHE_HOME", "XDG_CONFIG_HOME", "XDG_RUNTIME_DIR", "XDG_STATE_HOME", "ZMESH_CACHE_DIR")
 # The node starts with garbage collection disabled, because collection slows imports and frees almost nothing. The node
-# enables it once it is running.
+# enables collection after start-up.
 _BOOT = (
     "import gc, sys; gc.disable(); sys.path[:] = {path!r}; from zmesh._runtime.node.start import main; main({ready})"
 )
@@ -46,7 +46,8 @@ if TYPE_CHECKING:
 
 Child: TypeAlias = "subprocess.Popen[bytes]"
 
-libraries: list[str] = []  # modules to preload in workers, for the zmesh libraries that this program has imported
+# The modules to preload in workers. They belong to the zmesh libraries that this program has imported.
+libraries: list[str] = []
 
 
 class NodeProcess:
@@ -85,13 +86,13 @@ class WallClock:
 
 
 def command_of(pid: int) -> str:
-    """Return the command line of a process; "" if it has exited."""
+    """Return the command line of a process, or "" if the process has exited."""
     # Redact credentials first, because a truncated URL might no longer be recognized.
     return redact(_system.command_of(pid, 2 * COMMAND_BYTES_MAX))[:COMMAND_BYTES_MAX]
 
 
 def open_pidfd(pid: int) -> int | None:
-    """Return a descriptor that is readable when the process has exited; None if it has exited already."""
+    """Return a descriptor that becomes readable when a process exits, or None if the process has already exited."""
     try:
         return _system.watch_process(pid)
     except OSError as error:
@@ -102,20 +103,20 @@ def open_pidfd(pid: int) -> int | None:
 
 
 def wait_exit(pidfd: int, timeout_s: float | None) -> bool:
-    """Wait until the process of a pidfd has exited. Return False if it has not within the timeout."""
+    """Wait until the process that a pidfd refers to has exited. Return False if the timeout expires first."""
     poll = select.poll()
     poll.register(pidfd, select.POLLIN)
     return bool(poll.poll(None if timeout_s is None else timeout_s * 1000))
 
 
 def kill(pidfd: int, number: int = signal.SIGKILL) -> None:
-    """Send a signal to the process of a pidfd, if it has not ended."""
+    """Send a signal to the process that a pidfd refers to. Do nothing if the process has exited."""
     with contextlib.suppress(ProcessLookupError):
         _system.signal_process(pidfd, number)
 
 
 def current_directory() -> str:
-    """Return the working directory of this process; "" if it was deleted."""
+    """Return the working directory of this process, or "" if the directory was deleted."""
     try:
         return os.getcwd()
     except FileNotFoundError:
@@ -123,13 +124,13 @@ def current_directory() -> str:
 
 
 def import_path() -> list[str]:
-    """Return sys.path with absolute paths, for a process in another directory."""
+    """Return sys.path with its entries made absolute, so that a process in another directory can use them."""
     cwd = current_directory()  # if the working directory was deleted, relative entries are omitted
     return [os.path.normpath(os.path.join(cwd, path)) for path in sys.path if cwd or os.path.isabs(path)]
 
 
 def absolute_path(path: str) -> str:
-    """Return an absolute path, for a process in another directory.
+    """Make a path absolute, so that a process in another directory can use it.
 
     Raises:
         ConfigError: the path is relative, and the working directory was deleted.
@@ -144,7 +145,7 @@ def absolute_path(path: str) -> str:
 
 
 def resolved(settings: dict[str, Any]) -> dict[str, Any]:
-    """Return the settings of a node with absolute paths."""
+    """Return a copy of a node's settings in which paths are absolute."""
     paths = {key: settings[key] for key in _PATH_SETTINGS if settings.get(key)}
     return settings | {key: absolute_path(os.path.expanduser(path)) for key, path in paths.items()}
 
@@ -158,10 +159,10 @@ def start_node(
         settings: see _runtime/host/machine.py. They are sent through a pipe, not in argv or the environment.
         private: whether the node exits with this process. Otherwise it keeps running, and drivers find it by name.
         name: name of a node that is not private.
-        meanwhile: called while the node starts, so that the caller can use the time.
+        meanwhile: called while the node starts, so that the caller can do other work in the meantime.
 
     Raises:
-        AlreadyRunningError: a node of this name runs.
+        AlreadyRunningError: a node with this name is already running.
         ConfigError: a setting is invalid.
         NotRunningError: the node died before it was ready, or belongs to a remote client and reached no member.
     """
@@ -171,9 +172,9 @@ def start_node(
     # Preload libraries only in a private node, because a shared node also serves jobs that do not need them.
     config["libraries"] = libraries if private else []
     path_variables = {key: absolute_path(os.environ[key]) for key in PATH_VARIABLES if os.environ.get(key)}
-    # The node must import the same zmesh as this process, even if its directory is no longer on sys.path. An editable
-    # install needs no path entry, and adding one would let other packages in the clone, such as `tests`, shadow the
-    # user's.
+    # The node must import the same zmesh as this process, even if zmesh's directory is no longer on sys.path. An
+    # editable install needs no path entry. Adding an entry would let other packages in the repository, such as `tests`,
+    # shadow the user's packages.
     is_editable = any("__editable___zmesh" in str(getattr(finder, "__module__", "")) for finder in sys.meta_path)
     path = import_path() + ([] if is_editable else [os.path.dirname(os.path.dirname(zmesh.__file__))])
     ready_read, ready_write = _pipe()
@@ -228,7 +229,9 @@ def start_node(
 
 
 def start_dashboard(config: dict[str, Any], log: int, descriptors: Sequence[int] = ()) -> Child:
-    """Start a dashboard that exits with this process. Its first line of output is its address or an error.
+    """Start a dashboard that exits with this process.
+
+    The first line that the dashboard prints is either its address or an error.
 
     Args:
         config: the settings that zmesh/_dashboard/child.py reads: "node", "token", and "port" or "listener".
@@ -276,7 +279,7 @@ def start_command(text: str, output: int) -> Child:
 
 
 def kill_session(pid: int) -> None:
-    """Kill a session leader and its process group. It must not have been reaped yet."""
+    """Kill a session leader and its process group. The leader must not have been reaped yet."""
     with contextlib.suppress(ProcessLookupError):
         _system.signal_group(pid, signal.SIGKILL)
 
@@ -296,12 +299,15 @@ def _pipe() -> tuple[int, int]:
 
 
 def _adopt(process: Child) -> None:
-    """Keep subprocess from warning that the node still runs when the Popen object is deleted."""
+    """Suppress the "still running" warning that `subprocess` emits when the node's Popen object is deleted."""
     process.returncode = 0
 
 
 def _failed_start(process: Child, timeout_s: float | None) -> NotRunningError:
-    """Kill a node that did not become ready, and return the error. `timeout_s` is given if it timed out."""
+    """Kill a node that did not become ready, and return the error.
+
+    `timeout_s` is None unless the start-up timed out.
+    """
     assert process.stderr is not None
     process.kill()
     with process.stderr:
@@ -314,7 +320,10 @@ def _failed_start(process: Child, timeout_s: float | None) -> NotRunningError:
 
 
 def _read_reply(fd: int, deadline: float) -> dict[str, Any] | None:
-    """Read the line of JSON that a node writes when it is ready. Return None if it exits or the deadline passes."""
+    """Read the line of JSON that a node writes when it is ready.
+
+    Return None if the node exits or the deadline passes first.
+    """
     poll = select.poll()
     poll.register(fd, select.POLLIN)
     data = b""
@@ -336,24 +345,25 @@ def stop_node(
     now: bool = False,
     on_progress: Callable[[str], None] = lambda text: None,
 ) -> dict[str, Any]:
-    """Stop a node, and kill it after the timeout. Does nothing if it has exited already.
+    """Stop a node, and kill it if the timeout expires. Do nothing if the node has already exited.
 
     Args:
         record: the record of the node, from rundir.find.
-        timeout_s: seconds to wait for it to exit.
+        timeout_s: seconds to wait for the node to exit.
         now: stop without waiting for other hosts, and kill the node after NOW_TIMEOUT_S.
-        on_progress: called with the node's current activity, if it does not exit immediately.
+        on_progress: called with the node's current activity, if the node does not exit immediately.
 
     Returns:
-        The shutdown report of the node: "moved", "lost" and "notes", if it had objects that other hosts need.
+        The node's shutdown report. If the node had objects that other hosts need, the report contains the keys "moved",
+        "lost" and "notes".
     """
     pidfd = open_pidfd(record["pid"])
     if pidfd is None:
         return {}
     leave_report = rundir.open_leave_report(record["path"])
     try:
-        # Check after opening the pidfd, to be sure that the pidfd refers to the node and not to a process that reused
-        # its pid.
+        # Check the node's record only after opening the pidfd. This ensures that the pidfd refers to the node, and not
+        # to a process that has reused the node's pid.
         current = rundir.running(record["path"])
         if current is None or (current["pid"], current["node"]) != (record["pid"], record["node"]):
             return {}
@@ -396,7 +406,7 @@ def _progress_reporter(leave_report: int | None, on_progress: Callable[[str], No
 def _request_exit(pidfd: int, timeout_s: float, now: bool, report_progress: Callable[[], None]) -> bool:
     """Send SIGTERM, and return whether the node exited in time.
 
-    With `now`, the signal is repeated, which makes the node exit without waiting for other hosts.
+    If `now` is True, the signal is repeated, which makes the node exit without waiting for other hosts.
     """
     deadline = monotonic() + timeout_s
     kill(pidfd, signal.SIGTERM)

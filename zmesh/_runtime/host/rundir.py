@@ -49,10 +49,10 @@ _LOCK_RETRY_S = 0.002
 
 
 def base() -> str:
-    """Return the directory with the run directories of all nodes of this user. It is created if it does not exist.
+    """Return the parent directory of all of this user's run directories, creating it if necessary.
 
     Raises:
-        ConfigError: it cannot be created, or other users can open it.
+        ConfigError: the directory cannot be created, or other users can open it.
     """
     runtime = os.environ.get("XDG_RUNTIME_DIR", "")
     path = os.path.join(runtime, "zmesh") if runtime and _is_ours(runtime) else f"{_TMP}/zmesh-{os.getuid()}"
@@ -104,7 +104,7 @@ def _is_ours(path: str) -> bool:
 
 
 class RunDir:
-    """The run directory of a node. In the node itself, `locks` are the descriptors that hold its locks."""
+    """The run directory of a node. In the node itself, `locks` contains the descriptors that hold the node's locks."""
 
     def __init__(self, path: str, locks: tuple[int, ...] = ()) -> None:
         self.path = path
@@ -125,7 +125,7 @@ class RunDir:
             name: name of the node; None for a private node.
 
         Raises:
-            AlreadyRunningError: a node of this name runs already.
+            AlreadyRunningError: a node with this name is already running.
             ConfigError: the name is invalid, or the directory cannot be created.
         """
         if name is not None and is_address(name):
@@ -160,7 +160,7 @@ class RunDir:
         return os.path.join(self.path, peer[NODE_ID_BYTES:].hex())
 
     def remove_socket(self, peer: PeerID) -> None:
-        """Remove the socket file of a process that has exited or disconnected, because ZeroMQ does not."""
+        """Remove the socket file of a process that has exited or disconnected. ZeroMQ leaves the file behind."""
         with contextlib.suppress(OSError):
             os.unlink(self.socket_of(peer))
 
@@ -239,7 +239,9 @@ class RunDir:
 
 
 def _take_lock(path: str, wait_s: float) -> int | None:
-    """Lock a run directory and return the lock's descriptor, or None if it is still locked after `wait_s`.
+    """Lock a run directory and return the lock's descriptor.
+
+    Return None if another process still holds the lock after `wait_s` seconds.
 
     Raises:
         FileNotFoundError: the directory does not exist.
@@ -279,7 +281,7 @@ def _is_held(path: str) -> bool:
 
 
 def _delete_node_files(path: str) -> None:
-    """Delete a node's sockets, record, logs, and files of Serve and transient jobs. Other files are kept."""
+    """Delete a node's sockets, record and logs, and the files of Serve and of transient jobs. Keep all other files."""
     for name in ("serve", TRANSIENT_JOBS):  # zmesh/serve/_server/listener.py describes the "serve" directory
         if os.path.isdir(directory := os.path.join(path, name)):
             import shutil
@@ -325,7 +327,9 @@ def is_address(text: str) -> bool:
 
 
 def state_directory(name: str, keyring: str) -> str:
-    """Return the directory for what a node keeps across reboots, without creating it; "" if the user has no home.
+    """Return the path of the directory in which a node keeps state across reboots.
+
+    The directory is not created. The result is "" if the user has no home directory.
 
     The path includes the host name, because hosts may share a home directory. It also includes a hash of the key file's
     path, because the same node name may be used in several meshes.
@@ -338,7 +342,10 @@ def state_directory(name: str, keyring: str) -> str:
 
 
 def find(name: str) -> dict[str, Any] | None:
-    """Return the record of the running node of this name (pid, node, path, name, private, version, ...), or None."""
+    """Return the record of the running node with this name, or None if there is no such node.
+
+    The record's keys include "pid", "node", "path", "name", "private" and "version".
+    """
     with contextlib.suppress(ConfigError):  # if the base directory is unusable, no named node can be running
         return running(os.path.join(base(), name)) if _NAME.fullmatch(name) else None
     return None
@@ -369,7 +376,10 @@ def mismatch(record: dict[str, Any], who: str) -> str:
 
 
 def describe_missing(name: str) -> str:
-    """Return the error message for a node that is not running, which mentions whether the last one was killed."""
+    """Return the error message for a node that is not running.
+
+    If the previous node with this name was killed, the message says so.
+    """
     text = f"no node named {name!r} of this user is running on this host"
     path = os.path.join(base(), name)
     last = _record(path) if _NAME.fullmatch(name) else None
@@ -377,13 +387,13 @@ def describe_missing(name: str) -> str:
 
 
 def was_killed(name: str, node: str) -> bool:
-    """Return whether a node was killed, judging by its leftover node.json, which a clean exit deletes."""
+    """Return whether a node was killed. A killed node leaves node.json behind, whereas a clean exit deletes it."""
     record = _record(os.path.join(base(), name))
     return record is not None and record["node"] == node
 
 
 def open_leave_report(path: str) -> int | None:
-    """Open the shutdown report of the node with this run directory. Return its descriptor, or None if it is missing."""
+    """Open the shutdown report in a run directory. Return the descriptor, or None if the report is missing."""
     try:
         return os.open(os.path.join(path, "leave_report"), os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
     except OSError:
@@ -397,7 +407,7 @@ def set_leave_timeout(path: str, seconds: float) -> None:
 
 
 def read_leave_report(fd: int) -> dict[str, Any]:
-    """Return the shutdown report of a node that has exited, or {} if it was killed. Closes the descriptor."""
+    """Read an exited node's shutdown report and close the descriptor. Return {} if the node was killed."""
     try:
         with open(fd) as file:
             report: dict[str, Any] = json.load(file)

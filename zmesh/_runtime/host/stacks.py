@@ -1,7 +1,7 @@
 """Dumps the Python stacks of a node and its workers, even if a process hangs or holds the GIL.
 
 On a signal, the node and its forks write the stacks of their threads into a file of the run directory. faulthandler
-does this without running Python code and without a tracer. If C code crashes, it writes the stack to stderr.
+does this without running Python code and without a tracer. If C code crashes, faulthandler writes the stack to stderr.
 """
 
 import contextlib
@@ -28,7 +28,9 @@ def listen(run_dir: RunDir) -> None:
 
 
 def processes_of(node: int) -> list[tuple[int, str]]:
-    """Return (pid, "node", "forkserver" or "worker") for each of a node's processes that can dump its stacks.
+    """Return (pid, role) for each of a node's processes that can dump its stacks.
+
+    The role is "node", "forkserver" or "worker".
 
     Args:
         node: process ID of the node.

@@ -3,7 +3,7 @@
 A process that is woken by a message waits until the running process has used its time slice, which lasts milliseconds,
 unless the woken process has shorter slices. Shorter slices do not change a process's share of the CPU.
 
-Source: Linux 6.12, kernel/sched/fair.c, do_preempt_short; sched_setattr(2). Older kernels ignore it.
+Source: Linux 6.12, kernel/sched/fair.c, do_preempt_short; sched_setattr(2). Older kernels ignore the request.
 """
 
 from zmesh import _system
@@ -25,5 +25,5 @@ def restore() -> None:
 
 
 def slice_s() -> float:
-    """Return the time slice of this thread in seconds; 0 if it is unknown."""
+    """Return the time slice of this thread in seconds, or 0 if it is unknown."""
     return _system.time_slice() / 1e9

@@ -3,8 +3,8 @@
     12.345678 program 71 < 0a1b2c3d  Done(results=[...], timings=[], kept=[])
     12.345702 program 71   > Resolved(entries=[...])
 
-A driver, its private node and their workers write to the driver's stderr. A node of `zmesh up` and its workers write
-to the log of that node. Without the environment variable this module has no overhead, as it changes no lists or
+A driver, its private node and their workers write to the driver's stderr. A node started by `zmesh up` and its workers
+write to the log of that node. Without the environment variable this module has no overhead, as it changes no lists or
 methods.
 """
 
@@ -39,7 +39,7 @@ def write_to_program(pid: int) -> None:
     """Send the trace output of this node and its forks to the driver's stderr.
 
     Args:
-        pid: process ID of the driver; 0 for a node of `zmesh up`, whose stderr is its log.
+        pid: process ID of the driver, or 0 for a node started by `zmesh up`, whose stderr is its log.
     """
     global _file
     if _enabled:
@@ -47,12 +47,12 @@ def write_to_program(pid: int) -> None:
 
 
 def effects(role: str) -> list[Any]:
-    """Return a list for a state machine's effects. If tracing is enabled, it logs each effect that is added."""
+    """Return a list for a state machine's effects. If tracing is enabled, the list logs each effect that is added."""
     return _Effects(role) if _enabled else []
 
 
 def follow(core: Core, role: str) -> Core:
-    """Return the state machine `core`, patched to log each message that it receives if tracing is enabled."""
+    """Return the state machine `core`. If tracing is enabled, first patch it to log each received message."""
     if _enabled:
         receive = core.receive  # type: ignore[attr-defined]  # all cores have it
 
