@@ -1,6 +1,6 @@
-"""What `zmesh.init()` does: find the running node of this user or start a private one, and connect to it.
+"""Implements `zmesh.init()`: finds this user's running node or starts a private node, and connects to it.
 
-The client's modules take as long to import as a node takes to start, so they are imported while the node starts.
+Importing the client's modules takes as long as starting a node, so the modules are imported while the node starts.
 """
 
 import gc
@@ -47,10 +47,11 @@ def connect(
     Args:
         settings: the options for a node that this call starts; see _runtime/host/machine.py. "preload" applies only to
             this job's workers.
-        parent_node: in a forked child, the run directory of its parent's node, which is used if that still runs.
+        parent_node: in a forked child, the run directory of the parent's node. That node is used if it is still
+            running.
 
     Raises:
-        NotRunningError: no node of this name runs.
+        NotRunningError: no node with this name is running.
         ConfigError: a setting is invalid.
     """
     preload = settings.pop("preload", ())
@@ -153,7 +154,9 @@ def _start_guest(address: tuple[str, int], settings: dict[str, Any], key_file: s
 
 
 def _import_session(*, functions: bool = True) -> None:
-    """Import the modules of a session, with garbage collection disabled because it only slows imports.
+    """Import the modules that a session needs.
+
+    Garbage collection is paused, because it would only slow the imports.
 
     Args:
         functions: also import cloudpickle, which is needed only to send functions defined in the driver's script.

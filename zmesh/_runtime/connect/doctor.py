@@ -1,4 +1,4 @@
-"""The checks of `zmesh doctor`, which find the problems that a node started from this process would have."""
+"""The checks of `zmesh doctor`. They detect problems that would affect a node started from this process."""
 
 import importlib.metadata
 import os
@@ -35,7 +35,7 @@ class Check:
 
 
 def check_host(node: str, key_file: str | None) -> list[Check]:
-    """Check this host and, if a node with this name is running, that node's log."""
+    """Check this host. If a node with the given name is running, also check that node's log."""
     record = None if rundir.is_address(node) else rundir.find(node)
     checks = [_versions(), *_packages(), _cpus(), _memory(), _open_files(record), *_file_size(record)]
     checks += [_gpus(), _spilling()]
@@ -72,7 +72,7 @@ def _versions() -> Check:
 
 
 def _packages() -> list[Check]:
-    """Return a check for each installed package that is older than zmesh or one of its extras requires."""
+    """Report each installed package that is older than the version required by zmesh or by one of its extras."""
     try:
         requirements = importlib.metadata.requires("zmesh") or []
     except importlib.metadata.PackageNotFoundError:  # the package was copied, not installed
@@ -122,7 +122,7 @@ def _memory() -> Check:
 
 
 def _open_files(record: dict[str, Any] | None) -> Check:
-    """Check the open-file limit of the running node, or else the limit that a new node would get."""
+    """Check the running node's open-file limit. If no node is running, check the limit that a new node would get."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     whose = ""
     if record is not None and (node_limit := _system.soft_limit_of(record["pid"], resource.RLIMIT_NOFILE)) is not None:

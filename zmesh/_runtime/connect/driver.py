@@ -30,8 +30,8 @@ from zmesh.exceptions import MeshError, NotRunningError
 
 HELLO_TIMEOUT_S = 10.0
 STOP_TIMEOUT_S = 5.0  # a private node is killed if it has not exited this long after SIGTERM
-# The same timeout for a remote client's node. It is longer because, before exiting, that node copies objects that other
-# jobs still need to other hosts.
+# The stop timeout for a remote client's node. It is longer because other jobs may still need that node's objects, which
+# must be copied to other hosts before the node exits.
 GUEST_STOP_TIMEOUT_S = 35.0
 NODE_DIED_MESSAGE = (
     "the node of this program died, and its workers with it. Unfinished tasks are lost: call zmesh.init() and submit "
@@ -60,8 +60,8 @@ class DriverSession(Session):
     Args:
         record: the record of the node, see _runtime/host/rundir.py.
         run_dir: the run directory of the node.
-        node: the process of the node, if it is private.
-        kind: "driver", or "observer", which submits nothing.
+        node: the node's process if the node is private, and None otherwise.
+        kind: "driver" or "observer". An observer submits no tasks.
     """
 
     def __init__(
@@ -122,7 +122,7 @@ class DriverSession(Session):
         )
 
     def _dial_node(self, effect: fx.DialNode) -> None:
-        """Set up direct connections to remote nodes on first use, and delegate all DialNode effects to them."""
+        """Create the DirectSockets object on first use. That object handles this and all later DialNode effects."""
         if self._keyring is not None:
             from zmesh._runtime.network.direct_sockets import DirectSockets
 

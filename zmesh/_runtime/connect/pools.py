@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from zmesh._runtime.session.session import Session
 
 TIMEOUT_S = 10.0
-LEADER_TIMEOUT_S = 3.0  # when listing pools, a leader that takes longer to reply is treated as dead
+LEADER_TIMEOUT_S = 3.0  # when pools are listed, a leader that does not reply within this time is treated as dead
 REDIRECTS_MAX = 8  # a request is redirected more than once only while the pool's leader is changing
 
 
@@ -44,7 +44,10 @@ def change(name: str, settings: dict[str, Any]) -> Pool:
 
 
 def all_known(session: "Session") -> list[Pool]:
-    """Return each pool's state from its leader, or from the connected node's copy if the leader does not reply."""
+    """Return the state of each pool, as reported by the pool's leader.
+
+    If a leader does not reply, the connected node's copy of the state is used instead.
+    """
     pools = {pool.name: pool for pool in _list_pools(session, bytes.fromhex(session.status()["node"]))}
     for node in dict.fromkeys(pool.keepers[0] for pool in pools.values()):
         with contextlib.suppress(GetTimeoutError):

@@ -64,7 +64,8 @@ def _running() -> list[NodeRecord]:
 def _named_nodes() -> list[NodeRecord]:
     """Return this user's named nodes on this host, in order of preference.
 
-    Head nodes come first, newest first, then other nodes started by `ray start`, then the node named "default".
+    Head nodes come first, from newest to oldest. They are followed by other nodes started by `ray start`, and then by
+    the node named "default".
     """
 
     def precedence(node: NodeRecord) -> tuple[bool, bool, bool, int]:
@@ -89,7 +90,7 @@ def _node_of_program() -> str:
 
 
 def _members_here(host: str, port: int | None = None) -> list[NodeRecord]:
-    """Return the local nodes that listen on this address, followed by those that used it to join their mesh."""
+    """Return the local nodes that listen on this address, followed by the local nodes that joined through it."""
     nodes, numeric = _named_nodes(), set(addresses._numeric(host, 0))
 
     def has_joined(node: NodeRecord) -> bool:
@@ -106,7 +107,7 @@ def own_address(host: str) -> str:
 
 
 def _node_of_host(host: str, port: int, first_ports: tuple[int, ...]) -> str:
-    """Return the name or address of the node to use in place of a Ray dashboard or Ray Client server address."""
+    """Translate the address of a Ray dashboard or Ray Client server into the name or address of a zmesh node."""
     if nodes := _members_here(host):
         node = max(nodes, key=lambda node: port in _other_ports(node))
         if port not in (0, node["port"], *_other_ports(node)) and own_address(host):

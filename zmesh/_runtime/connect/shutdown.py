@@ -15,7 +15,7 @@ from zmesh._runtime.session.session import Session
 from zmesh._wire.messages import PENDING, EndJob
 from zmesh.exceptions import MeshError
 
-ACTORS_END_S = 5.0  # the timeout for actors to finish their calls, and again for them to exit
+ACTORS_END_S = 5.0  # actors get this long to finish their calls, and the same time again to exit
 # How long actor calls may keep running after Ctrl-C. They are then interrupted and get ACTORS_END_S to clean up.
 CTRL_C_TIMEOUT_S = 0.5
 REPLY_TIMEOUT_S = 1.0  # how long to wait for the node to confirm that all workers have exited
@@ -28,7 +28,8 @@ T = TypeVar("T", bound=Entry)
 def end_work(session: Session) -> None:
     """Stop the actors, tasks and workers of a job, and print their output.
 
-    Waits ACTORS_END_S for actor calls, the same for actors to exit, and END_S for workers. Stragglers are killed.
+    Wait up to ACTORS_END_S for actor calls to finish, up to ACTORS_END_S for actors to exit, and up to END_S for
+    workers to exit. Processes that take longer are killed.
     """
     try:
         if session.core.welcome is not None and session.core.specs.next_index:
