@@ -7,7 +7,8 @@ from zmesh.exceptions import ConfigError
 
 from ..units import parse_duration, parse_size
 
-DEFAULT_MAX_SLOTS = 250  # -j0 ("as many as possible") runs this many jobs at once, or one per CPU if that is more
+# With -j0 ("as many as possible"), the number of concurrent jobs is this value or the CPU count, whichever is larger.
+DEFAULT_MAX_SLOTS = 250
 SLOTS_MAX = 1_000_000
 
 
@@ -50,7 +51,7 @@ def parse_seconds(flag: str, text: str) -> float:
 
 
 def parse_timeout(text: str | None) -> tuple[float | None, float | None]:
-    """Parse --timeout into (seconds, multiple of the median run time). At most one of them is set."""
+    """Parse --timeout into (seconds, multiple of the median run time). At least one of the two values is None."""
     if text is None:
         return None, None
     if text.endswith("%"):

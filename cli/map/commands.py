@@ -1,4 +1,4 @@
-"""Connects the planner, submitter and runner that execute the shell commands of `zmesh map` and `zmesh exec`."""
+"""Runs the shell commands of `zmesh map` and `zmesh exec`, using a Plan, a Submitter and a Runner."""
 
 import os
 import sys

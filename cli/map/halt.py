@@ -7,7 +7,8 @@ import re
 from zmesh.exceptions import ConfigError
 
 FAILED_MAX = 101  # the highest failure count used as an exit code; shells reserve the codes above 125
-PERCENT_MIN_JOBS = 3  # a percentage in --halt applies only after this many jobs, as fewer are not meaningful
+# A percentage in --halt applies only after this many jobs have finished, because a smaller sample is not meaningful.
+PERCENT_MIN_JOBS = 3
 _SYNTAX = r"(now|soon),(fail|success|done)=(\d+)(%?)"
 _ALIASES = {"0": "never", "1": "soon,fail=1", "2": "now,fail=1"}
 
@@ -81,5 +82,5 @@ class HaltPolicy:
 
     @property
     def exit_code(self) -> int:
-        """The exit code of the run: the code chosen when --halt stopped it, or else the number of failed jobs."""
+        """The exit code of the run. This is the number of failed jobs, unless --halt stopped the run and set a code."""
         return min(FAILED_MAX, self.failed) if self._code is None else self._code

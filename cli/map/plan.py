@@ -179,7 +179,7 @@ class Plan:
         return blocks.RecordFormat(end=end, start=start, lines=settings.max_lines or 1)
 
     def _take_header(self, file: BinaryIO) -> tuple[bytes, BinaryIO]:
-        """Read the header that is prepended to each block. Returns it and a stream of the remaining data."""
+        """Read the header that is prepended to each block, and return (header, stream of the remaining data)."""
         header = "1" if self._settings.header == ":" else self._settings.header or "0"
         if header.isdigit():
             return b"".join(file.readline() for _ in range(int(header))), file
@@ -212,7 +212,7 @@ class Plan:
                 block = header + (
                     records.without_separators(bytes(block)) if self._settings.remove_rec_sep else bytes(block)
                 )
-            # Unlike bytes, a PickleBuffer is written to the object store and read from it without an extra copy.
+            # Unlike bytes, a PickleBuffer passes through the object store without an extra copy.
             is_inline = len(block) <= INLINE_BYTES
             data: Data = bytes(block) if is_inline else [zmesh.put(pickle.PickleBuffer(block))]
             yield self._block_job(number, data, len(block))
@@ -243,14 +243,17 @@ class Plan:
         return (FileRange(path, begin, length, stat.st_size, stat.st_mtime_ns, header) for begin, length in ranges)
 
     def _was_done(self, number: int) -> bool:
-        """Return whether a resumed run can skip this input block. Blocks may share a command, so match by number."""
+        """Return whether a resumed run can skip this input block.
+
+        Blocks are matched by number, because several blocks may have the same command.
+        """
         done = self._completed
         return done is not None and any(
             done.has(number, command) for command in self._as_logged(self.template.fill(_BLOCK_ARGUMENTS, number))
         )
 
     def _as_logged(self, command: str) -> Iterable[str]:
-        """Return each way that an earlier run could have logged a command: one per possible value of `{%}`."""
+        """Return every form in which an earlier run could have logged a command, one for each value of `{%}`."""
         if SLOT not in command:
             return (command,)
         return (command.replace(SLOT, str(slot)) for slot in range(1, max(self._slots, DEFAULT_MAX_SLOTS) + 1))
@@ -281,7 +284,7 @@ def read_inputs(sources: Sequence[Source], settings: Settings, on_idle: Callable
 
 
 def _file_names(templates: Sequence[Template], arguments: Sequence[str], number: int) -> tuple[str, ...]:
-    """Expand file name templates for a job. If `{}` stands for several arguments, each gives one name."""
+    """Expand file name templates for a job. If `{}` stands for several arguments, each argument produces one name."""
     names: list[str] = []
     for template in templates:
         groups = [arguments] if template.has_positions or not arguments else [[argument] for argument in arguments]

@@ -1,8 +1,9 @@
 """--py and --call: evaluates Python for each input line, in long-lived workers.
 
-Input is decoded as text, with any line endings and without its byte order mark, whereas shell commands get the bytes
-unchanged. A file name is not transcoded if -0 is given, or if only its raw bytes name an existing file. --json and
---header skip empty lines, and a line with more fields than the header causes a warning.
+Shell commands receive their input bytes unchanged, but --py and --call decode the input as text. All line endings are
+accepted, and a byte order mark is removed. A file name is not transcoded if -0 is given, or if the file exists only
+under the undecoded name. --json and --header skip empty lines. A line with more fields than the header causes a
+warning.
 """
 
 import ast
@@ -32,7 +33,7 @@ from .settings import FLAGS, WITH_PYTHON, Settings, changed
 
 
 def expression(text: str) -> Callable[[Any], Any]:
-    """Return the function for --py. Its argument is `x`, and the modules that it uses are imported automatically.
+    """Compile a --py expression into a function of `x`. Modules that the expression uses are imported automatically.
 
     Raises:
         ConfigError: The text is not an expression, or a module that it uses fails to import.
@@ -50,7 +51,7 @@ def expression(text: str) -> Callable[[Any], Any]:
 
 
 def _is_module(path: str) -> bool:
-    """Return whether a dotted name can be imported as a module, as opposed to being an attribute or undefined."""
+    """Return whether a dotted name refers to an importable module, rather than to an attribute or to nothing."""
     try:
         _import_module(path, "--py")
     except ModuleNotFoundError:
@@ -59,7 +60,7 @@ def _is_module(path: str) -> bool:
 
 
 def _import_module(name: str, flag: str) -> types.ModuleType:
-    """Import a module that --py or --call needs. `flag` names the option in error messages.
+    """Import a module that --py or --call needs. `flag` is the option name to show in error messages.
 
     Raises:
         ModuleNotFoundError: The module does not exist.
@@ -78,7 +79,7 @@ def _import_module(name: str, flag: str) -> types.ModuleType:
 
 
 def import_function(text: str) -> Callable[[Any], Any]:
-    """Import the function that --call names as MODULE:FUNCTION.
+    """Import the function that is given to --call in the form MODULE:FUNCTION.
 
     Raises:
         ConfigError: The function does not exist or is not callable.
@@ -101,7 +102,7 @@ def import_function(text: str) -> Callable[[Any], Any]:
 def run(
     out: Any, function: Any, inputs: Inputs, *, keep_order: bool, batch: int | None, concurrency: int | None
 ) -> int:
-    """Apply the function to all inputs, and return the number of failures, up to 101.
+    """Apply the function to all inputs, and return the number of failures, capped at 101.
 
     Args:
         out: The binary stream for the results.
@@ -109,7 +110,7 @@ def run(
         inputs: The input records.
         keep_order: Write the results in input order.
         batch: The number of inputs per call, or None to pass them one by one.
-        concurrency: The number of concurrent tasks. None means one per CPU, plus some queued ones.
+        concurrency: The number of concurrent tasks. If None, one task runs per CPU and a few more are queued.
     """
     values: Iterator[Any] = (_value(record, inputs.names) for record in _checked_records(inputs))
     items = iter(lambda: list(itertools.islice(values, batch)), []) if batch else values
@@ -135,7 +136,7 @@ def _encode(text: str) -> bytes:
 
 
 def _checked_records(inputs: Inputs) -> Iterator[Record]:
-    """Yield the records, with a warning for the first one that has more fields than the header."""
+    """Yield the records, and warn about the first record that has more fields than the header."""
     for record in inputs.records:
         is_too_long = inputs.names and any(record[len(inputs.names) :])
         if is_too_long:
@@ -151,7 +152,10 @@ def _checked_records(inputs: Inputs) -> Iterator[Record]:
 
 
 def _value(record: Record, names: list[str]) -> Any:
-    """Return the argument for --py or --call: the line, a list of its columns, or a dict of them with --header."""
+    """Return the argument for --py or --call.
+
+    The argument is the line or a list of its columns. With --header, it is a dict that maps column names to values.
+    """
     if names:
         return dict(zip(names, record, strict=False))
     return record[0] if len(record) == 1 else record
@@ -160,8 +164,8 @@ def _value(record: Record, names: list[str]) -> Any:
 def _local_modules() -> list[str]:
     """Return the paths of the modules and packages that were imported from the current directory.
 
-    A module is omitted if an ignore file, such as .gitignore, excludes any of its files. Its other files still reach
-    remote hosts, in the copy of the current directory.
+    A package or module is omitted if any of its files is excluded by an ignore file such as .gitignore. The files that
+    are not excluded still reach remote hosts, because the current directory is copied to those hosts.
     """
     directory = os.getcwd()
     files = (getattr(module, "__file__", None) or "" for name, module in sys.modules.copy().items() if "." not in name)
@@ -184,14 +188,15 @@ def run_lines(words: Sequence[str], settings: Settings) -> int:
         raise ConfigError(f"--py and --call cannot be used with flags that apply only to commands: {flags}")
     if settings.py is not None and settings.call is not None:
         raise ConfigError("give --py or --call, not both; an expression may call a function: --py 'module.f(x)'")
-    sys.path.insert(0, "")  # import from the current directory, as `python -m` does; other hosts get a copy of it
+    # Import from the current directory, as `python -m` does. Other hosts get a copy of this directory.
+    sys.path.insert(0, "")
     user_function = expression(settings.py) if settings.py is not None else import_function(settings.call or "")
     function = wrap_function(user_function, as_json=settings.json, is_batch=settings.batch is not None)
     inputs = read_inputs(sources, settings)
     if settings.shuf:
         inputs.records = iter(shuffled(inputs.records))
-    # Send local modules as `py_modules`. A remote host may already have a directory at this path, created by earlier
-    # jobs, that lacks the modules.
+    # Send local modules as `py_modules`. Earlier jobs may have created the working directory on a remote host, in which
+    # case the directory exists but does not contain the modules.
     modules = _local_modules() if len(zmesh.nodes()) > 1 else []
     cpus = zmesh.cluster_resources().get("CPU", 0)
     slots = parse_slots(settings.jobs, cpus)

@@ -32,8 +32,8 @@ class DirectoryResults:
         folder = Path(self._directory, *(_truncated(_escaped(level)) for level in levels))
         _write_folder(entry, out, err, folder)
         if not arguments:
-            # Jobs without arguments, such as those of --pipe, all overwrite DIR/stdout, where scripts written for
-            # GNU parallel expect it. Keep each job's output under its number too.
+            # Jobs without arguments, such as --pipe jobs, all overwrite DIR/stdout, because scripts written for GNU
+            # parallel expect that path. Also save each job's output in a directory named after the job number.
             _write_folder(entry, out, err, folder / str(entry.number))
 
 
@@ -47,9 +47,9 @@ def _truncated(name: str) -> str:
 
 
 class TemplateResults:
-    """--results 'out_{1}': one file per job, with its standard error next to it in a .err file.
+    """--results 'out_{1}': writes each job's output to one file, and its standard error to a matching .err file.
 
-    A name that ends in / is a directory, laid out as by `DirectoryResults`.
+    A name that ends in / denotes a directory, which receives the same files that `DirectoryResults` writes.
     """
 
     def __init__(self, template: Template) -> None:
@@ -113,7 +113,10 @@ class TableResults:
 
 
 class JsonResults:
-    """--results FILE.json: one JSON line per job, with the columns of `TableResults`. "V" holds the arguments."""
+    """--results FILE.json: writes one line of JSON per job.
+
+    The keys are the column names of `TableResults`. The job's arguments are stored under the key "V".
+    """
 
     def __init__(self, path: str, mode: str) -> None:
         self._file = open(path, mode)  # noqa: SIM115  # closed at exit
@@ -135,7 +138,7 @@ Results = DirectoryResults | TemplateResults | TableResults | JsonResults
 
 
 def open_results(destination: str, names: Sequence[str], *, marker: str, append: bool) -> Results:
-    """Return the writer that the value of --results selects. With `append`, an existing table is appended to."""
+    """Return the writer for a --results value. If `append` is true, rows are added to an existing table."""
     mode = "a" if append else "w"
     if destination.endswith((".csv", ".tsv")):
         return TableResults(destination, names, mode)

@@ -12,7 +12,7 @@ from zmesh.exceptions import ConfigError, NodeDiedError
 from .jobs.task import INSIDE
 from .settings import Settings
 
-# Replaces the advice in NodeDiedError, which is meant for Python programs, with advice for the shell.
+# The advice in a NodeDiedError message is meant for Python programs. Replace it with advice for shell users.
 _ADVICE = (
     "call zmesh.init() and submit them again",
     "run the command again. With --joblog FILE and --resume, `zmesh map` skips the jobs that have finished",
@@ -59,8 +59,11 @@ def _run(words: Sequence[str], settings: Settings) -> int:
 
 
 def _connected(action: Callable[[], int], address: str | None = None) -> int:
-    """Call `action` while connected to the mesh. Returns its exit code, or the code for Ctrl-C or a closed pipe."""
-    gc.disable()  # speeds up startup, whose imports create many objects but no garbage
+    """Call `action` while connected to the mesh, and return the exit code that `action` returns.
+
+    After Ctrl-C or a broken pipe, return the corresponding exit code instead.
+    """
+    gc.disable()  # this speeds up startup, because imports create many objects but no garbage
     try:
         zmesh.init(address)
     finally:
@@ -70,7 +73,7 @@ def _connected(action: Callable[[], int], address: str | None = None) -> int:
         with _blocking(0), _blocking(1), _blocking(2):
             return action()
     except BrokenPipeError:
-        # The reader has closed the pipe, so exit as `cat` would. Redirect stdout, or the flush at exit would fail too.
+        # The reader has closed the pipe, so exit as `cat` would. Redirect stdout so that the flush at exit succeeds.
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
         return 128 + signal.SIGPIPE
     except KeyboardInterrupt:
@@ -83,7 +86,10 @@ def _connected(action: Callable[[], int], address: str | None = None) -> int:
 
 @contextlib.contextmanager
 def _blocking(descriptor: int) -> Iterator[None]:
-    """Make a descriptor blocking. Otherwise Python mistakes a pause in the input for EOF, and may drop output."""
+    """Put a descriptor in blocking mode.
+
+    In non-blocking mode, Python mistakes a pause in the input for EOF, and may drop output.
+    """
     try:
         was_blocking = os.get_blocking(descriptor)
     except OSError:  # the descriptor is closed
@@ -91,7 +97,8 @@ def _blocking(descriptor: int) -> Iterator[None]:
     if was_blocking:
         yield
         return
-    # O_NONBLOCK is shared with the process that set it, so keep a duplicate descriptor to restore the flag afterwards.
+    # Clearing O_NONBLOCK also affects the process that set the flag. Keep a duplicate of the descriptor, so that the
+    # flag can be restored afterwards.
     duplicate = os.dup(descriptor)
     os.set_blocking(duplicate, True)
     try:

@@ -1,13 +1,13 @@
-"""Schedules jobs on the mesh and routes their output, until all have finished or --halt stops the run.
+"""Schedules jobs on the mesh and routes their output, until all jobs have finished or --halt stops the run.
 
-Each worker receives a batch of jobs and runs them sequentially. A batch is a single job, or as many short jobs as take
-about `BATCH_S` in total.
+Each worker receives a batch of jobs and runs them sequentially. A batch contains either a single job, or several short
+jobs that take about `BATCH_S` seconds in total.
 
 A worker reports outcomes from the front of its batch and returns unstarted jobs from the end, so `_Batch.jobs` is
-always the contiguous range of outstanding jobs. Outcomes are reported in groups, but each is written to the
+always the contiguous range of outstanding jobs. Outcomes are reported in groups, but each outcome is written to the
 `BatchJournal` before the next job starts. If the worker dies, the unreported outcomes are read from the journal. The
-first job without an outcome may have been running and counts as killed; the rest had not started and are requeued. The
-journal exists only on this host, so workers on other hosts run one job per batch.
+first job without an outcome may have been running, so it is treated as killed. The later jobs had not started, so they
+are requeued. The journal exists only on this host, so workers on other hosts run one job per batch.
 """
 
 import os
@@ -35,9 +35,10 @@ if TYPE_CHECKING:
     from .results import Results
     from .submit import Submit
 
-HELD_JOBS = 100_000  # with -k, no more jobs start while this many are waiting for their output to be shown
+HELD_JOBS = 100_000  # with -k, no new job starts while this many jobs are waiting for their output to be shown
 HELD_BYTES = 32 << 20
-MEDIAN_MIN_JOBS = 3  # a percentage in --timeout applies only after this many jobs, to get a meaningful median
+# A percentage in --timeout applies only after this many jobs have finished, so that the median is meaningful.
+MEDIAN_MIN_JOBS = 3
 BATCH_S = 0.05  # target duration of a batch
 BATCH_MAX = 100  # the maximum number of jobs in a batch
 INPUT_POLL_S = 0.02  # the interval between checks for input while jobs are running
@@ -74,7 +75,7 @@ class Job:
 
 
 class _HaltedError(Exception):
-    """Stops reading input once the run has been halted."""
+    """Raised to stop reading input once the run has been halted."""
 
 
 @dataclass(slots=True)
@@ -136,7 +137,7 @@ class Runner:
         self._free_slots = list(range(options.slots * (1 + options.queue_ahead), 0, -1))
         self._batch_size = 1
         self._mean_duration = BATCH_S  # moving average of the jobs' run time, in seconds
-        self._unshown: deque[Job] = deque()  # jobs whose output has not been shown yet, with keep_order
+        self._unshown: deque[Job] = deque()  # with -k, the jobs whose output has not been shown yet
         self._held_bytes = 0  # with -k, the size of the output that is buffered until earlier jobs have finished
         self._returned: dict[tuple[str, str], int] = {}  # modification times of returned files; see _write_files
         self._durations: list[float] = []  # run times of finished jobs in seconds; recorded only with timeout_factor
@@ -214,7 +215,7 @@ class Runner:
     def _wait(self, seconds: float | None) -> None:
         """Wait until any batch has results, and process them."""
         generators = list(self._in_flight)
-        # To keep live output in input order, read only from the job with the lowest number.
+        # To keep live output in input order, read the output of the lowest-numbered job only.
         if self._options.live and self._options.keep_order:
             generators = [min(generators, key=lambda generator: self._in_flight[generator].jobs[0].number)]
         ready, _ = zmesh.wait(generators, timeout=seconds)
@@ -296,7 +297,7 @@ class Runner:
             self._pending.appendleft(batch.jobs.pop())
 
     def _report_lost(self, job: Job, reason: object) -> None:
-        """Report and log that a job's result was lost with its host, and that the job will be rerun."""
+        """Report that a job will be rerun because its host died and its result was lost. Also log the attempt."""
         print(f"zmesh: rerunning job {job.number}: {reason}", file=sys.stderr)
         if self._log is not None:
             self._log.add(_entry(job, _unreported_outcome(code=LOST, signal=KILLED)))
@@ -304,7 +305,7 @@ class Runner:
     def _fetched(self, outcome: Outcome) -> Outcome:
         """Fetch a job's output from the object store, unless buffering it would exceed HELD_BYTES.
 
-        Fetching it before printing means that the job can still be rerun if the output turns out to be lost.
+        The output is fetched before any of it is printed, so that the job can still be rerun if a part is lost.
         """
         if isinstance(outcome.out, bytes) and isinstance(outcome.err, bytes):
             return outcome
@@ -317,7 +318,10 @@ class Runner:
         self._err.flush()
 
     def _finish(self, job: Job, outcome: Outcome) -> None:
-        """Retry a failed job, or record its outcome and print its output (with -k, after that of all earlier jobs)."""
+        """Handle a finished job: either retry the job, or record its outcome and print its output.
+
+        With -k, the output is printed only after the output of all earlier jobs.
+        """
         if job.out is not None and job.err is not None:
             for lines in (job.out, job.err):
                 lines.flush()
@@ -383,7 +387,7 @@ class Runner:
 
 
 def _unreported_outcome(*, code: int, signal: int) -> Outcome:
-    """Return the outcome to record for a job whose worker did not report one."""
+    """Return a substitute outcome for a job whose worker reported no outcome."""
     return Outcome(code, signal, host="?", began=time.time(), seconds=0.0)
 
 
@@ -391,8 +395,9 @@ def _write_files(job: Job, outcome: Outcome, returned: dict[tuple[str, str], int
     """Write the output files that a job returned from a remote host.
 
     Args:
-        returned: Modification times, by (host, name), of files returned via a pattern or directory. A job may
-            return another job's incomplete file and be reported after it, so older copies are ignored.
+        returned: Maps (host, file name) to the modification time of each file that was already returned through a
+            pattern or directory. Older copies are ignored. This is needed because one job may return another job's
+            incomplete file, and that copy may arrive after the complete file.
     """
     for name, copy in outcome.files.items():
         if copy is None:

@@ -1,4 +1,4 @@
-"""Declares the flags of `zmesh map`. Where GNU parallel has the same flag, its name and meaning are kept."""
+"""Declares the flags of `zmesh map`. Flags that also exist in GNU parallel have the same name and meaning."""
 
 from typing import Any, NamedTuple
 
@@ -26,7 +26,7 @@ class Flag(NamedTuple):
 
 
 def flag(topic: str, *names: str, help: str, default: Any = None, **click_options: Any) -> Any:  # noqa: A002
-    """Declare a flag. Without a `metavar` or a `type`, it takes no value."""
+    """Declare a flag. The flag takes a value only if `metavar` or `type` is given."""
     if click_options.get("metavar") in ("FILE", "DIR", "WHERE"):
         click_options["shell_complete"] = files
     if "metavar" not in click_options and "type" not in click_options:
@@ -42,7 +42,7 @@ COUNT = click.IntRange(min=0)
 class Settings:
     """The values of all flags.
 
-    This is not a dataclass, because creating one with about 50 fields would slow down the start of every run.
+    This is not a dataclass, because defining a dataclass with about 50 fields would slow down the start of every run.
     """
 
     def __init__(self, **settings: Any) -> None:
@@ -333,7 +333,7 @@ def changed(settings: Settings) -> list[str]:
 
 
 def options(function: Any) -> Any:
-    """Add all flags to a click command, which receives them under the names of the settings."""
+    """Add all flags to a click command. Each value is passed as a keyword argument named after its setting."""
     for name, declaration in reversed(FLAGS.items()):
         function = click.option(*declaration.names, name, **declaration.click_options)(function)
     return function

@@ -1,9 +1,9 @@
-"""Submits jobs: selects the nodes, the number of concurrent jobs and the environment in which they run.
+"""Submits jobs, after selecting the nodes, the number of concurrent jobs and the jobs' environment.
 
-Keep imports light here, so that a worker can start while this process imports the rest of what it needs.
+Keep imports light here, so that a worker can start while this process imports its remaining modules.
 
-A `zmesh map` that is nested inside a job runs its own jobs on the outer job's host. With --on they run on the named
-nodes and reserve no CPUs, because the waiting outer job already reserves one.
+When a job itself runs `zmesh map`, the inner jobs run on the outer job's host. With --on, the inner jobs run on the
+named nodes instead. In that case they reserve no CPUs, because the outer job already reserves a CPU while it waits.
 """
 
 import functools
@@ -28,7 +28,7 @@ from .settings import Settings
 SHELLS = ("ash", "bash", "csh", "dash", "fish", "ksh", "ksh93", "mksh", "rbash", "sh", "tcsh", "yash", "zsh")
 
 AHEAD_MAX = 64  # a job blocks and releases its CPU once this many chunks of its live output are unread
-NAME_MAX = 40  # the maximum number of characters of a command that are used as its task name
+NAME_MAX = 40  # a command is truncated to this many characters when it is used as a task name
 
 # Starts a batch, and returns the generator of its results.
 Submit = Callable[[Sequence[Task]], "zmesh.ObjectRefGenerator"]
@@ -39,13 +39,13 @@ class Submitter:
 
     def __init__(self, words: Sequence[str], settings: Settings) -> None:
         self._settings = settings
-        # Output cannot be streamed with --results, which must store it. Nor can it with both -k and --halt, because a
-        # job's failure would go unnoticed until all earlier jobs had been printed.
+        # Output cannot be streamed with --results, which must store the output. Streaming is also disabled when -k is
+        # combined with --halt, because a job's failure would go unnoticed until all earlier output had been printed.
         must_store = settings.results or (settings.keep_order and settings.halt != "never")
         self.live = (settings.line_buffer or settings.ungroup) and not must_store
         self.journal = BatchJournal()
         self._dead: set[str] = set()  # the IDs of the --on nodes that have died
-        # Disable back-pressure with -k, where it would block each job until all earlier jobs have finished.
+        # Disable back-pressure with -k. Otherwise each job would block until all earlier jobs had finished.
         has_backpressure = self.live and not settings.keep_order
         exported = {name for names in settings.env for name in names.split(",")}
         exported |= {f"BASH_FUNC_{name}%%" for name in exported}  # the names under which `export -f` stores functions
@@ -61,7 +61,8 @@ class Submitter:
         command, sources = split_command_line(words)
         command_line = " ".join(itertools.chain(command, *(source.words for source in sources)))
         if self._job_env.inherited.reopen_actions(command_line):
-            # Run on this node by default, because other hosts cannot open inherited descriptors, as from `<(...)`.
+            # The command uses an inherited descriptor, such as one that `<(...)` creates. Other hosts cannot open that
+            # descriptor, so run on this node by default.
             settings.on = settings.on or (self._job_env.node,)
         self._function = job_function(self._job_env, " ".join(command), live=self.live)
         if has_backpressure:
@@ -96,14 +97,14 @@ class Submitter:
         return lambda tasks: next(target for node, target in targets if node not in self._dead).remote(tasks)
 
     def exclude_dead_nodes(self) -> bool:
-        """Stop submitting to the --on nodes that have died. Return True if some, but not all, have died."""
+        """Stop submitting to dead --on nodes. Return True if some, but not all, of the --on nodes have died."""
         chosen = {node["NodeID"] for node in self._nodes} if self._settings.on else set()
         alive = {node["NodeID"] for node in select_nodes(()) if node["Resources"].get("CPU")}
         self._dead = chosen - alive if chosen & alive else set()
         return bool(self._dead)
 
     def wait(self) -> None:
-        """Wait until the first worker has started. A job submitted earlier would start a second worker."""
+        """Wait until the first worker has started. Submitting a job before then would start a second worker."""
         if self._warm_up is not None:
             zmesh.wait([self._warm_up])
 
@@ -119,7 +120,7 @@ class Submitter:
 
 
 def select_nodes(on: Sequence[str]) -> list[dict[str, Any]]:
-    """Return the live, compatible nodes that --on names, or all of them if `on` is empty."""
+    """Return the live, compatible nodes that are listed in --on. If `on` is empty, return all such nodes."""
     usable = cluster.compatible_node_ids()
     nodes = [node for node in zmesh.nodes() if node["NodeID"] in usable]
     names = [name for names in on for name in names.split(",") if name]
@@ -187,7 +188,7 @@ def _calling_shell() -> str | None:
 
 
 def job_function(job_env: JobEnvironment, command: str, *, live: bool) -> Any:
-    """Return the remote function that runs jobs. The environment is sent with it, once per worker.
+    """Return the remote function that runs jobs. The job environment is sent with the function, once per worker.
 
     Args:
         job_env: The environment of the jobs.

@@ -14,7 +14,10 @@ SCAN_BYTES = 1 << 16
 
 @dataclass(slots=True, frozen=True)
 class RecordFormat:
-    """Defines how input is split into records: at each `end` marker that is directly followed by `start`."""
+    """Defines how input is split into records.
+
+    A record boundary is an `end` marker that is directly followed by a `start` marker.
+    """
 
     end: bytes = b"\n"
     start: bytes = b""
@@ -40,12 +43,18 @@ class RecordFormat:
         return records[1:] if last and not records[0] else records  # drop the empty record before a leading `start`
 
     def without_separators(self, block: bytes) -> bytes:
-        """Return a block without its record separators. An `end` that is not followed by `start` is data."""
+        """Return a block with its record separators removed.
+
+        Inside the block, an `end` marker is kept as data unless a `start` marker follows it.
+        """
         return block.replace(self.end + self.start, b"").removeprefix(self.start).removesuffix(self.end)
 
 
 def take_header(file: Any, pattern: re.Pattern[bytes]) -> tuple[bytes, BinaryIO]:
-    """Read the header that matches the pattern. Returns the header, or b"", and a stream of the remaining data."""
+    """Read a header that matches the pattern, and return (header, stream of the remaining data).
+
+    The header is empty if the pattern does not match.
+    """
     text = b""
     while chunk := file.read1(max(SCAN_BYTES, len(text))):
         text += chunk
@@ -76,7 +85,10 @@ class _PrefixedStream(io.RawIOBase):
 
 
 def by_size(file: BinaryIO, size: int, records: RecordFormat) -> Iterator[memoryview]:
-    """Yield blocks of complete records, of about `size` bytes. Each is valid until the next is requested."""
+    """Yield blocks of about `size` bytes that contain only complete records.
+
+    A block is valid only until the next block is requested.
+    """
     block = bytearray(size)
     # The size of the incomplete record left in the buffer, and the number of bytes to read next.
     held, read_size = 0, size
@@ -95,7 +107,8 @@ def by_size(file: BinaryIO, size: int, records: RecordFormat) -> Iterator[memory
             held = end
         else:  # a record is larger than the block size, so use larger blocks from now on
             held, size = end, int(size * GROWTH) + 1
-            read_size = max(read_size, held // 4)  # grow geometrically, or a long record would take quadratic time
+            # Grow the read size geometrically. Otherwise, reading a long record would take quadratic time.
+            read_size = max(read_size, held // 4)
         if at_eof:
             if held:
                 yield memoryview(block)[:held]

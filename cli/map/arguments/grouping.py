@@ -9,13 +9,14 @@ from zmesh._base.dataclass import dataclass
 from .inputs import Record
 from .template import Template
 
-LINE_MAX = 131_071  # Linux's limit for one argument, which here is the whole command passed to the shell
+# Linux's limit on the length of one argument. The whole command is passed to the shell as a single argument.
+LINE_MAX = 131_071
 
 
 class Command(NamedTuple):
     """The sequence number and arguments of one job."""
 
-    number: int  # from 1, in the order of the input
+    number: int  # jobs are numbered from 1, in input order
     arguments: list[str]
 
 
@@ -23,7 +24,8 @@ class Command(NamedTuple):
 class Grouping:
     """Settings that determine how many input records form one job."""
 
-    records_max: int | None = None  # records per job (-n, -N, -L); 0 consumes one without inserting it
+    # The number of records per job (-n, -N, -L). With 0, each job consumes one record but receives no arguments.
+    records_max: int | None = None
     # -X, -m, --xargs: pass as many records as fit on a command line.
     fill: bool = False
     spread: int = 1  # the final records, which do not fill a command line, are divided among this many jobs
@@ -31,7 +33,10 @@ class Grouping:
 
 
 def group(records: Iterator[Record], grouping: Grouping, template: Callable[[], Template]) -> Iterator[Command]:
-    """Yield the arguments of each job. `template` is a callback, because it depends on the --header column names."""
+    """Yield the arguments of each job.
+
+    The command template is obtained through a callback, because the template depends on the --header column names.
+    """
     if grouping.fill:
         groups = _filled(records, grouping, template())
     elif grouping.records_max:

@@ -30,11 +30,12 @@ Record = list[str]
 
 @dataclass(slots=True, frozen=True)
 class Source:
-    """One source of arguments: words of the command line, or a file; `-` is standard input."""
+    """One source of arguments: either words from the command line or a file. The file `-` is standard input."""
 
     words: Sequence[str] = ()
     file: str | None = None
-    linked: bool = False  # paired with the previous source, instead of forming all combinations
+    # Whether to zip this source with the previous source, instead of forming their Cartesian product.
+    linked: bool = False
 
 
 @dataclass(slots=True, frozen=True)
@@ -45,7 +46,7 @@ class ReadOptions:
     columns: str | None = None  # a regular expression that separates the columns of a line
     trim: str = "n"  # a key of TRIMMED, or "n" to keep the whitespace around an argument
     header: bool = False  # whether the first record of each source holds the column names
-    linked: bool = False  # pair up all sources, recycling the shorter ones
+    linked: bool = False  # whether to zip all sources, repeating the shorter ones
     skip_empty: bool = False
     decoded: bool = False  # decode files as text, for --py and --call; shell commands get the raw bytes
     on_idle: Callable[[], bool] = lambda: False  # called repeatedly while no input is ready, until it returns False
@@ -53,7 +54,7 @@ class ReadOptions:
 
 @dataclass(slots=True)
 class Inputs:
-    """The input records, which are read lazily, and the column names from --header, which are read up front."""
+    """The input records and the column names from --header. The names are read at once, and the records lazily."""
 
     records: Iterator[Record]
     names: list[str] = field(default_factory=list)
@@ -121,7 +122,7 @@ def _product(streams: list[Iterator[Record]]) -> Iterator[Record]:
 
 
 def _zip_cycling(streams: list[Iterator[Record]]) -> Iterator[Record]:
-    """Zip the sources, recycling shorter ones until the longest is exhausted."""
+    """Zip the sources. Shorter sources are repeated until the longest source is exhausted."""
     seen: list[list[Record]] = [[] for _ in streams]
     exhausted = [False] * len(streams)
     for turn in itertools.count():
@@ -195,9 +196,10 @@ def _items(file: Any, name: str, options: ReadOptions) -> Iterator[str]:
 
 
 def _as_file_name(line: str) -> str:
-    """Return a decoded line, or its original bytes (via `os.fsdecode`) if only those name an existing file.
+    """Undo the decoding of a line if its original bytes name an existing file and the decoded text does not.
 
-    `find` prints file names in any encoding, and transcoding such a name would make the file impossible to open.
+    `find` prints file names in any encoding, and transcoding such a name would make the file impossible to open. The
+    original bytes are converted to a string with `os.fsdecode`.
     """
     if not line.isascii():
         with contextlib.suppress(UnicodeEncodeError):

@@ -61,14 +61,15 @@ class Template:
     """A command with placeholders for arguments.
 
     Args:
-        words: The command as typed. If empty, each argument is itself a command.
+        words: The command as typed. If the command is empty, each argument is itself run as a command.
         marker: The placeholder for all arguments: `{}`, unless changed by -I.
-        names: The names of the arguments, for `{name}`.
+        names: The argument names that can be used in placeholders of the form `{name}`.
         quoting: What to protect from the shell: "arguments", whole "words" (-q), or "nothing". If the program is itself
             an argument, as in `{} --all`, arguments are not quoted.
-        repeat: With several arguments, repeat the word around `{}` for each of them, as -X and -N do.
+        repeat: Repeat the word that contains `{}` once per argument, as -X and -N do.
         append: Append the arguments if the command has no placeholder.
-        escape: Applied to each value after transformations such as `{/}`, unless `quoting` quotes it.
+        escape: A function that is applied to each value after transformations such as `{/}`. It is not used when the
+            arguments are quoted individually.
     """
 
     def __init__(
@@ -129,7 +130,10 @@ class Template:
         return any(selector not in (_ALL_ARGUMENTS, _JOB_NUMBER, _SLOT_NUMBER) for selector, _ in self._placeholders)
 
     def fill(self, arguments: Sequence[str], number: int = 1) -> str:
-        """Return the command for the given arguments. SLOT stands in for the slot number, which is not known yet."""
+        """Return the command for the given arguments.
+
+        The job slot number is not known yet, so `{%}` expands to the SLOT marker.
+        """
         filled = []
         for (literals, placeholders), repeated in zip(self._pieces, self._repeated, strict=True):
             repetitions = [[argument] for argument in arguments] if repeated and arguments else [arguments]
@@ -150,7 +154,7 @@ class Template:
 
     @functools.cached_property
     def _growth(self) -> tuple[int, int] | None:
-        """How the command grows per argument: (copies of the argument, additional bytes).
+        """What each argument adds to the command, as (number of copies of the argument, number of other bytes).
 
         None if -q or a transformation such as `{.}` makes the growth depend on the argument's content.
         """

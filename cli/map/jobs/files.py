@@ -1,13 +1,14 @@
-"""Transfers a job's files: inputs to a remote host before it starts, and outputs back after it finishes.
+"""Copies a job's input files to a remote host before the job starts, and copies its output files back afterwards.
 
-Files travel through the object stores, and are not copied on the local host or within a shared directory. An input that
-many jobs need is copied once, is not sent again while its size and modification time are unchanged, and is deleted by
---cleanup when no running job needs it. With --wd, file names are relative to the current directory on this host, and to
-the --wd directory on remote hosts.
+Files travel through the object stores. Nothing is copied if the job runs on the local host or in a shared directory. An
+input file that many jobs need is copied once, and is sent again only if its size or modification time changes.
+--cleanup deletes the copy when no running job needs it. With --wd, local file names are relative to the current
+directory, and remote file names are relative to the --wd directory.
 
---return fetches every matching file except unchanged inputs, even a file from an earlier run or another job. Glob
-characters in an argument become part of the pattern. --cleanup does not delete files that were returned through a
-pattern or a directory, or the files of jobs stopped by `--halt now`.
+--return fetches every matching file, even one that an earlier run or another job created. Only unchanged input files
+are skipped. Glob characters in an argument become part of the pattern. --cleanup does not delete files that were
+returned because they matched a pattern or were inside a returned directory. It also leaves the files of jobs that
+`--halt now` stopped.
 """
 
 import contextlib
@@ -37,7 +38,7 @@ def _read(name: str) -> FileCopy:
 
 
 def write(name: str, copy: FileCopy) -> None:
-    """Write a file atomically, creating its directory. Readers of the previous file are not disturbed."""
+    """Write a file atomically, creating its directory if needed. Readers of the old file are not affected."""
     if _stamp(name) == copy.stamp:  # the file is already here, on a file system that both hosts share
         return
     if os.path.isdir(name):
@@ -59,10 +60,10 @@ def write(name: str, copy: FileCopy) -> None:
 
 @contextlib.contextmanager
 def staged_files(task: Task, job_env: JobEnvironment) -> Iterator[Callable[[], dict[str, FileCopy | None]]]:
-    """Provide a job's input files for the duration of the block. Does nothing on the host that runs `zmesh map`.
+    """Provide a job's input files within a `with` block. Does nothing on the host that runs `zmesh map`.
 
     Yields:
-        A function that returns the job's output files, with None for each file that it did not create.
+        A function that returns the job's output files by name. A file that the job did not create maps to None.
     """
     if job_env.on_origin:
         yield dict
@@ -89,7 +90,10 @@ def staged_files(task: Task, job_env: JobEnvironment) -> Iterator[Callable[[], d
 
 
 def _output_names(task: Task) -> Iterator[str]:
-    """Yield the files to return, expanding patterns and directories. A name that matches nothing is kept as is."""
+    """Yield the names of a job's output files, expanding glob patterns and directories.
+
+    A name that matches no file is yielded unchanged.
+    """
     import glob
 
     for pattern in task.made:
@@ -102,7 +106,10 @@ def _output_names(task: Task) -> Iterator[str]:
 
 @contextlib.contextmanager
 def _staged_input(name: str, copy: FileCopy, *, cleanup: bool) -> Iterator[None]:
-    """Copy an input file to this host, and hold a shared lock on it. With `cleanup`, its last user deletes it."""
+    """Copy an input file to this host, and hold a shared lock on the copy.
+
+    If `cleanup` is true, the last job that uses the copy deletes it.
+    """
     with _directory_locked(name):
         if _differs(name, copy):
             write(name, copy)
@@ -130,7 +137,10 @@ def _directory_locked(name: str) -> Iterator[None]:
 
 
 def _lock(file: BinaryIO | int, operation: int) -> bool:
-    """Lock a file, and return False if another process holds the lock. Succeeds if locks are not supported."""
+    """Try to lock a file. Return False if another process holds the lock, and True otherwise.
+
+    The result is also True if the file system does not support locks.
+    """
     try:
         fcntl.flock(file, operation)
     except OSError as error:

@@ -1,4 +1,7 @@
-"""Gives jobs, which are children of workers, the niceness, CPU affinity, limits and descriptors of `zmesh map`."""
+"""Passes the niceness, CPU affinity, resource limits and file descriptors of `zmesh map` on to its jobs.
+
+Jobs do not inherit this state automatically, because they are children of workers.
+"""
 
 import contextlib
 import fcntl
@@ -10,7 +13,8 @@ from typing import Any, NamedTuple
 
 from zmesh import _system
 
-# Named as in `prlimit`. The limit on open files is omitted, because zmesh raises it in all of its processes.
+# The resource limits to pass on, under the names that `prlimit` uses. The limit on open files is omitted, because every
+# zmesh process raises that limit.
 LIMITS = ("as", "core", "cpu", "data", "fsize", "nproc", "stack")
 _DESCRIPTOR = rf"(?:(?:{'|'.join(_system.OWN_DESCRIPTOR_DIRECTORIES)})/|[<>]&)(\d+)"
 
@@ -22,14 +26,14 @@ class InheritedState(NamedTuple):
     niceness: int
     cpus: frozenset[int]  # the CPU affinity
     limits: dict[str, tuple[int, int]]  # the (soft, hard) value of each resource limit in LIMITS
-    descriptors: dict[int, int]  # the open flags of each inherited descriptor above 2
+    descriptors: dict[int, int]  # the `os.open` flags of each inherited file descriptor above 2
 
     @classmethod
     def of_this_process(cls) -> "InheritedState":
         """Capture the state of the current process."""
         descriptors = {}
         for number in _system.open_descriptors():
-            with contextlib.suppress(OSError):  # the descriptor used to list the open descriptors is already closed
+            with contextlib.suppress(OSError):  # the listing includes its own descriptor, which is now closed
                 flags = fcntl.fcntl(number, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
                 # Skip regular files opened for writing without O_APPEND. Each job would reopen the file with its own
                 # offset, and overwrite what the others write.
@@ -45,11 +49,12 @@ class InheritedState(NamedTuple):
         return cls(os.getpid(), os.nice(0), frozenset(_system.allowed_cpus()), limits, descriptors)
 
     def launcher(self, nice: int | None, *, on_origin: bool) -> list[str]:
-        """Return a command prefix, such as `nice -n 5`, that applies this state to a job; empty if none is needed.
+        """Return a command prefix, such as `nice -n 5`, that applies this state to a job. The prefix may be empty.
 
         Args:
-            nice: The value of --nice. With None, jobs get the higher of this state's and the worker's niceness.
-            on_origin: Whether this host runs `zmesh map`. CPU affinity and limits apply only there.
+            nice: The value of --nice. If None, jobs get the captured niceness or the worker's niceness, whichever is
+                higher.
+            on_origin: Whether this host runs `zmesh map`. CPU affinity and limits are not applied on other hosts.
         """
         own = self.of_this_process()
         increment = max(0, self.niceness - own.niceness) if nice is None else nice - own.niceness
@@ -66,7 +71,7 @@ class InheritedState(NamedTuple):
         return words + _system.restricting_prefix(() if cpus == own.cpus else cpus, limits)
 
     def reopen_actions(self, command: str) -> list[tuple[Any, ...]]:
-        """Return the `os.posix_spawn` file actions that reopen the inherited descriptors that a command mentions."""
+        """Return `os.posix_spawn` file actions to reopen each inherited descriptor that the command refers to."""
         mentioned = {int(number) for number in re.findall(_DESCRIPTOR, command)} if self.descriptors else ()
         return [
             (os.POSIX_SPAWN_OPEN, number, _system.descriptor_path(self.pid, number), self.descriptors[number], 0)
@@ -76,5 +81,5 @@ class InheritedState(NamedTuple):
 
 
 def _unsigned(limit: int) -> int:
-    """Return a sort key for resource limits, in which "unlimited" (negative) is the largest."""
+    """Return a sort key for a resource limit. A negative limit means "unlimited", and sorts last."""
     return limit % (1 << 64)

@@ -1,12 +1,12 @@
 """The worker side of --py and --call: evaluates Python for each input line.
 
-Anything printed while evaluating a line appears before that line's result. Output from imports and subprocesses goes to
-standard error. Bytes are written unchanged, coroutines are awaited, and `sys.exit(0)` is not a failure. A line that
-crashes its worker stops the run and is named in the error. Identifying that line may evaluate nearby lines up to three
-times.
+Anything printed while a line is evaluated appears before that line's result. Output from imports and subprocesses goes
+to standard error. Bytes are written unchanged, coroutines are awaited, and `sys.exit(0)` is not a failure. If a line
+crashes a worker, the run stops with an error that names the line. To identify that line, zmesh may evaluate nearby
+lines up to three times.
 
-The function that `wrap_function` returns is pickled by value, and refers to this module's private helpers by name.
-Workers of other releases look these up, so they must keep their names.
+The function that `wrap_function` returns is pickled by value, and refers to this module's private helpers by name. Do
+not rename those helpers, because workers that run other zmesh releases look them up.
 """
 
 import functools
@@ -29,7 +29,8 @@ class Expression:
 
     Args:
         text: The source of the expression.
-        modules: The modules that it uses, such as `urllib` and `urllib.parse`. Each process imports them on first use.
+        modules: The modules that the expression uses, such as `urllib` and `urllib.parse`. Each process imports them on
+            first use.
     """
 
     def __init__(self, text: str, modules: list[str]) -> None:
@@ -56,7 +57,7 @@ def wrap_function(function: Callable[[Any], Any], *, as_json: bool, is_batch: bo
     Args:
         function: The user's function.
         as_json: Parse inputs and format results as JSON.
-        is_batch: The input is a list, and the result may be one too.
+        is_batch: Whether the function receives a list of inputs. If so, it may also return a list of results.
     """
 
     printed = io.StringIO()
@@ -88,12 +89,15 @@ def wrap_function(function: Callable[[Any], Any], *, as_json: bool, is_batch: bo
 
 
 def _from_json(text: Any) -> Any:
-    """Parse a line as JSON, ignoring a byte order mark, which any line can have if files were concatenated."""
+    """Parse a line as JSON, ignoring a byte order mark. In concatenated files, any line may start with such a mark."""
     return json.loads(text.removeprefix("\ufeff") if isinstance(text, str) else text)
 
 
 def _to_json(value: Any) -> str:
-    """Serialize a value to JSON. Non-ASCII text is not escaped, except lone surrogates, which UTF-8 cannot encode."""
+    """Serialize a value to JSON without escaping non-ASCII text.
+
+    Lone surrogates are still escaped, because UTF-8 cannot encode them.
+    """
     text = json.dumps(value, default=_plain, ensure_ascii=False)
     return text if text.isascii() else re.sub("[\ud800-\udfff]", lambda match: f"\\u{ord(match[0]):04x}", text)
 

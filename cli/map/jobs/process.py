@@ -14,8 +14,8 @@ from .task import INSIDE, PART_BYTES, TIMED_OUT, Data, FileCopy, FileRange, JobE
 
 POLL_MS_MAX = 2**31 - 1
 TERM_GRACE_S = 0.2  # the delay between SIGTERM and SIGKILL
-# The descriptor number of the pipe that detects when `>(...)` processes finish; see Process. It avoids the numbers that
-# shells use themselves: lower ones, and 255.
+# The descriptor number of the pipe that detects when `>(...)` processes finish; see Process. The number is chosen to
+# avoid conflicts with shells, which use lower descriptors and descriptor 255.
 COMPLETION_FD = 199
 LOAD_POLL_S = 1.0  # the interval between checks of the load and free memory
 
@@ -25,16 +25,16 @@ class FileMissingError(Exception):
 
 
 class Process:
-    """A running command in its own process group. Leaving the `with` block terminates it.
+    """A command that runs in its own process group. Leaving the `with` block terminates the command.
 
-    The shell does not wait for processes started by `>(...)`. A command that contains `>(` therefore gets an extra pipe
-    that all of its processes inherit, and counts as finished once all of them have closed it.
+    The shell does not wait for processes started by `>(...)`. A command that contains `>(` therefore gets an extra
+    pipe, which all of its processes inherit. The command is finished once every process has closed that pipe.
 
     Args:
         task: The job to run.
-        job_env: The environment to run it in.
-        out: The descriptor for its standard output.
-        err: The descriptor for its standard error.
+        job_env: The job's environment.
+        out: The file descriptor for the job's standard output.
+        err: The file descriptor for the job's standard error.
     """
 
     def __init__(self, task: Task, job_env: JobEnvironment, out: int, err: int) -> None:
@@ -56,7 +56,10 @@ class Process:
             on_failure.pop_all()
 
     def _spawn(self, task: Task, job_env: JobEnvironment, out: int, err: int, child_ends: contextlib.ExitStack) -> int:
-        """Start the command and return its process ID. `child_ends` will close the command's ends of the pipes."""
+        """Start the command and return its process ID.
+
+        The pipe ends that the command inherits are registered with `child_ends`, so that this process closes them.
+        """
         if self._input is None:
             stdin: tuple[Any, ...] = (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0)
         else:
@@ -103,9 +106,10 @@ class Process:
         return self._has_finished
 
     def follow(self, readers: Mapping[int, int] = {}) -> Iterator[tuple[int, bytes]]:
-        """Wait for the command to finish, yielding (`readers[fd]`, data) for the data that arrives on each pipe.
+        """Yield the command's output as (label, data) until the command finishes.
 
-        If the timeout expires, the command and all of its descendants are terminated.
+        `readers` maps the file descriptor of each output pipe to its label. If the timeout expires, the command and all
+        of its descendants are terminated.
         """
         if not self._has_finished:
             yield from self._watch(readers)
@@ -121,7 +125,7 @@ class Process:
         self._code, self._signal = (os.WEXITSTATUS(status), 0) if os.WIFEXITED(status) else (0, os.WTERMSIG(status))
 
     def _watch(self, readers: Mapping[int, int]) -> Iterator[tuple[int, bytes]]:
-        """Feed the command's input and yield its output until it finishes or times out."""
+        """Write the command's input and yield its output, until the command finishes or times out."""
         poll, awaited = select.poll(), set(self._exit_fds)
         for fd in (*awaited, *readers):
             poll.register(fd, select.POLLIN)
@@ -174,7 +178,7 @@ def _kill(pid: int) -> None:
 
 
 def _count_readable(fds: list[int], seconds: float) -> int:
-    """Wait up to `seconds` for any descriptor to become readable, and return how many are."""
+    """Wait until a descriptor is readable or the timeout expires. Return the number of readable descriptors."""
     poll = select.poll()  # `select.select` rejects descriptors above 1023
     for fd in fds:
         poll.register(fd, select.POLLIN)
@@ -246,7 +250,7 @@ def _wait_for_capacity(job_env: JobEnvironment) -> None:
 
 
 def overload_reason(job_env: JobEnvironment) -> str | None:
-    """Return a message that explains why --load or --memfree delays jobs on this host, or None if they may start."""
+    """Return a message that explains why --load or --memfree is delaying jobs here, or None if jobs may start."""
     if job_env.load is not None and (load := os.getloadavg()[0]) > job_env.load:
         return f"until the load of this host drops to {job_env.load:g}; it is {load:g}"
     if job_env.memory_free and (free := _system.host_memory()[0]) < job_env.memory_free:

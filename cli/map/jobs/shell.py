@@ -1,8 +1,7 @@
 """Starts commands, bypassing the shell where that makes no difference.
 
-Starting a shell costs more than running a short program. If the shell would only look up the program and
-exec it, the program is spawned directly. The shell is queried once per program, and the environment that it would pass
-on is cached.
+Starting a shell costs more than running a short program. If the shell would only look up the program and exec it, the
+program is spawned directly. The shell is asked once for each program's path and environment, and the answer is cached.
 """
 
 import os
@@ -18,7 +17,7 @@ QUERY_AFTER_JOBS = 2
 PROGRAMS_MAX = 1000  # the maximum number of programs whose lookup is cached
 _PLAIN = r"[A-Za-z0-9_.+/-][A-Za-z0-9_.+/,:@%=-]*|'[^'\\]*'"  # matches a word that no shell would expand
 _SIMPLE = rf" *(?P<name>[A-Za-z0-9_.+/-]+)(?P<arguments>(?: +(?:{_PLAIN}))*) *"
-# Shell builtins that also exist as programs, and behave the same with plain arguments.
+# Shell builtins that also exist as standalone programs. Given plain arguments, both versions behave the same.
 _ALSO_PROGRAMS = ("echo", "false", "true")
 _QUERY = r"command -v {0}; LC_ALL=C type {0}; printf '\0'; env -0"
 
@@ -27,7 +26,7 @@ class Program(NamedTuple):
     """A program that the shell would start."""
 
     path: str
-    environment: Mapping[bytes, bytes]  # the environment that the shell would pass to it
+    environment: Mapping[bytes, bytes]  # the environment that the shell would pass to the program
 
 
 class Shell:
@@ -35,7 +34,7 @@ class Shell:
 
     Args:
         path: The path of the shell.
-        environment: The environment of the shell, as bytes to avoid encoding it for each job.
+        environment: The environment of the shell. It is given as bytes, so that it need not be encoded for each job.
         launcher: A command prefix for the shell, such as `nice`.
     """
 
@@ -43,11 +42,11 @@ class Shell:
         self._path, self._environment, self._launcher = path, environment, launcher
         # Cached lookups, by program name as typed. None means that the command needs the shell.
         self._programs: dict[str, Program | None] = {}
-        self._seen: Counter[str] = Counter()  # how many jobs have used each program that is not looked up yet
+        self._seen: Counter[str] = Counter()  # the number of uses of each program that has not been looked up yet
         self._has_started = False
 
     def start(self, command: str, variables: Mapping[bytes, bytes], **spawn_options: Any) -> int:
-        """Start a command with the options of `os.posix_spawn`, and return its process ID."""
+        """Start a command and return its process ID. `spawn_options` is passed on to `os.posix_spawn`."""
         # The first job always uses the shell, because looking up its program would delay the first output.
         is_first, self._has_started = not self._has_started, True
         if (
@@ -59,12 +58,15 @@ class Shell:
             try:
                 return os.posix_spawn(program.path, words, {**program.environment, **variables}, **spawn_options)
             except OSError:
-                pass  # fall back to the shell, which reports the error, or can run a script without a `#!` line
+                pass  # fall back to the shell, which either reports the error or runs a script that lacks `#!`
         words = [*self._launcher, self._path, "-c", command]
         return os.posix_spawnp(words[0], words, {**self._environment, **variables}, **spawn_options)
 
     def _program(self, name: str, arguments: str, variables: Mapping[bytes, bytes]) -> Program | None:
-        """Return the program to spawn directly, or None if the command needs the shell or is not looked up yet."""
+        """Return the program to spawn directly.
+
+        Return None if the command needs the shell, or if the program has not been looked up yet.
+        """
         if name in _ALSO_PROGRAMS and arguments.lstrip().startswith(("-", "'-")):
             return None
         if name not in self._programs:

@@ -1,6 +1,7 @@
 """The data that the `zmesh map` process and the workers exchange: jobs, their environment and their outcomes.
 
-These are pickled between hosts that may run different releases, so the classes must keep their names and fields.
+This data is pickled and sent between hosts that may run different releases, so the classes must keep their names and
+fields.
 """
 
 import contextlib
@@ -22,9 +23,10 @@ from .inherited import InheritedState
 if TYPE_CHECKING:
     from .shell import Shell
 
-INLINE_BYTES = 1 << 16  # larger job output goes to the object store instead of being sent inline
+INLINE_BYTES = 1 << 16  # job output above this size goes to the object store instead of being sent inline
 PART_BYTES = 1 << 20
-INSIDE = b"ZMESH_MAP"  # environment variable that tells a nested `zmesh map` that its parent job reserves a CPU
+# This environment variable tells a nested `zmesh map` that the outer job has reserved a CPU.
+INSIDE = b"ZMESH_MAP"
 TIMED_OUT = -1  # the exit code that GNU parallel logs for a timeout
 BATCH_BYTES = 1 << 18  # the space in the BatchJournal for the results of one batch of jobs
 STDOUT, STDERR = 1, 2
@@ -36,7 +38,7 @@ FileStamp = tuple[int, int, int]  # (inode, size, mtime in ns); equal on hosts t
 
 
 class FileRange(NamedTuple):
-    """A byte range of a file, which the worker reads itself if its host has the file."""
+    """A byte range of a file. The worker reads the range directly if the file exists on the worker's host."""
 
     path: str  # absolute
     begin: int
@@ -71,7 +73,7 @@ class Task(NamedTuple):
     files: Mapping[str, FileCopy] = {}  # input files to write on a remote host before the job starts
     made: tuple[str, ...] = ()  # output files to return from a remote host
     cleanup: bool = False  # whether to delete the input and output files from the remote host afterwards
-    # Output directories to create on a remote host, because they exist on the host that runs `zmesh map`.
+    # Output directories that exist on the host that runs `zmesh map`, and must therefore be created on a remote host.
     folders: tuple[str, ...] = ()
 
 
@@ -90,17 +92,18 @@ class Outcome(NamedTuple):
 
 
 OutputChunk = tuple[int, bytes]  # live output: (STDOUT or STDERR, data)
-# What a worker yields: the results of finished jobs, live output, or the number of unstarted jobs to requeue from the
-# end of its batch.
+# A worker yields the outcomes of finished jobs, a chunk of live output, or an integer n. The integer asks the driver to
+# requeue the last n jobs of the batch, which have not started.
 WorkerReport = list[Outcome] | OutputChunk | int
 
 
 class BatchJournal:
-    """Records the outcomes of batched jobs in shared memory, so that they survive the death of their worker.
+    """Records the outcomes of batched jobs in shared memory, so that the outcomes are not lost if the worker dies.
 
-    Each job slot has a region of BATCH_BYTES, which holds length-prefixed MessagePack records. Every write ends with a
-    zero length, which the next record overwrites, so a reader stops before the stale records of an earlier batch.
-    Slots are numbered from 1. Region 0 holds the time at which the scratch directory was last full.
+    Each job slot has a region of BATCH_BYTES bytes, which contains length-prefixed MessagePack records. Every write
+    ends with a length of zero, which the next record overwrites. This terminator keeps a reader from reaching the stale
+    records of an earlier batch. Slots are numbered from 1. Region 0 stores the time at which the scratch directory was
+    last full.
     """
 
     def __init__(self) -> None:
@@ -125,24 +128,27 @@ class BatchJournal:
 
 
 class JobEnvironment:
-    """The environment of a run's jobs, captured from the `zmesh map` process. That process's node is the *origin*."""
+    """The environment in which jobs run, as captured from the `zmesh map` process.
 
-    node: str  # the ID of the node on which `zmesh map` runs; only its jobs get all environment variables
+    The node on which that process runs is called the *origin*.
+    """
+
+    node: str  # the ID of the node on which `zmesh map` runs; only jobs on that node get all environment variables
     directory: str
     environment: Mapping[bytes, bytes]
     inherited: InheritedState
     carried: frozenset[bytes] = frozenset()  # the environment variables that are also set on other nodes
     shell: str = "/bin/sh"
     nice: int | None = None
-    load: float | None = None  # no job starts while the host's load is higher
-    memory_free: int = 0  # no job starts while the host has fewer free bytes of memory than this
+    load: float | None = None  # no job starts while the host's load is above this value
+    memory_free: int = 0  # no job starts while the host's free memory is below this number of bytes
     ended: str = ""  # path of the BatchJournal
     # The maximum size of a chunk of live output. A full chunk of the default size is sent through the object store.
     piece_bytes: int = INLINE_BYTES
     holds_cpu: bool = True  # whether each job reserves a CPU
 
     def __init__(self, **attributes: Any) -> None:
-        vars(self).update(attributes)  # creating a dataclass would slow down this module's import
+        vars(self).update(attributes)  # this class is not a dataclass, to keep the module's import fast
 
     @functools.cached_property
     def on_origin(self) -> bool:
@@ -156,7 +162,7 @@ class JobEnvironment:
 
     @functools.cached_property
     def shell_here(self) -> "Shell":
-        """The `Shell` that starts jobs on this host, set up with their environment variables and resource limits."""
+        """The `Shell` that starts jobs on this host. It applies the jobs' environment variables and resource limits."""
         from .shell import Shell  # imported lazily, because only workers need it
 
         environment = self.environment
@@ -202,11 +208,12 @@ class JobEnvironment:
 
 
 def content_of(file: int, after_part: Callable[[int], object] = int) -> Data:
-    """Return a file's content or, if it is large, references to its parts in the object store.
+    """Return a file's content as bytes. For a large file, return references to its parts in the object store.
 
     Args:
         file: The file descriptor.
-        after_part: Called after each part with the number of bytes that remain. Parts are read from the end.
+        after_part: A function that is called after each part is stored. It receives the number of bytes that remain.
+            The parts are read in reverse order, starting at the end of the file.
     """
     length = os.fstat(file).st_size
     if length <= INLINE_BYTES:

@@ -1,13 +1,15 @@
 """Runs jobs in a worker and collects their output. Short jobs arrive in batches and run sequentially.
 
-Output goes to anonymous temporary files, so that no reader is needed while a job runs and a leftover background process
-delays nothing. Large output stays in the object store of the worker's node, in parts, until it is printed.
+Output goes to anonymous temporary files. As a result, nothing has to read the output while a job runs, and a background
+process that outlives its job causes no delay. Large output is split into parts, which stay in the object store of the
+worker's node until they are printed.
 
-A job with `>(...)` in its command finishes only when all its processes have, so `tee >(gzip > x.gz)` is not cut off.
+A job whose command contains `>(...)` finishes only when all of its processes have exited. This ensures that a command
+such as `tee >(gzip > x.gz)` is not cut off.
 
-With --line-buffer, output goes through pipes instead. If it is consumed slowly, jobs block and release their CPUs. With
---line-buffer and -k, output is buffered in the object store. If --halt is also given, a job's output is printed only
-when the job finishes.
+With --line-buffer, output goes through pipes instead. If the output is consumed slowly, jobs block and release their
+CPUs. With --line-buffer and -k, output is buffered in the object store. If --halt is also given, a job's output is
+printed only when the job finishes.
 """
 
 import contextlib
@@ -21,13 +23,16 @@ from .files import staged_files
 from .process import Process
 from .task import STDERR, STDOUT, Data, JobEnvironment, Outcome, OutputChunk, Task, content_of
 
-MIN_FREE_BYTES = 8192  # with less free space, the file system counts as full
+MIN_FREE_BYTES = 8192  # a file system with less free space than this is considered full
 STALL_S = 0.05  # if a job takes longer than this, the rest of its batch is requeued for other workers
 REPORT_INTERVAL_S = 0.05  # interval at which the outcomes of short jobs are reported
 
 
 def run(job_env: JobEnvironment, tasks: Sequence[Task]) -> Iterator[list[Outcome] | int]:
-    """Run jobs in order and yield lists of outcomes. Yielding an integer n requeues the batch's last n jobs."""
+    """Run jobs in order and yield lists of outcomes.
+
+    The generator may also yield an integer n, which asks the driver to requeue the last n jobs of the batch.
+    """
     if not tasks:  # an empty batch only starts the worker
         return
     # A remote host runs only the first job of a batch and requeues the rest. Otherwise, if the host died, the driver
@@ -99,17 +104,17 @@ def _stream(task: Task, job_env: JobEnvironment) -> Iterator[OutputChunk | list[
             written += len(text) * (descriptor == STDOUT)
             yield descriptor, text
         outcome = process.outcome(written, files=read_files())
-    # Report the outcome only after --cleanup has run. In a shared directory, a later clean-up could delete the returned
-    # files that the driver writes.
+    # Report the outcome only after --cleanup has run. The driver writes the job's output files when it receives the
+    # outcome, and in a shared directory a later clean-up could delete those files.
     yield [outcome]
 
 
 @contextlib.contextmanager
 def _directory(path: str) -> Iterator[None]:
-    """Change to a directory for the duration of the block.
+    """Change the working directory for the duration of a `with` block.
 
-    If a remote host lacks the directory, it is created, as GNU parallel does. That way a job neither damages some other
-    directory nor loses the files that it writes.
+    As in GNU parallel, the directory is created if it does not exist on a remote host. A job that ran in some other
+    directory could damage that directory, or lose the files that it writes.
     """
     previous = os.open(".", _system.DIRECTORY_HANDLE)
     try:
@@ -172,7 +177,8 @@ def _check_free_space(file: int, job_env: JobEnvironment) -> None:
 def _detect_disk_full(file: int, job_env: JobEnvironment) -> bool:
     """Return whether the scratch file system is full, and notify other jobs if it is.
 
-    Call this before freeing space. Otherwise other jobs that have lost output would find free space when they finish.
+    Call this function before freeing space. Otherwise, another job that lost output would see free space when it
+    finishes, and the loss would go unnoticed.
     """
     usage = os.fstatvfs(file)
     if usage.f_bavail * usage.f_frsize >= MIN_FREE_BYTES:

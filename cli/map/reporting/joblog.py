@@ -68,7 +68,7 @@ class JobLog:
 
 
 def _drop_torn_line(path: str) -> None:
-    """Truncate an incomplete last line, left by a writer that died, so that the next entry starts a new line."""
+    """Remove an incomplete last line, so that the next entry starts on a new line. A crash can leave such a line."""
     with open(path, "rb+") as file:
         end = file.seek(0, os.SEEK_END)
         while end:
@@ -83,7 +83,7 @@ def _drop_torn_line(path: str) -> None:
 
 @contextlib.contextmanager
 def errors_with_path(path: str) -> Iterator[None]:
-    """Add the path to any OSError that lacks one, such as "No space left on device" from a write."""
+    """Add the path to any OSError that has no file name, such as a write's "No space left on device" error."""
     try:
         yield
     except OSError as error:
@@ -93,7 +93,7 @@ def errors_with_path(path: str) -> Iterator[None]:
 
 @contextlib.contextmanager
 def closing_on_error(file: IO[str]) -> Iterator[None]:
-    """Close the file on an OSError, and add its path to the error.
+    """If an OSError occurs, close the file and add the file's path to the error.
 
     If the file stayed open, Python 3.13 would report the error again at exit.
     """
@@ -154,7 +154,7 @@ class CompletedJobs:
 
     Args:
         entries: The entries of a log. The last entry with a given number and command is that job's result. The number
-            alone is not enough, because a run with different input may have assigned it to another job.
+            alone is not enough, because a run with different input may have given the same number to another job.
         rerun_failed: Run failed jobs again.
     """
 

@@ -8,7 +8,10 @@ from typing import Any
 
 
 def streams() -> tuple[Any, Any]:
-    """Return binary standard output and error. A closed standard output raises only when it is written to."""
+    """Return standard output and standard error as binary streams.
+
+    If standard output is closed, no error is raised until something is written to it.
+    """
     return (_Closed() if sys.stdout is None else sys.stdout.buffer), sys.stderr.buffer
 
 
@@ -48,7 +51,7 @@ class LineWriter:
         self._write_tagged(text)
 
     def terminate_line(self) -> None:
-        """Terminate an incomplete line, so that the next job's output starts on a new one."""
+        """Terminate an incomplete line, so that the next job's output starts on a new line."""
         if not self._at_line_start:
             self._write_tagged(b"\n")
 

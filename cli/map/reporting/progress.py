@@ -30,7 +30,8 @@ class Progress:
             return
         width = status_line.width()
         if self._shares_terminal and not self._shown_at:
-            # These spaces wrap to a new line only if a job's output has left the cursor in the middle of one.
+            # If a job's output has left the cursor in the middle of a line, these spaces wrap to a new line. Otherwise
+            # the cursor stays on the same line.
             sys.stderr.write(" " * (width + 1))
         self._shown_at = now
         line = describe(done, failed, self._total, now - self._started_at, width)
@@ -39,7 +40,7 @@ class Progress:
             self._status.finish()
 
     def clear(self) -> None:
-        """Clear the line if job output is about to appear on the same terminal. The next `show` redraws it."""
+        """Clear the status line if job output is about to appear on the same terminal. `show` redraws the line."""
         if self._shares_terminal and self._shown_at:
             self._status.hide()
             self._shown_at = 0.0
