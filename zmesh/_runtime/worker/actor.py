@@ -1,8 +1,8 @@
-"""Runs an actor in a worker: creates the instance, and then executes its method calls until it is stopped.
+"""Runs an actor in a worker: creates the instance, and then executes method calls until the actor is stopped.
 
-A plain actor runs in the main thread of the worker, which also reads calls and sends results. An actor that may run
-several calls at once has a thread for each running call. One with `async def` methods has an event loop
-(actor_loop.py). _core/actors/server.py decides which call is next.
+A plain actor runs in the worker's main thread. That thread also receives calls and sends results. A threaded actor uses
+one thread for each running call. An actor with `async def` methods uses an event loop (actor_loop.py).
+_core/actors/server.py decides which call runs next.
 """
 
 import contextlib
@@ -44,27 +44,30 @@ if TYPE_CHECKING:
     ActorPlan = TypedDict(
         "ActorPlan",
         {
-            "places": dict[str, int],  # the maximum number of concurrent calls of each group; "" is the default group
+            # The maximum number of concurrent calls in each concurrency group. The default group is named "".
+            "places": dict[str, int],
             "async": bool,
-            "lent": dict[str, int],  # resources that are needed only to start the actor, then released
+            "lent": dict[str, int],  # resources that are released once the actor has started
             "name": str,  # the actor's registered name, or ""
-            "drain": NotRequired[str],  # the policy for this actor when its host is drained, such as moving it
-            # Restarts of a detached actor that happened before this creation task was submitted.
+            "drain": NotRequired[str],  # what to do with the actor when its host is drained, such as moving the actor
+            # The number of times that a detached actor was restarted before this creation task was submitted.
             "earlier_attempts": NotRequired[int],
         },
     )
 else:
-    # Look up the selector class for actor_loop.py now, because gevent's monkey-patching removes it.
+    # Look up the selector class for actor_loop.py now, before gevent's monkey-patching can remove the class.
     Selector = _system.selector_class()
 
-# (status, value, IDs of the refs in the value, size in bytes). A plain tuple, because every task creates one.
+# (status, value, IDs of the refs in the value, size in bytes). This is a plain tuple for speed, because every task
+# creates an outcome.
 Outcome = tuple[int, Any, list[bytes], int]
-# What an actor's creation task carries instead of a function: (class, metadata for actor handles, checkpoint settings).
-# The settings are (store, name, interval in seconds), or None.
+# An actor's creation task carries this tuple instead of a function: (class, metadata for actor handles, checkpoint
+# settings). The checkpoint settings are (store, name, interval in seconds), or None.
 ActorDefinition = tuple[type[Any], Any, tuple[Any, str, float] | None]
 
 READY, CALL, TERMINATE = "__zmesh_ready__", "__zmesh_call__", "__zmesh_terminate__"
-# The optional method of an async actor that runs when its host leaves the mesh; see docs/operations/clusters.md.
+# If an async actor defines a method with this name, the method is called when the actor's host leaves the mesh. See
+# docs/operations/clusters.md.
 LEAVE = "__zmesh_leave__"
 SHUTDOWN = ("__zmesh_shutdown__", "__ray_shutdown__")  # names of the method that is called when an actor exits
 
@@ -108,12 +111,12 @@ def _method_of(instance: Any, name: str) -> Any:
 
 
 class ActorProcess:
-    """The actor of this process, from `__init__` until it exits.
+    """Manages this process's actor, from the call to `__init__` until the actor exits.
 
     Args:
         worker: The worker that hosts the actor.
         creation: The actor's creation task.
-        plan: The options of the actor that the worker needs.
+        plan: The actor options that the worker needs.
     """
 
     def __init__(self, worker: "Worker", creation: Running, plan: "ActorPlan") -> None:
@@ -130,7 +133,7 @@ class ActorProcess:
         self.instance: Any = None
         self.description: Any = None  # the metadata that this actor's handles carry
         self._next: Running | None = None
-        # The (ERROR, error) with which the remaining calls fail once the actor is exiting; None until then.
+        # None until the actor starts to exit. After that, all remaining calls fail with this (ERROR, error) pair.
         self.failure: tuple[int, Any] | None = None
         self.loop: ActorLoop | None = None
         self._pools_lock = threading.Lock()
@@ -142,13 +145,13 @@ class ActorProcess:
         self.checkpoints: Checkpoints | None = None
 
     def current(self) -> Running | None:
-        """Return the call that this thread is running, or else the creation task."""
+        """Return the call that this thread is running. Outside a call, return the actor's creation task."""
         running = _running.get(None)
         return running if running is not None else self.in_main_thread
 
     @property
     def in_main_thread(self) -> Running:
-        """The call that the main thread is running, or the creation task between calls."""
+        """The call that the main thread is running. Between calls, this is the actor's creation task."""
         return self._running
 
     # Lifecycle.
@@ -224,7 +227,7 @@ class ActorProcess:
         return END, self.creation.items, [], 0
 
     def _call_shutdown(self) -> None:
-        """Call the shutdown method of the instance, if it has one. An error is printed, as no caller waits for it."""
+        """Call the instance's shutdown method, if any. Errors are printed, because no caller can receive them."""
         name = next((name for name in SHUTDOWN if hasattr(type(self.instance), name)), None)
         if name is None:
             return
@@ -248,7 +251,8 @@ class ActorProcess:
     def next_call(self, now: float) -> Running | None:
         """Return the next call to run, or None. Requires the reactor's lock.
 
-        The call is recorded in shared memory, so that the node knows it had started if this process dies.
+        The call is recorded in shared memory. If this process dies, the record tells the node that the call had
+        started.
         """
         call = self._core.next_call(now)
         if call is not None:
@@ -258,7 +262,7 @@ class ActorProcess:
     def _take(self) -> bool:
         """Move the next runnable call into `_next`, and return whether the main thread should wake up.
 
-        Whichever thread has just polled the sockets calls this, with the reactor's lock held.
+        This method is called with the reactor's lock held, by the thread that has just polled the sockets.
         """
         if self._next is None and self.failure is None:
             self._next = self.next_call(monotonic())
@@ -312,7 +316,7 @@ class ActorProcess:
                 self.checkpoints.save()
 
     def save_before_leaving(self) -> None:
-        """Save a checkpoint because this host is leaving the mesh, then tell the waiting node that saving is done."""
+        """Save a checkpoint before this host leaves the mesh, and then notify the node, which waits for the save."""
         with self._reactor.lock:
             self._core.last_state.begin()
         if self.checkpoints is not None:
@@ -361,7 +365,7 @@ class ActorProcess:
         return outcome
 
     def call_method(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """Call a method of the instance, or one of the built-in methods of all actors."""
+        """Call a method of the instance, or one of the built-in methods that every actor has."""
         if method == READY:
             return True
         if method == CALL:
@@ -376,11 +380,14 @@ class ActorProcess:
             self.crash(error.code)
         reason = "it called exit_actor()" if isinstance(error, ActorExit) else f"it called sys.exit({error})"
         self.failure = status, (name, text, attributes) = self._died_error(reason)
-        # Unlike the calls that are still queued, this call has started, so its error says that it may have run.
+        # Unlike the calls that are still queued, this call has started, so set `may_have_run` on its error.
         return status, (name, text, attributes | {"may_have_run": True}), [], 0
 
     def crash(self, code: Any) -> None:
-        """Exit the process as `sys.exit(code)` would, from any thread. The actor restarts if `max_restarts` allows."""
+        """Exit the process as `sys.exit(code)` would. May be called from any thread.
+
+        The actor is restarted if `max_restarts` allows.
+        """
         if not isinstance(code, int):
             print(code, file=sys.stderr)
         exit_process(code if isinstance(code, int) else 1)
@@ -411,7 +418,7 @@ class ActorProcess:
     # Running the calls of a threaded actor.
 
     def _dispatch(self, call: Running) -> None:
-        """Queue a call in its concurrency group's thread pool, adding a thread if all are busy. Thread-safe."""
+        """Queue a call in its concurrency group's thread pool. Add a thread if no thread is idle. Thread-safe."""
         name = call.spec.options.get("group", "")
         with self._pools_lock:
             pool = self._pools.get(name)
@@ -438,9 +445,10 @@ class ActorProcess:
     def _report_and_take(self, group: str) -> Running | None:
         """Report finished calls unless another thread is doing so, and return this thread's next call, if any.
 
-        This is flat combining: one thread reports for all, because queueing for the lock would cost a thread switch per
-        call. No result is left behind. A thread appends its result before it tries to acquire `_reporting`, and the
-        holder checks `_finished` again after releasing it.
+        This technique is known as flat combining: one thread reports the results of all threads, because waiting for
+        the lock would cost a thread switch per call. No result can be missed. Each thread appends its result to
+        `_finished` before trying to acquire the `_reporting` lock, and the lock's holder checks `_finished` again after
+        releasing the lock.
         """
         own_call = None
         while self._finished and self._reporting.acquire(blocking=False):
@@ -470,7 +478,7 @@ class ActorProcess:
                 core.call_finished(call, *outcome, ended_s)
                 successor = None
                 if self.failure is None:
-                    # The main thread may already have taken a call into `_next`, which must run first.
+                    # If the main thread has already stored a call in `_next`, that call must run first.
                     successor, self._next = self._next or self.next_call(now), None
                 if successor is not None:
                     next_calls.append(successor)
@@ -487,8 +495,9 @@ class ActorProcess:
     def interrupt(self, caller: bytes, seq: int) -> bool:
         """Handle a request to interrupt a running actor call. Requires the reactor's lock.
 
-        An async call is cancelled in its event loop. Returns False if the worker must interrupt the main thread with a
-        signal instead: during `__init__`, or if a single-threaded actor has already been told to exit.
+        An async call is cancelled in its event loop. Return False if the worker must instead interrupt the main thread
+        with a signal. A signal is needed during `__init__`, and when a single-threaded actor has already been told to
+        exit.
         """
         is_retired = self._core.server.retired
         if self.loop is not None and self.serving:
@@ -502,7 +511,7 @@ class ActorProcess:
         return self.serving and not is_retired
 
     def in_call(self, caller: bytes, seq: int) -> bool:
-        """Return whether the main thread is in the user code of this call. Main thread only."""
+        """Return whether the main thread is executing user code for the given call. Main thread only."""
         running = self._running
         if running is self.creation or (running.victim, running.seq) != (caller, seq):
             return False

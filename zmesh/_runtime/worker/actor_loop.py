@@ -1,9 +1,12 @@
-"""The event loop of an actor with `async def` methods. It runs in the main thread of the worker, with the sockets.
+"""The event loop of an actor with `async def` methods.
 
-While idle, the loop blocks in the reactor (zmesh's socket poller), which also polls the loop's file descriptors. One
-thread therefore receives a call, runs it and replies, as for a synchronous actor. The results and outgoing calls of one
-loop iteration are sent in one message per recipient. A loop in a separate thread would make calls several times slower.
-Calls of concurrency groups run in other loops (group_loops.py).
+The loop runs in the worker's main thread, which also handles the sockets. While the loop is idle, it blocks in the
+reactor (zmesh's socket poller), which also polls the loop's file descriptors. A single thread therefore receives a
+call, runs it and replies, just as in a synchronous actor. Running the loop in a separate thread would make calls
+several times slower.
+
+The results and outgoing calls from one loop iteration are combined into one message per recipient. Calls that belong to
+a concurrency group run in that group's own loop (group_loops.py).
 """
 
 import asyncio
@@ -35,9 +38,10 @@ if TYPE_CHECKING:
     from zmesh._runtime.worker.actor import ActorProcess
     from zmesh._runtime.worker.main import Worker
 
-SLOW_ITERATION_S = 0.3  # a loop iteration that uses more CPU time is reported, because it delays other calls
+# A loop iteration is reported if it uses more CPU time than this, because such an iteration delays other calls.
+SLOW_ITERATION_S = 0.3
 CPU_SAMPLE_INTERVAL_S = 0.1  # how often the thread's CPU time is sampled, to detect slow iterations
-BUSY_POLL_INTERVAL_S = 0.0001  # how often a loop with ready callbacks polls its descriptors
+BUSY_POLL_INTERVAL_S = 0.0001  # how often the loop polls its descriptors while it has callbacks to run
 BACKPRESSURE_POLL_INTERVAL_S = 0.001  # how often a paused generator checks whether its consumer has caught up
 
 
@@ -45,9 +49,10 @@ class _Selector(Selector):
     """The event loop's selector, which waits for zmesh's sockets as well as the loop's own file descriptors.
 
     Args:
-        sleep: Sleeps for at most the given timeout. Returns the timeout with which to poll the loop's descriptors
-            afterwards, or -1 if none of them is ready.
-        has_work: Returns whether `sleep` has results or calls to process, so that it must not be skipped.
+        sleep: A function that sleeps for at most the given timeout. It returns the timeout for the following poll of
+            the loop's descriptors, or -1 if no descriptor is ready.
+        has_work: A function that returns whether results or calls are waiting to be processed. If so, the call to
+            `sleep` must not be skipped.
     """
 
     def __init__(self, sleep: Callable[[float | None], float | None], has_work: Callable[[], object]) -> None:
@@ -56,15 +61,15 @@ class _Selector(Selector):
         self._polled_s = 0.0  # when the descriptors were last polled while the loop had ready callbacks
 
     def select(self, timeout: float | None = None) -> Any:
-        """Return the ready descriptors, waiting for up to `timeout` seconds; None waits without a limit."""
+        """Return the ready descriptors, waiting for up to `timeout` seconds, or indefinitely if `timeout` is None."""
         if timeout == 0:
             if monotonic() - self._polled_s < BUSY_POLL_INTERVAL_S and not self._has_work():
                 return ()
             self._sleep(0.0)
             self._polled_s = monotonic()
             return super().select(0.0)
-        # A busy server usually has a request waiting, so polling first avoids a sleep and an immediate wake-up.
-        # The loop always registers its own wake-up descriptor, so poll only if there are others.
+        # A busy server usually has a request waiting, so polling first avoids a sleep and an immediate wake-up. Skip
+        # the poll if the only registered descriptor is the loop's own wake-up descriptor.
         ready = super().select(0.0) if len(self.get_map()) > 1 else ()
         wait_s = self._sleep(0.0 if ready else timeout)
         return ready if ready or wait_s == -1 else super().select(wait_s)
@@ -73,9 +78,9 @@ class _Selector(Selector):
 class _Call(asyncio.Task[None]):
     """The asyncio task of an actor call.
 
-    A plain task that is cancelled before its first step, for example by a method that cancels all tasks, never runs its
-    coroutine, so the caller would get no reply. This one marks the call as cancelled instead, and the coroutine reports
-    that in its first step.
+    A task can be cancelled before it starts, for example by a method that cancels all tasks. A plain asyncio task would
+    then never run its coroutine, and the caller would get no reply. This subclass only marks the call as cancelled, and
+    the coroutine reports the cancellation when it starts.
     """
 
     def __init__(self, coroutine: Coroutine[Any, Any, None], call: Running, loop: asyncio.AbstractEventLoop) -> None:
@@ -99,8 +104,9 @@ class ActorLoop:
         worker: The worker that hosts the actor.
 
     Attributes:
-        held_up: Called with the duration of an iteration that computed for more than SLOW_ITERATION_S.
-        may_wait: Whether a blocking `get` in the loop is intended, so that it causes no warning.
+        held_up: A callback for loop iterations that use more than SLOW_ITERATION_S of CPU time. It receives the
+            iteration's duration.
+        may_wait: If true, a `get` that blocks the loop is considered intentional and causes no warning.
     """
 
     def __init__(self, actor: "ActorProcess", worker: "Worker") -> None:
@@ -170,7 +176,7 @@ class ActorLoop:
         self._tasks[call.victim, call.seq] = _Call(self._run(call), call, loop)
 
     def _schedule_checkpoint(self) -> None:
-        """Set the timer for the next checkpoint, which is saved in a callback of the loop."""
+        """Set the timer for the next checkpoint. The checkpoint is saved in an event loop callback."""
         checkpoints = self._actor.checkpoints
         if checkpoints is not None:
 
@@ -186,7 +192,7 @@ class ActorLoop:
         return self._done or self._core.actors.outgoing.in_round or self._resolved
 
     def _between_iterations(self, timeout: float | None) -> float | None:
-        """Send results, sleep if the loop is idle, and start new calls. This is the `sleep` of _Selector."""
+        """Send results, sleep if the loop is idle, and start new calls. This is _Selector's `sleep` callback."""
         if not self._serving:  # the actor is not serving calls, for example while `__init__` uses the loop
             return timeout
         core = self._core
@@ -225,7 +231,7 @@ class ActorLoop:
         return wait_s
 
     def _report_slow_iteration(self, now: float) -> None:
-        """Pass the duration of a slow loop iteration to `held_up`, unless this thread used little CPU time in it."""
+        """Report a slow loop iteration to the `held_up` callback, unless the iteration used little CPU time."""
         if self.held_up is not None and not self.may_wait and thread_time() - self._cpu_s > SLOW_ITERATION_S:
             self.held_up(now - self._iteration_start_s)
 
@@ -241,7 +247,10 @@ class ActorLoop:
         self._schedule_checkpoint()
 
     def _sleep(self, timeout: float | None, now: float) -> bool:
-        """Wait for a message, the loop's descriptors or the timeout. Return whether a descriptor may be ready."""
+        """Wait until a message arrives, one of the loop's descriptors is ready, or the timeout expires.
+
+        Return whether a descriptor may be ready.
+        """
         return self._reactor.sleep_for_event_loop(self._idle, self._fd, now + (IDLE_S if timeout is None else timeout))
 
     @property
@@ -251,7 +260,7 @@ class ActorLoop:
     def _take(self) -> bool:
         """Queue each runnable call for its event loop, and return whether the main loop should wake up.
 
-        Whichever thread has just polled the sockets calls this, with the reactor's lock held.
+        This method is called with the reactor's lock held, by the thread that has just polled the sockets.
         """
         if self._actor.failure is not None:
             return True
@@ -271,7 +280,7 @@ class ActorLoop:
         return self._group_loops.get(call.spec.options.get("group", "")) if self._group_loops else None
 
     def _send_results(self) -> None:
-        """Send the results, and the calls to other actors, that the last event loop iteration produced."""
+        """Send the results and outgoing actor calls from the last event loop iteration."""
         done, self._done = self._done, []
         reactor, core = self._reactor, self._core
         with reactor.lock:
@@ -299,14 +308,17 @@ class ActorLoop:
         return future
 
     def give(self, ref: ObjectRef[Any], future: "asyncio.Future[Any]") -> None:
-        """Complete `future`, which belongs to this loop, with a ref's value or error once the ref is ready."""
+        """Complete `future` with a ref's value or error once the ref is ready. The future must belong to this loop."""
         futures = self._worker.session.futures
         futures.call_when_ready(
             ref._entry, lambda _: self._resolved.append((future, ref)), closely=False, future=future
         )
 
     def _settle(self) -> None:
-        """Complete the futures of ready refs. Large values are read in a thread, as they may be on another host."""
+        """Complete the futures whose refs are ready.
+
+        Large values are read in a separate thread, because they may have to be fetched from another host.
+        """
         session = self._worker.session
         while self._resolved:
             future, ref = self._resolved.popleft()
@@ -379,7 +391,10 @@ class ActorLoop:
         print(f"zmesh worker: actor {self._actor.name}: {text}", file=sys.stderr)
 
     def cancel(self, caller: bytes, seq: int, *, again: bool) -> None:
-        """Cancel a call's asyncio task, from any thread. A pending cancellation is repeated only if `again` is set."""
+        """Cancel a call's asyncio task. May be called from any thread.
+
+        If the task is already being cancelled, do nothing unless `again` is true.
+        """
         task = self._tasks.get((caller, seq))
         if task is not None and (again or not task.cancelling()):
             with contextlib.suppress(RuntimeError):  # the loop is closed

@@ -1,31 +1,34 @@
-"""Worker status records ("black boxes"): shared memory in which each worker tells its node which task it runs.
+"""Worker status records ("black boxes"): shared memory that tells the node which task each worker is running.
 
 A worker fills in its record before it runs user code, and marks the task as finished afterwards. When a worker dies,
-the node reads which task was running; before it kills one, it checks that the task is still running. An actor counts as
-one task for its whole life, and also records the last call that it started. All records are in one mapping, created
-before the first fork. The history of a worker's finished tasks is kept separately (_runtime/monitoring/recorder.py).
+the node reads the record to learn which task was running. Before killing a worker, the node checks that the task is
+still running. An actor counts as one task for its whole life, and also records the last call that it started. All
+records are in one memory mapping, which is created before the first fork. The history of a worker's finished tasks is
+kept separately (_runtime/monitoring/recorder.py).
 
-The task record is protected by a sequence lock, because a worker could die or be suspended while it held a mutex. The
-worker is the only writer while it lives. The record begins with a 32-bit *generation*, whose upper 30 bits count the
-worker's tasks, and whose lower two bits are the state: _EXECUTING, _FINISHED, or zero for "invalid". The code assumes a
-little-endian CPU, so the state is in the first byte. To start a task, the worker:
+The task record is protected by a sequence lock, because a worker could die or be suspended while holding a mutex. As
+long as the worker is alive, no other process writes to the record. The record begins with a 32-bit *generation*. The
+upper 30 bits count the worker's tasks. The lower two bits are the state: _EXECUTING, _FINISHED, or zero for "invalid".
+The code assumes a little-endian CPU, so the state is in the first byte. To start a task, the worker:
 
 1. sets the first byte to zero, which makes the record invalid;
-2. writes the incremented counter, with the state still zero, and the other fields;
+2. writes the incremented counter and the other fields, leaving the state at zero;
 3. writes the generation again, with the state _EXECUTING.
 
-Step 1 must be separate because `Struct.pack_into` first clears its whole target, possibly from the end. A reader could
-then see cleared fields behind the previous task's generation. Finishing a task changes only the state.
+Step 1 must be separate because `Struct.pack_into` first clears its whole target, possibly starting at the end. Without
+step 1, a reader could see cleared fields together with the previous task's generation. Finishing a task changes only
+the state.
 
 The node reads the generation, the other fields, and the generation again. It accepts the fields only if both readings
 are equal and the state is not zero. Fields change only in step 2. If step 2 was in progress at the first reading, the
-state was zero. If it began between the readings, the second has either a zero state or a later counter, which repeats
-only after 2**30 tasks. Accepted fields therefore all belong to one task. A worker that dies between steps 1 and 3
-leaves an invalid record, which is right, because it was running no user code.
+state was zero. If step 2 began between the readings, the second reading shows either a zero state or a later counter
+value. (The counter repeats only after 2**30 tasks.) Accepted fields therefore all belong to one task. A worker that
+dies between steps 1 and 3 leaves an invalid record. This is correct, because the worker was not running user code.
 
-This argument needs both processes' memory accesses to take effect in program order, and the code has no memory
-barriers. x86 keeps that order. On a weakly ordered CPU such as ARM, only a read after the worker's death is guaranteed
-to be consistent: the node learns of the death through system calls, which follow all of the worker's writes.
+This reasoning assumes that the memory accesses of both processes take effect in program order. The code has no memory
+barriers, but x86 preserves that order. On a weakly ordered CPU such as ARM, only a read after the worker's death is
+guaranteed to be consistent. Such a read is safe because the node learns of the death through system calls, which happen
+after all of the worker's writes.
 
 The sequence lock does not cover an actor's last call (see `call_writer`) or the function name (see `label_writer`). A
 name that is read while the worker changes functions may be torn, or belong to the next task.
@@ -44,7 +47,7 @@ from zmesh._runtime.monitoring.recorder import Recorders
 from zmesh._wire.ids import PeerID
 
 BOX_BYTES = 96
-CALL_OFFSET = 64  # offset in a status record of the sequence number and caller of an actor's last call
+CALL_OFFSET = 64  # where a status record stores the sequence number and caller of an actor's last call
 LABEL_BYTES = 128  # space for the function's name, which is rewritten only when the worker changes functions
 _BOX = struct.Struct("=IIQ16s16sd")  # generation, attempt, seq, owner, job, start time
 _GENERATION = struct.Struct("=I")
@@ -84,7 +87,8 @@ class BlackBoxes:
     """The shared-memory status records of one node's workers.
 
     Args:
-        descriptors: the `descriptors` of existing records, inherited across exec; by default new ones are created.
+        descriptors: The file descriptors of existing records that were inherited across exec. By default, new records
+            are created.
     """
 
     def __init__(self, slots: int, descriptors: Sequence[int] = ()) -> None:
@@ -103,7 +107,8 @@ class BlackBoxes:
     def start_writer(self, slot: int) -> Callable[[PeerID, int, int, PeerID, float], None]:
         """Return the function that marks a task as running in a worker's status record.
 
-        The worker calls it before any user code, with (owner, sequence number, attempt, job, start time).
+        The worker calls that function before running user code. The arguments are (owner, sequence number, attempt,
+        job, start time).
         """
         memory, offset = self._memory, slot * BOX_BYTES
         write_record, write_generation = _BOX.pack_into, _GENERATION.pack_into
@@ -128,11 +133,11 @@ class BlackBoxes:
         return leave
 
     def call_writer(self, slot: int) -> Callable[[PeerID, int], None]:
-        """Return the function with which an actor records each call's (caller, seq) before running it.
+        """Return a function that records the caller and sequence number of an actor call before the call runs.
 
-        The node reads these fields after the actor's death, so they must be consistent even if it dies mid-write. The
-        sequence number is one aligned 64-bit word, and is set to 0 while the caller ID is replaced, so it is never
-        paired with the wrong caller.
+        The node reads these fields after the actor's death, so they must be consistent even if the actor dies during a
+        write. The sequence number is one aligned 64-bit word, which is set to 0 while the caller ID is being replaced.
+        A sequence number is therefore never paired with the wrong caller.
         """
         offset = slot * BOX_BYTES + CALL_OFFSET
         words, memory = memoryview(self._memory).cast("Q"), self._memory
@@ -148,7 +153,10 @@ class BlackBoxes:
         return begin
 
     def label_writer(self, slot: int) -> Callable[[str, bool], None]:
-        """Return the function that records a function's name and retryability when a worker switches functions."""
+        """Return a callable that records the name of a worker's current function and whether it can be retried.
+
+        The worker updates this information whenever it switches functions.
+        """
         memory, offset = self._memory, self._label_offset(slot)
 
         def label(name: str, retryable: bool) -> None:
@@ -163,7 +171,8 @@ class BlackBoxes:
     def read(self, slot: int) -> Box | None:
         """Return the current or last task of the worker in a slot. The node may call this at any time.
 
-        Returns None before the first task, if the worker died mid-write, or if every read overlapped with a write.
+        Return None if no task has started yet, if the worker died during a write, or if every attempt to read
+        overlapped with a write.
         """
         offset = slot * BOX_BYTES
         for _ in range(_READ_TRIES):

@@ -1,6 +1,7 @@
-"""The script that a `py_executable` runs. That interpreter may lack zmesh, so this needs only the standard library.
+"""The script that starts a worker in the interpreter given by `py_executable`.
 
-zmesh comes from the node's installation, and so do those of its dependencies that the interpreter lacks.
+That interpreter may not have zmesh installed, so this script needs only the standard library. zmesh is imported from
+the node's installation. Any zmesh dependency that the interpreter lacks is also imported from that installation.
 """
 
 import os
@@ -28,7 +29,7 @@ class Finder:
 
 
 def main() -> None:
-    """Check that this interpreter can run a worker. Then start the worker if `sys.argv[2]` holds its settings."""
+    """Check that this interpreter can run a worker. If `sys.argv[2]` contains worker settings, start the worker."""
     version, home, node_path, descriptors = json.loads(sys.argv[1])
     if list(sys.version_info[:2]) != version:
         major, minor = version

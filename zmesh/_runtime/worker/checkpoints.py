@@ -1,6 +1,6 @@
-"""Saves an actor's state periodically, and restores it in the actor that replaces it.
+"""Saves an actor's state periodically, and restores that state when the actor is restarted or replaced.
 
-The class defines its state: `__zmesh_save__()` returns it, and `__zmesh_restore__(state)` restores it.
+The actor class defines what is saved. `__zmesh_save__()` returns the state, and `__zmesh_restore__(state)` restores it.
 """
 
 import sys
@@ -8,7 +8,7 @@ from math import inf
 from time import monotonic, sleep
 from typing import Any
 
-DRAIN_INTERVAL_S = 1.0  # the longest checkpoint interval of a concurrent actor while its host is leaving
+DRAIN_INTERVAL_S = 1.0  # a concurrent actor is saved at least this often while its host is being drained
 RETRY_S = 1.0  # minimum delay before retrying a checkpoint save or load after a storage error
 RESTORE_TIMEOUT_S = 300.0  # how long a restarted actor keeps trying to load its checkpoint
 
@@ -20,14 +20,16 @@ class Checkpoints:
 
     Args:
         instance: The instance of the user's class.
-        store: Has `save`, `load` and `delete`, like zmesh.util.checkpoint.Store.
+        store: An object with `save`, `load` and `delete` methods, such as a zmesh.util.checkpoint.Store.
         name: The key of the checkpoints in the store.
         interval_s: Seconds between checkpoints.
-        is_persistent: Whether the checkpoints outlive the actor, so that another with the same name can resume.
-        is_sequential: Whether `call_finished` follows every call. If so, an idle actor is not saved repeatedly.
+        is_persistent: Whether the checkpoints outlive the actor, so that a later actor with the same name can resume
+            from them.
+        is_sequential: Whether `call_finished` is invoked after every actor call. If so, an idle actor is not saved
+            repeatedly.
 
     Attributes:
-        due: The monotonic time of the next checkpoint, or inf if none is needed before another call.
+        due: The monotonic time of the next checkpoint, or inf if there is nothing to save until another call has run.
     """
 
     def __init__(
@@ -43,13 +45,13 @@ class Checkpoints:
         self.due = inf if is_sequential else self._saved_s + interval_s
 
     def restore(self, *, is_restart: bool = False) -> None:
-        """Restore the latest checkpoint, if there is one. Exceptions of `__zmesh_restore__` propagate."""
+        """Restore the latest checkpoint, if there is one. Exceptions raised by `__zmesh_restore__` propagate."""
         state = self._load(RESTORE_TIMEOUT_S if is_restart else 0.0)
         if state is not _MISSING:
             self._instance.__zmesh_restore__(state)
 
     def _load(self, timeout_s: float) -> Any:
-        """Load the checkpoint. Storage errors are retried, because an actor that fails to start is never restarted."""
+        """Load the checkpoint. Retry after storage errors, because an actor that fails to start is never restarted."""
         deadline, has_warned = monotonic() + timeout_s, False
         while True:
             try:
@@ -64,20 +66,20 @@ class Checkpoints:
             sleep(RETRY_S)
 
     def call_finished(self) -> None:
-        """Schedule a checkpoint after a call, and save it now if it is already due."""
+        """Schedule a checkpoint after a call. If the checkpoint is already due, save it now."""
         now = monotonic()
         self.due = min(self.due, self._saved_s + self._interval_s)
         if now >= self.due:
             self.save()
 
     def save(self) -> None:
-        """Save a checkpoint now. A failure is printed, and the save is retried later."""
+        """Save a checkpoint now. If saving fails, print the error and try again later."""
         delay_s = inf if self._is_sequential else self._interval_s
         try:
             self._store.save(self._name, self._instance.__zmesh_save__())
         except Exception as error:
             print(f"zmesh worker: the state of {self._name} was not saved: {error!r}", file=sys.stderr)
-            # Retry storage errors on a timer, because an idle actor has no next call to trigger another save.
+            # After a storage error, retry on a timer. An idle actor receives no call that would trigger another save.
             if isinstance(error, OSError):
                 delay_s = max(self._interval_s, RETRY_S)
         self._saved_s = monotonic()
@@ -92,7 +94,7 @@ class Checkpoints:
         self.save()
 
     def finish(self) -> None:
-        """At a graceful exit, save a final checkpoint if checkpoints are persistent, and otherwise delete them."""
+        """Handle a graceful exit: save a final checkpoint, or delete the checkpoints if they are not persistent."""
         if self._is_persistent:
             self.save()
             return

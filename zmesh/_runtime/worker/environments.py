@@ -1,16 +1,17 @@
-"""Sets up a runtime_env in a worker: files and packages, then environment variables, import path and directory.
+"""Sets up a runtime_env in a worker.
 
-A worker sets up its environment before it loads its first function, and keeps it for life, so no step is ever undone.
+Files and packages are installed first. Then the environment variables, import path and working directory are set. A
+worker does this before loading its first function, and keeps the environment until it exits, so no step is ever undone.
 Each host caches files and packages under the digest of their contents. Workers of different nodes may read and write
 this cache concurrently.
 
     $ZMESH_CACHE_DIR, or $XDG_CACHE_HOME/zmesh, or ~/.cache/zmesh      mode 0700, owned by the user
         files-<digest>/     an unpacked package
         venv-<digest>/      a virtual environment
-        work-<digest>-<job>/  one job's copy of a package, in which its tasks run and may create files
+        work-<digest>-<job>/  one job's copy of a package; the job's tasks run here and may create files
         <any>.making        locked while the entry is built or validated; lists the files that must exist
-        <any>.lock          locked by every worker that uses the entry; empty until it is complete, then has its size
-        unlocked/           the entries, if the file system has no locks
+        <any>.lock          locked by every worker that uses the entry; contains the entry's size once the build is done
+        unlocked/           contains the entries if the file system does not support locks
 """
 
 import contextlib
@@ -42,10 +43,10 @@ from zmesh.exceptions import MeshError, RuntimeEnvError
 
 # Above this cache size, unused entries are evicted, least recently used first. Ray has the same limit.
 CACHE_BYTES_MAX = 10 << 30
-RETRY_AFTER_S = 10.0  # after a failed setup, tasks fail with the same error for this long before it is retried
+RETRY_AFTER_S = 10.0  # after a failed setup, tasks fail with the same error for this long before setup is retried
 SLOW_COMMAND_S = 5.0  # if pip or venv runs longer than this, a message tells the user why tasks are waiting
 TAIL_CHARS = 4000  # an error message includes this many characters from the end of a failed command's output
-WORKING_COPIES_MAX = 32  # above this, unused copies of working directories are deleted, the oldest first
+WORKING_COPIES_MAX = 32  # if there are more copies of working directories, the oldest unused copies are deleted
 
 _LOCK, _MAKING, _WORK = ".lock", ".making", "work-"
 _NO_LOCKS = (errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOTSUP)
@@ -77,13 +78,14 @@ class Cache:
     def __init__(self, root: str, bytes_max: int = CACHE_BYTES_MAX) -> None:
         self._root = root
         self._bytes_max = bytes_max
-        self._used: dict[str, int] = {}  # lock descriptors of the entries in use, by name; held until exit
+        # Maps the name of each entry in use to the descriptor of its lock. The locks are held until this process exits.
+        self._used: dict[str, int] = {}
 
     def get(self, name: str, build: Callable[[str], None]) -> str:
-        """Return the path of a cache entry, calling `build(path)` to create it if it is missing.
+        """Return the path of a cache entry. If the entry is missing, call `build(path)` to create it.
 
         The entry is not evicted while this process lives. This method blocks while another process is building the
-        entry. Exceptions of `build` propagate.
+        entry. Exceptions raised by `build` propagate.
 
         Raises:
             RuntimeEnvError: the cache cannot be used, e.g. because the disk is full.
@@ -140,8 +142,9 @@ class Cache:
     def _lock(self, file: str, operation: int) -> int:
         """Lock a file, and return the descriptor that holds the lock.
 
-        Only the holder of an exclusive lock may delete the file, which can happen while this process waits. A lock on a
-        deleted file protects nothing, so this method retries until the path still refers to the locked file.
+        Only the holder of an exclusive lock may delete the file. Another process may do so while this process is
+        waiting for the lock. A lock on a deleted file protects nothing, so this method tries again if the path no
+        longer refers to the locked file.
         """
         path = os.path.join(self._root, file)
         while True:
@@ -161,12 +164,12 @@ class Cache:
     def _use(self, name: str, path: str, build: Callable[[str], None]) -> int:
         """Build an entry if it is missing, and return the descriptor of its shared lock.
 
-        It is built in its final location, because a virtual environment cannot be moved. It is valid once its lock file
-        contains its size. If a builder was killed, the next process deletes the partial entry and starts again. The
-        same happens if some of its files have been deleted.
+        The entry is built in its final location, because a virtual environment cannot be moved. The entry becomes valid
+        when its size is written to the lock file. If a builder was killed, the next process deletes the partial entry
+        and starts again. An entry is also rebuilt if some of its files have been deleted.
         """
-        # Building and using an entry take separate locks. A builder must not wait for the workers that use the entry,
-        # which hold their lock until they exit.
+        # There is one lock for building an entry and another for using it. Workers that use the entry hold their lock
+        # until they exit, and a builder must not wait for them.
         build_lock = self._lock(name + _MAKING, fcntl.LOCK_EX)
         try:
             fd = self._lock(name + _LOCK, fcntl.LOCK_SH)
@@ -174,7 +177,7 @@ class Cache:
             try:
                 if os.fstat(build_lock).st_size:
                     is_complete = is_complete and _is_complete(path, path + _MAKING)
-                else:  # zmesh 0.2 writes no file list to check, so rebuild its entry unless another worker is using it
+                else:  # the entry is from zmesh 0.2 and has no file list, so rebuild it unless it is in use
                     is_complete = is_complete and os.path.isdir(path) and _is_shared(fd)
                 if is_complete:
                     os.utime(fd)
@@ -242,7 +245,10 @@ def _files(path: str) -> Iterator[str]:
 
 
 def _write_manifest(entry: str, manifest: str) -> None:
-    """Record the files that a cache entry must contain. A working copy lists none, as tasks may delete its files."""
+    """Write the list of files that a cache entry must contain.
+
+    The list is empty for a job's working copy, because tasks may delete files from that copy.
+    """
     files = () if os.path.basename(entry).startswith(_WORK) else _files(entry)
     with open(manifest, "w", encoding="utf-8") as file:
         json.dump([path.removeprefix(entry) for path in files if not path.endswith(".pyc")], file)
@@ -257,7 +263,7 @@ def _is_complete(entry: str, manifest: str) -> bool:
 
 
 def _is_shared(fd: int) -> bool:
-    """Return whether another process also holds the shared lock of this descriptor."""
+    """Return whether another process also holds a shared lock on this file."""
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -268,11 +274,12 @@ def _is_shared(fd: int) -> bool:
 
 
 def _copy_tree(source: str, target: str) -> None:
-    """Copy a directory of read-only files, as hard links if possible."""
+    """Copy a directory of read-only files, using hard links where possible."""
     import shutil  # imported lazily to keep startup fast
 
     def copy(original: str, path: str) -> None:
-        # Link only unwritable files, or tasks run as root could alter the original.
+        # Hard-link a file only if this process cannot write to it. Otherwise, a task that runs as root could modify the
+        # original through the link.
         if not os.access(original, os.W_OK):
             with contextlib.suppress(OSError):
                 os.link(original, path)
@@ -298,7 +305,7 @@ class Environment:
     """The runtime environment of one worker. Main thread only.
 
     Args:
-        fetch: Returns the bytes of a package, given its ObjectID. It may block.
+        fetch: A function that takes a package's ObjectID and returns the package's bytes. The function may block.
     """
 
     def __init__(self, fetch: Callable[[bytes], bytes]) -> None:
@@ -306,7 +313,7 @@ class Environment:
         self._cache = Cache(cache_root())
         self.program = ProgramFiles()
         self._entered_id = ""  # the ID of the environment that is set up
-        self._program_digest = ""  # the digest of the latest zip of the driver's directory
+        self._program_digest = ""  # identifies the most recent zip archive of the driver's directory
         self._last_error = ""  # the error message of the last failed setup
         self._retry_at_s = 0.0
         self._job_id = b""
@@ -327,7 +334,7 @@ class Environment:
     def follow(self, config: dict[str, Any] | None) -> None:
         """Apply the directory, import path and settings that the driver had when it registered a function.
 
-        None selects those with which the job started.
+        If `config` is None, apply the values that the driver had when the job started.
         """
         config = config or self._job_config
         if config != self._config:
@@ -341,17 +348,19 @@ class Environment:
         self.restore_directory()
 
     def restore_directory(self) -> None:
-        """Change to the directory in which tasks start, because the previous task may have left it."""
+        """Change back to the tasks' initial directory, in case the previous task changed directory."""
         if "working_dir" in self.here:
             os.chdir(self.here["working_dir"])
         elif self._config:
             self.program.restore_directory()
 
     def enter(self, description: dict[str, Any]) -> None:
-        """Set up a runtime_env, unless already done. Blocks on downloads, pip, and workers building the same files.
+        """Set up a runtime_env, unless it is already set up.
+
+        This method blocks during downloads, while pip runs, and while another worker builds the same cache entry.
 
         Raises:
-            RuntimeEnvError: The setup failed. If pip failed, the message ends with its output.
+            RuntimeEnvError: The setup failed. If pip failed, the message ends with pip's output.
         """
         if self._entered_id:
             assert self._entered_id == description["id"], "a worker serves one environment for life"
@@ -368,7 +377,10 @@ class Environment:
         self._entered_id = description["id"]
 
     def _enter(self, description: dict[str, Any]) -> None:
-        """Apply a runtime_env. Its files are fetched and installed first, so that a failure there changes nothing."""
+        """Apply a runtime_env.
+
+        Files are fetched and installed first, so that a failed download or installation leaves this process unchanged.
+        """
         variables = dict(description.get("env_vars", {}))
         packages = [self._unpacked(digest, oid) for digest, oid in envs.packages_of(description)]
         if "working_dir" in description:
@@ -377,7 +389,7 @@ class Environment:
         if "py_executable" in description:
             effective["py_executable"] = description["py_executable"]
             if "working_dir" in description:
-                # Lock the launch directory against cache eviction, because the interpreter may be installed in it.
+                # Protect the launch directory from cache eviction, because the directory may contain the interpreter.
                 self.launch_directory(*description["working_dir"])
         installed: list[str] = []
         if "pip" in description:
@@ -402,11 +414,13 @@ class Environment:
                 raise RuntimeEnvError(f"runtime_env: worker_process_setup_hook failed: {error!r}") from error
 
     def enter_program(self, package: Sequence[Any], fingerprint: Sequence[Any] | None) -> None:
-        """Fetch the driver's directory if this host lacks it or has different files in it. Blocks meanwhile.
+        """Fetch the driver's directory if it is missing on this host or its files differ. Blocks until done.
 
         Args:
-            package: (digest, ObjectID, original path) of the zipped directory. Edited files arrive in a newer zip.
-            fingerprint: The fields of a Fingerprint, for detecting outdated files. Drivers of zmesh 0.2 send None.
+            package: (digest, ObjectID, original path) of the zipped directory. If files are edited, the driver sends a
+                new archive.
+            fingerprint: The fields of a Fingerprint, which is used to detect outdated files. Drivers that run zmesh 0.2
+                send None.
         """
         digest, oid, root = package
         if self._program_digest != digest and self.program.lacks(root):
@@ -443,13 +457,13 @@ class Environment:
     def launch_directory(self, digest: str, oid: bytes) -> str:
         """Return the copy of `working_dir` in which the `py_executable` command starts.
 
-        All jobs use the same copy, so they share any packages that the command installs in it.
+        All jobs use the same copy, so they share any packages that the command installs in that directory.
         """
         package = self._unpacked(digest, oid)
         return self._cache.get(f"{_WORK}{digest}-launcher", lambda path: _copy_tree(package, path))
 
     def _working_copy(self, package: str) -> str:
-        """Return this job's copy of an unpacked package, so that other jobs do not see what its tasks write."""
+        """Return this job's own copy of an unpacked package, so that jobs do not see each other's files."""
         name = f"{_WORK}{os.path.basename(package).removeprefix('files-')}-{self._job_id.hex()}"
         return self._cache.get(name, lambda path: _copy_tree(package, path))
 
@@ -473,7 +487,8 @@ def _set_variables(variables: dict[str, str]) -> None:
 def unzip(data: bytes, path: str) -> None:
     """Unpack a package into a new directory.
 
-    Its files are read-only, because they are cached under the digest of their contents and shared with other jobs.
+    The unpacked files are read-only, because they are cached under the digest of their contents and shared with other
+    jobs.
     """
     import zipfile  # imported lazily to keep startup fast
 
@@ -485,9 +500,10 @@ def unzip(data: bytes, path: str) -> None:
 
 
 def extend_path(directories: list[str], installed: list[str]) -> list[str]:
-    """Prepend directories to the import path, followed by site directories and the paths in their .pth files.
+    """Prepend paths to `sys.path`, and return all the prepended paths.
 
-    Returns all the prepended paths.
+    The paths in `directories` come first. They are followed by the site directories in `installed`, and by any paths
+    that the .pth files in those site directories list.
     """
     before = list(sys.path)
     for path in installed:
@@ -505,10 +521,10 @@ def extend_path(directories: list[str], installed: list[str]) -> list[str]:
 def virtual_environment(
     lines: list[str], contents: str, variables: Mapping[str, str] = {}
 ) -> tuple[str, Callable[[str], None]]:
-    """Return the cache key for a list of requirements, and the function that installs them.
+    """Return (cache key, installer function) for a list of requirements.
 
-    The packages of this interpreter count as installed, so the interpreter is part of the key. So are the environment
-    variables that are known to affect pip, or that the requirements refer to.
+    The interpreter is part of the key, because pip treats this interpreter's packages as already installed. The key
+    also includes each environment variable that is known to affect pip or that appears in the requirements.
     """
     # When zmesh is substituted for the `ray` package, pip considers Ray installed, so the key must differ.
     stand_in = ["as-ray"] if ray_mode.is_standing_in() else []
@@ -523,7 +539,7 @@ def virtual_environment(
 
 
 def site_packages(venv: str) -> str:
-    """Return where a virtual environment of this Python keeps its packages."""
+    """Return the site-packages directory of a virtual environment that uses this Python version."""
     import sysconfig  # imported lazily to keep startup fast
 
     return sysconfig.get_path("purelib", "venv", {"base": venv})
@@ -532,13 +548,13 @@ def site_packages(venv: str) -> str:
 def install(lines: list[str], venv: str, variables: Mapping[str, str] = {}) -> None:
     """Create a virtual environment that inherits this interpreter's packages, and pip-install requirements into it.
 
-    `python -m venv` and `python -m pip` run in the job's directory. They use -P so that a `venv.py` or `pip.py` there
-    is not executed: in a shared directory, any user could have written it.
+    `python -m venv` and `python -m pip` run in the job's directory. The -P option prevents them from executing a
+    `venv.py` or `pip.py` in that directory. If the directory is shared, any user could have written such a file.
 
     Raises:
-        RuntimeEnvError: A command failed. The message has the end of its output.
+        RuntimeEnvError: A command failed. The message includes the end of the command's output.
     """
-    # If this interpreter lacks pip, the new virtual environment must install its own, which takes seconds.
+    # If this interpreter lacks pip, pip must be installed in the new virtual environment, which takes several seconds.
     has_pip = importlib.util.find_spec("pip") is not None
     command = [
         sys.executable,

@@ -1,4 +1,4 @@
-"""The exit steps that Python skips in a forked process: joining threads, `atexit` handlers and flushing files."""
+"""Performs the exit steps that a forked process skips: joining threads, running `atexit` handlers, flushing files."""
 
 import atexit
 import contextlib
@@ -15,14 +15,15 @@ from typing import NoReturn
 from zmesh._runtime.worker.forkserver import kill_descendants
 
 EXIT_TIMEOUT_S = 30  # the process is killed if its exit handlers take longer than this
-# How long to wait for non-daemon threads. It must be less than END_S, after which the node kills an exiting worker.
+# How long to wait for non-daemon threads. This timeout must be less than END_S, because the node kills a worker that
+# takes longer than END_S to exit.
 JOIN_TIMEOUT_S = 3.0
 
 _fflush = ctypes.CDLL(None).fflush
 
 
 def finish() -> None:
-    """Join threads, run `atexit` handlers and close files. Call it once, in the main thread."""
+    """Join threads, run `atexit` handlers and close files. Must be called only once, in the main thread."""
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
     signal.alarm(EXIT_TIMEOUT_S)
     _join_threads()
@@ -40,11 +41,11 @@ def exit_process(code: int) -> NoReturn:
 
 
 def _join_threads() -> None:
-    """Wait for non-daemon threads, with a timeout because the worker holds its resources meanwhile."""
+    """Wait for non-daemon threads. The wait is limited, because the worker holds its resources until it exits."""
     if not _user_threads():
         return
-    # threading's exit hooks stop executor threads once their queues are empty. A hook can block indefinitely, so run
-    # each in a daemon thread.
+    # The exit hooks of the `threading` module stop executor threads once their queues are empty. A hook can block
+    # indefinitely, so run each hook in a daemon thread.
     for hook in vars(threading).get("_threading_atexits", ()):
         threading.Thread(target=hook, daemon=True).start()
     deadline = monotonic() + JOIN_TIMEOUT_S
@@ -66,9 +67,9 @@ def _user_threads() -> list[threading.Thread]:
 
 
 def close_files() -> None:
-    """Close all files that are open for writing, outermost wrappers first, and flush C's streams."""
+    """Close all files that are open for writing, outermost wrappers first. Also flush the C stdio streams."""
     standard_streams = [sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__]
-    # isinstance would read `__class__`, which makes some objects of torch print a warning.
+    # Avoid isinstance, because it reads `__class__`, which makes some PyTorch objects print a warning.
     files = [obj for obj in gc.get_objects() if issubclass(type(obj), io.IOBase) and obj not in standard_streams]
     for file in sorted(files, key=_closing_order):
         # Closing may fail for a user-defined class or on a full disk. Continue, as Python does at exit.
@@ -82,5 +83,5 @@ def close_files() -> None:
 
 
 def _closing_order(file: io.IOBase) -> int:
-    """Sort text wrappers before compressors, and those before the buffered files that they write to."""
+    """Return a sort key that puts text wrappers first, then compressors, and then the underlying buffered files."""
     return 0 if isinstance(file, io.TextIOBase) else 2 if isinstance(file, io.BufferedWriter | io.BufferedRandom) else 1

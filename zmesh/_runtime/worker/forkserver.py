@@ -1,11 +1,12 @@
 """The forkserver: a process that forks workers, so that a worker starts in milliseconds and shares memory pages.
 
-It is forked from the node before any socket or thread exists. The node asks for workers over a socketpair, with the
-write ends of the worker's stdout and stderr; the forkserver replies with pids and exit statuses.
+The forkserver is forked from the node before any socket or thread exists. The node requests workers over a socketpair.
+Each request includes the write ends of the worker's stdout and stderr pipes. The forkserver replies with pids and exit
+statuses.
 
-No worker outlives its node: when the node dies, the forkserver gets SIGTERM or sees its socket close, and kills its
-workers and all the processes that their tasks have started. On Linux, only a process that has started its own session
-(a daemon) outlives its worker.
+No worker outlives its node. When the node dies, the forkserver receives SIGTERM or finds its socket closed. It then
+kills the workers and every process that a task has started. On Linux, a process outlives the worker that started it
+only if the process has created its own session, as a daemon does.
 """
 
 import contextlib
@@ -35,7 +36,7 @@ from zmesh._wire.ids import PeerID
 
 _MESSAGE_BYTES_MAX = 64 * 1024
 _EXITED_MAX = 1024  # how many pids of exited workers to keep, to identify their orphaned processes later
-# A child forkserver that preloads modules for longer than this is killed, and its workers import them instead.
+# A child forkserver is killed if preloading takes longer than this. The workers then import the modules themselves.
 PREPARE_S_MAX = 60
 _SHUTDOWN_TIMEOUT_S = 1.0  # how long to wait for killed processes to exit
 _OOM_SCORE = 800  # the OOM killer should choose a worker, never the node
@@ -63,7 +64,7 @@ class Started:
 
 @dataclass(slots=True)
 class Ended:
-    """A worker has exited and was reaped. `status` is that of waitpid. `pid` is 0 if the fork failed."""
+    """Reports that a worker has exited and was reaped. `status` comes from waitpid. `pid` is 0 if the fork failed."""
 
     peer: PeerID
     pid: int
@@ -93,8 +94,8 @@ class ForkServer:
         self._link = link
         self.pid = pid
         self.died = False
-        # Requests that did not fit into the socket's buffer, with their file descriptors. `reports` tries to send them
-        # again, because a reply from the forkserver means that it has read earlier requests and made room.
+        # Requests that did not fit into the socket's buffer, as (data, file descriptors). The `reports` method tries to
+        # send them again, because a reply shows that the forkserver has read earlier requests and freed buffer space.
         self._pending: deque[tuple[bytes, list[int]]] = deque()
 
     @classmethod
@@ -105,13 +106,14 @@ class ForkServer:
         close: list[int],
         prepare: Callable[[dict[str, Any]], bool] = bool,
     ) -> "ForkServer":
-        """Fork the forkserver. Call it before any thread or ZeroMQ context exists.
+        """Fork the forkserver. Must be called before any thread or ZeroMQ context exists.
 
         Args:
-            make_worker: called once, in the forkserver, while the node opens its sockets. It returns the function that
-                each worker runs; the process ends when that returns.
-            close: descriptors of the node that its children must not keep, e.g. of its lock.
-            prepare: called in each child forkserver with its settings; returns whether it is safe to fork afterwards.
+            make_worker: A function that the forkserver calls once, while the node is opening its sockets. It returns
+                the main function for workers. A worker exits when that main function returns.
+            close: File descriptors that the node's children must not keep open, such as that of the node's lock file.
+            prepare: A function that each child forkserver calls with the child's settings. The function returns whether
+                it is still safe to fork.
         """
         ours, theirs = _system.message_socket_pair()
         node = os.getpid()
@@ -138,7 +140,8 @@ class ForkServer:
     def branch(self, settings: dict[str, Any]) -> "ForkServer":
         """Fork a child forkserver, which calls `prepare(settings)` to preload modules for its workers.
 
-        The child reports Prepared when it can fork workers. If `prepare` returns False, it exits.
+        The child sends a `Prepared` report when it is ready to fork workers. If `prepare` returns False, the child
+        exits.
         """
         ours, theirs = _system.message_socket_pair()
         self._send(("branch", b"", settings), [theirs.detach()])
@@ -160,7 +163,10 @@ class ForkServer:
         return out_read, err_read
 
     def kill(self, peer: PeerID) -> None:
-        """Kill a worker and its process group. Its parent sends the signal, so the pid cannot have been reused."""
+        """Kill a worker and its process group.
+
+        The signal is sent by the worker's parent, the forkserver, so the pid cannot have been reused.
+        """
         self._send(("kill", peer), [])
 
     def _send(self, request: tuple[object, ...], fds: list[int]) -> None:
@@ -199,7 +205,7 @@ class ForkServer:
             reports.append(_REPORTS[kind](*fields))
 
     def drop(self) -> None:
-        """Make a child forkserver exit with all its workers, without waiting for it."""
+        """Make a child forkserver and all of its workers exit. Do not wait for them."""
         self._link.close()
         while self._pending:
             _, fds = self._pending.popleft()
@@ -207,7 +213,7 @@ class ForkServer:
                 os.close(fd)
 
     def close(self) -> None:
-        """Stop the forkserver and all workers, including their process groups, and wait for it to exit."""
+        """Stop the forkserver, the workers and the workers' process groups. Wait for the forkserver to exit."""
         with contextlib.suppress(OSError):
             self._link.shutdown(socket.SHUT_WR)
         poll = select.poll()
@@ -275,7 +281,10 @@ class _Server:
         self._shut_down()
 
     def _on_term(self, number: int, frame: object) -> None:
-        """Handle SIGTERM, from the user or the node's death. The wakeup descriptor interrupts the poll."""
+        """Handle SIGTERM, which is sent by the user or triggered by the node's death.
+
+        The signal wakeup descriptor interrupts the main loop's poll.
+        """
         del number, frame
         self._stop = True
 
@@ -326,7 +335,8 @@ class _Server:
     def prepare(self, settings: dict[str, Any]) -> bool:
         """Preload the modules of this child forkserver, and return whether it is still safe to fork.
 
-        SIGTERM, or the alarm after PREPARE_S_MAX, simply kills this process, which has no workers to clean up yet.
+        This process has no workers to clean up yet, so SIGTERM simply kills it. So does the alarm that fires after
+        PREPARE_S_MAX seconds.
         """
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         signal.alarm(PREPARE_S_MAX)
@@ -371,7 +381,7 @@ class _Server:
         self._run_worker(start)
 
     def _kill(self, workers: list[int]) -> None:
-        """Kill the given workers, which must not be reaped yet, and their process groups.
+        """Kill the given workers and their process groups. The workers must not have been reaped yet.
 
         On systems that cannot trace an orphan back to its worker, the workers' other descendants are killed now too.
         """
@@ -388,7 +398,7 @@ class _Server:
         reaped = False
         while True:
             try:
-                # Where possible the child stays a zombie, so that its process group ID is not reused before killpg.
+                # Where possible, leave the child as a zombie, so that its process group ID is not reused before killpg.
                 pid, status = _system.exited_child()
             except ChildProcessError:
                 return
@@ -411,10 +421,10 @@ class _Server:
                 self._report(("ended", peer, pid, status))
 
     def _kill_leftovers(self) -> bool:
-        """Kill the orphans of exited workers, including those in a separate process group, such as timeout(1).
+        """Kill the processes that exited workers have orphaned, and return whether there were any.
 
-        The children of each killed process are adopted in turn, and its SIGCHLD triggers another pass. Returns whether
-        there were any orphans.
+        This includes orphans that run in a separate process group, as timeout(1) does. When an orphan is killed, the
+        forkserver adopts the orphan's children, and the resulting SIGCHLD triggers another pass.
         """
         has_orphans = False
         # On systems that cannot list the orphans, only the worker's own process group is killed.
@@ -468,9 +478,9 @@ def run_and_exit(run: Callable[[], None]) -> NoReturn:
 
 
 def kill_descendants() -> None:
-    """Kill an exiting worker's descendants, on systems where the forkserver cannot identify them once orphaned."""
+    """Kill an exiting worker's descendants, on systems where the forkserver cannot trace orphans to their worker."""
     with contextlib.suppress(Exception):  # no error may prevent the worker from exiting
-        os.waitpid(-1, os.WNOHANG)  # raises if there are no children, which saves listing all processes
+        os.waitpid(-1, os.WNOHANG)  # raises if there are no children, so that the process scan is skipped
         for pid in _system.future_orphans([os.getpid()]):
             with contextlib.suppress(OSError):
                 os.kill(pid, signal.SIGKILL)
@@ -485,12 +495,12 @@ def settle() -> None:
     if len(sys.modules) == _settled_modules:
         return
     if "asyncio" in sys.modules:
-        importlib.import_module("zmesh._runtime.worker.actor_loop")  # preload it for async actors
+        importlib.import_module("zmesh._runtime.worker.actor_loop")  # async actors need this module
     importability.unimportable()
     lazy_dataclass.finish_all()
     codec.learn_all()
     gc.freeze()
-    # All objects are frozen, so this only empties CPython's free lists. A worker that reused their entries would
-    # trigger copy-on-write of shared pages.
+    # All objects are frozen, so this collection only empties CPython's free lists. A worker that allocated from those
+    # lists would trigger copy-on-write of shared pages.
     gc.collect()
     _settled_modules = len(sys.modules)

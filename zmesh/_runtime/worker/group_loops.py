@@ -1,4 +1,4 @@
-"""A thread with an event loop for each concurrency group of an async actor, so that no group can block another."""
+"""Runs each concurrency group of an async actor in its own thread and event loop, so no group can block another."""
 
 import asyncio
 import functools
@@ -8,10 +8,10 @@ from typing import Any
 
 
 class SharedLoop(asyncio.SelectorEventLoop):
-    """An event loop that wakes up when another thread completes one of its futures.
+    """An event loop that wakes up when one of its futures is completed by another thread.
 
-    Methods of different groups share the actor's attributes. In a plain loop, a coroutine that waits for an
-    asyncio.Event would keep sleeping when another group sets it.
+    Methods in different concurrency groups share the actor's attributes. In a plain loop, a coroutine that waits for an
+    asyncio.Event would not wake up when another group sets the event.
     """
 
     def call_soon(self, callback: Any, *args: Any, context: Any = None) -> asyncio.Handle:  # type: ignore[override]
@@ -20,14 +20,14 @@ class SharedLoop(asyncio.SelectorEventLoop):
         if running is self:
             return super().call_soon(callback, *args, context=context)
         if isinstance(running, SharedLoop):
-            # Defer the callback until the calling coroutine yields, because Event.set is still iterating over waiters
-            # that remove themselves when woken.
+            # Defer the callback until the calling coroutine yields. Event.set is still iterating over the event's
+            # waiters, and each waiter removes itself from that collection when it wakes up.
             return running.call_soon(functools.partial(self.call_soon_threadsafe, callback, *args, context=context))
         return self.call_soon_threadsafe(callback, *args, context=context)
 
 
 def run_until(loop: asyncio.AbstractEventLoop, ended: Callable[[], bool]) -> None:
-    """Run an actor's loop, and run it again if user code stops it before the actor has ended.
+    """Run an actor's event loop until the actor has ended. If user code stops the loop earlier, restart the loop.
 
     Raises:
         SystemExit: Raised by a callback, or by an asyncio task that is not an actor call.

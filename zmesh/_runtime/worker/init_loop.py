@@ -8,10 +8,10 @@ from threading import get_ident
 
 @contextlib.contextmanager
 def as_if_running(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
-    """Make `asyncio.get_running_loop` and `asyncio.create_task` use `loop` in this thread while no loop runs.
+    """Make `asyncio.get_running_loop` and `asyncio.create_task` behave as if `loop` were running.
 
-    If the loop really ran, or were set with `asyncio._set_running_loop`, `__init__` could not call `asyncio.run` or
-    `run_until_complete`.
+    The patch applies only to this thread, and only while no loop is really running. If `loop` were started or set with
+    `asyncio._set_running_loop`, the actor's `__init__` could not call `asyncio.run` or `run_until_complete`.
     """
     original = asyncio.get_running_loop
     thread: int | None = get_ident()

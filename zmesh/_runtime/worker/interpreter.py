@@ -1,8 +1,9 @@
-"""Gives a worker a new interpreter, if its runtime_env sets `py_executable` or `env_vars` that are read at startup.
+"""Starts a new interpreter for a worker whose runtime_env requires one.
 
-Such a worker is forked like any other and then calls exec. It keeps its pid, its parent, its pipes and its
-shared-memory status record. A launcher such as `uv run` may take that pid instead, and run the worker as its child, in
-the same process group.
+A new interpreter is required if the runtime_env sets `py_executable`, or sets environment variables that are read only
+at startup. The worker is forked as usual and then calls exec. It keeps its pid, its parent, its pipes and its
+shared-memory status record. A launcher such as `uv run` may take over that pid instead. The worker then runs as the
+launcher's child, in the same process group.
 """
 
 import gc
@@ -28,7 +29,7 @@ PROBE_TIMEOUT_S = 60.0
 LAUNCHER_TIMEOUT_S = 1800.0  # long, because a launcher such as `uv run` may install packages
 READY = "zmesh: the worker can start"
 
-# zmesh and its dependencies come from the node's import path, whatever PYTHONPATH says.
+# Import zmesh and its dependencies from the node's import path, regardless of PYTHONPATH.
 _IMPORT = "import sys; sys.path[:] = {path!a}; from zmesh._runtime.worker.interpreter import main"
 _FETCH = """
 import sys; sys.path[:] = {path!a}
@@ -42,14 +43,14 @@ session.shutdown()
 
 
 def run(worker: Worker, start: WorkerStart) -> None:
-    """Run a worker that was just forked, in a new interpreter if it needs one."""
+    """Run a newly forked worker. Switch to a new interpreter first if necessary."""
     if start.variables:
         worker.environment.start_error = (_launch if LAUNCHER in start.variables else _exec)(worker, start)
     worker.run(start)
 
 
 def _exec(worker: Worker, start: WorkerStart) -> str:
-    """Exec a new interpreter with the worker's environment variables. Returns only on failure, with the reason."""
+    """Exec a new interpreter with the worker's environment variables. On failure, return an error message."""
     python, code = [sys.executable, "-P", "-c"], _IMPORT.format(path=sys.path)
     variables = os.environ | (start.variables or {})
     problem = f"runtime_env: Python does not start with the env_vars {start.variables}"
@@ -64,7 +65,7 @@ def _exec(worker: Worker, start: WorkerStart) -> str:
 
 
 def _launch(worker: Worker, start: WorkerStart) -> str:
-    """Exec the runtime_env's `py_executable` command. Returns only on failure, with the reason."""
+    """Exec the runtime_env's `py_executable` command. On failure, return an error message."""
     launcher = Launcher(*json.loads((start.variables or {})[LAUNCHER]))
     problem = redact(f"runtime_env: py_executable {launcher.command!r} does not start a worker")
     folder, descriptors = os.path.dirname(__file__), start.boxes.descriptors
@@ -109,7 +110,10 @@ def _with_python(command: str) -> str:
 
 
 def _fetch(worker: Worker, oid: bytes) -> bytes:
-    """Fetch a runtime_env package's zip data in a child process, as a worker can connect to its node only once."""
+    """Fetch the zip archive of a runtime_env package.
+
+    A child process does the fetching, because a worker can connect to its node only once.
+    """
     code = _FETCH.format(path=sys.path, node=worker.directory, oid=oid)
     child = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, timeout=LAUNCHER_TIMEOUT_S)
     if child.returncode:

@@ -1,4 +1,4 @@
-"""A worker's cache of unpickled functions. A function is kept for as long as its submitter keeps it."""
+"""A worker's cache of unpickled functions. A function stays cached until the submitting process drops it."""
 
 import contextlib
 import gc
@@ -12,8 +12,9 @@ from zmesh._runtime.reactor.reactor import Reactor
 from zmesh._runtime.session.values import Values
 from zmesh._runtime.values.definitions import Definitions
 
-COLLECT_BYTES = 8 << 20  # run the garbage collector after evicting functions of this total pickled size
-# Cache limits for functions left from earlier worker leases, whose submitters no longer send eviction notices.
+COLLECT_BYTES = 8 << 20  # run the garbage collector once the evicted functions' pickled sizes exceed this total
+# Cache limits for functions left over from earlier worker leases. The processes that submitted those functions no
+# longer tell this worker when to evict them.
 EARLIER_MAX, EARLIER_BYTES_MAX = 256, 16 << 20
 CAPTURED_S = 10.0  # a function that refers to ObjectRefs is evicted this long after its last call
 
@@ -22,8 +23,8 @@ class Loaded(NamedTuple):
     """An unpickled function."""
 
     function: Any  # for a creation task, an ActorDefinition
-    retry_classes: Sequence[type[BaseException]]  # the exceptions to retry; empty means all
-    # The classes and globals of the driver's script that were pickled with the function.
+    retry_classes: Sequence[type[BaseException]]  # the exception types that cause a retry; all types, if empty
+    # The classes and globals that were captured from the driver's script and pickled with the function.
     definitions: Definitions | None
 
 
@@ -31,8 +32,8 @@ class LoadedFunctions:
     """One worker's cache of unpickled functions.
 
     Args:
-        values: counts deserialized ObjectRefs, which reveals whether a function has captured any.
-        load: unpickles a function.
+        values: The deserializer. Its count of deserialized ObjectRefs reveals whether a function has captured refs.
+        load: A callback that unpickles a function.
     """
 
     def __init__(self, core: WorkerCore, reactor: Reactor, values: Values, load: Callable[[WorkSpec], Loaded]) -> None:
@@ -44,7 +45,8 @@ class LoadedFunctions:
         self._sizes: dict[bytes, int] = {}  # the pickled size of each function, by digest, oldest first
         self._epoch = 0  # identifies the worker lease in which EARLIER_MAX and EARLIER_BYTES_MAX were last enforced
         self._dropped_bytes = 0  # the pickled size of the functions evicted since the last garbage collection
-        self._capturing: dict[bytes, float] = {}  # when each function that captures refs was last used, by digest
+        # Maps the digest of each function that captures refs to the time when the function was last used.
+        self._capturing: dict[bytes, float] = {}
         self._eviction_timer = 0  # ID of the timer for `_evict_idle`, or 0 if no cached function captures refs
 
     def of(self, spec: WorkSpec) -> Loaded:
@@ -78,7 +80,10 @@ class LoadedFunctions:
         return loaded
 
     def _evict_dropped(self) -> None:
-        """Evict the functions that their submitter has dropped, and the oldest ones from earlier worker leases."""
+        """Evict the functions that the submitting process has dropped.
+
+        If the functions from earlier worker leases exceed the cache limits, also evict the oldest of those functions.
+        """
         with self._reactor.lock:
             evicted = [spec.digest for spec in self._core.thief.take_forgotten()]
             is_new_lease, self._epoch = self._epoch != self._core.thief.epoch, self._core.thief.epoch
@@ -96,7 +101,10 @@ class LoadedFunctions:
             gc.collect()  # a function and its globals form a cycle
 
     def _evict_idle(self, now: float) -> None:
-        """Evict idle functions that hold refs, so that the objects can be freed. A later call reloads them."""
+        """Evict idle functions that hold refs, so that the referenced objects can be freed.
+
+        An evicted function is reloaded when it is next called.
+        """
         for digest in [digest for digest, used in self._capturing.items() if used + CAPTURED_S <= now + 1e-6]:
             del self._capturing[digest]
             self._loaded.pop(digest, None)

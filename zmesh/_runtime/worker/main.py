@@ -1,8 +1,10 @@
-"""A worker process. Its main thread runs tasks and handles messages; during a task, a background thread handles them.
+"""The main loop of a worker process.
+
+The main thread runs tasks and handles messages. While a task is running, a background thread handles the messages.
 
 _core/roles/worker.py decides which task is next, when results are sent and which unstarted tasks are returned to their
-owner. User code is called here. If it crashes, only this process dies: the forkserver reports it, and the node notifies
-the tasks' owners.
+owner. This module calls the user code. If user code crashes, only this process dies. The forkserver reports the death,
+and the node notifies the tasks' owners.
 """
 
 import os
@@ -56,7 +58,9 @@ from zmesh._system import CANCEL_SIGNAL
 from zmesh._wire.ids import NODE_ID_BYTES, PeerID
 from zmesh._wire.messages import CANCELLED, FAILED, INLINE, LOST, MANY, PENDING, RETRYABLE, UNIT, Attach, Hello
 
-IMPORT_S_MAX = 10.0  # the longest that a cancellation waits for an import, because a module may run a whole program
+# The maximum time that a cancellation waits for an import to finish. A limit is needed because importing a module may
+# run a whole program.
+IMPORT_S_MAX = 10.0
 IMPORT_POLL_INTERVAL_S = 0.02  # how often a deferred cancellation checks whether the import has finished
 
 AttemptID = tuple[PeerID, int, int]  # (owner, seq, attempt)
@@ -65,8 +69,8 @@ AttemptID = tuple[PeerID, int, int]  # (owner, seq, attempt)
 class Worker:
     """The main loop of a worker process.
 
-    The forkserver constructs one instance before it forks, so that all workers of a node share its memory. Each worker
-    then calls `begin` to set its own ID.
+    The forkserver constructs one instance before it forks, so that all workers of a node share the instance's memory.
+    Each worker then calls `begin` to set its own ID.
 
     Args:
         node: PeerID of the node.
@@ -76,9 +80,10 @@ class Worker:
     has_terminal = False  # whether tasks can use the driver's terminal
 
     def __init__(self, node: PeerID, run_dir: RunDir, sockets: ClientSockets) -> None:
-        # The currently active classes and functions of the driver's script, as pickled with the last task's function.
+        # The classes and functions from the driver's script that are currently active. They were pickled with the last
+        # task's function.
         self._definitions: definitions.Definitions | None = None
-        self._in_user_code: AttemptID | None = None  # the running task attempt, while it is safe to interrupt
+        self._in_user_code: AttemptID | None = None  # the running task attempt; set only while it can be interrupted
         self._interrupt: AttemptID | None = None  # the task attempt whose cancellation has been requested
         self._import_deadline = 0.0  # until this time, a cancellation waits for a running import to finish
         self._exiting = False
@@ -86,7 +91,7 @@ class Worker:
         self.gpus = gpus.Allocation(ray_mode.has_semantics)
         self.running: Running | None = None
         self.actor: ActorProcess | None = None
-        self._labelled_spec: WorkSpec | None = None  # the function that this worker's status record names
+        self._labelled_spec: WorkSpec | None = None  # the function whose name is in this worker's status record
         self._entered_spec: WorkSpec | None = None  # the function whose runtime environment is currently set up
         self._changes = change_detection.changes()  # detects when user code changes the directory or import path
         core = WorkerCore(node, trace.effects("worker"), Timers(), describe_status, self._attached)
@@ -99,7 +104,7 @@ class Worker:
         self.store = Store(run_dir.segments_socket(), lazy=True)
 
         def show(effect: fx.Show) -> None:
-            """Write the output of the detached actors that this worker owns to their log file."""
+            """Log the output of the detached actors that this worker owns."""
             self._detached_log.show(effect)
             self.core.output.shown(effect)
 
@@ -125,7 +130,7 @@ class Worker:
         self.environment = Environment(self._fetch_package)
 
     def begin(self, start: WorkerStart) -> None:
-        """Give this instance a worker's ID and shared-memory status record. Called in that worker's process."""
+        """Assign a worker ID and a shared-memory status record to this instance. Called in the worker process."""
         self.pid = os.getpid()
         self._enter = start.boxes.start_writer(start.slot)
         self._leave = start.boxes.finish_writer(start.slot)
@@ -146,7 +151,7 @@ class Worker:
         self.store.begin(start.peer)
 
     def run(self, start: WorkerStart) -> None:
-        """Connect to the node and run tasks until it stops this worker. Called in the new process."""
+        """Connect to the node and run tasks until the node stops this worker. Called in the new process."""
         generators.reseed()
         self.begin(start)
         self.sockets.open(start.peer)
@@ -249,7 +254,7 @@ class Worker:
                 try:
                     return self._call(running, spec)
                 except Exception as error:
-                    # Serialize the error while the task can still be cancelled, because its `__str__` is user code.
+                    # The error's `__str__` is user code, so serialize the error while the task can still be cancelled.
                     return self.failure(error, spec)
             except KeyboardInterrupt:
                 self._in_user_code = None
@@ -304,7 +309,7 @@ class Worker:
             known = pool_globals.known_to_caller()
             status, packed, nested_refs, size = self.session.values.pack(value, f"result of {spec.name}", known=known)
             oids = self._hold_refs(running, nested_refs)
-            # Delete the value only after `_hold_refs`, because it may contain the last ref to an object.
+            # The value may contain the last ref to an object, so delete the value only after calling `_hold_refs`.
             del value
             return status, packed, oids, size
         return self._pack_many(running, spec, value)
@@ -380,7 +385,7 @@ class Worker:
                     self.core.dead_callers.count()
 
     def _hold_refs(self, running: Running, nested_refs: list[Entry]) -> list[bytes]:
-        """Keep the refs nested in a result alive until the task's owner has its own references. Return their IDs."""
+        """Keep the refs inside a result alive until the task's owner holds its own references. Return the refs' IDs."""
         if not nested_refs:
             return []
         with self.reactor.lock:
@@ -465,12 +470,12 @@ class Worker:
             return
         self._interrupt = (effect.owner, effect.seq, effect.attempt)
         self._import_deadline = monotonic() + IMPORT_S_MAX
-        # This method must not release the GIL. Two interrupts from the same message then merge into one signal handler
-        # call, and the task gets only one KeyboardInterrupt.
+        # This method must not release the GIL. Holding the GIL ensures that two interrupts from the same message cause
+        # only one call of the signal handler, so the task gets only one KeyboardInterrupt.
         signal.pthread_kill(self._main_thread, CANCEL_SIGNAL)
 
     def _on_interrupt(self, number: int, frame: FrameType | None) -> None:
-        """Raise KeyboardInterrupt in the task to cancel, but never in another task or in the worker's own code."""
+        """Raise KeyboardInterrupt in the task being cancelled, but never in another task or the worker's own code."""
         if self._interrupt is None:
             return
         owner, seq, _ = self._interrupt
@@ -480,7 +485,7 @@ class Worker:
             self.reactor.note_signal(number, frame, self._on_interrupt)
             return
         if _is_importing(frame) and monotonic() < self._import_deadline:
-            # Unlike threading.Thread, this takes no lock that the interrupted code may be holding.
+            # Avoid threading.Thread, which acquires locks that the interrupted code may be holding.
             start_new_thread(_signal_later, (self._main_thread,))
             return
         if not defer_if_entering(number, frame):
@@ -506,11 +511,11 @@ class Worker:
 
 
 def _ignore(number: int, frame: FrameType | None) -> None:
-    """Ignore a signal. Unlike SIG_IGN, this is not inherited by the programs that a task starts."""
+    """Ignore a signal. Unlike SIG_IGN, this handler is not inherited by the programs that a task starts."""
 
 
 def _restore_sigint() -> None:
-    """Let SIGINT interrupt a forked child of a task, as it would any Python process."""
+    """Restore Python's normal SIGINT handling in a child process that a task has forked."""
     if signal.getsignal(signal.SIGINT) is _ignore:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
@@ -521,7 +526,7 @@ def _signal_later(thread: int) -> None:
 
 
 def _is_importing(frame: FrameType | None) -> bool:
-    """Return whether an import is running. Interrupting it could break the module for this worker's later tasks."""
+    """Return whether an import is running. An interrupted import could leave the module broken for later tasks."""
     while frame is not None:
         if frame.f_code.co_filename == "<frozen importlib._bootstrap>":
             return True
@@ -530,7 +535,7 @@ def _is_importing(frame: FrameType | None) -> bool:
 
 
 class WorkerSession(Session):
-    """The connection to the mesh that zmesh API calls use inside a task or actor."""
+    """A worker's connection to the mesh. The zmesh API uses this session inside tasks and actors."""
 
     def __init__(self, worker: Worker) -> None:
         information = {"node": worker.core.node[:NODE_ID_BYTES].hex(), "pid": 0, "run_dir": worker.directory}

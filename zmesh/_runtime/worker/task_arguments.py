@@ -1,13 +1,14 @@
-"""Deserializes the arguments of a task or actor call, from its message and from shared memory.
+"""Deserializes the arguments of a task or actor call. They are read from the task's message or from shared memory.
 
 `Running.args` is the serialized (args, kwargs), in one of three forms:
 
-- bytes, if they were small enough to be sent inline;
-- (segment, nbytes, producer, key), if they are in this host's object store. The key is the sequence number that the
-  owner gave the object, or the `Copy` record if the object was fetched from another host;
-- a `Copy` record alone, if fetching them failed. Its `value` is the error.
+- bytes, if the arguments were small enough to be sent inline;
+- (segment, nbytes, producer, key), if the arguments are in this host's object store. The key is the sequence number
+  that the owner gave the object, or the `Copy` record if the object was fetched from another host;
+- a `Copy` record alone, if the arguments could not be fetched. The record's `value` attribute contains the error.
 
-Each top-level ObjectRef in them is a placeholder for an item of `Running.deps`, which is (status, value, key).
+Each top-level ObjectRef argument is a placeholder for an item of `Running.deps`. Each item is a (status, value, key)
+tuple.
 """
 
 from typing import Any
@@ -88,7 +89,8 @@ class TaskArguments:
     def _view(self, running: Running, segment: int, nbytes: int, producer: PeerID, key: Key | Copy) -> memoryview:
         """Return a view of an argument in shared memory.
 
-        If user code keeps the view after the task ends, the task's owner is told that the object `key` is still in use.
+        If user code keeps the view after the task ends, the task's owner is told that the object identified by `key` is
+        still in use.
         """
         borrowed = self._core.borrowed
         pin = ViewPin(self._reactor)

@@ -1,8 +1,9 @@
-"""Chooses what forks a worker: the forkserver, or a child forkserver (a *branch*) that has preloaded modules.
+"""Chooses which process forks a worker: the main forkserver, or a child forkserver with preloaded modules.
 
-Each child forkserver serves the workers of one job that have the same CPU count. Requests for workers wait until it has
-imported its modules. If that fails or takes too long, the main forkserver forks the workers, which import the modules
-themselves. The same applies where forking after imports is unsafe: see `may_preload`.
+A child forkserver is also called a *branch*. Each child forks workers for one combination of job and CPU count.
+Requests for workers wait until the child has imported its modules. If the imports fail or take too long, the main
+forkserver forks the workers, which then import the modules themselves. The main forkserver is also used where forking
+after imports is unsafe: see `may_preload`.
 """
 
 import sys
@@ -18,7 +19,7 @@ from zmesh._runtime.worker.forkserver import Ended, ForkServer, Prepared, Starte
 from zmesh._wire.ids import PeerID
 
 IDLE_TIMEOUT_S = 10.0  # a child forkserver without workers exits after this time, unless its driver passed `preload`
-FAILED_MAX = 64  # how many failed child forkservers to remember, so that they are not started again
+FAILED_MAX = 64  # the number of failed child forkservers that are remembered to avoid restarting them
 _KILLED = 9  # the wait status that is reported for workers whose forkserver died
 
 Fork = Callable[[ForkServer], None]
@@ -34,10 +35,11 @@ class Branch:
     modules: dict[str, None]
     kept: bool  # whether a running driver explicitly requested the preloading
     prepared: bool = False
-    # Callbacks that fork the requested workers once preloading has finished, by worker ID.
+    # Maps the ID of each requested worker to a callback that forks the worker once preloading has finished.
     waiting: dict[PeerID, Fork] = field(default_factory=dict)
     workers: dict[PeerID, int] = field(default_factory=dict)  # pids by worker ID; 0 until the worker is forked
-    parent: "Branch | None" = None  # the child forkserver that forked this one, or None for the main forkserver
+    # The child forkserver from which this child was forked, or None if the parent is the main forkserver.
+    parent: "Branch | None" = None
     branches: int = 0  # the number of child forkservers forked from this one
     timer: int = 0
 
@@ -53,7 +55,7 @@ class Branch:
     def serves(self, template: fx.Template) -> bool:
         """Return whether this child forkserver can fork workers for the given job and CPU count.
 
-        A job can use the forkserver shared by all jobs only if its import path includes the node's site-packages.
+        A job can use the shared child forkserver only if the job's import path includes the node's site-packages.
         """
         if self.cpus != template.cpus or self.job not in (template.job, b""):
             return False
@@ -66,8 +68,9 @@ class Templates:
     """A node's main forkserver and its child forkservers. Event loop thread only.
 
     Args:
-        read: called with a child forkserver's socket descriptor when it becomes readable.
-        libraries: modules that the forkserver itself has imported.
+        read: A callback that is called when a child forkserver's socket becomes readable. It receives the socket's file
+            descriptor.
+        libraries: The modules that the main forkserver has already imported.
     """
 
     def __init__(
@@ -84,16 +87,16 @@ class Templates:
         self._failed: dict[tuple[PeerID, int], None] = {}
 
     def prepare_for_all(self, modules: Sequence[str]) -> None:
-        """Preload modules in a child forkserver that is shared by all jobs that use this node's packages."""
+        """Preload modules in a shared child forkserver. Any job that uses this node's packages can use that child."""
         if modules and self._may_branch:
             self._add(fx.Template(b"", 1, list(modules), {}), None, kept=True)
 
     def prepare(self, template: fx.Template) -> None:
-        """Start a child forkserver that preloads a job's modules, and keep it for as long as the job runs."""
+        """Start a child forkserver that preloads a job's modules. The child is kept until the job ends."""
         self._branch_for(template, kept=True)
 
     def spawn(self, effect: fx.Spawn, fork: Fork) -> None:
-        """Call `fork` with the forkserver for a new worker, as soon as that forkserver is ready."""
+        """Choose the forkserver for a new worker, and pass that forkserver to `fork` as soon as it is ready."""
         branch = self._branch_for(effect.template) if effect.template is not None else None
         if branch is None:
             fork(self._root)
@@ -109,7 +112,10 @@ class Templates:
             branch.workers.pop(peer, None)
 
     def kill(self, peer: PeerID) -> None:
-        """Kill a worker. If it still waits for preloading, fork it first, so that its exit is reported as usual."""
+        """Kill a worker.
+
+        A worker that is still waiting for preloading is forked first, so that its exit is reported as usual.
+        """
         for branch in self._branches.values():
             fork = branch.waiting.pop(peer, None)
             if fork is not None:
@@ -120,7 +126,7 @@ class Templates:
         self._root.kill(peer)
 
     def reports(self, fd: int) -> list[Started | Ended]:
-        """Read the worker starts and exits that a forkserver has reported on the socket `fd`."""
+        """Read a forkserver's reports of started and exited workers from the socket `fd`."""
         branch = self._branches.get(fd)
         forks = self._root if branch is None else branch.forks
         reports: list[Started | Ended] = []
@@ -143,13 +149,16 @@ class Templates:
         return reports
 
     def job_ended(self, job: PeerID) -> None:
-        """Let a job's child forkservers exit once idle, because its driver on this host has exited."""
+        """Let a job's child forkservers exit once they are idle. Called when the job's driver on this host exits."""
         for branch in [branch for branch in self._branches.values() if branch.job == job]:
             branch.kept = False
             self._start_idle_timer(branch)
 
     def _branch_for(self, template: fx.Template, *, kept: bool = False) -> Branch | None:
-        """Find or start a child forkserver with the requested modules. Return None if none is needed or possible."""
+        """Find or start a child forkserver with the requested modules.
+
+        Return None if no child forkserver is needed, or if none can be started.
+        """
         if not self._may_branch or all(name in self._libraries for name in template.modules):
             return None
         usable = [branch for branch in self._branches.values() if branch.serves(template)]
