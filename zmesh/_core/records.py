@@ -494,6 +494,7 @@ class TaskQueue:
         "avoid",
         "blocked",
         "count",
+        "crowded_until",
         "first_s",
         "gathering",
         "head",
@@ -516,6 +517,7 @@ class TaskQueue:
         "reported_workers",
         "shape",
         "spec",
+        "standby",
         "streak",
         "thieves",
         "timer",
@@ -533,6 +535,8 @@ class TaskQueue:
         self.count = 0  # the number of QUEUED tasks, over all priorities
         self.thieves: dict[PeerID, Thief] = {}
         self.idle: dict[PeerID, Thief] = {}  # idle local workers; the most recently idle is used first
+        self.standby: dict[PeerID, Thief] = {}  # idle workers that get no tasks while their host is full
+        self.crowded_until = -inf  # until then, hosts may have extra workers that replaced blocked ones
         self.idle_remote: dict[PeerID, Thief] = {}  # idle remote workers, served after the local ones
         # Workers whose task is waiting for other tasks. Nodes do not count these workers against the requested number
         # of workers.

@@ -25,7 +25,7 @@ from zmesh._core.objects.references import References
 from zmesh._core.records import LEASED, QUEUED, Creation, Spec, Task, TaskQueue, Thief
 from zmesh._core.scheduling.labels import amount_of, label_text
 from zmesh._core.scheduling.resources import amount_text
-from zmesh._core.shapes import ShapeKey, group_of, outside_group, without_environment
+from zmesh._core.shapes import ShapeKey, group_of, host_of, outside_group, without_environment
 from zmesh._core.tasks.batch import BATCH_BYTES_MAX, BATCH_TASKS_MAX, Batch
 from zmesh._core.tasks.waiting_shapes import WaitingShapes
 from zmesh._core.timers import Timers
@@ -63,6 +63,8 @@ ROUND_TRIPS_PER_TASK = 10
 LEAST_GROWTH, RUN_MIN_S = 1.1, 1e-6
 # Each Done message multiplies a function's peak run time by this factor, so an outlier fades after a dozen messages.
 PEAK_DECAY = 0.7
+# How long a host may have too many workers after a blocked task has resumed. The node detaches them before this time.
+CROWDED_S = 5.0
 
 
 class HostFilter(Protocol):
@@ -220,6 +222,7 @@ class Victim:
         queue.blocked.pop(thief.peer, None)
         if queue.thieves.get(thief.peer) is thief:
             del queue.thieves[thief.peer]
+        self._replace_from_standby(thief, now)
         thief.queue = TaskQueue(queue.key, queue.shape)
         thief.queue.thieves[thief.peer] = thief
         queue.peak = self._wanted(queue)  # otherwise `_review` would request a replacement for this worker
@@ -250,8 +253,10 @@ class Victim:
         thief = self.thieves.get(peer)
         if thief is None or not thief.leased or self.queues.get(thief.queue.key) is not thief.queue:
             return
+        thief.queue.crowded_until = now + CROWDED_S
         if waits:
             thief.queue.blocked[peer] = True
+            self._replace_from_standby(thief, now)
         else:
             thief.queue.blocked.pop(peer, None)
         self._renew(thief.queue, now)
@@ -282,6 +287,7 @@ class Victim:
         thief.paused = False
         queue = thief.queue
         if not thief.leased and not thief.closing:
+            queue.standby.pop(thief.peer, None)
             thief.idle_thieves[thief.peer] = thief
         if queue.count:
             self.fill(thief, now)
@@ -321,6 +327,8 @@ class Victim:
             del queue.thieves[thief.peer]
         if self.thieves.get(thief.peer) is thief:
             del self.thieves[thief.peer]
+        queue.standby.pop(thief.peer, None)
+        self._replace_from_standby(thief, now)
         self._renew(queue, now)
 
     def _renew(self, queue: TaskQueue, now: float) -> None:
@@ -342,7 +350,42 @@ class Victim:
     def close(self, thief: Thief) -> None:
         """Stop sending tasks to a worker that has withdrawn its request for work or is dying."""
         thief.closing = True
+        thief.queue.standby.pop(thief.peer, None)
         thief.idle_thieves.pop(thief.peer, None)
+
+    # A node attaches extra workers while tasks are blocked, and they stay attached for a while after the tasks have
+    # resumed. Starting new tasks on all of them would exceed the host's resources, so the extra ones wait on standby.
+    # A timer ends that wait, because the node may know of free resources that this process cannot see.
+
+    def _is_host_full(self, thief: Thief) -> bool:
+        """Return whether the running tasks of a worker's queue already use all the resources of its host."""
+        queue, host = thief.queue, thief.peer[:NODE_ID_BYTES]
+        needs, group = without_environment(queue.shape), group_of(queue.shape)
+        running = sum(
+            1
+            for peer, other in queue.thieves.items()
+            if other.leased and peer.startswith(host) and peer not in queue.blocked
+        )
+        totals = [self.groups.get(group, {})] if group else (total for total in self.totals if host_of(total) == host)
+        return bool(running and needs) and any(running >= _tasks_fitting(needs, total) > 0 for total in totals)
+
+    def _put_on_standby(self, thief: Thief) -> None:
+        queue = thief.queue
+        if not queue.standby:
+            self._timers.set(queue.crowded_until, lambda then: self._end_standby(queue, [*queue.standby], then))
+        thief.idle_thieves.pop(thief.peer, None)
+        queue.standby[thief.peer] = thief
+
+    def _replace_from_standby(self, thief: Thief, now: float) -> None:
+        """Let a worker on standby use the resources that `thief` has released."""
+        peers = [peer for peer in thief.queue.standby if peer.startswith(thief.peer[:NODE_ID_BYTES])]
+        self._end_standby(thief.queue, peers[-1:], now)
+
+    def _end_standby(self, queue: TaskQueue, peers: list[PeerID], now: float) -> None:
+        for thief in map(queue.standby.pop, peers):
+            thief.idle_thieves[thief.peer] = thief
+        if peers:
+            self._serve(queue, now)
 
     # Outputs.
 
@@ -353,6 +396,9 @@ class Victim:
         """
         queue, leased, host_filter = thief.queue, thief.leased, self.host_filter
         if thief.closing or thief.paused or thief.alone:
+            return
+        if now < queue.crowded_until and not leased and self._is_host_full(thief):
+            self._put_on_standby(thief)
             return
         batch = Batch(thief.accepts_renamed)
         tasks = batch.tasks
@@ -419,7 +465,7 @@ class Victim:
             if was_idle and thief.is_remote:
                 thief.sent_s = now
             self._effects.append(Send(thief.peer, Work(batch.specs, tasks)))
-            useful = len(queue.thieves) - len(queue.idle) - len(queue.idle_remote) - len(queue.blocked)
+            useful = _busy_workers(queue)
             if useful > queue.peak:
                 queue.peak = useful
 
@@ -494,7 +540,7 @@ class Victim:
             thief = next((idler for idler in idle_thieves if idler.peer[:NODE_ID_BYTES] not in avoid), None)
             if thief is not None:
                 self.fill(thief, now)
-            if queue.count == count:
+            if queue.count == count and (thief is None or thief.peer not in queue.standby):
                 break
         if queue.avoid != sorted(avoid) and (queue.count or self.host_filter is None):
             queue.avoid = sorted(avoid)
@@ -550,7 +596,7 @@ class Victim:
         return self._level(queue)[0]
 
     def _wanted(self, queue: TaskQueue) -> int:
-        busy = len(queue.thieves) - len(queue.idle) - len(queue.idle_remote) - len(queue.blocked)
+        busy = _busy_workers(queue)
         return 0 if queue.is_hidden else min(busy + queue.count, max(queue.workers_max, busy))
 
     def _workers_max(self, queue: TaskQueue) -> int:
@@ -565,7 +611,7 @@ class Victim:
             return 64
         totals = [self.groups.get(group, {})] if group else self.totals
         queue.workers_max_totals = None if group else self.totals
-        return max(1, sum(min(amount_of(name, total) // amount for name, amount in needs.items()) for total in totals))
+        return max(1, sum(_tasks_fitting(needs, total) for total in totals))
 
     def _send_demand(self, queue: TaskQueue, workers: int, now: float) -> None:
         queue.reported_workers = workers
@@ -635,6 +681,7 @@ class Victim:
                 assert not thief.closing
                 assert queue.thieves[peer] is thief
             assert all(queue.thieves[peer].leased for peer in queue.blocked)
+            assert not any(queue.thieves[peer].leased for peer in queue.standby)
             for thief in queue.thieves.values():
                 assert all(task.thief is thief and task.state is LEASED for task in thief.leased.values())
                 assert not thief.alone or len(thief.leased) <= 1
@@ -648,6 +695,14 @@ class Victim:
         text = ", ".join((*amounts, *marks)) or "no resources"
         group = group_of(shape)
         return f"{text} in placement group {group.hex()}" if group else text
+
+
+def _busy_workers(queue: TaskQueue) -> int:
+    return len(queue.thieves) - len(queue.idle) - len(queue.idle_remote) - len(queue.standby) - len(queue.blocked)
+
+
+def _tasks_fitting(needs: Shape, total: Shape) -> int:
+    return min(amount_of(name, total) // amount for name, amount in needs.items())
 
 
 def _front(level: deque[Task]) -> Iterator[tuple[int, Task]]:
