@@ -150,3 +150,18 @@ def test_failed_tasks_have_rays_error_types_and_states(tmp_path):
         assert names("state", "FAILED") == {"raises", "exits", "sleeps"}
     """
     run_as_ray(tmp_path, program)
+
+
+def test_tasks_are_not_attributed_to_a_later_actor_in_their_worker(tmp_path):
+    program = """
+        import os, ray
+        from ray.util import state
+
+        ray.init(num_cpus=1)
+        pid = ray.get(ray.remote(name="task")(lambda: os.getpid()).remote())
+        actor = ray.remote(type("Actor", (), {"pid": lambda self: os.getpid()})).remote()
+        assert ray.get(actor.pid.remote()) == pid
+        types = {row.name: row.type for row in state.list_tasks()}
+        assert (types["task"], types["Actor.pid"]) == ("NORMAL_TASK", "ACTOR_TASK")
+    """
+    run_as_ray(tmp_path, program)

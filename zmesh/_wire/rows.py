@@ -40,7 +40,7 @@ class Run(NamedTuple):
     function: int = 0  # the index of the function's name in the worker's name table
     attempt: int = 0
     outcome: int = 0
-    spare_byte: int = 0
+    is_task: int = 0  # 1 marks an ordinary task, because its worker may host an actor later
     spare_short: int = 0
 
 

@@ -88,7 +88,7 @@ def run_rows(row: WorkerRuns, names: Mapping[str, str]) -> list[TaskRow]:
                 "node_name": names.get(host, ""),
                 "pid": row.process.pid,
                 "job": row.process.job.hex(),
-                "actor_id": row.actor.hex(),
+                "actor_id": "" if run.is_task else row.actor.hex(),
                 "parent_id": "",
                 "submitted_s": None,
                 "started_s": run.started_at + row.clock,

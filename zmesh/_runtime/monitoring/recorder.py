@@ -190,7 +190,8 @@ class Recorder:
             text = self._record_error(running, function, status, value, now) if outcome == FAILED else 0
             at = _RUNS_AT + written % RUNS_MAX * RUN_BYTES
             attempt = min(running.attempt, 0xFFFF)
-            pack(memory, at, running.victim, running.seq, started, now, took, 1, text, function, attempt, outcome, 0, 0)
+            owner, is_task = running.victim, "method" not in spec.options and "actor" not in spec.options
+            pack(memory, at, owner, running.seq, started, now, took, 1, text, function, attempt, outcome, is_task, 0)
             written += 1
             numbers[_WRITTEN] = written
             streak = streak + 1 if spec is previous else 0
