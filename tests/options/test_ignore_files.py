@@ -86,3 +86,8 @@ def test_an_excluded_module_does_not_travel_from_a_large_directory(tmp_path, mon
     monkeypatch.setattr(archives, "BESIDE_FILES_MAX", 1)
     loaded = [str(tmp_path / name) for name in ("a.py", "local/keys.py")]
     assert [file.name for file in archives.files_beside(str(tmp_path), loaded)] == ["a.py"]
+
+
+def test_a_rayignore_adds_to_the_gitignore(tmp_path):
+    make(tmp_path, {"a": "", "b": "", "c": "", ".gitignore": "a", ".rayignore": "b\n.rayignore"})
+    assert packed(tmp_path) == {"c"}

@@ -152,7 +152,16 @@ def _patterns(value: Any) -> list[str]:
 def _modules(value: Any) -> list[Any]:
     if not isinstance(value, list | tuple) or isinstance(value, Package):
         raise ConfigError(f"runtime_env: py_modules must be a list of directories, files and modules; got {value!r}")
-    return [_module(one) for one in value]
+    return [module for path in map(_module, value) for module in _modules_in(path)]
+
+
+def _modules_in(path: Any) -> list[Any]:
+    """Return the top-level contents of a wheel or zip archive. Any other path is a module itself."""
+    if isinstance(path, Package) or not (path.endswith((".whl", ".zip")) and os.path.isfile(path)):
+        return [path]
+    from zmesh._options import zip_sources
+
+    return zip_sources.contents(path)
 
 
 def _module(value: Any) -> Any:

@@ -87,6 +87,9 @@ class Exclusions:
                 if os.path.isfile(path):
                     rules, names = [*rules, *_read(path, directory)], names[:count]
                     break
+            path = os.path.join(self._root, directory, ".rayignore")  # as in Ray, it adds to the other files
+            if os.path.isfile(path):
+                rules = [*rules, *_read(path, directory)]
             self._known[directory] = rules, names
         return self._known[directory]
 

@@ -1,4 +1,4 @@
-"""Turns a `working_dir` that is the path or URL of a zip archive into a local directory."""
+"""Unpacks the zip archives of `working_dir` and `py_modules` into local directories."""
 
 import atexit
 import functools
@@ -25,13 +25,26 @@ def unpacked(source: str) -> str:
     Raises:
         ConfigError: The archive is unreadable or too large.
     """
+    match contents(source):
+        case [only] if os.path.isdir(only):
+            return only
+    return _directory_of(source)
+
+
+def contents(source: str) -> list[str]:
+    """Return the paths of an archive's top-level files and directories. See `unpacked`."""
+    directory = _directory_of(source)
+    return [os.path.join(directory, name) for name in sorted(os.listdir(directory)) if name != "__MACOSX"]
+
+
+def _directory_of(source: str) -> str:
     try:
         if locations.is_url(source):
             return _unpack(source, 0)
         path = locations.plain_path(source)
         return _unpack(path, os.stat(path).st_ctime_ns)
     except Exception as error:  # each file system has its own errors
-        raise ConfigError(redact(f"runtime_env: cannot unpack working_dir {source} ({error})")) from None
+        raise ConfigError(redact(f"runtime_env: cannot unpack {source} ({error})")) from None
 
 
 @functools.cache
@@ -54,8 +67,7 @@ def _unpack(source: str, changed_ns: int) -> str:
             path = archive.extract(member, directory)
             if member.external_attr >> 16 & 0o100:
                 os.chmod(path, 0o700)
-    top = [os.path.join(directory, name) for name in os.listdir(directory) if name != "__MACOSX"]
-    return top[0] if len(top) == 1 and os.path.isdir(top[0]) else directory
+    return directory
 
 
 def _check_size(nbytes: int) -> None:
