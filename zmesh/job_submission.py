@@ -18,7 +18,7 @@ from zmesh._jobs.record import Record
 from zmesh._options import environments
 from zmesh._options.init import check_others
 from zmesh._version import __version__
-from zmesh.exceptions import ConfigError
+from zmesh.exceptions import ConfigError, MeshError
 
 
 class JobStatus(enum.StrEnum):
@@ -90,7 +90,7 @@ class JobSubmissionClient:
 
     Raises:
         NotRunningError: There is no such node.
-        ConfigError: The address is invalid, or is a URL outside the mesh that this program is connected to.
+        ConfigError: The address is invalid, or is outside the mesh that this program is connected to.
 
     Example:
         >>> client = zmesh.job_submission.JobSubmissionClient()  # doctest: +SKIP
@@ -119,12 +119,22 @@ class JobSubmissionClient:
         self._metadata = dict(metadata or {})
         if self._address.startswith(("http://", "https://")):
             self._node = internal.find_ray_node(address)
-            if api.is_initialized() and lifecycle.status(self._node)["node"] not in cluster.python_versions():
-                raise ConfigError(
-                    f"this program is connected to another mesh than that of {redact(self._address)}: call shutdown() "
-                    "first"
-                )
+        if api.is_initialized() and self._address not in ("auto", "local"):
+            self._check_mesh()
         internal.init_for_any_python(self._node)
+
+    def _check_mesh(self) -> None:
+        """Raise ConfigError if the address belongs to another mesh, because jobs use this program's connection."""
+        address = redact(self._address)
+        try:
+            node = lifecycle.status(internal.find_ray_node(self._node))["node"]
+        except MeshError as error:
+            logging.getLogger("zmesh").warning("jobs go to this program's mesh instead of %s: %s", address, error)
+            return
+        if node not in cluster.python_versions():
+            raise ConfigError(
+                f"this program is connected to another mesh than that of {address}: call shutdown() first"
+            )
 
     @property
     def _jobs(self) -> Jobs:

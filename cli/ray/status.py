@@ -41,7 +41,7 @@ def status(address: str | None) -> None:
     names = sorted(name for name in total if not name.startswith(("node:", "accelerator_type:")))
     failures = [f" {member['address']}: dead" for member in members if member["state"] == "dead"]
     work = [work for member in members if member["node"] in totals for work in member.get("work", ())]
-    demands = [f" {shape}: {count}+ pending tasks/actors" for shape, count, _ in work]
+    demands = [f" {cluster.amounts_of(shape)}: {count}+ pending tasks/actors" for shape, count, _ in work]
     header = f"======== Autoscaler status: {datetime.datetime.now()} ========"
     lines = [header, "Node status", "-" * len(header), "Active:", *(f" 1 node_{node}" for node in totals)]
     lines += ["Pending:", " (no pending nodes)", "Recent failures:", *(failures or [" (no failures)"])]

@@ -203,6 +203,34 @@ def test_a_url_that_may_be_a_tunnel_gives_a_warning(sh):
         assert "tunnel" in sh(f"ray job list --address http://127.0.0.1:{tunnel.getsockname()[1]}")
 
 
+def test_status_shows_pending_cpus_and_a_listing_reports_omitted_rows(sh, tmp_path):
+    (tmp_path / "program.py").write_text("""
+import subprocess, time, ray
+refs = [ray.remote(time.sleep).remote(1000) for _ in range(5)]
+while "pending tasks" not in (status := subprocess.getoutput("ray status")):
+    pass
+print(status, subprocess.getoutput("ray list tasks --limit 2"))
+""")
+    output = sh(f"{HEAD}; python program.py")
+    assert "{'CPU': 1.0}: " in output
+    assert "listing 2 of " in output
+
+
+def test_a_job_client_never_uses_the_wrong_one_of_two_clusters(sh, tmp_path):
+    other = free_ports()
+    (tmp_path / "program.py").write_text(f"""
+import os, pytest
+from ray.job_submission import JobSubmissionClient
+for scheme in "http://", "":
+    JobSubmissionClient(scheme + "127.0.0.1:" + os.environ["PORT"])
+with pytest.raises(ValueError, match="another mesh"):
+    JobSubmissionClient("127.0.0.1:{other}")
+JobSubmissionClient("absent")
+""")
+    sh(f"{HEAD}; ray start --head --node-ip-address 127.0.0.1 --port {other}")
+    assert "instead of absent" in sh("python program.py")
+
+
 def test_stop_continues_after_an_error(monkeypatch):
     stop = Mock(side_effect=[PermissionError("denied"), None])
     monkeypatch.setattr(nodes, "lifecycle", Mock(running=lambda: ["first", "second"], stop=stop))

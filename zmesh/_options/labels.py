@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from zmesh._options.limits import is_text
-from zmesh._wire.constraints import LABEL, LABEL_SELECTOR
+from zmesh._wire.constraints import LABEL, LABEL_SELECTOR, NODE
 from zmesh.exceptions import ConfigError
 
 _LIST = r"in\((.*)\)"
@@ -87,4 +87,8 @@ def _constraint(key: str, text: str) -> str:
     values = tuple(one.strip() for one in (listed[1].split(",") if listed else [bare]))
     if any(not one or sign in one for one in values for sign in "!(),"):
         raise ConfigError(f"label_selector must map a label to {_FORMS}; got {key!r}: {text!r}")
+    if key == "ray.io/node-id":  # Ray gives every node this label
+        if bare != text or len(values) > 1:
+            raise ConfigError(f"the label {key!r} can only select a single node; got {text!r}")
+        return f"{NODE}{values[0]}"
     return any_of(key, values) if bare == text else none_of(key, values)

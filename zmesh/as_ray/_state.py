@@ -1,6 +1,7 @@
 """Ray's state API and its private views of the cluster. Rows have Ray's keys in addition to those of zmesh."""
 
 import contextlib
+import logging
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -158,6 +159,8 @@ def _lister(kind: str) -> Callable[..., list[Row]]:
             rows = [
                 row for row in rows if passes({key: "" if row[name] is None else row[name]}, [(key, relation, wanted)])
             ]
+        if len(rows) > limit:
+            logging.getLogger("zmesh").warning("listing %d of %d %s: raise the limit for more", limit, len(rows), kind)
         return rows[:limit]
 
     return list_rows

@@ -107,7 +107,7 @@ def test_removal_fails_pending_and_later_tasks_of_the_group(client: Client) -> N
     assert [failed.value[0] for failed in (entry, task)] == ["TaskPlacementGroupRemovedError"] * 2
     client.state("CREATED")
     late = client.task()
-    assert "is no more" in client.core.reasons.of(late)
+    assert "no longer exists" in client.core.reasons.of(late)
     client.pass_time(0.0)
     assert late.value[0] == "TaskPlacementGroupRemovedError"
     client.receive(NODE, m.MembersChanged([{"CPU": m.UNIT}]))

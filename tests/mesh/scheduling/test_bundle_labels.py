@@ -35,3 +35,14 @@ def test_tasks_run_concurrently_in_a_bundle_with_a_selector(tmp_path):
         zmesh.get(group.ready())
         meet = meet.options(placement_group=group)
         assert zmesh.get([meet.remote("a", "b"), meet.remote("b", "a")], timeout=60) == ["a", "b"]
+
+
+def test_the_node_id_label_of_ray_selects_a_node():
+    with zmesh.init("local", num_cpus=2):
+        node = zmesh.get_runtime_context().get_node_id()
+        selector, task = {"ray.io/node-id": node}, zmesh.remote(lambda: zmesh.get_runtime_context().get_node_id())
+        group = placement_group([{"CPU": 1}], bundle_label_selector=[selector])
+        refs = [task.options(label_selector=selector).remote(), task.options(placement_group=group).remote()]
+        assert zmesh.get(refs, timeout=60) == [node, node]
+        with pytest.raises(ConfigError, match="single node"):
+            task.options(label_selector={"ray.io/node-id": f"!{node}"})

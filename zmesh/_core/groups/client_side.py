@@ -186,7 +186,7 @@ class ClientGroups:
 
     @staticmethod
     def _why(group: bytes, watched: Watched) -> str:
-        what = "can never be placed" if watched.state == GroupStatus.INFEASIBLE else "is no more"
+        what = "can never be placed" if watched.state == GroupStatus.INFEASIBLE else "no longer exists"
         return f"placement group {group.hex()} {what}: {watched.text}"
 
     def state_changed(self, m: GroupState, now: float) -> None:

@@ -147,7 +147,7 @@ def _advice(user: ResourceUser, job: PeerID, base: str) -> str:
         base, "less in resources="
     )
     if user.kind == GROUP:
-        return "Run it in the group, with PlacementGroupSchedulingStrategy, or remove the group"
+        return "Run it in the group, with PlacementGroupSchedulingStrategy, or remove the group, or add a host"
     if user.kind == ACTOR and user.job == job:
         return (
             f"An actor holds them as long as it lives: create it with {option}, or stop some actors with zmesh.kill()"

@@ -349,7 +349,7 @@ class Reasons:
         if actor is not None and not actor.peer:
             entry = actor.creation
         if entry is None or entry.status != PENDING:
-            then(Reason("it is there"), now)
+            then(Reason("it is ready"), now)
         else:
             self.explain(entry, then, now, path)
 

@@ -109,8 +109,9 @@ def own_address(host: str) -> str:
 def _node_of_host(host: str, port: int, first_ports: tuple[int, ...]) -> str:
     """Translate the address of a Ray dashboard or Ray Client server into the name or address of a zmesh node."""
     if nodes := _members_here(host):
-        node = max(nodes, key=lambda node: port in _other_ports(node))
-        if port not in (0, node["port"], *_other_ports(node)) and own_address(host):
+        numeric = own_address(host)
+        node = max(nodes, key=lambda node: (port in (node["port"], *_other_ports(node)), node.get("host") == numeric))
+        if port not in (0, node["port"], *_other_ports(node)) and numeric:
             _warn_of_tunnel(host, port, node["name"])
         return str(node["name"])
     ports = first_ports if own_address(host) else (*first_ports, machine.DEFAULT_PORT, HEAD_PORT)
