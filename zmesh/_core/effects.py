@@ -49,13 +49,13 @@ class Disconnect:
 
 @dataclass(slots=True)
 class Resolved:
-    """Wake the waiters of these entries, which now have a value or an error."""
+    """Wake the waiters of these objects, which now have a value or an error."""
 
     entries: list[Any]
 
     @staticmethod
     def add(effects: list[Any], entry: Any) -> None:
-        """Add a resolved entry that has a waiter. Consecutive entries are merged into one effect."""
+        """Add a resolved object that has a waiter. Consecutive objects are merged into one effect."""
         if effects and type(effects[-1]) is Resolved:
             effects[-1].entries.append(entry)
         else:

@@ -1,4 +1,4 @@
-"""The plain data records that a client's state machines share: function specs, object entries, tasks and workers.
+"""The plain data records that a client's state machines share: function specs, object table entries, tasks and workers.
 
 A million queued tasks must fit in 700 MB. A task with one result therefore doubles as that result's entry, and each
 kind of rarely used state (dependencies, outputs, sharing) takes a single attribute that is usually None.
@@ -128,7 +128,7 @@ class Spec:
         # A decayed minimum of the reported run times; unlike `peak_s`, a busy host does not inflate it.
         self.least_s = inf
         self.siblings: Siblings | None = None
-        self.base: Spec | None = None  # the original spec, if this is a copy that differs only in its name
+        self.base: Spec | None = None  # the original function spec, if this is a copy that differs only in its name
         self.fallbacks = list(fallbacks)  # resource shapes to try in order if no node can provide `shape`
         self.call_site = call_site  # the file:line of the function's first call
         # Whether the function has ever returned a large result. If so, the file and line of its calls are recorded.
@@ -141,7 +141,7 @@ class Spec:
         self.round_robin = RoundRobin(self) if SPREAD in shape else None
         # If true, a call without dependencies takes the fast path, which only queues the task.
         self.plain = num_returns == 1 and self.round_robin is None
-        self.host = ""  # the node constraint, if SPREAD has bound this spec to a host
+        self.host = ""  # the node constraint, if SPREAD has bound this function spec to a host
 
     @property
     def function_name(self) -> str:
@@ -155,7 +155,7 @@ class Spec:
         return self.peak_s
 
     def renamed(self, index: int, name: str, call_site: str) -> "Spec":
-        """Return a copy of this spec with a new index and name."""
+        """Return a copy of this function spec with a new index and name."""
         spec = self._copy(index)
         spec.base, spec.name, spec.call_site, spec.fallbacks = self, name, call_site, list(self.fallbacks)
         spec.round_robin = self.round_robin and RoundRobin(spec)
@@ -163,7 +163,7 @@ class Spec:
         return spec
 
     def placed(self, index: int, host: str) -> "Spec":
-        """Return a copy of this spec with a new index, restricted to one node by the node constraint `host`."""
+        """Return a copy of this function spec with a new index, restricted to one node by the constraint `host`."""
         spec = self._copy(index)
         spec.host = host
         spec.shape = self.shape | {host: 1}
@@ -180,7 +180,7 @@ class Spec:
 
 
 class RoundRobin:
-    """The round-robin state of a function with SPREAD scheduling. `base` is the spec that is not bound to a host."""
+    """The round-robin state of a SPREAD function. `base` is the function spec that is not bound to a host."""
 
     __slots__ = ("base", "hosts", "last", "specs", "totals")
 
@@ -189,10 +189,10 @@ class RoundRobin:
         self.last = ""  # the node constraint of the host that received the last call
         self.hosts: list[str] = []  # the hosts that can run the function, as sorted node constraints
         self.totals: list[Shape] | None = None  # the member resources from which `hosts` was computed
-        self.specs: dict[str, Spec] = {}  # a copy of the spec for each host, by node constraint
+        self.specs: dict[str, Spec] = {}  # a copy of the function spec for each host, by node constraint
 
     def invalidate(self) -> None:
-        """Invalidate the cached hosts and specs after the function's shape has changed."""
+        """Invalidate the cached hosts and function specs after the function's shape has changed."""
         self.totals = None
         self.specs.clear()
 
@@ -208,7 +208,7 @@ class Specs(WeakValueDictionary[int, Spec]):
         self.next_index = 0
 
     def add(self, spec: Spec) -> None:
-        """Register a spec that was created with the next index."""
+        """Register a function spec that was created with the next index."""
         self[self.next_index] = spec
         self.next_index += 1
 
@@ -223,7 +223,7 @@ class Copy:
         self.source = source
         self.status = PENDING
         self.value: Any = None
-        self.users = 0  # the number of tasks, entries and array views that use this copy
+        self.users = 0  # the number of tasks, object table entries and array views that use this copy
         self.waiters: list[Callable[[Copy], None]] = []
 
 
@@ -263,14 +263,14 @@ class Entry:
         self.share: Share | None = None
 
     def need_share(self) -> Share:
-        """Return the entry's Share record, creating it if necessary."""
+        """Return the object's Share record, creating it if necessary."""
         if self.share is None:
             self.share = Share()
         return self.share
 
 
 class _Waited:
-    """Marks an entry whose waiter has stopped waiting, for example because another result came first."""
+    """Marks an object whose waiter has stopped waiting, for example because another result came first."""
 
     satisfied = sleeping = False
 
@@ -296,7 +296,7 @@ class Inputs:
 
 
 class Task(Entry):
-    """A task that this process has submitted. With num_returns=1, this is also the object entry of its result."""
+    """A task that this process has submitted. With num_returns=1, this is also the object table entry of its result."""
 
     __slots__ = (
         "args",
@@ -328,14 +328,15 @@ class Task(Entry):
         self.cancelled = False
         self.thief: Thief | Actor | None = None  # the worker or actor to which the task was sent, while LEASED
         self.inputs: Inputs | None = None
-        # The entries of the results, or None if num_returns is 1. For a stream, the list grows as items arrive.
+        # The object table entries of the results, or None if num_returns is 1. For a stream, the list grows as items
+        # arrive.
         self.outputs: list[Entry] | None = None
         self.parent: TaskID | None = None  # the task that submitted this task; set only in workers
         self.timer = 0  # the timer that enforces the `timeout` option, or 0
 
 
 class Handle(Entry):
-    """The object entry that counts the handles to an actor owned by this process.
+    """The object table entry that counts the handles to an actor owned by this process.
 
     The entry's ObjectID is also the ActorID.
     """
@@ -405,7 +406,7 @@ class Actor:
         self.called = ""  # the name given by the user; known only to the owner
         self.ordered = ordered  # whether the actor runs one call at a time, in each caller's submission order
         self.creation = creation  # set only in the owner
-        self.own: Handle | None = None  # the entry that counts the actor's handles; set only in the owner
+        self.own: Handle | None = None  # the object table entry that counts the actor's handles; set only in the owner
         self.version = 0 if creation is not None else -1  # see messages.ActorState
         self.peer: PeerID = b""  # the actor's worker; empty unless the actor is known to be alive
         self.paused = False  # whether calls are held back because the actor is about to move to another host
@@ -418,7 +419,7 @@ class Actor:
         self.failure: Any = None  # the (status, value) with which all calls fail once the actor is dead
         self.queue: deque[MethodCall] = deque()  # calls to send, in order; resolved calls are skipped
         self.sent: dict[int, MethodCall] = {}  # unanswered calls sent to `peer`, by seq, in the order sent
-        self.specs: dict[int, ref[Spec]] = {}  # the specs sent to `peer`, by index
+        self.specs: dict[int, ref[Spec]] = {}  # the function specs sent to `peer`, by index
         self.how = ""  # how the actor's previous worker died, for error messages
         # The seq of the last call from this process that the actor's previous worker started, or 0 if unknown.
         self.last = 0
@@ -479,7 +480,7 @@ class Thief:
         # Whether the worker has returned unstarted tasks. If so, no more tasks are sent until its next Done message.
         self.paused = False
         self.closing = False  # the worker has withdrawn its request for work, or has died
-        self.specs: dict[int, ref[Spec]] = {}  # the specs sent to this worker, by index
+        self.specs: dict[int, ref[Spec]] = {}  # the function specs sent to this worker, by index
 
     @property
     def idle_thieves(self) -> "dict[PeerID, Thief]":
@@ -567,7 +568,7 @@ class TaskQueue:
         self.head = 0  # seq of the task that was first in line when the work timer last fired; 0 if none
         self.head_s = 0.0  # when the task `head` was first seen at the front of the queue
         self.first_s: float | None = None  # when the first unbatched task was sent; used while run times are unknown
-        self.spec: Spec | None = None  # the spec of the last task pushed, which identifies the job
+        self.spec: Spec | None = None  # the function spec of the last task pushed, which identifies the job
 
 
 # How long the workers of a finished job are given to exit. TASKS_END_S applies to workers that are running a task, and

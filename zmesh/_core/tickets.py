@@ -1,7 +1,7 @@
 """Pending requests to nodes, and what to do when each reply arrives.
 
-Each request has a number. A *ticket* is a future for its reply: an entry that resolves when the reply arrives. A
-request to several nodes is a *round*, which completes when each of those nodes has replied or is gone.
+Each request has a number. A *ticket* is a future for its reply: an object table entry that resolves when the reply
+arrives. A request to several nodes is a *round*, which completes when each of those nodes has replied or is gone.
 """
 
 from collections.abc import Callable, Iterable
@@ -59,7 +59,7 @@ class Tickets:
             self.resolve(ticket, status, value)
 
     def resolve(self, entry: Entry, status: int, value: Any) -> None:
-        """Set an entry's value or error and wake its waiter.
+        """Set the value or error of an object or future, and wake its waiter.
 
         Do not use this method for the results of this process's own tasks.
         """

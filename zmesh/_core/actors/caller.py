@@ -7,7 +7,8 @@ task's retries. The state of a borrowed actor comes from its *home*, the node of
 sent directly to the actor. The link is FIFO and each restart is a new process, so calls arrive in submission order
 without sequence numbers.
 
-A detached actor whose home is gone is *homeless*. Its calls wait while the runtime looks for the actor's current ID.
+A detached actor whose home node is gone is *homeless*. Its calls wait while the runtime looks for the actor's current
+ID.
 """
 
 from collections.abc import Callable
@@ -126,7 +127,7 @@ class ActorCalls:
     # Inputs from the session.
 
     def create(self, creation: Creation, me: PeerID, name: str, *, ordered: bool) -> Handle:
-        """Register a new actor owned by this process, and return the entry of its first handle."""
+        """Register a new actor owned by this process, and return the object table entry of its first handle."""
         oid = actor_id(me, creation.seq)
         creation.actor = self.known[oid] = Actor(oid, name, ordered=ordered, creation=creation)
         creation.actor.own = Handle(creation.actor)
@@ -233,7 +234,8 @@ class ActorCalls:
         """Obtain a counted handle to the actor that runs in this process.
 
         The request goes to the owner, because the owner's node does not know an actor until a handle has left the
-        owner's process. Returns the handle's entry, with its reference count incremented, and a future for the reply.
+        owner's process. Returns the handle's object table entry, with its reference count incremented, and a future for
+        the reply.
         """
         entry, ticket = self._references.borrow(actor, counted=True), self._tickets.ask()
         self._effects.append(Send(actor[:PEER_ID_BYTES], ShareActor(ticket.seq, actor)))

@@ -16,7 +16,7 @@ from zmesh._wire.messages.nodes import StateSaved
 if TYPE_CHECKING:
     from zmesh._core.actors.server import ActorServer
 
-# In both modes the actor finishes its running calls. With MOVE, it also returns unstarted calls to their callers.
+# With FINISH, the actor finishes its running calls. With MOVE, the actor also returns unstarted calls to their callers.
 FINISH, MOVE = "finish", "move"
 
 

@@ -25,7 +25,9 @@ from zmesh._wire.messages.actors import (
     NameRequest,
 )
 
-SETTLE_S = 1.0  # the time allowed for all nodes to notice a membership change and report names to their new homes
+# The time allowed for all nodes to notice a membership change and report names to the nodes that now manage those
+# names.
+SETTLE_S = 1.0
 
 Key = tuple[str, str]  # (namespace, name)
 
@@ -62,7 +64,8 @@ class Names:
         alive: Returns whether a client of this node is alive.
         lost: Called with (namespace, name, actor) when a local actor has lost its name to another actor while this node
             was considered dead.
-        homes: Returns the live nodes that can be homes, including this node. A remote client's node cannot be a home.
+        homes: Returns the live nodes that can manage names, including this node. A remote client's node cannot manage
+            names.
     """
 
     def __init__(

@@ -141,7 +141,7 @@ class ActorServer:
         self._effects.append(Send(peer, CallsPaused([seq for caller, seq in self.running if caller == peer])))
 
     def _forget(self, peer: PeerID, caller: Caller, index: int) -> None:
-        """Drop a method's spec, unless a queued call still refers to it.
+        """Drop a method's function spec, unless a queued call still refers to it.
 
         Such a call has been abandoned by its caller.
         """
@@ -330,7 +330,7 @@ class ActorServer:
     def stalled(self, now: float) -> float | None:
         """Flush the buffered results if a call has been running for STALL_S.
 
-        Returns the time of the next check if results are waiting and no call has run that long yet.
+        Returns when to call this method again, if results are waiting and no call has run that long yet.
         """
         if not self._outbox.due or not self.running:
             return None

@@ -33,7 +33,7 @@ class Watched:
 
     state: str = GroupStatus.PENDING  # may be a plain string from a message, so compare with == rather than `is`
     text: str = ""
-    waiters: list[tuple[Entry, bytes]] = field(default_factory=list)  # (entry, its value once the group is ready)
+    waiters: list[tuple[Entry, bytes]] = field(default_factory=list)  # (future, its value once the group is ready)
     keys: dict[ShapeKey, bool] = field(default_factory=dict)
     bundles: list[Shape] = field(default_factory=list)
 
@@ -44,7 +44,7 @@ class ClientGroups:
     Args:
         tickets: Tracks the client's requests to nodes.
         totals: A dict that this class fills in. It maps each group to the total resources of the group's bundles.
-        resolve: Called with (entry, status, value, now) to set an entry's value or error.
+        resolve: Called with (object table entry, status, value, now) to set an entry's value or error.
         fail: Called with (key, error, now) to make the tasks of a resource shape fail. The error is a (class name,
             message) pair, or None to clear an earlier error.
     """
@@ -154,9 +154,9 @@ class ClientGroups:
         return None if name is None else (name, self._why(group, watched))
 
     def await_ready(self, group: bytes, entry: Entry, value: bytes, now: float) -> None:
-        """Resolve the entry with `value` once all the group's bundles are reserved.
+        """Resolve a future with `value` once all the group's bundles are reserved.
 
-        If the group will never be ready, resolve the entry with an error instead.
+        If the group will never be ready, resolve the future with an error instead.
         """
         if self._lost is not None:
             self._resolve(entry, ERROR, self._lost, now)
@@ -230,7 +230,7 @@ class ClientGroups:
                 self._resolve(entry, ERROR, error, now)
 
     def waits_for(self, entry: Entry) -> str:
-        """Describe the group that an entry is waiting for, or return "" if there is none."""
+        """Describe the group that a future is waiting for, or return "" if there is none."""
         group = self.awaited_by(entry)
         return self.describe(group) if group else ""
 
@@ -243,7 +243,7 @@ class ClientGroups:
         return [entry for watched in self._groups.values() for entry, _ in watched.waiters]
 
     def awaited_by(self, entry: Entry) -> bytes:
-        """Return the group that an entry is waiting for, or b"" if there is none."""
+        """Return the group that a future is waiting for, or b"" if there is none."""
         for group, watched in self._groups.items():
             if entry.status == PENDING and any(waiter is entry for waiter, _ in watched.waiters):
                 return group

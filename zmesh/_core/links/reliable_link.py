@@ -33,8 +33,8 @@ RESEND_MAX_S = 2.0
 # acknowledges late, and retransmissions would add to the load.
 RESEND_ROUND_TRIPS = 8
 ROUND_TRIP_GAIN = 1 / 8  # weight of a new sample. Source: RFC 6298
-# After this many retransmissions without progress, the connection is reopened. The number doubles each time, because
-# the peer may merely be overloaded, and a handshake adds to its load.
+# The connection is reopened after REDIAL_RESENDS retransmissions without progress. The number doubles each time,
+# because the peer may merely be overloaded, and a handshake adds to its load. REDIAL_RESENDS_MAX limits the doubling.
 REDIAL_RESENDS = 3
 REDIAL_RESENDS_MAX = 12
 RESEND_FRAMES = 16  # a timeout retransmits this many of the oldest frames, plus the newest

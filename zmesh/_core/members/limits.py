@@ -31,9 +31,10 @@ class GossipLimits:
     load_bytes_max: int = 600
     load_news_s: float = 1.0  # a node publishes urgent load reports at most five times in this interval
     load_changes_per_s: float = 8.0  # mesh-wide limit on the average rate of non-urgent load broadcasts
-    # Interval at which a node announces its unmet demand again, in case a node that can serve the demand has joined.
+    # Interval at which a node announces its unmet resource demand again, in case a node that can serve the demand has
+    # joined.
     backlog_repeat_s: float = 3.0
-    # How many announcements of unmet demand a node forwards at a time for the same job and resource shape.
+    # How many announcements of unmet resource demand a node forwards at a time for the same job and resource shape.
     backlogs_passed_on: int = 3
     load_floods: int = 2  # a major change of load is broadcast this many times, because PUB may drop a message
     # Nodes take turns to broadcast their load. If a node's load has changed only slightly, the node uses only one out

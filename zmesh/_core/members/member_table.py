@@ -103,7 +103,8 @@ class Members(Mapping[NodeID, Member]):
         self._added: list[NodeID] = []  # sorted IDs of the members that are in `_own` but not in the base table
         self._addresses: dict[tuple[str, int], NodeID] = {}  # the node last seen at each address, for rows in `_own`
         self.buckets = list(self._base.buckets)
-        # Numbers of live members. The nodes of remote clients are counted in `guests`, and all others in `living`.
+        # `living` counts the live members, except the nodes of remote clients. `guests` counts the live nodes of remote
+        # clients.
         self.living, self.guests = self._base.living, self._base.guests
         self.dead: dict[NodeID, float] = {}  # when each DEAD member was marked dead, oldest first
         self.left: dict[NodeID, float] = {}  # when each LEFT member left, oldest first

@@ -1,7 +1,7 @@
 """The members that are suspected of being dead, and the evidence that they are alive.
 
     alive --silent and ping unanswered, or connection refused--> suspected --timeout--> dead
-      ^----------message received, or vouched for by a member-------'
+      ^----------message received, or another member heard from it--'
 
 _core/members/failure_detector.py knows which member was silent for too long, and how long a suspicion lasts.
 _core/members/membership.py decides what a death means for the table.

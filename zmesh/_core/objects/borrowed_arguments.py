@@ -38,11 +38,11 @@ class BorrowedArguments:
         self._hold_reporter = hold_reporter
         self._pulls = pulls
         self._views: dict[Key, ViewedArgument] = {}
-        # References for which this process is not yet a registered holder, by object ID. Each maps to its entry and the
-        # senders that keep the object alive meanwhile.
+        # References for which this process is not yet a registered holder, by object ID. Each maps to its object table
+        # entry and the senders that keep the object alive meanwhile.
         self._uncounted: dict[ObjectID, tuple[Entry, dict[PeerID, bool]]] = {}
-        # References reported in Done.kept, by object ID. Each maps to its entry and the sender that must register this
-        # process as a holder.
+        # References reported in Done.kept, by object ID. Each maps to its object table entry and the sender that must
+        # register this process as a holder.
         self._reported: dict[ObjectID, tuple[Entry, PeerID]] = {}
 
     # References.
@@ -178,7 +178,7 @@ class BorrowedArguments:
         self._tickets.await_all(request, by_home, lambda: self._effects.append(Send(self._node, DeathHandled(dead))))
 
     def _left_by(self, dead: PeerID, of_task: bool) -> dict[ObjectID, Entry]:
-        """Take over the references that a dead sender may not have registered. Return their entries, by object ID."""
+        """Take over the references that a dead sender may not have registered. Return the objects, by ID."""
         unregistered: dict[ObjectID, Entry] = {}
         for oid, (entry, senders) in list(self._uncounted.items()):
             senders.pop(dead, None)

@@ -18,7 +18,7 @@ class Catalog:
     """The objects that one process owns in the object store."""
 
     def __init__(self) -> None:
-        # (entry, spec of the task that produced it), by (task sequence number, result index).
+        # (object table entry, function spec of the task that produced it), by (task sequence number, result index).
         self._stored: dict[tuple[int, int], tuple[Entry, Spec | None]] = {}
 
     def add(self, entry: Entry, spec: Spec | None) -> None:
@@ -28,7 +28,7 @@ class Catalog:
             spec.stores = True
 
     def spec_of(self, entry: Entry) -> Spec | None:
-        """Return the spec of the task that produced the value, or None if no task produced it."""
+        """Return the function spec of the task that produced the value, or None if no task produced it."""
         _, spec = self._stored.get((entry.seq, entry.index), (entry, None))
         return spec
 
@@ -37,14 +37,14 @@ class Catalog:
         self._stored.pop((entry.seq, entry.index), None)
 
     def entries(self) -> list[Entry]:
-        """Return the entries of all objects in the catalog."""
+        """Return the object table entries of all objects in the catalog."""
         return [entry for entry, _ in self._stored.values()]
 
     def rows(self, lent: Iterable[Entry], oid: Callable[[Entry], ObjectID]) -> list[Any]:
         """Return one row for each of the ROWS_MAX largest objects, for the reply to ListObjects.
 
         Args:
-            lent: Owned entries that other processes may refer to.
+            lent: Owned objects that other processes may refer to.
         """
         listed = dict(self._stored)
         for entry in lent:

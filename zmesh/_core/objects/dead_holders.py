@@ -13,8 +13,8 @@ what the dead client held.
 
 If a borrower dies meanwhile, the borrower's death must be handled first, because the borrower may have passed the
 references on. Dead clients that wait only for each other are released together. No node can see a cycle that spans
-other nodes, so each wait that could complete such a cycle has a timeout. If a whole node dies, each home that counts
-references for that node's clients asks all other members for confirmation. Each member replies once it has also
+other nodes, so each wait that could complete such a cycle has a timeout. If a whole node dies, each home node that
+counts references for that node's clients asks all other members for confirmation. Each member replies once it has also
 declared that node dead.
 """
 

@@ -1,7 +1,7 @@
 """Makes object data available to a client, by copying the data to this host or reconstructing lost objects.
 
-See _core/tasks/lineage.py for reconstruction, _core/objects/references.py for entries, and _core/store/pulls.py for
-copies.
+See _core/tasks/lineage.py for reconstruction, _core/objects/references.py for object table entries, and
+_core/store/pulls.py for copies.
 """
 
 from collections.abc import Callable
@@ -26,7 +26,7 @@ class Locations:
     """Fetches, replicates and relocates the data of the objects that one client references.
 
     Args:
-        reconstruct: Called with (entry, location, reason for the loss, callback) to reconstruct an object.
+        reconstruct: Called with (object table entry, location, reason for the loss, callback) to reconstruct an object.
     """
 
     def __init__(
@@ -37,12 +37,12 @@ class Locations:
         self._references = references
         self._pulls = pulls
         self._reconstruct = reconstruct
-        self.pending: dict[Entry, list[Entry]] = {}  # the entries that each future from `localize` is waiting for
+        self.pending: dict[Entry, list[Entry]] = {}  # the objects that each future from `localize` is waiting for
 
     # Copying data to this host.
 
     def needs_transfer(self, entry: Entry) -> bool:
-        """Return whether an entry is stored on another host and has no local copy."""
+        """Return whether an object is stored on another host and has no local copy."""
         if entry.status != STORED or not self._pulls.is_remote(entry.value):
             return False
         return entry.share is None or entry.share.copy is None or entry.share.copy.status != STORED
@@ -77,7 +77,7 @@ class Locations:
         return ticket if left else None
 
     def _fetch(self, entry: Entry, then: Callable[[], None]) -> None:
-        """Copy an entry's data here, reconstructing it if it is lost. Call `then` on success or final failure."""
+        """Copy an object's data here, reconstructing it if it is lost. Call `then` on success or final failure."""
         if not self.needs_transfer(entry):
             then()
             return
@@ -121,16 +121,16 @@ class Locations:
 
     @staticmethod
     def adopt_copy(entry: Entry) -> Any:
-        """Point an entry at the local copy of its data. Return the error if the transfer failed, otherwise None."""
+        """Point an object at the local copy of its data. Return the error if the transfer failed, otherwise None."""
         copy = entry.share.copy if entry.share is not None else None
         if copy is not None and copy.status == STORED:
-            entry.value = copy.value  # the copy stays pinned until the entry is freed
+            entry.value = copy.value  # the copy stays pinned until the object is freed
         return copy.value if copy is not None and copy.status == ERROR else None
 
     def when_local(self, entries: list[Entry], then: Callable[[], None]) -> None:
         """Copy remote objects to this host, without reconstructing lost ones. Call `then` when all transfers end.
 
-        `then` is called immediately if there is nothing to wait for. The caller must hold the entries.
+        `then` is called immediately if there is nothing to wait for. The caller must hold the objects.
         """
         copies = [self._references.copy_of(entry) for entry in entries if self.needs_transfer(entry)]
         missing = [copy for copy in copies if copy.status == PENDING]
@@ -161,7 +161,7 @@ class Locations:
         return ticket
 
     def replace(self, entry: Entry, recomputed: Entry) -> None:
-        """Move the value of a recomputed entry into the owned entry that lost its data."""
+        """Move the value of a recomputed object into the owned object that lost its data."""
         references, share = self._references, entry.share
         spec = references.catalog.spec_of(recomputed)
         inside = self._take_from(recomputed)
@@ -185,7 +185,7 @@ class Locations:
             self._references.drop(inner)
 
     def _take_from(self, recomputed: Entry) -> list[Entry]:
-        """Remove a recomputed entry's catalog row and local copy, then detach and return its nested references."""
+        """Remove a recomputed object's catalog row and local copy, then detach and return its nested references."""
         self._references.catalog.remove(recomputed)
         self._without_copy(recomputed)
         inside = recomputed.share.inside if recomputed.share is not None else []
@@ -201,7 +201,7 @@ class Locations:
         return copy
 
     def moved_to(self, entry: Entry, status: int, value: Any) -> None:
-        """Replace an entry's location with a new location, an inline value or an error."""
+        """Replace an object's location with a new location, an inline value or an error."""
         copy = self._without_copy(entry)
         entry.status, entry.value = status, value
         if copy is not None:
@@ -212,7 +212,7 @@ class Locations:
     def reclaim(self, oid: ObjectID) -> Entry:
         """Take a new reference to an owned result that this process released while borrowers still held it.
 
-        Returns an entry with one reference. The entry is tracked as if the object were borrowed.
+        Returns an object table entry with one reference. The entry is tracked as if the object were borrowed.
         """
         hold(self._effects, [(oid, self._references.me)])
         return self._references.borrow(oid, counted=True)
@@ -232,10 +232,10 @@ class ClientEvacuation:
         self._first_notice: dict[NodeID, bool] = {}
 
     def leaving(self, peer: PeerID, node: NodeID) -> None:
-        """Evacuate results from a departing node, and send Evacuated when all transfers have ended.
+        """Migrate results off a departing node, and send Evacuated when all transfers have ended.
 
         A client with a direct link receives Leaving twice: from its own node, and from the departing node as the last
-        message on that link. Results may arrive in between, so evacuation starts with the second message.
+        message on that link. Results may arrive in between, so the migration starts with the second message.
         """
         direct = peer == node_peer(node)
         if (direct or self._direct_links.sends_directly(node)) and self._first_notice.pop(node, direct) == direct:
@@ -266,7 +266,7 @@ class ClientEvacuation:
 
 
 def _taken(recomputed: Entry) -> Outcome:
-    """Move the value out of an entry, so that freeing the entry does not free the data."""
+    """Move the value out of an object table entry, so that freeing the entry does not free the data."""
     status, value = recomputed.status, recomputed.value
     recomputed.status, recomputed.value = INLINE, None
     return status, value

@@ -5,8 +5,8 @@ holder releases the object. A process that extracts a reference from a borrowed 
 value. A worker that keeps a reference from a task's arguments is registered before the caller releases the arguments.
 The owner of a result registers as a holder of the references in the result before the worker releases them.
 
-A shared value itself holds the objects nested in it. If such an object has a different home, that home counts the
-value's home node as the holder (_core/objects/references.py).
+A shared value itself holds the objects nested in it. If such an object has a different home node (the node of its
+owner), that node counts the value's home node as the holder (_core/objects/references.py).
 """
 
 from collections import deque
@@ -49,7 +49,7 @@ class NestedReferences:
         self._tickets = tickets
         self._references = references
         self._shared = shared
-        self._promoting: dict[int, list[Entry]] = {}  # entries being registered with the node, by request number
+        self._promoting: dict[int, list[Entry]] = {}  # objects being registered with the node, by request number
         self._finding: dict[int, ObjectID] = {}  # the object of each pending `claim_by_id`, by request number
         self._arrived: list[ObjectID] = []  # the references nested in the result being processed
         self._owed: dict[PeerID, int] = {}  # the number of replies to each peer that are waiting for a node's Ack
@@ -158,7 +158,7 @@ class NestedReferences:
             self.claim(peer, seq)
 
     def count_for(self, peer: PeerID, entry: Entry, reply: Taken | ActorShared) -> None:
-        """Register `peer` as a holder of an owned entry, and then send `reply` to that peer."""
+        """Register `peer` as a holder of an owned object, and then send `reply` to that peer."""
         self.promote([entry])
         self._count_and_reply([(self._references.oid(entry), peer)], peer, reply)
 
@@ -198,7 +198,8 @@ class NestedReferences:
     def claim_by_id(self, oid: ObjectID) -> tuple[Entry, Entry]:
         """Register this process as a holder of an object, given only the object's ID.
 
-        Returns the entry, with its reference count incremented, and a future for the reply of the owner's node.
+        Returns the object table entry, with its reference count incremented, and a future for the reply of the owner's
+        node.
         """
         entry = self._references.borrow(oid, counted=True)
         ticket = self._tickets.ask()
@@ -213,7 +214,7 @@ class NestedReferences:
         self._references.drop(entry)
 
     def borrow_inside(self, oid: ObjectID) -> tuple[Entry, bool]:
-        """Return the entry of a reference found inside a borrowed value, with its reference count incremented.
+        """Return the object table entry of a reference in a borrowed value, with its reference count incremented.
 
         Also returns whether the object is new to this process, in which case `claim_inside` must register it.
         """

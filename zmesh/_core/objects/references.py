@@ -1,8 +1,8 @@
 """Tracks this process's references to owned and borrowed objects, and frees unreferenced objects.
 
-An owned entry is freed when no ObjectRef, task, containing value, array view or reader needs it. The node is notified
-only if the entry was *promoted*, that is, registered there for sharing. A borrowed entry is counted by its *home*, the
-node of its owner, and this process must release as many references as were registered on its behalf.
+An owned object is freed when no ObjectRef, task, containing value, array view or reader needs it. The node is notified
+only if the object was *promoted*, that is, registered there for sharing. A borrowed object is counted by its *home*,
+the node of its owner, and this process must release as many references as were registered on its behalf.
 
 See _core/tasks/lifecycle.py for tasks, _core/objects/locations.py for fetching data, and
 _core/objects/nested_references.py for references inside values.
@@ -44,7 +44,7 @@ class ReleaseListener(Protocol):
     """Callbacks for when this process releases its last reference to an object."""
 
     def entry_freed(self, entry: Entry, value: Any) -> None:
-        """Handle the release of an owned entry that was in the object store or registered with the node."""
+        """Handle the release of an owned object that was in the object store or registered with the node."""
 
     def handle_released(self, oid: ObjectID, *, own: bool) -> None:
         """Handle the release of a reference that may be an actor handle.
@@ -54,7 +54,7 @@ class ReleaseListener(Protocol):
         """
 
     def failure_dropped(self, entry: Entry) -> None:
-        """Handle the release of an owned entry that has an error."""
+        """Handle the release of an owned object that has an error."""
 
 
 class References:
@@ -92,21 +92,21 @@ class References:
         self.catalog = Catalog()
         self.hold_reporter = HoldReporter(effects, timers, self.held)
         self.borrowed = BorrowedArguments(node, effects, tickets, self.hold_reporter, pulls)
-        self._lent: dict[tuple[int, int], Entry] = {}  # owned entries that others may refer to, by (seq, index)
+        self._lent: dict[tuple[int, int], Entry] = {}  # owned objects that others may refer to, by (seq, index)
         self._borrowed: dict[ObjectID, Entry] = {}
         self._leavers: dict[NodeID, bool] = {}  # the nodes that are about to leave
 
     # References and views in this process.
 
     def drop(self, entry: Entry) -> None:
-        """Decrement an entry's reference count, and free the entry if nothing else uses it."""
+        """Decrement an object's reference count, and free the object if nothing else uses it."""
         entry.refs -= 1
         assert entry.refs >= 0, "an entry lost more references than it had"
         if not entry.refs:
             self.free_if_unused(entry)
 
     def pin(self, entry: Entry) -> None:
-        """Record a new array view of the entry's data, which keeps the entry from being freed."""
+        """Record a new array view of the object's data, which keeps the object from being freed."""
         entry.need_share().pins += 1
 
     def unpin(self, entry: Entry) -> None:
@@ -117,7 +117,7 @@ class References:
         self.free_if_unused(entry)
 
     def free_if_unused(self, entry: Entry) -> None:
-        """Free an entry that has no references, views or readers left, and release the references nested in it."""
+        """Free an object that has no references, views or readers left, and release the references nested in it."""
         todo = [entry]
         while todo:
             entry = todo.pop()
@@ -175,7 +175,7 @@ class References:
     # Owned objects and their IDs.
 
     def put(self, status: int, value: Any, inside: list[Entry], call_site: str = "") -> Entry:
-        """Create the entry for a value passed to `put`.
+        """Create the object table entry for a value passed to `put`.
 
         `inside` lists the references nested in the value. They must be registered with the node.
         """
@@ -190,7 +190,7 @@ class References:
         return entry
 
     def oid(self, entry: Entry) -> ObjectID:
-        """Return the ObjectID of an owned or borrowed entry."""
+        """Return the ObjectID of an owned or borrowed object."""
         if entry.share is not None and entry.share.oid is not None:
             return entry.share.oid
         return object_id(self.me, entry.seq, entry.index)
@@ -200,11 +200,11 @@ class References:
         return object_id(self.me, seq, index)
 
     def own(self, seq: int, index: int) -> Entry | None:
-        """Return an owned entry that was passed to another process, unless it has been freed."""
+        """Return an owned object that was passed to another process, unless the object has been freed."""
         return self._lent.get((seq, index))
 
     def find(self, oid: ObjectID) -> Entry | None:
-        """Return the entry of a borrowed object, or of an owned object passed to another process; otherwise None."""
+        """Look up a borrowed object, or an owned object passed to another process. Return None if there is none."""
         entry = self._borrowed.get(oid)
         if entry is None and oid.startswith(self.me):
             _, seq, index = split_object_id(oid)
@@ -220,9 +220,9 @@ class References:
         self.resolved(entry, spec)
 
     def resolved(self, entry: Entry, spec: Spec | None = None) -> None:
-        """Handle an owned entry that has just received its value or error.
+        """Handle an owned object that has just received its value or error.
 
-        If the entry is shared, notify the node. If the entry has no references, free it.
+        If the object is shared, notify the node. If the object has no references, free it.
         """
         share = entry.share
         if entry.status == STORED and entry.refs:
@@ -255,7 +255,7 @@ class References:
     # Owned objects that workers read.
 
     def lend(self, entry: Entry) -> ObjectID | tuple[int, int]:
-        """Record that an entry is passed to a worker, and return the key by which the worker refers to it."""
+        """Record that an object is passed to a worker, and return the key by which the worker refers to it."""
         if entry.share is not None and entry.share.oid is not None:
             return entry.share.oid
         self._lent[entry.seq, entry.index] = entry
@@ -274,7 +274,7 @@ class References:
         return task.args, deps
 
     def unpinned(self, peer: PeerID, keys: list[Any]) -> None:
-        """Record that a worker has closed its views of these owned entries."""
+        """Record that a worker has closed its views of these owned objects."""
         for key in keys:
             entry = self._lent.get(tuple(key))
             if entry is not None and entry.share is not None and entry.share.readers.pop(peer, False):
@@ -302,7 +302,7 @@ class References:
     # Borrowed objects.
 
     def borrow(self, oid: ObjectID, *, counted: bool = False, caller: PeerID = b"") -> Entry:
-        """Return the entry of a reference that arrived inside a value, with its reference count incremented.
+        """Return the object table entry of a reference received in a value, with its reference count incremented.
 
         Args:
             counted: Whether the owner's node is being told to count this process as a holder.
@@ -338,14 +338,14 @@ class References:
         return entry
 
     def fetch(self, entry: Entry) -> None:
-        """Request a borrowed entry's value from the owner's node, unless it has already been requested."""
+        """Request a borrowed object's value from the owner's node, unless it has already been requested."""
         share = entry.share
         if share is not None and share.oid is not None and entry.status == PENDING and not share.sent:
             share.sent = True
             self._effects.append(Send(home_of(share.oid), Fetch([share.oid])))
 
     def fetched(self, objects: list[Any]) -> list[Entry]:
-        """Apply the values in a Fetched message, and return the entries that they resolved."""
+        """Apply the values in a Fetched message, and return the objects that they resolved."""
         resolved = []
         for oid, status, value in objects:
             entry = self._borrowed.get(oid)
@@ -355,7 +355,7 @@ class References:
         return resolved
 
     def awaited(self) -> list[Entry]:
-        """Return the borrowed entries that have no value yet."""
+        """Return the borrowed objects that have no value yet."""
         return [entry for entry in self._borrowed.values() if entry.status == PENDING]
 
     # Reconciliation of reference counts with the owners' nodes.
@@ -370,7 +370,7 @@ class References:
     def uncounted(self, oids: list[ObjectID]) -> list[Entry]:
         """Handle objects that a node has freed although this process still references them.
 
-        Borrowed objects whose value has not arrived fail with ObjectLostError. Returns their entries.
+        Borrowed objects whose value has not arrived fail with ObjectLostError. Returns their object table entries.
         """
         failed = []
         for oid in oids:
@@ -391,11 +391,11 @@ class References:
     # Membership changes.
 
     def _is_stored_on(self, entry: Entry, nodes: dict[NodeID, bool]) -> bool:
-        """Return whether an entry is stored remotely, on one of these nodes."""
+        """Return whether an object is stored remotely, on one of these nodes."""
         return node_of(entry.value) in nodes and self._pulls.is_remote(entry.value)
 
     def copy_of(self, entry: Entry) -> Copy:
-        """Return the local copy of a remote entry. Start a transfer if there is no copy or the last transfer failed."""
+        """Return the local copy of a remote object. Start a transfer if there is no copy or the last attempt failed."""
         share = entry.need_share()
         if share.copy is None or share.copy.status == ERROR:
             if share.copy is not None:
@@ -427,7 +427,7 @@ class References:
         self.hold_reporter.home_gone(node)
 
     def lose(self, failure: Failure) -> list[Entry]:
-        """Fail and return all pending borrowed entries, because the local node is gone."""
+        """Fail and return all pending borrowed objects, because the local node is gone."""
         pending = self.awaited()
         for entry in pending:
             self._tickets.resolve(entry, ERROR, failure)

@@ -4,11 +4,11 @@
     client --Seek--> its node --AskReplica--> members --ReplicaAt--> its node --Fetched--> client
 
 The *home* node, which is the node of the object's owner, chooses the members that score highest for the object's ID, so
-any node can later compute which members to ask. A replica whose home is gone has no reference count. When its space is
-needed, it is spilled like any object and deleted ORPHAN_S later, or deleted at once if spilling is impossible.
+any node can later compute which members to ask. A replica whose home node is gone has no reference count. When its
+space is needed, it is spilled like any object and deleted ORPHAN_S later, or deleted at once if spilling is impossible.
 
 A departing node hands two kinds of data over to other nodes: objects that other hosts reference, and replicas whose
-home is gone.
+home node is gone.
 
 Source: rendezvous hashing, Thaler and Ravishankar 1998.
 """

@@ -25,7 +25,7 @@ class OutputReader:
     def flush(self, node: PeerID, workers: list[PeerID]) -> Entry:
         """Ask a node for the pending output of the given workers. An empty list selects all of the job's workers.
 
-        Returns a future-like entry that resolves once all of that output has been passed on for display.
+        Returns a future that resolves once all of that output has been passed on for display.
         """
         ticket = self._tickets.ask()
         self._effects.append(Send(node, Flush(ticket.seq, workers)))

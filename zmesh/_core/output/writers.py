@@ -10,8 +10,8 @@ from itertools import chain, repeat
 
 from zmesh._wire.ids import PeerID
 
-# The maximum number of workers, and of notified clients, that are tracked. If an entry is evicted, output may be
-# delayed, but it is never lost.
+# The maximum number of tracked workers. The same limit applies to notified clients. If a worker or client is evicted,
+# output may be delayed, but it is never lost.
 KNOWN_MAX = 1024
 
 
@@ -26,7 +26,8 @@ class Writers:
         self.me = me
         self.wrote = False  # whether this process has printed since the last call of `news_for`
         self.unseen = False  # whether any worker has printed since the last call of `take`
-        # For each worker, the value of `self.number` when that worker last printed. The oldest entry comes first.
+        # For each worker, the value of `self.number` when that worker last printed. The worker that printed least
+        # recently comes first.
         self._latest: dict[PeerID, int] = {}
         # For each client, the value of `self.number` when that client was last notified.
         self._last_sent: dict[PeerID, int] = {}

@@ -253,7 +253,7 @@ class ClientCore:
         return spec
 
     def ask_status(self, node: NodeID | None = None, *, brief: bool = False) -> Entry:
-        """Request the status of the local node or another member. The returned entry resolves to a dict."""
+        """Request the status of the local node or another member. The returned future resolves to a dict."""
         ticket = self.tickets.ask()
         self.effects.append(Send(self.node if node is None else node_peer(node), StatusRequest(ticket.seq, brief)))
         return ticket
@@ -297,7 +297,7 @@ class ClientCore:
         self.groups.lose(self.lost, now)
 
     def _fail_pending_requests(self, failure: Failure) -> list[Entry]:
-        """Fail all pending requests and unresolved borrowed objects, and return their entries."""
+        """Fail all pending requests and unresolved borrowed objects, and return their object table entries."""
         self.nested.lose()
         return [*self.tickets.lose(failure), *self.references.lose(failure)]
 

@@ -1,4 +1,4 @@
-"""Shares work with other nodes after each scheduling round, and announces this node's unmet demand."""
+"""Shares work with other nodes after each scheduling round, and announces this node's unmet resource demand."""
 
 from collections.abc import Callable
 from typing import Any

@@ -161,8 +161,8 @@ class NodeStatus:
     def load(self) -> dict[str, Any]:
         """Return the load report that this node gossips to the other nodes.
 
-        In the backlog, placement groups come first, because few nodes can serve them. The other unmet demands follow,
-        largest first.
+        In the backlog, placement groups come first, because few nodes can serve them. The other unmet resource requests
+        follow, largest first.
         """
         groups: dict[bytes, int] = {}
         others: dict[tuple[ShapeKey, PeerID], int] = {}

@@ -24,7 +24,7 @@ class FairShares:
 
     Args:
         workers: A live view of the node's workers.
-        demands: A live view of the node's demands.
+        demands: A live view of the clients' requests for workers.
         executes: Returns whether a worker is running user code.
         match_at: Schedules a round of matching for a given time.
     """
@@ -94,7 +94,7 @@ class FairShares:
 
         Args:
             wanted: the maximum number of additional workers.
-            free: the available resources that are not reserved for another demand. Amounts may be negative.
+            free: the available resources that are not reserved for another resource request. Amounts may be negative.
             priority: the priority of the request, or None if it is unknown. Workers that serve a higher priority are
                 not preempted.
         """

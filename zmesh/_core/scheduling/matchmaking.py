@@ -93,7 +93,8 @@ class Matchmaking:
         self._remote_nodes = remote_nodes
         self._memory_monitor = memory_monitor
         self._context = context
-        self._reserved: Shape = {}  # resources set aside for workers that are starting or detaching for a demand
+        # Resources set aside for workers that are starting or detaching for a resource request.
+        self._reserved: Shape = {}
         self._node = node
         self._rng = rng
         self._effects = effects
@@ -132,7 +133,7 @@ class Matchmaking:
     # Clients' requests for workers (demands).
 
     def demand(self, client: PeerID, request: Demand, now: float, *, lease: int = 0) -> None:
-        """Record how many workers of a resource shape a client could use. This replaces its previous demand.
+        """Record how many workers of a resource shape a client could use. This replaces the client's previous request.
 
         Args:
             lease: The sequence number of the NodeLease if the client is on another node; 0 for a local client.
@@ -346,7 +347,8 @@ class Matchmaking:
     def unblocked(self, worker: Worker, now: float) -> None:
         """Reallocate the resources of a worker whose task resumes.
 
-        The worker counts towards its client's demand again, which may leave the client with too many workers.
+        The worker counts towards its client's requested number of workers again, which may leave the client with too
+        many workers.
         """
         worker.is_waiting = False
         self._rebook(worker, now)
@@ -483,7 +485,8 @@ class Matchmaking:
             return False
         shares = self._shares() if len(unmet) > 1 else {}
         unmet.sort(key=lambda d: (not d.claiming, -d.priority, shares.get(d.job, 0), -d.depth, d.order))
-        expected: dict[Kind, int] = {}  # how many starting workers of each kind are already earmarked for a demand
+        # How many starting workers of each kind are already earmarked for a resource request.
+        expected: dict[Kind, int] = {}
         for demand in unmet:
             demand.waits_for = ""
             if not demand.needs and self._zero_cpu() >= self._limits.zero_cpu_workers_max:
@@ -504,7 +507,8 @@ class Matchmaking:
                     return True
                 incoming = self._provide(demand, capacity, expected, now)
                 add_to(reserved, demand.needs, incoming)
-                # A worker that cannot start here is requested from other nodes, unless the demand is pinned to a node.
+                # A worker that cannot start here is requested from other nodes, unless the resource request is pinned
+                # to a node.
                 deficit -= incoming + (incoming < capacity and bool(demand.host))
             demand.overflow = deficit + elsewhere
             demand.promised = demand.deficit - demand.overflow
@@ -516,15 +520,15 @@ class Matchmaking:
                     add_to(reserved, demand.needs)
                     demand.promised += 1
                     if demand.is_remote:
-                        demand.overflow = 0  # only this node can serve the demand, so keep the whole lease
+                        demand.overflow = 0  # only this node can serve the resource request, so keep the whole lease
                 elif demand.is_remote:
                     self._claim(demand, deficit, now)
         return False
 
     def _provide(self, demand: ClientDemand, wanted: int, expected: dict[Kind, int], now: float) -> int:
-        """Fork or reassign workers for a demand whose resources are free. `wanted` is the maximum number of workers.
+        """Fork or reassign workers for a request whose resources are free. `wanted` is the maximum number of workers.
 
-        Return the number of workers that the demand can expect.
+        Return the number of workers that the request can expect.
         """
         coming = 0
         while True:
@@ -544,7 +548,7 @@ class Matchmaking:
                 return coming
 
     def _enough_starting(self, demand: ClientDemand) -> bool:
-        """Whether the limit on concurrently starting workers has been reached for a demand."""
+        """Whether the limit on concurrently starting workers has been reached for a resource request."""
         starting = sum(len(self._starting.of_kind(kind)) for kind in kinds_for(demand))
         return starting >= self._resources.total.get("CPU", 0) // UNIT + self._limits.starting_extra
 
@@ -576,7 +580,7 @@ class Matchmaking:
         return sum(not worker.allocated.blocked for worker in chain.from_iterable(attached))
 
     def _idle_for(self, demand: ClientDemand) -> Worker | None:
-        """Return an idle worker for a demand. Prefer workers of the same job, and then the most recently used."""
+        """Return an idle worker for a resource request. Prefer workers of the same job, then the most recently used."""
         own, *others = (reversed(self._idle.of_kind(kind).values()) for kind in kinds_for(demand))
         if demand.hardware.has_gpus:  # CUDA reads the list of devices only once in a process
             gpus = self._resources.gpus_for(demand.needs)
@@ -608,14 +612,17 @@ class Matchmaking:
         )
 
     def _more_workers(self, demand: ClientDemand, now: float) -> bool:
-        """Get one more worker for a demand by reassigning an idle worker or forking. Return False if neither works."""
+        """Reassign an idle worker to a resource request, or fork a new worker. Return False if neither works."""
         parked = self._parked(demand, now)
         if parked is not None:
             self._detach(parked, demand)
         return parked is not None or self._fork(demand, now)
 
     def _fork(self, demand: ClientDemand, now: float) -> bool:
-        """Fork a worker for a demand. Return False if a limit, a shortage or recent start failures prevent it."""
+        """Fork a worker for a resource request.
+
+        Return False if a limit, a shortage or recent start failures prevent it.
+        """
         if self.is_paused(now):
             demand.waits_for = self.start_problem
             return False
@@ -640,7 +647,7 @@ class Matchmaking:
         return True
 
     def _parked(self, demand: ClientDemand, now: float) -> Worker | None:
-        """Return an idle, compatible worker that can be reassigned from another demand of the same job, or None."""
+        """Return an idle, compatible worker to reassign from another resource request of the same job, or None."""
         for other in self.demands.values():
             for worker in other.attached.values() if other is not demand and other.job == demand.job else ():
                 needless = other.deficit < 0 or now - worker.attached_s >= self._limits.fresh_s
@@ -657,7 +664,7 @@ class Matchmaking:
         self._set_state(worker, DETACHING)
         _set_successor(worker, demand)
         # Let the worker run one task before it moves. Otherwise, if fetching a task takes longer than `fresh_s`, two
-        # demands could keep taking the worker from each other without ever using it.
+        # resource requests could keep taking the worker from each other without ever using it.
         former = worker.demand
         run_first = (
             demand is not None and former is not None and former.workers > 0 and demand.priority <= former.priority
@@ -665,7 +672,7 @@ class Matchmaking:
         self._effects.append(Send(worker.peer, Detach(worker.victim, worker.epoch, run_first=run_first)))
 
     def _preempt_for(self, demand: ClientDemand, now: float) -> bool:
-        """Preempt workers to free the resources that a demand needs. Return whether any preemption is under way."""
+        """Preempt workers to make room for a resource request. Return whether any preemption is under way."""
         if self._preemption.coming(demand):
             return True
         chosen = self._preemption.choose(demand, now)
@@ -694,7 +701,7 @@ class Matchmaking:
 
 
 def _set_successor(worker: Worker, demand: ClientDemand | None) -> None:
-    """Record the demand that a detaching worker is meant to serve next."""
+    """Record the resource request that a detaching worker is meant to serve next."""
     if worker.detached_for is not None:
         del worker.detached_for.incoming[worker.peer]
     worker.detached_for = demand
@@ -703,10 +710,10 @@ def _set_successor(worker: Worker, demand: ClientDemand | None) -> None:
 
 
 def _dedicate(worker: Worker, demand: ClientDemand) -> None:
-    """Permanently restrict a worker to this demand's job, runtime environment and hardware."""
+    """Permanently restrict a worker to this resource request's job, runtime environment and hardware."""
     worker.job, worker.environment, worker.hardware = demand.job, demand.environment, demand.hardware
 
 
 def _is_compatible(worker: Worker, demand: ClientDemand) -> bool:
-    """Return whether a worker can be reused for a demand: job, runtime environment and hardware must match."""
+    """Return whether a worker can serve a resource request: job, runtime environment and hardware must match."""
     return worker.job == demand.job and worker.environment == demand.environment and worker.hardware == demand.hardware

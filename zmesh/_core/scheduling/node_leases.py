@@ -23,7 +23,7 @@ from zmesh._wire.ids import NodeID, PeerID, node_peer
 from zmesh._wire.messages import FreeResources, NodeLease, Shape
 from zmesh._wire.messages.waiting import NoRoom
 
-Key = tuple[PeerID, ShapeKey]  # identifies a demand: (client, resource shape)
+Key = tuple[PeerID, ShapeKey]  # identifies a request for workers: (client, resource shape)
 
 
 @dataclass(slots=True)
@@ -49,7 +49,7 @@ class NodeLeases:
     """The leases that one node has granted. Each lets another node's workers serve a local client.
 
     Args:
-        demands: Returns the demands of local clients.
+        demands: Returns the local clients' requests for workers.
         congested: Returns whether the link to a node is congested.
         config_of: Returns a job's configuration.
         members: The other members of the mesh.
@@ -76,7 +76,7 @@ class NodeLeases:
         self._number = 0
 
     def offered(self, thief: NodeID, message: FreeResources) -> None:
-        """Record a node's latest resource offer in place of any earlier offer, and use it to serve unmet demands."""
+        """Record a node's latest offer in place of any earlier offer, and use it to serve unmet resource requests."""
         self._offers.pop(thief, None)
         if message.free or message.claimable:
             claimable = {(job, shape_key(shape)): workers for job, shape, workers in message.claimable}
@@ -85,9 +85,10 @@ class NodeLeases:
                 self._use_offers(demand, [thief])
 
     def lend(self) -> None:
-        """Grant leases for unmet local demands, and reduce leases that are no longer needed.
+        """Grant leases for unmet local requests for workers, and reduce leases that are no longer needed.
 
-        If there are several offers, each lease on free resources covers at most half of the remaining unmet demand.
+        If there are several offers, each lease on free resources covers at most half of the workers that are still
+        needed.
         """
         for demand in self._by_need():
             if demand.pending > max(0, demand.deficit):
@@ -100,7 +101,7 @@ class NodeLeases:
                 self._use_offers(demand, self._rng.sample(list(self._offers), len(self._offers)))
 
     def revoke(self, demand: ClientDemand, thieves: Iterable[NodeID]) -> None:
-        """Cancel the leases that let these nodes' workers serve a demand."""
+        """Cancel the leases that let these nodes' workers serve a resource request."""
         for thief in thieves:
             lease = self._leases.get((demand.client, demand.key), {}).get(thief)
             if lease is not None:
@@ -121,7 +122,8 @@ class NodeLeases:
             fit = Resources.count(demand.needs, offer.free) if offer.free else 0
             if fit > 0 and not self._congested(thief):
                 self._lease(demand, thief, min(fit, -(-demand.overflow // 2) if len(self._offers) > 1 else fit))
-        # Preempt other jobs only for demand that no free resources can meet, and only for workers that will be used.
+        # Preempt other jobs only for resource demand that no free resources can meet, and only for workers that will be
+        # used.
         claim = (demand.job, shape_key(demand.needs))
         for thief in thieves:
             claimable = self._offers[thief].claimable
@@ -131,7 +133,7 @@ class NodeLeases:
                 self._lease(demand, thief, workers)
 
     def _lease_to_required_node(self, demand: ClientDemand) -> None:
-        """Request all missing workers from the node that a demand is pinned to, without waiting for an offer.
+        """Request all missing workers from the node that a resource request is pinned to, without waiting for an offer.
 
         That node may refuse the request.
         """
@@ -139,7 +141,7 @@ class NodeLeases:
             self._lease(demand, demand.host, demand.overflow)
         elif SPREAD in demand.shape and not (demand.attached or demand.leased > demand.pending or demand.no_room_sent):
             if demand.claiming or demand.overflow < demand.deficit:
-                return  # workers are already detaching or starting for this demand
+                return  # workers are already detaching or starting for this resource request
             demand.no_room_sent = True
             self._effects.append(Send(demand.client, NoRoom(dict(demand.shape))))
 
@@ -153,7 +155,7 @@ class NodeLeases:
         self._send_lease(demand, thief, lease)
 
     def _resize(self, demand: ClientDemand, thief: NodeID, lease: Lease, workers: int, pending: int) -> None:
-        """Resize a lease, and update the demand's totals of leased and pending workers to match."""
+        """Resize a lease, and update the resource request's totals of leased and pending workers to match."""
         pending = min(pending, workers)
         demand.leased += workers - lease.workers
         demand.pending += pending - lease.pending
@@ -186,7 +188,7 @@ class NodeLeases:
         self._effects.append(Send(node_peer(thief), message))
 
     def _reduce(self, demand: ClientDemand, workers: int, *, pending: bool) -> None:
-        """Remove the given number of workers from a demand's leases, starting with the newest lease.
+        """Remove the given number of workers from a resource request's leases, starting with the newest lease.
 
         If `pending` is true, remove only workers that are still waiting for another job's task to finish.
         """
@@ -231,7 +233,7 @@ class NodeLeases:
             del self._leases[key]
 
     def node_gone(self, node: NodeID, demand_of: Callable[[Key], ClientDemand | None]) -> None:
-        """Drop the offer and leases of a dead member, so that other nodes can take over the demands that it served."""
+        """Drop the offer and leases of a dead member, so that other nodes can take over its work."""
         self._offers.pop(node, None)
         for key in [key for key, leases in self._leases.items() if node in leases]:
             demand = demand_of(key)
@@ -250,5 +252,5 @@ class NodeLeases:
 
 
 def lease_key(client: PeerID, shape: Shape) -> Key:
-    """Return the dictionary key for a client's demand for a resource shape. The demand's leases use the same key."""
+    """Return the key of a client's request for workers of a resource shape. The request's leases use the same key."""
     return client, shape_key(shape)

@@ -43,7 +43,7 @@ class Backlog:
 
 
 class Offers:
-    """Offers this node's spare resources to nodes that have unmet demand."""
+    """Offers this node's spare resources to nodes that have unmet resource demand."""
 
     def __init__(self, rng: random.Random, effects: list[Effect], matchmaking: Matchmaking) -> None:
         self._rng = rng
@@ -58,9 +58,9 @@ class Offers:
     def backlog(self, victim: NodeID, entries: Sequence[tuple[Shape, int, PeerID]], now: float) -> bool:
         """Record the backlog that a node has announced, and return whether this node's offers may need to change.
 
-        Each entry is a (shape, workers, job) tuple. Expired backlogs are dropped here rather than by a timer. An
-        expired backlog does harm only if it takes up an offer that another node needs. In that case the other node
-        keeps announcing its own backlog, so this method keeps being called.
+        Each item of the backlog is a (shape, workers, job) tuple. Expired backlogs are dropped here rather than by a
+        timer. An expired backlog does harm only if it takes up an offer that another node needs. In that case the other
+        node keeps announcing its own backlog, so this method keeps being called.
         """
         before = self._backlogs.pop(victim, None)
         expired = list(takewhile(lambda node: self._backlogs[node].expiry_s <= now, self._backlogs))

@@ -76,12 +76,12 @@ class Preemption:
         return self._survey
 
     def coming(self, demand: ClientDemand) -> bool:
-        """Return whether workers are already being preempted to free resources for a demand."""
+        """Return whether workers are already being preempted for a resource request."""
         allocations = [worker.allocation for worker in demand.incoming.values()]
         return any(allocation is not None and not allocation.blocked and allocation.shape for allocation in allocations)
 
     def choose(self, demand: ClientDemand, now: float) -> list[Worker]:
-        """Return the workers that must be preempted for a demand to fit, or [] if preemption would not be enough."""
+        """Return the workers to preempt for a resource request to fit, or [] if preemption would not be enough."""
         coming: Shape = {}
         chosen: list[Worker] = []
         for worker in [
@@ -110,12 +110,13 @@ class Preemption:
     def _parked_candidates(self, demand: ClientDemand, now: float) -> list[Worker]:
         """Return idle workers that can be preempted.
 
-        Workers that their client no longer needs come first, followed by workers of the same job as the demand.
+        Workers that their client no longer needs come first, followed by workers of the same job as the resource
+        request.
         """
         survey = self._surveyed(now)
         surplus, of_same_job = [], []
         # Schedule another round at the time when the job's newly attached worker becomes detachable. There might be no
-        # other event to trigger a round, because that worker's next task may depend on this demand.
+        # other event to trigger a round, because that worker's next task may depend on this resource request.
         if demand.job in survey.fresh:
             self._match_at(survey.fresh[demand.job])
         for worker in survey.parked:
@@ -128,7 +129,7 @@ class Preemption:
         return surplus + of_same_job
 
     def _over_share_candidates(self, demand: ClientDemand, now: float) -> list[Worker]:
-        """Return preemptible workers from a group that has more workers than this demand's group.
+        """Return preemptible workers from a group that has more workers than this resource request's group.
 
         Workers are grouped by job and resource shape.
         """

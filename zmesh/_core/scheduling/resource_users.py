@@ -13,7 +13,7 @@ from zmesh._wire.constraints import is_constraint
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages import UNIT, Shape
 
-ACTOR, TASK, PARENT, GROUP = "actor", "task", "parent", "group"  # a parent is a task that waits for others
+ACTOR, TASK, PARENT, GROUP = "actor", "task", "parent", "group"  # PARENT is a task that waits for other tasks
 LONG_S = 5.0  # a task that has run for longer than this is not expected to finish soon
 ROWS_MAX = 32  # maximum number of resource holders that one node reports
 NAMES_MAX = 4  # maximum number of resource holders named in the message to the user

@@ -1,10 +1,10 @@
 """Frees the resources of jobs that are alive but not progressing, such as a driver suspended with Ctrl-Z.
 
-The node probes any client that wants workers but has been silent. Until the client replies, its demands count as zero,
-so its workers on all hosts become surplus and are detached. A worker cannot finish detaching without the client's
-reply, so the worker is then marked as *stalled*. Like a blocked worker, a stalled worker lets other tasks use its
-resources. Unlike a blocked worker, it still counts towards the client's demand, because a replacement would stall too.
-A worker is also marked as stalled if its own process is suspended, or if it cannot print because nobody reads the
+The node probes any client that wants workers but has been silent. Until the client replies, its requests for workers
+count as zero, so its workers on all hosts become surplus and are detached. A worker cannot finish detaching without the
+client's reply, so the worker is then marked as *stalled*. Like a blocked worker, a stalled worker lets other tasks use
+its resources. Unlike a blocked worker, it still counts towards the client's request, because a replacement would stall
+too. A worker is also marked as stalled if its own process is suspended, or if it cannot print because nobody reads the
 driver's output.
 """
 
@@ -19,15 +19,15 @@ from zmesh._wire.messages import Stop, Unsteal
 from zmesh._wire.messages.waiting import Notice
 
 CHECK_INTERVAL_S = 1.0
-# The numbers of consecutive checks that a client can stay silent for before it is probed, and before it is treated as
-# suspended.
+# A client is probed after it has been silent for PROBE_AFTER_CHECKS consecutive intervals of CHECK_INTERVAL_S. The
+# client is treated as suspended after SUSPEND_AFTER_CHECKS such intervals.
 PROBE_AFTER_CHECKS, SUSPEND_AFTER_CHECKS = 2, 4
 SUSPENSION_CHECK_S = 5.0  # interval at which the operating system is asked whether a worker process is suspended
 
 
 @dataclass(slots=True)
 class WatchedWorker:
-    """Whether a worker was stuck or suspended at the previous periodic check."""
+    """Whether a worker was stuck or suspended when the node last examined it."""
 
     epoch: int
     examined_s: float
@@ -44,7 +44,7 @@ class StalledPrograms:
         self._timers = timers
         self._matchmaking = matchmaking
         self._timer = 0
-        # For each client that wants workers, the number of checks since its last message.
+        # For each client that wants workers, the number of CHECK_INTERVAL_S intervals since its last message.
         self._silent_checks: dict[PeerID, int] = {}
         self._workers: dict[PeerID, WatchedWorker] = {}
 

@@ -1,4 +1,4 @@
-"""The records that matchmaking.py keeps about a node's workers and about the demands of the node's clients."""
+"""The records that matchmaking.py keeps about a node's workers and about its clients' requests for workers."""
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import field
@@ -92,12 +92,13 @@ class ClientDemand:
     priority: int = 0
     attached: dict[PeerID, Worker] = field(default_factory=dict)
     blocked: dict[PeerID, bool] = field(default_factory=dict)  # the set of attached workers whose task is blocked
-    # Workers that are being detached from other clients for this demand.
+    # Workers that are being detached from other clients for this resource request.
     incoming: dict[PeerID, Worker] = field(default_factory=dict)
     waits_for: str = ""
-    claiming: bool = False  # workers were preempted for this demand, so it is first in line for their resources
+    # Workers were preempted for this resource request, so it is first in line for their resources.
+    claiming: bool = False
     surplus_timer: int = 0
-    is_remote: bool = False  # the client is remote, and the demand comes from a node lease
+    is_remote: bool = False  # the client is remote, and the resource request comes from a node lease
     number: int = 0  # the sequence number of the node lease, if the client is remote
     leased: int = 0  # the number of workers that other nodes have been asked to provide
     pending: int = 0  # how many of the leased workers are waiting for other jobs' tasks to finish
@@ -106,7 +107,7 @@ class ClientDemand:
     delayed: int = 0
     delayed_reported: int = 0  # the value of `delayed` last reported to the client's node
     overflow: int = 0  # the number of missing workers that this node cannot provide now
-    actor_s: float = -AHEAD_S  # when one of this demand's workers last became an actor
+    actor_s: float = -AHEAD_S  # when one of this resource request's workers last became an actor
     modules: Sequence[str] = ()  # the modules that the queued functions refer to
     tasks: int = 0  # tasks queued at the client, excluding running ones
     seconds: float = 0.0  # estimated total run time of the queued tasks
@@ -114,14 +115,15 @@ class ClientDemand:
     # The number of queued actors, which will keep their resources for life. It is reported only while the queue is
     # stalled.
     actors: int = 0
-    # A callback that runs once the requested resources are free. It is set only if the demand is for placement group
+    # A callback that runs once the requested resources are free. It is set only if the request is for placement group
     # bundles rather than workers.
     grant: Callable[[float], None] | None = None
-    environment: str = field(init=False)  # the runtime environment that this demand's workers are dedicated to
-    hardware: Hardware = field(init=False)  # the hardware that this demand's workers are dedicated to
+    # The runtime environment that this resource request's workers are dedicated to.
+    environment: str = field(init=False)
+    hardware: Hardware = field(init=False)  # the hardware that this resource request's workers are dedicated to
     needs: Shape = field(init=False)  # `shape` without the runtime environment
-    host: NodeID = field(init=False)  # the node that the demand is pinned to, if any
-    refused: bool = False  # the demand is pinned to a node, and that node could not meet the last request for workers
+    host: NodeID = field(init=False)  # the node that the resource request is pinned to, if any
+    refused: bool = False  # the request is pinned to a node, and that node last failed to provide the workers
     no_room_sent: bool = False  # NoRoom has been sent to the client
 
     def __post_init__(self) -> None:
@@ -135,13 +137,14 @@ class ClientDemand:
     def deficit(self) -> int:
         """How many more workers the client could use.
 
-        Blocked workers do not count as serving the demand, because they may be waiting for tasks in the same queue.
+        Blocked workers do not count as serving the resource request, because they may be waiting for tasks in the same
+        queue.
         """
         return self.workers - self.leased + self.pending - len(self.attached) + len(self.blocked)
 
     @property
     def serving(self) -> int:
-        """The number of local workers that are attached to this demand and not blocked."""
+        """The number of local workers that are attached to this resource request and not blocked."""
         return len(self.attached) - len(self.blocked)
 
 
@@ -178,13 +181,13 @@ def _kind_of(worker: Worker) -> Kind:
 
 
 def kinds_for(demand: ClientDemand) -> list[Kind]:
-    """Return the WorkerIndex keys of the workers that can serve a demand, in order of preference."""
+    """Return the WorkerIndex keys of the workers that can serve a resource request, in order of preference."""
     own = (demand.job, demand.environment, demand.hardware)
     return [own] if needs_own_start(demand) else [own, None]
 
 
 def needs_own_start(demand: ClientDemand) -> bool:
-    """Whether a demand's runtime environment defines environment variables that must be set when a worker starts."""
+    """Whether a resource request's runtime environment has environment variables to set before a worker starts."""
     return START_VARIABLES in demand.environment
 
 
@@ -196,7 +199,7 @@ def template_of(
     Args:
         config: The job's configuration. The "preload" key lists the modules that the driver asked to preload.
         preload: The modules that all workers of the node preload.
-        demand: The demand that the workers will serve, or None if the driver requests workers in advance.
+        demand: The resource request that the workers will serve, or None if the driver requests workers in advance.
     """
     # Preload nothing for GPU workers, because an import could read CUDA_VISIBLE_DEVICES before it is set.
     if demand is not None and demand.hardware.has_gpus:

@@ -71,8 +71,9 @@ class Evacuation:
         self._clients = clients
         self._directly = directly
         self._leavers: dict[NodeID, bool] = {}  # nodes that have announced their departure but are not gone yet
-        self._rounds: dict[NodeID, EvacuationRound] = {}  # the evacuations in progress
-        self._evacuated: dict[ObjectID, bool] = {}  # whether the copy of each evacuated shared object has arrived
+        self._rounds: dict[NodeID, EvacuationRound] = {}  # the object migrations in progress, by draining node
+        # For each shared object that is migrated off a draining node, whether its copy has arrived.
+        self._evacuated: dict[ObjectID, bool] = {}
         # The members that have not replied to this node's Leaving message, or None if this node is not leaving.
         self._asked: dict[NodeID, bool] | None = None
         self._report = LeaveReport()
@@ -131,22 +132,23 @@ class Evacuation:
         """Handle a shared object stored on another node: copy it at once if that node is leaving or has left."""
         node = node_of(location)
         if node in self._rounds and oid not in self._evacuated:
-            self._rounds[node].objects[oid] = True  # the evacuation in progress must also wait for this late result
+            # The migration off the draining node must also wait for this late result.
+            self._rounds[node].objects[oid] = True
         if node in self._leavers or node not in self._members:
             self._evacuate(oid, location)
 
     def has(self, oid: ObjectID) -> bool:
-        """Return whether a shared object has been evacuated to this node."""
+        """Return whether a shared object has been migrated from a draining node to this node."""
         return self._evacuated.get(oid, False)
 
     def freed(self, oid: ObjectID) -> None:
-        """Drop the evacuated copy of a freed object."""
+        """Drop a freed object's copy that was migrated off a draining node."""
         if self._evacuated.pop(oid, None) is not None:
             self._copies.drop(oid)
             self._object_done(oid)
 
     def copied(self, oid: ObjectID, error: str) -> None:
-        """Handle a finished evacuation transfer. `error` is empty on success."""
+        """Handle the end of an object's transfer from a draining node. `error` is empty on success."""
         if error:
             del self._evacuated[oid]
             self._copies.drop(oid)
@@ -195,7 +197,7 @@ class Evacuation:
                 totals.notes.append(f"{_objects(message.lost)} could not be moved to node {node.hex()}: {message.why}")
 
     def node_gone(self, node: NodeID) -> None:
-        """Stop evacuating from a node that is gone, and stop waiting for its reply."""
+        """Stop migrating objects off a node that is gone, and stop waiting for its reply."""
         self._leavers.pop(node, None)
         self._rounds.pop(node, None)
         if self._asked is not None:

@@ -24,7 +24,7 @@ from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID
 CHUNK_BYTES = 1024 * 1024
 WINDOW_CHUNKS = 16  # outstanding chunk requests per transfer
 FAST_WINDOW_CHUNKS = 64  # the window for a fast source; enough for 800 MB/s at a round trip of 80 ms
-FAST_BYTES, FAST_S = 8 * CHUNK_BYTES, 0.25  # a source is fast if it delivers this many bytes within this time
+FAST_BYTES, FAST_S = 8 * CHUNK_BYTES, 0.25  # a source is fast if it delivers FAST_BYTES within FAST_S seconds
 ORIGIN_WINDOW_BYTES = 64 * CHUNK_BYTES  # the limit on bytes in flight from one node; further transfers are queued
 # Each transfer counts as at least this many bytes in flight, so at most 128 run at once from one node.
 TRANSFER_BYTES_MIN = CHUNK_BYTES // 2

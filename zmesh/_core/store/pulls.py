@@ -1,7 +1,7 @@
 """The copies of remote objects that this process reads. Each is requested once and released when unused.
 
 The node keeps the copies of its host and fetches each only once (_core/store/copies.py). An ObjectID never gets another
-value, so a copy is never stale. This module knows nothing of tasks or entries.
+value, so a copy is never stale. This module knows nothing of tasks or object table entries.
 """
 
 from typing import Any, ClassVar

@@ -161,8 +161,8 @@ class Spilling:
         self._redundant: OrderedDict[int, SegmentState] = OrderedDict()
         # Segments that could not be spilled at the last try, usually because they were in use.
         self._busy: dict[int, SegmentState] = {}
-        # The earliest time to retry any segment in `_busy`. The second value applies while a request is waiting for
-        # space.
+        # `_busy_due_s` is the earliest time to retry any segment in `_busy`. `_busy_due_if_waiting_s` applies instead
+        # while a request is waiting for space.
         self._busy_due_s = self._busy_due_if_waiting_s = inf
         self._round_s = 0.0  # the earliest start of the next pass over the busy segments
         self._wanted: dict[int, SegmentState] = {}  # selected for spilling, or being written

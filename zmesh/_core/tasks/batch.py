@@ -11,7 +11,8 @@ BATCH_TASKS_MAX = 256
 BATCH_BYTES_MAX = 256 * 1024
 SEARCHED_PER_SPEC, SMALL_BYTES_MAX = 32, 16 * 1024
 
-# The specs sent to a worker, by index. The references are weak, so that unused functions can be dropped.
+# The function specs (functions with their options) sent to a worker, by index. The references are weak, so that unused
+# functions can be dropped.
 Known = dict[int, ref[Spec]]
 
 
@@ -51,8 +52,8 @@ class Batch:
         if base is not None and base.index not in known:
             self._add_spec(base, known)
         size = len(spec.blob if base is None else spec.name)
-        # Search for unused specs only occasionally. A search for each of thousands of small functions would take
-        # quadratic time.
+        # Search for unused function specs only occasionally. A search for each of thousands of small functions would
+        # take quadratic time.
         is_due = size > SMALL_BYTES_MAX or not spec.index % (len(known) // SEARCHED_PER_SPEC + 1)
         unused = [index for index, spec_ref in known.items() if spec_ref() is None] if is_due else []
         for index in unused:

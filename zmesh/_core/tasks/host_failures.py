@@ -24,17 +24,19 @@ from zmesh._wire.messages import Shape
 from zmesh._wire.messages.nodes import HostAvoided
 
 FAILURES_TO_AVOID = 3  # a host is avoided after consecutive failures of this many different tasks
-AVOID_S, AVOID_MAX_S = 5.0, 300.0  # how long a host is avoided; doubles each time that the host fails again
+# A failing host is first avoided for AVOID_S seconds. The time doubles whenever the host fails again. AVOID_MAX_S
+# limits the doubling.
+AVOID_S, AVOID_MAX_S = 5.0, 300.0
 # Failures are forgotten this long after the most recent failure, or this long after the host stops being avoided.
 MEMORY_S = 60.0
 # After failing on this many hosts, a task is sent only to the local host or to a host on which its function has
 # succeeded.
 BLIND_HOSTS_MAX = 3
 TRIED_HOSTS_MAX = 5  # a task that has failed on this many hosts is assumed to be at fault itself
-# How long a failed task waits for a worker on another host: RETRY_WAIT_S normally, and LAST_WAIT_S before its last
-# retry. The last wait is extended, up to LAST_WAIT_MAX_S, if the original host appears faulty. A host appears faulty if
-# the task's function keeps failing on that host while running on other hosts, or if any function keeps failing on that
-# host but has succeeded elsewhere.
+# A failed task normally waits RETRY_WAIT_S for a worker on another host. Before its last retry, the task waits
+# LAST_WAIT_S. The last wait is extended, up to LAST_WAIT_MAX_S, if the original host appears faulty. A host appears
+# faulty if the task's function keeps failing on that host while running on other hosts, or if any function keeps
+# failing on that host but has succeeded elsewhere.
 RETRY_WAIT_S, LAST_WAIT_S, LAST_WAIT_MAX_S = 2.0, 10.0, 600.0
 
 

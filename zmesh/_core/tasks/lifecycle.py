@@ -92,9 +92,9 @@ class OwnedTasks:
         self._nested = nested
         self._owner = owner
         self.streams = OwnedStreams(effects, timers, references, nested, locations)
-        # The tasks and callbacks that wait for each pending entry, by the entry's id().
+        # The tasks and callbacks that wait for each pending object, by the object's id().
         self.dependents: dict[int, list[Task | Callable[[float], None]]] = {}
-        self._propagating: deque[Entry] = deque()  # resolved entries whose dependents are being notified
+        self._propagating: deque[Entry] = deque()  # resolved objects whose dependents are being notified
         self.retried: dict[int, Task] = {}  # unresolved tasks that have been retried, by seq
         self.parents: dict[TaskID, list[Task]] = {}  # in a worker, the unresolved children of each task
         self._oom_kills: dict[int, int] = {}  # the number of out-of-memory kills of each retried task, by seq
@@ -151,7 +151,7 @@ class OwnedTasks:
                 return
 
     def entry_resolved(self, entry: Entry, now: float) -> None:
-        """Notify the dependents of an entry that has received its value or error.
+        """Notify the dependents of an object that has received its value or error.
 
         A failure also resolves the dependent tasks and actors, and resolving them calls this method again. The nested
         calls only append to a queue, so the stack depth does not grow with the length of the dependency chain.
@@ -182,7 +182,7 @@ class OwnedTasks:
                 self._owner.queue_task(task, now, False)
 
     def give_value(self, entry: Entry, status: int, value: Any, now: float) -> None:
-        """Resolve an owned entry that is not the result of a task."""
+        """Resolve an owned object that is not the result of a task."""
         self._references.give_value(entry, status, value)
         self.entry_resolved(entry, now)
 
@@ -195,7 +195,7 @@ class OwnedTasks:
             self.dependents.pop(id(entry), None)
 
     def when_resolved(self, entry: Entry, then: Callable[[float], None]) -> None:
-        """Call `then` once a pending entry has its value or error."""
+        """Call `then` once a pending object has its value or error."""
         self.dependents.setdefault(id(entry), []).append(then)
 
     def starved(self, task: Task, tickets: list[Entry], now: float) -> None:
@@ -525,7 +525,7 @@ class OwnedTasks:
     # Queries.
 
     def producer_of(self, entry: Entry) -> Task | None:
-        """Return the unresolved task of this process that produces the entry, if any."""
+        """Return the unresolved task of this process that produces the object, if any."""
         if isinstance(entry, Task):
             return entry
         task = self.many.get(entry.seq)

@@ -1,7 +1,7 @@
 """Lineage reconstruction: an owner recovers lost results by rerunning the tasks that produced them.
 
-    bytes lost --Missing--> home --Missing--> owner: runs the task again, and what it needs first
-                <--Fetched--     <--Resolve--
+    bytes lost --Missing--> owner's node --Missing--> owner: runs the task again, and what it needs first
+                <--Fetched--             <--Resolve--
 
 Reconstruction starts only when a process requests the object, because a copy may still exist. The owner keeps a lineage
 record (the function and its arguments; `recipe` in the code) as long as the result, or any result derived from it, is
@@ -240,10 +240,10 @@ class Lineage:
     # Lost objects.
 
     def reconstruct(self, entry: Entry, location: Location, why: str, then: Then) -> None:
-        """Reconstruct a stored entry whose data is no longer at `location`, and pass the outcome to a callback.
+        """Reconstruct a stored object whose data is no longer at `location`, and pass the outcome to a callback.
 
-        The callback, `then`, is never called synchronously. On success, the entry already has its new location or value
-        when the callback runs.
+        The callback, `then`, is never called synchronously. On success, the object already has its new location or
+        value when the callback runs.
         """
         entry.refs += 1
 

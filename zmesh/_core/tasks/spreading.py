@@ -44,7 +44,8 @@ class Spreading:
         self._push = push
         self._last = ""  # the host chosen most recently, for any function
         self._full: dict[str, float] = {}  # the time until which each host without capacity is skipped
-        self._seen: dict[ShapeKey, int] = {}  # the seq of the newest task in each per-host queue at the last check
+        # The seq of the newest task in each per-host queue at the last rebalancing.
+        self._seen: dict[ShapeKey, int] = {}
         self._timer = 0
 
     def place(self, task: Task, now: float) -> None:
@@ -67,7 +68,7 @@ class Spreading:
         return round_robin.hosts
 
     def _next(self, round_robin: RoundRobin, now: float) -> Spec:
-        """Return the spec bound to the next host, or the unbound spec if there is only one host or all are full."""
+        """Return the function spec for the next host, or the base spec if there is only one host or all are full."""
         hosts = self._hosts(round_robin)
         free = [host for host in hosts if self._full.get(host, now) <= now] if self._full else hosts
         if len(hosts) < 2 or not free:
@@ -123,7 +124,7 @@ class Spreading:
         return [queue for queue in self._victim.queues.values() if queue.count and queue.spec and queue.spec.host]
 
     def _rebalance(self, now: float) -> None:
-        """If any hosts are idle, give them the tasks that have been waiting since the last check."""
+        """If any hosts are idle, give them the tasks that have been waiting since this method last ran."""
         self._timer = 0
         seen, self._seen = self._seen, {}
         for queue in self._queues():

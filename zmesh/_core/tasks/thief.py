@@ -103,8 +103,9 @@ class Attachment:
         self._withdrawn = False  # the task owner confirmed that no work will follow
         self.victim_dead = False  # the task owner has died, so results are discarded
         self._specs: dict[int, WorkSpec] = {}
-        self._digests: dict[bytes, int] = {}  # {function digest: the number of specs that use it}
-        self._ran: dict[int, WorkSpec] = {}  # the functions that have run since results were last sent, by spec index
+        self._digests: dict[bytes, int] = {}  # {function digest: the number of function specs that use it}
+        # The functions that have run since results were last sent, by function spec index.
+        self._ran: dict[int, WorkSpec] = {}
         self._forgotten: list[WorkSpec] = []  # functions that the task owner no longer references
         self._queue: deque[TaskRecord] = deque()  # tasks that have not started, in arrival order
         self._outbox = Outbox(effects, keeps)
@@ -379,7 +380,7 @@ class Attachment:
     def stalled(self, now: float) -> float | None:
         """If the running task is slow, flush the buffered results and send back the tasks queued behind it.
 
-        Returns the time of the next check if the task has not yet run long enough to count as slow.
+        Returns when to call this method again, if the task has not yet run long enough to count as slow.
         """
         if self.running is None:
             return None

@@ -60,7 +60,7 @@ class UnhandledErrors:
                 self._report(task.seq)
 
     def dropped(self, entry: Entry) -> None:
-        """Handle the release of a failed entry's last reference, reporting the error if it was never retrieved."""
+        """Handle the release of a failed object's last reference, reporting the error if it was never retrieved."""
         task = self._task_of(entry)
         if task is not None and not held(task):
             if task.share is not None and task.share.promoted:  # a borrower may have retrieved the error
@@ -85,7 +85,7 @@ class UnhandledErrors:
                 self._report(key)
 
     def _task_of(self, entry: Entry) -> Task | None:
-        """Return the task that produced an entry, or None if it is not tracked."""
+        """Return the task that produced an object, or None if it is not tracked."""
         if isinstance(entry, Task):
             return entry
         task = self._tasks.get(entry.seq)

@@ -152,7 +152,7 @@ def _is_replaced(total: Shape, others: Iterable[Shape]) -> bool:
 
 
 def _has_fallback(spec: Spec, key: ShapeKey) -> bool:
-    """Switch to the next fallback resource shape, if any. Return whether the spec's shape now differs from `key`."""
+    """Switch to the next fallback resource shape, if any. Return whether the shape now differs from `key`."""
     if spec.fallbacks and spec.shape_key == key:
         spec.shape = spec.fallbacks.pop(0)
         spec.shape_key = shape_key(spec.shape)

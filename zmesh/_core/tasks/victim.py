@@ -59,7 +59,8 @@ ROUND_TRIP_MAX_S = 0.25  # a longer round trip is more likely due to a stalled p
 # Tasks are sent in advance to hide latency, unless they take longer than this many network round trips. Such a long
 # task might wait in a busy worker while another worker is idle.
 ROUND_TRIPS_PER_TASK = 10
-# The factor by which a function's estimated minimum run time may grow per Done message, and the floor of that estimate.
+# LEAST_GROWTH is the factor by which a function's estimated minimum run time may grow per Done message. RUN_MIN_S
+# replaces any smaller estimate in calculations.
 LEAST_GROWTH, RUN_MIN_S = 1.1, 1e-6
 # Each Done message multiplies a function's peak run time by this factor, so an outlier fades after a dozen messages.
 PEAK_DECAY = 0.7
@@ -226,7 +227,7 @@ class Victim:
         thief.queue = TaskQueue(queue.key, queue.shape)
         thief.queue.thieves[thief.peer] = thief
         queue.peak = self._wanted(queue)  # otherwise `_review` would request a replacement for this worker
-        # Report the lower demand immediately, because the node is about to look for another worker.
+        # Request fewer workers immediately, because the node is about to look for another worker.
         self._send_demand(queue, queue.peak, now)
         self._schedule_review(queue, now)
 
@@ -262,10 +263,10 @@ class Victim:
         self._renew(thief.queue, now)
 
     def timed(self, specs: Mapping[int, Spec], timings: list[tuple[int, float]]) -> None:
-        """Update the run time estimates. `timings` is a list of (spec index, longest run in seconds) pairs."""
+        """Update the run time estimates. `timings` is a list of (function spec index, longest run in seconds) pairs."""
         for index, longest_s in timings:
             spec = specs.get(index)
-            if spec is not None:  # the spec is gone if the function can no longer be called
+            if spec is not None:  # the function spec is gone if the function can no longer be called
                 peak_s = spec.peak_s
                 spec.peak_s = longest_s if peak_s is None else max(longest_s, peak_s * PEAK_DECAY)
                 spec.least_s = min(longest_s, max(spec.least_s, RUN_MIN_S) * LEAST_GROWTH)

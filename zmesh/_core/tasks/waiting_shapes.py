@@ -17,8 +17,8 @@ from zmesh._core.records import Task, TaskQueue
 from zmesh._core.shapes import ShapeKey
 from zmesh._core.timers import Timers
 
-# Bounds on how many of a family's most urgent queues are reported to the node. Within these bounds, the number equals
-# the number of CPUs in the mesh.
+# A family's most urgent queues are reported to the node, up to one queue per CPU in the mesh. WINDOW_MIN is the lower
+# bound of that limit. WINDOW_MAX is the upper bound.
 WINDOW_MIN, WINDOW_MAX = 4, 64
 TURN_S = 1.0
 

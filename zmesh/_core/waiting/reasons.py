@@ -97,7 +97,7 @@ class Reasons:
         self._requests = 0
 
     def of(self, entry: Entry) -> str:
-        """Return why an entry has no value yet, using only local state."""
+        """Return why an object has no value yet, using only local state."""
         task = self._tasks.producer_of(entry)
         if task is None:
             return (
@@ -123,7 +123,7 @@ class Reasons:
         return text
 
     def explain(self, entry: Entry, then: Then, now: float, path: tuple[PeerID, ...] = ()) -> None:
-        """Determine why an entry has no value yet, and pass the reason to the callback `then`.
+        """Determine why an object has no value yet, and pass the reason to the callback `then`.
 
         The callback may run before this method returns.
 
@@ -162,7 +162,7 @@ class Reasons:
         return False
 
     def _root(self, entry: Entry) -> Entry:
-        """Follow pending arguments, and return the first entry that is not itself waiting for an argument."""
+        """Follow pending arguments, and return the first object that is not itself waiting for an argument."""
         first = entry
         while True:
             task = self._tasks.producer_of(entry)

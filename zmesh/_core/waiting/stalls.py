@@ -25,7 +25,7 @@ class Stalls:
 
     Args:
         unresolved: returns the pending tasks, with the running ones first.
-        others: returns the other entries that a thread may wait for.
+        others: returns the other objects that a thread may wait for.
     """
 
     def __init__(
@@ -76,7 +76,7 @@ class Stalls:
             self._reasons.explain(awaited, self._warn_once, now)
 
     def _awaited(self, waiter: Any) -> Entry | None:
-        """Return one of the entries that the waiter is blocked on, or None if any of them is making progress."""
+        """Return one of the objects that the waiter is blocked on, or None if any of them is making progress."""
         awaited: list[Entry] = []
         for task in self._unresolved():
             if any(_waits(waiter, entry) for entry in (task, *(task.outputs or ()))):
