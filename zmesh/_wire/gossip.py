@@ -321,7 +321,7 @@ def parse_load(raw: dict[str, Any], bytes_max: int) -> dict[str, Any] | None:
 
 
 def _has_valid_values(values: dict[Any, Any], checks: dict[str, Check]) -> bool:
-    """Whether each value passes the check for its key. Missing keys and keys without a check are ignored."""
+    """Whether each value passes the validator for its key. Missing keys and keys without a validator are ignored."""
     return all(check(values[name]) for name, check in checks.items() if name in values)
 
 

@@ -18,8 +18,8 @@ PEER_ID_BYTES = 16
 TOKEN_BYTES = PEER_ID_BYTES - NODE_ID_BYTES
 OBJECT_ID_BYTES = 28
 ACTOR_INDEX = 1
-# Prefixes of the random key in the ID of a detached actor or placement group. "Durable" means that the record of the
-# actor or group is replicated, so that another host can recreate the actor or group.
+# DETACHED_MARK is the prefix of the random key in the ID of a detached actor or placement group. DURABLE_MARK is used
+# instead if the record of the actor or group is replicated, so that another host can recreate the actor or group.
 DETACHED_MARK, DURABLE_MARK = b"\x3f\xd7\xa0", b"\x3f\xd7\xa1"
 
 # The annotation is the length that a message field must have; see zmesh/_wire/schema.py.

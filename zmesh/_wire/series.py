@@ -1,4 +1,4 @@
-"""A table of user-defined metric series, in memory that other processes can read. The layout of an entry is:
+"""A table of user-defined metric series, in memory that other processes can read. The layout of one series is:
 
 value, update time, length of the JSON | JSON: [kind, name, help, histogram part, {tag: value}]
 """
@@ -13,7 +13,7 @@ SERIES_MAX, SERIES_BYTES = 1000, 512
 NODE_SERIES_MAX = 10_000  # the maximum total number of series that a node keeps for its workers and exited drivers
 TABLE_BYTES = SERIES_MAX * SERIES_BYTES
 _HEAD = struct.Struct("=ddH")
-_CELLS = SERIES_BYTES // 8  # 8-byte cells per entry
+_CELLS = SERIES_BYTES // 8  # 8-byte cells per series
 
 
 class SeriesTable:

@@ -53,8 +53,8 @@ class Call:
     """Caller to actor: run these calls in order. The reply is a Done that uses only `results` and `kept`.
 
     `specs` has the same format as in Work, except that the function is replaced by the exception classes that allow a
-    retry. `options["method"]` names the method. Each spec is sent once to each process of the actor. `calls` has the
-    same format as `Work.tasks`.
+    retry. `options["method"]` names the method. Each item of `specs` is sent once to each process of the actor. `calls`
+    has the same format as `Work.tasks`.
 
     If the actor runs one call at a time, `lost` is the number of LOST results that the caller has received from this
     process. The actor skips calls that were sent after a LOST call but before the caller learned of the loss. The

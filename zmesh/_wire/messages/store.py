@@ -1,11 +1,13 @@
-"""Shared memory segments, copies of remote objects, and the evacuation of a leaving node."""
+"""Shared memory segments, copies of remote objects, and the migration of objects off a draining node."""
 
 from typing import Any
 
 from zmesh._wire.ids import NodeID, ObjectID, PeerID
 from zmesh._wire.schema import Count, Segment, Size, message
 
-FULL, SPILL, GONE = "full", "spill", "lost"  # why a request fails: store full, disk full, data not found
+# Reasons why a request fails. FULL means that the store is full. SPILL means that the disk is full. GONE means that the
+# data was not found.
+FULL, SPILL, GONE = "full", "spill", "lost"
 
 
 @message(23)

@@ -26,11 +26,11 @@ Attempt = tuple[int, Count]  # (seq, attempt)
 # The records that are sent for every task. They are plain tuples, as msgpack decodes them, because building an object
 # for each would slow down every task. A field marked with ? is omitted in the common case.
 
-StoredArguments = tuple[int, int, PeerID, int]  # (segment, nbytes, producer, seq of the owner's entry)
+StoredArguments = tuple[int, int, PeerID, int]  # (segment, nbytes, producer, seq of the owner's object table entry)
 PackedArguments = bytes | StoredArguments
 # A task argument that is an object: (status, value, key). The key is None unless the value is in the object store.
 Dependency = tuple[int, Any, Any]
-# (seq, attempt, spec index, depth, arguments, dependencies?)
+# (seq, attempt, function spec index, depth, arguments, dependencies?)
 TaskRecord = tuple[int, int, int, int, PackedArguments] | tuple[int, int, int, int, PackedArguments, list[Dependency]]
 TASK_FIELDS: Final = 5  # the length of a TaskRecord without the dependencies
 
@@ -97,7 +97,7 @@ class Steal:
 
     The request stays pending until there is work.
 
-    `accepts_renamed` says whether the worker understands the short form of a renamed spec; see Work.
+    `accepts_renamed` says whether the worker understands the short form of a renamed function spec; see Work.
     """
 
     epoch: int
@@ -110,9 +110,9 @@ class Steal:
 class Work:
     """Client to worker: tasks to run.
 
-    Each item of `specs` is `[index, job, name, num_returns, options, digest, function]`, and is sent once per
-    attachment. `num_returns` is -1 for a stream. The short form `[index, earlier index, name]` defines a renamed copy
-    of an earlier spec, and `[index]` alone evicts a spec.
+    Each item of `specs` describes a function and its options. The item is `[index, job, name, num_returns, options,
+    digest, function]`, and is sent once per attachment. `num_returns` is -1 for a stream. The short form `[index,
+    earlier index, name]` defines a renamed copy of an earlier spec, and `[index]` alone evicts a spec.
 
     Each item of `tasks` is `[seq, attempt, spec index, depth, arguments, dependencies?]`. `arguments` is either bytes
     or `[segment, nbytes, producer, seq]`, which locates an object that the client owns. A dependency is
