@@ -1,1 +1,1 @@
-"""The I/O around the core: sockets, memory, processes and clocks."""
+"""The I/O around the state machines of `zmesh._core`: sockets, memory, processes and clocks."""

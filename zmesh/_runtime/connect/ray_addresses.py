@@ -12,7 +12,8 @@ from zmesh._runtime.connect.connect import parse_remote_address
 from zmesh._runtime.host import addresses, machine, rundir
 from zmesh.exceptions import ConfigError, NotRunningError
 
-HEAD_PORT, CLIENT_PORT = 6379, 10001  # Ray's defaults
+# HEAD_PORT is the default port of a Ray head node. CLIENT_PORT is the default port of the Ray Client server.
+HEAD_PORT, CLIENT_PORT = 6379, 10001
 URL_SCHEMES = ("http://", "https://")
 
 NodeRecord = dict[str, Any]

@@ -12,7 +12,8 @@ import resource
 from zmesh import _system
 from zmesh.exceptions import ConfigError
 
-RESERVE_SHARE, RESERVE_MAX = 4, 8192  # the reserve is a quarter of the limit, but at most 8,192
+# The descriptor reserve is the open-file limit divided by RESERVE_SHARE. RESERVE_MAX is the reserve's maximum size.
+RESERVE_SHARE, RESERVE_MAX = 4, 8192
 # The minimum size of the reserve, capped at half of the open-file limit. A connection flood can use up 100 descriptors
 # before the node reacts.
 RESERVE_MIN = 256
@@ -21,7 +22,8 @@ CONNECTION_RESERVE = 32  # descriptors that the object store must leave free; a 
 RECOMMENDED_LIMIT = _system.OPEN_FILES_MAX or 16_384
 
 REQUIRED_LIMIT = 64  # a node uses 46 descriptors when it starts
-BASELINE, PER_WORKER = 52, 4  # a node with one driver uses BASELINE descriptors, plus PER_WORKER for each worker
+# A node with one driver uses BASELINE descriptors. Each worker adds PER_WORKER more.
+BASELINE, PER_WORKER = 52, 4
 
 
 def limit() -> int:

@@ -147,7 +147,7 @@ class LocalSession(Session):
         """Do nothing: in local mode, `LocalMesh.step` releases the CPUs of blocked tasks."""
 
     def own_handle(self) -> Entry:
-        """Return the object entry for a new handle to the actor whose code is currently running."""
+        """Return the object table entry for a new handle to the actor whose code is currently running."""
         oid = self.in_actor().id
         actor = self.core.actors.known.get(oid)
         if actor is None or actor.own is None:

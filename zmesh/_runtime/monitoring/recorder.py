@@ -24,9 +24,9 @@ The reader takes no lock, so it can never block the worker. It detects concurren
   the copy.
 - Failures. The worker sets an entry's count to zero while it rewrites the entry, and the reader skips such entries.
 
-Consecutive short runs of one function are merged into the newest entry. That entry is updated in place, and is added to
-the counters only once it stops growing. Until then the _COUNTED cell is behind _WRITTEN, and the reader adds the entry
-to its own copy of the counters.
+Consecutive short runs of one function are merged into the newest ring buffer entry. That entry is updated in place, and
+is added to the counters only once it stops growing. Until then the _COUNTED cell is behind _WRITTEN, and the reader
+adds the entry to its own copy of the counters.
 """
 
 import mmap
@@ -63,7 +63,8 @@ TEXTS_BYTES, TEXT_BYTES_MAX = 64 * 1024, 4000
 
 _HEAD_BYTES = 256
 _WRITTEN, _COUNTED, _CHANGES, _NAMES, _TEXTS = range(5)  # indexes of 8-byte cells in the header
-# Byte offsets in the header: the job ID, the owner and seq of the actor's creation task, and the 13 histogram buckets.
+# Byte offsets in the header. The job ID is at _JOB. The owner and sequence number of the actor's creation task are at
+# _ACTOR. The 13 histogram buckets start at _HISTOGRAM.
 _JOB, _ACTOR, _HISTOGRAM = 48, 64, 96
 _COUNTER = struct.Struct("=QQQQdd")  # runs, failed, cancelled, died, seconds, longest
 # The binary layout of a Failure. It stores the function's index instead of its name, and the length of the text.
@@ -124,7 +125,7 @@ class Recorders:
 
 
 class Recorder:
-    """Records one worker's task runs in shared memory. Not thread-safe: callers hold the lock of the worker's core."""
+    """Records one worker's task runs in shared memory. Not thread-safe: callers hold the worker's reactor lock."""
 
     def __init__(self, memory: mmap.mmap) -> None:
         self._memory = memory
@@ -160,7 +161,8 @@ class Recorder:
         functions, pack = self._functions, RUN.pack_into
         # The task spec of the newest ring buffer entry, or None if no more runs can be merged into that entry.
         merging: Any = None
-        # The task spec of the newest entry. `streak` counts the consecutive earlier entries with the same spec.
+        # The task spec of the newest ring buffer entry. `streak` counts the consecutive earlier entries with the same
+        # task spec.
         previous: Any = None
         merge_until = busy = 0.0
         count = written = cell = function = streak = 0

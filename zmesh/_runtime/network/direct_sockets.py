@@ -34,7 +34,7 @@ class DirectSockets:
     """One driver's connections to remote nodes, which bypass its local node.
 
     Args:
-        core: manages the direct links, and receives their events.
+        core: the state machine that manages the direct links and receives their events.
         sockets: the driver's local sockets, which also poll these connections.
         keyring: path of the keyring of the mesh.
         deliver: called with (source, frame) for each frame that arrived.

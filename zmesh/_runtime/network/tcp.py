@@ -22,7 +22,8 @@ KEEPALIVE_S = 10  # a connection is dead if a keepalive probe is not answered wi
 # The reconnect interval; we add up to 100 % jitter, because libzmq adds none if a maximum interval is set.
 RECONNECT_MS = 100
 RECONNECT_MAX_MS = 2000
-# The listen backlog. It is reduced if accepting that many connections could exhaust the descriptors.
+# BACKLOG is the listen backlog, which is reduced if accepting that many connections could exhaust the descriptors.
+# BACKLOG_MIN is the lower limit of the reduced backlog.
 BACKLOG, BACKLOG_MIN = 1024, 16
 REBIND_S = 2.0
 DONTWAIT = int(zmq.DONTWAIT)

@@ -417,8 +417,8 @@ class Node:
             activity = f"other hosts copy the objects that only it stores, for up to {phase_s:g} s"
             self._run_dir.write_leave_report({"doing": activity})
         directory.push_inline_values()
-        # Small values are sent before the evacuation of stored objects starts, so that the replies to the evacuation
-        # also confirm that those values have arrived.
+        # Small values are sent before stored objects migrate off this draining node, so that the replies to the
+        # migration requests also confirm that the small values have arrived.
         replicas.leave(self._held_objects())
         self.core.evacuation.leave()
         self._serve_until(lambda: self.core.evacuation.done and replicas.complete and not pools.stopping(), phase_s)

@@ -4,8 +4,9 @@ The reactor follows three rules, each enforced by a test (tests/runtime/reactor/
 
 - No lost wake-ups. ZeroMQ descriptors are edge-triggered, so a thread that uses a socket can consume the event on which
   another thread is sleeping. If there is such a sleeper, the thread that used the sockets must read them until EAGAIN,
-  feed the core and run the effects before it releases the lock. If that satisfies the sleeper's wait, the thread wakes
-  the sleeper through a descriptor. If there is no sleeper, the next thread to sleep reads the sockets first.
+  pass the messages to the state machine and run its effects before it releases the lock. If that satisfies the
+  sleeper's wait, the thread wakes the sleeper through a descriptor. If there is no sleeper, the next thread to sleep
+  reads the sockets first.
 - Signals are deferred. A KeyboardInterrupt between the two frames of a message would merge that message with the next
   one. While the main thread holds the lock, the handler only records the signal, which is raised after the lock is
   released.
@@ -50,7 +51,8 @@ WATCH_FUTURES_S = 0.0005  # replaces WATCH_S once a future exists, because no th
 # How often a thread that is busy with one socket also polls the other sockets, such as the one to the node.
 FULL_POLL_INTERVAL_S = 0.005
 POLL_INTERVAL_S = 0.001  # a thread that submits tasks in a loop polls the sockets this often
-# The polling interval grows, up to this maximum, so that polling takes at most an eighth of the thread's time.
+# The polling interval grows so that polling takes at most 1/POLL_SHARE of the thread's time. The interval never exceeds
+# POLL_INTERVAL_MAX_S.
 POLL_INTERVAL_MAX_S, POLL_SHARE = 0.004, 8
 
 
@@ -120,7 +122,9 @@ class Reactor:
         self._leading: Waiter | None = None  # the waiter of the foreground thread that is polling the sockets
         self._until = inf  # when the foreground thread's poll times out
         self._followers: deque[Waiter] = deque()
-        self._front_wake = self._back_wake = -1  # wake-up descriptors; -1 until `start`
+        # The `_front_wake` descriptor wakes the foreground thread that polls the sockets. The `_back_wake` descriptor
+        # wakes the background thread. Both are -1 until `start` is called.
+        self._front_wake = self._back_wake = -1
         self._front_poll, self._back_poll = poll_of(), poll_of()
         self._registered: list[int] = []
         self._loop_poll: Any = None  # like `_front_poll`, but also watches an event loop; see `sleep_for_event_loop`
@@ -165,7 +169,7 @@ class Reactor:
         """Whether a thread is blocked polling the sockets."""
         return self._leader != _NOBODY
 
-    # Driving the core.
+    # Driving the state machine.
 
     @contextmanager
     def turn(self) -> Iterator[float]:
@@ -445,7 +449,8 @@ class Reactor:
                         self._until = until = min(self.core.timers.soonest_s, until)
                     slept = True
                     self.holder = 0
-                # Handle any signal that was deferred since the check above, because it would not interrupt the sleep.
+                # Handle any signal that was deferred earlier in this iteration, because that signal would not interrupt
+                # the sleep.
                 self.raise_signal()
                 if is_leader:
                     self._sleep(self._front_poll, self._front_wake, until)

@@ -18,8 +18,8 @@ _native_poll = select.poll
 class Waiter:
     """The state of a thread that waits for objects.
 
-    `remaining` is the number of objects still needed. `ready` collects the entries of the objects that are ready, in
-    order of completion.
+    `remaining` is the number of objects still needed. `ready` collects the object table entries of the objects that are
+    ready, in order of completion.
 
     Args:
         first_error: whether the first error also ends the wait.
@@ -59,8 +59,8 @@ class Callback:
     """Calls a function when one object is ready, without blocking a thread.
 
     Args:
-        call: Called under the lock with the object's entry. It must only hand the entry over, for example by putting it
-            in a queue.
+        call: Called under the lock with the object table entry. It must only pass the entry on, for example by putting
+            it in a queue.
         waits: A table of pending waits, which lists this callback until it runs; see _core/waiting/stalls.py.
         future: The future that `call` completes, if any. Once the future is cancelled, `is_awaited` ignores this
             callback.
@@ -77,7 +77,7 @@ class Callback:
             waits[self] = []
 
     def resolved(self, entry: Entry) -> None:
-        """Call the callback with the entry of the object that is now ready."""
+        """Call the callback with the object table entry of the object that is now ready."""
         if self._waits is not None:
             self._waits.pop(self, None)
         self._call(entry)

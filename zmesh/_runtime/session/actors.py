@@ -60,7 +60,7 @@ class Actors:
         self._event_loop_thread = threading.get_ident() if enabled else None
 
     def create(self, spec: Spec, args: tuple[Any, ...], kwargs: dict[str, Any], *, name: str, ordered: bool) -> Handle:
-        """Create an actor without blocking, and return the object entry of its handle.
+        """Create an actor without blocking, and return the object table entry of its handle.
 
         The caller owns one reference to the entry.
 
@@ -97,8 +97,8 @@ class Actors:
             here: whether a detached actor should run on this node.
 
         Returns:
-            (the named actor's object entry, its description, whether this call created the actor). The caller owns one
-            reference to the entry, whether the actor is new or not.
+            (the named actor's object table entry, its description, whether this call created the actor). The caller
+            owns one reference to the entry, whether the actor is new or not.
 
         Raises:
             SerializationError, StoreFullError: see `create`.
@@ -115,7 +115,7 @@ class Actors:
         return entry, description if created else _unpacked(packed_description), created
 
     def prepare(self, spec: Spec, args: tuple[Any, ...], kwargs: dict[str, Any], *, name: str, ordered: bool) -> Handle:
-        """Define a new actor without starting it, and return the object entry of its handle."""
+        """Define a new actor without starting it, and return the object table entry of its handle."""
         payload, inputs = self.pack(spec, args, kwargs)
         session = self._session
         with session.reactor.lock:
@@ -169,7 +169,7 @@ class Actors:
         return NameHolder(holder_id, holder_description)
 
     def claim(self, oid: bytes) -> Entry | None:
-        """Register a reference to an actor or object by ID. Return its entry, or None if it no longer exists."""
+        """Add a reference to an actor or object by ID. Return its object table entry, or None if it is gone."""
         if actor_identity(oid) in self._killed:
             return None
         session, nested = self._session, self._session.core.nested
@@ -184,7 +184,7 @@ class Actors:
         return entry
 
     def find(self, namespace: str, name: str) -> tuple[Entry, Any] | None:
-        """Look up a named actor. Return (object entry, description), or None. The caller owns one reference."""
+        """Look up a named actor. Return (object table entry, description), or None. The caller owns one reference."""
 
         def look_up() -> tuple[Entry, Any] | None:
             holder = self.ask_name(NAME_FIND, namespace, name)
@@ -336,7 +336,7 @@ class Actors:
 
     @staticmethod
     def is_call(entry: Entry) -> bool:
-        """Return whether an entry is the result of a method of an actor."""
+        """Return whether an object is the result of an actor method call."""
         return isinstance(entry, MethodCall)
 
 

@@ -48,7 +48,7 @@ class ObjectRef(Generic[T]):
     __slots__ = ("__weakref__", "_entry", "_session")
 
     def __init__(self, entry: "Entry", session: "SessionInterface") -> None:
-        # The caller has already incremented the entry's reference count for this ref.
+        # The caller has already incremented the object's reference count for this ref.
         self._session = session
         self._entry = entry
 

@@ -51,7 +51,7 @@ class Session:
 
     Args:
         core: this process's state machine.
-        reactor: drives the core and its sockets.
+        reactor: drives the state machine and its sockets.
         store: shared memory of this host.
         job: the PeerID of the job's driver, which may be this process.
         information: what `zmesh.init()` returns: "node", "pid" and more.
@@ -140,7 +140,7 @@ class Session:
         self.redeem(ticket)
 
     def object_id(self, entry: Entry) -> bytes:
-        """Return the ObjectID of an entry."""
+        """Return the ObjectID of an object table entry."""
         return self.core.references.oid(entry)
 
     # Waiting.
@@ -238,7 +238,7 @@ class Session:
         try:
             self.wait_for(waiter, deadline, register)
         finally:
-            if needed - waiter.remaining < len(entries):  # some entries are still pending
+            if needed - waiter.remaining < len(entries):  # some objects are still pending
                 self._unlisten(listening, waiter)
 
     def _unlisten(self, entries: list[Entry], waiter: Waiter) -> None:
@@ -268,7 +268,7 @@ class Session:
             self.output.end_line()
 
     def completed(self, entries: list[Entry], timeout: float | None) -> Iterator[Entry]:
-        """Yield the entries in the order in which they resolve. The cost is linear in the number of entries."""
+        """Yield object table entries as their objects become ready. The cost is linear in the number of objects."""
         deadline = None if timeout is None else monotonic() + timeout
         reactor = self.reactor
         reactor.check_usable()
@@ -407,7 +407,7 @@ class Session:
         return None
 
     def own_handle(self) -> Entry:
-        """Return the entry for a handle of the actor that runs in this process."""
+        """Return the object table entry for a handle of the actor that runs in this process."""
         raise LocalProtocolError("no actor runs in this process")
 
     def future_here(self, ref: ObjectRef[Any]) -> Any:

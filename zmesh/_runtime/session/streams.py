@@ -24,7 +24,7 @@ class Streams:
         self._core, self._reactor = session.core, session.reactor
 
     def next_item(self, task: Task, index: int, timeout: float | None) -> Entry | None:
-        """Wait for the stream item at `index` and return its entry, or None if the stream ends first.
+        """Wait for the stream item at `index` and return its object table entry, or None if the stream ends first.
 
         Raises:
             GetTimeoutError: the item was not ready within `timeout` seconds.
@@ -76,7 +76,7 @@ class Streams:
         A stream is ready if it has another item or has ended.
 
         Args:
-            awaited: (entry, None) for a ref; (task, number of items taken) for a stream.
+            awaited: (object table entry, None) for a ref; (task, number of items taken) for a stream.
         """
         deadline = None if timeout is None else monotonic() + timeout
         self._reactor.check_usable()

@@ -18,8 +18,9 @@ from zmesh.exceptions import LocalProtocolError
 if TYPE_CHECKING:
     from zmesh._runtime.session.interface import SessionInterface
 
-# Limits of the LRU cache of task specs. The cache keeps a spec alive after its RemoteFunction is garbage collected, so
-# that `f.options(...).remote()` does not resend `f` each time.
+# The LRU cache of task specs holds at most RECENT_MAX specs. RECENT_BYTES_MAX limits the total size of their pickled
+# functions. The cache keeps a spec alive after its RemoteFunction is garbage collected, so that
+# `f.options(...).remote()` does not resend `f` each time.
 RECENT_MAX, RECENT_BYTES_MAX = 256, 16 << 20
 # A module that submits its own task on import would recurse forever. Such a submission is rejected once tasks are
 # nested this deeply.
@@ -33,7 +34,7 @@ class Tasks:
         self._session = session
         self._core, self._reactor = session.core, session.reactor
         self._specs: weakref.WeakValueDictionary[Any, Spec] = weakref.WeakValueDictionary()  # by digest and options
-        self._recent: dict[Spec, None] = {}  # the most recently registered specs, oldest first
+        self._recent: dict[Spec, None] = {}  # the most recently registered task specs, oldest first
         self._recent_bytes = 0
         self.has_user_code = False  # whether any function or class has been registered, except by the job client
 
@@ -107,7 +108,7 @@ class Tasks:
         return spec, captured
 
     def has_current_context(self, spec: Spec) -> bool:
-        """Return whether a spec's job, directory and environment are still this process's defaults for new tasks."""
+        """Return whether a task spec's job, directory and environment are still the defaults for new tasks."""
         environments = self._session.environments
         return (
             spec.job == self._session.job
@@ -116,7 +117,7 @@ class Tasks:
         )
 
     def renamed(self, base: Spec, name: str) -> Spec:
-        """Return a spec that differs from `base` only in its name. Workers receive the function once for all names."""
+        """Return a copy of the task spec `base` with a new name. Workers receive the function once for all names."""
         self._session.check_open()
         with self._reactor.lock:
             spec = self._specs.get((base.index, name))
@@ -144,7 +145,7 @@ class Tasks:
         return self.refs_of(spec.held) if spec.held else []
 
     def refs_of(self, entries: Sequence[Entry]) -> list[ObjectRef[Any]]:
-        """Return a new ObjectRef for each object entry."""
+        """Return a new ObjectRef for each object table entry."""
         with self._reactor.lock:
             for entry in entries:
                 entry.refs += 1

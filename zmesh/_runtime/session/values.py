@@ -38,7 +38,7 @@ class _Reading(threading.local):
 
 
 class _Entries(list[Entry]):
-    """Object entries that keep their ObjectRefs alive. A ref created during pickling would otherwise be freed."""
+    """Object table entries that keep their ObjectRefs alive. A ref created during pickling would otherwise be freed."""
 
     def __init__(self, refs: list[ObjectRef[Any]]) -> None:
         super().__init__([ref._entry for ref in refs])
@@ -121,8 +121,8 @@ class Values:
     ) -> tuple[int, Any, list[Entry], int]:
         """Serialize a value.
 
-        Return a tuple of the status (INLINE or STORED), the value's bytes or location, the entries of its nested refs,
-        and the number of bytes that the value takes up in a message.
+        Return a tuple of the status (INLINE or STORED), the value's bytes or location, the object table entries of its
+        nested refs, and the number of bytes that the value takes up in a message.
 
         Args:
             inline: whether small values may be sent in messages. If False, they go to shared memory too.
@@ -328,7 +328,7 @@ class Values:
                     self._core.nested.claim_inside(entry, nested)
 
     def borrow(self, oid: bytes) -> Entry:
-        """Return the entry for a ref that arrived inside a value, and count one more reference to it."""
+        """Return the object table entry for a ref that arrived inside a value, and count one more reference to it."""
         with self._reactor.lock:
             self.borrows += 1
             if (known := self._core.references.borrow_again(oid)) is not None:

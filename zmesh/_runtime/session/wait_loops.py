@@ -49,7 +49,7 @@ class WaitLoop:
         self._waiter = Waiter(1)
         self._refs: list[ObjectRef[Any]] = []  # the pending refs, in the order of the caller's list
         self._numbers: list[int] = []  # the sequence number of each ref; ascending, for binary search
-        self._number_of: dict[int, int] = {}  # each ref's sequence number, by the id() of its entry
+        self._number_of: dict[int, int] = {}  # each ref's sequence number, by the id() of its object table entry
         self._next = 0
         self._ready: list[int] = []  # a heap of the sequence numbers of the ready refs
         self._add(refs)

@@ -21,7 +21,7 @@ class Descriptor(io.FileIO):
 
 
 class MappedArena:
-    """A shared-memory file that holds many segments. It stays open while a slab, lease or view refers to it.
+    """A shared-memory file that holds many segments. It stays open while a writer, reader or view refers to it.
 
     Attributes:
         lent: Offsets of the slots that a reader is using, or may have modified, through the `private` mapping.

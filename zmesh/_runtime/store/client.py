@@ -3,10 +3,10 @@
 A segment is a range of shared memory that its producer fills. A large segment has its own file, and a smaller segment
 is a slot in one of the node's arenas. Each reader maps the segment copy-on-write, so the reader's changes are private.
 Descriptors travel over one AF_UNIX channel per client (SCM_RIGHTS); protocol.py declares its messages. The files have
-no names, so nothing is left behind if processes are killed. The core decides when a segment is reused or dropped, and
-serialization.py defines the layout of a value in a segment. Faulting in fresh pages takes several times as long as
-copying the data, so a producer keeps its segments ("slabs") mapped and reuses them by size class, and readers cache
-their mappings.
+no names, so nothing is left behind if processes are killed. The state machines in `zmesh._core` decide when a segment
+is reused or dropped, and serialization.py defines the layout of a value in a segment. Faulting in fresh pages takes
+several times as long as copying the data, so a producer keeps its segments ("slabs") mapped and reuses them by size
+class, and readers cache their mappings.
 
 Sources: "Segments are reused" in docs/internals/segments.md; memfd_create(2), unix(7).
 """
@@ -44,7 +44,9 @@ MAPPINGS_SHARE = 4  # cached mappings cover at most 1/4 of the store's capacity
 # How long an allocation waits for other processes to release their cached segments when the store is full.
 FULL_WAIT_S = 1.0
 DESCRIPTORS_WANTED = 65_536  # the open-file limit to request, since a driver has a connection to each of its workers
-BATCH_SLABS_MAX, BATCH_BYTES_MAX = 32, 2 << 20  # limits on the segments requested from the node at once
+# BATCH_SLABS_MAX limits the number of segments requested from the node at once. BATCH_BYTES_MAX limits their total
+# size.
+BATCH_SLABS_MAX, BATCH_BYTES_MAX = 32, 2 << 20
 # A batch is also limited to a quarter of the number of same-size segments that the process has requested so far.
 BATCH_SHARE = 4
 

@@ -19,7 +19,8 @@ from zmesh._runtime.host import descriptors
 
 ARENA_BYTES_MIN = 32 << 20
 PACKED_BYTES_MIN = 1 << 20  # segments up to this size are always packed into arenas
-# Segments that have their own file may use 1/8 of the open-file limit, and at most 4,096 descriptors.
+# Segments that have their own file may use 1/OWN_FILES_SHARE of the open-file limit. They never use more than
+# OWN_FILES_MAX descriptors.
 OWN_FILES_SHARE, OWN_FILES_MAX = 8, 4096
 FREE_STEP_BYTES = 16 << 20  # bytes freed at a time, so that the node stays responsive
 

@@ -79,7 +79,7 @@ class SegmentServer:
     """Serves a node's shared memory to its clients. Runs only in the node's event loop, and never blocks or raises.
 
     Poll `filenos()` for reading and call `handle`. Only processes of the same user are served. A client that sends an
-    invalid request is disconnected. A client's segments remain after the client exits, until the core calls `drop`. If
+    invalid request is disconnected. A client's segments remain after the client exits, until the node calls `drop`. If
     spilling is enabled, a request that does not fit waits until other segments are on disk.
 
     Args:
@@ -115,7 +115,7 @@ class SegmentServer:
         self._orders: list[Order] = []
         self.accounting = Spilling(capacity_bytes, disk_bytes_max if disk is not None else 0, self._orders)
         self._segments: dict[int, _Segment] = {}  # by segment ID
-        # Segment IDs by the process that created them; no entry is empty.
+        # Segment IDs by the process that created them; a process without segments is not listed.
         self._produced: dict[PeerID, dict[int, None]] = {}
         self._pending: dict[int, _PendingSegment] = {}  # by segment
         self._connections: dict[int, _Connection] = {}  # {descriptor: client}

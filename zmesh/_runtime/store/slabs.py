@@ -72,7 +72,7 @@ class FreeSlabs:
     """The segments (slabs) that a process has created and that are free for reuse. Not thread-safe."""
 
     def __init__(self) -> None:
-        self._by_size: dict[int, list[Slab]] = {}  # free slabs by size, in LRU order
+        self._by_size: dict[int, list[Slab]] = {}  # free segments by size, in LRU order
         self._count = 0
 
     def keep(self, slab: Slab) -> bool:
@@ -90,20 +90,20 @@ class FreeSlabs:
         if not free:
             return None
         slab = free[-1]
-        del free[-1]  # avoid `pop()`: a signal handler could raise right after that call, and leak the slab
+        del free[-1]  # avoid `pop()`: a signal handler could raise right after that call, and leak the segment
         slab.free = False
         self._count -= 1
         return slab
 
     def remove(self, slab: Slab) -> None:
-        """Remove a slab from the free list."""
-        # The slab is already gone if an interrupt came just after `take_all` or `surplus`.
+        """Remove a segment from the free list."""
+        # The segment is already gone if an interrupt came just after `take_all` or `surplus`.
         if slab in self._by_size.get(slab.size, ()):
             self._by_size[slab.size].remove(slab)
             self._count -= 1
 
     def take_all(self) -> list[Slab]:
-        """Remove and return all slabs."""
+        """Remove and return all free segments."""
         slabs = [slab for free in self._by_size.values() for slab in free]
         self._by_size.clear()
         self._count = 0

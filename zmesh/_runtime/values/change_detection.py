@@ -44,7 +44,7 @@ class CapturedGlobals:
         defined: The functions and classes that workers define in `__main__`, by name.
         used: The globals to which the function refers, directly or through other functions.
         refs: The ObjectRefs in the pickle, kept alive here because a `__reduce__` method may have just created them.
-        since: A cheap first check: while `since.expired` is False, `outdated` need not be called.
+        since: A cheap test for changes: while `since.expired` is False, `outdated` need not be called.
     """
 
     __slots__ = (

@@ -2,7 +2,7 @@
 
 A value is pickled once (protocol 5). Its buffers, such as the data of arrays, are not part of the pickle stream. They
 are copied once, into a message (`to_inline`) or a shared segment (`write_segment`). The reader receives the buffers as
-writable views of private memory. _runtime/store manages the segments, and the core counts the refs inside a value.
+writable views of private memory. _runtime/store manages the segments, and _core/objects counts the refs inside a value.
 
     inline    the pickle stream itself (starts with 0x80), or a header (starts with 0x00), the stream, the buffers
     segment   a header, the stream, the buffers

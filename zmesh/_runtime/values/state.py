@@ -119,7 +119,7 @@ class ProcessState:
         self.import_path = list(sys.path)  # a copy of sys.path from the last check for changes
         self.os_originals: dict[str, Callable[..., None]] = {}  # the functions of `os` that are currently wrapped
         self.spec_module_count = 0
-        self.module_specs: dict[str, ModuleSpec | None] = {}  # each import and reload replaces the spec
+        self.module_specs: dict[str, ModuleSpec | None] = {}  # each import and reload replaces the ModuleSpec
         self.module_mtimes: dict[str, int] = {}  # each file's modification time when first seen, in nanoseconds
         self.reimport_counts: dict[str, int] = {}
         # The latest version received for each edited module, so that a worker reloads the module once per version.

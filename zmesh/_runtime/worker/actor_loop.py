@@ -122,7 +122,8 @@ class ActorLoop:
         self._serving = self._warned = self.may_wait = False
         self.held_up: Callable[[float], None] | None = None
         self._iteration_start_s = 0.0
-        self._sampled_s = self._cpu_s = 0.0  # when this thread's CPU time was last sampled, and the sampled value
+        # `_sampled_s` is the time at which this thread's CPU time was last sampled. `_cpu_s` is the sampled CPU time.
+        self._sampled_s = self._cpu_s = 0.0
         self._idle = Waiter(1, condition=self._take, idle=True)
         self._idle.gate = SimpleNamespace(release=functools.partial(self._loop.call_soon_threadsafe, lambda: None))
         self._fd = self._selector.fileno()

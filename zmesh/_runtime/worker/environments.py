@@ -9,7 +9,7 @@ this cache concurrently.
         files-<digest>/     an unpacked package
         venv-<digest>/      a virtual environment
         work-<digest>-<job>/  one job's copy of a package; the job's tasks run here and may create files
-        <any>.making        locked while the entry is built or validated; lists the files that must exist
+        <any>.making        locked while the cache entry is built or validated; lists the files that must exist
         <any>.lock          locked by every worker that uses the entry; contains the entry's size once the build is done
         unlocked/           contains the entries if the file system does not support locks
 """
@@ -64,7 +64,7 @@ class _NoLocksError(Exception):
 @dataclass(slots=True)
 class _CacheEntry:
     name: str
-    nbytes: int  # zero while the entry is being built, or if its builder was killed
+    nbytes: int  # zero while the cache entry is being built, or if its builder was killed
     used_s: float
 
 
@@ -78,7 +78,8 @@ class Cache:
     def __init__(self, root: str, bytes_max: int = CACHE_BYTES_MAX) -> None:
         self._root = root
         self._bytes_max = bytes_max
-        # Maps the name of each entry in use to the descriptor of its lock. The locks are held until this process exits.
+        # Maps the name of each cache entry in use to the descriptor of its lock. The locks are held until this process
+        # exits.
         self._used: dict[str, int] = {}
 
     def get(self, name: str, build: Callable[[str], None]) -> str:
@@ -109,7 +110,7 @@ class Cache:
         return path
 
     def _get_without_locks(self, name: str, build: Callable[[str], None]) -> str:
-        """Build an entry under a unique name, and publish it as a symbolic link. The first process to do so wins.
+        """Build a cache entry under a unique name, and publish it as a symlink. The first process to do so wins.
 
         Nothing is evicted, because there is no way to tell whether an entry is in use.
         """
@@ -162,14 +163,14 @@ class Cache:
             os.close(fd)
 
     def _use(self, name: str, path: str, build: Callable[[str], None]) -> int:
-        """Build an entry if it is missing, and return the descriptor of its shared lock.
+        """Build a cache entry if it is missing, and return the descriptor of its shared lock.
 
         The entry is built in its final location, because a virtual environment cannot be moved. The entry becomes valid
         when its size is written to the lock file. If a builder was killed, the next process deletes the partial entry
         and starts again. An entry is also rebuilt if some of its files have been deleted.
         """
-        # There is one lock for building an entry and another for using it. Workers that use the entry hold their lock
-        # until they exit, and a builder must not wait for them.
+        # There is one lock for building a cache entry and another for using it. Workers that use the entry hold their
+        # lock until they exit, and a builder must not wait for them.
         build_lock = self._lock(name + _MAKING, fcntl.LOCK_EX)
         try:
             fd = self._lock(name + _LOCK, fcntl.LOCK_SH)
@@ -177,7 +178,7 @@ class Cache:
             try:
                 if os.fstat(build_lock).st_size:
                     is_complete = is_complete and _is_complete(path, path + _MAKING)
-                else:  # the entry is from zmesh 0.2 and has no file list, so rebuild it unless it is in use
+                else:  # the cache entry is from zmesh 0.2 and has no file list, so rebuild it unless it is in use
                     is_complete = is_complete and os.path.isdir(path) and _is_shared(fd)
                 if is_complete:
                     os.utime(fd)
@@ -200,7 +201,7 @@ class Cache:
             os.close(build_lock)
 
     def _evict(self) -> None:
-        """Delete unused entries, least recently used first, until the cache is small enough."""
+        """Delete unused cache entries, least recently used first, until the cache is small enough."""
         entries = []
         for lock in os.scandir(self._root):
             if lock.name.endswith(_LOCK):
@@ -217,7 +218,7 @@ class Cache:
                 total_bytes -= entry.nbytes
 
     def _remove(self, name: str) -> bool:
-        """Delete an entry, unless a process is building or using it. Return whether it was deleted."""
+        """Delete a cache entry, unless a process is building or using it. Return whether it was deleted."""
         with contextlib.ExitStack() as locks:
             for suffix in (_MAKING, _LOCK):
                 try:
@@ -225,7 +226,7 @@ class Cache:
                 except OSError:
                     return False
                 locks.callback(os.close, fd)
-            os.truncate(fd, 0)  # invalidate the entry first, in case this process is killed while deleting it
+            os.truncate(fd, 0)  # invalidate the cache entry first, in case this process is killed while deleting it
             _delete(os.path.join(self._root, name))
             for suffix in (_LOCK, _MAKING):
                 os.unlink(os.path.join(self._root, name + suffix))

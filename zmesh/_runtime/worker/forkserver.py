@@ -72,7 +72,7 @@ class Ended:
 
 
 def may_preload() -> bool:
-    """Return whether workers may be forked from a process that has imported more than zmesh's core."""
+    """Return whether workers may be forked from a process that has imported more than zmesh's own runtime."""
     return _system.CAN_FORK_AFTER_IMPORTS and os.environ.get("ZMESH_BARE_FORK", "") in ("", "0")
 
 

@@ -13,8 +13,8 @@ from zmesh._runtime.session.values import Values
 from zmesh._runtime.values.definitions import Definitions
 
 COLLECT_BYTES = 8 << 20  # run the garbage collector once the evicted functions' pickled sizes exceed this total
-# Cache limits for functions left over from earlier worker leases. The processes that submitted those functions no
-# longer tell this worker when to evict them.
+# EARLIER_MAX limits the number of cached functions left over from earlier worker leases. EARLIER_BYTES_MAX limits their
+# total pickled size. The processes that submitted those functions no longer tell this worker when to evict them.
 EARLIER_MAX, EARLIER_BYTES_MAX = 256, 16 << 20
 CAPTURED_S = 10.0  # a function that refers to ObjectRefs is evicted this long after its last call
 
