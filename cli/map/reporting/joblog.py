@@ -61,7 +61,7 @@ class JobLog:
                 self._file.flush()
 
     def add(self, entry: Entry) -> None:
-        """Write an entry and flush it, so that it survives a crash of this process."""
+        """Write a log entry and flush it, so that it survives a crash of this process."""
         with closing_on_error(self._file):
             self._file.write(entry.line())
             self._file.flush()
@@ -113,7 +113,7 @@ class MemoryJobLog:
         self.entries: list[Entry] = []
 
     def add(self, entry: Entry) -> None:
-        """Append an entry."""
+        """Append a job's record to the log."""
         self.entries.append(entry)
 
 
@@ -177,6 +177,6 @@ class CompletedJobs:
 
 
 def failed(entries: Iterator[Entry]) -> list[Entry]:
-    """Return the last entry of each failed job. `CompletedJobs` explains how jobs are identified."""
+    """Return the last log entry of each failed job. `CompletedJobs` explains how jobs are identified."""
     last = {(entry.number, entry.command): entry for entry in entries}
     return [entry for entry in last.values() if entry.failed]
