@@ -30,7 +30,7 @@ def driver() -> Driver:
     return Driver()
 
 
-def test_owner_confirms_an_actors_request_for_its_own_handle_only_after_the_node_counts_the_handle(
+def test_actor_gets_its_own_handle_only_after_the_node_has_counted_the_new_reference(
     driver: Driver,
 ) -> None:
     handle = driver.actor()
@@ -165,7 +165,7 @@ def test_an_actor_whose_argument_failed_fails_its_calls_with_the_same_error(driv
     assert driver.call(handle).value == b"error"
 
 
-def test_calls_return_nested_references_multiple_values_and_streams(driver: Driver) -> None:
+def test_actor_call_can_return_a_nested_ref_or_multiple_values_or_a_stream(driver: Driver) -> None:
     handle = driver.actor()
     oid = object_id(W, 1)
     one, two, stream = driver.call(handle), driver.call(handle, returns=2), driver.call(handle, returns=-1)
@@ -189,7 +189,7 @@ def test_retryable_error_resends_the_call(driver: Driver) -> None:
     assert call.status == m.FAILED
 
 
-def test_late_success_resolves_a_call_that_awaits_its_retry(driver: Driver) -> None:
+def test_late_result_of_the_first_attempt_completes_a_call_that_is_waiting_to_be_retried(driver: Driver) -> None:
     handle = driver.actor(restarts=1)
     call = driver.call(handle, retries=1)
     driver.died(W, handle.actor.creation)
@@ -340,7 +340,7 @@ def test_actor_without_handles_is_asked_to_exit_and_killed_if_it_does_not(driver
     assert driver.core.actors.known == {}
 
 
-def test_actor_whose_handles_are_dropped_before_creation_is_discarded_or_stopped(driver: Driver) -> None:
+def test_dropping_all_handles_discards_a_queued_actor_and_stops_a_starting_actor(driver: Driver) -> None:
     queued = driver.create()
     driver.core.references.drop(queued)
     driver.pass_time(0.0)
@@ -367,7 +367,7 @@ def test_pending_call_keeps_the_actor_handle_alive(driver: Driver) -> None:
     assert driver.take_sent(a.Retire, W)
 
 
-def test_finishing_process_stops_its_unshared_actors_after_their_last_call(driver: Driver) -> None:
+def test_exiting_process_stops_its_unshared_actors_once_their_calls_have_finished(driver: Driver) -> None:
     """They retire after their last call. Shared and borrowed actors are unaffected."""
     own, shared, theirs = driver.actor(), driver.create(), driver.borrow()
     driver.core.nested.promote([shared])
@@ -489,7 +489,7 @@ def test_borrowers_calls_in_flight_fail_when_the_actor_restarts(driver: Driver) 
     assert driver.did(Disconnect) == [Disconnect(W)]
 
 
-def test_borrower_forgets_an_actor_after_dropping_its_last_handle_unless_it_borrows_another(driver: Driver) -> None:
+def test_borrower_forgets_an_actor_only_when_it_no_longer_holds_any_handle_to_the_actor(driver: Driver) -> None:
     handle = driver.borrow()
     driver.answer(driver.call(handle), peer=W)
     driver.receive(NODE, a.ActorState(actor_id(OTHER, 7), 1, W))
@@ -519,7 +519,7 @@ def test_borrower_forgets_an_actor_after_dropping_its_last_handle_unless_it_borr
     assert driver.did(Disconnect) == [Disconnect(W)]
 
 
-def test_node_loss_fails_the_actors_it_owned_and_relocates_the_actors_it_hosted(driver: Driver) -> None:
+def test_calls_fail_if_the_actor_owners_node_dies_but_wait_if_only_the_actors_node_dies(driver: Driver) -> None:
     driver.core.victim.totals = [CPU, CPU]
     theirs = driver.core.references.borrow(actor_id(FAR + b"other...", 1))
     lost = driver.call(theirs)
@@ -638,7 +638,7 @@ def test_unknown_concurrency_group_is_an_error() -> None:
     assert server.effects[0].message.results[0][3][0] == "ConfigError"
 
 
-def test_lost_argument_is_reported_with_the_location_that_was_tried() -> None:
+def test_each_call_reports_a_lost_argument_with_the_location_from_which_the_fetch_failed() -> None:
     """An earlier call tried the old location. Reporting the new one would cause a needless second reconstruction."""
     pulls = Pulls(NODE, [])
     arguments, calls = (
@@ -693,7 +693,7 @@ def test_cancel_drops_a_queued_call_and_interrupts_one_that_runs() -> None:
     assert not server.core.cancel(D, m.Cancel(7, 0, False), 0.0)
 
 
-def test_actor_fails_calls_after_its_exit_and_ignores_calls_before_its_creation() -> None:
+def test_calls_fail_after_the_actor_exits_and_are_ignored_before_it_is_created() -> None:
     server = Server()
     server.called(1)
     server.core.end((m.ERROR, ("ActorDiedError", "over", {})), 0.0)
@@ -800,7 +800,7 @@ def test_actor_state_query_is_answered_as_soon_as_a_newer_state_exists() -> None
     assert [(to, s.version, s.peer) for to, s in home.told()] == [(D, 1, W2)]
 
 
-def test_state_is_accepted_only_from_the_owner_of_a_known_actor() -> None:
+def test_actor_state_update_is_ignored_unless_the_actor_is_known_and_the_sender_owns_it() -> None:
     home = Home()
     home.core.update(D, a.ActorState(home.oid, 5))
     home.core.update(OTHER, a.ActorState(actor_id(OTHER, 8), 5))
@@ -811,7 +811,7 @@ def test_state_is_accepted_only_from_the_owner_of_a_known_actor() -> None:
     assert states[1].failure[1][0] == "ActorDiedError"
 
 
-def test_actor_dies_with_its_owner_and_is_forgotten_with_its_last_handle() -> None:
+def test_actor_dies_with_its_owner_and_is_forgotten_when_its_last_handle_is_dropped() -> None:
     home = Home()
     home.core.query(D, home.oid, 0)
     home.core.client_gone(OTHER)

@@ -161,7 +161,7 @@ class Net:
         return [node for node in self.living if ("ns", name) in self.names[node]._entries]
 
 
-def test_single_node_registers_finds_and_releases_a_name_immediately() -> None:
+def test_name_requests_are_answered_immediately_in_a_single_node_mesh() -> None:
     net = Net(1)
     node = net.living[0]
     actor = actor_id(net.client(node), 1)
@@ -301,7 +301,7 @@ def test_name_is_freed_if_its_node_dies_during_registration(seed: int) -> None:
     assert net.find("a") == [()] * 3
 
 
-def test_late_name_reply_is_ignored_except_to_release_the_name_of_a_dead_actor() -> None:
+def test_late_name_reply_is_ignored_but_a_name_registered_for_a_dead_actor_is_released() -> None:
     net = Net(2)
     node, home = sorted(net.living, key=lambda node: net.names[node].home(("ns", "a")) == node)
     net.names[node].answered(m.NameReply(99, ()))

@@ -109,7 +109,7 @@ def test_host_that_misses_its_join_timeout_is_stopped_but_readmitted_if_it_joins
     assert review(forgotten, [SEED, there], [], 1200).hosts == [(7, UP, 1200, b"late....", "", "", 0)]
 
 
-def test_a_dead_host_is_replaced_at_once_and_stopped_when_it_stays_dead() -> None:
+def test_dead_host_is_replaced_at_once_but_stopped_only_after_a_grace_period() -> None:
     dead = Member(b"dead....", "p-7", False, CPU, dead_s=5.0)
     pool = dataclasses.replace(POOL, least=1, hosts=[Host(7, UP, 1000, b"dead....")], number=8)
     assert states(review(pool, [SEED, dead], [], 2000)) == [UP, ORDERED]

@@ -63,7 +63,7 @@ def test_search_backtracks_from_a_dead_end() -> None:
         assert sum(bundles[index]["CPU"] for index, where in placement.items() if where == node) == 7 * UNIT
 
 
-def test_equivalent_nodes_are_tried_once() -> None:
+def test_placement_search_tries_only_one_of_several_equivalent_nodes() -> None:
     free = {bytes([index]) * 8: {"CPU": 2 * UNIT} for index in range(40)}
     assert plan("PACK", {0: {"CPU": 3 * UNIT}} | dict.fromkeys(range(1, 30), CPU), free, []) == (None, True)
     assert plan("SPREAD", many(81), free, []).nodes is None
@@ -168,7 +168,7 @@ def test_planner_and_node_agree_that_a_gpu_fraction_must_fit_on_one_gpu(amounts,
     assert Resources(total).hold(b"group", tenths(*amounts)) == fits
 
 
-def test_gpu_fractions_use_another_node_or_partly_used_gpus():
+def test_fractional_gpu_bundles_are_placed_on_another_node_or_on_partly_used_gpus():
     two = {"GPU": 2 * UNIT}
     assert plan("PACK", tenths(6, 6, 6), {A: two, B: two}, []).nodes == {0: A, 1: A, 2: B}
     assert plan("PACK", tenths(4, 4, 4, 4), {A: {"GPU": 16 * UNIT // 10}}, [], {A: {"GPU": 4 * UNIT}}).nodes

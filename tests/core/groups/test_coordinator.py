@@ -32,7 +32,7 @@ def first(kind: type[Any]) -> Callable[[Any], bool]:
     return drop
 
 
-def test_bundles_are_reserved_committed_and_released() -> None:
+def test_bundles_stay_reserved_from_group_creation_until_group_removal() -> None:
     net = Net()
     net.send(DRIVER, g.WatchGroup(GROUP))
     assert net.states_sent(DRIVER) == ["REMOVED"], "it is not known yet"
@@ -371,7 +371,7 @@ def test_removal_kills_running_tasks_and_frees_resources_after_their_exit() -> N
     net.run(0.2)
 
 
-def test_removal_recalls_an_idle_worker_and_kills_it_if_it_starts_a_task() -> None:
+def test_group_removal_reclaims_an_idle_worker_and_kills_the_worker_if_it_starts_a_task() -> None:
     net = Net(1)
     net.create(CPU)
     worker = worker_in(net, running=False)

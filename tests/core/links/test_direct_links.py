@@ -76,7 +76,7 @@ def test_driver_connects_to_the_offered_address_and_then_switches_routes() -> No
     driver.half.check()
 
 
-def test_node_offers_each_driver_one_direct_link_unless_it_accepts_no_connections() -> None:
+def test_node_offers_each_driver_one_direct_link_and_only_if_the_node_has_a_listening_address() -> None:
     node = Node()
     node.offer()
     node.half.offer(DRIVER)

@@ -282,7 +282,7 @@ def test_messages_of_an_old_link_are_ignored() -> None:
 
 
 @pytest.mark.parametrize("lost", [1, 100, 5000])
-def test_tail_loss_is_repaired_without_a_timeout_per_batch(lost: int) -> None:
+def test_frames_lost_at_the_end_of_a_burst_are_all_retransmitted_promptly(lost: int) -> None:
     """No later parcel reveals the gap, so only the sender's timeout can detect it."""
     pair = Pair()
     frames = [b"%d" % number for number in range(lost + 50)]

@@ -8,7 +8,7 @@ from zmesh._core.members.suspicions import Suspicions
 from zmesh._core.timers import Timers
 
 
-def test_refused_connection_shortens_a_fully_confirmed_suspicion_and_is_forwarded_once():
+def test_refused_connection_to_a_suspected_node_is_gossiped_once_and_speeds_up_failure_detection():
     limits, timers, sender, died = GossipLimits(), Timers(), Mock(), Mock()
     row, members = Mock(node=b"suspect.", inc=0, relay=b""), MagicMock(living=100)
     members[row.node].row = row

@@ -69,7 +69,7 @@ def test_refs_of_a_dead_client_are_released_after_all_borrowers_acknowledge_its_
     assert len(node.all) == 0
 
 
-def test_refs_of_a_dead_client_are_kept_until_those_of_its_dead_borrower_are_released(node: Node) -> None:
+def test_refs_of_a_dead_client_are_released_only_after_the_refs_of_its_dead_borrower(node: Node) -> None:
     node.all.client_died(D, {W: 1})
     node.all.client_died(W, {W2: 1})
     assert node.released == []
@@ -158,7 +158,7 @@ def test_two_nodes_that_request_death_acknowledgements_from_each_other_do_not_de
     assert node.released == []
 
 
-def test_request_to_acknowledge_a_clients_death_waits_until_its_node_is_declared_dead(node: Node) -> None:
+def test_clients_death_is_not_acknowledged_until_the_clients_node_is_declared_dead(node: Node) -> None:
     node.all.request(FAR_CLIENT, G, back=False)
     assert node.take_sent() == []
     node.lose(F, {FAR_CLIENT: {W: 1}})

@@ -240,7 +240,7 @@ def test_a_client_that_waits_for_an_object_is_told_when_it_is_freed(harness: Har
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_refcount_updates_in_any_order_cause_no_leak_or_early_free(seed: int) -> None:
+def test_reordered_refcount_updates_never_leak_an_object_or_free_it_early(seed: int) -> None:
     """Each peer's own messages keep their order; those of different peers mix as they like."""
     rng = random.Random(seed)
     harness = Harness()
@@ -284,7 +284,7 @@ def lose(harness: Harness) -> bytes:
     return oid
 
 
-def test_missing_segment_stays_in_use_until_the_owner_replaces_it(harness: Harness) -> None:
+def test_segment_reported_missing_is_not_freed_until_the_owner_supplies_a_new_value(harness: Harness) -> None:
     oid = lose(harness)
     assert harness.directory.segments_in_use() == [7], "somebody may still read it there"
     harness.directory.resolve([(oid, INLINE, b"small", [])])
@@ -349,7 +349,7 @@ def test_node_loss_fails_only_objects_whose_owner_is_dead(harness: Harness) -> N
     assert [message.objects[0][1] for _, message in harness.take_sent()] == [STORED, ERROR]
 
 
-def test_object_freed_during_reconstruction_leaks_no_segment(harness: Harness) -> None:
+def test_segments_are_released_when_an_object_is_freed_during_reconstruction(harness: Harness) -> None:
     oid = lose(harness)
     harness.take_sent()
     for peer in (A, B):

@@ -110,7 +110,7 @@ def test_client_sends_refcount_checksums_periodically_and_full_counts_on_request
     assert driver.take_sent(HOME) == [AllHolds([(BOX, 1)])]
 
 
-def test_client_fails_pending_refs_and_sends_no_release_when_the_node_reports_them_as_freed(driver: Driver) -> None:
+def test_pending_refs_fail_and_no_release_is_sent_when_the_node_reports_their_objects_as_freed(driver: Driver) -> None:
     references = driver.core.references
     pending, known = borrowed(driver), borrowed(driver, INNER)
     references.fetched([(INNER, m.INLINE, b"v")])
@@ -221,7 +221,7 @@ def test_worker_registers_references_from_the_task_of_a_dead_owner() -> None:
     assert worker.take_sent(HOME) == [HoldAtLeast(1, [(INNER, 1)])]
 
 
-def test_actor_registers_itself_as_a_borrower_if_the_caller_that_should_do_so_dies() -> None:
+def test_actor_registers_itself_as_a_borrower_if_the_caller_responsible_for_the_registration_dies() -> None:
     """The caller may have died before it registered the actor as a holder."""
     actor = Worker()
     entry = actor.core.references.borrow(INNER, caller=D)

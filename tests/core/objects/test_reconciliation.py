@@ -277,7 +277,7 @@ def test_node_holds_remote_nested_objects_until_their_containers_are_freed() -> 
     assert not list(remote_references.held())
 
 
-def test_holder_reports_the_sum_for_an_object_that_it_holds_in_two_ways():
+def test_refcount_report_sums_multiple_counts_for_the_same_object():
     effects = []
     HoldReporter(effects, Timers(), lambda: [(X, 2), (Y, 1), (X, 1)]).recount(HOME)
     assert effects == [Send(HOME, AllHolds([(X, 3), (Y, 1)]))]

@@ -137,14 +137,14 @@ def test_failed_replication_is_reported_to_the_owners_node(host: Host) -> None:
     assert len(host.copies) == 0
 
 
-def test_copies_that_are_not_replicas_are_ignored(host: Host) -> None:
+def test_replica_tracking_ignores_a_copy_that_was_not_requested_as_a_replica(host: Host) -> None:
     host.copies.keep(MINE, *PLACE)
     host.copies.fetched(MINE, HERE, "", 0.0)
     assert host.refused == [MINE]
 
 
 @pytest.mark.parametrize(("later", "can_spill"), [(ORPHAN_S, True), (1.0, False)])
-def test_replica_is_kept_for_a_while_after_the_owners_node_dies_if_it_can_be_spilled(
+def test_replica_outlives_the_owners_node_for_a_grace_period_if_spilling_is_possible(
     host: Host, later: float, can_spill: bool
 ) -> None:
     host.replicas.keep(THEIRS, (7, 1000, HOME + b"driver.."))

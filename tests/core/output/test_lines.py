@@ -17,7 +17,7 @@ def test_output_of_another_function_starts_a_new_line() -> None:
     assert stream.feed(b"hello\n", "other") == [("dots", b"..\n"), ("other", b"hello\n")]
 
 
-def test_marker_attributes_output_to_the_functions_before_and_after_it() -> None:
+def test_function_change_marker_splits_output_between_the_previous_and_the_next_function() -> None:
     stream = LogStream()
     data = b"of f" + mark("f", "g") + mark("g", "h") + b"of h\n"
     assert stream.feed(data, "h") == [("f", b"of f\n"), ("h", b"of h\n")]

@@ -164,7 +164,7 @@ def test_dependent_task_waits_for_its_inputs_and_inherits_their_failure(driver: 
     assert driver.submit(inputs=Inputs([bad])).status == m.FAILED
 
 
-def test_arguments_are_sent_with_the_task_and_freed_once_unpinned(driver: Driver) -> None:
+def test_arguments_are_sent_with_the_task_and_freed_once_the_worker_drops_its_array_views(driver: Driver) -> None:
     stored = driver.core.references.put(m.STORED, (5, 100, D), [])
     inline = driver.core.references.put(m.INLINE, b"v", [])
     task = driver.submit(inputs=Inputs([stored, inline]))
@@ -287,7 +287,7 @@ def test_owner_holds_nested_references_before_the_worker_releases_them(driver: D
     assert driver.take_sent(NODE) == [m.Release([(oid, 1, True)])]
 
 
-def test_late_result_with_nested_references_is_acknowledged_without_holding_them(driver: Driver) -> None:
+def test_late_result_is_acknowledged_without_retaining_its_nested_refs(driver: Driver) -> None:
     driver.receive(W, m.Done([(99, 0, m.INLINE, b"r", [object_id(W, 3)])], [], []))
     (hold,) = driver.take_sent(NODE)
     assert hold.holders == []
@@ -321,7 +321,7 @@ def test_borrowed_object_is_not_confused_with_a_local_task_with_the_same_sequenc
     assert "another process" in driver.core.reasons.of(borrowed)
 
 
-def test_timeout_starts_at_dispatch_and_kill_is_repeated_until_the_task_ends(driver: Driver) -> None:
+def test_task_timeout_counts_from_dispatch_and_the_kill_request_is_resent_until_the_task_ends(driver: Driver) -> None:
     task = driver.submit(driver.core.new_spec(D, "g", CPU, timeout_s=1.0))
     driver.pass_time(5.0)
     driver.steal()
@@ -372,7 +372,7 @@ def test_timeout_is_cancelled_when_a_worker_returns_the_task(driver: Driver) -> 
     driver.receive(W2, m.GiveBack([]))
 
 
-def test_current_and_later_infeasible_tasks_fail_after_the_grace_period(driver: Driver) -> None:
+def test_infeasible_tasks_fail_after_the_grace_period_even_if_they_are_submitted_later(driver: Driver) -> None:
     task = driver.submit()
     driver.receive(NODE, m.Infeasible(CPU, "no CPU at all"))
     assert "no CPU at all" in driver.core.reasons.of(task)
@@ -476,7 +476,7 @@ def test_unexpected_reply_is_ignored(driver: Driver) -> None:
 # References.
 
 
-def test_object_is_registered_with_its_node_once_and_lists_nested_references(driver: Driver) -> None:
+def test_object_is_registered_with_its_node_only_once_and_together_with_its_nested_refs(driver: Driver) -> None:
     inner = driver.core.references.put(m.INLINE, b"i", [])
     driver.core.nested.promote([inner])
     outer = driver.core.references.put(m.INLINE, b"o", [inner])
@@ -499,7 +499,7 @@ def test_object_is_registered_with_its_node_once_and_lists_nested_references(dri
     assert refs.borrow(refs.oid(inner)) is inner
 
 
-def test_result_of_a_shared_task_reaches_the_node_without_a_local_reference(driver: Driver) -> None:
+def test_result_behind_a_shared_ref_is_sent_to_the_node_even_after_the_owner_drops_its_ref(driver: Driver) -> None:
     task = driver.submit()
     driver.core.nested.promote([task])
     driver.core.references.drop(task)
@@ -590,7 +590,7 @@ def test_result_batches_are_flushed_at_their_limits(worker: Worker, why: str) ->
     assert ran - 1 <= {"age": 4, "count": 129, "bytes": 5, "unknown": 401}[why]
 
 
-def test_worker_drops_functions_that_no_queued_task_or_spec_uses(worker: Worker) -> None:
+def test_worker_drops_a_function_only_when_nothing_refers_to_it_any_more(worker: Worker) -> None:
     worker.work(1)
     worker.receive(D, m.Work([(1, D, "g", 1, {}, b"digest", b""), (2, D, "h", 1, {}, b"other", b"")], []))
     worker.receive(D, m.Work([(0,), (1,), (2,), (3,)], []))
@@ -634,7 +634,9 @@ def test_blocked_task_returns_queued_tasks_and_releases_its_cpu_until_it_resumes
     assert worker.core.timers.next_deadline() is None
 
 
-def test_detaching_worker_returns_queued_tasks_and_finishes_before_reporting_free(worker: Worker) -> None:
+def test_worker_being_reclaimed_returns_queued_tasks_and_finishes_the_running_task_before_it_is_free(
+    worker: Worker,
+) -> None:
     worker.work(3)
     worker.core.next(0.0)
     worker.receive(NODE, m.Detach(D, 1))
@@ -662,7 +664,7 @@ def test_worker_drops_results_and_disconnects_when_its_client_dies(worker: Worke
     assert worker.take_sent() == [m.WorkerFree(1)]
 
 
-def test_cancel_drops_a_queued_task_interrupts_a_running_one_and_ignores_others(worker: Worker) -> None:
+def test_cancel_drops_a_queued_task_and_interrupts_a_running_task_but_ignores_an_unknown_task(worker: Worker) -> None:
     worker.work(2)
     worker.core.next(0.0)
     worker.receive(D, m.Cancel(2, 0, False))
@@ -889,7 +891,7 @@ def test_worker_closes_its_oldest_connections_above_the_limit(worker: Worker) ->
     assert [e.peer for e in worker.core.effects if isinstance(e, Disconnect)] == [D, N + bytes(8)]
 
 
-def test_result_for_a_dead_client_keeps_no_references(worker: Worker) -> None:
+def test_worker_releases_the_refs_in_a_result_if_the_receiving_client_has_died(worker: Worker) -> None:
     """Detach arrives while the references are being promoted, so Taken will never come."""
     worker.work(1)
     running = worker.core.next(0.0)

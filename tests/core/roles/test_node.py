@@ -75,7 +75,7 @@ def test_worker_free_message_from_an_earlier_assignment_is_ignored(host: Host) -
     assert host.core.status.all()["workers"][0]["state"] == "attached"
 
 
-def test_hello_with_unknown_kind_worker_id_or_protocol_version_is_refused() -> None:
+def test_handshake_is_refused_if_the_client_kind_or_worker_id_or_protocol_version_is_unknown() -> None:
     host = Host()
     for hello in (m.Hello("spy", 1), m.Hello("worker", 1), m.Hello("driver", 1, {}, 99)):
         host.core.receive(OTHER, hello, 0.0)
@@ -151,7 +151,7 @@ def test_new_worker_is_reassigned_from_the_driver_to_a_blocked_parent_task() -> 
     assert [type(message) for message in host.take_sent(other)] == [m.Detach]
 
 
-def test_newest_workers_are_unassigned_when_resumed_tasks_oversubscribe_the_node(host: Host) -> None:
+def test_node_reclaims_the_newest_workers_when_unblocked_tasks_oversubscribe_its_cpus(host: Host) -> None:
     parents = attached(host, 2)
     host.demand(4)
     for parent in parents:
@@ -183,7 +183,7 @@ def test_idle_worker_does_not_count_as_oversubscription(host: Host) -> None:
     assert host.take_sent(child) == []
 
 
-def test_resumed_worker_is_eventually_unassigned_if_its_client_has_no_more_tasks(host: Host) -> None:
+def test_node_reclaims_an_unblocked_worker_from_a_client_that_has_no_more_tasks(host: Host) -> None:
     (worker,) = attached(host)
     host.core.receive(worker, m.Blocked(), host.now)
     host.demand(0)  # like a lease that was returned while the worker was blocked
@@ -242,7 +242,7 @@ def test_a_brief_status_has_the_resources_and_no_tables(host):
     assert reply.status.items() <= host.core.status.all().items()
 
 
-def test_status_lists_workers_resource_demands_and_the_store(host: Host) -> None:
+def test_status_reports_resource_availability_and_demand_as_well_as_store_usage(host: Host) -> None:
     attached(host)
     host.core.status.store_changed(10, 100, 0)
     host.core.receive(DRIVER, m.StatusRequest(4), 0.0)
@@ -263,7 +263,7 @@ def test_a_worker_without_a_process_has_no_pid(host: Host) -> None:
     assert [worker["pid"] for worker in host.core.status.all()["workers"]] == [100]
 
 
-def test_idle_worker_is_stopped_or_reused_if_it_refuses_to_stop(host: Host) -> None:
+def test_idle_worker_is_asked_to_stop_and_stays_usable_if_it_refuses(host: Host) -> None:
     (worker,) = attached(host)
     host.demand(0)
     host.pass_time(3.0)
@@ -285,7 +285,7 @@ def test_a_worker_whose_job_is_over_cannot_refuse_to_stop(host: Host) -> None:
     assert host.take_sent(worker) == [m.Stop(over=True)]
 
 
-def test_end_job_is_acknowledged_after_all_workers_exit(host: Host) -> None:
+def test_request_to_end_a_job_is_acknowledged_after_all_its_workers_exit(host: Host) -> None:
     """A worker with an uninterruptible task is killed first, and an idle one after a longer timeout."""
     busy, idle = attached(host, 2)
     host.boxes[0] = Executing(DRIVER, 1, 0, DRIVER)
@@ -314,7 +314,7 @@ def test_worker_that_becomes_free_during_job_shutdown_is_stopped(host: Host) -> 
     assert host.take_sent(worker) == [m.Stop(over=True)]
 
 
-def test_unneeded_busy_worker_is_unassigned_after_its_task_finishes(host: Host) -> None:
+def test_node_reclaims_a_surplus_worker_only_after_its_running_task_finishes(host: Host) -> None:
     (worker,) = attached(host)
     host.boxes[0] = Executing(DRIVER, 1, 0, DRIVER)
     host.demand(0)
@@ -596,7 +596,7 @@ def test_modules_are_not_preloaded_for_tasks_with_a_runtime_env(host: Host) -> N
     assert templates(host) == [None]
 
 
-def test_owner_process_of_detached_actors_survives_a_kill_request_and_exit_of_its_driver(host: Host) -> None:
+def test_process_that_owns_detached_actors_survives_both_a_kill_request_and_the_drivers_exit(host: Host) -> None:
     owner, plain = attached(host, 2)
     workers = host.core.matchmaking.workers
     for seq, worker in enumerate((owner, plain)):

@@ -152,7 +152,7 @@ def test_node_stops_offering_resources_to_other_nodes_under_memory_pressure() ->
     assert host.take_sent(node_peer(there)) == []
 
 
-def test_a_node_without_tasks_kills_nothing() -> None:
+def test_idle_node_does_not_kill_any_process_under_memory_pressure() -> None:
     host = Host()
     host.core.job_workers.memory(0.99, inspect_worker, 0.0)
     assert host.effects == []
@@ -174,7 +174,7 @@ def kill_once(driver: Driver, task: Any) -> None:
 
 
 @pytest.mark.parametrize(("oom_retries", "kills"), [(0, 1), (1, 2), (3, 4)])
-def test_oom_killed_task_is_retried_oom_retries_times(oom_retries: int, kills: int) -> None:
+def test_oom_retries_option_limits_how_often_an_oom_killed_task_is_retried(oom_retries: int, kills: int) -> None:
     driver = Driver()
     task = driver.submit(driver.core.new_spec(D, "g", CPU, max_retries=1, oom_retries=oom_retries))
     for number in range(kills):

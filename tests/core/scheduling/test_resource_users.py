@@ -20,7 +20,7 @@ def explanation(needs: dict[str, int], *rows: list[object], hosts: int = 1) -> s
     return describe(needs, [HOST] * hosts, [list(row) for row in rows], ME)
 
 
-def test_resource_users_are_merged_across_hosts_and_sorted_by_usage() -> None:
+def test_tasks_and_actors_holding_a_resource_are_grouped_across_hosts_and_sorted_by_usage() -> None:
     rows = [
         [TASK, "f", ME, 7, 1, {"CPU": UNIT}, 3.0],
         [ACTOR, "A", ME, 7, 1, {"CPU": UNIT}, 0.0],

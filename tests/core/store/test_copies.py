@@ -104,7 +104,7 @@ def test_cached_copy_expires_relative_to_its_last_use() -> None:
     assert harness.take_sent() == [DropCopies([OID], clean=True)]
 
 
-def test_full_store_drops_a_dead_readers_copy_without_reusing_its_segment() -> None:
+def test_full_store_drops_a_copy_whose_reader_died_and_does_not_reuse_the_segment() -> None:
     harness = Harness()
     harness.copies.pull(A, [(OID, *PLACE)], 0.0)
     harness.copies.fetched(OID, COPY, "", 0.0)

@@ -239,7 +239,7 @@ def test_request_for_space_is_refused_after_a_timeout() -> None:
     assert harness.replies == [("new", FULL, "")]
 
 
-def test_full_store_first_refuses_requests_from_processes_that_map_segments() -> None:
+def test_full_store_first_refuses_space_to_processes_that_already_have_segments_mapped() -> None:
     """Otherwise tasks that each hold some of their arguments, and need space for the rest, would deadlock."""
     harness = one_on_disk()
     harness.ask("has nothing", 60, peer=B)

@@ -129,7 +129,7 @@ def test_single_receiver_gets_each_chunk_once_and_limits_its_outstanding_request
     ("gap_s", "window", "lanes"),
     [(0.1, object_transfer.WINDOW_CHUNKS, {0}), (0.001, object_transfer.FAST_WINDOW_CHUNKS, {0, 1, 2})],
 )
-def test_only_a_fast_source_gets_a_wide_window_and_several_connections(gap_s, window, lanes):
+def test_transfer_uses_a_large_window_and_several_connections_only_if_the_source_is_fast(gap_s, window, lanes):
     asks = []
     receiver = Receiver(asks, reachable=lambda node: True, lanes=3)
     receiver.start(OID, 1, 200 * CHUNK_BYTES, S, 0.0)
@@ -327,7 +327,7 @@ def test_many_small_objects_are_requested_in_one_round_trip():
     assert [ask.oid for ask in effects] == oids[:SMALL_AT_ONCE]
 
 
-def test_requests_are_not_repeated_while_a_slow_link_delivers_earlier_ones():
+def test_chunk_requests_are_not_resent_while_earlier_chunks_keep_arriving_over_a_slow_link():
     receiver, effects, oids = start_small_objects(300)
     for second, oid in enumerate(oids, 1):
         receiver.arrived(S, oid, 0, second)
@@ -335,7 +335,7 @@ def test_requests_are_not_repeated_while_a_slow_link_delivers_earlier_ones():
     assert [ask.oid for ask in effects if isinstance(ask, Ask)] == oids
 
 
-def test_a_lost_request_is_repeated_while_later_ones_are_delivered():
+def test_lost_chunk_request_is_resent_even_while_later_chunks_keep_arriving():
     receiver, effects, (lost, *others) = start_small_objects(300)
     for second, oid in enumerate(others[:200], 1):
         receiver.arrived(S, oid, 0, second)

@@ -232,7 +232,7 @@ def test_one_rerun_restores_all_results_lost_with_the_same_node(owner: Owner) ->
     assert not owner.core.lineage
 
 
-def test_reconstructing_one_return_value_also_updates_the_location_of_a_borrowed_sibling(owner: Owner) -> None:
+def test_reconstructing_one_return_value_also_updates_the_location_of_another_that_is_borrowed(owner: Owner) -> None:
     _, outputs = pair(owner)
     first, second = outputs
     oid = owner.oid(second)
@@ -525,7 +525,7 @@ def test_failed_rerun_is_reported_once_as_object_lost(owner: Owner) -> None:
     assert not [effect for effect in owner.core.effects if isinstance(effect, UnhandledError)], "it is told once"
 
 
-def test_reconstruction_error_names_an_input_from_put_that_was_freed(owner: Owner) -> None:
+def test_reconstruction_error_names_a_freed_input_that_was_created_by_put(owner: Owner) -> None:
     put = owner.core.references.put(m.STORED, (3, 10, D), [])
     nested = owner.core.references.put(m.INLINE, b"x", [])
     task, other = owner.result(put), owner.result(held=[nested])
