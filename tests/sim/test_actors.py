@@ -153,7 +153,7 @@ def test_borrowed_handle_can_call_the_actor_and_keeps_it_alive(seed: int, hosts:
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("hosts", [1, 2])
-def test_random_kills_and_suspensions_with_borrowers_lose_and_duplicate_no_result(seed: int, hosts: int) -> None:
+def test_random_kills_and_suspensions_never_lose_or_duplicate_results_of_a_shared_actor(seed: int, hosts: int) -> None:
     sim = Simulation(seed, hosts=hosts)
     driver = sim.driver("d")
     rng = random.Random(seed)

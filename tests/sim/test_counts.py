@@ -21,7 +21,7 @@ def live(sim: Simulation, life: Life, steps: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_no_early_free_or_leak_on_one_host(seed: int) -> None:
+def test_objects_are_never_leaked_or_freed_early_on_one_host(seed: int) -> None:
     sim = Simulation(seed)
     life = Life(sim, [sim.driver("d"), sim.driver("e")])
     live(sim, life, 120)
@@ -32,7 +32,7 @@ def test_no_early_free_or_leak_on_one_host(seed: int) -> None:
 
 @pytest.mark.parametrize("cuts", [0.0, 0.2])
 @pytest.mark.parametrize("seed", range(12))
-def test_no_early_free_or_leak_across_hosts(seed: int, cuts: float) -> None:
+def test_objects_are_never_leaked_or_freed_early_across_hosts(seed: int, cuts: float) -> None:
     sim = Simulation(seed, hosts=3)
     sim.cuts = cuts
     life = Life(sim, [sim.driver("d"), sim.driver("e", other(1)), sim.driver("f", other(2))])
@@ -42,7 +42,7 @@ def test_no_early_free_or_leak_across_hosts(seed: int, cuts: float) -> None:
 
 
 @pytest.mark.parametrize("seed", [0, 1, 2, 12, 22, 23, 34])
-def test_slow_links_cause_no_early_free(seed: int) -> None:
+def test_objects_are_never_freed_early_when_links_are_slow(seed: int) -> None:
     """A message that goes through a third host can overtake one that was sent directly."""
     sim = Simulation(seed, hosts=3)
     life = Life(sim, [sim.driver("d"), sim.driver("e", other(1)), sim.driver("f", other(2))], hasty=True)
@@ -63,7 +63,7 @@ LOSSES = (*DEATHS, "ObjectLostError", "NodeDiedError")
 
 @pytest.mark.parametrize("hosts", [1, 3])
 @pytest.mark.parametrize("seed", range(12))
-def test_killed_processes_cause_no_early_free_or_leak(seed: int, hosts: int) -> None:
+def test_killing_processes_never_leaks_an_object_or_frees_it_early(seed: int, hosts: int) -> None:
     sim = Simulation(seed, hosts=hosts)
     life = Life(sim, [sim.driver(name, other(index % hosts)) for index, name in enumerate("def")])
     for _ in range(4):

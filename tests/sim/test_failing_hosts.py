@@ -37,7 +37,7 @@ def test_long_tasks_do_not_exhaust_their_retries_on_a_broken_host(seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_broken_host_fails_few_tasks_without_retries_and_none_runs_twice(seed):
+def test_with_retries_disabled_few_tasks_fail_on_a_broken_host_and_no_task_runs_twice(seed):
     mesh = Mesh(seed, {OTHER: "crashes"})
     assert mesh.statuses(100, program("work", seconds=0.5), 30, max_retries=0).count(m.INLINE) >= 90
     assert set(mesh.started.values()) == {1}
@@ -109,14 +109,14 @@ def test_traffic_is_routed_through_the_only_node_that_reaches_both_sides_of_a_pa
 
 
 @pytest.mark.parametrize("defect", ["raises", "cannot load"])
-def test_failing_tasks_do_not_each_wait_for_a_healthy_host_that_stays_full(defect):
+def test_tasks_on_a_broken_host_fail_promptly_if_the_only_healthy_host_stays_full(defect):
     mesh = Mesh(0, {NODE: defect})
     mesh.create(mesh.program, program("actor", lends=False), cpus=2, node=OTHER)
     mesh.run(1.0)
     assert mesh.statuses(200, program("work"), 20) == [m.FAILED] * 200
 
 
-def test_an_idle_worker_that_was_stopped_for_memory_can_be_replaced():
+def test_idle_worker_that_was_stopped_under_memory_pressure_can_be_replaced():
     mesh = Mesh(0, {}, hosts=1)
     mesh.create(mesh.program, program("actor"))
     assert mesh.statuses(4, program("work", seconds=0.1), 5) == [m.INLINE] * 4
@@ -128,7 +128,7 @@ def test_an_idle_worker_that_was_stopped_for_memory_can_be_replaced():
     assert mesh.statuses(4, program("work"), 5) == [m.INLINE] * 4
 
 
-def test_distinct_task_names_do_not_hide_a_broken_host():
+def test_broken_host_is_detected_even_if_every_task_has_a_different_name():
     mesh, siblings, tasks = Mesh(0, {OTHER: "crashes"}), Siblings("f"), []
     for number in range(40):
         spec = mesh.program.core.new_spec(mesh.program.peer, f"f {number}", {"CPU": m.UNIT})

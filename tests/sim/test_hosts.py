@@ -33,7 +33,7 @@ def test_queued_tasks_spill_over_to_other_hosts(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_lossy_network_loses_no_task(seed: int) -> None:
+def test_every_task_runs_exactly_once_over_a_lossy_network(seed: int) -> None:
     sim = Simulation(seed, hosts=2, cpus=1)
     sim.cuts = 0.3
     driver = sim.driver("d")
@@ -349,7 +349,7 @@ def test_driver_reaches_warm_remote_workers_over_a_direct_link(seed: int) -> Non
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_direct_link_that_drops_half_its_messages_loses_no_task(seed: int) -> None:
+def test_every_task_runs_exactly_once_even_if_a_direct_link_drops_half_its_messages(seed: int) -> None:
     sim = Simulation(seed, hosts=3, cpus=1)
     driver = sim.driver("d")
     spec = sim.spec(driver, max_retries=0)
@@ -460,7 +460,7 @@ def test_results_stored_on_a_host_that_left_remain_readable_everywhere(seed: int
 
 @pytest.mark.parametrize("cuts", [0.0, 0.2])
 @pytest.mark.parametrize("seed", SEEDS)
-def test_host_that_leaves_during_work_causes_no_loss_or_rerun(seed: int, cuts: float) -> None:
+def test_results_are_neither_lost_nor_recomputed_when_a_busy_host_leaves(seed: int, cuts: float) -> None:
     sim = Simulation(seed, hosts=3, cpus=1)
     sim.cuts = cuts
     driver = sim.driver("d")

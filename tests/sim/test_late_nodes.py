@@ -28,7 +28,7 @@ def join(sim, total):
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_pending_tasks_actor_and_placement_group_start_when_a_suitable_node_joins(seed):
+def test_pending_tasks_and_actors_and_placement_groups_start_when_a_suitable_node_joins(seed):
     sim = Simulation(seed)
     sim.warnings = []
     driver = sim.driver("d")

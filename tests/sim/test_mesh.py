@@ -183,7 +183,7 @@ def test_partitioned_mesh_splits_in_two_and_merges_after_the_partition_heals(siz
     mesh.until(mesh.agree, 45)
 
 
-def test_node_that_receives_nothing_causes_no_false_death_of_others() -> None:
+def test_node_that_cannot_receive_messages_does_not_get_healthy_nodes_declared_dead() -> None:
     mesh = ready(8, 10)
     deaf = mesh.nodes[4]
     others = [node for node in mesh.nodes if node is not deaf]
@@ -197,7 +197,7 @@ def test_node_that_receives_nothing_causes_no_false_death_of_others() -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_closed_gossip_port_causes_no_false_death_and_hides_no_real_one(seed):
+def test_failure_detection_stays_accurate_when_a_nodes_gossip_port_is_closed(seed):
     mesh = ready(seed, 4 + seed % 12)
     walled, doomed = mesh.rng.sample(mesh.nodes, 2)
     subscribers = mesh.rng.sample(mesh.nodes, mesh.rng.randint(2, len(mesh.nodes)))
@@ -255,7 +255,7 @@ def test_mesh_converges_after_all_nodes_restart_within_a_second() -> None:
 
 
 @pytest.mark.parametrize("size", [3, 10])
-def test_ten_minutes_of_five_percent_packet_loss_cause_no_false_death(size: int) -> None:
+def test_live_nodes_are_not_declared_dead_during_ten_minutes_of_five_percent_packet_loss(size: int) -> None:
     mesh = ready(12, size, loss=0.05)
     mesh.run(600)
     assert not mesh.false_deaths()
@@ -485,7 +485,7 @@ def test_malformed_gossip_is_dropped() -> None:
     assert not mesh.false_deaths()
 
 
-def test_other_major_version_is_rejected_with_a_reason_and_other_minor_version_joins() -> None:
+def test_joining_node_is_rejected_for_a_major_version_mismatch_but_not_for_a_minor_one() -> None:
     mesh = ready(22, 2)
     newer = mesh.add([mesh.nodes[0]])
     assert newer.joined is None
@@ -504,7 +504,7 @@ def test_other_major_version_is_rejected_with_a_reason_and_other_minor_version_j
 
 
 @pytest.mark.slow
-def test_join_and_death_propagate_to_a_thousand_nodes() -> None:
+def test_a_thousand_nodes_promptly_learn_that_a_node_has_joined_or_died() -> None:
     mesh = ready(23, 1000)
     mesh.add([mesh.nodes[0]])
     assert mesh.until(mesh.agree, 10) < 3.0
@@ -587,7 +587,7 @@ def test_dead_and_departed_members_expire_from_the_table() -> None:
     mesh.nodes[0].core.check()
 
 
-def test_nodes_that_keep_stalling_cause_few_suspicions_and_no_deaths():
+def test_nodes_that_keep_stalling_are_rarely_suspected_and_never_declared_dead():
     mesh = ready(21, 40)
     for _ in range(30):
         for node in mesh.rng.sample([node for node in mesh.nodes if node.stopped_until < mesh.now], 2):
@@ -611,7 +611,7 @@ def test_members_with_event_loop_lag_wait_longer_for_a_silent_node(lag_s, dies):
     assert bool(mesh.false_deaths()) == dies
 
 
-def test_a_slow_handshake_with_a_new_member_causes_no_suspicion():
+def test_new_member_is_not_suspected_of_failure_because_of_a_slow_handshake():
     mesh = ready(30, 6)
     others, new = list(mesh.nodes), mesh.add([mesh.nodes[0]])
     mesh.until(lambda: all(new.name in node.core.members for node in others), 1)

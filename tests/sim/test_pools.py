@@ -34,7 +34,7 @@ def test_pool_scales_up_for_long_work_and_down_when_idle(seed: int) -> None:
     all_is_well(cloud)
 
 
-def test_short_work_starts_no_host() -> None:
+def test_pool_does_not_scale_up_for_a_short_burst_of_tasks() -> None:
     cloud = Cloud(1)
     cloud.join("worker", 4)
     cloud.ask("seed0", **POOL)
@@ -156,7 +156,7 @@ def test_pool_survives_the_simultaneous_death_of_its_leader_and_followers(seed: 
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_ten_rounds_of_host_turnover_rerun_no_task(seed: int) -> None:
+def test_tasks_are_never_rerun_while_hosts_repeatedly_join_and_leave(seed: int) -> None:
     """In each round a host joins, and another leaves gracefully while it has running tasks and needed results."""
     sim = Faulty(seed, None, hosts=3, cpus=1)
     driver, spec, tasks = sim.main, sim.spec(sim.main, max_retries=0), []

@@ -102,7 +102,7 @@ def test_without_retries_no_task_starts_twice_when_workers_are_killed(seed: int)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_random_kills_and_suspensions_lose_and_duplicate_no_result(seed: int) -> None:
+def test_random_kills_and_suspensions_never_lose_or_duplicate_a_result(seed: int) -> None:
     sim = Simulation(seed)
     driver = sim.driver("d")
     spec = sim.spec(driver, max_retries=-1)
@@ -296,7 +296,7 @@ def test_cancellation_affects_only_the_cancelled_tasks(seed: int) -> None:
     settle_down(sim, driver, tasks)
 
 
-def test_timed_out_task_is_killed_and_retried_then_fails() -> None:
+def test_task_that_keeps_timing_out_is_killed_on_each_attempt_and_finally_fails() -> None:
     sim = Simulation(1)
     driver = sim.driver("d")
     task = sim.submit(driver, sim.spec(driver, timeout_s=0.5, max_retries=1), program("hang"))

@@ -99,7 +99,7 @@ def test_tasks_are_listed_individually_and_can_be_filtered(sim: Watched) -> None
     assert [row[:2] for row in origin if row[0] == "origin"] == [("origin", (driver.peer, tasks[4].seq))]
 
 
-def test_filtering_by_task_id_returns_no_other_task(sim: Watched) -> None:
+def test_filtering_by_task_id_returns_only_that_task(sim: Watched) -> None:
     """The filters must also apply to an actor's running calls and to tasks that failed without running."""
     driver = sim.driver("d")
     handle = sim.create(driver, program("actor", lends=False))
