@@ -69,7 +69,7 @@ def test_poller_reads_only_the_new_descriptors_after_its_set_is_replaced() -> No
         pipe.close()
 
 
-def test_replacing_the_polled_set_keeps_a_descriptor_number_that_another_reader_has_reused() -> None:
+def test_replacing_the_polled_set_does_not_remove_a_reader_that_reused_a_closed_descriptors_number() -> None:
     # A library closes a socket of the set. Before the next `replace`, the pipe of a new process reuses its number.
     poller, gone, stays = Poller(), Pipe(), Pipe()
     seen: list[int] = []

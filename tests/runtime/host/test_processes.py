@@ -393,7 +393,7 @@ def test_subprocesses_of_tasks_are_killed_when_a_node_with_unread_reports_is_kil
     assert until(lambda: gone(child))
 
 
-def test_close_stops_the_forkserver_its_workers_and_their_subprocesses(node: StandIn, tmp_path: pathlib.Path) -> None:
+def test_close_stops_the_forkserver_and_all_its_descendants(node: StandIn, tmp_path: pathlib.Path) -> None:
     worker, child = spawn_with_child(node, tmp_path, "['sleep', '60']", "child.wait()")
     node.send("close")
     node.receive("closed")
@@ -407,7 +407,7 @@ for fd in sorted(os.listdir("/proc/self/fd"), key=int)[:-1]:  # the last is that
 """
 
 
-def test_worker_inherits_only_standard_streams_and_its_status_and_monitoring_memory(node: StandIn) -> None:
+def test_worker_inherits_only_the_standard_streams_and_the_shared_memory_used_for_monitoring(node: StandIn) -> None:
     node.spawn(1, DESCRIPTORS)
     output = node.wait_for_exit(1).stdout
     boxes = "/memfd:zmesh-boxes (deleted) False\n" * 2  # mmap keeps a duplicate
@@ -633,7 +633,7 @@ def test_stop_reports_what_the_node_is_waiting_for(home: pathlib.Path, monkeypat
     processes.reap(node.pid)
 
 
-def test_stop_waits_before_reporting_a_node_that_gives_no_reason_for_its_slow_shutdown(
+def test_stop_reports_an_unexplained_slow_shutdown_only_after_a_delay(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     progress: list[str] = []
@@ -666,7 +666,7 @@ def test_stop_does_not_signal_a_process_that_has_reused_the_pid(home: pathlib.Pa
 # Process utilities.
 
 
-def test_a_pid_that_is_gone_has_no_pidfd() -> None:
+def test_open_pidfd_returns_none_for_a_process_that_has_exited() -> None:
     child = subprocess.Popen(["true"])
     child.wait()
     assert processes.open_pidfd(child.pid) is None

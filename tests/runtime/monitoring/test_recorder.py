@@ -80,7 +80,7 @@ def test_ring_buffer_keeps_the_newest_runs_and_filters_by_end_time(recorders: Re
     )
 
 
-def test_failures_are_counted_by_line_and_each_run_keeps_its_traceback(recorders: Recorders) -> None:
+def test_failures_are_counted_per_source_line_and_each_run_keeps_its_traceback(recorders: Recorders) -> None:
     record, function = recorders.writer(1).record, spec("load")
     for seq in range(30):
         where = f'  File "/data/{"ab"[seq % 2]}.py", line 7, in load\n'
@@ -93,7 +93,7 @@ def test_failures_are_counted_by_line_and_each_run_keeps_its_traceback(recorders
     ] == [True] * 30
 
 
-def test_recorded_failures_function_names_and_tracebacks_are_bounded(recorders: Recorders) -> None:
+def test_recorder_limits_how_many_failures_and_function_names_and_tracebacks_it_keeps(recorders: Recorders) -> None:
     record = recorders.writer(1).record
     for seq in range(NAMES_MAX + 100):
         text = "x" * 100_000 + f'\n  File "a.py", line {seq}, in f\nKeyError: {seq}'
@@ -152,7 +152,9 @@ def test_unused_recorder_slot_takes_no_memory(recorders: Recorders) -> None:
     assert len(recorders.reader(4000).runs(0.0)) == RUN_BYTES
 
 
-def test_new_worker_inherits_no_records_from_a_predecessor_that_finished_no_task(recorders: Recorders) -> None:
+def test_new_worker_starts_with_empty_records_even_if_its_predecessor_never_finished_a_task(
+    recorders: Recorders,
+) -> None:
     writer = recorders.writer(1)
     writer.set_job(OWNER)
     writer.became_actor(run(spec("A"), 1, 0.0))

@@ -63,7 +63,7 @@ def test_transfers_to_and_from_a_remote_client_are_tunnelled(sides: list[Side]) 
         assert receiver.bytes_of(oid) == data
 
 
-def test_missing_object_dead_node_and_full_store_are_reported(sides: list[Side]) -> None:
+def test_transfer_reports_a_missing_object_or_a_dead_node_or_a_full_store(sides: list[Side]) -> None:
     a, b, *_ = sides
     b.add_member(a)
     b.fetch(a, 100)
@@ -79,7 +79,7 @@ def test_missing_object_dead_node_and_full_store_are_reported(sides: list[Side])
     assert b.full == [False, False, True]
 
 
-def test_segment_can_be_unmapped_after_serving_but_not_while_receiving(sides: list[Side]) -> None:
+def test_segment_can_be_unmapped_after_it_is_sent_but_not_while_it_is_being_received(sides: list[Side]) -> None:
     a, b, *_ = sides
     data = secrets.token_bytes(CHUNK_BYTES)
     a.offer(data)

@@ -188,7 +188,7 @@ def test_keyring_of_another_mesh_is_not_merged(path: str, tmp_path: pathlib.Path
         keyring.merged(other)
 
 
-def test_secret_cannot_be_printed_pickled_or_hashed() -> None:
+def test_secret_is_hidden_when_printed_and_cannot_be_pickled_or_hashed() -> None:
     secret = Secret(b"s" * 32)
     key = Key(secret, "now")
     assert "ssss" not in f"{secret!r} {secret} {key!r} {[secret]}"

@@ -39,7 +39,7 @@ def peers() -> Iterator[Callable[..., Peer]]:
         peer.close()
 
 
-def test_data_frames_acks_and_gossip_arrive_unchanged(peers: Any) -> None:
+def test_data_frames_and_acks_and_gossip_messages_all_arrive_unchanged(peers: Any) -> None:
     keys = new_keys()
     a, b = peers(A, keys), peers(B, keys)
     a.sockets.add_member(B, b.address, b.key.id)
@@ -143,7 +143,7 @@ def test_lost_connection_and_refused_reconnect_are_reported(peers: Any) -> None:
 
 
 @pytest.mark.parametrize("wrong", ["client", "server"])
-def test_wrong_key_delivers_no_messages(peers: Any, wrong: str) -> None:
+def test_messages_sent_with_the_wrong_key_are_not_delivered(peers: Any, wrong: str) -> None:
     right, other = new_keys("right"), new_keys("other")
     mixed = CurveKeys(
         "mixed",
@@ -345,7 +345,7 @@ def test_oversized_frame_closes_the_connection_and_the_next_frame_is_delivered(p
     context.term()
 
 
-def test_replayed_session_delivers_nothing(peers: Any) -> None:
+def test_messages_replayed_from_a_recorded_connection_are_not_delivered(peers: Any) -> None:
     keys = new_keys()
     a, b = peers(A, keys), peers(B, keys)
     with Relay("127.0.0.1", b.port) as relay:

@@ -23,7 +23,7 @@ def no_descriptor(*args):
     raise OSError(errno.EMFILE, "Too many open files")
 
 
-def test_job_log_keeps_other_lines_when_opening_or_writing_its_file_fails(tmp_path, monkeypatch):
+def test_job_log_loses_only_the_affected_line_when_its_file_cannot_be_opened_or_written(tmp_path, monkeypatch):
     logs, job, pwrite = job_logs.JobLogs(str(tmp_path)), bytes(16), os.pwrite
     with monkeypatch.context() as patch:
         patch.setattr(job_logs, "_File", no_descriptor)

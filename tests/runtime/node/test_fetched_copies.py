@@ -7,7 +7,7 @@ from zmesh._core.timers import Timers
 from zmesh._runtime.node import fetched_copies
 
 
-def test_retried_fetch_that_reuses_a_segment_leaves_no_retry_record(monkeypatch):
+def test_retry_state_is_cleared_when_a_retried_fetch_reuses_a_segment(monkeypatch):
     spares, segments = Mock(), Mock(used_bytes=1 << 30)
     spares.take.side_effect = [0, 7]  # a segment becomes free between the two attempts
     segments.accounting.capacity_bytes = 1 << 30

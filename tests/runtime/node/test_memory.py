@@ -37,7 +37,7 @@ def test_unlimited_or_unreadable_cgroup_is_ignored(cgroup: Path) -> None:
     assert 0 < MemoryGauge().read(0) < 0.8
 
 
-def test_node_limit_applies_to_the_memory_of_workers() -> None:
+def test_worker_memory_usage_is_measured_against_the_nodes_memory_limit() -> None:
     assert MemoryGauge(1000).read(2000) == 2.0
 
 

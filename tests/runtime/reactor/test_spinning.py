@@ -29,7 +29,7 @@ def test_busy_waiting_is_used_only_if_the_previous_wait_was_short() -> None:
     assert spinning.seconds(3.0) == 0.0
 
 
-def test_no_spinning_while_the_machine_is_overloaded() -> None:
+def test_busy_waiting_is_disabled_while_the_machine_is_overloaded() -> None:
     machine = Machine(running=4)  # two others, this one, and a thread of ZeroMQ
     assert machine.spinning.seconds(1.0) == 0.0
     machine.running = 3
@@ -46,7 +46,7 @@ def test_running_threads_are_counted_periodically_and_only_before_busy_waiting()
     assert machine.counted == 1
 
 
-def test_no_spinning_with_one_cpu() -> None:
+def test_busy_waiting_is_disabled_on_a_single_cpu() -> None:
     spinning = Spinning(8, 1, lambda: 1)
     spinning.waited(0.0)
     assert spinning.seconds(1.0) == 0.0

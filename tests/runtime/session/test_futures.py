@@ -35,7 +35,7 @@ def test_cancelling_a_future_as_it_completes_does_not_block_later_futures(future
     assert later.result(timeout=30) == 7
 
 
-def test_the_last_value_is_not_retained(futures):
+def test_value_of_the_last_completed_future_is_freed_when_the_future_is_deleted(futures):
     future = Future()
     futures.settle_later(future, set)
     value = weakref.ref(future.result(timeout=30))

@@ -115,7 +115,7 @@ def test_arena_frees_all_memory_except_that_of_an_array_still_in_use(tmp_path, m
         assert (survivor == 20).all()
 
 
-def test_arenas_shrink_to_the_limit_on_file_sizes():
+def test_arena_size_is_capped_by_the_file_size_limit():
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     allocator = extents.Extents(1 << 30, os.close)
     resource.setrlimit(resource.RLIMIT_FSIZE, (300_000, before[1]))
@@ -156,7 +156,7 @@ def test_the_child_of_a_killed_reader_can_still_read_an_inherited_array(tmp_path
 
 
 @pytest.mark.parametrize("compression", ["none", ""], ids=["spilling", "no spilling"])
-def test_client_without_arena_support_exchanges_objects(tmp_path, monkeypatch, compression):
+def test_clients_with_and_without_arena_support_can_read_each_others_objects(tmp_path, monkeypatch, compression):
     with serving(tmp_path, monkeypatch, compression) as node:
         new, old = connect(node, ALICE), connect(node, BOB)
         old._channel.packed_bytes_max = 0

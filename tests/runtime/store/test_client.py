@@ -623,7 +623,7 @@ def test_unexpected_descriptors_are_closed(node: Node) -> None:
     os.close(reader)
 
 
-def test_request_read_after_a_client_died_registers_no_segment(node: Node) -> None:
+def test_request_to_register_a_segment_is_refused_if_the_client_has_already_died(node: Node) -> None:
     """The node may learn of a death before it reads the last requests. Such a segment would never be dropped."""
     fd = _system.memory_file("late")
     os.ftruncate(fd, MIB)

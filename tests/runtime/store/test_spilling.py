@@ -110,7 +110,7 @@ def test_free_segment_is_dropped_instead_of_spilled(node: SpillingNode, alice: S
     assert alice.trim() == 0
 
 
-def test_spilled_segment_in_a_full_store_reports_no_space_rather_than_lost(
+def test_spilled_segment_that_does_not_fit_in_the_store_is_reported_as_out_of_space_and_not_as_lost(
     node: SpillingNode, alice: Store, bob: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(spilling, "FULL_WAIT_S", 0.1)

@@ -354,7 +354,7 @@ def test_an_error_names_the_part_that_cannot_be_pickled(path: str) -> None:
     assert str(caught.value).startswith(f"{path}: {reason}")
 
 
-def test_error_for_a_process_local_object_gives_advice() -> None:
+def test_pickling_error_for_a_lock_or_an_open_handle_suggests_creating_it_inside_the_task() -> None:
     with (
         open(os.devnull, "w") as file,
         contextlib.closing(sqlite3.connect(":memory:")) as connection,

@@ -114,7 +114,7 @@ def test_value_too_large_for_change_detection_causes_a_warning(slow_clock, caplo
     assert "zmesh.put" in message
 
 
-def test_snapshot_set_to_always_compare_detects_changes_even_if_comparison_is_slow(slow_clock, caplog):
+def test_compare_always_makes_a_snapshot_detect_changes_even_if_comparison_is_slow(slow_clock, caplog):
     table = np.zeros(3)
     snapshot = Snapshot("table", table)
     snapshot.compare_always()

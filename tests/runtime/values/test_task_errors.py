@@ -150,7 +150,7 @@ COMBINED = [
 
 
 @pytest.mark.parametrize("error", COMBINED, ids=lambda error: type(error).__name__)
-def test_error_is_an_instance_of_its_class_and_of_task_error(error: BaseException) -> None:
+def test_remote_error_is_an_instance_of_both_its_original_class_and_task_error(error: BaseException) -> None:
     result = round_trip(error)
     assert isinstance(result, TaskError)
     assert isinstance(result, type(error))
@@ -193,7 +193,7 @@ def test_exception_attributes_are_preserved() -> None:
     assert [str(error) for error in round_trip(ExceptionGroup("g", [KeyError(2)])).exceptions] == ["2"]
 
 
-def test_copyreg_reducer_for_a_builtin_exception_loses_no_attributes(
+def test_builtin_exception_keeps_its_attributes_despite_a_lossy_copyreg_reducer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """tblib, which dask imports, registers such reducers."""
@@ -383,7 +383,9 @@ def test_mesh_error_is_not_wrapped(error: WorkerDiedError) -> None:
 
 
 @pytest.mark.parametrize("error", COMBINED, ids=lambda error: type(error).__name__)
-def test_error_propagated_through_three_tasks_is_still_its_own_class_and_a_task_error(error: BaseException) -> None:
+def test_error_propagated_through_three_tasks_keeps_its_original_class_and_remains_a_task_error(
+    error: BaseException,
+) -> None:
     inner = round_trip(error)
     outer: Any = unpack_error(pack_error(raised(unpack_error(pack_error(raised(inner), "middle", 2))), "outer", 1))
     assert isinstance(outer, TaskError)
@@ -505,7 +507,7 @@ class ImmutableError(Exception):
         raise AttributeError("immutable")
 
 
-def test_an_immutable_error_takes_notes_and_stays_immutable():
+def test_immutable_error_supports_add_note_and_otherwise_stays_immutable():
     result = round_trip(ImmutableError())
     result.add_note("a note")
     assert result.__notes__ == ["a note"]

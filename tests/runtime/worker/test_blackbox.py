@@ -131,7 +131,7 @@ def test_an_actor_also_records_the_last_call_that_it_started() -> None:
     assert (box.caller, box.call) == (b"", 0)
 
 
-def test_status_record_has_the_function_name_and_whether_it_may_be_retried() -> None:
+def test_status_record_stores_the_function_name_and_whether_the_task_may_be_retried() -> None:
     boxes = BlackBoxes(2)
     assert boxes.label(1) == ("", False)
     label = boxes.label_writer(1)

@@ -208,7 +208,7 @@ def test_environment_variables_select_the_cache_directory(monkeypatch: pytest.Mo
 
 
 @pytest.mark.usefixtures("process")
-def test_entering_a_runtime_env_sets_env_vars_working_directory_and_import_path(
+def test_entering_a_runtime_env_sets_the_env_vars_and_the_working_directory_and_the_import_path(
     root: pathlib.Path, tmp_path: pathlib.Path
 ) -> None:
     (tmp_path / "wd").mkdir()
@@ -396,7 +396,9 @@ def test_cache_entry_without_a_manifest_is_rebuilt_once_it_is_unused(root):
 
 @pytest.mark.usefixtures("any_file_system")
 @pytest.mark.parametrize("is_root", [False, True])
-def test_working_dir_copy_has_all_files_and_new_files_do_not_affect_the_original(tmp_path, monkeypatch, is_root):
+def test_working_dir_copy_is_complete_and_adding_files_to_it_leaves_the_original_unchanged(
+    tmp_path, monkeypatch, is_root
+):
     monkeypatch.setattr(os, "access", lambda path, mode: is_root)
     (tmp_path / "a").mkdir()
     writes("x")(str(tmp_path / "a/sub"))
