@@ -201,7 +201,7 @@ def test_the_list_of_commands_fits_into_80_columns() -> None:
         assert max(map(len, help_text.splitlines())) <= 80
 
 
-def test_map_shows_stderr_on_stderr(node: None) -> None:
+def test_map_forwards_the_stderr_of_a_job_to_its_own_stderr(node: None) -> None:
     result = zmesh("map", "echo out; echo err >&2; : {}", ":::", "1")
     assert (result.stdout, result.stderr) == ("out\n", "err\n")
 
@@ -237,7 +237,7 @@ def _is_sleep(pid: str) -> bool:
         return False
 
 
-def test_up_starts_a_node_status_shows_it_and_down_stops_it() -> None:
+def test_status_shows_a_node_that_is_started_with_up_and_stopped_with_down() -> None:
     assert "no node named" in zmesh("status").stderr
     up = zmesh("up", "--num-cpus", "3", "--resources", '{"disk": 2}')
     assert up.returncode == 0
@@ -375,7 +375,7 @@ def test_a_foreground_node_exits_when_it_is_stopped_or_killed_externally() -> No
         (["mpa"], 2, "Did you mean map?"),
     ],
 )
-def test_invalid_arguments_give_advice_without_a_traceback(
+def test_invalid_arguments_are_explained_without_a_traceback(
     words: list[str], code: int, text: str, request: pytest.FixtureRequest
 ) -> None:
     if words[0] == "map":
@@ -514,7 +514,7 @@ def test_stack_shows_a_worker_that_holds_the_gil(tmp_path: pathlib.Path) -> None
         ("key import </bin/sh", 2, "zmesh: this is not a key: "),
     ],
 )
-def test_closed_full_or_binary_standard_streams_cause_at_most_a_one_line_error(
+def test_an_unusable_standard_stream_causes_at_most_a_one_line_error(
     line: str, code: int, text: str, request: pytest.FixtureRequest
 ) -> None:
     if line.startswith("map"):

@@ -36,7 +36,9 @@ def completed(line: str, cwd: Path) -> list[str]:
         ("zmesh map --call shapes:a", ["shapes:area"]),
     ],
 )
-def test_shell_completion_offers_commands_flags_and_functions(tmp_path: Path, line: str, offered: list[str]) -> None:
+def test_shell_completion_offers_the_matches_for_a_partial_command_line(
+    tmp_path: Path, line: str, offered: list[str]
+) -> None:
     (tmp_path / "shapes.py").write_text("def area(x): ...\ndef length(x): ...\n")
     assert completed(line, tmp_path) == offered
 

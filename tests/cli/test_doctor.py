@@ -102,7 +102,7 @@ def test_doctor_reports_a_member_that_cannot_reach_another_member():
 
 
 @pytest.mark.slow
-def test_doctor_reports_an_unrunnable_command_in_the_leave_when_option():
+def test_doctor_reports_a_preemption_notice_command_that_cannot_run():
     lifecycle.start("default", {"num_cpus": 1, "store_bytes": 1 << 26, "leave_when": "no-such-curl | grep -q TRUE"})
     try:
         until(lambda: lifecycle.check_host()[-1]["name"] == "notice")

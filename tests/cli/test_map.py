@@ -75,13 +75,13 @@ def test_the_py_flag_evaluates_python_code_for_each_input_line(words: list[str],
     assert (result.stdout, result.stderr, result.returncode) == (out, "", 0)
 
 
-def test_the_first_job_of_a_worker_imports_nothing() -> None:
+def test_a_worker_has_the_job_modules_preloaded_but_not_click() -> None:
     """The fork server preloads the modules that run jobs, but not the command-line parser."""
     result = zmesh("map", "--py", "['zmesh_cli.map.jobs.shell' in sys.modules, 'click' in sys.modules]", text="x\n")
     assert result.stdout == "[True, False]\n"
 
 
-def test_nonblocking_streams_lose_no_data() -> None:
+def test_map_does_not_lose_data_on_nonblocking_pipes() -> None:
     """Node.js hands such pipes to its children."""
     (source, input_writer), (output_reader, target) = os.pipe(), os.pipe()
     os.set_blocking(source, False)
@@ -100,7 +100,7 @@ def test_nonblocking_streams_lose_no_data() -> None:
     os.close(source)
 
 
-def test_a_short_write_fails_even_with_unbuffered_output(tmp_path: Path) -> None:
+def test_a_partial_write_is_reported_as_an_error_even_with_unbuffered_output(tmp_path: Path) -> None:
     line = f"ulimit -f 1000; head -c 1023900 /dev/zero > out; {ZMESH} map --dry-run {'x' * 200} ::: a >> out"
     options = {"env": os.environ | {"PYTHONUNBUFFERED": "1", "ZMESH_NODE": "local"}, "cwd": tmp_path, "timeout": 60}
     result = subprocess.run(["bash", "-c", line], capture_output=True, check=False, **options)
@@ -239,7 +239,7 @@ def test_resume_skips_a_completed_job_even_if_its_slot_number_changes(tmp_path: 
 
 
 @pytest.mark.parametrize("flag", ["--line-buffer", "-u"])
-def test_results_are_saved_despite_live_output_flags(tmp_path: Path, flag: str) -> None:
+def test_result_files_are_saved_even_when_output_is_printed_live(tmp_path: Path, flag: str) -> None:
     zmesh("map", flag, "--results", "out", "echo", ":::", "a", cwd=tmp_path)
     assert (tmp_path / "out/1/a/stdout").read_text() == "a\n"
 
@@ -279,7 +279,7 @@ def test_an_import_failure_is_reported_in_one_line(tmp_path: Path, words: list[s
         "rm -f log; { MAP -j1 'echo {} >&3' ::: a b; echo c >&3; } 3>> log; cat log",
     ],
 )
-def test_jobs_inherit_niceness_affinity_limits_and_descriptors(tmp_path: Path, line: str) -> None:
+def test_jobs_inherit_the_same_process_attributes_as_in_a_shell_loop(tmp_path: Path, line: str) -> None:
     """The reference is a shell loop that runs the same commands as its own children."""
     loop = tmp_path / "loop"
     references = 'for x in "${@:3}"; do eval "${command/"{}"/$x}"; done'
@@ -391,7 +391,7 @@ def test_cleanup_keeps_an_input_file_until_its_last_job_finishes(tmp_path: Path)
 
 
 @pytest.mark.usefixtures("other")
-def test_the_return_flag_expands_patterns_keeps_file_modes_and_reports_missing_files(tmp_path: Path) -> None:
+def test_the_return_flag_fetches_matching_files_with_their_modes_and_reports_missing_files(tmp_path: Path) -> None:
     return_flags = ["--return", "*.sh", "--return", "folder", "--return", "absent", "--env", "make"]
     make = {
         "BASH_FUNC_make%%": "() { mkdir folder; touch folder/a $1.sh; chmod 700 $1.sh; }",
@@ -429,7 +429,7 @@ def test_the_return_flag_works_with_the_pipe_flag(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("other")
-def test_the_trc_flag_transfers_the_file_of_each_argument_of_a_job(tmp_path: Path) -> None:
+def test_the_trc_flag_transfers_files_for_every_argument_of_a_job(tmp_path: Path) -> None:
     (tmp_path / "out").mkdir()
     for name in "ab":
         (tmp_path / name).write_text(name)
@@ -477,7 +477,7 @@ def test_a_job_is_rerun_if_its_host_dies_with_unread_output(other: int, tmp_path
 
 
 @pytest.mark.usefixtures("other")
-def test_a_job_on_another_host_has_that_hosts_node_name_in_its_environment() -> None:
+def test_a_remote_job_finds_the_name_of_its_node_in_an_environment_variable() -> None:
     assert zmesh("map", "--on", "other", "echo $ZMESH_NODE", ":::", "x").stdout == "other x\n"
 
 
@@ -549,7 +549,7 @@ def test_a_worker_death_fails_only_one_job_of_its_batch(tmp_path: Path) -> None:
         *("printenv _ SHLVL PWD", "time true", "exit", "VARIABLE=1 printenv VARIABLE", "./script"),
     ],
 )
-def test_bypassing_the_shell_does_not_change_results(tmp_path: Path, command: str) -> None:
+def test_commands_that_bypass_the_shell_give_the_same_results_as_in_bash(tmp_path: Path, command: str) -> None:
     (tmp_path / "script").write_text("echo script $1\n")
     (tmp_path / "script").chmod(0o755)
     environment = {
@@ -682,7 +682,7 @@ def test_waiting_for_free_memory_is_reported() -> None:
 
 
 @pytest.mark.slow
-def test_the_dead_node_error_advises_rerunning_the_command_not_calling_init(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_map_advises_rerunning_the_command_when_its_node_dies(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZMESH_NODE", "mortal")
     zmesh("up")
     pid = json.loads(zmesh("status", "--json").stdout)["pid"]
@@ -716,7 +716,7 @@ def test_a_file_stored_with_zmesh_put_is_available_until_zmesh_drop(tmp_path: Pa
 
 
 @pytest.mark.slow
-def test_listing_stored_files_starts_no_actor() -> None:
+def test_listing_stored_files_does_not_start_an_actor() -> None:
     other = os.environ | {"ZMESH_NODE": "empty"}
     zmesh("up", env=other)
     try:
@@ -769,7 +769,7 @@ def test_the_predicted_length_of_an_argument_matches_what_it_adds_to_a_command(w
 @pytest.mark.parametrize(
     "records", [RecordFormat(), RecordFormat(start=b"3", end=b""), RecordFormat(lines=3), RecordFormat(end=b"\n1")]
 )
-def test_splitting_input_into_blocks_keeps_records_whole_and_loses_no_data(
+def test_splitting_input_into_blocks_never_cuts_or_loses_a_record(
     tmp_path: Path, size: int, records: RecordFormat
 ) -> None:
     text = b"".join(b"%d\n" % number for number in range(40)) + b"end"
@@ -804,7 +804,7 @@ def test_splitting_input_into_blocks_keeps_records_whole_and_loses_no_data(
         ("now,done=50%", [0, 3, 0], True, True, 34),
     ],
 )
-def test_halt_policy_decides_when_to_stop_and_the_exit_code(
+def test_the_halt_policy_determines_the_exit_code_and_when_to_stop(
     when: str, codes: list[int], soon: bool, now: bool, code: int
 ) -> None:
     halt = HaltPolicy(when)

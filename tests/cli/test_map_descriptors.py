@@ -19,7 +19,7 @@ def start(task):
 
 
 @pytest.mark.parametrize(("owner", "name"), [(Shell, "start"), (_system, "watch_process")])
-def test_a_job_that_fails_to_start_leaks_no_pipes(monkeypatch, owner, name):
+def test_a_job_that_fails_to_start_does_not_leak_pipes(monkeypatch, owner, name):
     monkeypatch.setattr(owner, name, Mock(side_effect=OSError(errno.ENOMEM, "no memory")))
     before = len(list(_system.open_descriptors()))
     with pytest.raises(OSError, match="no memory"):

@@ -122,7 +122,7 @@ def test_map_does_not_upload_a_module_that_contains_a_gitignored_file(tmp_path, 
 @pytest.mark.parametrize(
     ("text", "flags"), [('{"a": 1}\n\n{"a": 2}\n \n', ["--json"]), ("a,b\n1,x\n\n2,y\n", ["-C", ",", "--header", ":"])]
 )
-def test_map_skips_the_byte_order_mark_and_empty_lines_of_json_and_tables(text, flags):
+def test_map_skips_byte_order_marks_and_empty_lines_in_structured_input(text, flags):
     command = [os.path.join(os.path.dirname(sys.executable), "zmesh"), "map", "-k", *flags, "--py", "x['a']"]
     result = subprocess.run(
         command, input=WAYS["notepad"](text), capture_output=True, env=os.environ | {"ZMESH_NODE": "local"}

@@ -99,13 +99,13 @@ def test_timeline_writes_a_trace_to_the_output_path(tmp_path: Any) -> None:
         (["debug", "3"], 0, ""),
     ],
 )
-def test_invalid_arguments_give_advice(words: list[str], code: int, message: str) -> None:
+def test_invalid_arguments_are_explained_without_a_traceback(words: list[str], code: int, message: str) -> None:
     result = zmesh(*words)
     assert (result.returncode, message in result.stderr) == (code, True), result.stderr
     assert "Traceback" not in result.stderr
 
 
-def test_tasks_of_a_killed_driver_count_as_cancelled_not_failed() -> None:
+def test_tasks_of_a_killed_driver_count_as_cancelled_rather_than_failed() -> None:
     program = """
 import os, signal, zmesh
 zmesh.init("auto")
@@ -133,7 +133,7 @@ def test_a_log_filter_with_catastrophic_backtracking_is_rejected():
     assert "not a valid regular expression" in zmesh("logs", "--grep", "a{99999999999999}").stderr
 
 
-def test_names_and_output_of_tasks_cannot_control_the_terminal():
+def test_terminal_control_characters_in_task_names_and_output_are_escaped():
     program = r"""
 import zmesh
 def task():
