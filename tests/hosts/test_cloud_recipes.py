@@ -143,7 +143,7 @@ def test_the_kubernetes_pool_starts_a_valid_pod_with_the_declared_cpu_count(tmp_
     assert words[:4] == ["delete", "pod", "spot-7", "--ignore-not-found"]
 
 
-def test_the_dockerfile_copies_what_the_package_needs_and_the_examples_start_a_node():
+def test_the_dockerfile_copies_the_required_files_and_containers_run_a_foreground_node():
     lines = (ROOT / "Dockerfile").read_text().splitlines()
     copied = {path for line in lines if line.startswith("COPY ") for path in line.split()[1:-1]}
     assert all((ROOT / path).exists() for path in copied)

@@ -40,7 +40,7 @@ def test_a_job_survives_losing_its_submitter_and_two_of_the_three_hosts_that_sto
     assert all(map(gone, job.pids()))
 
 
-def test_a_partitioned_mesh_runs_a_job_on_both_sides_until_it_heals(four: Cluster) -> None:
+def test_a_job_runs_on_both_sides_of_a_partition_until_the_partition_heals(four: Cluster) -> None:
     job = Job(four, restarts=1)
     until(job.pids)
     runner = [four.node_id(host) for host in range(4)].index(job.node())

@@ -169,7 +169,7 @@ def test_both_sides_of_a_partition_keep_working_and_merge_again(three: Cluster) 
     assert len(three.ask(0, "print(json.dumps(work_on(3, 1)))")) == 3
 
 
-def test_a_four_second_partition_loses_no_task_or_member(three: Cluster) -> None:
+def test_tasks_and_members_survive_a_four_second_partition(three: Cluster) -> None:
     code = """
 refs = [where.remote(0.1) for _ in range(150)]
 print('started', flush=True)

@@ -184,7 +184,7 @@ def test_a_simulated_host_inherits_no_zmesh_env_vars_and_uses_the_given_config_d
     assert tmp_path.exists()
 
 
-def test_run_supports_input_output_and_a_timeout(hosts: Hosts) -> None:
+def test_running_a_command_on_a_simulated_host_supports_standard_streams_and_a_timeout(hosts: Hosts) -> None:
     done = hosts.run(0, ["sh", "-c", "cat; echo oops >&2; exit 3"], input="in")
     assert (done.returncode, done.stdout, done.stderr) == (3, "in", "oops\n")
     begun = time.monotonic()

@@ -10,7 +10,7 @@ from tests.until import until
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_not()), reason=why_not() or "namespaces are permitted")]
 
 
-def test_sixteen_hosts_join_stay_alive_and_are_shared_fairly():
+def test_a_mesh_of_sixteen_hosts_is_stable_and_is_shared_fairly():
     measured = dict(measure(16))
     assert measured.keys() == ROWS.keys()
     assert (measured["failed"], measured["false_deaths"], measured["reach"]) == (0, 0, 100)

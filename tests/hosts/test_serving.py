@@ -43,7 +43,7 @@ def test_a_partitioned_mesh_serves_on_both_sides_and_the_later_version_wins(thre
     until(lambda: fetch(three, 0) == "HTTPError")  # 404
 
 
-def test_serve_deploys_fails_over_and_deletes_when_each_node_gossips_with_only_some_members():
+def test_a_serve_application_fails_over_when_each_node_gossips_with_only_some_members():
     with Cluster(6) as cluster:
         cluster.start()
         deploy(cluster, 0, "first", 1)
