@@ -175,7 +175,7 @@ def test_an_event_set_in_another_concurrency_group_wakes_its_waiter(any_mesh, wa
 
 
 @with_processes
-def test_calls_in_a_concurrency_group_can_stream_be_cancelled_and_exit(any_mesh, tmp_path):
+def test_concurrency_groups_support_streaming_and_cancellation_and_actor_exit(any_mesh, tmp_path):
     actor = Grouped.remote()
     assert get(list(in_group(actor.count, "io").remote(3))) == [0, 1, 2]
     ref = in_group(actor.wait, "health").remote(tmp_path / "began")

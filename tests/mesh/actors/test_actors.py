@@ -164,7 +164,7 @@ def test_a_method_exception_keeps_its_class_and_the_actor_survives(mesh: None) -
     assert zmesh.get(counter.add.remote()) == 1
 
 
-def test_retry_exceptions_runs_a_method_again(mesh: None) -> None:
+def test_a_method_is_retried_only_for_the_exceptions_selected_for_retry(mesh: None) -> None:
     counter = Counter.remote()
     with pytest.raises(KeyError):
         zmesh.get(counter.fail_until.options(max_task_retries=1, retry_exceptions=[KeyError]).remote(9))
@@ -329,7 +329,7 @@ def test_kill_stops_an_actor_that_is_still_pending(mesh: None) -> None:
             zmesh.get(ref, timeout=60)
 
 
-def test_kill_with_no_restart_false_restarts_the_actor(mesh: None) -> None:
+def test_a_killed_actor_restarts_if_the_kill_call_allows_restarts(mesh: None) -> None:
     counter = Counter.options(max_restarts=1, max_task_retries=-1).remote()
     assert zmesh.get(counter.add.remote()) == 1
     zmesh.kill(counter, no_restart=False)
@@ -659,7 +659,7 @@ def test_calls_beyond_max_pending_calls_are_rejected(mesh: None, tmp_path: pathl
 
 
 @pytest.mark.slow
-def test_cancel_drops_a_queued_call_and_rejects_force(mesh: None, tmp_path: pathlib.Path) -> None:
+def test_a_queued_call_can_be_cancelled_but_forced_cancellation_is_rejected(mesh: None, tmp_path: pathlib.Path) -> None:
     counter = Counter.remote()
     running, behind = counter.stay.remote(tmp_path / "end"), counter.add.remote()
     zmesh.cancel(behind)
@@ -730,7 +730,7 @@ def test_a_name_resolves_to_its_actor_and_is_released_when_it_dies(mesh: None) -
 
 
 @pytest.mark.slow
-def test_concurrent_get_if_exists_creates_one_actor(mesh: None) -> None:
+def test_concurrent_requests_to_get_or_create_a_named_actor_create_only_one_actor(mesh: None) -> None:
     @zmesh.remote
     def take() -> Any:
         return Counter.options(name="one", get_if_exists=True).remote()

@@ -50,7 +50,9 @@ class Idle:
         lambda ref: ZMESH.get_actor(5),
     ],
 )
-def test_a_non_ref_or_non_handle_raises_both_type_error_and_value_error(call: Callable[[Any], Any]) -> None:
+def test_the_error_for_an_invalid_ref_or_handle_is_both_a_type_error_and_a_value_error(
+    call: Callable[[Any], Any],
+) -> None:
     ref = same.remote(1)
     with pytest.raises(ArgumentError) as caught:
         call(ref)

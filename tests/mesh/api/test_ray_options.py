@@ -84,7 +84,7 @@ def test_py_modules_of_an_actor_work_when_a_task_creates_it(tmp_path: pathlib.Pa
     assert zmesh.get(make.remote(actor)) == "here"
 
 
-def test_a_label_selector_matches_a_node_or_is_unschedulable() -> None:
+def test_a_task_with_a_label_selector_is_schedulable_only_if_a_node_matches() -> None:
     here = variables_of_task.options(label_selector={"zone": "a"})
     assert zmesh.get(here.options(scheduling_strategy="SPREAD").remote()) == ("job", "job")
     assert zmesh.get(Inspector.options(label_selector={"zone": "a"}).remote().variables.remote()) == ("job", "job")
@@ -98,7 +98,7 @@ def test_a_label_selector_matches_a_node_or_is_unschedulable() -> None:
 
 
 @pytest.mark.parametrize("selector", [{"zone": "in(b, a)"}, {"zone": "!b"}, {"zone": "!in(b,c)"}, {"color": "!red"}])
-def test_a_label_selector_supports_in_and_negation(selector: Any) -> None:
+def test_a_label_selector_supports_set_membership_and_negation(selector: Any) -> None:
     assert zmesh.get(variables_of_task.options(label_selector=selector).remote()) == ("job", "job")
     assert zmesh.get(Inspector.options(label_selector=selector).remote().variables.remote()) == ("job", "job")
 
@@ -115,7 +115,7 @@ def test_every_form_of_unmatched_selector_is_unschedulable() -> None:
             zmesh.get(ref)
 
 
-def test_node_label_scheduling_supports_in_not_in_and_does_not_exist() -> None:
+def test_node_label_scheduling_supports_membership_and_absence_operators() -> None:
     for hard in ({"zone": In("b", "a")}, {"zone": NotIn("b")}, {"color": DoesNotExist()}):
         strategy = NodeLabelSchedulingStrategy(hard)
         assert zmesh.get(variables_of_task.options(scheduling_strategy=strategy).remote()) == ("job", "job")
@@ -268,7 +268,7 @@ def test_an_async_function_cannot_be_a_task() -> None:
         zmesh.remote(function)
 
 
-def test_a_threaded_call_can_poll_is_canceled() -> None:
+def test_a_threaded_call_can_check_whether_it_was_cancelled() -> None:
     @zmesh.remote(max_concurrency=2)
     class Patient:
         def __init__(self) -> None:

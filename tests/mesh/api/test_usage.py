@@ -200,7 +200,7 @@ def test_refs_of_a_mesh_that_was_shut_down_are_refused_as_arguments() -> None:
     assert zmesh.get(two.remote(1)) == (1, 2, 3)
 
 
-def test_shutdown_raises_in_other_waiting_threads() -> None:
+def test_threads_waiting_for_a_ref_get_an_error_at_shutdown() -> None:
     @zmesh.remote
     def nap() -> None:
         time.sleep(60)

@@ -78,7 +78,7 @@ def fill(number: int) -> Any:
 
 
 @pytest.mark.slow
-def test_scaling_down_busy_hosts_loses_no_task(nodes: Nodes) -> None:
+def test_tasks_are_not_lost_when_busy_hosts_are_scaled_down(nodes: Nodes) -> None:
     first = nodes.start()
     pools.apply(POOL | {"max": 0}, first.name)
     zmesh.init(first.name)

@@ -81,7 +81,7 @@ def descriptors() -> int:
 
 
 @pytest.mark.slow
-def test_node_churn_leaks_no_descriptors_or_links(nodes: Nodes) -> None:
+def test_repeated_node_failures_do_not_leak_descriptors_or_links(nodes: Nodes) -> None:
     here = nodes.start()
     zmesh.init(here.name)
     counts = []

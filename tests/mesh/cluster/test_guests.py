@@ -93,7 +93,7 @@ def busy(status: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 @pytest.mark.slow
-def test_a_remote_client_listens_on_no_port_and_is_not_listed_as_a_node(shared_mesh: Nodes) -> None:
+def test_a_remote_client_neither_listens_on_a_port_nor_is_listed_as_a_node(shared_mesh: Nodes) -> None:
     context = zmesh.init(shared_mesh.all[0].address)
     assert zmesh.get(double.remote(1)) == 2
     assert listening(shared_mesh.all[0].pid)
@@ -103,7 +103,7 @@ def test_a_remote_client_listens_on_no_port_and_is_not_listed_as_a_node(shared_m
     assert len(shared_mesh.await_members(shared_mesh.all[0], 3)) == 3
 
 
-def test_a_remote_client_that_exits_or_is_killed_leaks_nothing(shared_mesh: Nodes) -> None:
+def test_resources_of_a_remote_client_are_freed_when_it_exits_or_is_killed(shared_mesh: Nodes) -> None:
     code = """
 import os, sys, numpy, zmesh
 zmesh.init(sys.argv[1])
@@ -159,7 +159,7 @@ def test_a_remote_client_raises_when_no_member_is_reachable(nodes: Nodes, monkey
 
 
 @pytest.mark.slow
-def test_a_remote_client_loses_no_task_when_its_connections_are_cut(shared_mesh: Nodes) -> None:
+def test_tasks_of_a_remote_client_complete_even_if_its_connections_are_cut(shared_mesh: Nodes) -> None:
     host, port = lifecycle.parse_address(shared_mesh.all[0].address)
     with Relay(host, port) as relay:
         zmesh.init(f"127.0.0.1:{relay.port}")
@@ -176,7 +176,7 @@ def test_an_invalid_address_is_rejected(address: str, nodes: Nodes) -> None:
         zmesh.init(address)
 
 
-def test_a_missing_key_a_wrong_key_and_a_closed_port_have_distinct_errors(nodes: Nodes, tmp_path: Any) -> None:
+def test_init_distinguishes_a_missing_key_from_a_wrong_key_and_from_a_closed_port(nodes: Nodes, tmp_path: Any) -> None:
     from zmesh._runtime.network.keyring import Keyring
 
     with pytest.raises(ConfigError, match="key"):

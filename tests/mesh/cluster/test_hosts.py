@@ -228,7 +228,7 @@ def test_refs_inside_values_work_from_any_host(three: list[lifecycle.RunningNode
     assert values[1] == "small"
 
 
-def test_nested_tasks_streams_and_cancellation_work_across_hosts(three: list[lifecycle.RunningNode]) -> None:
+def test_nested_tasks_and_streams_and_cancellation_all_work_across_hosts(three: list[lifecycle.RunningNode]) -> None:
     _, b, _ = three
 
     @zmesh.remote
@@ -275,7 +275,7 @@ def test_nodes_can_join_after_the_seed_node_has_died(nodes: Nodes) -> None:
 
 
 @pytest.mark.slow
-def test_a_driver_that_is_killed_leaves_no_worker_on_other_nodes(nodes: Nodes) -> None:
+def test_workers_on_other_nodes_exit_when_their_driver_is_killed(nodes: Nodes) -> None:
     a, b = nodes.start(), nodes.start()
     nodes.await_members(a, 2)
     script = (
@@ -431,7 +431,7 @@ def test_by_default_a_node_listens_only_on_loopback_and_exposes_no_secret(nodes:
     assert not [form for form in shown if form in seen]
 
 
-def test_a_node_private_to_one_driver_listens_on_no_port() -> None:
+def test_a_node_private_to_one_driver_does_not_listen_on_any_port() -> None:
     zmesh.init("local", num_cpus=1)
     pid = zmesh.status()["pid"]
     assert listening(*family(pid)) == []

@@ -180,7 +180,7 @@ def test_daemon_threads_print_nothing_at_exit() -> None:
         (None, None),
     ],
 )
-def test_the_port_is_optional_and_a_bare_name_is_not_an_address(
+def test_an_address_may_omit_the_port_but_cannot_be_a_bare_name(
     text: str | None, address: tuple[str, int] | None
 ) -> None:
     assert parse_remote_address(text) == address

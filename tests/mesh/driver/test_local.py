@@ -205,7 +205,7 @@ def test_workers_that_have_ended_leave_no_descriptor_open() -> None:
     assert [count() for _ in range(8)][-1] < before + 8, "each worker opens two descriptors"
 
 
-def test_arguments_results_and_put_values_are_copies() -> None:
+def test_local_mode_copies_values_instead_of_sharing_them() -> None:
     @zmesh.remote
     def change(array: Any) -> Any:
         array[0] = 1
@@ -243,7 +243,7 @@ def test_an_actor_exits_when_its_last_handle_is_dropped() -> None:
     assert ended
 
 
-def test_local_mode_supports_retries_cancel_and_kill() -> None:
+def test_local_mode_can_retry_or_cancel_calls_and_kill_actors() -> None:
     tries = []
 
     @zmesh.remote(retry_exceptions=[KeyError])

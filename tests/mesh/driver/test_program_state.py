@@ -37,7 +37,7 @@ class Looker:
         return zmesh.get(look_through_another.remote())
 
 
-def test_tasks_and_actors_inherit_cwd_environment_and_sys_path(
+def test_tasks_and_actors_inherit_cwd_and_env_vars_and_sys_path_from_the_driver(
     tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first = zmesh.get([look.remote(), look_through_another.remote()])

@@ -80,7 +80,7 @@ def window(tmp_path: pathlib.Path) -> Iterator[Window]:
 
 
 @pytest.mark.slow
-def test_ctrl_c_reaches_only_the_driver_and_a_hang_up_stops_everything(window: Window) -> None:
+def test_ctrl_c_reaches_only_the_driver_but_closing_the_terminal_stops_all_processes(window: Window) -> None:
     _, node, worker, *why = window.read_until(b"!").split()
     assert b" ".join(why) == b"No such device or address", "a task that could ask for a password would be stopped"
     os.write(window.terminal, b"\x03")

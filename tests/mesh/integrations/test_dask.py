@@ -202,7 +202,7 @@ def test_a_persisted_collection_can_be_pickled():
     assert pickle.loads(saved).compute(scheduler="sync").tolist() == list(range(0, 20, 2))
 
 
-def test_shuffles_reuse_one_actor_without_mixing_rows_and_replace_it_if_it_dies():
+def test_shuffles_share_one_actor_without_mixing_rows_and_survive_its_death():
     import dask.bag
 
     def groups(count):

@@ -47,7 +47,7 @@ def here(offset: int = 0) -> int:
     return sys._getframe(1).f_lineno + offset
 
 
-def test_a_put_object_lists_its_call_site_and_readers(mesh: None) -> None:
+def test_an_object_created_by_put_is_listed_with_its_call_site_and_readers(mesh: None) -> None:
     ref, line = zmesh.put(numpy.zeros(ITEMS)), here()
     (row,) = list_objects()
     assert row["made_at"] == f"{__file__}:{line}"
@@ -67,7 +67,7 @@ def test_a_put_object_lists_its_call_site_and_readers(mesh: None) -> None:
     assert list_objects() == []
 
 
-def test_a_task_result_lists_its_call_site(mesh: None) -> None:
+def test_a_task_result_is_listed_with_its_call_site(mesh: None) -> None:
     first, line = zeros.remote(), here()
     zmesh.get(first)
     second, later = zeros.remote(ITEMS + 1), here()

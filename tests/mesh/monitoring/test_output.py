@@ -84,7 +84,7 @@ for number in range(200):
     assert lines == [f"(say pid=N) {number}" for number in range(200)]
 
 
-def test_output_of_tasks_actors_and_maps_is_flushed_at_exit(tmp_path: pathlib.Path) -> None:
+def test_all_worker_output_is_flushed_when_the_driver_exits(tmp_path: pathlib.Path) -> None:
     """The program exits normally, with unread results and running tasks."""
     lines = output(
         tmp_path,
@@ -201,7 +201,7 @@ with zmesh.init({a.address!r}):
 # Attribution.
 
 
-def test_print_subprocess_and_raw_output_are_prefixed_with_the_task_name(tmp_path: pathlib.Path) -> None:
+def test_output_is_prefixed_with_the_task_name_however_it_is_written(tmp_path: pathlib.Path) -> None:
     lines = output(
         tmp_path,
         """
@@ -392,7 +392,7 @@ sys.exit(zmesh.get(much.remote()))
     assert process.wait(60) in (7, 120)  # Python exits with 120 if it cannot flush stdout
 
 
-def test_log_to_driver_false_suppresses_output(tmp_path: pathlib.Path) -> None:
+def test_task_output_is_suppressed_when_logging_to_the_driver_is_disabled(tmp_path: pathlib.Path) -> None:
     code = """
 zmesh.init("local", num_cpus=1, log_to_driver=False)
 zmesh.get([say.remote("x" * 100_000) for _ in range(10)])

@@ -47,7 +47,7 @@ def wait_until_warned(caplog: pytest.LogCaptureFixture, wait: Callable[[], Any])
 
 
 @pytest.mark.slow
-def test_every_kind_of_wait_reports_what_holds_the_cpus(caplog: pytest.LogCaptureFixture) -> None:
+def test_every_kind_of_stalled_wait_reports_which_actors_hold_the_cpus(caplog: pytest.LogCaptureFixture) -> None:
     holder = Holder.remote()
     zmesh.get(holder.there.remote())
     refs = [short.remote(number) for number in range(3)]
@@ -80,7 +80,7 @@ def test_every_kind_of_wait_reports_what_holds_the_cpus(caplog: pytest.LogCaptur
 
 
 @pytest.mark.slow
-def test_explain_names_the_jobs_own_actors_that_block_a_pending_placement_group():
+def test_explain_names_the_actors_that_block_a_placement_group_of_the_same_job():
     holder = Holder.remote()
     zmesh.get(holder.there.remote())
     group = zmesh.util.placement_group([{"CPU": 1}])

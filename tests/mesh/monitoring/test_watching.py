@@ -37,7 +37,7 @@ def tasks_with(**wanted: Any) -> list[Any]:
     return list(list_tasks(filters=[(key, "=", value) for key, value in wanted.items()]))
 
 
-def test_finished_failed_and_crashed_tasks_are_listed_with_their_errors() -> None:
+def test_completed_tasks_are_listed_with_their_final_states_and_errors() -> None:
     refs = [run.remote(number) for number in (1, -2, -3, 9, 4)]
     zmesh.wait(refs, num_returns=len(refs))
     until(lambda: len(tasks_with(function="run", state="FAILED")) == 3)  # the node learns of a crash after the owner
@@ -62,7 +62,7 @@ def test_finished_failed_and_crashed_tasks_are_listed_with_their_errors() -> Non
     assert counts == {"FINISHED": 2, "FAILED": 3}
 
 
-def test_pending_tasks_report_a_reason_and_running_tasks_a_duration(tmp_path: pathlib.Path) -> None:
+def test_pending_tasks_are_listed_with_the_reason_why_they_are_waiting(tmp_path: pathlib.Path) -> None:
     end = tmp_path / "end"
     refs = [run.remote(number, end) for number in range(5)]
     after = run.remote(refs[0])

@@ -42,7 +42,7 @@ def fail(kind: type[Exception]) -> None:
     raise kind
 
 
-def test_errors_are_listed_even_if_str_fails_or_is_huge() -> None:
+def test_an_error_is_listed_even_if_its_message_is_unprintable_or_huge() -> None:
     refs = [fail.remote(kind) for kind in (Mute, Talkative)]
     zmesh.wait(refs, num_returns=2)
     rows = {row["task_id"]: row for row in list_tasks(filters=[("state", "=", "FAILED")])}
@@ -74,7 +74,7 @@ def test_a_task_stuck_formatting_its_error_is_listed_as_running_and_can_be_cance
         zmesh.get(ref)
 
 
-def test_a_truncated_list_counts_the_remaining_matches(tmp_path: pathlib.Path) -> None:
+def test_a_truncated_task_list_reports_how_many_rows_were_omitted(tmp_path: pathlib.Path) -> None:
     zmesh.get([write.remote(b"", 1) for _ in range(20)])
     task = zmesh.remote(lambda: until((tmp_path / "end").exists)).options(name="waits")
     refs = [task.remote() for _ in range(12)]

@@ -68,7 +68,7 @@ def run(script: str, tmp_path: pathlib.Path, **variables: str) -> "tuple[subproc
 
 
 @needs_mounts
-def test_a_read_only_runtime_directory_fails_cli_commands_but_not_drivers(tmp_path: pathlib.Path) -> None:
+def test_a_read_only_runtime_directory_breaks_cli_commands_but_drivers_still_run(tmp_path: pathlib.Path) -> None:
     done, path = run(READ_ONLY, tmp_path, PROGRAM=PROGRAM)
     assert done.stderr == ""
     message = f"'{path}/zmesh'. A node keeps its sockets and log in {path}: make that writable"

@@ -78,7 +78,7 @@ def test_put_fails_and_the_node_survives_when_descriptors_run_out(limited: Calla
     assert zmesh.get(zmesh.remote(len).remote("lives")) == 5
 
 
-def test_serve_fails_on_a_node_that_cannot_start_its_processes(limited, monkeypatch):
+def test_serve_reports_an_open_file_limit_too_low_to_start_its_processes(limited, monkeypatch):
     assert "only one worker" in limited(files=100)
     monkeypatch.setattr(importlib.import_module("zmesh.serve._deploy"), "_OPEN_FILES_TIMEOUT_S", 3.0)
     zmesh.init("limited")

@@ -266,7 +266,7 @@ def test_a_replica_is_read_when_the_host_that_put_the_object_is_gone(nodes: Node
         zmesh.get(alone, timeout=60)
 
 
-def test_missing_replicas_warn_and_replicas_are_freed_with_the_object(
+def test_put_warns_about_too_few_replicas_and_replicas_are_freed_with_the_object(
     nodes: Nodes, caplog: pytest.LogCaptureFixture
 ) -> None:
     hosts = [nodes.start() for _ in range(2)]

@@ -259,7 +259,7 @@ def test_objects_spilled_on_another_host_are_readable(nodes: Nodes) -> None:
 
 
 @pytest.mark.slow
-def test_another_host_reads_three_times_the_store_capacity(nodes: Nodes) -> None:
+def test_another_host_can_read_objects_totalling_three_times_the_store_capacity(nodes: Nodes) -> None:
     """Recently served objects must not fill the store and cause later ones to be reported as lost."""
     a, b = nodes.start(store_bytes=STORE_BYTES // 4), nodes.start(store_bytes=STORE_BYTES // 4)
     nodes.await_members(a, 2)
@@ -281,7 +281,7 @@ def sum_after_a_wait(refs: list[Any]) -> int:
 
 
 @pytest.mark.slow
-def test_tasks_with_several_arguments_share_two_full_stores(nodes: Nodes) -> None:
+def test_tasks_with_several_arguments_do_not_deadlock_when_both_object_stores_are_full(nodes: Nodes) -> None:
     """Tasks that each hold only some of their arguments must not deadlock."""
     a, _ = (nodes.start(store_bytes=STORE_BYTES // 4, num_cpus=2) for _ in range(2))
     nodes.await_members(a, 2)
@@ -348,7 +348,7 @@ def total(ref: Any, number: int) -> Any:
 
 
 @pytest.mark.slow
-def test_workers_killed_during_spilling_lose_no_value(start: Any) -> None:
+def test_values_are_not_lost_when_workers_are_killed_during_spilling(start: Any) -> None:
     """Their segments and mappings are released, and each result either survives or is reconstructed."""
     start(num_cpus=3)
     first = [array.options(max_retries=20).remote(number) for number in range(60)]

@@ -122,7 +122,7 @@ def test_working_dir_becomes_the_cwd_and_is_cached_by_content(
     assert len(unpacked(cache)) == 2
 
 
-def test_py_modules_accepts_directories_files_and_modules(
+def test_a_py_modules_entry_can_be_a_directory_or_a_file_or_a_module(
     start: Callable[..., None], tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     paths = {

@@ -98,7 +98,7 @@ def test_ld_library_path_and_ld_preload_in_env_vars_take_effect(mesh, tmp_path):
     assert copy in in_task(mapped, {"LD_PRELOAD": copy})
 
 
-def test_a_crash_of_a_worker_started_with_custom_env_vars_uses_a_task_retry(mesh):
+def test_a_task_with_custom_env_vars_respects_max_retries_when_its_worker_crashes(mesh):
     with pytest.raises(WorkerDiedError) as caught:
         in_task(lambda: os._exit(3), SEED, max_retries=1)
     assert (caught.value.exit_code, caught.value.attempts) == (3, 2)

@@ -41,7 +41,7 @@ def look():
     return devices(), zmesh.get_runtime_context().get_accelerator_ids()["GPU"], os.getpid()
 
 
-def test_each_task_sees_its_assigned_gpus_whatever_ran_before(names):
+def test_each_task_sees_only_its_assigned_gpus_regardless_of_earlier_tasks(names):
     assert zmesh.cluster_resources()["GPU"] == 2
     for count in (0, 1, 2, 0, 2, 1):
         for seen, booked, _ in zmesh.get([zmesh.remote(num_gpus=count)(look).remote() for _ in range(4)]):

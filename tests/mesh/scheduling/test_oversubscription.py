@@ -6,7 +6,7 @@ import zmesh
 from zmesh._core.tasks import victim
 
 
-def test_later_tasks_stay_within_the_cpus(tmp_path, monkeypatch):
+def test_new_tasks_do_not_oversubscribe_the_cpus_after_blocked_tasks_finish(tmp_path, monkeypatch):
     monkeypatch.setattr(victim, "CROWDED_S", 60.0)  # on a loaded machine, the node detaches workers late
 
     @zmesh.remote(num_cpus=0)

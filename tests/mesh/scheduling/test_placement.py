@@ -75,7 +75,7 @@ def family() -> list[str | None]:
     return [zmesh.get_runtime_context().get_placement_group_id(), grandchild[1]]
 
 
-def test_a_placement_group_can_be_reserved_used_and_removed(private: None) -> None:
+def test_a_placement_group_reserves_resources_for_its_tasks_until_it_is_removed(private: None) -> None:
     group = placement_group([{"CPU": 1}, {"CPU": 1, "disk": 2, "GPU": 0}], name="mine")
     assert zmesh.get(group.ready(), timeout=60) == group
     assert group.wait(60)
@@ -136,7 +136,7 @@ def test_a_placement_group_and_its_ready_ref_can_be_passed_to_tasks(private: Non
     assert get_placement_group("within") == group, "it belongs to the program, not to the task"
 
 
-def test_child_tasks_inherit_the_placement_group_with_capture_child_tasks(private: None) -> None:
+def test_child_tasks_inherit_the_placement_group_only_if_capturing_is_enabled(private: None) -> None:
     group = placement_group([{"CPU": 1}])
     me = group.id.hex()
     captured = inside(group, 0, placement_group_capture_child_tasks=True)

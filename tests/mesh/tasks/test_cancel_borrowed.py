@@ -82,7 +82,7 @@ def test_force_cancelling_a_borrowed_actor_call_leaves_the_actor_alive(there, tm
     assert zmesh.get(actor.ping.remote()) == "alive"
 
 
-def test_a_borrowed_result_survives_cancel(there):
+def test_cancelling_a_borrowed_ref_that_is_already_ready_keeps_its_value(there):
     refs = zmesh.get(call.options(**there).remote(lambda: zmesh.put(1)))
     zmesh.cancel(refs[0])
     assert zmesh.get(refs) == [1]

@@ -129,7 +129,7 @@ def test_the_progress_bar_counts_the_results(many: Any, capsys: pytest.CaptureFi
     assert "1it" in capsys.readouterr().err
 
 
-def test_progress_shows_a_bar_until_all_refs_are_ready(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_progress_function_shows_a_bar_until_all_refs_are_ready(capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("tqdm")
     refs = [zmesh.remote(invert).remote(value) for value in (BAD + 1, BAD, BAD + 2)]
     assert zmesh.progress(iter(refs), desc="inverses") == refs

@@ -308,7 +308,9 @@ def test_get_respects_its_timeout_and_raises_the_earliest_error(mesh: Any, tmp_p
     assert zmesh.get(slow)
 
 
-def test_wait_and_as_completed_return_ready_refs(mesh: Any, tmp_path: pathlib.Path) -> None:
+def test_waiting_and_iterating_in_completion_order_both_return_ready_refs_first(
+    mesh: Any, tmp_path: pathlib.Path
+) -> None:
     @zmesh.remote
     def late(go: pathlib.Path) -> str:
         until(go.exists)
@@ -459,7 +461,7 @@ def test_nested_tasks_need_no_cpu_while_they_wait(mesh: Any, depth: int) -> None
 
 
 @pytest.mark.slow
-def test_gpu_fractional_and_custom_resource_requests_run_and_infeasible_requests_fail(
+def test_tasks_get_the_resources_they_request_or_fail_if_the_request_is_infeasible(
     mesh: Any, tmp_path: pathlib.Path
 ) -> None:
     @zmesh.remote
@@ -548,7 +550,7 @@ def test_the_background_thread_polls_frequently_while_futures_are_pending(
     assert max(pauses) <= WATCH_FUTURES_S
 
 
-def test_map_is_lazy_ordered_and_stops_at_an_error(mesh: Any) -> None:
+def test_map_yields_results_lazily_in_order_and_stops_at_an_error(mesh: Any) -> None:
     endless = zmesh.map(lambda x: x * x, iter(int, 1), chunksize=3)
     assert [next(endless) for _ in range(10)] == [0] * 10
     del endless

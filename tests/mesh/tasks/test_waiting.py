@@ -205,7 +205,7 @@ def test_a_wait_loop_works_in_a_task() -> None:
 # Scalability.
 
 
-def test_thousands_of_objects_work_as_task_arguments_as_returns_and_in_one_get() -> None:
+def test_a_single_call_can_take_or_return_thousands_of_objects() -> None:
     refs = [zmesh.put(number) for number in range(10_000)]
 
     @zmesh.remote

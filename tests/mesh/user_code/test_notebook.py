@@ -141,7 +141,7 @@ zmesh.get(stay.remote())
 
 
 @pytest.mark.slow
-def test_a_cell_shows_reprs_and_progress_and_an_interrupt_cancels_its_tasks(tmp_path: pathlib.Path) -> None:
+def test_a_notebook_shows_reprs_and_progress_bars_and_cancels_tasks_when_interrupted(tmp_path: pathlib.Path) -> None:
     states, bar, long = cells = [nbformat.v4.new_code_cell(source) for source in (STATES, BAR, LONG)]
     resources = {"metadata": {"path": str(tmp_path)}}
     notebook = nbformat.v4.new_notebook(cells=cells)

@@ -40,7 +40,7 @@ def test_calls_see_the_scripts_state_at_submission(first, count):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("library", "count"), [("joblib", 15), ("data", 10), ("tune", 3)])
-def test_libraries_see_the_scripts_state_at_submission(library, count):
+def test_library_calls_see_script_variables_as_they_were_at_submission(library, count):
     pytest.importorskip({"joblib": "joblib", "data": "polars", "tune": "pandas"}[library])
     agree("readers", 1000, count, library)
 
@@ -580,7 +580,7 @@ def test_workers_reload_a_module_that_the_script_has_imported_again(run):
     """)
 
 
-def test_changes_to_enum_members_builtins_and_virtual_subclasses_reach_workers(run):
+def test_workers_see_changed_enum_members_and_shadowed_builtins_and_new_virtual_subclasses(run):
     run("""
         import abc, collections.abc, enum
 
@@ -604,7 +604,7 @@ def test_changes_to_enum_members_builtins_and_virtual_subclasses_reach_workers(r
     """)
 
 
-def test_pydantic_models_have_their_forward_references_and_current_validators(run):
+def test_pydantic_forward_references_resolve_in_workers_and_validators_see_current_globals(run):
     pytest.importorskip("pydantic")
     run("""
         import pydantic, typing

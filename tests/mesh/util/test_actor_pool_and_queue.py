@@ -71,7 +71,7 @@ def test_get_next_returns_one_result_at_a_time_until_none_is_left() -> None:
             take()
 
 
-def test_a_failed_call_raises_in_result_order() -> None:
+def test_actor_pool_map_yields_earlier_results_before_raising_the_error_of_a_failed_call() -> None:
     results = pool(1).map(lambda actor, x: actor.fail.remote(x), [1, 2, 3])
     assert next(results) == 1
     with pytest.raises(KeyError):
@@ -91,7 +91,7 @@ def test_a_get_next_timeout_keeps_the_call_pending_unless_ignore_if_timedout_is_
     assert actors.has_free()
 
 
-def test_pop_idle_and_push_remove_and_add_actors() -> None:
+def test_an_idle_actor_can_be_popped_from_the_pool_and_pushed_back() -> None:
     actors = pool(1)
     idle_actor = actors.pop_idle()
     assert not actors.has_free()
@@ -213,7 +213,7 @@ def test_a_pool_supports_methods_with_multiple_returns():
     assert sorted(pool.map_unordered(divide, [3, 4, 5])) == [[2, 0], [2, 2], [3, 1]]
 
 
-def test_actor_pool_map_discards_earlier_submissions_whether_failed_running_or_queued(tmp_path):
+def test_actor_pool_map_discards_earlier_submissions_in_any_state(tmp_path):
     pool = ActorPool([Divider.remote(), Divider.remote()])
     failed = Divider.remote().divide.remote(0)
     zmesh.wait(failed)

@@ -87,7 +87,7 @@ def test_callbacks_get_the_result_or_the_error_before_get_returns(pool: Pool) ->
     assert isinstance(seen[1], ZeroDivisionError)
 
 
-def test_a_timeout_raises_the_multiprocessing_error_and_keeps_the_result(pool: Pool, tmp_path: pathlib.Path) -> None:
+def test_a_result_stays_available_after_a_multiprocessing_timeout_error(pool: Pool, tmp_path: pathlib.Path) -> None:
     result, results = pool.apply_async(wait_for, (tmp_path / "go",)), pool.imap(wait_for, [tmp_path / "go"])
     for late in (result.get, results.next):  # type: ignore[attr-defined]
         with pytest.raises(multiprocessing.TimeoutError):
