@@ -78,7 +78,7 @@ def test_counters_continue_when_a_node_restarts_with_the_same_name():
     assert shown == [8, 10, 11, 11, 12, 32]
 
 
-def test_metrics_over_the_series_limit_are_dropped_whole_regardless_of_update_time():
+def test_the_series_limit_drops_entire_metrics_regardless_of_their_update_time():
     rows = [
         MetricSample("histogram", name, "", part, {}, 1.0, float(at))
         for at, name in enumerate(["c", "zmesh_serve", "b", "a"])
@@ -164,7 +164,7 @@ def test_user_tags_and_histogram_boundaries_are_preserved(text):
     assert buckets == {"0.1": 0, "1048576": 0, "1048577": 1, "+Inf": 1}
 
 
-def test_histograms_of_one_name_with_different_boundaries_stay_apart(text):
+def test_histograms_with_the_same_name_but_different_boundaries_are_not_merged(text):
     scraped = {key: value for key, value in samples(text).items() if key.startswith("wait_seconds_bucket{zmesh_bound")}
     assert {(key.split('"')[1], key.split('"')[-2]): value for key, value in scraped.items()} == {
         ("1,2", "1"): 0,

@@ -72,7 +72,7 @@ def overview_of(*rows: Row) -> Any:
     return overview(rows, [], MEMBERS, version="1", now=NOW, since=NOW - 30)
 
 
-def test_cpu_time_breakdown_adds_up_and_separates_idle_time_with_and_without_pending_tasks() -> None:
+def test_the_cpu_time_breakdown_adds_up_and_shows_idle_time_with_pending_tasks_separately() -> None:
     """One of 4 cores ran f for 30 s, of which 10 s are over a minute ago; 100 calls have waited for 20 s."""
     now = overview_of(worker(1, (1, 70.0, 40.0, FINISHED)), waits(100, since=20.0))
     parts = {part["kind"]: part["seconds"] for part in now["spent"]["parts"]}
@@ -179,7 +179,7 @@ def test_events_on_the_same_track_of_a_chrome_trace_never_overlap(seed: int) -> 
     assert sorted(named) == sorted(ends)
 
 
-def test_metrics_have_unique_families_bounded_labels_and_escaped_strings() -> None:
+def test_prometheus_output_is_well_formed_and_limits_the_number_of_function_labels() -> None:
     """400 functions become 50 labels plus "others", with the same total."""
     rows = [FunctionStats(f'f{number}"\n\\', 2, 1, 0, 0, float(number), 1.0, 0) for number in range(400)]
     rows += [
@@ -267,7 +267,7 @@ def test_samples_of_several_workers_are_merged_into_one_profile() -> None:
     assert dict(zip(map(tuple, profile["samples"]), profile["weights"], strict=True)) == {(0, 1): 0.05, (0,): 0.01}
 
 
-def test_filters_accept_ray_keys_and_errors_show_valid_usage() -> None:
+def test_filters_accept_ray_compatible_keys_and_invalid_filters_are_explained() -> None:
     keys = ("state", "function", "pid")
     wanted = check_filters([("func_or_class_name", "=", "F"), ("pid", "!=", 7)], keys)
     assert passes({"state": "", "function": "f", "pid": 8}, wanted)
