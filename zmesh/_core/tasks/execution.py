@@ -166,14 +166,16 @@ class Arguments:
 
     def ready(self, sender: PeerID, record: TaskRecord) -> bool:
         """Return whether all argument transfers of the call have finished or failed."""
-        return all(copy.status != PENDING for copy in self.awaited.get((sender, seq_of(record)), {}).values())
+        copies = self.awaited.get((sender, seq_of(record)), {})
+        # Transfers mostly finish in order, so a search from the end stops at once instead of taking quadratic time.
+        return all(copy.status != PENDING for copy in reversed(copies.values()))
 
     def lost(self, sender: PeerID, record: TaskRecord) -> list[LostArgument]:
         """Return (key, segment, producer) for each lost argument. Return an empty list while transfers are pending."""
+        if not self.ready(sender, record):
+            return []
         copies = self.awaited.get((sender, seq_of(record)), {})
         lost_keys = [key for key, copy in copies.items() if is_lost(copy.status, copy.value)]
-        if not lost_keys or not self.ready(sender, record):
-            return []
         # Report the location that was actually tried. An earlier call may have started the transfer from the old
         # location, while this call already carries the location of the reconstructed object.
         return [(key, *segment_key(copies[key].source)) for key in lost_keys]
