@@ -69,12 +69,11 @@ def test_a_node_survives_many_unauthenticated_connections(limited: Callable[...,
             stranger.close()
 
 
-def test_put_fails_and_the_node_survives_when_descriptors_run_out(limited: Callable[..., str]) -> None:
+def test_a_node_holds_more_objects_than_it_has_descriptors(limited: Callable[..., str]) -> None:
     limited("--spill-max", "0")
     zmesh.init("limited")
-    refs = []
-    with pytest.raises(zmesh.exceptions.StoreFullError, match=r"there is space for them, but .* open files"):
-        refs += [zmesh.put(numpy.zeros(1 << 17, dtype=numpy.uint8) + index) for index in range(LIMIT)]
+    refs = [zmesh.put(numpy.full(1 << 14, index)) for index in range(2 * LIMIT)]
+    assert [array[-1] for array in zmesh.get(refs)] == list(range(2 * LIMIT))
     assert zmesh.get(zmesh.remote(len).remote("lives")) == 5
 
 

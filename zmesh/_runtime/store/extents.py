@@ -126,6 +126,8 @@ class Extents:
             arena.free.append(offset)
             if len(arena.free) * arena.slot_bytes == arena.size:
                 self._arenas[arena.slot_bytes].remove(arena)
+                if not self._arenas[arena.slot_bytes]:
+                    del self._arenas[arena.slot_bytes]
                 os.close(arena.fd)
 
 
