@@ -11,7 +11,7 @@ from zmesh._base.tracebacks import USER_FACING_ERRORS, shorten
 from zmesh._options import actors as actor_options
 from zmesh._options import arguments as signatures
 from zmesh._options import tasks as opts
-from zmesh._options.limits import STREAMING
+from zmesh._options.limits import STREAMING, is_address_resource
 from zmesh._options.tasks import TaskOptions
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.exceptions import ConfigError
@@ -86,7 +86,7 @@ class RemoteFunction(Generic[P, T]):
         vars(copy).update(vars(self), _call_signature=self._call_signature, _pickles=self._pickles)
         copy._set_options(opts.parse(given, self._options))
         # Programs often name each task. Without a __qualname__, the base would be named by its repr, and reveal data.
-        if given.get("name") and hasattr(self._function, "__qualname__") and not copy._options.runtime_env:
+        if given.get("name") and hasattr(self._function, "__qualname__") and _is_static(copy._options):
             copy._base = (self._base or self) if len(given) == 1 else copy.options(name="")
         return copy
 
@@ -191,6 +191,7 @@ class RemoteFunction(Generic[P, T]):
             )
         else:
             if not base._is_current(session):
+                self._pickles.name = self._pickles.name or self._options.name
                 base._register(session)
             captured = base._captured_globals  # first: if another thread replaces both, this one is outdated
             self._spec, self._captured_globals = session.tasks.renamed(base._spec, self._options.name), captured
@@ -220,6 +221,12 @@ class RemoteFunction(Generic[P, T]):
 
     def __repr__(self) -> str:
         return f"RemoteFunction({self._function.__qualname__})"
+
+
+def _is_static(options: TaskOptions) -> bool:
+    """Return whether a spec with these options depends neither on files nor on the current members of the mesh."""
+    is_placed = options.fallback_strategy or options.scheduling_strategy not in (None, "DEFAULT", "SPREAD")
+    return not (is_placed or options.runtime_env or any(map(is_address_resource, options.resources or ())))
 
 
 def _number_of_returns(options: TaskOptions, *, is_generator: bool) -> int:

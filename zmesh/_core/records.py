@@ -157,7 +157,7 @@ class Spec:
     def renamed(self, index: int, name: str, call_site: str) -> "Spec":
         """Return a copy of this function spec with a new index and name."""
         spec = self._copy(index)
-        spec.base, spec.name, spec.call_site, spec.fallbacks = self, name, call_site, list(self.fallbacks)
+        spec.base, spec.name, spec.call_site = self, name, call_site
         spec.round_robin = self.round_robin and RoundRobin(spec)
         spec.inherit_times()
         return spec
@@ -519,6 +519,7 @@ class TaskQueue:
         "shape",
         "spec",
         "standby",
+        "standby_timer",
         "streak",
         "thieves",
         "timer",
@@ -537,6 +538,7 @@ class TaskQueue:
         self.thieves: dict[PeerID, Thief] = {}
         self.idle: dict[PeerID, Thief] = {}  # idle local workers; the most recently idle is used first
         self.standby: dict[PeerID, Thief] = {}  # idle workers that get no tasks while their host is full
+        self.standby_timer = 0
         self.crowded_until = -inf  # until then, hosts may have extra workers that replaced blocked ones
         self.idle_remote: dict[PeerID, Thief] = {}  # idle remote workers, served after the local ones
         # Workers whose task is waiting for other tasks. Nodes do not count these workers against the requested number

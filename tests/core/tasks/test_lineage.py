@@ -631,7 +631,7 @@ def test_shared_input_is_reconstructed_once(owner: Owner) -> None:
 # The lineage size limit.
 
 
-def test_largest_old_lineage_record_is_evicted_and_the_error_reports_the_eviction(
+def test_lineage_over_its_limit_evicts_large_records_and_the_error_says_so(
     owner: Owner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lineage, "LINEAGE_BYTES_MAX", 10_000)

@@ -373,7 +373,10 @@ class Victim:
     def _put_on_standby(self, thief: Thief) -> None:
         queue = thief.queue
         if not queue.standby:
-            self._timers.set(queue.crowded_until, lambda then: self._end_standby(queue, [*queue.standby], then))
+            self._timers.cancel(queue.standby_timer)
+            queue.standby_timer = self._timers.set(
+                queue.crowded_until, lambda then: self._end_standby(queue, [*queue.standby], then)
+            )
         thief.idle_thieves.pop(thief.peer, None)
         queue.standby[thief.peer] = thief
 
@@ -713,8 +716,7 @@ def _front(level: deque[Task]) -> Iterator[tuple[int, Task]]:
 
 def _stalled_s(queue: TaskQueue, head: Task, now: float) -> float:
     """Return how long the first queued task has waited beyond the expected duration of the queue's running tasks."""
-    is_running = len(queue.thieves) > len(queue.idle) + len(queue.idle_remote) + len(queue.blocked)
-    expected_s = max(RUN_EXPECTED_S, head.spec.peak_s or 0.0) if is_running else 0.0
+    expected_s = max(RUN_EXPECTED_S, head.spec.peak_s or 0.0) if _busy_workers(queue) else 0.0
     return min(max(0.0, now - queue.head_s - expected_s), SECONDS_MAX)
 
 

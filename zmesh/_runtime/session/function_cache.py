@@ -33,7 +33,7 @@ class FunctionCache:
 
     def __init__(self) -> None:
         self._latest: PickledFunction | None = None
-        self._name = ""
+        self.name = ""  # the first task name, under which the failures of the function on each host are tracked
 
     def is_current(self, captured: CapturedGlobals | None) -> bool:
         """Return whether `captured` belongs to the cached pickle, and that pickle is still up to date."""
@@ -52,7 +52,7 @@ class FunctionCache:
         # An actor definition is a tuple that holds its class and a description.
         parts = function if isinstance(function, tuple) else (function,)
         modules = preload.heavy_modules((*parts, *captured.used.values()))
-        self._name = self._name or name
+        self.name = self.name or name
         pickled = PickledFunction(
             blob,
             blake2b(blob, digest_size=16).digest(),
@@ -60,7 +60,7 @@ class FunctionCache:
             modules,
             retry_classes,
             context,
-            Siblings(self._name),
+            Siblings(self.name),
         )
         self._latest = None if captured.refs or len(blob) > CACHED_BYTES_MAX else pickled
         return pickled

@@ -52,7 +52,7 @@ def unpack_result(result: Result) -> tuple[int, int, int, Any, list[ObjectID] | 
     if len(result) == RESULT_FIELDS:
         seq, attempt, status, value = result
         return seq, attempt, status, value, None
-    return result
+    return result[:5]
 
 
 def _is_return_value(record: Any) -> bool:
