@@ -69,7 +69,8 @@ def run_in_replicas(
         require_http_packages()
     listener = get_or_create_listener(None)
     known = api.get(listener.lookup.remote(name, prefix, [*replaced]))
-    packed = [internal.serialize((one.target, one.args, one.kwargs), one.options.name) for one in plans]
+    with internal.sending_annotations("fastapi" in sys.modules):  # FastAPI evaluates them in each replica
+        packed = [internal.serialize((one.target, one.args, one.kwargs), one.options.name) for one in plans]
     needed = [internal.heavy_modules([plan.target, *_referenced_globals(plan.target)]) for plan in plans]
     deployments = [(*one, names) for one, names in zip(packed, needed, strict=True)]
     options = {plan.options.name: plan.options for plan in plans}

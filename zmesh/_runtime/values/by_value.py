@@ -16,7 +16,7 @@ import pickle
 import sys
 import types
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from typing import Annotated, Any, get_origin
 
 from zmesh._base.digest import blake2b
 from zmesh._base.pickling import Call
@@ -57,6 +57,19 @@ def for_pool(pool: Pool, *, is_initializer: bool = False) -> Iterator[None]:
         yield
     finally:
         THREAD.pool, THREAD.is_initializer = before
+
+
+@contextlib.contextmanager
+def sending_annotations(enabled: bool) -> Iterator[None]:
+    """Within this block, also pickle what string annotations refer to. Affects only the calling thread.
+
+    This is off by default, so that workers do not import packages that are needed only for type checking.
+    """
+    before, THREAD.sends_annotations = THREAD.sends_annotations, enabled
+    try:
+        yield
+    finally:
+        THREAD.sends_annotations = before
 
 
 def dumps(
@@ -185,7 +198,8 @@ class _Pickler:
 
     def _reduce_definition(self, value: Any, name: str) -> Any:
         shares = self._shares and type(value) is types.FunctionType
-        if self._captured is None and self._reducer is None and not (shares or THREAD.is_initializer):
+        is_cacheable = not (shares or THREAD.is_initializer or THREAD.sends_annotations)
+        if self._captured is None and self._reducer is None and is_cacheable:
             capsule = _capsule_of(value, name)
             if capsule is not None:
                 return _open, capsule
@@ -218,6 +232,8 @@ class _Pickler:
 
     def _reduce_function(self, function: types.FunctionType, reduced: Any) -> Any:
         namespace, names = function.__globals__, global_names(function.__code__)
+        if THREAD.sends_annotations:
+            names += _annotation_globals(function)
         if resolve_lazy_imports(namespace, names, function.__code__):
             reduced = self._cloudpickle(function)  # reduce again, to include the newly imported submodules
         create, arguments, (attributes, slots), _, _, setter = reduced
@@ -257,6 +273,8 @@ class _Pickler:
     def _reduce_class(self, cls: type[Any], reduced: Any) -> Any:
         _, arguments, (body, _), *_ = reduced
         recipe = classes.recipe_of(cls, arguments, body)
+        if THREAD.sends_annotations:
+            recipe.attributes.update(_evaluated_fields(cls))
         if self._captured is not None:
             self._captured.add_class(cls)
         versions = self._versions_of(recipe.attributes) if self._pool is not None else None
@@ -321,6 +339,45 @@ def _is_always_importable(definition: Any, name: str) -> bool:
     """Return whether every process can import a function or class under this name."""
     module = str(definition.__module__)
     return module.startswith(_ALWAYS_IMPORTABLE) and getattr(sys.modules.get(module), name, None) is definition
+
+
+# String annotations. annotations.py is imported lazily, because few processes need it and `ast` is slow to import.
+
+
+def _annotation_globals(function: types.FunctionType) -> tuple[str, ...]:
+    """Return the globals that a function's string annotations need.
+
+    One that cannot be pickled is left out, so that a mere type hint causes no error. Functions and `Annotated` aliases
+    are always included: they define dependencies, and a route would silently change its meaning without them.
+    """
+    from zmesh._runtime.values import annotations
+
+    namespace = function.__globals__
+    used = {name: namespace[name] for name in annotations.names_in(function) if name in namespace}
+    return tuple(
+        name
+        for name, value in used.items()
+        if isinstance(value, types.FunctionType) or get_origin(value) is Annotated or _is_picklable(value)
+    )
+
+
+def _evaluated_fields(cls: type[Any]) -> dict[str, Any]:
+    from zmesh._runtime.values import annotations
+
+    attributes = annotations.evaluated_fields(cls)
+    return attributes if _is_picklable(attributes) else {}
+
+
+def _is_picklable(value: Any) -> bool:
+    THREAD.ref_lists.append([])
+    try:
+        with sending_annotations(False):
+            _dump(_Pickler, value, True)
+    except Exception:
+        return False
+    finally:
+        THREAD.ref_lists.pop()
+    return True
 
 
 # Classes.

@@ -165,6 +165,7 @@ class ThreadState(threading.local):
         # by_value.py
         self.pool: Pool | None = None  # the pool for which this thread is pickling; see `for_pool`
         self.is_initializer = False
+        self.sends_annotations = False  # see `sending_annotations`
         self.left_out: list[Any] = []  # the functions and classes that `split` left out of a pickle; see `join`
 
         # definitions.py
