@@ -1,0 +1,45 @@
+"""When a task whose wait has timed out reclaims its CPU."""
+
+from tests.core.roles.client_harness import CPU, NODE, D, N, Worker
+from zmesh._core.roles.blocking import BLOCK_AFTER_S, POLLING_S
+from zmesh._wire import messages as m
+
+
+def transitions(worker):
+    return [message for message in worker.take_sent(NODE) if isinstance(message, m.Blocked | m.Unblocked)]
+
+
+def timed_out_worker(*, has_child):
+    worker = Worker()
+    worker.receive(NODE, m.Welcome(N, 1, CPU))
+    worker.attach()
+    worker.work()
+    worker.core.next(0)
+    if has_child:
+        worker.core.submission.submit(worker.core.new_spec(D, "child", CPU), b"x", None, 1, 0)
+    worker.core.blocking.begin(0)
+    worker.pass_time(BLOCK_AFTER_S)
+    assert transitions(worker) == [m.Blocked()]
+    worker.core.blocking.timed_out(worker.now)
+    return worker
+
+
+def test_task_without_queued_children_reclaims_its_cpu_immediately():
+    assert transitions(timed_out_worker(has_child=False)) == [m.Unblocked()]
+
+
+def test_cpu_stays_released_while_a_task_polls_for_a_queued_child():
+    worker = timed_out_worker(has_child=True)
+    for _ in range(3):
+        worker.pass_time(0.9 * POLLING_S)
+        worker.core.blocking.begin(worker.now)
+        worker.core.blocking.timed_out(worker.now)
+    assert transitions(worker) == []
+    worker.pass_time(POLLING_S)
+    assert transitions(worker) == [m.Unblocked()]
+
+
+def test_polling_ends_when_the_task_finishes():
+    worker = timed_out_worker(has_child=True)
+    worker.core.finished(m.INLINE, b"r", [], 1, worker.now)
+    assert transitions(worker) == [m.Unblocked()]

@@ -1,0 +1,54 @@
+"""A function with several task names, from its owner to a worker."""
+
+import gc
+
+import pytest
+
+from tests.core.roles.client_harness import CPU, D, Driver, W, Worker
+from zmesh._wire import messages as m
+
+
+class Pair:
+    """A driver with one function and one attached worker."""
+
+    def __init__(self, accepts_renamed=True):
+        self.driver, self.worker, self.records = Driver(), Worker(), []
+        self.base = self.driver.core.new_spec(D, "base", CPU, blob=b"code", digest=b"digest")
+        self.worker.attach()
+        (steal,) = self.worker.take_sent(D)
+        self.driver.receive(W, steal if accepts_renamed else m.Steal(1, CPU, 0.005))
+
+    def run(self, name=None):
+        """Run one task, and return the name and code that the worker used."""
+        driver, worker = self.driver, self.worker
+        task = driver.submit(driver.core.rename_spec(self.base, name, "a.py:1") if name else self.base)
+        driver.pass_time(0.01)
+        (work,) = driver.take_sent(W)
+        self.records += work.specs
+        worker.receive(D, work)
+        spec = worker.core.next(0).spec
+        worker.core.finished(m.INLINE, b"r", [], 1, 1.0)
+        worker.core.next(1.0)
+        for message in worker.take_sent(D):
+            driver.receive(W, message)
+        assert task.value == b"r"
+        driver.core.references.drop(task)
+        driver.core.effects.clear()
+        return spec.name, spec.blob
+
+
+@pytest.mark.parametrize(("accepts_renamed", "copies"), [(True, 1), (False, 3)])
+def test_tasks_keep_their_names_and_share_code_if_the_worker_supports_it(accepts_renamed, copies):
+    pair = Pair(accepts_renamed)
+    assert [pair.run("a"), pair.run(), pair.run("b")] == [("a", b"code"), ("base", b"code"), ("b", b"code")]
+    assert sum(b"code" in record for record in pair.records) == copies
+
+
+def test_evicting_an_unused_name_keeps_the_function_loaded():
+    pair = Pair()
+    pair.run("a")
+    pair.run("b")
+    gc.collect()
+    assert pair.run("c") == ("c", b"code")
+    assert (pair.base.index + 1,) in pair.records
+    assert pair.worker.core.thief.take_forgotten() == []
