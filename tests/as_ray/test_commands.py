@@ -277,3 +277,37 @@ def test_serve_takes_rays_options(sh, tmp_path):
 )
 def test_errors_name_their_cause(sh, script, code, message):
     assert message in sh(script, code)
+
+
+@pytest.mark.parametrize("submit", ["ray job submit", "zmesh run"])
+def test_a_job_shares_its_directory_with_its_tasks_and_detached_actors(sh, tmp_path, submit):
+    for name in "app", "other":
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "data").write_text(name)
+    (tmp_path / "app/main.py").write_text("""
+import os, pathlib, sys, ray
+ray.init(namespace="n")
+pathlib.Path("data").write_text("new")
+read = lambda self=None: pathlib.Path("data").read_text()
+for env, text in ({}, "new"), ({"env_vars": {"A": "b"}}, "new"), ({"working_dir": sys.argv[1] + "/other"}, "other"):
+    assert ray.get(ray.remote(read).options(runtime_env=env).remote()) == text
+actor = ray.remote(type("Reader", (), {"read": read})).options(name="reader", lifetime="detached").remote()
+assert ray.get(actor.read.remote()) == "new"
+os.symlink(os.getcwd(), sys.argv[1] + "/used")
+""")
+    (tmp_path / "later.py").write_text("""
+import os, time, ray
+ray.init(namespace="n")
+client = ray.job_submission.JobSubmissionClient()
+assert os.path.exists("unused/result")
+for job in client.list_jobs():
+    client.delete_job(job.submission_id)
+while os.path.exists("unused"):
+    time.sleep(0.05)
+assert ray.get(ray.get_actor("reader").read.remote()) == "new"
+ray.kill(ray.get_actor("reader"))
+""")
+    (tmp_path / "app/write.sh").write_text('touch result; ln -s "$PWD" "$1/unused"')
+    submit += " --working-dir app --"
+    sh(f"{HEAD}; {submit} python main.py {tmp_path}; {submit} sh write.sh {tmp_path}; python later.py")
+    until(lambda: not (tmp_path / "used").exists())

@@ -10,12 +10,13 @@ from unittest import mock
 
 import pytest
 
-from zmesh._jobs import job_table, record_files, streams
+from zmesh._jobs import job_table, log_directory, record_files, streams
 from zmesh._jobs.job_table import JobTable, Member, SyncReply
 from zmesh._jobs.log_directory import create_log_directory, restore_log_directory
 from zmesh._jobs.manager import JobManager
 from zmesh._jobs.record import Order, Record
 from zmesh._jobs.record_files import RecordFiles
+from zmesh._options import job_directories
 
 
 def test_the_output_of_a_manager_that_was_killed_is_removed(
@@ -172,3 +173,20 @@ def test_only_the_client_that_follows_a_job_discards_its_output(tmp_path, monkey
     assert [JobManager.read(manager, ("job", 0), offset) for offset in (3, 0)] == [b"3", b"0"]
     JobManager.read_streams(manager, ("job", 0), 3)
     assert JobManager.read(manager, ("job", 0), 0) == 2
+
+
+def test_the_oldest_files_are_evicted_unless_they_are_in_use(tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setattr(log_directory, "KEPT_BYTES_MAX", 30)
+    (folder, lock), sizes = create_log_directory(), {}
+    for name, size, kept in ("a", 10, "a"), ("b", 10, "ab"), ("c", 10, "abc"), ("d", 1, "acd"), ("e", 99, "ae"):
+        path = pathlib.Path(folder, f"{name}-files")
+        path.mkdir()
+        (path / "output").write_bytes(bytes(size))
+        assert job_directories.hold(f"{folder}/a-files/subdirectory")
+        log_directory.evict_files(set(map(str, path.parent.iterdir())), sizes)
+        assert {entry[0] for entry in os.listdir(folder)} == set(kept)
+    os.close(lock)
+    os.close(create_log_directory()[1])
+    assert os.path.exists(f"{folder}/a-files/output")
+    os.close(job_directories._held.pop(f"{folder}/a-files"))

@@ -10,8 +10,11 @@ import stat
 import tempfile
 import time
 
+from zmesh._options.job_directories import FILES_SUFFIX, LOGS_PREFIX, remove_unless_held
+
 NEW_S = 60.0  # a younger log directory that is empty may not be locked yet
-_LOGS = "zmesh-job-logs-"
+KEPT_BYTES_MAX = 10 << 30  # of the files of finished runs
+KEPT_DISK_FRACTION_MAX = 0.1
 
 
 def create_log_directory() -> tuple[str, int]:
@@ -19,12 +22,13 @@ def create_log_directory() -> tuple[str, int]:
 
     A manager is killed when its node stops, so it cannot remove its own directory.
     """
-    prefix = f"{_LOGS}{socket.gethostname()}+"  # NFS does not show the lock of a directory to other hosts
+    prefix = f"{LOGS_PREFIX}{socket.gethostname()}+"  # NFS does not show the lock of a directory to other hosts
     for old in glob.glob(glob.escape(os.path.join(tempfile.gettempdir(), prefix)) + "*"):
         with contextlib.suppress(OSError):  # it is in use, belongs to another user, or has just been removed
             if os.listdir(old) or time.time() - os.stat(old).st_mtime > NEW_S:
                 lock = _locked(old)
-                shutil.rmtree(old, ignore_errors=True)
+                if all(map(remove_unless_held, glob.glob(f"{glob.escape(old)}/*{FILES_SUFFIX}"))):
+                    shutil.rmtree(old, ignore_errors=True)
                 os.close(lock)
     folder = tempfile.mkdtemp(prefix=prefix)
     return folder, _opened(folder)
@@ -53,6 +57,34 @@ def restore_log_directory(folder: str, lock: int) -> tuple[str, int]:
         restored = create_log_directory()
     os.close(lock)
     return restored
+
+
+def evict_files(directories: set[str], sizes: dict[str, int]) -> None:
+    """Remove the oldest directories of finished runs while they take too much space. The newest is always kept.
+
+    Args:
+        directories: The directories of all finished runs.
+        sizes: The bytes in each directory, oldest first. It is updated, so that each is measured only once.
+    """
+    for path in sizes.keys() - directories:
+        del sizes[path]
+    for path in directories - sizes.keys():
+        sizes[path] = _size(path)
+    if len(sizes) > 1:
+        *older, newest = sizes
+        excess = sum(sizes.values()) - min(KEPT_BYTES_MAX, shutil.disk_usage(newest).total * KEPT_DISK_FRACTION_MAX)
+        for path in older:
+            if excess > 0 and remove_unless_held(path):
+                excess -= sizes.pop(path)
+
+
+def _size(directory: str) -> int:
+    total = 0
+    for folder, _, names in os.walk(directory):
+        for name in names:
+            with contextlib.suppress(OSError):
+                total += os.lstat(os.path.join(folder, name)).st_size
+    return total
 
 
 def _opened(folder: str) -> int:

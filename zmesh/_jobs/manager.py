@@ -7,7 +7,6 @@ and is restarted if it is killed.
 import contextlib
 import logging
 import os
-import shutil
 import threading
 import time
 from dataclasses import dataclass
@@ -20,11 +19,12 @@ from zmesh._api.observer import Observer, publish
 from zmesh._jobs import environment as job_environment
 from zmesh._jobs import streams
 from zmesh._jobs.job_table import JobTable, Run, SyncReply
-from zmesh._jobs.log_directory import create_log_directory, restore_log_directory
+from zmesh._jobs.log_directory import create_log_directory, evict_files, restore_log_directory
 from zmesh._jobs.peers import NOT_READY, Peers, poll
 from zmesh._jobs.record import COPIES, OUTPUT_BYTES_MAX, Record, monitoring_row
 from zmesh._jobs.record_files import RecordFiles
-from zmesh._jobs.runner import FILES_SUFFIX, TERM_S, JobRunner, NoStore
+from zmesh._jobs.runner import TERM_S, JobRunner, NoStore
+from zmesh._options.job_directories import FILES_SUFFIX, remove_unless_held
 from zmesh.exceptions import ActorNotFoundError, GetTimeoutError, MeshError
 from zmesh.remote_function import remote
 from zmesh.runtime_context import get_runtime_context
@@ -75,6 +75,7 @@ class JobManager:
         self._peers = Peers(self._me, self._table, self._changed, ensure_manager, self._wake)
         self._published: list[Record] = []  # the records last published to monitoring
         self._logs, self._lock = create_log_directory()
+        self._kept_sizes: dict[str, int] = {}  # see `evict_files`
         threading.Thread(target=self._serve, daemon=True).start()
 
     # Remote methods. During a rolling upgrade, managers of different releases call each other.
@@ -210,15 +211,22 @@ class JobManager:
                 one.runner.lend.remote([one.ended])
 
     def _clean_logs(self) -> None:
-        """Make sure of the log directory. Remove the logs of deleted and expired jobs, and the files of past runs."""
+        """Make sure of the log directory. Remove the logs and files of deleted and expired jobs, and excess files."""
         self._logs, self._lock = restore_log_directory(self._logs, self._lock)
+        running = tuple(f"{run.log}-" for run in self._runs.values())
+        finished: set[str] = set()
         for name in os.listdir(self._logs):
             path, record = os.path.join(self._logs, name), self._table.records.get(name.rpartition(".")[0])
-            if name.endswith(FILES_SUFFIX):
-                if all(path != one.log + FILES_SUFFIX for one in self._runs.values()):
-                    shutil.rmtree(path, ignore_errors=True)
-            elif record is None or record.deleted:
-                os.unlink(path)
+            is_deleted = record is None or record.deleted
+            if not name.endswith(FILES_SUFFIX):
+                if is_deleted:
+                    os.unlink(path)
+            elif not path.startswith(running):
+                if is_deleted:
+                    remove_unless_held(path)
+                else:
+                    finished.add(path)
+        evict_files(finished, self._kept_sizes)
 
     def _process_events(self, now: float) -> None:
         """Process the replies from peers, and the progress of local runs."""

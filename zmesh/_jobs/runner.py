@@ -1,13 +1,12 @@
 """The actor that runs one job's command in its own process group. Everything it starts exits with the actor."""
 
-import atexit
 import contextlib
 import io
 import os
 import select
-import shutil
 import signal
 import sys
+import tempfile
 import zipfile
 
 from zmesh import _system
@@ -17,11 +16,11 @@ from zmesh._jobs import environment as job_environment
 from zmesh._jobs import outdated_scripts, streams
 from zmesh._jobs.log_directory import recreate
 from zmesh._jobs.record import FOLLOWED, SEPARATE_STDERR, Order
+from zmesh._options.job_directories import FILES_SUFFIX
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.runtime_context import get_runtime_context
 
 TERM_S = 10.0  # from SIGTERM to SIGKILL
-FILES_SUFFIX = "-files"  # of the unpacked working directory, which is next to the log
 _OF_A_HOST = ("HOME", "LD_LIBRARY_PATH", "PATH", "TMPDIR")  # host-specific paths, like XDG_*
 _GPUS = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
 
@@ -81,10 +80,9 @@ class JobRunner:
         environment.setdefault("PYTHONUNBUFFERED", "1")  # its output is read while it runs
         directory = ""
         if order.package:
-            directory = log + FILES_SUFFIX
             recreate(os.path.dirname(log))
-            os.mkdir(directory, 0o700)
-            atexit.register(shutil.rmtree, directory, ignore_errors=True)
+            # The name is unique, because actors may still use the files of a deleted job with the same ID.
+            directory = tempfile.mkdtemp(FILES_SUFFIX, f"{os.path.basename(log)}-", os.path.dirname(log))
             with zipfile.ZipFile(io.BytesIO(order.package)) as archive:
                 for file in archive.infolist():
                     os.chmod(archive.extract(file, directory), (file.external_attr >> 16 & 0o777) | 0o200)

@@ -243,7 +243,7 @@ def expand(variables: Mapping[str, str]) -> dict[str, str]:
 
 def merge(base: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
     """Return `base` overridden by `given`. Environment variables are merged; other keys are replaced."""
-    merged = {key: given.get(key, base.get(key)) for key in KEYS if key in given or key in base}
+    merged = {key: given.get(key, base.get(key)) for key in (*KEYS, "job_directory") if key in given or key in base}
     if "env_vars" in merged:
         merged["env_vars"] = {**base.get("env_vars", {}), **given.get("env_vars", {})}
     return merged
@@ -256,6 +256,7 @@ def describe(base: Mapping[str, Any] | None, packed: Mapping[str, Any]) -> dict[
         {"id": digest, "env_vars": {...}, "working_dir": [digest, ObjectID], "py_modules": [[digest, ObjectID], ...],
         "pip": [lines, digest]}, without the keys that are unset. Variables that a process reads at startup are appended
         to the digest in "id", because the ID is all that a node knows of an environment when it starts a worker.
+        "job_directory": [digest, file view, path] says where a submitted job has the original of that `working_dir`.
     """
     merged = merge(base or {}, packed)
     named = dict(merged)

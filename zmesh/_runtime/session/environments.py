@@ -9,7 +9,8 @@ import threading
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from zmesh._options import archives
+from zmesh import _system
+from zmesh._options import archives, job_directories
 from zmesh._options import environments as envs
 from zmesh._runtime.program import outdated_modules, ray_mode
 from zmesh._runtime.program.files import program_context, program_root
@@ -55,6 +56,10 @@ class Environments:
     def enter(self, runtime_env: dict[str, Any]) -> None:
         """Use this runtime_env for all tasks that the driver submits from now on."""
         self._for_workers = self.of_task(runtime_env)
+        if (directory := runtime_env.get("working_dir")) and directory == job_directories.of_this_job():
+            # Workers on this host share the job's directory with the driver, instead of using a copy.
+            shared = [self._for_workers["working_dir"][0], _system.file_view_id(), directory]
+            self._for_workers = envs.describe(self._for_workers, {"job_directory": shared})
         self.here = runtime_env
 
     def inherit(self, context: Any, program: dict[str, Any] | None, for_workers: Any, here: Mapping[str, Any]) -> None:

@@ -31,10 +31,11 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from time import monotonic, tzset
 from typing import Any
 
+from zmesh import _system
 from zmesh._base.dataclass import dataclass
 from zmesh._base.digest import blake2b
 from zmesh._base.urls import redact
-from zmesh._options import archives
+from zmesh._options import archives, job_directories
 from zmesh._options import environments as envs
 from zmesh._options.requirements import CONSTRAINT
 from zmesh._runtime.program import outdated_files, ray_mode
@@ -343,6 +344,7 @@ class Environment:
             self._apply_config()
 
     def _apply_config(self) -> None:
+        job_directories.hold(os.fsdecode(self._config["cwd"]))
         self.program.take_over(self._config)
         _set_variables(self.variables)
         sys.path[:] = ray_mode.stand_in_first(list(dict.fromkeys([*self._path_prefix, *sys.path])))
@@ -385,7 +387,7 @@ class Environment:
         variables = dict(description.get("env_vars", {}))
         packages = [self._unpacked(digest, oid) for digest, oid in envs.packages_of(description)]
         if "working_dir" in description:
-            packages[0] = self._working_copy(packages[0])
+            packages[0] = _job_directory(description) or self._working_copy(packages[0])
         effective: dict[str, Any] = {"env_vars": dict(variables)} if variables else {}
         if "py_executable" in description:
             effective["py_executable"] = description["py_executable"]
@@ -476,6 +478,13 @@ class Environment:
             unzip(data, path)
 
         return self._cache.get(f"files-{digest}", unpack)
+
+
+def _job_directory(description: Mapping[str, Any]) -> str:
+    """Return the submitted job's directory, if it is on this host and is the `working_dir`, or else an empty string."""
+    digest, file_view, path = description.get("job_directory", ("", "", ""))
+    is_same = digest == description["working_dir"][0] and file_view == _system.file_view_id()
+    return path if is_same and job_directories.hold(path) else ""
 
 
 def _set_variables(variables: dict[str, str]) -> None:
