@@ -66,7 +66,7 @@ def test_work_finishes_in_a_degraded_mesh_if_a_healthy_host_can_run_it(seed):
         run_seed(number)
 
 
-@pytest.mark.parametrize("number", [2298, 3027])
+@pytest.mark.parametrize("number", [2298, 3027, 4082])
 def test_last_retry_waits_for_a_busy_host_rather_than_run_on_a_broken_host(number):
     run_seed(number)
 

@@ -150,7 +150,7 @@ class HostFailures:
         retry = self._retries.get(task.seq)
         return (
             retry is not None
-            and not is_repeated
+            and (not is_repeated or self._is_broken(host))
             and bool(self._untried(retry, self._histories[task.spec.function_name]))
         )
 
