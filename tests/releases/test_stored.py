@@ -58,6 +58,7 @@ def test_what_is_stored_today_names_no_internal_module_and_opens(name, tmp_path)
 def test_every_loader_of_values_has_a_stable_name():
     """A module of runtime/values whose functions pickles call needs an entry in stored.MODULES; list others here."""
     never_stored = (
+        "annotations",
         "arguments",
         "code_names",
         "definitions",
