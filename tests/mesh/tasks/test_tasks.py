@@ -480,9 +480,10 @@ def test_tasks_get_the_resources_they_request_or_fail_if_the_request_is_infeasib
 
 
 def test_tasks_keep_running_on_assigned_workers_while_the_node_process_is_suspended(mesh: Any) -> None:
-    zmesh.get([same.remote(i) for i in range(1000)])
-    os.kill(mesh.information["pid"], signal.SIGSTOP)
     try:
+        # The last task of a backlog suspends the node, because the node may reclaim an idle worker at any moment.
+        backlog = [same.remote(i) for i in range(1000)]
+        zmesh.get([*backlog, zmesh.remote(os.kill).remote(mesh.information["pid"], signal.SIGSTOP)], timeout=60)
         assert zmesh.get([same.remote(i) for i in range(10_000)], timeout=60) == list(range(10_000))
     finally:
         os.kill(mesh.information["pid"], signal.SIGCONT)
