@@ -47,12 +47,15 @@ if TYPE_CHECKING:
 
 # The background thread starts polling when no other thread has polled the sockets for this long.
 WATCH_S = 0.02
-WATCH_FUTURES_S = 0.0005  # replaces WATCH_S once a future exists, because no thread polls on a future's behalf
-# How often a thread that is busy with one socket also polls the other sockets, such as the one to the node.
+# Replaces WATCH_S once the process uses futures. No thread blocks in `wait` for a future, so its result arrives only
+# when the background thread polls.
+WATCH_FUTURES_S = 0.0005
+# A thread that exchanges messages on one socket reads only that socket. At this interval it also polls all the others,
+# such as the socket to the node.
 FULL_POLL_INTERVAL_S = 0.005
 POLL_INTERVAL_S = 0.001  # a thread that submits tasks in a loop polls the sockets this often
-# The polling interval grows so that polling takes at most 1/POLL_SHARE of the thread's time. The interval never exceeds
-# POLL_INTERVAL_MAX_S.
+# When polls take long, the interval between them grows so that polling takes at most 1/POLL_SHARE of the submitting
+# thread's time. The interval never exceeds POLL_INTERVAL_MAX_S.
 POLL_INTERVAL_MAX_S, POLL_SHARE = 0.004, 8
 
 
@@ -64,7 +67,7 @@ class _Leader(enum.Enum):
     BACKGROUND = enum.auto()
 
 
-# Looking up an enum member is slow, and these are read for every task.
+# Module-level aliases, because looking up an enum member is slow and these members are read for every task.
 _NOBODY, _FOREGROUND, _BACKGROUND = _Leader.NOBODY, _Leader.FOREGROUND, _Leader.BACKGROUND
 
 
@@ -106,9 +109,12 @@ class Reactor:
         self._task_waits = 0
         self.sockets = sockets
         self.lock = threading.Lock()
-        self.holder = 0  # ident of the thread that holds the lock
+        # The ident of the thread that holds the lock, or 0. The SIGINT handler reads it to decide whether to defer the
+        # signal.
+        self.holder = 0
         self.dropped: deque[Entry] = deque()  # objects for which a ref was deleted; finalizers append them
-        self.unpinned: deque[Callable[[], None]] = deque()  # callbacks queued by the finalizers of deleted views
+        # Callbacks that finalizers have queued to run under the lock. Most release the object behind a deleted array.
+        self.unpinned: deque[Callable[[], None]] = deque()
         self._nudged_for_drop = False  # the polling thread has already been woken to process `dropped`
         self.last_pump = 0.0
         self.poll_interval_s = POLL_INTERVAL_S
@@ -120,7 +126,7 @@ class Reactor:
         self._node_pidfd, self._describe_node_death = node_pidfd, describe_node_death
         self._leader = _NOBODY
         self._leading: Waiter | None = None  # the waiter of the foreground thread that is polling the sockets
-        self._until = inf  # when the foreground thread's poll times out
+        self._until = inf  # the monotonic time at which the foreground thread's current poll times out
         self._followers: deque[Waiter] = deque()
         # The `_front_wake` descriptor wakes the foreground thread that polls the sockets. The `_back_wake` descriptor
         # wakes the background thread. Both are -1 until `start` is called.
@@ -131,7 +137,8 @@ class Reactor:
         self._back_gate = threading.Lock()
         self._back_gate.acquire()
         self._back_parked = False
-        self.spinning = Spinning(os.cpu_count() or 1, len(allowed_cpus()))  # the background thread never busy-polls
+        # Decides how long a waiting thread busy-polls before it blocks. The background thread does not use it.
+        self.spinning = Spinning(os.cpu_count() or 1, len(allowed_cpus()))
         self._closed = self._disowned = False
         self.on_background = on_background
         self.handlers: dict[type[Any], Callable[[Any], None]] = {  # DirectSockets adds its own handlers later
@@ -247,13 +254,14 @@ class Reactor:
                     self.sockets.take_seen(self.deliver)
                 else:
                     self.sockets.drain_touched(self.deliver)
-                # Stop if there is nothing to send: the sockets have been read, and only a send could consume one of
-                # ZeroMQ's edge-triggered events.
+                # Stop if there is nothing to send. The sockets have just been read, so no message is left unnoticed. A
+                # send would require another pass, because it can consume ZeroMQ's edge-triggered event for a new
+                # message.
                 if not effects and not self.dropped and not self.unpinned:
                     break
         except Exception as error:  # a bug in zmesh: waiting threads must get an error rather than hang
             self._fail(error)
-        # Read the clock again. Otherwise, the next poll would be due immediately after a long poll.
+        # Record when the poll ended, not when it began. Otherwise a long poll would make the next one due immediately.
         self.last_pump = monotonic()
         leading = self._leading
         if leading is not None and leading.sleeping:
@@ -516,7 +524,8 @@ class Reactor:
             if waiter.condition is not None and not waiter.satisfied and waiter.condition():
                 waiter.satisfied = True
             if waiter.satisfied or not (self.core.effects or self.core.timers.soonest_s <= now or self.sockets.touched):
-                # Due timers count as work, because the state machine uses timers to defer work to the next poll.
+                # A due timer keeps the loop going, because the state machine sets timers that are due immediately in
+                # order to defer work to the next poll.
                 return now
             if self._error is not None or self._is_signalled() or (deadline is not None and now >= deadline):
                 return now
@@ -534,7 +543,7 @@ class Reactor:
             self.pump(monotonic(), everything=False)
 
     def _lead(self, waiter: Waiter) -> bool:
-        """Try to become the thread that polls the sockets. Return True on success; otherwise join the queue."""
+        """Try to become the thread that polls the sockets. On failure, queue as a follower and return False."""
         waiter.sleeping = True
         if self._leading is None or self._leading is waiter:
             if self._leader == _BACKGROUND:
@@ -582,8 +591,8 @@ class Reactor:
         ready = dict(events or poll.poll(None if until is None else max(0.0, (until - monotonic()) * 1000)))
         if in_foreground:
             self._last_full = self.last_pump = now = monotonic()
-            # If the event loop's own I/O ended the wait, do not busy-poll next time: the duration says nothing about
-            # how soon zmesh messages arrive.
+            # If the event loop's own I/O ended the wait, its duration says nothing about how soon zmesh messages
+            # arrive. Report an infinite wait in that case, which disables busy-polling for the next wait.
             self.spinning.waited(inf if loop_fd in ready else now - started_s)
         for fd in ready:
             if fd == wake:
@@ -641,8 +650,8 @@ class Reactor:
                 continue
             ready = self._sleep(self._back_poll, self._back_wake, until)
             if self.unpinned and self._watch_s == WATCH_S and ready.keys() == {self._back_wake}:
-                # Another thread may be partway through deleting many arrays. Wait, so that one message releases them
-                # all.
+                # This thread was woken only because an array in shared memory was deleted. Another thread may be
+                # deleting many such arrays, so wait briefly and release them all with one message.
                 sleep(FULL_POLL_INTERVAL_S)
             with self.lock:
                 self.holder = me

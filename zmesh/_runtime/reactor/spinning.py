@@ -18,7 +18,8 @@ from zmesh import _system
 SPIN_S, SPIN_MAX_S = 0.0001, 0.0006
 SHORT_WAIT_S = 0.0006
 COUNT_INTERVAL_S = 0.02  # time between counts of the runnable threads; counting is too slow to do for every round trip
-# Runnable threads allowed beyond the CPU count, because ZeroMQ's I/O thread runs briefly in each round trip.
+# The machine counts as overloaded only if its runnable threads exceed its CPUs by more than this. The margin allows for
+# ZeroMQ's I/O thread, which runs briefly in each round trip.
 IO_THREADS = 1
 
 

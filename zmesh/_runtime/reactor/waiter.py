@@ -8,9 +8,11 @@ from typing import Any
 from zmesh._core.records import WAITED, Entry
 from zmesh._wire.messages import ERROR, FAILED
 
-# The maximum duration of a sleep. It is limited because a signal that arrives just before a sleep does not end it.
+# The longest that a waiting thread sleeps before it checks for signals. A signal that arrives just before a sleep
+# begins does not interrupt it, so an unlimited sleep could ignore Ctrl-C.
 SIGNAL_S = 0.5
-# The maximum duration of a sleep in an idle worker or an event loop. Signals wake an event loop through a socket.
+# The longest that an idle worker or an event loop sleeps. An event loop need not wake to check for signals, because
+# they wake it through a socket.
 IDLE_S = 60.0
 _native_poll = select.poll
 

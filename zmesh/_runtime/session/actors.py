@@ -94,7 +94,7 @@ class Actors:
             called: the (namespace, name) under which to register the actor.
             description: the class metadata from which `get_actor` builds a handle in other processes.
             detached: whether the actor outlives this job. See detached.py.
-            here: whether a detached actor should run on this node.
+            here: whether a detached actor should prefer this process's node to the other nodes.
 
         Returns:
             (the named actor's object table entry, its description, whether this call created the actor). The caller
@@ -132,7 +132,7 @@ class Actors:
             attempts = 0
             while True:
                 holder = self.ask_name(NAME_TAKE, namespace, name, oid, description)
-                assert holder is not None  # either this actor or an earlier one has the name now
+                assert holder is not None  # the name now belongs to this actor, or to one that registered it earlier
                 if holder.id == oid:
                     handle.actor.called = name
                     with session.reactor.turn() as now:
@@ -261,11 +261,13 @@ class Actors:
                 in_event_loop = reactor.holder == self._event_loop_thread
                 if in_event_loop:
                     core.actors.outgoing.defer(actor, now)
-                # Create the refs while Ctrl-C is deferred. A call that was submitted without refs would never be freed.
+                # Create the refs while `reactor.holder` is set, which defers Ctrl-C. An interrupt between submitting
+                # the call and creating its refs would leave results that are never freed.
                 if not full:
                     task = core.submission.call(actor, handle, spec, payload, inputs, session.depth, now)
                     handles = ObjectRef(task, session) if spec.num_returns == 1 else handles_of(task, session)
-                if now - reactor.last_pump > POLL_INTERVAL_S and not in_event_loop:  # the event loop polls by itself
+                # An event loop polls the sockets after each iteration, so its thread need not poll them here.
+                if now - reactor.last_pump > POLL_INTERVAL_S and not in_event_loop:
                     reactor.pump(now)
                 elif core.effects:
                     reactor.send_out(now)

@@ -1,14 +1,14 @@
 """Detached actors. They are created by a hidden owner actor, whose process outlives the driver.
 
-    driver --make--> owner       at the first call, the owner becomes a job of its own (see Outlive)
+    driver --make--> owner       at the first call, the owner leaves the driver's job and starts its own
                      owner --creation task--> the detached actor, created like any named actor
 
 Restarts, names and deaths therefore work as for any other actor. The owner runs no user code: it only forwards the
 packed class and arguments. It exits once its driver and all its actors have exited.
 
 An actor dies with its owner, so the owner is started on the node where the actor is expected to run. An actor that may
-restart on another node is also *durable*: zmesh/_detached/ replicates its creation request (the *order*), and passes
-the request to a new owner.
+restart on another node is called *durable*. zmesh/_detached/ replicates the creation request (the *order*) of such an
+actor on several hosts, and passes the request to a new owner if the first owner is lost.
 """
 
 import os
@@ -52,7 +52,7 @@ HOSTS_QUERIED_MAX = 16  # the most hosts to query for free resources when placin
 
 
 def new_key(called: tuple[str, str], *, durable: bool) -> bytes:
-    """Return a key for a detached actor or placement group: a type prefix, a one-byte name hash and random bytes."""
+    """Return the unique part of a detached actor's or group's ID: a type prefix, a hash of its name, random bytes."""
     return (DURABLE_MARK if durable else DETACHED_MARK) + name_hash(called) + os.urandom(4)
 
 
@@ -73,7 +73,8 @@ def records_of(session: "SessionInterface") -> "Records":
     """
     from zmesh._detached.records import Records
 
-    return Records(session)  # type: ignore[arg-type]  # Session is the only implementation
+    # The argument is always a Session, which is the only implementation of SessionInterface.
+    return Records(session)  # type: ignore[arg-type]
 
 
 def suitable_hosts(shapes: Sequence[Shape], totals: Sequence[Shape]) -> tuple[list[NodeID], dict[str, float]]:
@@ -128,7 +129,8 @@ class Owner:
                 core.effects.append(Send(core.node, Outlive(order.get("config", {}))))
                 core.tasks.unhandled.report_immediately()
         key, is_restart = order.get("key", b""), "config" in order
-        # Keep an infeasible actor pending instead of failing it, because the only suitable host may be restarting.
+        # When restarting, keep an actor pending even if no live node can run it, instead of failing it. The only
+        # suitable host may be restarting too.
         if is_restart:
             core.unschedulable.stays_pending = core.groups.stays_pending = lambda: True
         _, name = order["called"]
@@ -246,13 +248,16 @@ class Detached:
         payload, inputs = session.actors.pack(spec, *self._put_large_arguments(args, kwargs))
         inputs = inputs or Inputs()
         shapes = [spec.shape, *spec.fallbacks]
-        drain = spec.options["actor"].get("drain") if self.is_in_mesh else None  # None for library-internal actors
+        # `drain` is the policy for when the actor's node leaves the mesh. The libraries' own actors have none.
+        drain = spec.options["actor"].get("drain") if self.is_in_mesh else None
         home = session.groups.persistent_node()
         node = home
         if drain:
             node = self._expected_host(shapes, home)
             if node != home and drain == MOVE and not self._can_record(node, inputs):
-                node = home  # an owner on this node can at least restart the actor if the actor's host dies
+                # The actor cannot move without a replicated record. Start its owner on `home` rather than on the
+                # actor's host, so that the owner survives that host and can restart the actor.
+                node = home
         elif namespace.startswith("_"):
             node = host_of(spec.shape) or home
         # Try the owner actor's node first, so that only one node's failure can stop the actor. Fall back to other nodes
@@ -336,7 +341,8 @@ class Detached:
 
     def new_owner(self, node: NodeID) -> Handle:
         """Start an actor that owns detached actors. The caller owns one reference to the returned handle."""
-        # A unique environment constraint forces a fresh worker process, which has run none of the job's tasks.
+        # Workers are shared only between tasks with the same runtime environment. Naming an environment that no task
+        # uses therefore gives the owner a fresh process, which has run none of the job's tasks.
         shape = _constraint_for(node) | {f"{ENVIRONMENT}{NAME}": 1}
         plan = {"places": {"": 1}, "async": False, "lent": {}, "name": ""}
         options = {"options": {"max_calls": 1, "actor": plan}, "max_retries": -1, "retry_classes": ()}

@@ -30,7 +30,8 @@ class Environments:
     """The runtime environments of one session. Thread-safe.
 
     Args:
-        began, remote_workers: see Session.
+        began: the driver's initial directory, arguments and environment variables. Empty in a worker.
+        remote_workers: whether workers on other hosts may run tasks of this job.
     """
 
     def __init__(self, session: "SessionInterface", began: Mapping[str, Any], *, remote_workers: bool) -> None:
@@ -43,7 +44,8 @@ class Environments:
         self._for_workers: Any = None  # the same runtime_env in wire format; see `envs.describe`
         self._program: dict[str, Any] = {}  # in a worker: the driver's `program_package()`
         self._inherited_context: Any = None  # in a worker: the driver's `task_context()` for the running task
-        # In a driver: the last observed process state, and the result of `task_context()` for that state.
+        # In a driver: the last result of `_state()`, and what `task_context()` returned for it. The context is
+        # recomputed only when the state changes.
         self._cached_context: tuple[Any, Any] = (
             self._state() if began and not importability.extensions() else None,
             None,
@@ -143,8 +145,8 @@ class Environments:
         """Return the task options for hosts that lack the driver's directory, or have an outdated copy.
 
         The "program" option is the (digest, ObjectID, path) of the zipped directory, and "fingerprint" summarizes its
-        files. Both are omitted if no other hosts run the job's tasks, or the directory is empty. For the "modules"
-        option, see outdated_modules.py.
+        files. Both are omitted if no other hosts run the job's tasks, or the directory is empty. The "modules" option
+        lets a worker detect that its copy of a module differs from the driver's; see outdated_modules.py.
         """
         if not (self._remote_workers or (self.began and self._session.core.others_lack_files)):
             return self._program

@@ -33,7 +33,9 @@ class FunctionCache:
 
     def __init__(self) -> None:
         self._latest: PickledFunction | None = None
-        self.name = ""  # the first task name, under which the failures of the function on each host are tracked
+        # The task name under which the function was first pickled. Failures of the function on each host are tracked
+        # under this name, even if later tasks are renamed.
+        self.name = ""
 
     def is_current(self, captured: CapturedGlobals | None) -> bool:
         """Return whether `captured` belongs to the cached pickle, and that pickle is still up to date."""

@@ -48,7 +48,8 @@ class Futures:
 
         Args:
             closely: make the background thread poll the sockets frequently, because the caller does not poll them.
-            future: see Callback.
+            future: the future that `call` completes, if any. Once it is cancelled, the object no longer counts as
+                awaited.
         """
         session = self._session
         with session.reactor.lock:
@@ -108,7 +109,8 @@ def _complete(future: "Future[Any] | asyncio.Future[Any]", setter: Callable[[Any
     """
     try:
         setter(outcome)
-    # This catches InvalidStateError without importing asyncio or concurrent.futures, which would be slow.
+    # If the future is done, the exception is an InvalidStateError. It is not caught by name, because importing asyncio
+    # or concurrent.futures for it would be slow.
     except Exception:
         if not future.done():
             raise

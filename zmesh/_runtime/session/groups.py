@@ -132,7 +132,8 @@ class Groups:
     def persistent_node(self) -> NodeID:
         """Return the default node for detached actors and placement groups.
 
-        This is the driver's own node. For a remote client, a member of the mesh is chosen instead.
+        This is the driver's own node, unless the driver reaches the mesh through a relay, as a program on a laptop
+        does. Its node then exits with the driver, so a member of the mesh is chosen instead, preferably the relay.
         """
         relay = self._session.information.get("relay")
         if not relay:

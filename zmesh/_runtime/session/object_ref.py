@@ -53,7 +53,8 @@ class ObjectRef(Generic[T]):
         self._entry = entry
 
     def __del__(self) -> None:
-        # Only queue the release: the garbage collector may call this in any thread, even one that holds the lock.
+        # Only queue the release, because the garbage collector may call this method in any thread, including a thread
+        # that already holds the reactor's lock.
         try:
             entry = self._entry
         except AttributeError:  # Ctrl-C interrupted __init__
@@ -131,7 +132,8 @@ class ObjectRef(Generic[T]):
     def __reduce__(self) -> tuple[Any, ...]:
         return _borrow, (self._session.values.note(self),)
 
-    __getstate__ = __reduce__  # keeps `find_unpicklable` from descending into the session
+    # Keeps `find_unpicklable`, which inspects an object's state, from searching the whole session.
+    __getstate__ = __reduce__
 
     if TYPE_CHECKING:
         # Calling a generator task returns an ObjectRefGenerator, but type checkers infer ObjectRef[Iterator]. These

@@ -79,11 +79,12 @@ class Session:
         self.job = job
         self.information = information
         self.depth = 0  # the nesting level of the tasks that this process submits; see `enter`
-        self.group: Any = None  # the placement group that captures child tasks; see `enter`
+        self.group: Any = None  # the placement group that tasks submitted by this process inherit, if any; see `enter`
         self.dropped: deque[Entry] = reactor.dropped
         self.nudge, self.nudge_for_drop = reactor.nudge, reactor.nudge_for_drop
-        self.closed = False  # also set in a forked child, which needs a session of its own
-        self.ending: list[Callable[[], None]] = []  # exit hooks that stop never-ending remote calls
+        self.closed = False  # true after `close`, and also in a forked child, which must not use its parent's session
+        # Exit hooks that stop remote calls which would never finish by themselves. See `end_calls`.
+        self.ending: list[Callable[[], None]] = []
         self._task_thread = 0  # ident of a worker's main thread
         # The `Stalls.waits` record of each thread whose last wait timed out, by thread ID. The thread's next wait
         # reuses the record, so that stall detection treats a loop of short waits as one long wait.
@@ -151,7 +152,8 @@ class Session:
         Raises:
             GetTimeoutError: some objects were not ready in time. The message explains why the first of them is pending.
         """
-        # With a timeout of 0, objects that are ready on other hosts are still fetched, without a deadline.
+        # A timeout of 0 sets no deadline for transfers: objects that are already ready on other hosts are still copied
+        # to this host, however long that takes.
         deadline = monotonic() + timeout if timeout else None
         pending = [entry for entry in entries if entry.status == PENDING]
         if len(pending) == 1 and len(entries) == 1 and timeout is None:
@@ -290,8 +292,9 @@ class Session:
             with reactor.lock:
                 waiter.remaining = 0 if waiter.ready else 1
                 waiter.satisfied = bool(waiter.ready)
-            # Keep the `yield` outside this `try`. The handler takes the lock, and the garbage collector may close this
-            # generator while the lock is already held.
+            # Keep the `yield` outside this `try`. Otherwise, closing the generator would run the `except` clause, which
+            # takes the reactor's lock. That could deadlock, because the garbage collector may close the generator in a
+            # thread that already holds the lock.
             try:
                 if not self.wait_for(waiter, deadline):
                     late = [entry for entry in entries if entry.status == PENDING]
@@ -320,7 +323,7 @@ class Session:
                 self.core.effects.append(fx.Send(home_of(oid), CancelObject(oid, force, recursive)))
 
     def abandon(self, entry: Entry) -> None:
-        """Cancel the task behind a cancelled `await`, if this process submitted the task and nothing else needs it."""
+        """Cancel an object's task after an `await` was cancelled, if this process owns it and nothing else needs it."""
         tasks = self.core.tasks
         task = tasks.producer_of(entry)
         if task is None or self.closed or self.has_ray_semantics():
@@ -336,7 +339,10 @@ class Session:
             self.core.unresolved.cancel_all(now)
 
     def status(self, timeout: float | None = 10.0, node: str = "", *, brief: bool = False) -> dict[str, Any]:
-        """Return the status of the local node, or of the node with hex ID `node`. For `brief`, see NodeStatus.brief."""
+        """Return the status of the local node, or of the node with hex ID `node`.
+
+        If `brief` is true, the node sends the shorter report of `NodeStatus.brief`.
+        """
         self.reactor.check_usable()
         with self.reactor.lock:
             ticket = self.core.ask_status(bytes.fromhex(node) if node else None, brief=brief)
@@ -433,7 +439,7 @@ class Session:
 
     @property
     def lost(self) -> bool:
-        """Whether the node has died."""
+        """Whether this process has lost its node, for example because the node died."""
         return self.core.lost is not None
 
     def disown(self) -> None:

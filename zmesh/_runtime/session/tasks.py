@@ -36,7 +36,8 @@ class Tasks:
         self._specs: weakref.WeakValueDictionary[Any, Spec] = weakref.WeakValueDictionary()  # by digest and options
         self._recent: dict[Spec, None] = {}  # the most recently registered task specs, oldest first
         self._recent_bytes = 0
-        self.has_user_code = False  # whether any function or class has been registered, except by the job client
+        # Whether a function or class of the user has been registered. Those of zmesh._jobs do not count.
+        self.has_user_code = False
 
     def register(
         self,
@@ -85,7 +86,8 @@ class Tasks:
                 name: value for name, value in sent.items() if value is not None
             }
         with self._reactor.lock:
-            # Accept connections from workers that ask for tasks. A worker needs to listen only once it submits tasks.
+            # Workers fetch tasks by connecting to the process that submitted them, so start accepting connections. This
+            # is delayed until now because many workers never submit a task.
             self._reactor.sockets.listen()
             spec = self._specs.get(spec_key)
             if spec is None:
@@ -170,7 +172,8 @@ class Tasks:
                 reactor.holder = threading.get_ident()
                 now = monotonic()
                 task = core.submission.submit(spec, payload, inputs, session.depth, now)
-                # Create the refs while Ctrl-C is deferred. A task that was submitted without refs would never be freed.
+                # Create the refs while `reactor.holder` is set, which defers Ctrl-C. An interrupt between submitting
+                # the task and creating its refs would leave results that are never freed.
                 handles = ObjectRef(task, session) if spec.num_returns == 1 else handles_of(task, session)
                 if task.spec.stores:
                     task.need_share().call_site = calls.call_site()

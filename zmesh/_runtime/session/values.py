@@ -27,7 +27,8 @@ from zmesh.exceptions import ArgumentError, GetTimeoutError, LocalProtocolError,
 if TYPE_CHECKING:
     from zmesh._runtime.session.interface import SessionInterface
 
-# Larger values go to shared memory. Source: the cost of a put in perf/benchmarks/arrays.py.
+# Values larger than this go to shared memory. The limit is based on the cost of a `put`, as measured by
+# perf/benchmarks/arrays.py.
 INLINE_BYTES_MAX = 64 * 1024
 
 
@@ -38,7 +39,11 @@ class _Reading(threading.local):
 
 
 class _Entries(list[Entry]):
-    """Object table entries that keep their ObjectRefs alive. A ref created during pickling would otherwise be freed."""
+    """A list of object table entries that also keeps their ObjectRefs alive.
+
+    A ref may be created while a value is pickled, for example by `__reduce__`. Nothing else holds such a ref, so its
+    object would be freed too early.
+    """
 
     def __init__(self, refs: list[ObjectRef[Any]]) -> None:
         super().__init__([ref._entry for ref in refs])
@@ -191,7 +196,7 @@ class Values:
         try:
             serialization.write_segment(packed, slab.view)
             self._store.commit(slab, nbytes)
-        except BaseException:  # such as KeyboardInterrupt
+        except BaseException:  # includes KeyboardInterrupt, which must not leak the segment either
             self._store.recycle(slab.segment)
             raise
         return (slab.segment, nbytes, self._core.me)

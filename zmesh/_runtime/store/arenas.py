@@ -11,7 +11,9 @@ from zmesh._base.dataclass import dataclass
 from zmesh._runtime.store.protocol import SlotsReply
 
 LEASES_MAX = 4096  # the maximum number of segment locations that a reader caches
-OPEN_MAX = 32  # with this many arena files open, a reader clears its location cache so that unused files are closed
+# When a reader has this many arena files open, it clears its cache of segment locations, which closes the files that no
+# array uses.
+OPEN_MAX = 32
 
 
 class Descriptor(io.FileIO):
@@ -24,7 +26,8 @@ class MappedArena:
     """A shared-memory file that holds many segments. It stays open while a writer, reader or view refers to it.
 
     Attributes:
-        lent: Offsets of the slots that a reader is using, or may have modified, through the `private` mapping.
+        lent: The offsets of the slots that are currently lent to a reader through the `private` mapping. That reader
+            may have written to the slot, so a second reader needs a mapping of its own.
     """
 
     def __init__(self, file: Descriptor, size: int, lifeline: list[Descriptor]) -> None:
@@ -61,9 +64,9 @@ class Arenas:
     """One client's open arenas (files of many segments) and cached segment locations. Not thread-safe.
 
     Attributes:
-        leases: The leased slots by segment ID, oldest first.
-        lifeline: A list that is either empty or contains the write end of a pipe. The open pipe tells the node that
-            mappings still exist; see leases.py.
+        leases: The locations of the segments that the node allows this client to read, by segment ID, oldest first.
+        lifeline: Empty, or the write end of a pipe whose read end the node holds. While the pipe is open, the node
+            assumes that this process or a forked child still maps the segments; see leases.py.
     """
 
     def __init__(self) -> None:
@@ -75,7 +78,8 @@ class Arenas:
         """Return the location of each segment in the node's reply, by segment ID. `file` contains the segments."""
         arena = self._open.get(reply.arena)
         if arena is None:
-            # Cached leases may still refer to arenas that the node has closed, which keeps those arenas alive.
+            # A cached location keeps its arena's file open, even after the node has closed that arena. Clear the cache
+            # so that such files do not accumulate.
             if len(self._open) >= OPEN_MAX:
                 self.leases.clear()
             arena = self._open[reply.arena] = MappedArena(file, reply.arena_bytes, self.lifeline)

@@ -47,7 +47,9 @@ class Channel:
         self._replies: dict[int, RawReply | None] = {}  # by request number; None until the reply arrives
         self.socket: Any = None  # None before `open`
         self.capacity_bytes = 0  # capacity of the store; 0 before `open`
-        self.packed_bytes_max = 0  # segments up to this size share files (arenas); 0 if the node runs zmesh 0.2.0
+        # Segments up to this size are slots in shared files (arenas). It is 0 if the node runs zmesh 0.2.0, which has
+        # no arenas.
+        self.packed_bytes_max = 0
 
     def begin(self, peer: PeerID) -> None:
         """Set the PeerID under which this process connects."""
@@ -104,7 +106,8 @@ class Channel:
                 self._wait(number)
             return reply
         except (OSError, ValueError, IndexError, TypeError) as error:
-            # The node may only be suspended, so tell it not to free the memory that this process still reads.
+            # The node may be suspended rather than dead. When it resumes and finds the connection closed, it would free
+            # memory that this process still reads, so tell it to keep that memory.
             if self.packed_bytes_max:
                 self.send_lifeline([])
             self.socket.close()
@@ -156,7 +159,11 @@ class Channel:
             self.notify(notice_type(segments[start : start + _SEGMENTS_MAX]))
 
     def send_lifeline(self, fds: list[int]) -> None:
-        """Tell the node that mappings may outlive this connection; see leases.py."""
+        """Ask the node to keep the segments that this client maps, even after the connection closes.
+
+        The node keeps them until the pipe whose read end is in `fds` is closed, or forever if `fds` is empty. See
+        leases.py.
+        """
         import socket
 
         with contextlib.suppress(OSError):

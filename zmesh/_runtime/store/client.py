@@ -44,10 +44,11 @@ MAPPINGS_SHARE = 4  # cached mappings cover at most 1/4 of the store's capacity
 # How long an allocation waits for other processes to release their cached segments when the store is full.
 FULL_WAIT_S = 1.0
 DESCRIPTORS_WANTED = 65_536  # the open-file limit to request, since a driver has a connection to each of its workers
-# BATCH_SLABS_MAX limits the number of segments requested from the node at once. BATCH_BYTES_MAX limits their total
-# size.
+# A process requests several small segments at once, to save round trips to the node. These are the limits on the number
+# of segments in such a batch, and on their total size.
 BATCH_SLABS_MAX, BATCH_BYTES_MAX = 32, 2 << 20
-# A batch is also limited to a quarter of the number of same-size segments that the process has requested so far.
+# A batch also holds at most 1/BATCH_SHARE as many segments as the process has so far requested of that size, so a
+# process that stores few objects reserves little spare memory.
 BATCH_SHARE = 4
 
 
@@ -95,22 +96,25 @@ class Store:
     """
 
     def __init__(self, channel_path: str, peer: PeerID = b"", *, lazy: bool = False) -> None:
-        # Guards the tables. Finalizers must not take this lock, because they may run while it is already held.
+        # Guards the dictionaries below. Finalizers must not take this lock, because the garbage collector may run them
+        # in a thread that already holds it.
         self._lock = threading.Lock()
         self._slabs: dict[int, Slab] = {}  # the segments that this process has created, in use or free, by ID
         self._free = FreeSlabs()
         self._requested: dict[int, int] = {}  # numbers of segments requested since the last `trim`, by size
         self._arenas = Arenas()
         self._own_mappings = OwnMappings()
-        self._pins: weakref.WeakValueDictionary[int, _Pin] = weakref.WeakValueDictionary()  # by segment
+        # The segments in use, by ID. An entry disappears when the last view of its segment releases the `_Pin`.
+        self._pins: weakref.WeakValueDictionary[int, _Pin] = weakref.WeakValueDictionary()
         self._unmaps = 0  # number of calls to `unmap`
         self._recent: OrderedDict[int, Mapping] = OrderedDict()  # the latest mapping of each segment, in LRU order
         self._recent_bytes = 0
         self._allocating: dict[int, range] = {}  # the ID ranges of allocations in progress, by first ID
         # Segments that this process wrote and has unmapped, but that still hold an object.
         self._unmapped: dict[int, None] = {}
-        # Views that were deleted here but may be alive in a forked child. This is a heap with the newest view on top:
-        # (-fork count when the view was created, tie-breaker, on_unpin, pin).
+        # Views that this process has deleted, but that may still be alive in a forked child, so their segments stay
+        # pinned. This is a heap with the newest view on top. Each item is (minus the fork count when the view was
+        # created, tie-breaker, on_unpin, pin).
         self._inherited: list[tuple[int, int, Callable[[], None], _Pin]] = []
         self._numbers = itertools.count()
         self._error: tuple[type[Exception], str] | None = None  # (type, message) that `_check` raises
@@ -151,7 +155,8 @@ class Store:
                     return slab
                 count = self._batch_size(size)
                 surplus = self._forget(self._free.surplus(count * size))
-                first = int.from_bytes(os.urandom(8)) >> 2  # 62 bits, so that all IDs in the batch stay below 2**63
+                # A random ID of 62 bits, so that all IDs in the batch stay below 2**63.
+                first = int.from_bytes(os.urandom(8)) >> 2
                 segments = range(first, first + count)
                 self._allocating[first] = segments
             self._unregister(surplus)
@@ -162,7 +167,7 @@ class Store:
                 surplus = self._forget([spare for spare in reversed(slabs[1:]) if not self._free.keep(spare)])
                 del self._allocating[first]
             self._unregister(surplus)
-        except BaseException:  # also KeyboardInterrupt
+        except BaseException:  # includes KeyboardInterrupt, which must not leak segments either
             if segments:  # the node may already have registered these segments
                 self._abandon(segments)
             elif slab is not None:
@@ -235,7 +240,8 @@ class Store:
 
     def _unregister(self, slabs: list[Slab]) -> None:
         self._channel.notify_in_batches(protocol.UnregisterNotice, [slab.segment for slab in slabs])
-        # Free the pages explicitly, or they would stay allocated while an earlier reader caches its mapping.
+        # Free the pages explicitly. Closing the file would not free them while another process still has a cached
+        # mapping from an earlier read.
         for slab in slabs:
             if slab.slot is None:
                 _system.free_pages(slab.memory)
@@ -391,7 +397,8 @@ class Store:
             pins.clear()  # the traceback keeps this frame alive, which would keep the segment pinned
             raise
         if mapping.is_copy:
-            # A private copy does not depend on the segment, so unpin the segment to allow spilling.
+            # A private copy does not depend on the segment. Replace the segment's pin with a dummy, so that the segment
+            # can be spilled while the view exists.
             pins[0] = _Pin()
         fork_count = forks.count()
 
@@ -411,7 +418,8 @@ class Store:
         # Every slice of the memoryview keeps the array alive, so the array's finalizer runs only after the last slice
         # is deleted.
         weakref.finalize(base, _unpin, mapping, release, os.getpid()).atexit = False
-        return memoryview(base)[:nbytes]  # type: ignore[arg-type]  # an array exports its buffer
+        # NumPy's type stubs do not declare that an array supports the buffer protocol.
+        return memoryview(base)[:nbytes]  # type: ignore[arg-type]
 
     def _map(self, segment: int, nbytes: int) -> Mapping:
         """Return a mapping for a new reader of a pinned segment."""
@@ -430,7 +438,9 @@ class Store:
                     return mapping
             return self._fetch(segment, nbytes)
         except OSError as error:
-            if error.errno is None:  # NodeDiedError, or the TimeoutError of a signal handler
+            # Only NodeDiedError, or a TimeoutError raised by a signal handler, has no errno. Neither means that a
+            # resource is exhausted.
+            if error.errno is None:
                 raise
             raise self._exhausted_error(error, nbytes) from None
 
@@ -484,8 +494,8 @@ class Store:
 
     def _keep_recent(self, segment: int, mapping: Mapping) -> None:
         with self._lock:
-            # A signal handler can raise after any call, so there must be no call between an update of the table and
-            # the matching update of its size.
+            # A signal handler can raise an exception after any function call. To keep `_recent_bytes` consistent with
+            # `_recent`, there must be no call between the update of one and the update of the other.
             previous = self._recent.get(segment)
             self._recent_bytes += mapping.size - (0 if previous is None else previous.size)
             self._recent[segment] = mapping
@@ -520,7 +530,10 @@ class Store:
             self._channel.notify(protocol.LeaveNotice())
 
     def _extend_leases(self) -> None:
-        """Ask the node to keep the leased memory while this process or a forked child maps it. Takes no lock."""
+        """Ask the node to keep the segments that this process or a forked child maps, even after disconnecting.
+
+        The node receives the read end of a pipe, and keeps the segments until the write end is closed. Takes no lock.
+        """
         if self._channel.packed_bytes_max and self._channel.socket.fileno() >= 0 and not self._arenas.lifeline:
             try:
                 read_end, write_end = os.pipe()

@@ -1,9 +1,9 @@
 """The memory of a node's segments. A large segment is a file of its own, and smaller ones are slots of shared files.
 
-The kernel frees a file when its last descriptor and mapping are gone. The kernel cannot track slots in this way, so
-Python's reference counting is used instead. Anything that may still access the bytes holds the slot's Extent, and the
-slot is freed when the last holder is gone. The holders are the segment table, disk jobs, the bulk thread's mappings and
-clients' leases (leases.py).
+The kernel frees a file when its last descriptor and mapping are gone. It cannot do the same for a slot within a file,
+so Python's reference counting is used instead. Anything that may still access the bytes holds the slot's Extent, and
+the slot is freed when the last holder is gone. The holders are the segment table, spill and restore jobs, the mappings
+used for transfers between hosts, and clients' leases (leases.py).
 """
 
 import errno
@@ -18,9 +18,10 @@ from zmesh._base.dataclass import dataclass
 from zmesh._runtime.host import descriptors
 
 ARENA_BYTES_MIN = 32 << 20
-PACKED_BYTES_MIN = 1 << 20  # segments up to this size are always packed into arenas
-# Segments that have their own file may use 1/OWN_FILES_SHARE of the open-file limit. They never use more than
-# OWN_FILES_MAX descriptors.
+# Segments up to this size always share a file (arena) with others, instead of having their own.
+PACKED_BYTES_MIN = 1 << 20
+# Each segment with its own file needs a descriptor. Such segments may use at most 1/OWN_FILES_SHARE of the open-file
+# limit, and at most OWN_FILES_MAX descriptors.
 OWN_FILES_SHARE, OWN_FILES_MAX = 8, 4096
 FREE_STEP_BYTES = 16 << 20  # bytes freed at a time, so that the node stays responsive
 
@@ -90,7 +91,8 @@ class Extents:
         slot_bytes = 1 << max(16, (size - 1).bit_length())
         arenas = self._arenas.setdefault(slot_bytes, [])
         arena = next((arena for arena in arenas if arena.free), None)
-        if arena is None:  # each new arena doubles the total size, so the number of arenas grows logarithmically
+        # Make the new arena as large as all existing ones of this slot size together, so that few files are needed.
+        if arena is None:
             total = sum(arena.size for arena in arenas)
             arena = self._new_arena(slot_bytes, max(ARENA_BYTES_MIN, 4 * slot_bytes, total) // slot_bytes)
             arenas.append(arena)

@@ -18,8 +18,8 @@ from zmesh._wire.ids import PeerID
 
 RECALL_DELAY_S = 0.02  # requests to unmap wait this long, so that one message can carry many segments
 RETRY_S = 1.0  # time between unmap requests for a segment that is still in use, and between checks of a pipe
-# A placeholder for the pipe of a client that sent no pipe but may still have mappings after disconnecting. The leases
-# of such a client never end.
+# Stands in for the pipe of a client that may still map segments after it disconnects, but has sent no pipe. The node
+# cannot learn when those mappings end, so the client's leases last forever.
 PIPE_MISSING = -1
 
 
@@ -44,7 +44,7 @@ class Leases:
         unmap: Asks a process to unmap segments.
 
     Attributes:
-        due: When to call `poll`.
+        due: The monotonic time at which `poll` should next be called.
     """
 
     def __init__(self, unmap: Callable[[PeerID, list[int]], None]) -> None:

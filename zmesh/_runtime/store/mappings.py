@@ -20,8 +20,11 @@ from zmesh._base.dataclass import dataclass
 from zmesh._runtime.store.arenas import MappedArena
 
 CHECK_BYTES_MIN = 512 * 1024  # below this size, checking for written pages takes longer than mapping them again
-CHECK_S_PER_BYTE = 3e-12  # half of the time, per byte, that it takes to check for written pages
-OWN_MAPPINGS_MAX = 16_384  # a quarter of the default vm.max_map_count
+# A reader that held a mapping for less than this many seconds per byte cannot have touched many pages, so they are all
+# dropped without checking which were written. The value is half of what the check costs.
+CHECK_S_PER_BYTE = 3e-12
+# Beyond this many mappings, readers get copies. It is a quarter of Linux's default limit, vm.max_map_count.
+OWN_MAPPINGS_MAX = 16_384
 
 _ALIGN = 64
 _READ_BYTES_MAX = 1 << 30
@@ -59,7 +62,8 @@ class Mapping:
 
     def restore(self) -> None:
         """Undo a reader's writes, so that the next reader sees the original data. Takes no lock; safe in any thread."""
-        # A count of zero means that the system does not count page faults.
+        # The first write to a page causes a page fault, so an unchanged fault count proves that nothing was written. A
+        # count of zero proves nothing, because it means that the system does not count faults.
         if self.is_reused and (not self.faults or self.faults != page_faults()):
             skip_check = self.size < CHECK_BYTES_MIN or monotonic() - self.since < CHECK_S_PER_BYTE * self.size
             if skip_check or _system.has_private_pages(memoryview(self.memory)[self.offset :], self.size):

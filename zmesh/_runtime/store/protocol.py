@@ -77,11 +77,11 @@ class KeepNotice:
 
 
 class LeaveNotice:
-    """End all of the client's leases, except those listed in a KeepNotice."""
+    """The client is shutting down. The node stops keeping segments for it, except those listed in a KeepNotice."""
 
 
 class LifelineNotice:
-    """Extend the client's leases until the attached pipe is closed, or forever if none is attached."""
+    """Keep the segments that the client maps until the attached pipe is closed, or forever if there is no pipe."""
 
 
 Notice = UnregisterNotice | ClosedNotice | BusyNotice | KeepNotice | LeaveNotice | LifelineNotice
@@ -154,7 +154,8 @@ class HelloReply:
     """The limits of the store."""
 
     capacity_bytes: int
-    packed_bytes_max: int = 0  # a zmesh 0.2.0 node omits this field
+    # Segments up to this size share files (arenas). A zmesh 0.2.0 node has no arenas, and omits this field.
+    packed_bytes_max: int = 0
 
 
 class RegisteredReply:

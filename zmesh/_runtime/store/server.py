@@ -36,8 +36,8 @@ from zmesh._wire.ids import PeerID
 from zmesh._wire.messages.store import FULL, GONE
 
 NEIGHBOURS_MAX = 32  # the maximum number of segments in one SlotsReply
-# How long the node sends private copies of spilled segments, instead of trying to free space for them. The period
-# starts when a segment cannot be opened because the store is full.
+# When a spilled segment cannot be restored because the store is full, the reader gets a private copy of it. For this
+# long afterwards, the node sends such copies at once, without first trying to free space.
 COPY_PERIOD_S = 1.0
 SMALL_SHARE = 1000  # a segment counts as small if the store can hold this many segments of that size
 
@@ -133,7 +133,7 @@ class SegmentServer:
         return self.accounting.used_bytes
 
     def reserve(self, nbytes: int) -> bool:
-        """Reserve bytes for the inline value of a shared object. Return whether they fit."""
+        """Count the inline value of a shared object against the store's capacity. Return whether its bytes fit."""
         fits = self.accounting.reserve(nbytes, monotonic())
         self._run_orders()
         return fits
@@ -223,7 +223,8 @@ class SegmentServer:
     def drop(self, segments: Collection[int]) -> None:
         """Remove segments from the store, ignoring unknown IDs. Their memory is freed once no reader maps it."""
         for segment in segments:
-            self._run_orders()  # pending spill or restore operations may involve this segment
+            # Run the queued operations first, because they may refer to the segment that is about to be removed.
+            self._run_orders()
             record = self._segments.pop(segment, None)
             if record is not None:
                 produced = self._produced[record.producer]
@@ -384,7 +385,9 @@ class SegmentServer:
         self._connections.pop(fd).socket.close()
         closed_by_node = bool(data) or connection.is_cut_off
         if closed_by_node and not connection.has_exited and connection.lessee.pipe is None:
-            connection.lessee.pipe = PIPE_MISSING  # the process may still be reading its segments, so never free them
+            # The node closed the connection, so the client may be alive and still reading its segments. Never free
+            # them.
+            connection.lessee.pipe = PIPE_MISSING
         self._leases.disconnect(connection.lessee, monotonic())
         if connection.peer:
             self._on_disconnect(connection.peer)
@@ -492,7 +495,9 @@ class SegmentServer:
             for segment in segments if self.accounting.has_plenty(len(segments) * size) else segments[:1]:
                 try:
                     extent = extents[segment] = self._extents.allocate(size)
-                except OSError as error:  # only the first allocation can fail, as later ones never need a new arena
+                except OSError as error:
+                    # Only the first allocation can fail, because the loop stops before a later one would need a new
+                    # arena.
                     self._reply(connection, number, self._no_space(error.strerror or FULL))
                     return
                 self._add(segment, _Segment(extent, size, connection.peer), [connection.peer])
@@ -532,7 +537,10 @@ class SegmentServer:
         self._reply(connection, number, protocol.SlotsReply(extent.size, arena.number, arena.size, offsets), [arena.fd])
 
     def _with_neighbours(self, first: int, peer: PeerID) -> dict[int, Extent]:
-        """Return the extents of a segment and of the following segments in its batch, which may be read next."""
+        """Return the extents of a segment and of its neighbours, which the reader is likely to need next.
+
+        The neighbours are the segments with the following IDs that have the same size and lie in the same file.
+        """
         extents = {first: self._extent_of(first)}
         for segment in range(first + 1, first + NEIGHBOURS_MAX) if self.accounting.has_plenty(0) else ():
             if segment not in self._segments or self.accounting.state(segment) != RESIDENT:

@@ -10,8 +10,8 @@ from zmesh._runtime.store.arenas import Slot
 
 SLAB_BYTES_MIN = 64 * 1024
 FREE_SLABS_MAX = 1024  # the maximum number of unused segments that a process caches; the rest are released to the node
-# While a process caches more than this many bytes of free segments, it releases some of them whenever it creates a new
-# segment.
+# While a process caches more than this many bytes of free segments, it returns some of them to the node whenever it
+# creates a new segment.
 FREE_BYTES = 256 << 20
 
 
@@ -97,7 +97,8 @@ class FreeSlabs:
 
     def remove(self, slab: Slab) -> None:
         """Remove a segment from the free list."""
-        # The segment is already gone if an interrupt came just after `take_all` or `surplus`.
+        # The segment may be marked as free but missing from the list, if a KeyboardInterrupt came just after `take_all`
+        # or `surplus` removed it.
         if slab in self._by_size.get(slab.size, ()):
             self._by_size[slab.size].remove(slab)
             self._count -= 1

@@ -29,7 +29,7 @@ FREE_SHARE = 0.05  # share of the file system that stays free. Source: Ray spill
 
 _HEADER = struct.Struct("<IB")  # block header: the block's size in bytes, then 1 if it is compressed or 0 if not
 _NO_MEMORY = (errno.ENOMEM, errno.ENOSPC, errno.EMFILE, errno.ENFILE)
-_PAGE_BYTES = 4096  # holes punched in a file are aligned to this size
+_PAGE_BYTES = 4096  # the unit in which the disk space of dropped segments is freed (by punching holes in the file)
 
 
 @dataclass(slots=True, eq=False)
@@ -132,7 +132,8 @@ class SpillDisk:
     def _write(self, extent: Extent, nbytes: int, done: Callable[[Spilled | None, str], None]) -> None:
         spilled, error = None, ""
         try:
-            os.makedirs(self.directory, 0o700, exist_ok=True)  # the user may have emptied ~/.cache
+            # Create the directory for every write, because the user may have emptied ~/.cache since the last one.
+            os.makedirs(self.directory, 0o700, exist_ok=True)
             self._check_free(nbytes)
             if self._current_fd is None or self._end >= FILE_BYTES:
                 self._current_fd, self._end = _system.unnamed_file(self.directory), 0
@@ -147,7 +148,8 @@ class SpillDisk:
             if self._current_fd is not None:
                 with contextlib.suppress(OSError):
                     os.ftruncate(self._current_fd, self._end)
-            if problem.errno == errno.EFBIG and self._end:  # the segment may fit in a new file
+            # The file has reached the size limit, but the segment may fit in a new file.
+            if problem.errno == errno.EFBIG and self._end:
                 self._current_fd, self._end = None, 0
                 self._write(extent, nbytes, done)
                 return
@@ -182,7 +184,9 @@ def restore(source: Spilled | Extent, extent: Extent, directory: str) -> tuple[s
     """
     if isinstance(source, Extent):
         source = Spilled(source.fd, source.offset, source.size, source.size, compressed=False)
-    try:  # all pages are written, so they need not be allocated first
+    # Unlike writes through a mapping, these writes report a lack of memory as an OSError, so the pages need not be
+    # allocated first.
+    try:
         os.lseek(extent.fd, extent.offset, os.SEEK_SET)
         if source.compressed:
             _decompress(source, extent)

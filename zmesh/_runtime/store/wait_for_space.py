@@ -11,7 +11,8 @@ from typing import TypeVar
 
 from zmesh.exceptions import StoreFullError, TaskError
 
-SPACE_TIMEOUT_S = 4.0  # how long to retry, even if the arguments are too large ever to fit in the store
+# How long to keep retrying. Arguments that are too large ever to fit in the store also fail only after this time.
+SPACE_TIMEOUT_S = 4.0
 PAUSE_MIN_S, PAUSE_MAX_S = 0.02, 0.4
 
 T = TypeVar("T")

@@ -27,8 +27,9 @@ def names_in(function: types.FunctionType) -> list[str]:
 def evaluated_fields(cls: type[Any]) -> dict[str, Any]:
     """Return the attributes that hold the field types of a dataclass, TypedDict or NamedTuple, without strings.
 
-    A class has no globals of its own: pydantic evaluates its annotations in its module, which the worker may lack.
-    The result is empty for other classes, and if an annotation cannot be evaluated.
+    A class has no globals of its own, so pydantic evaluates its string annotations in the class's module, which the
+    worker may lack. They are therefore evaluated here, in the sender. The result is empty for other kinds of class, and
+    if an annotation cannot be evaluated.
     """
     fields: dict[str, dataclasses.Field[Any]] = vars(cls).get("__dataclass_fields__", {})
     if not (fields or issubclass(cls, (dict, tuple))):
@@ -47,7 +48,10 @@ def evaluated_fields(cls: type[Any]) -> dict[str, Any]:
 
 
 def _nested_annotations(code: types.CodeType) -> Iterator[str]:
-    """Yield the string annotations of nested functions. In bytecode, each follows the name of its parameter."""
+    """Yield the string annotations of the functions that a code object defines.
+
+    The bytecode loads each annotation as a constant, directly after the name of the parameter that it annotates.
+    """
     nested = [constant for constant in code.co_consts if isinstance(constant, types.CodeType)]
     if not nested:
         return

@@ -56,7 +56,9 @@ def defer_signal(number: int, frame: FrameType | None) -> bool:
         module = str(frame.f_globals.get("__name__", ""))
         if module == "weakref" or (frame.f_code.co_name == "__del__" and module.startswith("zmesh.")):
             main = threading.main_thread().ident or 0
-            _thread.start_new_thread(signal.pthread_kill, (main, number))  # a real signal also wakes a sleeping thread
+            # Send the signal again from another thread. Unlike a simulated signal, a real one also wakes the main
+            # thread if it has gone to sleep by then.
+            _thread.start_new_thread(signal.pthread_kill, (main, number))
             return True
         frame = frame.f_back
     return False

@@ -39,7 +39,9 @@ from zmesh._runtime.values.state import Pool as Pool
 CAPSULES_MAX, CAPSULE_BYTES_MAX = 1024, 64 * 1024
 
 _Cached = type(functools.cache(len))
-_ALWAYS_IMPORTABLE = ("zmesh.", "cloudpickle.")  # module prefixes that skip cloudpickle's slow importability check
+# Definitions in modules with these prefixes exist in every process, so cloudpickle's slow check of whether they can be
+# imported is skipped.
+_ALWAYS_IMPORTABLE = ("zmesh.", "cloudpickle.")
 # These attributes are not pickled, because `lru_cache` sets them when the receiver wraps the function again.
 _SET_BY_CACHE = ("__wrapped__", "cache_parameters", "__annotate__")
 _NOTHING_KNOWN: Mapping[str, Any] = {}
@@ -161,9 +163,9 @@ class _Pickler:
         self._captured = captured
         self._reducer = reducer
         self._pool = THREAD.pool if reducer is None else None
-        # True once this pickle contains a function that cannot be looked up by name, such as a lambda. Such a function
-        # must share its globals dict with the functions that it calls, so those functions cannot be loaded from
-        # separate, cached pickles.
+        # True once this pickle contains a function that cannot be looked up by name, such as a lambda. That function
+        # must share one globals dict with the functions that it calls. Functions share a dict only if they are loaded
+        # from the same pickle, so cached pickles are not used for the functions that follow.
         self._shares = False
         # Maps the id() of each globals dict to the object that replaces the dict in pickles for pool workers.
         self._namespaces: dict[int, Call] = {}
@@ -294,7 +296,10 @@ class _Pickler:
 
 
 class _Versioner(_Pickler):
-    """Pickles a value to compute its digest. Omits globals and class attributes, which have their own digests."""
+    """Pickles a variable's value only to compute its digest, from which a pool worker learns that it has changed.
+
+    The globals of functions and the attributes of classes are left out, because they have digests of their own.
+    """
 
     def _reduce_definition(self, value: Any, name: str) -> Any:
         reduced = self._cloudpickle(value)
@@ -347,8 +352,9 @@ def _is_always_importable(definition: Any, name: str) -> bool:
 def _annotation_globals(function: types.FunctionType) -> tuple[str, ...]:
     """Return the globals that a function's string annotations need.
 
-    One that cannot be pickled is left out, so that a mere type hint causes no error. Functions and `Annotated` aliases
-    are always included: they define dependencies, and a route would silently change its meaning without them.
+    A global that cannot be pickled is left out, so that a mere type hint causes no error. Functions and `Annotated`
+    aliases are always included, because FastAPI uses them to declare dependencies, and a route would silently behave
+    differently without them.
     """
     from zmesh._runtime.values import annotations
 
@@ -420,7 +426,7 @@ def _set_class_state(cls: type[Any], state: tuple[Any, dict[str, Any], dict[str,
 
 
 def _fill_class(cls: type[Any], state: tuple[Any, Any, dict[str, dict[str, Any]]]) -> None:
-    """Like `_set_class_state`, for a pickle of format version 1."""
+    """Like `_set_class_state`, for a class in a stored pickle that an earlier release wrote (format version 1)."""
     _, (attributes, _), members = state
     _set_class_state(cls, (attributes, members, None, ()))
 
@@ -432,7 +438,8 @@ def _fill_class(cls: type[Any], state: tuple[Any, Any, dict[str, dict[str, Any]]
 def _new_capsule(definition: Any) -> Capsule:
     captured = CapturedGlobals()
     blob, _, pickler = _dump(_Pickler, definition, False, None, captured)
-    # Do not cache a pickle that contains ObjectRefs (`_borrow`): refs are counted each time they are pickled.
+    # Do not cache a pickle that contains ObjectRefs, which appear in it as calls of `_borrow`. A ref is counted when it
+    # is pickled, so sending the cached bytes again would leave it uncounted.
     if len(blob) > CAPSULE_BYTES_MAX or b"_borrow" in blob or pickler.lists_subclasses or not captured.is_constant():
         return Capsule(definition, None, lambda: False)
     captured.complete()

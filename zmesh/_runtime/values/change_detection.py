@@ -1,8 +1,9 @@
 """Detects that a function's variables have changed since it was pickled, so that it is pickled again.
 
 Before each remote call, the variables that the function and its helpers use are checked: by identity to detect
-reassignment, and against snapshots (snapshots.py) to detect mutation. In a notebook, where modules are edited too, each
-function is pickled again at its first call in a cell. An unchanged pickle has no effect on workers.
+reassignment, and against snapshots (snapshots.py) to detect mutation. In a notebook, the user may also edit modules
+between cells, so each function is pickled again at its first call in a cell. If the new pickle equals the old one,
+workers keep the function that they have.
 """
 
 import abc
@@ -26,7 +27,8 @@ from zmesh._runtime.values.state import PROCESS
 
 _PYTHON_PREFIXES = tuple(os.path.join(path, "") for path in {sys.prefix, sys.base_prefix, sys.exec_prefix})
 
-# These modules wrap each dataclass's `__repr__` in a recursion guard, whose mutable state is empty between calls.
+# These modules wrap each dataclass's `__repr__` in a recursion guard. The guard captures a mutable set, but the set is
+# empty between calls, so it need not be checked for changes.
 _REPR_MODULES = ("dataclasses", "reprlib")
 
 _ALWAYS = notebook.Cell(None, expired=True)
@@ -68,8 +70,10 @@ class CapturedGlobals:
         _detect_notebook()
         self._cell = changes()
         self.since = _ALWAYS
-        self._bindings: dict[tuple[int, str], tuple[Mapping[str, Any], str, Any]] = {}  # (namespace, name, value)
-        self._readings: list[tuple[Callable[[], Collection[Any]], tuple[Any, ...]]] = []  # (getter, its result)
+        # The (namespace, name, value) of each global when it was pickled, by the id() of the namespace and the name.
+        self._bindings: dict[tuple[int, str], tuple[Mapping[str, Any], str, Any]] = {}
+        # Pairs of a function that returns some watched objects, and the objects that it returned at pickling time.
+        self._readings: list[tuple[Callable[[], Collection[Any]], tuple[Any, ...]]] = []
         # The name and value of each mutable variable, by the value's id().
         self._values: dict[int, tuple[str, Any]] = {}
         # Each tracked function, with its `_outline` at the time it was pickled.
@@ -79,7 +83,9 @@ class CapturedGlobals:
 
     def add_callable(self, function: Any) -> None:
         """Track the callable itself, which may be a partial, a bound method or an object with state."""
-        if type(function).__module__.startswith("zmesh."):  # a library's wrapper, which is never modified
+        # A wrapper that one of zmesh's libraries put around the user's function. It never changes, so track the
+        # function inside it.
+        if type(function).__module__.startswith("zmesh."):
             function = getattr(function, "__wrapped__", None)
         self.add_value(getattr(function, "__qualname__", type(function).__qualname__), function)
 
@@ -137,7 +143,9 @@ class CapturedGlobals:
             value = namespace.get(name, _UNDEFINED)
             self._bindings[id(namespace), name] = namespace, name, value
             self.add_value(name, value)
-            if _file_of(name, value):  # reloading keeps the module object, so watch its `__spec__` instead
+            # The value is one of the user's modules. Reloading a module keeps the module object but replaces its
+            # `__spec__`, so watch that too.
+            if _file_of(name, value):
                 self._bindings[id(vars(value)), "__spec__"] = vars(value), "__spec__", value.__spec__
 
     def add_value(self, name: str, value: Any) -> None:
@@ -166,7 +174,8 @@ class CapturedGlobals:
         for snapshot in self._snapshots:
             if snapshot.name in self._changed:
                 snapshot.compare_always()
-        if not (self._bindings or self._readings or self._snapshots):  # nothing can change before the next cell
+        # Nothing is watched, so the pickle stays valid until `_cell` expires, for example when a notebook cell starts.
+        if not (self._bindings or self._readings or self._snapshots):
             self.since = self._cell
 
     def outdated(self, exactly: bool = False) -> bool:
@@ -229,8 +238,9 @@ def wrap_os_functions() -> None:
 
     Functions of the `os` module are wrapped until `restore_os_functions` is called.
 
-    `os.environ` calls two of the wrapped functions. Reading the directory for each task would slow down submission,
-    and an audit hook would be called for many unrelated events.
+    Assignments to `os.environ` are detected because they call `putenv` or `unsetenv`. The alternatives to wrapping are
+    slower: reading the working directory for each task would delay submission, and an audit hook would be called for
+    many unrelated events.
     """
     for name in ("chdir", "fchdir", "putenv", "unsetenv"):
         if name not in PROCESS.os_originals:

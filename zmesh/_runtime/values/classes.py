@@ -60,15 +60,18 @@ def recipe_of(cls: type[Any], arguments: tuple[Any, ...], body: dict[str, Any]) 
     PROCESS.by_value_classes.add(cls)
     inherited = {name for base in cls.__bases__ for name in vars(base)}.difference(_OWN_STORAGE)
     attributes = {name: body.get(name, value) for name, value in vars(cls).items() if name in body or name in inherited}
-    attributes.pop("__annotate_func__", None)  # new in Python 3.14; refers to the namespace of the class body
+    # This attribute, new in Python 3.14, cannot be sent because it refers to the namespace of the class body.
+    attributes.pop("__annotate_func__", None)
     if issubclass(cls, enum.Enum):
         return _recipe_of_enum(cls, attributes, identity)
     metaclass, name, bases, namespace = arguments[:4]
     if typing.is_typeddict(cls) and cls.__bases__ == bases:
-        bases = (typing.TypedDict,)  # instead of dict, which Python 3.11 rejects for a derived TypedDict
+        # The actual base is dict, but Python 3.11 refuses that base when it creates a derived TypedDict.
+        bases = (typing.TypedDict,)
     namespace = {**namespace, "__qualname__": cls.__qualname__}
     declared = vars(cls).get("__slots__")
-    # NamedTuple defines `__slots__` itself.
+    # Declare the class's `__slots__` again when it is rebuilt. A NamedTuple is skipped, because it defines `__slots__`
+    # itself.
     if declared is not None and typing.NamedTuple not in vars(cls).get("__orig_bases__", ()):
         names = namespace["__slots__"] = (declared,) if isinstance(declared, str) else tuple(declared)
         # Slot descriptors are recreated with the class, so pickle only the attributes that have replaced them.
@@ -82,7 +85,8 @@ def recipe_of(cls: type[Any], arguments: tuple[Any, ...], body: dict[str, Any]) 
 def _recipe_of_enum(cls: Any, attributes: dict[str, Any], identity: str) -> Recipe:
     members = cls.__members__
     seeds = {name: (member._value_, _data_of(member)) for name, member in members.items()}
-    # Store member names rather than members, because unpickling a member looks up its value in this very table.
+    # Pickle the enum's value-to-member table with member names in place of the members. Unpickling a member looks up
+    # its value in that same table, which would not exist yet.
     lookup = [(value, member._name_) for value, member in cls._value2member_map_.items() if member._name_ in members]
     boundary = {"boundary": cls._boundary_} if issubclass(cls, enum.Flag) else {}
     arguments = type(cls), cls.__name__, cls.__bases__, cls.__qualname__, boundary, seeds, lookup, identity, None
@@ -136,7 +140,8 @@ def create_class(metaclass: Any, name: str, bases: tuple[Any, ...], namespace: d
         return cls
 
     try:
-        if importable is metaclass:  # a base may choose a different metaclass, as NamedTuple does
+        # Use the normal class creation protocol, in which a base such as NamedTuple may choose another metaclass.
+        if importable is metaclass:
             with _without_hooks(types.resolve_bases(bases)):
                 return types.new_class(name, bases, {"metaclass": metaclass}, lambda body: body.update(namespace))
         return types.new_class(name, bases, {"metaclass": create})

@@ -26,7 +26,7 @@ def global_names(code: types.CodeType) -> tuple[str, ...]:
     import dis
 
     instructions = list(dis.get_instructions(code))
-    # The names that a class body assigns itself, which are not globals.
+    # In a class body, LOAD_NAME reads both globals and the class's own variables. Collect the latter to exclude them.
     own = {instruction.argval for instruction in instructions if instruction.opname == "STORE_NAME"} | {"__name__"}
     names = [
         instruction.argval

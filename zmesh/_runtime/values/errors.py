@@ -7,7 +7,7 @@ from typing import Any
 
 from zmesh import exceptions
 
-HEAP_TYPE = 1 << 9  # flag in type.__flags__: the class was made by a class statement
+HEAP_TYPE = 1 << 9  # the flag in `type.__flags__` that marks a class created at run time, as by a class statement
 DEPTH_MAX = 4  # how many levels of nested containers are searched for exceptions
 _CONTAINERS = {dict, frozenset, list, set, tuple}
 
@@ -36,7 +36,8 @@ def reduce_error(error: Any) -> Any:
     """
     cls = type(error)
     if not _has_custom_constructor(cls):
-        # tblib, which dask imports, registers functions that drop attributes of built-in errors.
+        # Built-in exceptions normally need no help. However, tblib, which dask imports, registers reducers that drop
+        # some of their attributes. Bypass such a reducer by calling the exception's own `__reduce_ex__`.
         changed = cls in copyreg.dispatch_table and cls.__module__ == "builtins" and issubclass(cls, BaseException)
         return error.__reduce_ex__(5) if changed else NotImplemented
     # Set the attributes after creating the exception, because an attribute may refer to the exception itself.
@@ -94,14 +95,17 @@ def attributes_of(error: BaseException) -> dict[str, Any]:
 def restore(error: BaseException, attributes: dict[str, Any]) -> None:
     """Set the attributes that `attributes_of` returned."""
     for name, value in attributes.items():
-        with contextlib.suppress(AttributeError, TypeError):  # read-only attributes are set by __new__
-            object.__setattr__(error, name, value)  # the class may be a frozen dataclass
+        # A read-only attribute cannot be set here, but `__new__` has already set it.
+        with contextlib.suppress(AttributeError, TypeError):
+            # Bypass the class's own `__setattr__`, which raises if it is a frozen dataclass.
+            object.__setattr__(error, name, value)
 
 
 def solid_base(cls: type[BaseException]) -> Any:
     """Return the first base class that is written in C, which determines the layout of instances."""
     while cls.__flags__ & HEAP_TYPE:
-        cls = cls.__base__  # type: ignore[assignment]  # it ends at BaseException at the latest
+        # `__base__` is never None here, because BaseException ends the loop.
+        cls = cls.__base__  # type: ignore[assignment]
     return cls
 
 

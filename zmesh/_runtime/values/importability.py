@@ -44,10 +44,12 @@ def extensions() -> dict[str, str]:
 def _is_importable(name: str, known: dict[str, bool]) -> bool:
     """Return whether an import would find a module if it were not already loaded. `known` caches the results."""
     if name not in known:
-        known[name] = True  # the default for non-modules, and for packages that import themselves
+        # Assume True until the check below finishes. This remains the answer for entries that are not modules, and it
+        # ends the recursion if the check reaches this module again.
+        known[name] = True
         module = sys.modules.get(name)
         if issubclass(type(module), types.ModuleType):  # cffi's `lib` passes isinstance() but is not a module
-            # Normal attribute access would load a lazy module.
+            # Bypass normal attribute access, which would load a lazily imported module.
             attributes = object.__getattribute__(module, "__dict__")
             own_name = attributes.get("__name__", name)
             # multiprocessing registers the script under a second name. A module's contents are pickled under its own
@@ -67,7 +69,7 @@ def _is_found(name: str, attributes: dict[str, Any], known: dict[str, bool]) -> 
     if not (
         path or "__path__" in attributes or any(type(value) is types.FunctionType for value in attributes.values())
     ):
-        return True  # part of an extension module
+        return True  # a module without a file or Python functions was created by an extension module
     parent, _, _ = name.rpartition(".")
     search_path = None
     if parent:
@@ -76,7 +78,7 @@ def _is_found(name: str, attributes: dict[str, Any], known: dict[str, bool]) -> 
         search_path = list(getattr(sys.modules.get(parent), "__path__", ()))
         folder = os.path.dirname(path or "")
         if not (path and search_path) or folder in search_path or os.path.dirname(folder) in search_path:
-            return True  # in its package's directory, or created by the package
+            return True  # the submodule lies in its package's directory, or importing the package creates it
     elif spec is None:
         return False
     for finder in sys.meta_path:

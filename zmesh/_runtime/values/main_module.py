@@ -67,8 +67,9 @@ def settle(module: str, settings: dict[str, Any]) -> None:
     """Import a module and, in a worker, apply the driver's assignments to its globals. Thread-safe.
 
     Args:
-        settings: the driver's scalar globals, by name. Only values that the driver has changed are applied, because the
-            module's own code may have reassigned the others in this worker, for example to open a connection.
+        settings: the driver's scalar globals, by name. A value is assigned only if the driver has changed it since the
+            last call. The other globals are left alone, because the module's own code may have reassigned them in this
+            worker, for example to store an open connection.
     """
     is_new = module not in sys.modules
     namespace = vars(importlib.import_module(module))

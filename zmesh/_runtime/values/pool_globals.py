@@ -30,7 +30,8 @@ def _merge(scope: Scope, values: dict[str, Any], versions: dict[str, bytes]) -> 
                 # up functions and classes by name.
                 main_module.define(name, scope.values[name])
     else:
-        scope.versions = versions  # a class always arrives with all its attributes
+        # Replace the versions instead of merging them, because a class always arrives with all its attributes.
+        scope.versions = versions
         classes.set_attributes(scope.target, values, keep, replace=False)
 
 

@@ -59,7 +59,10 @@ def _own_reducers() -> DispatchTable:
     inherited = cloudpickle.Pickler.dispatch_table
 
     def reduce_code(code: types.CodeType) -> Any:
-        """Keep the file name. cloudpickle 3.1.3 drops it, and tracebacks would show no source lines."""
+        """Reduce a code object, keeping its file name.
+
+        cloudpickle 3.1.3 drops the name, and tracebacks would then show no source lines.
+        """
         create, fields, *rest = inherited[types.CodeType](code)
         return (create, tuple(code.co_filename if field == "<dynamic-code>" else field for field in fields), *rest)
 
@@ -147,7 +150,7 @@ def open_temporary(name: str, mode: str, encoding: str | None, position: int) ->
     """Open the NamedTemporaryFile of another process, which remains responsible for deleting it."""
     import tempfile
 
-    file = open(name, mode, encoding=encoding)  # noqa: SIM115  # its wrapper closes it
+    file = open(name, mode, encoding=encoding)  # noqa: SIM115  # the wrapper that is returned closes the file
     file.seek(position)
     return tempfile._TemporaryFileWrapper(file, name, delete=False)
 

@@ -39,7 +39,10 @@ def virtual_subclasses(base: type[Any]) -> "set[weakref.ref[type[Any]]]":
 
 @functools.lru_cache(1)
 def _virtual_bases(_token: object) -> "dict[weakref.ref[type[Any]], list[type[Any]]]":
-    """Map each class to the importable ABCs that it is registered with. Each registration changes `_token`."""
+    """Map each class to the importable ABCs that it is registered with.
+
+    `_token` is `abc.get_cache_token()`. Every registration changes it, which invalidates the cached result.
+    """
     bases = [
         value for module in (collections.abc, numbers) for value in vars(module).values() if type(value) is abc.ABCMeta
     ]

@@ -32,8 +32,8 @@ from zmesh.exceptions import LocalProtocolError, SerializationError
 _SEARCH_DEPTH_MAX = 6
 _SEARCH_OBJECTS_MAX = 2000
 
-_INLINE_ALIGN = 16  # bytes objects start at multiples of 16, and no dtype needs more
-_SEGMENT_ALIGN = 64  # a cache line, and the size of the widest vector loads
+_INLINE_ALIGN = 16  # the alignment of buffers in an inline value; no NumPy dtype needs more than 16 bytes
+_SEGMENT_ALIGN = 64  # the alignment of buffers in a segment: a cache line, and the size of the widest vector loads
 # The header contains 0x00, a flag that is set if any buffer was read-only, the number of buffers and the size of the
 # pickle stream. The header is followed by the size of each buffer.
 _HEAD = struct.Struct("<B?2xIQ")
@@ -44,7 +44,9 @@ _THREADED_COPY_BYTES = 256 * 1024
 _PLAIN_TYPES = frozenset((bool, bytes, bytearray, complex, float, int, str, type(None)))
 
 _dumps = pickle.dumps
-_CLASS = b"\x94\x93\x94"  # follows the name of a class in a pickle: MEMOIZE, STACK_GLOBAL, MEMOIZE
+# The opcodes that follow the name of a class or function in a pickle (MEMOIZE, STACK_GLOBAL, MEMOIZE). A pickle without
+# these bytes holds only built-in types.
+_CLASS = b"\x94\x93\x94"
 
 
 @dataclass(slots=True)

@@ -13,7 +13,9 @@ from zmesh._base.pickling import DispatchTable
 from zmesh._runtime.values import tensors
 from zmesh._runtime.values.state import PROCESS, THREAD
 
-SLACK = 1.25  # a view is copied if its buffers exceed SLACK times the size of its elements, plus SLACK_BYTES
+# A slice is copied before pickling if its underlying buffers are larger than SLACK times the size of its elements, plus
+# SLACK_BYTES.
+SLACK = 1.25
 SLACK_BYTES = 1024  # unused buffer bytes that are always tolerated
 
 
@@ -45,8 +47,12 @@ def _find_reducers() -> DispatchTable:
 
 
 def _reduce(compact: Callable[[Any], Any], value: Any) -> Any:
-    """Return a reduce tuple for a compact copy of a slice. Pickles made only for change detection skip the copy."""
-    return (compact(value) if THREAD.ref_lists else value).__reduce_ex__(2)  # both libraries ignore the protocol here
+    """Return a reduce tuple for a compact copy of a slice.
+
+    The copy is skipped if the pickle is made only to detect changes, in which case `THREAD.ref_lists` is empty.
+    """
+    # Any protocol number works here, because neither Arrow nor torch looks at it.
+    return (compact(value) if THREAD.ref_lists else value).__reduce_ex__(2)
 
 
 def _compact_arrow_array(array: Any) -> Any:
@@ -56,7 +62,8 @@ def _compact_arrow_array(array: Any) -> Any:
         total_bytes = array.get_total_buffer_size()
         if total_bytes <= SLACK_BYTES:
             return array
-        # These types need a cast, because `concat_arrays` would keep their whole data buffers.
+        # `concat_arrays` normally makes a compact copy, but for these view types it would keep the whole data buffers.
+        # Casting to a plain binary type and back copies only the data in use.
         if array.type in (pyarrow.string_view(), pyarrow.binary_view()):
             plain = array.cast(pyarrow.large_binary())
             return plain.cast(array.type) if _wasteful(total_bytes, plain.nbytes + 16 * len(array)) else array

@@ -21,8 +21,8 @@ from zmesh._base.log import Log
 from zmesh._runtime.values import main_module, reducers
 
 CHEAP_S = 0.00025  # a value is checked before every call if comparing it takes less than this
-BUDGET_S = 1.0  # total time allowed for comparing a slower value during a burst of remote calls
-BUDGET_SHARE = 0.2  # the comparison budget is refilled by this fraction of the elapsed time
+BUDGET_S = 1.0  # the total time that a burst of remote calls may spend comparing a value slower than CHEAP_S
+BUDGET_SHARE = 0.2  # each second that passes adds this many seconds back to a value's budget, up to BUDGET_S
 EXACT_BYTES_MAX = 1 << 20  # a snapshot keeps this many bytes of a pickle, and only a CRC-32 of each later chunk
 PLAIN_BYTES_MAX = 16 * 1024  # built-in containers up to this size are compared without a custom pickler
 
@@ -48,7 +48,8 @@ _BY_IDENTITY = (
 )
 _SCALARS = frozenset((bool, int, float, complex, str, bytes, range, object, type(None)))
 _HANDLE_MODULES = ("zmesh.actor", "zmesh.dag", "zmesh.remote_function")
-_IMMUTABLE_MODULES = ("pyarrow.lib", "typing", "re", "logging")  # a logger is pickled as its name
+# Instances of classes from these modules are compared by identity. A logger is mutable, but only its name is pickled.
+_IMMUTABLE_MODULES = ("pyarrow.lib", "typing", "re", "logging")
 
 _log = Log("zmesh")
 
@@ -58,7 +59,8 @@ def is_constant(value: Any) -> bool:
     cls = type(value)
     if cls is tuple or cls is frozenset:
         return all(map(is_constant, value))
-    if cls is types.BuiltinFunctionType:  # includes bound built-in methods, such as `values.append`
+    # This type includes bound methods such as `values.append`, which are only as constant as their object.
+    if cls is types.BuiltinFunctionType:
         return is_constant(value.__self__)
     if _is_handle(cls):
         return is_constant(_wrapped_by(value))
@@ -172,7 +174,8 @@ class _Record:
 
 class _Pickler(pickle.Pickler):
     def __init__(self, record: _Record) -> None:
-        # Avoid importing cloudpickle: if a driver has not imported it, the function was pickled without it.
+        # Use cloudpickle's reducers only if the function itself may have needed them. A driver that has not imported
+        # cloudpickle pickled the function without it, and importing it here would be slow.
         if "cloudpickle" in sys.modules or main_module.is_worker():
             self.dispatch_table = reducers.table()
         elif pickling.REDUCERS:

@@ -1,8 +1,8 @@
 """Owns the mutable state of this package: `PROCESS` for the whole process, and `THREAD` for each thread.
 
-The state cannot belong to a session. Pickle calls the loaders by name, with no context, and values are also pickled
-while no session exists. This module only holds data; a comment above each group of attributes names the module that
-modifies the group.
+The state cannot belong to a session, because pickle calls this package's loading functions by name and passes them no
+context, and because values are also pickled while no session exists. This module only holds data; a comment above each
+group of attributes names the module that modifies the group.
 """
 
 import sys
@@ -119,7 +119,8 @@ class ProcessState:
         self.import_path = list(sys.path)  # a copy of sys.path from the last check for changes
         self.os_originals: dict[str, Callable[..., None]] = {}  # the functions of `os` that are currently wrapped
         self.spec_module_count = 0
-        self.module_specs: dict[str, ModuleSpec | None] = {}  # each import and reload replaces the ModuleSpec
+        # Each module's last seen ModuleSpec; a new one means that the module was reloaded.
+        self.module_specs: dict[str, ModuleSpec | None] = {}
         self.module_mtimes: dict[str, int] = {}  # each file's modification time when first seen, in nanoseconds
         self.reimport_counts: dict[str, int] = {}
         # The latest version received for each edited module, so that a worker reloads the module once per version.

@@ -56,7 +56,8 @@ def unpack_error(blob: bytes) -> BaseException:
         `__cause__` holds the task's traceback.
     """
     try:
-        name, text, function, pid, traceback_text, *_, pickled = msgpack.unpackb(blob)  # older pickles lack a field
+        # `*_` skips the argument types, which errors from earlier releases do not have.
+        name, text, function, pid, traceback_text, *_, pickled = msgpack.unpackb(blob)
         traceback_text = re.sub(_FRAME, _with_source, traceback_text)
         cause = _loaded_error(pickled)
         if isinstance(cause, TaskError):
@@ -100,7 +101,8 @@ def _task_error(
         try:
             error = _combined(cause)
             error.__dict__["_zmesh_text"] = text
-        except Exception:  # subclassing, instantiating or copying a user's exception may fail
+        except Exception:
+            # Subclassing, instantiating or copying a user's exception may fail. Fall back to the exception itself.
             if isinstance(cause, Exception):
                 return cause
     if error is None:
@@ -142,7 +144,8 @@ def _task_error_class(cls: type[BaseException]) -> type[TaskError]:
             "__doc__": f"A {cls.__name__} that was raised in a task.",
             "__module__": TaskError.__module__,
             "__qualname__": name,
-            # An instance that user code creates, as in `raise type(error)(text)`, has no stored message.
+            # Use the message from the task. An instance that user code creates, as in `raise type(error)(text)`, has no
+            # such message, and uses the `__str__` of the user's class.
             "__str__": lambda self: vars(self)["_zmesh_text"] if "_zmesh_text" in vars(self) else cls.__str__(self),
             "__reduce_ex__": _reduce_task_error,
         }

@@ -4,7 +4,8 @@ torch itself calls `torch.save` for each storage, which copies the data several 
 here, so torch still rebuilds dtypes, strides, subclasses and autograd flags. The pickle refers to no zmesh code, so
 workers of any release can load the tensor.
 
-A reader gets a copy by default, because torch cannot resize memory that it has not allocated.
+By default, the reader copies the data into a new tensor, because torch cannot resize a tensor whose memory it did not
+allocate. Setting one of SHARE_VARIABLES to 1 makes large tensors use the shared memory directly.
 """
 
 import contextlib
@@ -23,7 +24,10 @@ SHARED_BYTES_MIN = 64 * 1024
 
 @contextlib.contextmanager
 def native_format() -> Iterator[None]:
-    """Use torch's own storage format in this thread, because later torch versions promise to read that format."""
+    """Within this block, pickle tensors in torch's own format. Affects only the calling thread.
+
+    Use this for pickles that are stored, because later torch versions promise to read that format.
+    """
     before, THREAD.uses_torch_format = THREAD.uses_torch_format, True
     try:
         yield

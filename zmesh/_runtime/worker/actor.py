@@ -47,10 +47,14 @@ if TYPE_CHECKING:
             # The maximum number of concurrent calls in each concurrency group. The default group is named "".
             "places": dict[str, int],
             "async": bool,
-            "lent": dict[str, int],  # resources that are released once the actor has started
+            # Resources that the actor needs only to start, and that are released once `__init__` has returned.
+            "lent": dict[str, int],
             "name": str,  # the actor's registered name, or ""
-            "drain": NotRequired[str],  # what to do with the actor when its host is drained, such as moving the actor
-            # The number of times that a detached actor was restarted before this creation task was submitted.
+            # What happens to the actor when its host leaves the mesh: whether it moves to another host or runs until it
+            # finishes.
+            "drain": NotRequired[str],
+            # how often a detached actor had been restarted by its earlier owners, before this creation task was
+            # submitted
             "earlier_attempts": NotRequired[int],
         },
     )
@@ -133,7 +137,8 @@ class ActorProcess:
         self.instance: Any = None
         self.description: Any = None  # the metadata that this actor's handles carry
         self._next: Running | None = None
-        # None until the actor starts to exit. After that, all remaining calls fail with this (ERROR, error) pair.
+        # None until the actor starts to exit. It is then set to the (ERROR, error) pair with which all remaining calls
+        # fail.
         self.failure: tuple[int, Any] | None = None
         self.loop: ActorLoop | None = None
         self._pools_lock = threading.Lock()
@@ -287,7 +292,8 @@ class ActorProcess:
             with reactor.lock:
                 reactor.holder = me
                 now = monotonic()
-                # Unpin the arguments' shared memory before sending the result; Worker.work explains why.
+                # Release the shared memory of the call's arguments before sending the result. Otherwise the result
+                # message would list them as still in use, and releasing them would take another message.
                 if reactor.unpinned:
                     reactor.drop_finalized()
                 core.call_finished(call, *outcome, now)
@@ -398,8 +404,8 @@ class ActorProcess:
         Blocks until the owner's node has added the handle to the actor's reference count.
         """
         session, nested = self._worker.session, self._core.nested
-        # Ask the owner's node first. That node does not know the actor until the owner has passed a handle to another
-        # process, so fall back to asking the owner itself.
+        # Ask the owner's node first, because it counts the handles. However, that node learns of the actor only when
+        # the owner first passes a handle to another process. If the node does not know the actor, ask the owner itself.
         for request in (nested.claim_by_id, self._core.actors.ask_own_handle):
             with self._reactor.lock:
                 entry, ticket = request(self.id)
@@ -408,7 +414,8 @@ class ActorProcess:
                 return entry
             with self._reactor.turn():
                 nested.unclaim(entry)
-        return session.values.borrow(self.id)  # no other handle remains, so calls through this handle will fail
+        # All handles were gone, so the actor is about to exit. Calls through the returned handle will fail.
+        return session.values.borrow(self.id)
 
     def about_to_wait(self) -> None:
         """Warn if user code is about to block the actor's event loop with `get`."""
@@ -478,7 +485,8 @@ class ActorProcess:
                 core.call_finished(call, *outcome, ended_s)
                 successor = None
                 if self.failure is None:
-                    # If the main thread has already stored a call in `_next`, that call must run first.
+                    # The main thread may already have taken a call from the queue and stored it in `_next`. That call
+                    # arrived earlier than the queued ones, so it must run first.
                     successor, self._next = self._next or self.next_call(now), None
                 if successor is not None:
                     next_calls.append(successor)
@@ -496,8 +504,8 @@ class ActorProcess:
         """Handle a request to interrupt a running actor call. Requires the reactor's lock.
 
         An async call is cancelled in its event loop. Return False if the worker must instead interrupt the main thread
-        with a signal. A signal is needed during `__init__`, and when a single-threaded actor has already been told to
-        exit.
+        with a signal. A signal is needed during `__init__`, and for a single-threaded actor that is retired, which
+        means that no handle to it remains and it is due to exit.
         """
         is_retired = self._core.server.retired
         if self.loop is not None and self.serving:

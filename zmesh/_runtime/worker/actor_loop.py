@@ -122,7 +122,7 @@ class ActorLoop:
         self._serving = self._warned = self.may_wait = False
         self.held_up: Callable[[float], None] | None = None
         self._iteration_start_s = 0.0
-        # `_sampled_s` is the time at which this thread's CPU time was last sampled. `_cpu_s` is the sampled CPU time.
+        # The monotonic time at which this thread's CPU time was last sampled, and the CPU time that was read then.
         self._sampled_s = self._cpu_s = 0.0
         self._idle = Waiter(1, condition=self._take, idle=True)
         self._idle.gate = SimpleNamespace(release=functools.partial(self._loop.call_soon_threadsafe, lambda: None))
@@ -194,7 +194,8 @@ class ActorLoop:
 
     def _between_iterations(self, timeout: float | None) -> float | None:
         """Send results, sleep if the loop is idle, and start new calls. This is _Selector's `sleep` callback."""
-        if not self._serving:  # the actor is not serving calls, for example while `__init__` uses the loop
+        # Before and after the actor serves calls, as when `__init__` runs the loop, there is nothing to send or start.
+        if not self._serving:
             return timeout
         core = self._core
         if self._done or core.actors.outgoing.in_round:

@@ -47,7 +47,7 @@ from zmesh._runtime.monitoring.recorder import Recorders
 from zmesh._wire.ids import PeerID
 
 BOX_BYTES = 96
-CALL_OFFSET = 64  # where a status record stores the sequence number and caller of an actor's last call
+CALL_OFFSET = 64  # The offset, within a status record, of the sequence number and caller of an actor's last call.
 LABEL_BYTES = 128  # space for the function's name, which is rewritten only when the worker changes functions
 _BOX = struct.Struct("=IIQ16s16sd")  # generation, attempt, seq, owner, job, start time
 _GENERATION = struct.Struct("=I")

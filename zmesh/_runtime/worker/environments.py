@@ -65,7 +65,7 @@ class _NoLocksError(Exception):
 @dataclass(slots=True)
 class _CacheEntry:
     name: str
-    nbytes: int  # zero while the cache entry is being built, or if its builder was killed
+    nbytes: int  # the entry's size; zero while it is being built, or if the process that built it was killed
     used_s: float
 
 
@@ -288,7 +288,8 @@ def _copy_tree(source: str, target: str) -> None:
                 return
         shutil.copy2(original, path)
 
-    for folder, _, names in os.walk(source):  # copytree would hide the errno of a full disk
+    # Walk the tree by hand, because `shutil.copytree` wraps errors in a way that hides the errno of a full disk.
+    for folder, _, names in os.walk(source):
         os.mkdir(target + folder.removeprefix(source), 0o700)
         for path in (os.path.join(folder, name) for name in names):
             copy(path, target + path.removeprefix(source))
@@ -392,7 +393,8 @@ class Environment:
         if "py_executable" in description:
             effective["py_executable"] = description["py_executable"]
             if "working_dir" in description:
-                # Protect the launch directory from cache eviction, because the directory may contain the interpreter.
+                # The interpreter was launched from a cached copy of `working_dir`, and may be installed inside it.
+                # Requesting that copy again locks it, so that it is not evicted while this worker lives.
                 self.launch_directory(*description["working_dir"])
         installed: list[str] = []
         if "pip" in description:
@@ -401,7 +403,8 @@ class Environment:
             installed = [site_packages(venv)]
             variables.setdefault("PATH", os.path.join(venv, "bin") + os.pathsep + os.environ.get("PATH", os.defpath))
             effective["pip"] = lines
-            sys.executable = os.path.join(venv, "bin", "python")  # for the subprocesses of tasks
+            # So that subprocesses which tasks start with `sys.executable` see the installed packages.
+            sys.executable = os.path.join(venv, "bin", "python")
         if "working_dir" in description:
             os.chdir(packages[0])
             effective["working_dir"] = packages[0]
@@ -454,7 +457,9 @@ class Environment:
                 problem = f"{os.path.join(root, name)} on {socket.gethostname()} differs from the program's file"
                 print(f"zmesh: {problem}, so tasks there run in a copy of the program's files, {path}", file=sys.stderr)
 
-        if differing or self.program.uses_copy:  # also replace any copy of an older version of the driver's files
+        # Use a copy if this host's files differ from the driver's. Also do so if an older copy is in use, which must be
+        # replaced.
+        if differing or self.program.uses_copy:
             self.program.use_copy(root, self._cache.get(f"{_WORK}{digest}-{self._job_id.hex()}-linked", build))
 
     def launch_directory(self, digest: str, oid: bytes) -> str:
@@ -536,7 +541,8 @@ def virtual_environment(
     The interpreter is part of the key, because pip treats this interpreter's packages as already installed. The key
     also includes each environment variable that is known to affect pip or that appears in the requirements.
     """
-    # When zmesh is substituted for the `ray` package, pip considers Ray installed, so the key must differ.
+    # If zmesh stands in for the `ray` package, pip considers Ray installed and leaves it out. The resulting environment
+    # differs from a normal one, so it needs a different key.
     stand_in = ["as-ray"] if ray_mode.is_standing_in() else []
     settings = sorted(
         (name, value)

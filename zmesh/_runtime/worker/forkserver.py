@@ -35,7 +35,9 @@ from zmesh._wire import codec
 from zmesh._wire.ids import PeerID
 
 _MESSAGE_BYTES_MAX = 64 * 1024
-_EXITED_MAX = 1024  # how many pids of exited workers to keep, to identify their orphaned processes later
+# The number of exited workers whose pids are remembered. Processes that a task started are marked with their worker's
+# pid, and are killed once that worker has exited.
+_EXITED_MAX = 1024
 # A child forkserver is killed if preloading takes longer than this. The workers then import the modules themselves.
 PREPARE_S_MAX = 60
 _SHUTDOWN_TIMEOUT_S = 1.0  # how long to wait for killed processes to exit
@@ -117,7 +119,9 @@ class ForkServer:
         """
         ours, theirs = _system.message_socket_pair()
         node = os.getpid()
-        gc.freeze()  # keeps garbage collection in a child from triggering copy-on-write of inherited pages
+        # Exempt the existing objects from garbage collection. A collection in a child would write to them, which copies
+        # their shared pages.
+        gc.freeze()
         pid = fork()
         if pid == 0:
             try:
@@ -342,7 +346,7 @@ class _Server:
         signal.alarm(PREPARE_S_MAX)
         if not self._prepare(settings):
             return False
-        gc.collect()  # importing large modules leaves garbage
+        gc.collect()  # free the garbage that the imports have left, so that workers do not inherit it
         signal.alarm(0)
         signal.signal(signal.SIGTERM, self._on_term)
         self._report(("prepared", b"", self._pid))
@@ -480,7 +484,8 @@ def run_and_exit(run: Callable[[], None]) -> NoReturn:
 def kill_descendants() -> None:
     """Kill an exiting worker's descendants, on systems where the forkserver cannot trace orphans to their worker."""
     with contextlib.suppress(Exception):  # no error may prevent the worker from exiting
-        os.waitpid(-1, os.WNOHANG)  # raises if there are no children, so that the process scan is skipped
+        # This raises if the worker has no children, which skips the slow scan of all processes below.
+        os.waitpid(-1, os.WNOHANG)
         for pid in _system.future_orphans([os.getpid()]):
             with contextlib.suppress(OSError):
                 os.kill(pid, signal.SIGKILL)
@@ -500,7 +505,7 @@ def settle() -> None:
     lazy_dataclass.finish_all()
     codec.learn_all()
     gc.freeze()
-    # All objects are frozen, so this collection only empties CPython's free lists. A worker that allocated from those
-    # lists would trigger copy-on-write of shared pages.
+    # All objects are frozen, so this collection only empties CPython's free lists of spare objects. Those objects lie
+    # in pages that workers share with this process, and a worker that reused one would have to copy its whole page.
     gc.collect()
     _settled_modules = len(sys.modules)

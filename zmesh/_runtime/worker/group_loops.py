@@ -20,8 +20,9 @@ class SharedLoop(asyncio.SelectorEventLoop):
         if running is self:
             return super().call_soon(callback, *args, context=context)
         if isinstance(running, SharedLoop):
-            # Defer the callback until the calling coroutine yields. Event.set is still iterating over the event's
-            # waiters, and each waiter removes itself from that collection when it wakes up.
+            # The caller is another group's loop, so wait until its current coroutine yields. The caller may be
+            # `Event.set`, which is still iterating over the event's waiters. A waiter that woke up now would remove
+            # itself from that collection during the iteration.
             return running.call_soon(functools.partial(self.call_soon_threadsafe, callback, *args, context=context))
         return self.call_soon_threadsafe(callback, *args, context=context)
 
@@ -35,7 +36,8 @@ def run_until(loop: asyncio.AbstractEventLoop, ended: Callable[[], bool]) -> Non
     while not ended():
         try:
             loop.run_forever()
-        except KeyboardInterrupt as error:  # raised by a callback or task, not by Ctrl-C
+        except KeyboardInterrupt as error:
+            # Workers ignore Ctrl-C, so user code raised this in a callback or task. Log it and keep the loop running.
             loop.call_exception_handler({"message": "raised in the event loop", "exception": error})
 
 

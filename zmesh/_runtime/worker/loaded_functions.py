@@ -13,8 +13,9 @@ from zmesh._runtime.session.values import Values
 from zmesh._runtime.values.definitions import Definitions
 
 COLLECT_BYTES = 8 << 20  # run the garbage collector once the evicted functions' pickled sizes exceed this total
-# EARLIER_MAX limits the number of cached functions left over from earlier worker leases. EARLIER_BYTES_MAX limits their
-# total pickled size. The processes that submitted those functions no longer tell this worker when to evict them.
+# A process tells a worker to evict a function only while the worker is assigned to that process. Functions from earlier
+# assignments would therefore stay cached forever. EARLIER_MAX limits their number, and EARLIER_BYTES_MAX their total
+# pickled size.
 EARLIER_MAX, EARLIER_BYTES_MAX = 256, 16 << 20
 CAPTURED_S = 10.0  # a function that refers to ObjectRefs is evicted this long after its last call
 
@@ -22,7 +23,7 @@ CAPTURED_S = 10.0  # a function that refers to ObjectRefs is evicted this long a
 class Loaded(NamedTuple):
     """An unpickled function."""
 
-    function: Any  # for a creation task, an ActorDefinition
+    function: Any  # the function to call; for the task that creates an actor, an ActorDefinition instead
     retry_classes: Sequence[type[BaseException]]  # the exception types that cause a retry; all types, if empty
     # The classes and globals that were captured from the driver's script and pickled with the function.
     definitions: Definitions | None
@@ -43,7 +44,9 @@ class LoadedFunctions:
         self._load = load
         self._loaded: dict[bytes, Loaded] = {}  # {digest: function}
         self._sizes: dict[bytes, int] = {}  # the pickled size of each function, by digest, oldest first
-        self._epoch = 0  # identifies the worker lease in which EARLIER_MAX and EARLIER_BYTES_MAX were last enforced
+        # Identifies this worker's assignment to a submitting process. The EARLIER_* limits are enforced whenever the
+        # assignment changes.
+        self._epoch = 0
         self._dropped_bytes = 0  # the pickled size of the functions evicted since the last garbage collection
         # Maps the digest of each function that captures refs to the time when the function was last used.
         self._capturing: dict[bytes, float] = {}
@@ -82,7 +85,8 @@ class LoadedFunctions:
     def _evict_dropped(self) -> None:
         """Evict the functions that the submitting process has dropped.
 
-        If the functions from earlier worker leases exceed the cache limits, also evict the oldest of those functions.
+        If the worker has been reassigned since the last call, also evict the oldest functions of earlier assignments
+        until those that remain fit the cache limits.
         """
         with self._reactor.lock:
             evicted = [spec.digest for spec in self._core.thief.take_forgotten()]
@@ -98,7 +102,7 @@ class LoadedFunctions:
             self._dropped_bytes += self._sizes.pop(digest, 0)
         if self._dropped_bytes > COLLECT_BYTES:
             self._dropped_bytes = 0
-            gc.collect()  # a function and its globals form a cycle
+            gc.collect()  # a function and its globals refer to each other, so only the cycle collector can free them
 
     def _evict_idle(self, now: float) -> None:
         """Evict idle functions that hold refs, so that the referenced objects can be freed.

@@ -19,7 +19,9 @@ from types import FrameType
 from typing import Any
 
 from zmesh._core import effects as fx
-from zmesh._core.monitoring import client_reports  # noqa: F401  # once in the forkserver, not in each worker
+
+# Unused here, but imported now so that the forkserver loads it once for all workers.
+from zmesh._core.monitoring import client_reports  # noqa: F401
 from zmesh._core.monitoring.process_calls import ProcessCalls
 from zmesh._core.records import Entry
 from zmesh._core.roles.worker import WorkerCore
@@ -36,7 +38,9 @@ from zmesh._runtime.monitoring.profiler import Profiler
 from zmesh._runtime.network.local_sockets import ClientSockets
 from zmesh._runtime.output.detached_log import DetachedLog
 from zmesh._runtime.output.worker_streams import WorkerOutput
-from zmesh._runtime.program import generators, loggers, outdated_modules, preload, ray_mode  # noqa: F401  # as above
+
+# Some of these are also imported only so that the forkserver loads them for all workers.
+from zmesh._runtime.program import generators, loggers, outdated_modules, preload, ray_mode  # noqa: F401
 from zmesh._runtime.reactor.reactor import Reactor
 from zmesh._runtime.reactor.waiter import Waiter
 from zmesh._runtime.session import numpy_versions, session
@@ -58,8 +62,8 @@ from zmesh._system import CANCEL_SIGNAL
 from zmesh._wire.ids import NODE_ID_BYTES, PeerID
 from zmesh._wire.messages import CANCELLED, FAILED, INLINE, LOST, MANY, PENDING, RETRYABLE, UNIT, Attach, Hello
 
-# The maximum time that a cancellation waits for an import to finish. A limit is needed because importing a module may
-# run a whole program.
+# A cancellation waits for a running import to finish, because an interrupted import can leave its module broken. It
+# waits at most this long, because importing a module may run a whole program.
 IMPORT_S_MAX = 10.0
 IMPORT_POLL_INTERVAL_S = 0.02  # how often a deferred cancellation checks whether the import has finished
 
@@ -115,8 +119,8 @@ class Worker:
             fx.Exit: self._exit,
             fx.Show: show,
             fx.Warn: lambda effect: print(f"zmesh worker: {effect.text}", file=sys.stderr),
-            # A worker that owns detached actors has no driver, and may exit before its output is read. It therefore
-            # logs unhandled task errors to a file.
+            # A worker that owns detached actors is its own job. It has no driver to print unhandled task errors, and
+            # may exit before its output is read, so it logs them to a file.
             fx.UnhandledError: lambda effect: (
                 self._detached_log if self.session.job == self.core.me else self.session.unseen
             ).note(effect),
@@ -138,7 +142,9 @@ class Worker:
         self.begin_call = start.boxes.call_writer(start.slot)
         self.recorder = start.boxes.recorders.writer(start.slot)
         self.core.record_with(self.recorder.record)
-        if not self.has_terminal:  # skipped in local mode, where this is the driver's own process
+        # In local mode (the only case with a terminal), the worker runs in the driver's process, which must not get
+        # these process-wide hooks.
+        if not self.has_terminal:
             series.use(self.recorder.series)
             self.debugger.install(start.peer, self.current)
             profiler = Profiler(
@@ -168,7 +174,9 @@ class Worker:
             self.reactor.pump(monotonic())
         self.work()
         exit_handlers.finish()
-        if not self.core.shutdown.job_ended:  # once the job has ended, no process needs this worker's last messages
+        # Closing the session waits for the last messages to be sent. Skip that if the job has ended, because no process
+        # needs them any more.
+        if not self.core.shutdown.job_ended:
             self.session.close(linger_ms=1000)
         self.output.linger()
 
@@ -238,7 +246,8 @@ class Worker:
         session, depth, group = self.session, running.depth + 1, spec.options.get("group")
         if group is not None and not group["capture"]:
             group = None
-        if depth != session.depth or group is not session.group:  # usually unchanged
+        # Skip the call in the usual case that the previous task had the same depth and placement group.
+        if depth != session.depth or group is not session.group:
             session.enter(depth, group)
         if spec is not self._labelled_spec:
             self.output.switch(spec.name)
@@ -320,7 +329,9 @@ class Worker:
             main_module.adopt(function[0] if type(function) is tuple else function, definitions.define)
             return function, retry
 
-        self._definitions = None  # unpickling replaces the active classes and globals of the driver's script
+        # Unpickling replaces the active classes and globals of the driver's script, so the next task must activate its
+        # own again.
+        self._definitions = None
         (function, retry), defined = definitions.load(read, is_private=True)
         if self.interrupted:
             raise KeyboardInterrupt
@@ -377,8 +388,10 @@ class Worker:
         except ArgumentLost as lost:
             raise lost.error from None
         finally:
-            # Set `unpacked` before reading `waiting`. The thread that handles a caller's death sets `waiting` before
-            # reading `unpacked`, so at least one of the two threads sees the other's write.
+            # If the caller has died, this actor takes over the refs in the call's arguments, but only once they have
+            # been unpickled. Either this thread or the thread that handles the death must do so. This thread sets
+            # `unpacked` before reading `waiting`, and the other thread sets `waiting` before reading `unpacked`, so at
+            # least one of them sees the other's write.
             running.unpacked = True
             if self.core.dead_callers.waiting:
                 with self.reactor.turn():
@@ -455,7 +468,9 @@ class Worker:
             reason = host_errors.summary(error)
             with self.reactor.turn():
                 self.core.thief.report_failure(reason, started=started)
-        BaseException.with_traceback(error, None)  # assigning `__traceback__` would fail on a frozen dataclass
+        # Drop the traceback, which keeps the task's variables alive. Assigning `__traceback__` would fail if the
+        # exception is a frozen dataclass.
+        BaseException.with_traceback(error, None)
         return status, blob, [], len(blob)
 
     # Handlers for the actions that the worker's state machine requests.
@@ -470,8 +485,9 @@ class Worker:
             return
         self._interrupt = (effect.owner, effect.seq, effect.attempt)
         self._import_deadline = monotonic() + IMPORT_S_MAX
-        # This method must not release the GIL. Holding the GIL ensures that two interrupts from the same message cause
-        # only one call of the signal handler, so the task gets only one KeyboardInterrupt.
+        # This method must not release the GIL. If one message contains two interrupts, both signals are then sent
+        # before the main thread can run. Python calls the handler once for both, so the task gets only one
+        # KeyboardInterrupt.
         signal.pthread_kill(self._main_thread, CANCEL_SIGNAL)
 
     def _on_interrupt(self, number: int, frame: FrameType | None) -> None:
@@ -485,7 +501,8 @@ class Worker:
             self.reactor.note_signal(number, frame, self._on_interrupt)
             return
         if _is_importing(frame) and monotonic() < self._import_deadline:
-            # Avoid threading.Thread, which acquires locks that the interrupted code may be holding.
+            # Send the signal again shortly, when the import may have finished. Avoid threading.Thread, which acquires
+            # locks that the interrupted code may be holding.
             start_new_thread(_signal_later, (self._main_thread,))
             return
         if not defer_if_entering(number, frame):
@@ -582,7 +599,8 @@ def items_of(running: Running, values: Any) -> Iterator[Any]:
             f'{running.spec.name} has num_returns="streaming", so it must return a generator, '
             f"not {type(values).__name__}"
         )
-    return values  # type: ignore[no-any-return]  # anything may be an iterator
+    # `values` is untyped, but the check above shows that it is an iterator.
+    return values  # type: ignore[no-any-return]
 
 
 def _from_async(values: Any) -> Iterator[Any]:

@@ -102,8 +102,8 @@ class TaskArguments:
         except BaseException as error:
             with self._reactor.lock:
                 pin.release()
-            # Do not ask the owner to recover a copy fetched from another host: this host keeps such a copy for as long
-            # as it is in use.
+            # ArgumentLost asks the task's owner to recover the object. That does not apply to a copy fetched from
+            # another host, because this host, not the owner, keeps such a copy for as long as it is in use.
             if isinstance(error, ObjectLostError) and not isinstance(key, Copy):
                 raise ArgumentLost(key, segment, producer, error) from None
             raise

@@ -33,7 +33,8 @@ class Branch:
     job: PeerID
     cpus: int
     modules: dict[str, None]
-    kept: bool  # whether a running driver explicitly requested the preloading
+    # Whether a running driver explicitly requested the preloading, so that this forkserver stays even when unused.
+    kept: bool
     prepared: bool = False
     # Maps the ID of each requested worker to a callback that forks the worker once preloading has finished.
     waiting: dict[PeerID, Fork] = field(default_factory=dict)
@@ -55,7 +56,8 @@ class Branch:
     def serves(self, template: fx.Template) -> bool:
         """Return whether this child forkserver can fork workers for the given job and CPU count.
 
-        A job can use the shared child forkserver only if the job's import path includes the node's site-packages.
+        The shared child forkserver (see `prepare_for_all`) has imported its modules from the node's site-packages. A
+        job can use it only if those directories are also on the job's import path.
         """
         if self.cpus != template.cpus or self.job not in (template.job, b""):
             return False
