@@ -125,13 +125,15 @@ class Spec:
         self.priority = priority
         self.alone = max_retries == 0 or timeout_s is not None
         self.peak_s: float | None = None
-        # A decayed minimum of the reported run times; unlike `peak_s`, a busy host does not inflate it.
+        # An estimate of the function's shortest run time, in seconds. It falls at once when a shorter run is reported,
+        # but rises only slowly. Unlike `peak_s`, it is therefore not inflated by a busy host.
         self.least_s = inf
         self.siblings: Siblings | None = None
         self.base: Spec | None = None  # the original function spec, if this is a copy that differs only in its name
         self.fallbacks = list(fallbacks)  # resource shapes to try in order if no node can provide `shape`
         self.call_site = call_site  # the file:line of the function's first call
-        # Whether the function has ever returned a large result. If so, the file and line of its calls are recorded.
+        # Whether the function has ever returned a large result. If so, the file and line of each later call are
+        # recorded, so that memory reports can show where a large object came from.
         self.stores = False
         # The objects whose ObjectRefs the function has captured. Each call keeps these objects alive, as if they were
         # arguments of the call.
@@ -241,9 +243,10 @@ class Share:
         # The objects whose ObjectRefs are nested in this value; they stay alive until this object is freed.
         self.inside: list[Entry] = []
         self.copy: Copy | None = None  # the local copy, if the data is remote
-        self.clean = True  # False once a reader has died, after which the object's segment must not be reused
+        # False once a process has died while reading the object, after which the object's segment must not be reused.
+        self.clean = True
         self.call_site = ""  # file:line of the call that created the object; recorded only for large objects
-        self.sent = False  # whether the value has been requested with a Fetch message
+        self.sent = False  # whether this process has asked the owner's node for the value, with a Fetch message
 
 
 class Entry:
@@ -407,14 +410,15 @@ class Actor:
         self.ordered = ordered  # whether the actor runs one call at a time, in each caller's submission order
         self.creation = creation  # set only in the owner
         self.own: Handle | None = None  # the object table entry that counts the actor's handles; set only in the owner
-        self.version = 0 if creation is not None else -1  # see messages.ActorState
+        # The version of the actor's latest known state; see messages.ActorState.
+        self.version = 0 if creation is not None else -1
         self.peer: PeerID = b""  # the actor's worker; empty unless the actor is known to be alive
         self.paused = False  # whether calls are held back because the actor is about to move to another host
         # The error with which calls will fail if the node that manages this detached actor cannot be found. Set only
         # while that node is unknown.
         self.homeless: Any = None
-        # Whether the local node has declared the actor's node dead. The owner's node may still consider the actor's
-        # node alive.
+        # Whether the local node has declared the actor's node dead. The node of the actor's owner may disagree, in
+        # which case the actor is not restarted.
         self.missed = False
         self.failure: Any = None  # the (status, value) with which all calls fail once the actor is dead
         self.queue: deque[MethodCall] = deque()  # calls to send, in order; resolved calls are skipped
@@ -433,7 +437,8 @@ class Actor:
         # node.
         self.shared = False
         self.retiring = False  # whether all handles to the actor have been released
-        self.kept: Handle | None = None  # an extra handle, held until the actor dies
+        # An extra handle that keeps the actor alive after the user's handles have been dropped.
+        self.kept: Handle | None = None
         self.timer = 0  # the timer that kills the actor if the actor does not obey an exit request in time
 
 
@@ -539,15 +544,16 @@ class TaskQueue:
         self.idle: dict[PeerID, Thief] = {}  # idle local workers; the most recently idle is used first
         self.standby: dict[PeerID, Thief] = {}  # idle workers that get no tasks while their host is full
         self.standby_timer = 0
-        self.crowded_until = -inf  # until then, hosts may have extra workers that replaced blocked ones
+        # Until this time, a host may still have extra workers that were started while tasks were blocked.
+        self.crowded_until = -inf
         self.idle_remote: dict[PeerID, Thief] = {}  # idle remote workers, served after the local ones
         # Workers whose task is waiting for other tasks. Nodes do not count these workers against the requested number
         # of workers.
         self.blocked: dict[PeerID, bool] = {}
         self.workers_max = 1 << 30  # how many workers of this shape can run at once; unlimited until known
         self.workers_max_totals: list[Shape] | None = None  # the member resources from which `workers_max` was computed
-        # The number of recent results. The count is reset when the queue is empty and all workers are idle, and also
-        # when a worker returns tasks.
+        # The number of results received since the queue was last inactive; a large count allows larger batches. It is
+        # reset when the queue is empty and all workers are idle, and also when a worker returns unstarted tasks.
         self.streak = 0
         self.gathering = False  # whether a timer is set to send the queued tasks as one batch
         self.last_batch: PeerID = b""  # the worker that was last sent several tasks at once
@@ -569,8 +575,10 @@ class TaskQueue:
         self.work_timer = 0  # the timer for the next report of the queue's length
         self.head = 0  # seq of the task that was first in line when the work timer last fired; 0 if none
         self.head_s = 0.0  # when the task `head` was first seen at the front of the queue
-        self.first_s: float | None = None  # when the first unbatched task was sent; used while run times are unknown
-        self.spec: Spec | None = None  # the function spec of the last task pushed, which identifies the job
+        # When the first unbatched task was sent; used to estimate the run time until the first result arrives.
+        self.first_s: float | None = None
+        # The function spec of the last task queued; requests for workers take their job from it.
+        self.spec: Spec | None = None
 
 
 # How long the workers of a finished job are given to exit. TASKS_END_S applies to workers that are running a task, and
@@ -580,7 +588,10 @@ TASKS_END_S, END_S = 0.5, 5.0
 
 @dataclass(slots=True)
 class Executing:
-    """The task in a worker's shared-memory status record. The task is still running unless `finished` is set."""
+    """The task that a worker last started, as read from memory that the worker shares with its node.
+
+    The task is still running unless `finished` is set.
+    """
 
     owner: PeerID
     seq: int
@@ -626,7 +637,8 @@ class Limits:
     """A node's limits on its workers. Times are in seconds."""
 
     worker_idle_s: float = 30.0  # an idle worker exits after this time
-    surplus_s: float = 2.0  # how long a client keeps idle workers, so that its next call costs only two messages
+    # How long a client may keep idle workers, so that its next task need not wait for the node to assign one.
+    surplus_s: float = 2.0
     # The minimum time for which a worker serves one client before being reassigned to another job.
     slice_s: float = 0.05
     # The minimum time for which an idle worker stays assigned to a new client. This gives the client time to send a
@@ -634,8 +646,8 @@ class Limits:
     fresh_s: float = 0.005
     workers_max: int = 512
     zero_cpu_workers_max: int = 64  # the limit on workers for tasks that request no resources
-    # The number of workers of one kind that may start at once is the number of CPUs plus this value. A higher limit
-    # would starve the node process.
+    # The number of workers of one kind that may be starting at once is the number of CPUs plus this value. With a
+    # higher limit, the starting workers would leave the node process too little CPU time.
     starting_extra: int = 8
     start_failures_max: int = 3
     start_pause_s: float = 1.0

@@ -16,7 +16,7 @@ from zmesh._wire.schema import AMOUNT_MAX, COUNT_MAX, Check, is_shape, message
 from zmesh._wire.versions import PROTOCOL_MAJOR
 
 GOSSIP_MAJOR = PROTOCOL_MAJOR  # nodes with another major version are rejected
-GOSSIP_MINOR = 0  # sent for display only: older minor versions ignore the additions of newer ones
+GOSSIP_MINOR = 0  # the minor protocol version; only displayed, because older minor versions ignore what newer ones add
 
 ALIVE, SUSPECT, DEAD, LEAVING, LEFT = 0, 1, 2, 3, 4
 
@@ -34,9 +34,15 @@ _HOST_CHARS = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789.-:
 GUEST_ADDRESS = ("guest", 1)  # the placeholder address of a node that accepts no connections
 
 # The kinds of gossip updates. Each item of News.rumours is a list [kind, ...].
-ROW = 0  # [ROW, packed Row, accuser NodeID or b"", last seq the accuser received, whether a reconnect was refused]
-VOUCH = 1  # [VOUCH, NodeID, inc, seq, age]: the member's publication `seq` was received `age` seconds ago
-LOAD = 2  # [LOAD, NodeID, seq, load, urgent]: a change of load, for nodes that do not subscribe to that member
+# An update of a member's row: [ROW, packed Row, accuser, seq, refused]. If the member is suspected, `accuser` is the
+# node that suspects it, and `seq` numbers the last message that the accuser received from it. `refused` says whether
+# the member's host refused a connection. Without an accuser, `accuser` is b"".
+ROW = 0
+# Evidence that a suspected member is alive: [VOUCH, NodeID, incarnation, seq, age]. It says that the member's message
+# number `seq` was received `age` seconds ago.
+VOUCH = 1
+# A member's new load, forwarded for the nodes that do not subscribe to that member: [LOAD, NodeID, seq, load, urgent].
+LOAD = 2
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -68,7 +74,7 @@ class Row:
     def relay(self) -> bytes:
         """The ID of the member that forwards traffic for this node, or b"" if the node needs no relay.
 
-        Only a remote client's node needs a relay, because it accepts no connections.
+        Only a guest node needs a relay. Such a node connects a remote program to the mesh, and accepts no connections.
         """
         relay: bytes = self.meta.get("relay", b"")
         return relay
@@ -99,7 +105,8 @@ GOSSIP: dict[int, type[Any]] = {}
 class Heartbeat:
     """Published every second to show that the sender is alive. `seq` numbers all messages that a node publishes.
 
-    `rx_age` is how long the sender has been hearing from fewer than half of the members that it subscribes to.
+    `rx_age` is the number of seconds for which the sender has been hearing from fewer than half of the members that it
+    subscribes to. A high value suggests that the sender's own network is at fault.
     """
 
     cluster: bytes
@@ -409,7 +416,7 @@ def is_valid_rumour(rumour: Any) -> bool:
     """
     if not _sequence(rumour) or len(rumour) < 4:
         return False
-    kind, node, seq, load = rumour[:4]  # named after the fields of LOAD, the shortest kind of update
+    kind, node, seq, load = rumour[:4]  # the names are those of a LOAD update; the other kinds are unpacked again below
     if kind == ROW and len(rumour) >= 5:
         _, _, accuser, seq, refused = rumour[:5]
         return (accuser == b"" or _id(accuser)) and _count(seq) and type(refused) is bool

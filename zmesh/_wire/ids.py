@@ -22,7 +22,8 @@ ACTOR_INDEX = 1
 # instead if the record of the actor or group is replicated, so that another host can recreate the actor or group.
 DETACHED_MARK, DURABLE_MARK = b"\x3f\xd7\xa0", b"\x3f\xd7\xa1"
 
-# The annotation is the length that a message field must have; see zmesh/_wire/schema.py.
+# In these types, the second argument of Annotated is the length in bytes that a message field must have. See
+# zmesh/_wire/schema.py.
 NodeID = Annotated[bytes, NODE_ID_BYTES]
 PeerID = Annotated[bytes, PEER_ID_BYTES]
 ObjectID = Annotated[bytes, OBJECT_ID_BYTES]

@@ -40,7 +40,7 @@ class Run(NamedTuple):
     function: int = 0  # the index of the function's name in the worker's name table
     attempt: int = 0
     outcome: int = 0
-    is_task: int = 0  # 1 marks an ordinary task, because its worker may host an actor later
+    is_task: int = 0  # 1 if the run is known to be an ordinary task, even if its worker later hosts an actor
     spare_short: int = 0
 
 
@@ -157,7 +157,7 @@ class WorkerRuns(ProcessRow):
 
     KIND = "runs"
     actor: ObjectID | Empty
-    clock: Time  # the offset from the times in `data` to the requester's clock
+    clock: Time  # add this to the times in `data` to convert them to the clock of the process that sent the query
     functions: Annotated[dict[int, str], _dict_of(int, str)]  # {Run.function: name}
     data: Annotated[bytes, _are_runs]
     # Error messages, keyed by Run.error_position. If the worker died, the cause is stored under key 0.

@@ -17,7 +17,8 @@ ENDED_OFFSET, FUNCTION_OFFSET, OUTCOME_OFFSET = 32, 56, 60
 # Outcomes. RUNS means still running: such a run has no end time, and is never stored in a worker's run log.
 FINISHED, FAILED, CANCELLED, DIED, RUNS = 0, 1, 2, 3, 4
 
-NAME_BYTES_MAX = 112  # the longest function name; the field in a worker's run log is slightly larger
+# The limit on the length of a function's name; it leaves a few bytes unused in the run log's name field.
+NAME_BYTES_MAX = 112
 
 
 def error_parts(text: str) -> tuple[str, str, str, str]:

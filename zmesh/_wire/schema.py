@@ -26,9 +26,11 @@ from zmesh._wire.ids import ObjectID, PeerID
 Check = Callable[[Any], bool]  # returns whether a value is well formed; never raises
 T = TypeVar("T")
 
-COUNT_MAX = 1 << 31  # limits counts of workers, references and items, so that their sums still fit in a message
+# The upper limit on counts of workers, references and items; low enough that their sums still fit in a message.
+COUNT_MAX = 1 << 31
 AMOUNT_MAX = 1 << 60  # limits resource amounts and sizes in bytes
-NUMBER_MAX = 1 << 62  # limits request IDs, epochs and versions, which are only compared, echoed or incremented
+# The upper limit on request IDs, epochs and versions; it can be high, because these numbers are never summed.
+NUMBER_MAX = 1 << 62
 SECONDS_MAX = 1e9
 
 # The (field, validator) pairs of each message class, filled on first use.

@@ -112,16 +112,19 @@ class ActorCalls:
         self._tickets = tickets
         self._lineage = lineage
         self.outgoing = OutgoingCalls(effects, timers, references)
-        self.known: dict[bytes, Actor] = {}  # owned actors by ID, borrowed ones by `actor_identity`
+        # Owned actors by ID, and borrowed actors by `actor_identity`, which stays the same if their ID changes.
+        self.known: dict[bytes, Actor] = {}
         # Starts looking up a detached actor's current ID; the lookup finishes by calling `relocated` or `give_up`.
         self.relocate: Callable[[Actor], None] | None = None
-        self.draining: dict[PeerID, bool] = {}  # workers that have not yet replied to `drain`
+        # The set of actor workers that `drain` has asked to save their state, and that have not replied yet.
+        self.draining: dict[PeerID, bool] = {}
         self._moved: dict[bytes, ObjectID] = {}  # the last known ID of each detached actor, by its key
         self.serving: dict[PeerID, Actor] = {}  # actors, by the worker that runs them
-        # The workers that this process connected to. A link stays open until the worker exits, since the actor may also
-        # be using the link.
+        # The set of actor workers to which this process has opened a connection. A connection stays open until the
+        # worker exits, because the actor may be using it to send messages to this process.
         self._links: dict[PeerID, bool] = {}
-        # The actor and its state version for each unacknowledged Follow message, by worker.
+        # The actors that this process has asked to call, with a Follow message that is not yet acknowledged. Maps the
+        # actor's worker to (actor, the actor's state version at the time).
         self._following: dict[PeerID, tuple[Actor, int]] = {}
 
     # Inputs from the session.
@@ -151,7 +154,8 @@ class ActorCalls:
     def set_current_id(self, oid: ObjectID) -> None:
         """Record an actor's current ID.
 
-        The actor may still be alive even if it was presumed dead when its owner's node was lost.
+        If this process has considered the actor dead, that is forgotten, because the actor may have survived the loss
+        of its owner's node.
         """
         self._moved.pop(detached_key(oid), None)
         actor = self._get(oid)
@@ -233,9 +237,10 @@ class ActorCalls:
     def ask_own_handle(self, actor: ObjectID) -> tuple[Entry, Entry]:
         """Obtain a counted handle to the actor that runs in this process.
 
-        The request goes to the owner, because the owner's node does not know an actor until a handle has left the
-        owner's process. Returns the handle's object table entry, with its reference count incremented, and a future for
-        the reply.
+        The request goes to the actor's owner rather than to the owner's node, which does not know the actor until a
+        handle has been passed to another process.
+
+        Return the handle's object table entry, with its reference count incremented, and a future for the reply.
         """
         entry, ticket = self._references.borrow(actor, counted=True), self._tickets.ask()
         self._effects.append(Send(actor[:PEER_ID_BYTES], ShareActor(ticket.seq, actor)))
@@ -431,7 +436,8 @@ class ActorCalls:
                 del self.known[identity]  # the next call will look the actor up again
         for actor in [actor for actor in self.known.values() if actor.missed]:
             actor.missed = False
-            actor.version -= 1  # makes the owner's node resend the actor's current state
+            # Claim to know an older version, so that the owner's node replies at once with the current state.
+            actor.version -= 1
             self._query_state(actor)
 
     def node_gone(self, node: NodeID, why: str, now: float) -> None:
@@ -483,7 +489,7 @@ class ActorCalls:
     def drain(self, actor: Actor, seconds: float) -> None:
         """Ask an actor on another host to finish its calls and save its state.
 
-        Called when the node of the actor's owner is leaving.
+        Called when the node of the actor's owner is leaving, because the actor cannot outlive its owner.
         """
         if actor.peer and home_of(actor.peer) != self._references.node:
             self.draining[actor.peer] = True
@@ -512,7 +518,7 @@ class ActorCalls:
         self.outgoing.send(actor, SENT_MAX)
 
     def dying(self, peer: PeerID, how: str, last: int) -> None:
-        """Record the details of the death of an actor's worker; see `Actor.how` and `Actor.last`."""
+        """Record how an actor's worker died, and the seq of the last call from this process that it started."""
         actor = self.serving.get(peer)
         if actor is not None:
             actor.how, actor.last = how, last
@@ -635,7 +641,8 @@ def _count_started(actor: Actor) -> int:
         return len(sent)
     if actor.last in sent:
         return sent.index(actor.last) + 1
-    return sum(seq < actor.last for seq in sent)  # the last call that started has already returned
+    # That call is no longer in `sent` because it has returned, so only older calls may have started.
+    return sum(seq < actor.last for seq in sent)
 
 
 def _may_have_run(failure: Outcome) -> Outcome:

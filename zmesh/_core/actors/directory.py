@@ -16,8 +16,8 @@ from zmesh._wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, NodeID, ObjectID, Peer
 from zmesh._wire.messages import ERROR, Outcome
 from zmesh._wire.messages.actors import ACTOR_DEAD, SUPERSEDED, ActorState, KillActor, NoHandles
 
-# Do not reword these texts, SUPERSEDED, or the " is dead: " that precedes them in an error. They are part of the
-# protocol: `may_continue` parses them in errors that nodes of other releases send.
+# Do not reword these two texts, the text SUPERSEDED, or the " is dead: " that precedes them in an error message. They
+# are part of the protocol, because `may_continue` looks for them in errors sent by nodes that may run another release.
 UNKNOWN, OWNER_EXITED = "no handle to it remains", "the program that created it has exited"
 
 
@@ -99,7 +99,8 @@ class ActorDirectory:
                 why = _failure(oid, OWNER_EXITED)
                 self._change(actor_record, ActorState(oid, ACTOR_DEAD, b"", why))
             if oid[:PEER_ID_BYTES] == peer and not self._held(oid):
-                del self._records[oid]  # the owner died before the handle was counted, so no Release will follow
+                # The owner died before any handle was counted, so `freed` will never be called to remove this record.
+                del self._records[oid]
 
     def node_gone(self, node: NodeID) -> None:
         """Remove the waiters on a node that is gone."""

@@ -16,7 +16,8 @@ from zmesh._wire.messages.nodes import StateSaved
 if TYPE_CHECKING:
     from zmesh._core.actors.server import ActorServer
 
-# With FINISH, the actor finishes its running calls. With MOVE, the actor also returns unstarted calls to their callers.
+# What an actor does with its calls when its host leaves. With FINISH, it finishes the running calls. With MOVE, it also
+# returns the unstarted calls to their callers.
 FINISH, MOVE = "finish", "move"
 
 

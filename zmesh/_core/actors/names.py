@@ -95,7 +95,8 @@ class Names:
         # Recently departed members, each with an expiry timer. Until the timer fires, names that the member managed may
         # still be re-registered at this node.
         self._left: dict[NodeID, int] = {}
-        # This timer is active just after this node joins other nodes, which may still have existing names to report.
+        # This timer is active for SETTLE_S after this node joins other nodes. Until it fires, those nodes may still
+        # report names that are in use, so an unknown name must not be assumed to be free.
         self._settle_timer = 0
         self._requests = 0
         # The candidate nodes for managing names, as of the last membership change.
@@ -140,7 +141,8 @@ class Names:
         key = (message.namespace, message.name)
         home = self.home(key)
         if home != self._node:
-            # Forwarding cannot loop, because each hop goes to a node that comes earlier in the name's rendezvous order.
+            # Forwarding cannot loop: all nodes rank the candidates for a name in the same order, and each hop goes to a
+            # node of higher rank.
             self._forward(peer, message, home)
         elif message.kind != NAME_DROP:
             self._decide(peer, message, key)
@@ -163,7 +165,7 @@ class Names:
         """
         held, registers = self._entries.get(key), message.kind != NAME_FIND
         if registers and message.actor[:NODE_ID_BYTES] not in (self._node, *self._members()):
-            return  # the actor's node is dead, or will ask again once the two nodes know each other
+            return  # the actor's node is not a known member: either it is dead, or it will ask again after joining
         is_settled = not self._settle_timer and self._first(key, [self._node, *self._left]) == self._node
         if held is None and registers and (is_settled or message.kind == NAME_KEEP):
             held = self._entries[key] = Registration(*key, message.actor, message.description)

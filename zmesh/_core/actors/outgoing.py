@@ -13,7 +13,7 @@ from zmesh._core.timers import Timers
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages.actors import Call
 
-SENT_MAX = 512  # calls in flight to a serial actor: one batch running and one waiting
+SENT_MAX = 512  # the limit on calls in flight to a serial actor: enough for one batch running and one waiting
 SENT_SINGLY_MAX = 16  # calls are sent immediately until this many are in flight; further calls wait for results
 SINGLY_PER_S = 8000  # above this rate, calls to a concurrent actor are batched until the next timer tick
 
@@ -25,8 +25,9 @@ class OutgoingCalls:
         self._effects = effects
         self._timers = timers
         self._references = references
-        # How often each worker has returned calls because of lost arguments. Kept for the worker's lifetime, because
-        # the actor's record may be dropped and created again.
+        # How often each actor's worker has rejected a call because its arguments were lost. Every Call message carries
+        # this count, so that the actor can ignore calls that were sent before the rejection. The count is kept by
+        # worker, because the actor's record may be dropped and created again.
         self._losses: dict[PeerID, int] = {}
         self.in_round: list[Actor] = []  # the actors called in this iteration of the event loop
         self._round_timer = 0
@@ -50,7 +51,8 @@ class OutgoingCalls:
 
         The delay never depends on an earlier call finishing.
         """
-        drained = (now - actor.burst_s) * SINGLY_PER_S  # a leaky bucket
+        # `actor.burst` is a leaky bucket: each call adds 1, and it drains at SINGLY_PER_S per second.
+        drained = (now - actor.burst_s) * SINGLY_PER_S
         actor.burst, actor.burst_s = max(0.0, min(actor.burst, 2 * SENT_SINGLY_MAX) - drained) + 1, now
         if actor.burst <= SENT_SINGLY_MAX or len(actor.queue) >= BATCH_TASKS_MAX:
             return False

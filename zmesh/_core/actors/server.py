@@ -45,7 +45,9 @@ class Caller:
 
     def __init__(self) -> None:
         self.specs: dict[int, WorkSpec] = {}
-        # The number of LOST replies sent to this caller; Call messages with a lower `lost` count are stale and ignored.
+        # How many of this caller's calls were rejected because their arguments were lost. A Call message with a lower
+        # count was sent before the caller learned of a rejection. It is ignored, because the caller will resend its
+        # calls.
         self.lost = 0
 
 
@@ -78,13 +80,14 @@ class ActorServer:
         self._arguments = Arguments(pulls)
         self.groups: dict[str, ConcurrencyGroup] = {}  # empty until the actor has been created
         self.running: dict[TaskID, Running] = {}  # {(caller, seq): call}
-        self.may_have_calls = False  # False only if no call is queued
-        self.retired = False  # no handle remains, so the actor exits once it is idle
+        self.may_have_calls = False  # whether any call may be queued; it can be true although none is
+        self.retired = False  # whether no handle to the actor remains, in which case it exits once it is idle
         self.failure: Outcome | None = None  # the result of every call, once the actor has ended
         self._callers: dict[PeerID, Caller] = {}
         self._gone: dict[PeerID, bool] = {}  # dead callers on this host, oldest first
         self._flush_timer = 0
-        self._only_from: NodeID | None = None  # see `pause`
+        # While the actor is paused, the only host whose calls are still served; see `pause`.
+        self._only_from: NodeID | None = None
 
     def open(self, limits: dict[str, int]) -> None:
         """Start accepting calls. `limits` maps each concurrency group to its limit; the default group is ""."""
@@ -141,9 +144,9 @@ class ActorServer:
         self._effects.append(Send(peer, CallsPaused([seq for caller, seq in self.running if caller == peer])))
 
     def _forget(self, peer: PeerID, caller: Caller, index: int) -> None:
-        """Drop a method's function spec, unless a queued call still refers to it.
+        """Drop a method's function spec, which the caller no longer references.
 
-        Such a call has been abandoned by its caller.
+        The spec is kept if a queued call still needs it, which happens if the caller has abandoned that call.
         """
         queued = [record for group in self.groups.values() for sender, record in group.queue if sender == peer]
         if all(spec_index_of(record) != index for record in queued):

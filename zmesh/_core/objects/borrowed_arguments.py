@@ -18,8 +18,10 @@ from zmesh._wire.ids import ObjectID, PeerID, home_of
 from zmesh._wire.messages import DeathHandled, Release, Unpin
 from zmesh._wire.messages.objects import HoldAtLeast
 
-Key = Any  # identifies a mapped argument: the ObjectID of a shared object, (sender, seq, index), or a Copy
-OF_TASK: PeerID = b""  # a placeholder for the sender of the running or most recent task
+# Identifies an argument of which this process has array views. It is the ObjectID of a shared object, (sender, seq,
+# index) for an object that only its sender counts, or the Copy of a remote object.
+Key = Any
+OF_TASK: PeerID = b""  # stands for the sender of the running or most recent task, where a sender's PeerID is expected
 
 
 class BorrowedArguments:
@@ -41,8 +43,8 @@ class BorrowedArguments:
         # References for which this process is not yet a registered holder, by object ID. Each maps to its object table
         # entry and the senders that keep the object alive meanwhile.
         self._uncounted: dict[ObjectID, tuple[Entry, dict[PeerID, bool]]] = {}
-        # References reported in Done.kept, by object ID. Each maps to its object table entry and the sender that must
-        # register this process as a holder.
+        # References that this process has told a sender it still uses (in Done.kept), by object ID. Each maps to its
+        # object table entry and that sender, which must register this process as a holder.
         self._reported: dict[ObjectID, tuple[Entry, PeerID]] = {}
 
     # References.
@@ -102,7 +104,10 @@ class BorrowedArguments:
 
     @property
     def watched(self) -> list[PeerID]:
-        """The senders whose arguments are still mapped here. Their connections must stay open for the Unpin message."""
+        """The senders of the arguments that are still mapped here.
+
+        The connections to these senders must stay open, so that each can be sent Unpin when its argument is unmapped.
+        """
         return list(dict.fromkeys(view.victim for key, view in self._views.items() if not isinstance(key, bytes)))
 
     # Reports to senders and to the owners' nodes.

@@ -5,11 +5,14 @@ the borrower before it releases what the dead process held, or the object would 
 may have borrowed something registers what it keeps, and answers DeathHandled. When all have answered, the node releases
 what the dead client held.
 
-    clients that a dead worker served    take in its last messages         WorkerDied --> DeathHandled
-    workers and actors that it used      are counted for what they keep    Detach, CallerGone --> DeathHandled
-    nodes that it sent to, or that       ask their own clients             PeersDied --> DeathHandled
-      watch it
-    after all answers                    what it held is released          PeersGone, to nodes that watch it
+The node notifies each kind of possible borrower as follows:
+
+- The clients that a dead worker served get WorkerDied, and first process the worker's last messages.
+- The workers and actors that the dead client used get Detach or CallerGone, and register the references that they keep.
+- Other nodes get PeersDied if the dead client sent them messages, or if they asked to be told of its death. They ask
+  their own clients in turn.
+
+After all replies have arrived, the nodes that asked to be told of the death get PeersGone.
 
 If a borrower dies meanwhile, the borrower's death must be handled first, because the borrower may have passed the
 references on. Dead clients that wait only for each other are released together. No node can see a cycle that spans
@@ -31,9 +34,11 @@ from zmesh._wire.messages.actors import Call, Follow
 from zmesh._wire.messages.nodes import PeersDied
 from zmesh.exceptions import RemoteProtocolError
 
-# The longest that a dead client's references are kept while an earlier client's death is still being handled.
+# The longest that a dead client's references are kept because it may have borrowed from a client that died earlier, and
+# whose death is still being handled.
 CYCLE_WAIT_S = 1.0
-# Replaces CYCLE_WAIT_S if the other dead client was on another node. It is longer than a live node can stay silent.
+# Used instead of CYCLE_WAIT_S if the other dead client was on another node. It is longer than a live node can be
+# unresponsive without being declared dead.
 REMOTE_CYCLE_WAIT_S = 30.0
 
 
@@ -127,7 +132,8 @@ class DeadHolders:
     def remote_client_died(self, client: PeerID, borrowers: dict[PeerID, int]) -> None:
         """Handle the death of another node's client. Reply to that node once all local `borrowers` have confirmed."""
         for dead, holder in self._dead.items():
-            # The client's node may not have known that `dead` had died, so the two could wait for each other.
+            # `dead` is waiting for `client`, one of its borrowers. The node of `client` may not have known that `dead`
+            # had died, and may now make `client` wait for `dead`. Limit the wait, so that the two cannot deadlock.
             if client in holder.borrowers:
                 self._limit_wait(dead, [client], REMOTE_CYCLE_WAIT_S)
         self._begin(client, DeadHolder(borrowers, final=False, requesters={client[:NODE_ID_BYTES]: True}))

@@ -85,7 +85,8 @@ class Directory:
         self._remote_references = remote_references
         self._freed = freed
         self._records: dict[ObjectID, Record] = {}
-        # When one of these objects loses its last holder, a Forget message is sent to its owner.
+        # The objects whose owner keeps lineage for them. When such an object loses its last holder, the owner is sent a
+        # Forget message.
         self._remembered: dict[ObjectID, bool] = {}
         self.client_handlers: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
             Missing: lambda peer, m, now: self.missing(peer, m.objects),
@@ -309,7 +310,10 @@ class Directory:
         self.free_segments([(producer, segment, clean)])
 
     def free_segments(self, segments: list[tuple[PeerID, int, bool]]) -> None:
-        """Return segments to their writers for reuse. Free those that are unsafe to reuse or whose writer died."""
+        """Return segments to the processes that wrote them, for reuse.
+
+        A segment is freed instead if it may still have readers, or if its writer has died.
+        """
         by_producer: dict[PeerID, list[int]] = {}
         remote: dict[NodeID, list[tuple[PeerID, int, bool]]] = {}
         dropped = []
@@ -375,7 +379,8 @@ class Directory:
             if peer in record.holders:
                 record.clean = False
                 del record.holders[peer]
-            # Discard negative counts. Each awaits a Hold message that the dead client may never have sent.
+            # Discard negative counts. A count is negative if a Release has overtaken the matching Hold message. The
+            # dead client may have been the one to send that Hold, in which case it will never arrive.
             for holder in [holder for holder, holds in record.holders.items() if holds < 0]:
                 self._reconciliation.changed(oid, holder, -record.holders.pop(holder))
             if not record.holders:

@@ -6,9 +6,10 @@
            <-Uncounted-------         these objects are gone, or the holder cannot be counted
 
 An object's *home* is the node of its owner, and a *hold* is one reference counted there.
-_core/objects/reconciliation.py decides which counts to repair. Its safety depends on two facts: a holder records a hold
-before any process reports that hold to the home, and one holder's messages reach a home in order. Clients report their
-own references, and nodes report the references nested in the values that they keep.
+_core/objects/reconciliation.py decides which counts to repair. That module never frees an object that is still in use,
+provided that two things are true: a holder records a hold before any process reports that hold to the home, and one
+holder's messages reach a home in order. Clients report their own references, and nodes report the references nested in
+the values that they keep.
 """
 
 from collections.abc import Callable, Iterable
@@ -22,7 +23,8 @@ from zmesh._wire.messages import Hold
 from zmesh._wire.messages.objects import AllHolds, HoldsChecksum, Recount
 
 REPORT_INTERVAL_S = 10.0
-# The number of reports to skip for a node that is gone. Reporting then resumes, because the node may return.
+# How many reference count reports are not sent to a node that has died or left. Reporting then resumes, because the
+# node may have been declared dead by mistake.
 SKIPPED_REPORTS = 6
 
 _PRIME = (1 << 61) - 1
@@ -32,8 +34,8 @@ _MASK = (1 << 64) - 1
 def weight(oid: ObjectID) -> int:
     """Return the amount that one reference to an object adds to the checksum in HoldsChecksum.
 
-    This is the square of the ID modulo a prime. IDs are sequential, so with a linear weight two errors could easily
-    cancel out.
+    The amount is the square of the ID, modulo a prime. Object IDs are sequential, so if the amount were the ID itself,
+    errors in the counts of different objects could easily cancel each other out.
     """
     residue = int.from_bytes(oid, "big") % _PRIME
     return residue * residue % _PRIME

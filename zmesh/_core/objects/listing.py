@@ -19,7 +19,7 @@ from zmesh._wire.ids import PEER_ID_BYTES, NodeID, ObjectID, PeerID
 from zmesh._wire.messages import ERROR, FAILED, INLINE, PENDING, STORED
 from zmesh._wire.messages.objects import ListObjects, Objects
 
-REPLY_TIMEOUT_S = 1.0  # the timeout for a busy client's reply
+REPLY_TIMEOUT_S = 1.0  # how long to wait for the clients to report their objects
 STATES = {PENDING: "pending", INLINE: "inline", STORED: "memory", FAILED: "failed", ERROR: "lost"}
 # The state to display for each Residency of a segment; None means that the segment is not on this node.
 STORED_STATES: dict[str | None, str] = {None: "elsewhere", "resident": "memory", "lost": "lost"}

@@ -178,7 +178,7 @@ class Locations:
             references.drop(inner)
 
     def hand_over(self, oid: ObjectID, recomputed: Entry) -> None:
-        """Report an owned object's recomputed value to the local node when only borrowers still hold the object."""
+        """Report an owned object's recomputed value to the local node, when only other processes still hold it."""
         inside = self._take_from(recomputed)
         self._references.report_value(oid, *_taken(recomputed), [self._references.oid(inner) for inner in inside])
         for inner in inside:
@@ -228,7 +228,8 @@ class ClientEvacuation:
         self._references = references
         self._locations = locations
         self._direct_links = direct_links
-        # For each departing node, whether the first of its two Leaving messages arrived over a direct link.
+        # A client with a direct link to a departing node receives Leaving twice; see `leaving`. For each node whose
+        # first message has arrived, this records whether that message came over the direct link.
         self._first_notice: dict[NodeID, bool] = {}
 
     def leaving(self, peer: PeerID, node: NodeID) -> None:
@@ -239,7 +240,7 @@ class ClientEvacuation:
         """
         direct = peer == node_peer(node)
         if (direct or self._direct_links.sends_directly(node)) and self._first_notice.pop(node, direct) == direct:
-            self._first_notice[node] = direct  # the first of two messages
+            self._first_notice[node] = direct  # this is the first of the two messages, so wait for the second
             return
         entries = self._references.start_evacuation(node)
         for entry in entries:

@@ -5,8 +5,8 @@ holder releases the object. A process that extracts a reference from a borrowed 
 value. A worker that keeps a reference from a task's arguments is registered before the caller releases the arguments.
 The owner of a result registers as a holder of the references in the result before the worker releases them.
 
-A shared value itself holds the objects nested in it. If such an object has a different home node (the node of its
-owner), that node counts the value's home node as the holder (_core/objects/references.py).
+A shared value itself holds the objects nested in it. If a nested object has another home node than the value, the
+nested object's home counts the value's home as the holder (_core/objects/references.py).
 """
 
 from collections import deque
@@ -52,8 +52,10 @@ class NestedReferences:
         self._promoting: dict[int, list[Entry]] = {}  # objects being registered with the node, by request number
         self._finding: dict[int, ObjectID] = {}  # the object of each pending `claim_by_id`, by request number
         self._arrived: list[ObjectID] = []  # the references nested in the result being processed
-        self._owed: dict[PeerID, int] = {}  # the number of replies to each peer that are waiting for a node's Ack
-        self._dying: dict[PeerID, bool] = {}  # the workers in `_owed` that have died
+        # For each peer, how many replies to it are held back until a node has acknowledged new references.
+        self._owed: dict[PeerID, int] = {}
+        # The set of dead workers whose DeathHandled message is delayed until they have no item in `_owed`.
+        self._dying: dict[PeerID, bool] = {}
         # The references inside results and stream items that were sent but not yet acknowledged by the task's owner.
         # The key is (owner, seq), and each queue is in the order of sending.
         self._result_refs: dict[TaskID, deque[list[Entry]]] = {}
@@ -139,8 +141,8 @@ class NestedReferences:
     def claim(self, thief: PeerID, seq: int) -> None:
         """Register this process as a holder of the references inside a result, then tell the worker to release them.
 
-        A result that arrived late and was discarded has no references to register. It takes the same path, so that the
-        replies to the worker stay in order.
+        A result that arrived late and was discarded has no references to register. This method is still called for it,
+        because the worker matches the replies to its results by their order.
         """
         arrived, self._arrived = self._arrived, []
         self._count_and_reply([(oid, self._references.me) for oid in arrived], thief, Taken(seq))
@@ -168,7 +170,8 @@ class NestedReferences:
         request = self._tickets.number()
         homes = hold(self._effects, holders, request)
         if not homes:
-            # Wait for a round trip to the node anyway, so that this reply does not overtake earlier ones to the peer.
+            # There is nothing to register, but send an empty request and wait for its Ack. Otherwise this reply could
+            # overtake earlier replies to the same peer, which are still waiting for their own Acks.
             homes = [self._references.node]
             self._effects.append(Send(self._references.node, Hold(request, [])))
         self._owed[peer] = self._owed.get(peer, 0) + 1
@@ -218,7 +221,8 @@ class NestedReferences:
 
         Also returns whether the object is new to this process, in which case `claim_inside` must register it.
         """
-        # An owned object that this process has already released is borrowed like any other.
+        # `find` also returns None for an object that this process owns but has already released. Such an object is then
+        # borrowed as if another process owned it.
         new = self._references.find(oid) is None
         return self._references.borrow(oid, counted=new), new
 

@@ -1,8 +1,8 @@
 """Compares a node's reference counts with those that each holder reports, and repairs lost or doubled counts.
 
 An object's *home* is the node of its owner, and a *hold* is one reference counted there. Links lose nothing while both
-ends live, so most counts cannot differ. Two things can make them differ: a process dies before it sends a Hold, or two
-nodes take each other for dead and forget what they agreed.
+ends live, so most counts cannot differ. Two things can make them differ: a process dies before it sends a Hold, or a
+node wrongly declares another node dead and discards that node's counts.
 
     HoldsChecksum --matches--> nothing
                   --differs--> Recount --AllHolds--> mismatches --seen again--> repaired
@@ -124,7 +124,8 @@ class Reconciliation:
         self._effects += [Send(holder, Recount()) for holder in silent]
         for holder in [holder for holder in self._mismatches if holder not in self._has_reported]:
             if holder not in self._totals:
-                del self._mismatches[holder]  # both sides now agree that the holder has no references
+                # The holder has stopped reporting and this node counts nothing for it, so both sides agree.
+                del self._mismatches[holder]
         self._has_reported.clear()
         if self._totals or self._mismatches:
             self._schedule_poll(now)

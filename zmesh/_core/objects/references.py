@@ -41,7 +41,7 @@ from zmesh._wire.messages.objects import ListObjects, Objects, Seek
 
 
 class ReleaseListener(Protocol):
-    """Callbacks for when this process releases its last reference to an object."""
+    """Callbacks that are called when this process releases its last reference to an object."""
 
     def entry_freed(self, entry: Entry, value: Any) -> None:
         """Handle the release of an owned object that was in the object store or registered with the node."""
@@ -361,7 +361,10 @@ class References:
     # Reconciliation of reference counts with the owners' nodes.
 
     def held(self) -> Iterator[tuple[ObjectID, int]]:
-        """Yield each (object ID, reference count) that nodes should have recorded for this process. IDs may repeat."""
+        """Yield (object ID, count) for the references that nodes should be counting for this process.
+
+        An object ID may appear more than once.
+        """
         for entry in chain(self._lent.values(), self._borrowed.values()):
             if entry.share is not None and entry.share.holds:
                 yield self.oid(entry), entry.share.holds

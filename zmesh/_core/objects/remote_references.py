@@ -1,7 +1,8 @@
 """Keeps remotely owned objects alive while references to them are nested in values registered on this node.
 
-The owner of such a value sends the Hold on this node's behalf. The owner's own Release then uses the same links as the
-Hold, and cannot overtake it (_core/objects/nested_references.py). This node sends the matching Release.
+This node is registered as a holder of each such object, by a Hold message to the object's node. The owner of the
+containing value sends that Hold on this node's behalf. If this node sent it, the owner's own Release of the object
+could arrive first and free the object. This node sends the matching Release when the containing value is freed.
 """
 
 from collections.abc import Callable, Iterable

@@ -4,8 +4,9 @@
     client --Seek--> its node --AskReplica--> members --ReplicaAt--> its node --Fetched--> client
 
 The *home* node, which is the node of the object's owner, chooses the members that score highest for the object's ID, so
-any node can later compute which members to ask. A replica whose home node is gone has no reference count. When its
-space is needed, it is spilled like any object and deleted ORPHAN_S later, or deleted at once if spilling is impossible.
+any node can later compute which members to ask. A replica whose home node is gone has no reference count. When the
+store is full, such a replica is spilled like any object, and is deleted ORPHAN_S seconds later. If spilling is
+impossible, it is deleted at once.
 
 A departing node hands two kinds of data over to other nodes: objects that other hosts reference, and replicas whose
 home node is gone.
@@ -41,8 +42,8 @@ from zmesh._wire.messages.objects import (
 ORPHAN_S = 3600.0
 # The limit on the total size of inline values inherited from departed nodes. Above it, the oldest values are dropped.
 SMALL_BYTES_MAX = 64 << 20
-# How many members are asked for a replica. Members that joined after the replica was placed may rank above the member
-# that stores the replica.
+# How many of the members that rank highest for an object are asked for its replica. This is more than the usual number
+# of replicas, because members that joined later may rank above those that store the replicas.
 ASK_MAX = 8
 
 
@@ -137,8 +138,9 @@ class Replicas:
             if location is None or oid in self._kept or node_of(location) not in self._members:
                 self._fill(oid, replicated)
             else:
-                # Copy the data to this node first. The host that stores the data frees it when this node leaves, and
-                # that host cannot fetch a replica from itself.
+                # The data is stored on another host, which frees it when this node leaves. That host may also be chosen
+                # for the replica, but cannot fetch it from itself. So copy the data to this node first, and replicate
+                # it from here.
                 self._fetching[oid] = True
                 self._copies.keep(oid, *location)
 
@@ -255,7 +257,7 @@ class Replicas:
 
     def asked(self, node: NodeID, oid: ObjectID) -> None:
         """Tell another node whether, and where, this node has a copy of an object."""
-        if oid in self._small:  # older zmesh versions ignore SmallReplica, so ReplicaAt is sent as well
+        if oid in self._small:  # ReplicaAt is sent in this case too, because older zmesh versions ignore SmallReplica
             self._effects.append(Send(node_peer(node), SmallReplica(oid, self._small[oid])))
         self._effects.append(Send(node_peer(node), ReplicaAt(oid, self._copies.location_of(oid) or ())))
 

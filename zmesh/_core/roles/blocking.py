@@ -15,7 +15,7 @@ BLOCK_AFTER_S = 0.002
 # Used instead of BLOCK_AFTER_S for a task that only calls actors. This delay is longer because releasing a CPU makes
 # the node start more workers. Those workers slow down the actor calls, which causes even more tasks to block.
 CALL_WAIT_S = 0.01
-POLLING_S = 0.05  # the CPU stays released this long after a wait times out, in case the task is polling
+POLLING_S = 0.05  # after a wait times out, the CPU stays released for this many seconds, in case the task waits again
 
 
 class Blocking:

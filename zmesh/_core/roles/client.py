@@ -107,7 +107,7 @@ class ClientCore:
         self.welcome: Welcome | None = None
         self.lost: Any = None  # set when the local node dies; all operations then fail with this error
         self.leaves_s: float | None = None  # the deadline of this host's graceful shutdown, if it has begun
-        self.others_lack_files = False  # see MembersChanged
+        self.others_lack_files = False  # whether some member may be unable to read this host's files
         self.specs = Specs()
         self.pulls = Pulls(node, effects)
         self.writers = Writers(me)
@@ -128,7 +128,7 @@ class ClientCore:
         )
         self.evacuation = ClientEvacuation(effects, self.references, self.locations, self.direct_links)
         self.victim = Victim(node, effects, timers, self.references, lambda task, now: self.tasks.limit_time(task, now))
-        push = self.queue_task  # share one bound method among the components
+        push = self.queue_task  # create the bound method once, rather than once per component
         self.tasks = OwnedTasks(effects, timers, self.references, self.nested, self.locations, self)
         self.lineage = Lineage(
             effects,
@@ -427,7 +427,8 @@ class ClientCore:
         unresolved = self.unresolved.all()
         assert len(unresolved) == self.tasks.open, (len(unresolved), self.tasks.open)
 
-    # A class attribute, because a table of bound methods would use private memory in every worker.
+    # This table is a class attribute, so that forked workers share its memory. A table of bound methods would have to
+    # be built for each instance.
     _routes: ClassVar[dict[type[Any], tuple[str, Input]]] = routes(
         actors=ActorCalls.handles,
         nested=NestedReferences.handles,

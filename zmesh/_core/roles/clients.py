@@ -38,14 +38,14 @@ class Clients:
         self.local: dict[PeerID, Client] = {}
         self.dead_elsewhere: dict[PeerID, bool] = {}
         self._remote_configs: dict[PeerID, dict[str, Any]] = {}  # worker configuration of each remote job
-        self.others_lack_files = False  # see MembersChanged
+        self.others_lack_files = False  # whether some member may be unable to read this host's files
         self._node = node
         self._host = host
         self._effects = effects
         self._timers = timers
         self._resources = resources
         self._remote_nodes = remote_nodes
-        self._timer = 0  # set while a MembersChanged is scheduled
+        self._timer = 0  # the timer that sends the next MembersChanged message, or 0
         self._leaves_s: float | None = None  # the deadline of this host's graceful shutdown, if it has begun
 
     # Queries.

@@ -53,7 +53,8 @@ class JobWorkers:
             self._matchmaking.free(worker, message.epoch, now)
             job_ended = worker.job in self._ending or (worker.job and not self._clients.alive(worker.job))
             if worker.state is IDLE and job_ended:  # the worker may have been detaching when its job ended
-                self._matchmaking.stop(worker, job_ended=True)  # the node keeps the objects that the worker shared
+                # The objects that the worker has shared outlive it, because the node keeps them.
+                self._matchmaking.stop(worker, job_ended=True)
 
     def _blocked(self, peer: PeerID, message: Blocked, now: float) -> None:
         del message

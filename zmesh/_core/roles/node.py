@@ -88,8 +88,8 @@ class NodeCore:
 
     Args:
         node: This node's ID.
-        total: This node's resources, in units of 1/10,000. Empty on a remote client's node, which neither runs tasks
-            nor stores objects for other nodes.
+        total: This node's resources, in units of 1/10,000. Empty on a guest node, which only connects a remote program
+            to the mesh.
         rng: The only source of randomness.
         host: The queries that the core can make to the runtime.
     """
@@ -446,8 +446,8 @@ class NodeCore:
             lent.append(worker.peer)
         for worker in self.matchmaking.workers.values():
             if worker.state is not SERVING and worker.victim != peer and worker.victims.pop(peer, False):
-                # This worker served the dead client earlier. The worker may still be holding the references contained
-                # in a result until the client acknowledges them with a Taken message, which will never come.
+                # This worker served the dead client earlier. It keeps the objects referenced in its results alive until
+                # the client acknowledges those results, so tell it that no acknowledgement will come.
                 self._effects.append(Send(worker.peer, Detach(peer, 0, dead=True)))
                 lent.append(worker.peer)
         self.directory.owner_died(peer)
@@ -459,10 +459,10 @@ class NodeCore:
     def _release_dead_holder(self, peer: PeerID) -> None:
         """Release the references that a dead client held.
 
-        The client's values may contain references to remote objects, and the client may have died before its messages
-        reached the home nodes of those objects. This node therefore takes its own references to the objects first. It
-        then reports the release to the home nodes over the same FIFO links, so the new references are counted before
-        the release arrives.
+        The dead client's values may contain references to objects that other nodes count, and the client may have died
+        before it had reported those references. This node therefore first asks the other nodes to count the references
+        in its own name, and only then reports that the client is gone. Links deliver messages in order, so the new
+        references are counted before the client's references are released.
         """
         if peer[:NODE_ID_BYTES] == self.node:
             self.remote_references.vouch(self.directory.contained_in(peer))
@@ -495,8 +495,8 @@ class NodeCore:
         foreign = python if self.host.is_foreign(python) else ""
         if node != self.node and self.remote_nodes.up(node, total, foreign=foreign):
             if self.links.came_back(node):
-                # The member may not know that this node declared it dead. Every message carries the link's new epoch,
-                # so an empty request is enough to inform the member.
+                # The member may not know that this node had declared it dead. Any message tells it so, because every
+                # message carries the new epoch number of the link. An empty WatchPeers request has no other effect.
                 self._effects.append(Send(node_peer(node), WatchPeers([])))
                 self.actors.names.met(now)
             self.dead_holders.node_came_back(node)
@@ -504,8 +504,8 @@ class NodeCore:
             self.actors.names.members_changed(now)
             self.clients.members_changed(now)
             self.groups.coordinator.retry_waiting(now)
-            # Announce the pools immediately. Otherwise the new member could fail tasks as infeasible even though a pool
-            # could start a host for them.
+            # Announce the autoscaling pools immediately. Otherwise the new member could fail tasks as infeasible even
+            # though a pool could start a host for them.
             self.pools.publish_summaries()
 
     def member_down(self, node: NodeID, why: str, now: float) -> None:
@@ -575,8 +575,8 @@ class NodeCore:
         self.groups.node_gone(node, now)
         self.directory.node_died(node)
         holders = self.directory.holders_on(node)
-        # Release the references that the dead node itself held. The objects that contained those references were lost
-        # with the node.
+        # Release the references that the dead node held in its own name. It held them for the objects that it stored,
+        # and those objects were lost with the node.
         if node_peer(node) in holders:
             holders.remove(node_peer(node))
             self.directory.holder_died(node_peer(node))

@@ -57,7 +57,8 @@ class RemoteWork:
         # The set of (job, resource shape) pairs in the last announced backlog.
         self._announced: dict[tuple[PeerID, ShapeKey], bool] = {}
         self.draining = False
-        self._saving: dict[PeerID, bool] = {}  # the set of local actors that have not yet sent StateSaved
+        # While this node is leaving, the set of its actors that have not yet reported that their state is saved.
+        self._saving: dict[PeerID, bool] = {}
         self.node_handlers: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
             FreeResources: self._free_resources,
             NodeLease: self._lease,

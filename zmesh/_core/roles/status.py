@@ -42,14 +42,16 @@ from zmesh._wire.messages.waiting import AskBooked, Booked
 BACKLOG_SHAPES_MAX = 16  # maximum number of entries in the backlog of a load report
 WORK_MAX_S = 1e8  # cap on the estimated run time that is reported for a task queue
 WORK_SHAPES_MAX = 4  # maximum number of task queues that a load report describes for the autoscaler
-REPLACED = "_"  # namespace prefix of replaceable actors, whose work continues elsewhere if this node leaves
+# Actors in a namespace with this prefix are replaceable: if this node leaves, another actor takes over their work.
+REPLACED = "_"
 PROBLEM_BYTES_MAX = 200
 UNREACHABLE_MAX = 16
 NO_TRAFFIC = "no data is exchanged with"
 # How long a stalled connection is shown in the status. A persistent stall is reported again within this time.
 STALL_SHOWN_S = 10.0
-# How long this node's gossip lists a member as unreachable. This is shorter than GIVE_UP_S in detours.py, so that the
-# member resets its link only once, although every heartbeat repeats the report.
+# For how many seconds this node's gossip lists a member as unreachable. The member resets its link when it sees itself
+# listed, but at most once per GIVE_UP_S (see _core/links/detours.py). This time is shorter than that, so the member
+# resets the link only once, although every heartbeat repeats the list.
 UNREACHABLE_S = 15.0
 NAMES_MAX = 8  # maximum number of detached actors or placement groups listed in a shutdown warning
 

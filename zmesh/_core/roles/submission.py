@@ -80,7 +80,8 @@ class Submission:
     ) -> Handle:
         """Prepare an actor for `start_actor`, and return its first handle.
 
-        `key` identifies a detached actor; see _wire/ids.py.
+        `key` is given only for a detached actor. It is the part of the actor's ID that stays the same when the actor
+        gets a new owner; see _wire/ids.py.
         """
         spec.alone = True
         creation = Creation(int.from_bytes(key, "big") or next(self._seqs), spec, args, depth)

@@ -42,7 +42,7 @@ from zmesh._wire.messages import (
 )
 
 DRAIN_S = 0.05  # how long to wait for messages that a worker sent just before it died
-# Maps each WorkerDied.reason for which the host may be to blame to a description.
+# The reasons for a worker's death (WorkerDied.reason) that may be the fault of its host, each with a description.
 _HOST_CAUSES = {"": "", KILL_OOM: "it ran out of memory", KILL_TIMEOUT: "it exceeded its timeout"}
 
 
@@ -251,7 +251,8 @@ class TaskLeases:
         self._references.readers_died(message.worker)
         self._nested.victim_died(message.worker)
         self._nested.death_handled(message.worker)
-        self._effects.append(Disconnect(message.worker))  # drop the reply route to the dead worker
+        # Close the connection on which replies were sent to the dead worker.
+        self._effects.append(Disconnect(message.worker))
         thief = self._victim.thieves.get(message.worker)
         if thief is None:
             self._actors.lost(message.worker)

@@ -82,10 +82,11 @@ class WorkerCore(ClientCore):
         return self._current if self._current_here is None else self._current_here()
 
     def _keeps(self, victim: PeerID) -> list[Key]:
-        """Return the keys of the borrowed objects that this worker still uses.
+        """Return the keys of the objects, borrowed from the client `victim`, that this worker still uses.
 
-        The keys accompany the results, in Done.kept. This method also tells the client which workers have printed
-        output, so that the client has this information before the results arrive.
+        This is called just before results are sent to that client, and the keys are sent with them, in Done.kept. It
+        also tells the client which workers have printed output, so that the client can show that output before it
+        returns the results to user code.
         """
         if self.writers.wrote or self.writers.number:
             wrote = self.writers.news_for(victim)
@@ -117,7 +118,8 @@ class WorkerCore(ClientCore):
             self._record(running, status, value, now)
         self.thief.finished(status, value, inside, size, now)
         if not self.borrowed.nothing:
-            self.thief.flush()  # report retained references before the owner releases the task's arguments
+            # Send the result now, so that the owner learns promptly which of the task's arguments are still in use.
+            self.thief.flush()
         if self.victim.queues:
             self.victim.release_idle(now)
         calls_max = running.spec.options.get("max_calls", 0)
@@ -136,7 +138,8 @@ class WorkerCore(ClientCore):
 
     def give(self, running: Running, entries: list[Entry]) -> None:
         """Record that a result of this task or call contains these references; see NestedReferences.give."""
-        # A dead client would never send the Taken acknowledgement, so the references would leak.
+        # The references would be held until the client acknowledged the result. A dead client never does, so they would
+        # leak.
         if running is not self.thief.running or not self.thief.victim_dead:
             self.nested.give(running.victim, running.seq, entries)
 
@@ -186,10 +189,11 @@ class WorkerCore(ClientCore):
         if self.server.failure is not None:
             self._unsend(running, [nested for _, _, nested in value] if status == MANY else [inside])
         if not self.borrowed.nothing:
-            self.server.flush()  # report retained references before the caller releases the call's arguments
+            # Send the result now, so that the caller learns promptly which of the call's arguments are still in use.
+            self.server.flush()
 
     def _unsend(self, running: Running, nested_refs: list[list[bytes]]) -> None:
-        """Release the references in a result that will not be sent. The call already failed when the actor exited."""
+        """Release the references in a result that will not be sent, because the actor's exit has failed the call."""
         for _ in filter(None, nested_refs):
             self.nested.take_back(running.victim, running.seq)
 
@@ -274,8 +278,8 @@ class WorkerCore(ClientCore):
             Cancel: ("", _cancel),
             Consumed: ("", _consumed),
             CallerGone: ("", _caller_gone),
-            # Ignore the offer. The only workers that receive offers are the owners of detached actors, which make too
-            # few calls to need a direct link.
+            # Ignore offers of a direct link to another node. They are meant for drivers. A worker receives them only if
+            # it owns detached actors, and then it makes too few calls to need such a link.
             OfferDirectLink: ("", lambda self, peer, message, now: None),
         }
     )

@@ -18,8 +18,8 @@ class WorkerExit:
     """The shutdown state of one worker.
 
     Attributes:
-        begun: the worker takes no further tasks.
-        job_ended: the worker's job has ended.
+        begun: Whether the shutdown has begun, so that the worker takes no further tasks.
+        job_ended: Whether the worker's job has ended.
     """
 
     def __init__(
@@ -58,7 +58,8 @@ class WorkerExit:
         if self.job_ended:
             self._unresolved.retire_actors(now)
         elif self._server.groups:
-            self._actors.dismiss(now)  # handles left in the dead actor's variables no longer keep other actors alive
+            # This worker's actor has exited, so the handles left in its variables should not keep other actors alive.
+            self._actors.dismiss(now)
         if not (self._exit_requested or self._tasks.open) and (self.job_ended or self._nested.idle):
             self._exit_requested = True
             self._effects.append(Exit())
@@ -69,8 +70,9 @@ class WorkerExit:
         if message.over:
             self._job_ends(now)
         elif self._thief.state in (FREE, CLOSING) and not self._tasks.open and self._nested.idle:
-            # Exit even if the client has not yet confirmed the detach (CLOSING). In that case the client is
-            # unresponsive, and other tasks need this worker's GPUs.
+            # In the state CLOSING, the worker's client has not confirmed that it will send no more tasks. Exit anyway:
+            # the node sends Stop in that state only if the client is unresponsive and other tasks need this worker's
+            # GPUs.
             self.begin(now)
         elif self._thief.state is not CLOSING:
             self._effects.append(Send(self._node, WorkerFree(self._thief.epoch)))

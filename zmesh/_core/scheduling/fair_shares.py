@@ -71,7 +71,10 @@ class FairShares:
         return [worker for worker in self._workers if _is_leaving(worker) and _uses_resources(worker)]
 
     def surplus(self) -> tuple[list[Worker], bool]:
-        """Return the idle workers that their clients no longer need, and whether any busy workers are surplus too."""
+        """Return (surplus idle workers, whether some surplus workers are still busy).
+
+        A worker is surplus if its client has more workers than it currently requests.
+        """
         surplus: list[Worker] = []
         more = False
         for demand in self._demands:

@@ -2,9 +2,9 @@
 
 The same code serves tasks, resource offers and the feasibility checks for other nodes.
 
-A node with the label zone=a has an ample supply of the pseudo-resources "label:zone" and "label:zone=a", so requests
-for a label need no special rule. Other conditions are expressed by a *label selector*. A selector is not a resource of
-any node. Instead, it is evaluated against the node's labels:
+A node with the label zone=a has a very large amount of the pseudo-resources "label:zone" and "label:zone=a", so a
+request for a label is matched like any other resource request. Other conditions are expressed by a *label selector*. A
+selector is not a resource of any node. Instead, it is evaluated against the node's labels:
 
     labels:zone=a,b     the label has one of these values
     labels:zone!=a,b    it has none of these, or the node lacks the label
@@ -21,7 +21,11 @@ def is_label_selector(name: str) -> bool:
 
 
 def amount_of(name: str, amounts: Shape) -> int:
-    """Return the amount of a resource. For a label selector, return CONSTRAINT_PLENTY if it matches, else 0."""
+    """Return how much of a resource `amounts` contains.
+
+    A label selector counts as a very large amount (CONSTRAINT_PLENTY) if it matches the labels in `amounts`, and as 0
+    otherwise.
+    """
     if not name.startswith(LABEL_SELECTOR):
         return amounts.get(name, 0)
     return CONSTRAINT_PLENTY if _selector_matches(name.removeprefix(LABEL_SELECTOR), amounts) else 0

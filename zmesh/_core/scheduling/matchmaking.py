@@ -1,10 +1,11 @@
 """Assigns workers to the clients that can keep them busy, and reclaims the workers afterwards.
 
-A demand is the total number of workers of one resource shape that a client could use. Demands that have a claim are
-served first. Ties go to the higher priority, then to the job with fewer workers, then to the most deeply nested task
-(otherwise parent tasks would start ever more parents), and finally to the oldest demand. A demand gets a *claim* when
-workers are detached on its behalf. That demand is then first in line for the freed resources, so small demands cannot
-starve a large one.
+A *demand* is the total number of workers of one resource shape that a client could use. When workers are detached from
+other clients to make room for a demand, that demand gets a *claim* on the freed resources.
+
+Demands that have a claim are served first, so small demands cannot starve a large one. Ties go to the higher priority,
+then to the job with fewer workers, then to the most deeply nested task (otherwise ever more parent tasks would start
+and wait for their children), and finally to the oldest demand.
 
 This module allocates resources and reads the workers' shared-memory status records. _core/roles/node.py handles the
 death of a client.
@@ -50,8 +51,8 @@ from zmesh._wire.messages.waiting import Infeasible
 
 IN_USE = "resources are in use"
 SEE_LOG = "see the node's log"
-# Delay before the next scheduling round after a worker becomes an actor. It gives the actor's owner time to lower its
-# request for workers.
+# Seconds until the next scheduling round after a worker has become an actor. The delay gives the actor's owner time to
+# lower its request for workers, so that the node does not start a replacement that nobody needs.
 NEXT_ACTOR_S = 0.002
 AHEAD_MAX = 8  # maximum number of workers forked in advance while actors are being created in quick succession
 
@@ -125,8 +126,8 @@ class Matchmaking:
         self._idle_timer = 0
         self._start_failures = 0
         self._paused_until = 0.0
-        # The number of idle workers that have exited during a memory or file descriptor shortage. That many new workers
-        # may be started despite the shortage.
+        # The number of idle workers that have exited during a shortage of memory or file descriptors. Each of them has
+        # freed room for one new worker, which may be started despite the shortage.
         self.replacements = 0
         self.start_problem = ""  # why the most recently forked workers failed to start
 
@@ -200,7 +201,7 @@ class Matchmaking:
                 demand.surplus_timer = 0
 
     def _watch_surplus(self, demand: ClientDemand, now: float) -> None:
-        # Count blocked workers too, because their tasks will resume.
+        # Count blocked workers too, because their tasks will resume and the client will then have too many workers.
         staying = sum(worker.state is ATTACHED for worker in demand.attached.values())
         if staying > max(0, demand.workers - demand.leased) and not demand.surplus_timer:
             until = now + self._limits.surplus_s
@@ -238,7 +239,8 @@ class Matchmaking:
             self._release_allocation(worker)
             self._make_idle(worker, now)
         self.match(now)
-        # The worker was not reused after all, because its next client was assigned other GPUs.
+        # The worker was kept for its next client, but that client was assigned other GPUs. Stop the worker after all,
+        # to free its GPU memory.
         if must_exit and worker.state is IDLE:
             self.stop(worker)
 
@@ -372,7 +374,7 @@ class Matchmaking:
             self._oversubscription.poll(now)
 
     def became_actor(self, worker: Worker, shape: Shape, now: float) -> None:
-        """Dedicate a worker to its actor for life, and release the resources in `shape`."""
+        """Dedicate a worker to its actor for life. Release `shape`, the resources needed only to create the actor."""
         if worker.allocation is None:
             return
         self.set_stalled(worker, False, now)
@@ -492,7 +494,8 @@ class Matchmaking:
             if not demand.needs and self._zero_cpu() >= self._limits.zero_cpu_workers_max:
                 demand.waits_for = f"the node runs {self._limits.zero_cpu_workers_max} tasks without resources already"
                 continue
-            # A remote client's node has no workers, not even for a task that needs no resources.
+            # A node that only connects a remote program to the mesh has no workers, so it cannot even run a task that
+            # needs no resources.
             is_infeasible = self._resources.missing(demand.needs) or not self._limits.workers_max
             elsewhere = demand.deficit if is_infeasible or self._node in demand.avoid else 0
             deficit = demand.deficit - elsewhere
@@ -507,8 +510,8 @@ class Matchmaking:
                     return True
                 incoming = self._provide(demand, capacity, expected, now)
                 add_to(reserved, demand.needs, incoming)
-                # A worker that cannot start here is requested from other nodes, unless the resource request is pinned
-                # to a node.
+                # Workers that cannot start here are requested from other nodes. If the request is pinned to a node,
+                # count one worker fewer as missing.
                 deficit -= incoming + (incoming < capacity and bool(demand.host))
             demand.overflow = deficit + elsewhere
             demand.promised = demand.deficit - demand.overflow
@@ -520,7 +523,8 @@ class Matchmaking:
                     add_to(reserved, demand.needs)
                     demand.promised += 1
                     if demand.is_remote:
-                        demand.overflow = 0  # only this node can serve the resource request, so keep the whole lease
+                        # No other node can serve this request, so do not decline any of the requested workers.
+                        demand.overflow = 0
                 elif demand.is_remote:
                     self._claim(demand, deficit, now)
         return False
@@ -582,7 +586,8 @@ class Matchmaking:
     def _idle_for(self, demand: ClientDemand) -> Worker | None:
         """Return an idle worker for a resource request. Prefer workers of the same job, then the most recently used."""
         own, *others = (reversed(self._idle.of_kind(kind).values()) for kind in kinds_for(demand))
-        if demand.hardware.has_gpus:  # CUDA reads the list of devices only once in a process
+        # A process cannot switch GPUs, because CUDA reads the list of visible devices only once.
+        if demand.hardware.has_gpus:
             gpus = self._resources.gpus_for(demand.needs)
             own = iter(sorted((w for w in own if w.gpus in ((), gpus)), key=lambda w: not w.gpus))
         return next(chain(own, *others), None)
@@ -633,7 +638,8 @@ class Matchmaking:
             self.replacements -= 1
         if not self._slots:
             demand.waits_for = f"the node has {self._limits.workers_max} workers already, which is its limit"
-            if (idle := next(iter(self._idle), None)) is not None:  # free the slot of an incompatible idle worker
+            # Stop an idle worker, which cannot serve this request, to make room for one that can.
+            if (idle := next(iter(self._idle), None)) is not None:
                 self.stop(idle)
             return False
         peer = local_peer(self._node, self._rng.randbytes(TOKEN_BYTES))

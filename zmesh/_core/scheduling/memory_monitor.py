@@ -20,7 +20,7 @@ from zmesh._core.scheduling.workers import Worker
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages import KILL_OOM, UNIT
 
-STEADY_AT = 0.8  # fraction of the total memory
+STEADY_AT = 0.8  # no new work is accepted once this fraction of the host's memory is in use
 KILL_AT = 0.92
 KILL_PAUSE_S = 1.0  # minimum time between kills, so that the freed memory is measured before the next kill
 IDLE_BYTES_MIN = 64 << 20  # an idle worker that uses less memory than this is not worth stopping
@@ -41,7 +41,8 @@ class Usage:
     retryable: bool
 
 
-# Given a worker's pid and slot, returns (private bytes, function name, whether the task is retryable).
+# A function that takes a worker's pid and the index of its shared-memory status record. It returns (bytes of private
+# memory, name of the running function, whether the task is retryable).
 Inspect = Callable[[int, int], tuple[int, str, bool]]
 
 
@@ -100,7 +101,8 @@ class MemoryMonitor:
         idle_bytes = IDLE_BYTES_MIN
         for worker in workers:
             box = executing(worker.slot)
-            # A worker that owns detached actors forms its own job. Killing it would kill those actors too.
+            # A worker that owns detached actors forms a job of its own. Never kill it, because its actors would die
+            # too.
             is_own_job = worker.job == worker.peer
             if box is not None and not worker.reason and worker.allocation is not None and not is_own_job:
                 nbytes, function, retryable = inspect(worker.pid, worker.slot)

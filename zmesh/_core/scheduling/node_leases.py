@@ -31,8 +31,8 @@ class Offer:
     """The resources that another node last offered, minus those that have been leased since."""
 
     free: Shape
-    # The number of workers that a job could get by preempting jobs that exceed their fair share. The keys are (job,
-    # resources of one task).
+    # The number of the offering node's workers that a job could get if that node preempted other jobs that exceed their
+    # fair share. The keys are (job, resources of one task).
     claimable: dict[tuple[PeerID, ShapeKey], int]
 
 
@@ -72,7 +72,8 @@ class NodeLeases:
         self._config_of = config_of
         self._members = members
         self._offers: dict[NodeID, Offer] = {}
-        self._leases: dict[Key, dict[NodeID, Lease]] = {}  # oldest first; a lease of 0 workers is removed
+        # The leases for each request, by the node that provides the workers; oldest first, and never empty.
+        self._leases: dict[Key, dict[NodeID, Lease]] = {}
         self._number = 0
 
     def offered(self, thief: NodeID, message: FreeResources) -> None:
@@ -122,8 +123,8 @@ class NodeLeases:
             fit = Resources.count(demand.needs, offer.free) if offer.free else 0
             if fit > 0 and not self._congested(thief):
                 self._lease(demand, thief, min(fit, -(-demand.overflow // 2) if len(self._offers) > 1 else fit))
-        # Preempt other jobs only for resource demand that no free resources can meet, and only for workers that will be
-        # used.
+        # Free resources are exhausted, so ask other nodes to preempt other jobs. Workers that are already waiting for
+        # such a preemption are not requested twice.
         claim = (demand.job, shape_key(demand.needs))
         for thief in thieves:
             claimable = self._offers[thief].claimable

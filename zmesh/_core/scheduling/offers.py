@@ -22,12 +22,14 @@ from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
 from zmesh._wire.messages import FreeResources, LeasePending, ReduceNodeLease, Shape
 
 PARKED_AT_MAX = 3  # maximum number of nodes with which this node has a resource offer outstanding
-# A backlog expires after this long, because the announcement of its end may be lost. A node announces an ongoing
-# backlog again every 3 s.
+# Another node's backlog is forgotten after this many seconds, because the announcement that the backlog has ended may
+# be lost. As long as a backlog lasts, its node repeats the announcement every 3 s.
 BACKLOG_EXPIRY_S = 10.0
 # When a node announces an unchanged backlog again, offers are recomputed at most once in this interval.
 REVIEW_S = 1.0
-SURPLUS_POLL_S = 0.1  # interval at which the node polls for idle workers, which do not report finished tasks to it
+# Seconds between checks for surplus workers that have become idle. The node has to poll, because workers report
+# finished tasks only to their clients.
+SURPLUS_POLL_S = 0.1
 
 NOTHING = FreeResources({}, [])
 
@@ -58,9 +60,9 @@ class Offers:
     def backlog(self, victim: NodeID, entries: Sequence[tuple[Shape, int, PeerID]], now: float) -> bool:
         """Record the backlog that a node has announced, and return whether this node's offers may need to change.
 
-        Each item of the backlog is a (shape, workers, job) tuple. Expired backlogs are dropped here rather than by a
-        timer. An expired backlog does harm only if it takes up an offer that another node needs. In that case the other
-        node keeps announcing its own backlog, so this method keeps being called.
+        Each item of the backlog is a (shape, workers, job) tuple. Expired backlogs are dropped here, and no timer is
+        needed for that. An expired backlog does harm only by taking up one of the few offers that a node with a real
+        backlog could use. Such a node keeps announcing its backlog, so this method is then called regularly.
         """
         before = self._backlogs.pop(victim, None)
         expired = list(takewhile(lambda node: self._backlogs[node].expiry_s <= now, self._backlogs))
@@ -75,7 +77,8 @@ class Offers:
                 now + BACKLOG_EXPIRY_S,
                 before.order if before is not None else self._rng.random(),
             )
-            # That node has deducted a lease from our offer, but our free resources are unchanged: resend the offer.
+            # If that node has replied to our last offer with a lease, it has subtracted the leased resources from the
+            # offer. Resend the offer even if our free resources are unchanged.
             if self._used.pop(victim, False):
                 self._parked[victim], changed = None, True
         return changed or (bool(entries) and now - self._updated_s >= REVIEW_S)

@@ -55,7 +55,8 @@ class Oversubscription:
         ]
         working = [worker for worker in allocated if self._is_working(worker)]
         for worker in allocated:
-            if worker not in working:  # the worker is idle, or already detaching
+            # An idle or detaching worker causes no lasting load, so it does not count towards the excess.
+            if worker not in working:
                 _subtract(excess, worker.allocated.shape)
         for worker in sorted(working, key=lambda worker: worker.epoch, reverse=True):
             if any(excess.get(name, 0) > 0 for name in worker.allocated.shape):

@@ -21,7 +21,8 @@ class Survey:
 
     groups: dict[tuple[PeerID, ShapeKey], list[Worker]]  # workers by job and resource shape
     parked: list[Worker]  # workers that are attached to a client and waiting for tasks
-    fresh: dict[PeerID, float]  # for each job with a newly attached worker, when that worker may be detached
+    # For each job with a newly attached worker, the time from which that worker may be detached.
+    fresh: dict[PeerID, float]
     usage: dict[PeerID, Shape]  # resources in use, by job
 
 
@@ -115,8 +116,8 @@ class Preemption:
         """
         survey = self._surveyed(now)
         surplus, of_same_job = [], []
-        # Schedule another round at the time when the job's newly attached worker becomes detachable. There might be no
-        # other event to trigger a round, because that worker's next task may depend on this resource request.
+        # A newly attached worker cannot be detached yet, so schedule another round for the time when it can. No other
+        # event might trigger a round: the worker may stay idle until the tasks of this request have run.
         if demand.job in survey.fresh:
             self._match_at(survey.fresh[demand.job])
         for worker in survey.parked:
@@ -137,7 +138,8 @@ class Preemption:
         mine = len(survey.groups.get(own, ()))
         groups = [group for key, group in survey.groups.items() if key != own]
         if demand.grant is not None:
-            largest = [worker for group in groups for worker in group]  # bundles may need a whole node
+            # A placement group's bundles may need the whole node, so every worker is a candidate.
+            largest = [worker for group in groups for worker in group]
         elif mine:
             groups = [group for group in groups if len(group) >= mine + 2 and _can_spare(group[0], demand, survey)]
             largest = max(groups, key=len, default=[])

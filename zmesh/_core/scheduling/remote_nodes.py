@@ -21,7 +21,8 @@ class RemoteNodes:
         self._node = node
         self._effects = effects
         self.totals: dict[NodeID, Shape] = {}  # total resources of each live member
-        # Like `totals`, but without the nodes of remote clients, which have no resources and store nothing for others.
+        # Like `totals`, but without guest nodes. A guest node only connects a remote program to the mesh; it has no
+        # resources and stores nothing for other nodes.
         self.hosts: dict[NodeID, Shape] = {}
         # The Python version of each member whose minor version differs from ours. Such a member cannot load our
         # functions.

@@ -18,7 +18,7 @@ LONG_S = 5.0  # a task that has run for longer than this is not expected to fini
 ROWS_MAX = 32  # maximum number of resource holders that one node reports
 NAMES_MAX = 4  # maximum number of resource holders named in the message to the user
 
-Row = list[Any]  # the fields of a ResourceUser, as in the message Booked
+Row = list[Any]  # the fields of a ResourceUser as a list, which is how a Booked message carries them
 
 
 @dataclass(slots=True)

@@ -18,7 +18,7 @@ from zmesh._core.shapes import BUNDLE, bundle_names, group_of, in_group
 from zmesh._wire.constraints import is_constraint
 from zmesh._wire.messages import UNIT, Shape
 
-SHARES_MAX = 12  # at most this many fractional GPU requests are assigned by exhaustive search
+SHARES_MAX = 12  # up to this many requests for a fraction of a GPU are assigned to GPUs by exhaustive search
 
 
 class Gpus:
@@ -32,7 +32,7 @@ class Gpus:
         if not amount:
             return []
         if amount < UNIT:
-            # Best fit, which leaves unused GPUs for tasks that need a whole one.
+            # Pick the fullest GPU that still has room, which leaves unused GPUs for tasks that need a whole one.
             fitting = [index for index, free in self.free.items() if free >= amount]
             return [min(fitting, key=lambda index: self.free[index])] if fitting else None
         whole = [index for index, free in self.free.items() if free == UNIT][: amount // UNIT]
@@ -55,7 +55,7 @@ def assign_gpus(fractions: tuple[int, ...], count: int) -> tuple[int, ...] | Non
         if at == len(fractions):
             return ()
         for gpu, available in enumerate(free):
-            # Equally full GPUs are equivalent: try only the first.
+            # GPUs with the same free amount are interchangeable, so try only the first of them.
             if available >= fractions[at] and free.index(available) == gpu:
                 free[gpu] -= fractions[at]
                 rest = assign(at + 1)
@@ -170,7 +170,7 @@ class Resources:
         for bundle in self._groups.get(group_of(inside), {}).values():
             bundle_gpus = self._gpus_in(bundle, inside) if bundle.open else None
             if bundle_gpus is not None:
-                # Best fit, which leaves emptier bundles for larger tasks.
+                # Pick the fullest bundle that still has room, which leaves emptier bundles for larger tasks.
                 left = sum(self.available[name] for name, _ in map(bundle.names, bundle.amounts))
                 if best is None or left < least_left:
                     best, least_left = (bundle, bundle_gpus), left

@@ -52,10 +52,11 @@ class Worker:
     pid: int = 0
     state: WorkerState = STARTING
     job: PeerID = b""  # set permanently at the first assignment, because the worker imports that job's modules
-    # Set permanently at the same time as `job`, because the setup of a runtime environment is never undone.
+    # The worker's runtime environment. Like `job`, it never changes once set, because setting up an environment cannot
+    # be undone.
     environment: str = ""
     hardware: Hardware = DEFAULT_HARDWARE  # set permanently at the same time as `job`
-    gpus: Sequence[int] = ()  # set permanently when the worker is first assigned to a client
+    gpus: Sequence[int] = ()  # the indices of the worker's GPUs; fixed once the worker has been given any
     victim: PeerID = b""
     epoch: int = 0
     allocation: Allocation | None = None
@@ -95,18 +96,19 @@ class ClientDemand:
     # Workers that are being detached from other clients for this resource request.
     incoming: dict[PeerID, Worker] = field(default_factory=dict)
     waits_for: str = ""
-    # Workers were preempted for this resource request, so it is first in line for their resources.
+    # Whether workers were preempted for this resource request. If so, it is first in line for their resources.
     claiming: bool = False
     surplus_timer: int = 0
-    is_remote: bool = False  # the client is remote, and the resource request comes from a node lease
+    # Whether the client is on another node, which has made this request with a NodeLease message.
+    is_remote: bool = False
     number: int = 0  # the sequence number of the node lease, if the client is remote
     leased: int = 0  # the number of workers that other nodes have been asked to provide
     pending: int = 0  # how many of the leased workers are waiting for other jobs' tasks to finish
-    promised: int = 0  # the number of missing workers for which this node has reserved resources
+    promised: int = 0  # how many of the workers that the client still lacks have resources reserved on this node
     # How many of the promised workers are waiting for other jobs' tasks to finish. Used only for a remote client.
     delayed: int = 0
     delayed_reported: int = 0  # the value of `delayed` last reported to the client's node
-    overflow: int = 0  # the number of missing workers that this node cannot provide now
+    overflow: int = 0  # how many of the workers that the client still lacks cannot be provided by this node now
     actor_s: float = -AHEAD_S  # when one of this resource request's workers last became an actor
     modules: Sequence[str] = ()  # the modules that the queued functions refer to
     tasks: int = 0  # tasks queued at the client, excluding running ones
@@ -123,8 +125,8 @@ class ClientDemand:
     hardware: Hardware = field(init=False)  # the hardware that this resource request's workers are dedicated to
     needs: Shape = field(init=False)  # `shape` without the runtime environment
     host: NodeID = field(init=False)  # the node that the resource request is pinned to, if any
-    refused: bool = False  # the request is pinned to a node, and that node last failed to provide the workers
-    no_room_sent: bool = False  # NoRoom has been sent to the client
+    refused: bool = False  # whether the request is pinned to a node that has declined or delayed the last lease
+    no_room_sent: bool = False  # whether the client has been told, with NoRoom, that the requested node has no capacity
 
     def __post_init__(self) -> None:
         self.environment = environment_of(self.shape)

@@ -16,10 +16,10 @@ from zmesh._core.timers import Timers
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID, PeerID
 from zmesh._wire.messages import ERROR, PENDING, STORED, Location, Pulled
 
-FULL_TRIES = 5  # attempts to find space for a copy; each waits about a second
+FULL_TRIES = 5  # how many times a transfer is tried if the store is full; each try waits about a second for space
 FULL_PAUSE_S = 0.2
 UNUSED_S = 30.0  # how long an unused copy is cached, since later tasks often take the same argument
-SCAN_INTERVAL_S = 0.1  # the minimum time between two scans of all copies
+SCAN_INTERVAL_S = 0.1  # the minimum time between two scans for unused copies that have expired
 
 
 @dataclass(slots=True)
@@ -43,7 +43,7 @@ class Copies:
 
     Args:
         node: PeerID of the node process, which can request copies just as clients do.
-        reachable: whether a node is a member.
+        reachable: Returns whether a node is a member of the mesh.
         copied: Called with (object, error or "") when a copy requested with `keep` has arrived or failed.
     """
 

@@ -51,7 +51,7 @@ class Evacuation:
         copies: This host's copies of remote objects.
         members: The other members of the mesh.
         clients: The clients of this node.
-        directly: clients of other nodes that have a direct link to this one.
+        directly: The clients of other nodes that have a direct link to this node.
     """
 
     def __init__(
@@ -132,7 +132,7 @@ class Evacuation:
         """Handle a shared object stored on another node: copy it at once if that node is leaving or has left."""
         node = node_of(location)
         if node in self._rounds and oid not in self._evacuated:
-            # The migration off the draining node must also wait for this late result.
+            # The object was created after the node had announced its departure. The node must wait for this copy too.
             self._rounds[node].objects[oid] = True
         if node in self._leavers or node not in self._members:
             self._evacuate(oid, location)
@@ -185,7 +185,7 @@ class Evacuation:
             if progress.clients.pop(peer, False):
                 self._finish(node, progress)
 
-    # Between nodes.
+    # Messages and events from other nodes.
 
     def member_evacuated(self, node: NodeID, message: Evacuated) -> None:
         """Record a member's reply to this node's Leaving."""

@@ -16,7 +16,7 @@ class KeptSegments:
 
     def __init__(self, effects: list[Effect]) -> None:
         self._effects = effects
-        self._homes: dict[int, NodeID] = {}  # the node that owns the object in each segment
+        self._homes: dict[int, NodeID] = {}  # for each segment, the node of the process that owns the object in it
         self.node_handlers: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
             KeepSegments: lambda node, m, now: self._homes.update(dict.fromkeys(m.segments, node))
         }

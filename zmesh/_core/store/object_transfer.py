@@ -20,19 +20,23 @@ from typing import Any
 from zmesh._base.dataclass import dataclass
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID
 
-# libzmq encrypts one frame at a time, so a large frame would delay all the frames behind it.
+# The size of the pieces in which an object is transferred. libzmq encrypts one frame at a time, so a larger frame would
+# delay all the frames behind it.
 CHUNK_BYTES = 1024 * 1024
 WINDOW_CHUNKS = 16  # outstanding chunk requests per transfer
-FAST_WINDOW_CHUNKS = 64  # the window for a fast source; enough for 800 MB/s at a round trip of 80 ms
+# Used instead of WINDOW_CHUNKS for a fast source. It is enough for 800 MB/s at a round trip of 80 ms.
+FAST_WINDOW_CHUNKS = 64
 FAST_BYTES, FAST_S = 8 * CHUNK_BYTES, 0.25  # a source is fast if it delivers FAST_BYTES within FAST_S seconds
 ORIGIN_WINDOW_BYTES = 64 * CHUNK_BYTES  # the limit on bytes in flight from one node; further transfers are queued
-# Each transfer counts as at least this many bytes in flight, so at most 128 run at once from one node.
+# Each transfer counts as at least this many bytes towards ORIGIN_WINDOW_BYTES. This limits the transfers of small
+# objects from one node to 128 at a time.
 TRANSFER_BYTES_MIN = CHUNK_BYTES // 2
 FANOUT = 2
 GONE = "the node that stores it is gone"
 CHUNK_TIMEOUT_S = 5.0  # a source that delivers no chunk for this long has timed out
 SILENT_S = 15.0  # the user is warned if a source that has timed out stays silent for this much longer
-FORGET_S = 60.0  # an object's list of receivers is dropped after this long without a request
+# A sending node forgets which nodes have received an object after this many seconds without a request for it.
+FORGET_S = 60.0
 
 
 @dataclass(slots=True)
@@ -46,7 +50,7 @@ class Ask:
     length: int
     insist: bool
     lane: int = 0  # which of the parallel connections to the node to use
-    repeated: bool = False  # an earlier request of this transfer got no reply
+    repeated: bool = False  # whether an earlier request of this transfer has timed out
 
 
 @dataclass(slots=True)
@@ -74,12 +78,14 @@ class Transfer:
     asked: dict[int, float] = field(default_factory=dict)  # {outstanding offset: when it was requested}
     received_s: float = 0.0  # when the last chunk came
     insist: bool = False
-    full: bool = False  # a source has the object on disk, but no space to restore it
+    # Whether a source has refused because the object is on disk and there is no memory to restore it.
+    full: bool = False
     received_bytes: int = 0
     chunks: dict[int, bool] = field(default_factory=dict)  # the offsets received
     why: str = ""  # the error from the node that produced the object, kept while the owner's node is tried
     has_stalled: bool = False
-    queued: bool = True  # waiting until fewer bytes are in flight from the origin node
+    # Whether the transfer is waiting to start, because too many bytes are in flight from its origin node.
+    queued: bool = True
 
     @property
     def window_bytes(self) -> int:
@@ -299,7 +305,9 @@ class Receiver:
     def _stalled(self, transfer: Transfer, now: float) -> bool:
         if not transfer.asked or now - transfer.received_s <= CHUNK_TIMEOUT_S:
             return False
-        # On a slow link the source may still be serving earlier requests, and a retry would only lengthen its queue.
+        # On a slow link, the source may still be serving requests that were made before this transfer's. A retry would
+        # then only lengthen its queue. The transfer has stalled only if the source is silent or has served a later
+        # request.
         requested_s, arrived_s = self._last_chunk.get(transfer.source, (0.0, -inf))
         return now - arrived_s > CHUNK_TIMEOUT_S or requested_s > min(transfer.asked.values())
 

@@ -1,4 +1,7 @@
-"""Keeps the segments of deleted object copies for reuse, because mapped pages cost less than newly allocated ones."""
+"""Keeps the segments of deleted object copies for reuse.
+
+Writing to memory that is already mapped is faster than writing to a new segment, whose pages must be allocated.
+"""
 
 from collections.abc import Callable
 
@@ -49,7 +52,8 @@ class RecycledSegments:
 
     def clear(self) -> None:
         """Return all segments to the store, because it is full."""
-        while self._spare:  # the callback may reenter and drop other segments
+        # Do not iterate over the table, because the `drop` callback may remove other segments from it.
+        while self._spare:
             self.drop(next(iter(self._spare)))
 
     def _remove(self, segment: int) -> None:

@@ -1,10 +1,11 @@
 """Spilling: which segments go to disk, which processes must unmap them first, and which requests wait for space.
 
 A spilled segment keeps its ID, so every location that was handed out stays valid; opening the segment waits until it is
-restored. A segment is spilled only when no process maps it, because a producer that kept its mapping would write its
-next object into pages that readers no longer see. The node chooses the coldest segments and asks the processes that map
-those segments to unmap them. A process with live views replies that the segment is busy. A sealed segment never
-changes, so its file stays valid after it is restored.
+restored. A segment is spilled only when no process maps it, because restoring it allocates new pages. A producer that
+had kept its old mapping would write its next object into pages that readers no longer see. The node chooses the least
+recently used segments and asks the processes that map those segments to unmap them. A process with live views replies
+that the segment is busy. A completely written segment never changes, so its file stays valid after the segment is
+restored.
 
 This module also does the store's accounting, and queues the requests that do not fit. _runtime/store/spill_files.py
 does the I/O.
@@ -22,15 +23,18 @@ from zmesh._base.dataclass import dataclass
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages.store import FULL, GONE, SPILL
 
-# When usage exceeds this fraction of the store's capacity, cold segments are spilled so that the next request fits.
+# Above this fraction of the store's capacity, the least recently used segments are spilled, so that the next request
+# for space need not wait.
 SPILL_ABOVE = 0.8
 PLENTY_BELOW = 0.7  # below this fraction of the store's capacity, clients get extra segments in advance
 FULL_WAIT_S = 1.0  # a request that does not fit is refused after this time without progress
-# Replaces FULL_WAIT_S when a new segment is requested and the disk has space. The wait is longer because memory will
-# soon be freed: any segment that was granted beyond the capacity is about to be spilled.
+# Used instead of FULL_WAIT_S for a request for a new segment, if the disk has space. The request can wait longer
+# because memory is likely to be freed soon: a segment that was granted beyond the store's capacity is spilled as soon
+# as it has been written.
 NEW_WAIT_S = 10.0
-REFUSE_S = 0.1  # the minimum time between refusing one overdue request for space and the next
-UNMAP_TIMEOUT_S = 0.3  # the timeout for a reply to AskUnmap; a late reply still counts
+REFUSE_S = 0.1  # after a request for space is refused, the next one is not refused for at least this many seconds
+# How long to wait for a process to unmap a segment before treating it as in use; a late reply still counts.
+UNMAP_TIMEOUT_S = 0.3
 # The delay before trying again to spill a segment that was in use. It doubles each time, up to BUSY_MAX_S, but the
 # initial delay applies while a request is waiting for space.
 BUSY_S = 0.25
@@ -40,8 +44,9 @@ POLL_INTERVAL_S = 0.05
 # The disk counts as hung if a write takes longer than DISK_HANGS_S + size / SLOW_DISK_BYTES_PER_S.
 DISK_HANGS_S, SLOW_DISK_BYTES_PER_S = 25.0, 2e6
 WANTED_MAX = 256  # the maximum number of segments being spilled at once
-# Limits the CPU time spent on rescanning segments that are in use. For each such segment in excess of WANTED_MAX, the
-# pause between scans grows by this many seconds, which is longer than it takes to scan one segment.
+# Limits the CPU time spent on checking whether segments that were in use can now be spilled. For each such segment
+# beyond the first WANTED_MAX, the pause between two checks grows by this many seconds. That is longer than it takes to
+# check one segment.
 ROUND_S = 1e-4
 
 
@@ -109,7 +114,7 @@ class SegmentState:
     mappers: dict[PeerID, bool] = field(default_factory=dict)
     state: Residency = RESIDENT
     held: int = 0  # pin count; nonzero while the segment is being filled or the node needs it in memory
-    wanted: bool = False  # selected for spilling
+    wanted: bool = False  # whether the segment has been selected for spilling
     asked_s: float = 0.0
     writing: bool = False
     dropped: bool = False  # the segment was freed while it was being spilled or restored
@@ -122,7 +127,10 @@ class SegmentState:
     why_lost: str = ""
 
     def due_s(self, *, is_waiting: bool) -> float:
-        """Return the earliest time for another unmap request. The time may be earlier if a request awaits space."""
+        """Return the earliest time at which processes may again be asked to unmap this segment.
+
+        The time may be earlier if `is_waiting` is true, which means that a request is waiting for space.
+        """
         return min(self.busy_until, self.asked_s + BUSY_S) if is_waiting else self.busy_until
 
 
@@ -132,7 +140,8 @@ class _Waiter:
     since: float
     peer: PeerID
     then: Then
-    copies: bool = False  # the requester accepts a private copy instead of waiting until in-use segments can be spilled
+    # Whether the requester would rather read a private copy than wait for segments that are in use.
+    copies: bool = False
 
 
 class Spilling:
@@ -156,7 +165,8 @@ class Spilling:
         self._orders = orders
         self._cells: dict[int, SegmentState] = {}  # all segments, by ID
         self._resident: dict[int, SegmentState] = {}  # the segments in memory
-        self._candidates: OrderedDict[int, SegmentState] = OrderedDict()  # eligible for spilling, coldest first
+        # The segments that may be spilled, least recently used first.
+        self._candidates: OrderedDict[int, SegmentState] = OrderedDict()
         # Segments in memory that may also have a spill file, which can be deleted to free disk space.
         self._redundant: OrderedDict[int, SegmentState] = OrderedDict()
         # Segments that could not be spilled at the last try, usually because they were in use.
@@ -263,8 +273,11 @@ class Spilling:
         if self.used_bytes > self.capacity_bytes:
             return False
         if self._disk_error or self._quota_error:
-            return not waiter.peer  # allow only restores, since restoring a segment frees its disk space
-        # Allow only new segments, since those have no readers and can be spilled next.
+            # Nothing can be spilled. Allow only requests to restore a segment (they have no `peer`), because restoring
+            # a segment frees its disk space.
+            return not waiter.peer
+        # Every segment in memory may be in use. Allow only requests for a new segment, because a new segment has no
+        # readers yet and so can be spilled as soon as it is written.
         return bool(waiter.peer) and self._all_in_use(now)
 
     def _all_in_use(self, now: float) -> bool:
@@ -515,7 +528,8 @@ class Spilling:
                 chosen.append((segment, cell))
                 need -= cell.size
             del self._candidates[segment]
-        # Run again at once: selected segments that already have spill files may all be evicted immediately.
+        # More must be spilled than can be selected at once, so run again without delay. Selected segments that already
+        # have spill files need no write, so no later event may come to trigger the next run.
         if need > 0 and len(self._wanted) >= WANTED_MAX:
             self._again_s = now
         elif need > 0 and self._busy:

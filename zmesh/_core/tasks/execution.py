@@ -27,7 +27,7 @@ from zmesh._wire.messages import (
     seq_of,
 )
 
-RUN_DECAY = 0.9  # the factor by which a function's peak run time decays with each run
+RUN_DECAY = 0.9  # on each run, the estimate of a function's peak run time is multiplied by this factor
 # The error for a task that was cancelled while queued in a worker. A task that had already started is reported with the
 # status CANCELLED instead.
 NOT_STARTED: Failure = ("TaskCancelledError", "it was cancelled before it started", {})
@@ -40,7 +40,7 @@ class WorkSpec:
 
     def __init__(self, record: Any) -> None:
         self.index, self.job, self.name, self.num_returns, self.options, self.digest, self.blob = record
-        self.peak_s: float | None = None  # the decayed maximum of the function's run time in this worker
+        self.peak_s: float | None = None  # the function's longest recent run in this worker; see RUN_DECAY
         self.longest_s = 0.0  # the longest run time since results were last sent to the owner
         self.calls = 0
 
@@ -80,10 +80,12 @@ class Running:
     seq: int
     attempt: int
     depth: int
-    # The call's PackedArguments. If they are stored on another host, `Arguments.localize` replaces them with the local
-    # (segment, nbytes, producer, Copy), or with just the Copy if the transfer has failed.
+    # The call's PackedArguments. If they are stored on another host, `Arguments.localize` replaces them with a
+    # (segment, nbytes, producer, Copy) tuple that describes their copy on this host. If the transfer has failed, it
+    # replaces them with just the Copy, which holds the error.
     args: Any
-    # `Arguments.localize` replaces each remote dependency with the (status, value, Copy) of its local copy.
+    # The ObjectRef arguments. `Arguments.localize` replaces each argument that is stored on another host with the
+    # (status, value, Copy) of its local copy.
     deps: Sequence[Dependency]
 
     def __init__(self, victim: PeerID, specs: dict[int, WorkSpec], record: TaskRecord, started: float) -> None:
@@ -167,7 +169,8 @@ class Arguments:
     def ready(self, sender: PeerID, record: TaskRecord) -> bool:
         """Return whether all argument transfers of the call have finished or failed."""
         copies = self.awaited.get((sender, seq_of(record)), {})
-        # Transfers mostly finish in order, so a search from the end stops at once instead of taking quadratic time.
+        # Transfers mostly finish in order, so the last one is the most likely to be pending. Checking it first keeps
+        # the repeated calls of this method from taking quadratic time.
         return all(copy.status != PENDING for copy in reversed(copies.values()))
 
     def lost(self, sender: PeerID, record: TaskRecord) -> list[LostArgument]:

@@ -1,4 +1,6 @@
-"""Keeps tasks away from hosts on which they fail. A host that fails quickly would otherwise take most of the queue.
+"""Keeps tasks away from hosts on which they fail.
+
+A host on which tasks fail quickly asks for more tasks quickly, so it would otherwise take most of the queue.
 
 Failures are handled at two levels. A *task* that has failed on a host prefers another host for its next attempt. A host
 is *avoided* for a whole function once several calls in a row have failed on that host, provided that another host runs
@@ -27,7 +29,8 @@ FAILURES_TO_AVOID = 3  # a host is avoided after consecutive failures of this ma
 # A failing host is first avoided for AVOID_S seconds. The time doubles whenever the host fails again. AVOID_MAX_S
 # limits the doubling.
 AVOID_S, AVOID_MAX_S = 5.0, 300.0
-# Failures are forgotten this long after the most recent failure, or this long after the host stops being avoided.
+# A function's failures are forgotten this many seconds after the latest failure. If a host is being avoided, the time
+# counts from when the avoidance ends.
 MEMORY_S = 60.0
 # After failing on this many hosts, a task is sent only to the local host or to a host on which its function has
 # succeeded.
@@ -62,7 +65,7 @@ class History:
     avoided: dict[NodeID, bool] = field(default_factory=dict)
     failed_s: dict[NodeID, float] = field(default_factory=dict)  # when the function last failed on each host
     succeeded: dict[NodeID, bool] = field(default_factory=dict)
-    # Hosts that did not provide a worker in time for a task's last retry.
+    # Hosts that did not provide a worker in time for a task's last retry. Other retries do not wait for these hosts.
     occupied: dict[NodeID, bool] = field(default_factory=dict)
     expiry_s: float = 0.0
 
@@ -132,7 +135,8 @@ class HostFailures:
             needs = without_environment(spec.shape)
             hosts = [host_of(total) for total in self._totals if total and provides(total, needs)]
             if self._histories:
-                # Cache the result only while failures are on record, because the cache is cleared when they expire.
+                # Cache the result only while failures are on record. The cache is cleared when the failures expire, so
+                # an item added at any other time might never be removed.
                 self._suitable_hosts[spec.shape_key] = hosts
         return hosts
 
@@ -160,8 +164,8 @@ class HostFailures:
         """Record a failure that the host may have caused. Call this before the task is queued again.
 
         Args:
-            blames_host: False for an actor that had started. A successful restart elsewhere does not show that this
-                host is faulty.
+            blames_host: Whether the failure counts towards avoiding the host. It is False for an actor that had already
+                started, because a successful restart elsewhere does not show that this host is faulty.
         """
         spec = task.spec if task.spec.round_robin is None else task.spec.round_robin.base
         if len(self._suitable(spec)) < 2:
@@ -244,7 +248,8 @@ class HostFailures:
                 history.expiry_s = max(history.expiry_s, now + MEMORY_S)
                 retry.timer = self._timers.set(now + LAST_WAIT_S, expire)
                 return
-            # Stop waiting for these hosts. Otherwise each task of a long queue would repeat the same wait.
+            # Stop waiting for other hosts. After the long wait before a last retry, also mark those hosts as occupied.
+            # Otherwise each task of a long queue would repeat the same wait.
             if is_last:
                 history.occupied |= self._untried(retry, history)
             self._victim.serve(now)
@@ -279,7 +284,7 @@ class HostFailures:
     def _clear_host(self, history: History, host: NodeID) -> None:
         history.avoided.pop(host, None)
         streak = history.streaks.pop(host)
-        streak.tasks = 0  # lets the retries that were waiting for another host run on this one again
+        streak.tasks = 0  # retries that wait for another host check this count, and stop waiting when it is low
         if streak.is_reported:
             self._effects.append(Send(node_peer(host), HostAvoided("", 0.0)))
 

@@ -42,7 +42,7 @@ from zmesh._wire.messages import (
 )
 from zmesh._wire.messages.nodes import IT_LEFT, KILL_CANCELLED, KILL_GROUP_REMOVED, KILL_OOM, KILL_TIMEOUT
 
-# A task fails if its inputs are lost this many times before the task can start. So many losses indicate faulty hosts.
+# A task fails if its inputs are lost this many times before it can start, since the hosts are then probably faulty.
 STARVED_MAX = 16
 
 
@@ -111,7 +111,7 @@ class OwnedTasks:
     # Submission.
 
     def add(self) -> None:
-        """Count an unresolved task that bypasses `submit`: either a task without inputs or a rejected task."""
+        """Count a new task that is not passed to `submit`, because it has no inputs or was rejected."""
         self.open += 1
 
     def submit(self, task: Task, now: float) -> None:
@@ -187,7 +187,10 @@ class OwnedTasks:
         self.entry_resolved(entry, now)
 
     def _remove_dependent(self, task: Task, entry: Entry) -> None:
-        """Remove a failed or cancelled task from the dependents of a pending input. The input may never resolve."""
+        """Remove a failed or cancelled task from the dependents of a pending input.
+
+        The input may never resolve, in which case nothing else would remove the task.
+        """
         waiting = self.dependents.get(id(entry), [])
         if task in waiting:
             waiting.remove(task)
@@ -457,7 +460,7 @@ class OwnedTasks:
         self.announce(task, now)
 
     def interrupted(self, task: Task, failure: Outcome | None, now: float, *, final: bool) -> None:
-        """Retry or fail a call that may have been running when its actor died. `failure` is the error to fail with.
+        """Retry a call that may have been running when its actor died, or fail it with `failure`.
 
         Args:
             final: Whether the actor is permanently dead, in which case the call is not retried.

@@ -40,9 +40,9 @@ from zmesh._wire.messages import (
 )
 from zmesh._wire.messages.objects import Forget, Missing, Remember, Seek
 
-LINEAGE_BYTES_MAX = 64 * 1024 * 1024  # per owner
+LINEAGE_BYTES_MAX = 64 * 1024 * 1024  # the limit on the total size of one process's lineage records
 RECIPE_BYTES = 512  # the estimated size of a lineage record without its arguments
-EVICT_AMONG = 16  # eviction examines this many of the oldest lineage records, and picks the largest
+EVICT_AMONG = 16  # to free memory, the largest of this many oldest lineage records is evicted
 _GONE_FROM = "its data is no longer on the node that stored it"
 NO_LINEAGE = "it was put, came from an actor, or is an item of a stream that cannot be replayed"
 
@@ -74,7 +74,8 @@ class LineageRecord:
     nested: list[Entry] = field(default_factory=list)  # refs inside the arguments; the record does not keep them alive
     large: Entry | None = None  # holds the serialized arguments, if they are in the object store
     nbytes: int = 0
-    entries: dict[int, Entry] = field(default_factory=dict)  # stored results still referenced here, by index
+    # The task's stored results that this process still references, by result index.
+    entries: dict[int, Entry] = field(default_factory=dict)
     # For results that only borrowers still hold, maps the result's index to the node that stores the result.
     remembered: dict[int, NodeID] = field(default_factory=dict)
     items: int = 0  # the number of items yielded, if the task is a stream
@@ -113,7 +114,7 @@ class Lineage:
         self._runnable: dict[int, LineageRecord] = {}  # records of tasks that can be rerun, oldest first
         self._nbytes = 0  # the total size of the records in `_runnable`
         self._finished_runs: list[tuple[LineageRecord, float]] = []  # finished reruns that await `_finish`
-        self._is_finishing = False  # guards `_ended` against recursion
+        self._is_finishing = False  # whether `_ended` is running; keeps it from being re-entered
         # Lost borrowed objects, each with the callbacks that are waiting for it. The owner's node has been asked for
         # each object's new location.
         self._sought: dict[ObjectID, tuple[Entry, list[Then]]] = {}
@@ -216,9 +217,10 @@ class Lineage:
                 del self._recipes[recipe.seq]
 
     def freed(self, entry: Entry, location: Location) -> None:
-        """Handle the local release of a stored result.
+        """Handle the release of this process's last reference to a stored result.
 
-        If the result is shared, its lineage record is kept until the local node sends Forget.
+        If the result was shared, other processes may still need it to be reconstructed. Its lineage record is then kept
+        until the local node reports, in a Forget message, that no process holds the result.
         """
         recipe = self._recipes.get(entry.seq)
         if recipe is None or recipe.entries.get(entry.index) is not entry:
@@ -411,7 +413,11 @@ class Lineage:
             self._references.drop(entry)
 
     def _ended(self, recipe: LineageRecord, now: float) -> None:
-        """Process a finished rerun. Failures of dependent reruns are queued, so that long chains do not recurse."""
+        """Process a finished rerun.
+
+        If the rerun failed, the reruns that depend on it fail too, which calls this method again. Those nested calls
+        only append to a list, so a long dependency chain cannot overflow the stack.
+        """
         self._finished_runs.append((recipe, now))
         if self._is_finishing:
             return
@@ -438,7 +444,7 @@ class Lineage:
                 self._adopt(recipe, index, results[index])
             for then in waiters:
                 then(failure, now)
-        # Do not report a failed rerun as an unhandled error, because the waiters have been told above.
+        # The callbacks above have received a failed rerun's error, so do not also report it as unhandled.
         self._tasks.unhandled.mark_retrieved(task)
         for entry in [results[index] for index in recipe.kept_items] if recipe.items else results:
             self._references.drop(entry)
@@ -520,7 +526,8 @@ class Lineage:
             elif entry is not None:
                 answer(None, now)
             elif recipe is not None and index in recipe.remembered:
-                if recipe.remembered[index] == producer[:NODE_ID_BYTES]:  # if not, the new location was already sent
+                # If the result has since moved to another node, its new location has already been sent.
+                if recipe.remembered[index] == producer[:NODE_ID_BYTES]:
                     self._want(recipe, index, producer[:NODE_ID_BYTES], _GONE_FROM, answer, now)
             else:
                 answer(self._lost(oid, _GONE_FROM, NO_LINEAGE), now)

@@ -7,7 +7,9 @@ from zmesh._wire.ids import PeerID
 from zmesh._wire.messages import Done, Key, Result
 
 FLUSH_AGE_S = 0.002  # the longest that a result is buffered
-FLUSH_RESULTS_MAX = 128  # half a batch, so that the next batch is in flight while the other half runs
+# Results are sent once this many are buffered. This is half of the largest batch of tasks, so the owner can send the
+# next batch while the worker runs the second half.
+FLUSH_RESULTS_MAX = 128
 FLUSH_BYTES_MAX = 256 * 1024
 STALL_S = 0.02  # buffered results are sent once the current task has been running for this long
 
@@ -16,8 +18,8 @@ class Outbox:
     """The results of one worker that were not sent yet.
 
     Args:
-        keeps: Takes a receiver, and returns the keys of its arguments that this worker still uses. The keys are sent in
-            Done.kept.
+        keeps: Called with the process to which results are about to be sent. Returns the keys of that process's task
+            arguments that this worker still uses. The keys are sent in Done.kept.
 
     Attributes:
         due: The buffered results for each receiver, oldest first.

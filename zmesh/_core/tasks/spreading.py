@@ -44,7 +44,8 @@ class Spreading:
         self._push = push
         self._last = ""  # the host chosen most recently, for any function
         self._full: dict[str, float] = {}  # the time until which each host without capacity is skipped
-        # The seq of the newest task in each per-host queue at the last rebalancing.
+        # For each per-host queue, the seq of its newest task when `_rebalance` last ran. A task with this seq or a
+        # lower one has been waiting since then.
         self._seen: dict[ShapeKey, int] = {}
         self._timer = 0
 

@@ -21,8 +21,8 @@ from zmesh._core.timers import Timers
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID
 from zmesh._wire.messages import ABANDONED, COUNT_MAX, PENDING, STORED, Consumed, Location, StreamItem
 
-# After a failed fetch, how long to wait for the node to be declared dead. This is longer than the failure detector's
-# suspicion timeout.
+# After a stream item could not be fetched, how long to wait for the node that runs the stream to be declared dead,
+# which causes a retry. This is longer than the failure detector's suspicion timeout.
 REPLAY_WAIT_S = 10.0
 
 # Called with (replayed, now), where `replayed` is true if the item was yielded again.

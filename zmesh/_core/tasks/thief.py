@@ -51,8 +51,8 @@ REMOTE_CREDIT_S = 0.05
 # The maximum time that a remote owner's tasks stay queued behind a running task, even if the running task normally
 # takes this long.
 REMOTE_STALL_MAX_S = 5.0
-# If a worker is detached before running any task, it may still start one task within this time. Later, the node may
-# already have reassigned the worker's resources.
+# A worker that is detached from a task owner before running any task may still start one task within this many seconds.
+# After that time, the node may already have given the worker's resources to another worker.
 RUN_FIRST_S = 0.5
 LINKS_MAX = 64  # the limit on open connections to task owners; a worker usually serves only a few
 
@@ -99,9 +99,9 @@ class Attachment:
         self.blocked = False
         self._has_run = False  # whether a task has started since the worker was assigned to this owner
         self._keep_first_until = -inf
-        self._stalled = False  # the running task is slow, so new tasks are returned to their owner at once
-        self._withdrawn = False  # the task owner confirmed that no work will follow
-        self.victim_dead = False  # the task owner has died, so results are discarded
+        self._stalled = False  # whether the running task is slow; if so, new tasks are returned to their owner at once
+        self._withdrawn = False  # whether the task owner has confirmed that it will send no more tasks
+        self.victim_dead = False  # whether the task owner has died, in which case results are discarded
         self._specs: dict[int, WorkSpec] = {}
         self._digests: dict[bytes, int] = {}  # {function digest: the number of function specs that use it}
         # The functions that have run since results were last sent, by function spec index.
@@ -149,14 +149,15 @@ class Attachment:
         if message.dead:
             self._unlink(message.victim)
         if self.state is FREE or message.epoch != self.epoch:
-            return  # the node sent this Detach before it received our WorkerFree
+            return  # the node sent this Detach before it learned that this worker had already detached
         if message.dead:
             self._arguments.forget(self.victim, self._queue)
             self._queue.clear()
             self._outbox.forget(self.victim)
             self._withdrawn = self.victim_dead = True
             if self.running is not None:
-                self.running.stopped = CANCELLED  # otherwise a stream would wait for its reader forever
+                # Stop a running stream, which would otherwise wait for its dead reader forever.
+                self.running.stopped = CANCELLED
             self.state = CLOSING
         elif self.state is ATTACHED:
             self.state = CLOSING
@@ -213,7 +214,10 @@ class Attachment:
         self._digests[spec.digest] = self._digests.get(spec.digest, 0) + 1
 
     def _forget(self, index: int) -> None:
-        """Drop a function, unless a queued task still refers to it. Such a task has been abandoned by its owner."""
+        """Drop a function that the task owner no longer references.
+
+        The function is kept if a queued task still needs it, which happens if the owner has abandoned that task.
+        """
         if index in self._specs and index not in map(spec_index_of, self._queue):
             gone = self._specs.pop(index)
             self._digests[gone.digest] -= 1

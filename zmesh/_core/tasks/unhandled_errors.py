@@ -38,7 +38,8 @@ class UnhandledErrors:
     def report_immediately(self) -> None:
         """Report failed actor creations immediately.
 
-        This mode is meant for processes that create actors on behalf of others.
+        This mode is for a process that creates actors on behalf of other processes, and so runs no user code that could
+        retrieve the error.
         """
         self._reports_immediately = True
 
@@ -63,7 +64,8 @@ class UnhandledErrors:
         """Handle the release of a failed object's last reference, reporting the error if it was never retrieved."""
         task = self._task_of(entry)
         if task is not None and not held(task):
-            if task.share is not None and task.share.promoted:  # a borrower may have retrieved the error
+            # The object was shared with another process, which may have retrieved the error.
+            if task.share is not None and task.share.promoted:
                 self._tasks.pop(task.seq, None)
             self._report(_dead_actor(task) or task.seq)
 

@@ -33,7 +33,7 @@ class Unschedulable:
 
     Attributes:
         shapes: The error, as (class name, message), for the tasks of each infeasible resource shape.
-        stays_pending: returns whether tasks wait for a suitable node instead of failing.
+        stays_pending: Returns whether tasks wait for a suitable node instead of failing.
     """
 
     def __init__(
@@ -51,7 +51,8 @@ class Unschedulable:
         self._push = push
         self.shapes: dict[ShapeKey, tuple[str, str]] = {}
         self.stays_pending: Callable[[], bool] = lambda: False
-        # The total resources of each departed node. A node is omitted if a current member can run all the same tasks.
+        # The total resources of each node that has left the mesh. Tasks that such a node could run wait for it to
+        # return. A node is omitted if a current member can run all the same tasks.
         self._departed: list[Shape] = []
         self._explained: dict[ShapeKey, bool] = {}  # infeasible resource shapes that the user was warned about
 

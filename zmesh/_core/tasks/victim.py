@@ -41,17 +41,17 @@ LOOK_AHEAD_MAX = 16  # how many queued tasks are searched for one that suits the
 # The delay before the node is told that fewer workers are needed. With this delay, a loop that submits one call at a
 # time causes no such updates.
 DEMAND_WINDOW_S = 0.1
-QUEUE_REPORT_INTERVAL_S = 1.0  # the interval between reports of a non-empty queue's length to the node
-# A queue with running tasks counts as stalled only after the first queued task has waited this long. If the function's
-# peak run time is longer, the peak run time is used instead.
+QUEUE_REPORT_INTERVAL_S = 1.0  # seconds between reports to the node of how many tasks are queued
+# While a queue has running tasks, its first queued task is expected to wait for this many seconds, or for the
+# function's peak run time if that is longer. Only a wait beyond that is reported to the node as a stall.
 RUN_EXPECTED_S = 60.0
 ACTORS_COUNTED_MAX = 1000  # how many queued tasks are examined when counting pending actors
-# If a queue releases its idle workers early and needs workers again within this time, early release is turned off for
-# that queue.
+# Some queues release their idle workers without waiting for DEMAND_WINDOW_S. If such a queue needs workers again within
+# this many seconds, it goes back to waiting, because each release costs messages.
 BURST_S = 0.01
 MESSAGE_S = 0.0001  # the approximate time that this process spends on sending one batch and receiving its results
 BATCH_MIN_S = 0.005  # a batch with less work than this is not worth its own message
-HOLD_S = 0.005  # the longest that an undersized batch is delayed while a worker is idle
+HOLD_S = 0.005  # the longest that tasks are held back from an idle worker in order to form a larger batch
 # The minimum batch size is capped at the number of recent results (`TaskQueue.streak`) divided by this value. Batches
 # thus grow gradually, in case the next tasks turn out to be long.
 STREAK_SHARE = 4
@@ -59,12 +59,14 @@ ROUND_TRIP_MAX_S = 0.25  # a longer round trip is more likely due to a stalled p
 # Tasks are sent in advance to hide latency, unless they take longer than this many network round trips. Such a long
 # task might wait in a busy worker while another worker is idle.
 ROUND_TRIPS_PER_TASK = 10
-# LEAST_GROWTH is the factor by which a function's estimated minimum run time may grow per Done message. RUN_MIN_S
-# replaces any smaller estimate in calculations.
+# Each time a worker reports results, a function's estimated minimum run time may grow by at most the factor
+# LEAST_GROWTH. Calculations round the estimate up to RUN_MIN_S, so that it is never zero.
 LEAST_GROWTH, RUN_MIN_S = 1.1, 1e-6
-# Each Done message multiplies a function's peak run time by this factor, so an outlier fades after a dozen messages.
+# Each time a worker reports results, a function's estimated peak run time is multiplied by this factor. One unusually
+# long run thus stops affecting the estimate after about a dozen reports.
 PEAK_DECAY = 0.7
-# How long a host may have too many workers after a blocked task has resumed. The node detaches them before this time.
+# While a task is blocked, the node lends its resources to an extra worker. This is how long, in seconds, the host may
+# still have such extra workers after the task has resumed. The node detaches them within this time.
 CROWDED_S = 5.0
 
 
@@ -106,8 +108,8 @@ class Victim:
         self.thieves: dict[PeerID, Thief] = {}
         self.host_filter: HostFilter | None = None
         self._waiting = WaitingShapes(timers, self._visibility_changed)
-        # Queues that may have requested more workers than they need. The next `_review` of each queue corrects its
-        # request.
+        # Queues that may have requested more workers than they now need. `release_idle` lowers their requests at once;
+        # otherwise `_review` does so after a delay.
         self._lingering: dict[ShapeKey, TaskQueue] = {}
 
     # Inputs from the owner.
@@ -148,7 +150,7 @@ class Victim:
             or spec.priority > queue.reported_priority
         ):
             self.request_workers(queue, now)
-        # Report the queue's length, because the autoscaler may be able to add hosts.
+        # Schedule a report of the queue's length to the node, so that the autoscaler can add hosts if needed.
         if queue.count and not (queue.work_timer or queue.is_hidden):
             self._schedule_queue_report(queue, now)
 
@@ -227,7 +229,7 @@ class Victim:
         thief.queue = TaskQueue(queue.key, queue.shape)
         thief.queue.thieves[thief.peer] = thief
         queue.peak = self._wanted(queue)  # otherwise `_review` would request a replacement for this worker
-        # Request fewer workers immediately, because the node is about to look for another worker.
+        # Request fewer workers immediately. Otherwise the node would attach another worker in place of this one.
         self._send_demand(queue, queue.peak, now)
         self._schedule_review(queue, now)
 
@@ -313,7 +315,10 @@ class Victim:
         self._lingering.clear()
 
     def _release(self, queue: TaskQueue, now: float) -> None:
-        """Request fewer workers without the usual delay. The node cannot see by itself when a worker becomes idle."""
+        """Request fewer workers without the usual delay, so that the node can reassign the idle workers.
+
+        Workers report their results to this process, so the node cannot tell by itself when a worker becomes idle.
+        """
         wanted = self._wanted(queue)
         if wanted < queue.reported_workers:
             queue.peak, queue.released_s = wanted, now
@@ -498,7 +503,7 @@ class Victim:
             task = level[position]
             if task.state is not QUEUED or (task.inputs is None and type(task.args) is bytes):
                 if not position:
-                    return 0  # the first task has no stored arguments, so the others probably have none either
+                    return 0  # the first task has no arguments in the object store, so the others probably have none
                 continue
             local_bytes = _bytes_on(task, thief.peer[:NODE_ID_BYTES])
             if local_bytes > most_bytes:
@@ -586,7 +591,8 @@ class Victim:
             if queue.is_hidden:
                 continue
             queue.is_infeasible = False
-            # Update empty queues too, or their next tasks would not request more workers.
+            # Update the limit of empty queues too. With an outdated limit, their next tasks would not request workers
+            # on the new hosts.
             queue.workers_max = self._workers_max(queue)
             if queue.count:
                 queue.reported_workers = 0

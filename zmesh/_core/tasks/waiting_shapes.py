@@ -99,7 +99,9 @@ class WaitingShapes:
             del self._families[_names(queue)]
 
     def hidden_behind(self, queue: TaskQueue) -> int:
-        """Return the number of unreported queues per reported queue, among queues with the same resource names.
+        """Return how many unreported queues this reported queue represents.
+
+        The unreported queues with the same resource names are divided equally among the reported queues.
 
         The autoscaler and `zmesh status` count this number as additional tasks of the reported queue.
         """

@@ -15,7 +15,8 @@ ACTOR_DEAD = 1 << 62  # the state version of an actor that is permanently dead
 NAME_TAKE, NAME_FIND, NAME_DROP, NAME_KEEP = range(4)
 GROUPS = ""  # the namespace of placement groups; an actor's namespace is never empty
 SUPERVISORS = "_supervisors"  # the namespace of the actors in zmesh/_detached/, hidden from name listings
-SUPERSEDED = "another one took its place while its node was considered dead"  # why an actor or group ended
+# The reason given when an actor or placement group is stopped because another instance has replaced it.
+SUPERSEDED = "another one took its place while its node was considered dead"
 
 NameEntry = tuple[str, str, bytes, bytes]  # (namespace, name, ActorID or GroupID, description for handles)
 
@@ -89,7 +90,7 @@ class ActorState:
 
 @message(73)
 class ActorQuery:
-    """Caller to an actor's home node: a long poll for a state newer than `version`. The reply is ActorState."""
+    """Caller to an actor's home node: send ActorState as soon as the actor's state is newer than `version`."""
 
     actor: ObjectID
     version: int

@@ -157,7 +157,7 @@ class WorkerFree:
 
 @message(8)
 class Blocked:
-    """Worker to node and the task's owner: the running task has been blocked on other tasks for BLOCK_AFTER_S.
+    """Worker to node and the task's owner: the running task is blocked, waiting for other tasks.
 
     Other tasks may use the blocked task's resources in the meantime, except for its GPUs.
     """

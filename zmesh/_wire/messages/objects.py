@@ -152,8 +152,8 @@ class Objects:
 class HoldsChecksum:
     """Holder to home node, every 10 s: a checksum of the sender's reference counts.
 
-    Each object's weight is multiplied by the sender's reference count for that object. The checksum is the sum of these
-    products, modulo 2^64.
+    Each object has a weight, which is derived from its ID. The checksum is the sum of weight times reference count over
+    all objects that the receiver counts, modulo 2^64.
     """
 
     total: Segment
@@ -178,7 +178,7 @@ class AllHolds:
 class Uncounted:
     """Home node to holder: these objects no longer exist, so the holder's references to them are not counted.
 
-    Sent after the holder has reported those references twice.
+    It is sent once the holder has listed those references in two AllHolds messages.
     """
 
     objects: list[ObjectID]

@@ -36,7 +36,8 @@ class Trim:
 class Unmap:
     """Node to client: unmap these shared-memory segments, so that they can be spilled.
 
-    Segments that are in use stay mapped. The client replies on the segment channel.
+    Segments that are in use stay mapped. The client replies on the Unix socket over which it requests segments from the
+    node.
     """
 
     segments: list[int]

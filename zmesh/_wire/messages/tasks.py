@@ -17,14 +17,14 @@ END = 9  # a stream has finished; the value is its number of items
 LOST = 10  # the value contains a LostArgument for each argument that could not be fetched
 ABANDONED = -1  # a special value of Consumed.count: the stream's reader is gone
 
-# Identifies an object that a worker still uses: by ObjectID if a node counts the object's references, and otherwise by
-# (task sequence number, result index).
+# Identifies an object that a worker still uses. It is the ObjectID if a node counts the object's references. If only
+# the task's owner counts them, it is (task sequence number, result index).
 Key = ObjectID | tuple[int, Count]
 Attempt = tuple[int, Count]  # (seq, attempt)
 
 
-# The records that are sent for every task. They are plain tuples, as msgpack decodes them, because building an object
-# for each would slow down every task. A field marked with ? is omitted in the common case.
+# The following records are sent for every task. They stay the plain tuples that msgpack decodes, because building an
+# object for each would slow down every task. In the comments, a field marked with ? is omitted when it is empty.
 
 StoredArguments = tuple[int, int, PeerID, int]  # (segment, nbytes, producer, seq of the owner's object table entry)
 PackedArguments = bytes | StoredArguments
