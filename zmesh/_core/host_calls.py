@@ -27,8 +27,8 @@ class HostCalls:
         announce: Called with (load, now, urgent) to gossip this node's load to all members.
         members: Returns a description of each member, for the node's status report.
         tables: Returns the size of each internal table, for the node's status report.
-        guests: Returns the load of each remote client's node whose traffic this node relays, by node ID. No other
-            member receives those load reports.
+        guests: Returns, by node ID, the load of each guest node whose traffic this node relays. No other member
+            receives those load reports.
         clock: Returns the offset from the core's clock to Unix time.
         stacks: Reads the stacks of one local process, or of all local processes if the PID is 0. Passes the resulting
             rows to a callback.

@@ -1,6 +1,7 @@
 """The 64-byte record of one run of a task, used both in a worker's shared-memory run log and in `QueryReply` messages.
 
-    owner (16), seq, start, end, seconds in user code, count, position of its error, function, attempt, outcome, spare
+    owner (16 bytes), seq, start time, end time, seconds in user code, count, position of its error, function, attempt,
+    outcome, whether it is an ordinary task, 2 spare bytes
 
 Times are in seconds on the host's monotonic clock. `count` is greater than 1 if several short runs of one function were
 merged into one record. `seq` is then the sequence number of the first run. `function` is the index of the function's

@@ -64,8 +64,8 @@ class Names:
         alive: Returns whether a client of this node is alive.
         lost: Called with (namespace, name, actor) when a local actor has lost its name to another actor while this node
             was considered dead.
-        homes: Returns the live nodes that can manage names, including this node. A remote client's node cannot manage
-            names.
+        homes: Returns the live nodes that can manage names, including this node. Guest nodes, which only connect a
+            remote program to the mesh, cannot.
     """
 
     def __init__(

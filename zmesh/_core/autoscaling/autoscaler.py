@@ -42,8 +42,8 @@ ACK_TIMEOUT_S = 20.0  # a live follower that acknowledges nothing for this long 
 STOP_RETRY_S = 60
 STOP_FAILURES_MAX = 10  # the delay stops growing after this many failures
 SEEDS = 3  # the number of member addresses that a new host is given to join the mesh
-# A new leader rounds the pool record's version up to the next multiple of TERM, so that records from the previous
-# leader are rejected as stale.
+# A new leader rounds the version of the pool's record up to the next multiple of TERM. Its records then have a higher
+# version than any that the previous leader may have sent, so those are rejected as stale.
 TERM = 1 << 20
 CUT_OFF = "waiting: most members of the last 10 minutes are gone, so this part of the mesh may be partitioned"
 UNSTOPPED = "the stop command fails, so hosts may still cost money. It is retried until it succeeds"
@@ -57,9 +57,9 @@ class Autoscaler:
     Args:
         node: This node's ID.
         members: Returns the status of each member, with this node first.
-        others: Returns the other live members, including the nodes of remote clients.
-        guest: Whether this is a remote client's node. Such a node never leads; it only learns which work a pool could
-            run.
+        others: Returns the other live members, including guests.
+        guest: Whether this node only connects a remote program to the mesh. A guest never leads a pool; it only learns
+            which work a pool could run.
         clock: Returns the offset from `now` to Unix time.
 
     Attributes:
@@ -100,7 +100,8 @@ class Autoscaler:
         self._is_leaving = False
         self._unstopped: dict[str, bool] = {}  # hosts whose stop command has failed during this node's shutdown
         self._timer = 0
-        # The last time at which some live node could have stopped this host. Used only if a pool started this host.
+        # If a pool started this host: the last time at which a live node was eligible to lead that pool, and so could
+        # have stopped this host.
         self._stoppable_s = 0.0
         self.node_handlers: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
             Pool: self._on_pool,
@@ -287,7 +288,8 @@ class Autoscaler:
         stalls = [item for status in statuses if status.is_active for item in status.stalls]
         groups = self._note_groups(statuses, now)
         for pool in led_pools:
-            if pool.keepers[0] != self._node:  # the previous leader may already have run the start commands
+            # This node is taking over, and the previous leader may already have run the start commands.
+            if pool.keepers[0] != self._node:
                 self._begun |= {(pool.name, host.number): ORDERED for host in _hosts(pool) if host.state == ORDERED}
             preferred = [item for item in self.known.values() if item.name < pool.name and self._can_grow(item)]
             unserved_work = [
@@ -328,7 +330,7 @@ class Autoscaler:
     def _leave_if_forgotten(self, statuses: list[MemberStatus], now: float) -> None:
         """Leave the mesh if a pool started this host, the host is idle, and no node remains that could stop it.
 
-        The pool must have had no eligible leader for DEAD_S.
+        The host leaves only after its pool has had no eligible leader for DEAD_S seconds.
         """
         pool = self.known.get(statuses[0].pool_name) if statuses else None
         if pool is None or self._eligible_leaders(pool, statuses):
@@ -344,8 +346,8 @@ class Autoscaler:
         orphaned = [known for known in self.known.values() if not any(map(self._lives, known.keepers))]
         for pool in [known for known in orphaned if known.hosts or not known.removed]:
             first = min(self._eligible_leaders(pool, statuses), default=b"")
-            # Setting `failed_s` delays starting new hosts, because hosts that the previous leader started may still
-            # join.
+            # Hosts that the previous leader started may still join, but their records were lost. Setting `failed_s`
+            # pauses the starting of new hosts, so that they are not started twice.
             if first == self._node:
                 self._change(dataclasses.replace(pool, failed_s=int(now + self._clock())), statuses, now)
             elif first and self._acked_versions.get((pool.name, first), -1) < pool.version:
@@ -445,7 +447,7 @@ class Autoscaler:
         for host in _hosts(pool):
             if host.number != number or host.state != state:
                 hosts.append(host)
-            elif state == ORDERED:  # the host may join even if the command failed
+            elif state == ORDERED:  # keep the host, which may join even if its start command has failed
                 hosts.append(host._replace(error=error))
             elif code:
                 self._begun.pop((name, number), None)

@@ -17,7 +17,8 @@ ReportedGroup = tuple[str, str, Sequence[tuple[Shape, int]]]
 class MemberStatus:
     """The state and load of one member of the mesh.
 
-    `total`, `available` and `kept` are floats, such as {"CPU": 4.0}, rather than the scheduler's fixed-point integers.
+    The amounts in `total`, `available` and `kept` are floats, such as {"CPU": 4.0}, rather than the scheduler's
+    fixed-point integers.
     """
 
     node: NodeID
@@ -86,7 +87,7 @@ def _parse_member(row: Mapping[str, Any]) -> MemberStatus:
         is_busy=bool(row["busy"]),
         work=[Work(*item) for item in row["work"]],
         stalls=[Stall(*item) for item in row["stalled"]],
-        groups=[  # a later release may append fields to a bundle
+        groups=[  # ignore extra fields of a bundle, which a later release may append
             (group, strategy, [(shape, count) for shape, count, *_ in bundles])
             for group, strategy, bundles in row["groups"]
         ],

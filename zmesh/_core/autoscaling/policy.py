@@ -22,9 +22,11 @@ from zmesh._wire.messages.pools import LEAVING, ORDERED, STOPPING, UP, HostState
 
 LATE_FACTOR = 3  # a host that has not joined within this multiple of `boot_s` is stopped
 DEAD_S = 600.0  # a host is stopped only after appearing dead this long, since it may just be partitioned
-# However fast a host boots, it is started only if each of its task slots would get this many seconds of work.
+# A host is started only if there is at least this many seconds of work for each task that it can run at once, however
+# fast it boots.
 MIN_WORK_PER_SLOT_S = 60.0
-STALL_MIN_S = 5.0  # shorter queue stalls are ignored, since they may have ended before gossip reports them
+# A queue must be stalled for this long to count, because a shorter stall may be over before gossip reports it.
+STALL_MIN_S = 5.0
 
 
 class Host(NamedTuple):
@@ -138,7 +140,8 @@ def review(
         if is_alive and member is not None and host.state in (ORDERED, STOPPING):
             host = host._replace(state=UP, since_s=wall_s, node=member.node, error="", failures=0)
         hosts.append(host)
-    for name, member in named.items():  # adopt hosts that joined after their record was removed
+    # Adopt live members that are named like hosts of this pool, but are missing from its record.
+    for name, member in named.items():
         suffix = name.removeprefix(f"{pool.name}-")
         if member.alive and suffix != name and suffix.isdecimal():
             hosts.append(Host(int(suffix), UP, wall_s, member.node))
@@ -248,8 +251,8 @@ def hosts_for(group: Group, pool: Pool, members: Sequence[Member], coming: int, 
     least = max(coming, _hosts_at_least(group, pool, existing))
     if least > most or not is_enough(most):
         return 0
-    # Searching for a placement is slow. If the lower bound on the number of hosts is too low, request just one extra
-    # host. The next periodic review adds more hosts if they are needed.
+    # `least` is only a lower bound, but searching for the exact number of hosts would be slow. If `least` hosts are not
+    # enough, request just one more. The next periodic review adds further hosts if they are needed.
     return least - coming if is_enough(least) else least + 1 - coming
 
 

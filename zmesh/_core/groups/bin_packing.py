@@ -21,7 +21,8 @@ from zmesh._wire.messages import UNIT, Shape
 
 STRATEGIES = ("PACK", "SPREAD", "STRICT_PACK", "STRICT_SPREAD")
 STEPS_MAX = 5000  # backtracking steps before the search gives up
-# With more nodes than this, STEPS_MAX is scaled down in proportion, because each step examines every node.
+# In a mesh with more nodes than this, the search gets proportionally fewer than STEPS_MAX steps, because each step
+# examines every node.
 STEP_NODES = 10
 
 
@@ -47,8 +48,8 @@ def plan(
         placed: The nodes of the group's other bundles.
         totals: The total resources of each node. Defaults to `free`.
     """
-    # Ignore resources that no bundle needs, such as each node's ID. More nodes are then equivalent, which shortens the
-    # search.
+    # Ignore resources that no bundle needs, such as the pseudo-resource that names each node. More nodes then look
+    # identical, and the search tries only one of several identical nodes.
     names = dict.fromkeys(name for shape in bundles.values() for name in shape)
     usable = {node: {name: amount for name, amount in shape.items() if name in names} for node, shape in free.items()}
     for name in filter(is_label, names):

@@ -20,7 +20,8 @@ from zmesh._wire.messages import ERROR, INLINE, PENDING, Failure, Shape
 from zmesh._wire.messages.actors import SUPERSEDED
 from zmesh._wire.messages.groups import CreateGroup, GroupReply, GroupState, GroupStatus, RemoveGroup, WatchGroup
 
-GRACE_S = 1.0  # if a group is already infeasible, a new wait for the group fails after this delay
+# A wait for a group that is already infeasible fails after this delay, unless a suitable node joins first.
+GRACE_S = 1.0
 FAILURES: dict[str, str] = {
     GroupStatus.REMOVED: "TaskPlacementGroupRemovedError",
     GroupStatus.INFEASIBLE: "TaskUnschedulableError",
@@ -210,7 +211,7 @@ class ClientGroups:
         if m.state == GroupStatus.REMOVED:
             self._totals.pop(m.group)
             if not watched.keys:
-                del self._groups[m.group]  # a later request subscribes again
+                del self._groups[m.group]  # forget the group; if it is needed later, `_watch` subscribes to it again
 
     def node_gone(self, node: NodeID, why: str, now: float) -> None:
         """Handle the loss of a member: the groups that it coordinated are removed, unless they can fail over."""

@@ -59,11 +59,12 @@ RETRY_MAX_S = 1.0
 REPLY_TIMEOUT_S = 10.0
 # A group that does not fit on the current nodes is marked infeasible after this delay, in case another node joins.
 GRACE_S = 1.0
-# A group that still has unplaced bundles after this time reports the reason, and releases its unused bundles if other
-# groups are waiting.
+# If a group still has unplaced bundles after this many seconds, its subscribers are told why. If other groups are
+# waiting for the same resources, it also releases the bundles that no task is using.
 STUCK_S = 5.0
 WAITING_MAX = 4  # how many incomplete groups are gossiped, so that the autoscaler can start hosts for them
-# How many bin packing results are cached per group; one placement attempt runs up to this many searches.
+# How many results of the search for a placement are cached per group. One placement attempt runs up to this many
+# searches, so an unchanged attempt needs no new search.
 SEARCHES_KEPT = 5
 ENDED_MAX = 100  # how many removed groups remain in the placement group table
 
@@ -336,7 +337,8 @@ class GroupCoordinator:
                 self._send(node, Commit(m.group, m.epoch), now)
                 return
             if m.epoch == group.epoch and node in group.asked:
-                # A node asks only after reserving, so treat its query as a Reserved message.
+                # A node sends AskGroup only after it has reserved the bundles, so the query counts as a Reserved
+                # message.
                 self.reserved(node, Reserved(m.group, m.epoch), now)
                 return
         self._send(node, ReleaseBundles(m.group, m.epoch), now)
@@ -426,7 +428,7 @@ class GroupCoordinator:
     def _timed_out(self, group: Group, now: float) -> None:
         """Abort an attempt that has timed out, and from now on prefer other nodes to those that did not reply.
 
-        Nodes that run older zmesh versions never reply to requests about a group that has a new coordinator.
+        A live node may never reply: older zmesh versions ignore requests about a group that has a new coordinator.
         """
         group.refused |= {node: True for node, has_reserved in group.asked.items() if not has_reserved}
         self._abort_attempt(group, now)

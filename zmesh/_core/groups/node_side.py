@@ -137,7 +137,10 @@ class NodeGroups:
         self.coordinator.node_gone(node, now)
 
     def load_changed(self, node: NodeID, load: dict[str, Any], now: float) -> None:
-        """Handle a member's gossiped load report. Oversized reports omit the resource amounts."""
+        """Handle a member's gossiped load report.
+
+        The report may lack the resource amounts, which its sender omits if the report would be too large.
+        """
         self.coordinator.waiting_elsewhere[node] = load.get("groups", ())
         if "available" in load:
             self.coordinator.load_changed(node, _units(load["available"]), _units(load.get("held", {})), now)

@@ -4,10 +4,10 @@
        |                |                  |
        '--no capacity, timeout, ReleaseBundles, death of the coordinator--> released
 
-A node commits only its own resources. If another group holds them, the node refuses at once. A group therefore never
-keeps one reservation while it waits for another group's reservation, which could cause a deadlock. If tasks hold the
-resources, the node waits until those tasks finish or release the resources. _core/groups/coordinator.py decides which
-node reserves which bundles.
+A node reserves only its own resources. If another group holds the resources that a request needs, the node refuses at
+once. A group therefore never keeps one reservation while it waits for another group's reservation, which could cause a
+deadlock. If tasks hold the resources, the node waits until those tasks finish or release the resources.
+_core/groups/coordinator.py decides which node reserves which bundles.
 
 If the coordinator of a detached group dies, the committed bundles are kept for ORPHAN_S seconds, so that a new
 coordinator can take them over.

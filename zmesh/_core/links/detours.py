@@ -14,8 +14,8 @@ from zmesh._wire.ids import NodeID
 from zmesh._wire.messages import Shape
 
 DETOUR_AFTER_S = 3.0  # time without a connection before a relay is used; connecting normally takes milliseconds
-# How long to use a relay before trying another. This allows for three retransmissions, because the first two may do no
-# more than open the connections to and from the relay.
+# How long to use a relay before trying another. This allows for three retransmissions, because the first two may be
+# lost while the connections to and from the relay are still being opened.
 NEXT_RELAY_S = 5.0
 GIVE_UP_S = 20.0  # a member is unreachable after this long with no connection and no progress through relays
 
@@ -34,7 +34,7 @@ class Detours:
     """Chooses a relay for each member to which this node has no direct connection.
 
     Args:
-        hosts: the other members, excluding the nodes of remote clients.
+        hosts: The other members that can act as relays, which are those that accept connections.
         give_up: Called with (member, now) if the link to a member makes no progress on any route.
         stalled: Called with (member, now) if the link to a member is connected but makes no progress.
     """

@@ -14,7 +14,7 @@ until the Switch arrives, which proves that the old route has drained. Higher la
 the link is disconnected, its frames travel on the old route inside Carry messages.
 
 A direct link ends when the client exits, or when either node declares the other dead. A frame is ignored if its link
-has ended or if its epoch is not 0.
+has ended. A direct link is never restarted, so its epoch is always 0, and frames with any other epoch are ignored too.
 """
 
 import random
@@ -34,8 +34,8 @@ Parcel = tuple[int, int, int, bool, PeerID, PeerID, bytes]  # epoch, seq, ack, m
 LinkName = bytes  # identifies a direct link at the remote node: LINK_NAME followed by the token
 LINK_NAME = b"\x03"
 LINK_NAME_BYTES = len(LINK_NAME) + TOKEN_BYTES
-# Maximum number of direct links per driver. Each link uses 4 of the driver's 1024 file descriptors. Further nodes are
-# reached through the driver's own node.
+# Maximum number of direct links per driver. Each link uses 4 file descriptors, and a process is often limited to 1024.
+# Further nodes are reached through the driver's own node.
 DIRECT_LINKS_MAX = 64
 # Maximum number of frames buffered until the Switch message arrives. Further frames are dropped, and the sender
 # retransmits them.
@@ -236,7 +236,8 @@ class OfferedLinks:
             return
         name = LINK_NAME + link.token
         # The Switch message must travel through the driver's node, so queue it on the link to that node now. A Send
-        # effect would be routed after `names` has changed, and would therefore take the direct link.
+        # effect would be carried out only after the next line has added the client to `names`, and would therefore take
+        # the direct link.
         self._links.send(client[:NODE_ID_BYTES], self._me, client, encode(Switch(link.token)), now)
         self.names[client] = name
         for parcel in link.take_held():

@@ -21,7 +21,8 @@ from zmesh._core.timers import Timers
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
 
 WINDOW_BYTES = 8 * 1024 * 1024  # limit on unacknowledged bytes; enough for a 50 ms round trip at 160 MB/s
-FRAGMENT_BYTES = 1024 * 1024  # limits head-of-line blocking by a large frame
+# Larger frames are split into fragments of this size, which are numbered and retransmitted separately.
+FRAGMENT_BYTES = 1024 * 1024
 # No further work is assigned to a node while its link has more than this many unsent bytes.
 CONGESTED_BYTES = 32 * 1024 * 1024
 ACK_DELAY_S = 0.02  # how long an acknowledgement is delayed, in case it can be sent together with a reply
@@ -32,9 +33,10 @@ RESEND_MAX_S = 2.0
 # The retransmission timeout, as a multiple of the round-trip time. The timeout is generous because an overloaded mesh
 # acknowledges late, and retransmissions would add to the load.
 RESEND_ROUND_TRIPS = 8
-ROUND_TRIP_GAIN = 1 / 8  # weight of a new sample. Source: RFC 6298
-# The connection is reopened after REDIAL_RESENDS retransmissions without progress. The number doubles each time,
-# because the peer may merely be overloaded, and a handshake adds to its load. REDIAL_RESENDS_MAX limits the doubling.
+ROUND_TRIP_GAIN = 1 / 8  # the weight of a new sample in the smoothed round-trip time. Source: RFC 6298
+# The connection is reopened after REDIAL_RESENDS retransmissions without progress. Each reopening doubles the number of
+# retransmissions before the next one, up to REDIAL_RESENDS_MAX, because the peer may merely be overloaded, and a
+# handshake adds to its load.
 REDIAL_RESENDS = 3
 REDIAL_RESENDS_MAX = 12
 RESEND_FRAMES = 16  # a timeout retransmits this many of the oldest frames, plus the newest
@@ -71,7 +73,9 @@ class Link:
     fragments: list[bytes] = field(default_factory=list)
     gap_reported: bool = False  # the sender has been told that the frame after `delivered` is missing
     ack_timer: int = 0
-    resend_timer: int = 0  # runs while frames are unacknowledged, and is usually left to expire afterwards
+    # The retransmission timer, set while frames are unacknowledged. It is usually not cancelled when they are
+    # acknowledged, since letting it expire is cheaper.
+    resend_timer: int = 0
     progress_s: float = 0.0  # when the current retransmission timeout began
     backoff_s: float = 0.0  # the doubled timeout after a retransmission; reset to 0 when a frame is acknowledged
     stalled_s: float = 0.0  # when the current series of retransmissions began
@@ -116,7 +120,8 @@ class Links:
     def _link(self, node: NodeID) -> Link:
         link = self._links.get(node)
         if link is None:
-            # Direct links always start at epoch 0, because their names are never reused.
+            # A name that is not a NodeID belongs to a driver's direct link. Such a link always starts at epoch 0,
+            # because its name is never reused.
             link = self._links[node] = Link(node, self._epoch if len(node) == NODE_ID_BYTES else 0)
         return link
 
@@ -225,7 +230,8 @@ class Links:
             return
         self._acknowledged(link, ack, now)
         if seq <= link.delivered:
-            self._send_ack(link)  # a duplicate, so our acknowledgement may have been lost
+            # The frame is a duplicate, so the sender may not have received our acknowledgement: repeat it.
+            self._send_ack(link)
             if self._detours is not None:
                 self._detours.repeated(node, now)
             return
@@ -266,8 +272,8 @@ class Links:
             link.unacked_bytes -= len(link.unacked.popleft().frame)
             progress = True
         if progress:
-            # A retransmission resets `progress_s`, so add the time that passed before the retransmission. That time is
-            # half of `backoff_s`.
+            # Measure the round trip from the first transmission. A retransmission has reset `progress_s`, so add the
+            # timeout that expired before it. That timeout is half of `backoff_s`, which was set to twice its value.
             waited_s = min(now - link.progress_s + link.backoff_s / 2, RESEND_MAX_S)
             self._round_trip_s += ROUND_TRIP_GAIN * (waited_s - self._round_trip_s)
             link.progress_s = now
@@ -310,7 +316,8 @@ class Links:
             self._closed.pop(node, None)
             link = self._links[node] = Link(node, epoch)
         elif epoch < link.epoch == self._epoch and link.open and not (link.last_seq or link.delivered):
-            # Announce our epoch, because the peer may still be using a link that this node has forgotten.
+            # The peer is using an older epoch, perhaps of a link that this node has since forgotten. Send an
+            # acknowledgement, which tells the peer the current epoch.
             self._send_ack(link)
         return link if link.open and epoch == link.epoch else None
 

@@ -2,8 +2,9 @@
 
 The updates are ordered by urgency. Among equally urgent updates, the newest comes first.
 
-The queue sees only each update's size and urgency. Source: memberlist #159, ALIVE before SUSPECT and DEAD, newest
-first.
+The queue sees only each update's size and urgency.
+
+Source: issue 159 of HashiCorp's memberlist, for sending ALIVE before SUSPECT and DEAD, and newer updates first.
 """
 
 from enum import IntEnum
@@ -11,7 +12,8 @@ from typing import Any
 
 from zmesh._core.members.limits import GossipLimits
 
-_FRAME_OVERHEAD = 64  # upper bound for the message code, cluster, node, seq and array header
+# The most bytes that a News frame needs besides its updates: message code, IDs, seq and array header.
+_FRAME_OVERHEAD = 64
 
 
 class Urgency(IntEnum):

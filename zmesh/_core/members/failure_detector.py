@@ -31,7 +31,8 @@ class Pulse:
     gap_s: float = 1.0  # mean interval between the member's messages
     spread_s: float = 0.1  # mean deviation of the interval from `gap_s`
     ping: int = 0  # number of the outstanding ping, or 0
-    # Whether the member is a remote client's node. Such members are ignored when this node judges its own connectivity.
+    # Whether the member is a guest, a node that only connects a remote program to the mesh. The silence of a guest is
+    # not taken as a sign that this node's own connection has failed.
     guest: bool = False
 
 
@@ -54,7 +55,8 @@ class FailureDetector:
         self._limits = limits
         self.pulses: dict[NodeID, Pulse] = {}
         self.suspicions: dict[NodeID, Suspicion] = {}
-        self.health = 0  # Lifeguard's local health score: 0 is healthy, and each point lengthens the timeouts
+        # This node's health score, as in Lifeguard: 0 is healthy, and each point lengthens the timeouts.
+        self.health = 0
         self._false_alarms: dict[NodeID, float] = {}  # when each former suspect turned out to be alive
         # Times of recent event loop lags.
         self._lags: deque[float] = deque(maxlen=limits.overload_factor_max * limits.false_alarms_per_step)
@@ -71,9 +73,9 @@ class FailureDetector:
         self.pulses[node] = Pulse(now)
 
     def watch_guest(self, guest: NodeID, now: float, *, ours: bool) -> None:
-        """Start or stop monitoring a remote client's node.
+        """Start or stop monitoring a guest, a node that only connects a remote program to the mesh.
 
-        The client's node is monitored only if `ours` is true, which means that this node relays its traffic.
+        A guest is monitored only by the node that relays its traffic. `ours` says whether that is this node.
         """
         if not ours:
             self.unwatch(guest)
@@ -188,8 +190,8 @@ class FailureDetector:
 
         Args:
             members: The size of the mesh, including this node.
-            guest: Whether the suspect is a remote client's node. Such a node is monitored only by its relay, and needs
-                time to find a new relay.
+            guest: Whether the suspect only connects a remote program to the mesh. Such a node is monitored only by the
+                member that relays its traffic, and needs time to find a new relay.
         """
         limits = self._limits
         if guest:

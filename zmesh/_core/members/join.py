@@ -71,8 +71,8 @@ class Joiner:
     def refused(self, message: JoinRefused) -> None:
         """Report that a member has refused this node's request to join."""
         if message.to == self._members.me.node and not self.joined:
-            # A member that sends no version uses protocol 1. A refusal in that protocol does not name the conflicting
-            # zmesh versions, so build the explanation locally.
+            # A member that sends no version runs the first release, whose refusal does not name the conflicting zmesh
+            # versions. Build a message that does.
             why = message.why if message.version else different_release(__version__, FIRST_VERSION)
             self._effects.append(Joined(refused=why))
 

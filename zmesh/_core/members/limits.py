@@ -12,7 +12,8 @@ class GossipLimits:
 
     # Heartbeats and gossip updates.
 
-    # A heartbeat also carries the node's load, for work stealing. Source: ZRE and memberlist probe once a second.
+    # Interval between heartbeats. A heartbeat also carries the node's load, which other nodes use to offer it
+    # resources. Source: ZeroMQ's ZRE protocol and HashiCorp's memberlist both probe once a second.
     heartbeat_s: float = 1.0
     # Random variation, as a fraction of the heartbeat interval. It keeps nodes that start together from publishing in
     # step.
@@ -24,7 +25,8 @@ class GossipLimits:
     # receiver's cost depends mostly on the number of frames.
     frame_bytes_max: int = 8000
     queue_max: int = 4096  # maximum number of gossip updates waiting to be published. Source: Serf's queue cap
-    # Rate limit on a node's gossip updates, so that a burst cannot starve heartbeats. Source: memberlist #159.
+    # Limit on the gossip updates that a node publishes per second, so that a burst of updates cannot delay its
+    # heartbeats. Source: memberlist issue 159.
     rumours_per_s: float = 200.0
     # Maximum size of a member table row, which must fit in a frame. Source: memberlist allows 512 B of metadata.
     row_bytes_max: int = 1000
@@ -34,18 +36,20 @@ class GossipLimits:
     # Interval at which a node announces its unmet resource demand again, in case a node that can serve the demand has
     # joined.
     backlog_repeat_s: float = 3.0
-    # How many announcements of unmet resource demand a node forwards at a time for the same job and resource shape.
+    # A node forwards the announcements of unmet resource demand from at most this many members at a time, for each
+    # combination of job and resource shape.
     backlogs_passed_on: int = 3
-    load_floods: int = 2  # a major change of load is broadcast this many times, because PUB may drop a message
-    # Nodes take turns to broadcast their load. If a node's load has changed only slightly, the node uses only one out
-    # of this many turns.
+    load_floods: int = 2  # a major change of load is broadcast this many times, because a PUB socket may drop a message
+    # Nodes take turns to broadcast their load. A node whose load has changed only slightly broadcasts it just once in
+    # this many of its turns.
     minor_change_turns: int = 32
 
     # The partial view: the members whose gossip a node subscribes to.
     view_all: int = 12  # in a mesh of up to this many members, each node subscribes to all others
     # In a larger mesh, each node subscribes to log2 N plus this many members. Source: HyParView's log n + c.
     view_extra: int = 4
-    # Interval at which a node replaces one subscription at random. PUB/SUB gossip has no other source of randomness.
+    # Interval at which a node replaces one of its subscriptions at random. Without this, gossip would always travel
+    # along the same paths.
     shuffle_s: float = 30.0
     shuffle_jitter: float = 0.5
 
@@ -58,12 +62,14 @@ class GossipLimits:
     # The minimum suspicion timeout is this value multiplied by log10 N. Source: memberlist's SuspicionMult is 4, but 3
     # is enough to survive a 5 s network outage.
     suspicion_s: float = 3.0
-    suspicion_max_factor: float = 6.0  # Source: memberlist SuspicionMaxTimeoutMult
+    # An unconfirmed suspicion lasts this many times the minimum timeout. Source: memberlist SuspicionMaxTimeoutMult.
+    suspicion_max_factor: float = 6.0
     # The suspicion timeout reaches its minimum when this many other nodes have confirmed the suspicion. Source:
     # memberlist uses SuspicionMult minus 2.
     confirmations: int = 2
     small_mesh_members: int = 3  # in a mesh of up to this size, no other node needs to confirm a suspicion
-    # Suspicion timeout of a remote client's node, which may be changing networks or finding a new relay.
+    # Suspicion timeout of a guest, a node that only connects a remote program to the mesh. It is long because a guest
+    # may be changing networks, or looking for a new member to relay its traffic.
     guest_s: float = 25.0
     fast_s: float = 1.0  # suspicion timeout if a connection was refused and another node confirms the suspicion
     vouch_s: float = 1.0  # minimum interval between reports that the same suspect is alive
@@ -74,7 +80,8 @@ class GossipLimits:
     # If most monitored members are silent for this long, a node assumes a network partition. By then, the other members
     # have declared the node dead.
     alone_s: float = 8.0
-    # The worst local health score. Source: Lifeguard, memberlist AwarenessMaxMultiplier.
+    # The upper limit of a node's local health score. The score rises when the node appears to be slow, and lengthens
+    # its timeouts. Source: Lifeguard, memberlist AwarenessMaxMultiplier.
     health_max: int = 8
     # False alarms (mistaken suspicions) and event loop lags are signs of overload. Each is remembered for this long.
     false_alarm_s: float = 20.0
@@ -93,7 +100,8 @@ class GossipLimits:
     anti_entropy_s: float = 10.0
     anti_entropy_jitter: float = 0.2
     ask_s: float = 1.0  # minimum interval between digests to a member whose gossip was missed
-    redial_s: float = 10.0  # interval for contacting a dead member. Source: Serf ReconnectInterval 30 s, shortened
+    # Interval between attempts to contact a dead member. Source: Serf uses 30 s (ReconnectInterval).
+    redial_s: float = 10.0
     seed_s: float = 30.0  # interval for contacting a seed. Source: Serf
     # After a seed departs, its address is contacted frequently for this long, in case the seed restarts.
     restart_s: float = 900.0
@@ -103,7 +111,7 @@ class GossipLimits:
     dead_max: int = 1000
     # How long the row of a member that has left is kept. No gossip update circulates for longer than this.
     tombstone_s: float = 3600.0
-    members_max: int = 20_000  # twice the largest mesh simulated
+    members_max: int = 20_000  # maximum size of the member table; twice the size of the largest mesh simulated
 
     # Joining and leaving.
     join_retry_s: float = 1.0
@@ -113,11 +121,11 @@ class GossipLimits:
     # The maximum random delay before a join request is retried is this value multiplied by the number of nodes. Serving
     # 1,000 joins costs a seed 3 s of CPU time.
     join_jitter_per_member_s: float = 0.005
-    # Maximum number of join requests served per `push_pull_window_s`. Source: memberlist #158, which set a limit of 128
-    # after 3,000 concurrent joins proved fatal.
+    # Maximum number of join requests that a seed serves per `push_pull_window_s`. Each is answered with the whole
+    # member table. Source: memberlist issue 158, which set a limit of 128 after 3,000 concurrent joins proved fatal.
     push_pulls_max: int = 32
     push_pull_window_s: float = 0.5
     busy_addresses: int = 3
     rows_bytes_max: int = 48 * 1024  # member table rows are split into messages of about this size; the limit is 64 KiB
-    leave_s: float = 1.0  # Source: Serf LeavePropagateDelay
+    leave_s: float = 1.0  # how long a leaving node keeps announcing its departure. Source: Serf LeavePropagateDelay
     leave_times: int = 3

@@ -78,8 +78,8 @@ class Loads:
         # shapes.
         self._backlogs: dict[NodeID, tuple[float, list[Any]]] = {}
         # Load reports to forward with the next heartbeat, as (seq, load, urgent) by member. A report that a backlog has
-        # started or ended keeps its urgent flag. Otherwise receivers would flood it like any other change, and exceed
-        # the rate limit.
+        # started or ended is marked as urgent even though it has waited here. Receivers forward an urgent report only
+        # selectively, but would forward an unmarked one to the whole mesh and so exceed the rate limit.
         self._batch: dict[NodeID, tuple[int, dict[str, Any], bool]] = {}
         self._floods_due = 0  # how many more times this node's load must be flooded
         self._has_changed = False  # this node's load has changed since it was last flooded
@@ -94,8 +94,8 @@ class Loads:
             if packed_bytes(load) <= limits.load_bytes_max:
                 break
             load = {name: value for name, value in load.items() if name not in dropped}
-        # With many custom resources, the report may be too large even with one backlog entry. Omit the resource
-        # amounts.
+        # With many custom resources, the report may be too large even with only one backlog entry. In that case, omit
+        # the resource amounts.
         if packed_bytes(load | {"backlog": backlog[:1]}) > limits.load_bytes_max:
             load = {name: value for name, value in load.items() if name not in ("available", "held")}
         while backlog and packed_bytes(load) > limits.load_bytes_max:
@@ -128,7 +128,8 @@ class Loads:
         if self.own.get("backlog") and now - self._published_s >= limits.backlog_repeat_s:
             self._published_s = now
             self._forward(self._members.me.node, seq, self.own, True, now)
-        # Members take turns to broadcast, because a job changes the load of all members at the same moment.
+        # Members take turns to broadcast. A job changes the load of all members at the same moment, so they would
+        # otherwise all broadcast at once.
         period_s = self._members.living / limits.load_changes_per_s
         if self._next_flood_s is None:
             phase = self._rng.random()
@@ -163,7 +164,7 @@ class Loads:
         self._seen[node] = seq
         if self.take(node, load, seq, now):
             parsed: dict[str, Any] | None = self._members[node].load
-        else:  # a heartbeat may have overtaken this report, but other members still need the report
+        else:  # this node already has the load from a heartbeat, but must still forward the report
             parsed = parse_load(load, self._limits.load_bytes_max) if self._members[node].alive else None
         if parsed is None or self._forward_backlog(node, seq, parsed, now):
             return

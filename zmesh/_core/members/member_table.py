@@ -20,7 +20,7 @@ from zmesh._wire.ids import NodeID
 
 _WORD = 2**64 - 1
 _RANK = (0, 2, 3, 1, 4)  # precedence of ALIVE, SUSPECT, DEAD, LEAVING, LEFT at the same incarnation
-_DRAWS = 16  # random draws before falling back to a scan; half of a table may be dead
+_DRAWS = 16  # how many random members `pick` tries before scanning the whole table; many of them may be dead
 
 
 def _canonical(value: Any) -> str:
@@ -103,8 +103,8 @@ class Members(Mapping[NodeID, Member]):
         self._added: list[NodeID] = []  # sorted IDs of the members that are in `_own` but not in the base table
         self._addresses: dict[tuple[str, int], NodeID] = {}  # the node last seen at each address, for rows in `_own`
         self.buckets = list(self._base.buckets)
-        # `living` counts the live members, except the nodes of remote clients. `guests` counts the live nodes of remote
-        # clients.
+        # `guests` counts the live members that only connect a remote program to the mesh. `living` counts all other
+        # live members.
         self.living, self.guests = self._base.living, self._base.guests
         self.dead: dict[NodeID, float] = {}  # when each DEAD member was marked dead, oldest first
         self.left: dict[NodeID, float] = {}  # when each LEFT member left, oldest first
@@ -150,7 +150,7 @@ class Members(Mapping[NodeID, Member]):
         return self.me.address == row.address or self._addresses.get(row.address, row.node) != row.node
 
     def guests_of(self, relay: NodeID) -> list[Row]:
-        """Return the rows of the live remote clients that send their traffic through the given relay."""
+        """Return the rows of the live guest nodes that send their traffic through the given relay."""
         if not self.guests:
             return []
         return [member.row for member in self.values() if member.alive and member.row.relay == relay]
@@ -170,7 +170,7 @@ class Members(Mapping[NodeID, Member]):
     def before(self, count: int) -> list[NodeID]:
         """Return the `count` living members that precede this node on the ring of IDs, nearest first.
 
-        The nodes of remote clients are skipped.
+        Guest nodes are skipped, because they accept no connections and so cannot be subscribed to.
         """
         predecessors: list[NodeID] = []
         position = int.from_bytes(self.me.node, "big")

@@ -200,7 +200,10 @@ class Membership:
         self._timers.set(now + seconds * self._rng.uniform(1 - jitter, 1 + jitter), fire)
 
     def set_relay(self, relay: NodeID, now: float) -> None:
-        """Set the member that relays this node's traffic to all other members. Used only on a remote client's node."""
+        """Set the member that relays this node's traffic to all other members.
+
+        Only a guest has a relay. A guest connects a remote program to the mesh, and accepts no connections.
+        """
         if relay != self.me.relay:
             self.detector.unwatch(self.me.relay)
             self.set_meta(self.me.meta | {"relay": relay}, now)
@@ -411,8 +414,8 @@ class Membership:
             self._effects.append(MemberDown(row.node, IT_LEFT if row.state == LEFT else why))
             if row.address in (*self._seeds, self._joined_at) and not (row.relay or self.me.relay):
                 self._await_restart(row.address, now + self._limits.restart_s, now)
-            # This member may have been the relay of remote clients. Suspect those clients until they announce a new
-            # relay.
+            # This member may have relayed the traffic of guest nodes, which no other member monitors. Suspect those
+            # guests until they announce a new relay.
             for guest in self.members.guests_of(row.node):
                 self._suspicions.accused(guest, self.me.node, 0, False, now)
 
@@ -472,7 +475,8 @@ class Membership:
             address = member.row.address
         if message.answer and address is not None:
             self._anti_entropy.send_rows(sender, address, list(message.buckets), answer=False)
-        # If the sender is still not in the member table, its protocol version is incompatible, so the join has failed.
+        # The last Rows message completes a join. But if the sender is still not in the member table, its row was
+        # rejected for an incompatible protocol version, and this node has not joined.
         if not message.more and member is not None and self._joiner.answered():
             self._joined_at = address
             self._anti_entropy.sync_soon(now)
@@ -482,8 +486,8 @@ class Membership:
         if row is None or row.node != sender:
             self._warn("Digest")
             return
-        # Ignore a digest from an incompatible protocol version. A remote client would mistake a reply for acceptance of
-        # its join request.
+        # Ignore a digest from a node with an incompatible protocol version. A guest node sends a digest while it is
+        # joining, and would take any reply to mean that it has been accepted.
         if row_major(row) != GOSSIP_MAJOR:
             return
         known = self.members.get(sender)
@@ -530,7 +534,8 @@ class Membership:
         if message.accused >= 0:
             self._refute(message.accused, now)
         member = self.members.get(sender)
-        if member is not None and member.row.state == DEAD:  # the sender is alive, so prompt it to refute its death
+        # This node considers the sender dead, so prompt it to announce that it is alive.
+        if member is not None and member.row.state == DEAD:
             self._sender.send_to(sender, Ping(self._cluster, self.me.node, sender, 0, member.row.inc))
         if message.number:
             pong = Pong(self._cluster, self.me.node, sender, message.number, self._sender.seq, self.me.inc)

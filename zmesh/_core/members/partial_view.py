@@ -55,7 +55,7 @@ class PartialView:
     def size(self) -> int:
         """The number of members to subscribe to.
 
-        The number is 0 on a remote client's node, which receives gossip from its relay without subscribing.
+        The number is 0 on a guest node, which gets all gossip from the member that relays its traffic.
         """
         if self._members.me.relay:
             return 0
@@ -114,8 +114,8 @@ class PartialView:
     def welcome(self, nodes: list[NodeID], now: float) -> None:
         """Subscribe to a random sample of new members, so that they have subscribers without waiting for `shuffle`.
 
-        The members are sampled as a batch. If they were added one by one, most new subscriptions would be replaced as
-        soon as they had connected.
+        The members are sampled as a batch. If they were added one by one, each would replace a random subscription,
+        often one that had only just been opened for an earlier member of the batch.
         """
         size, living = self.size, self._members.living
         if 0 < size < living:

@@ -46,7 +46,7 @@ class Suspicions:
         self._vouched: dict[NodeID, float] = {}  # when this node last reported each suspect as alive
         # For each former suspect, the sequence number that proved it alive, and the time of that proof.
         self._acquitted: dict[NodeID, tuple[int, float]] = {}
-        self._connecting_s: dict[NodeID, float] = {}  # when each member joined or last changed its key
+        self._connecting_s: dict[NodeID, float] = {}  # when each member joined or last changed its encryption key
 
     def connecting(self, node: NodeID, now: float) -> None:
         """Start the grace period of a member that is new or has a new key. It may be silent while it connects."""
@@ -75,8 +75,8 @@ class Suspicions:
 
     def accuse(self, node: NodeID, now: float, *, refused: bool) -> None:
         """Start suspecting a member. `refused` is true if its port is closed, and false if it is merely silent."""
-        # A remote client's node monitors only its relay. Any member can act as the relay, so the node reconnects
-        # instead of raising a suspicion.
+        # A guest node monitors only the member that relays its traffic. Any other member can take that role, so a guest
+        # reconnects instead of reporting its relay as suspected.
         if self._members.me.relay:
             self._sender.redial(node)
             return
@@ -106,7 +106,8 @@ class Suspicions:
             if row.state != LEAVING:
                 self._members.put(row.at(row.inc, SUSPECT), now)
         if refused and not suspicion.refused:
-            suspicion.refused = True  # this shortens the timeout, however many nodes have confirmed the suspicion
+            # A closed port shortens the timeout, so forward this report even if its accuser is already known.
+            suspicion.refused = True
         elif accuser in suspicion.accusers or len(suspicion.accusers) > self._limits.confirmations:
             return
         suspicion.accusers[accuser] = True

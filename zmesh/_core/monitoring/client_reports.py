@@ -392,7 +392,7 @@ def _matches_filters(row: PendingTask | FailedTask, filters: dict[str, Any]) -> 
 
 
 class _PendingReply:
-    """A query reply that is delayed while wait reasons are looked up. `missing` is the number of lookups."""
+    """A query reply that is delayed until `missing` lookups of why tasks are waiting have finished."""
 
     def __init__(self, missing: int, send: Callable[[], None]) -> None:
         self._missing = missing

@@ -35,12 +35,14 @@ PROFILE_S_MAX = 60.0
 EXPLAIN_TIMEOUT_S = 2.0
 LEVEL_TIMEOUT_S = 0.5  # added to a query's timeout for each level of nodes that it is forwarded through
 SKEW_S = 2.0  # clock skew between hosts is corrected only if it exceeds this
-# Each node may return this many rows of each kind, regardless of how many nodes are queried.
+# A forwarded query's row limit is divided among the nodes, but each may return at least this many rows of each kind.
 FORWARDED_LIMIT_MIN = 50
 QUERIES_MAX = 256  # the maximum number of concurrent queries; further queries are refused
 _CLIENT_KINDS = [cls.KIND for cls in CLIENT_ROWS]
 TASK_ID_BYTES = PEER_ID_BYTES + 8  # the length of a task ID: owner and sequence number
-_STACKS = bytes(1)  # a fake peer ID in _PendingQuery.waiting, which delays the reply until stack traces are read
+# A fake peer ID. It is put in _PendingQuery.waiting while stack traces are being read, so that the query waits for them
+# as it would for a peer's reply.
+_STACKS = bytes(1)
 
 
 @dataclass(slots=True)
@@ -194,8 +196,8 @@ class NodeMonitoring:
     def _reply(self, number: int, now: float) -> None:
         pending = self._pending.pop(number)
         self._timers.cancel(pending.timer)
-        # For SKIP_LATE_CLIENT_S, later queries skip the clients that timed out. Nodes that timed out are added to this
-        # table too, but a later query removes them.
+        # For SKIP_LATE_CLIENT_S seconds, later queries skip the clients that have timed out. This also adds the nodes
+        # that have timed out, which is harmless: the next query keeps only the entries of live clients.
         self._late |= dict.fromkeys(pending.waiting, now + SKIP_LATE_CLIENT_S)
         rows, more = merge(pending.rows, pending.query.limit)
         silent = [*pending.silent, *map(_late, pending.waiting.values())]

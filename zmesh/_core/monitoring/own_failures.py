@@ -11,7 +11,7 @@ from zmesh._core.records import Task
 from zmesh._core.timers import Timers
 
 KEPT_MAX = 200
-TEXT_MAX = 1000  # characters
+TEXT_MAX = 1000  # error messages are truncated to this many characters
 # The error types to record. To avoid duplicate reports, this list omits the errors that workers and nodes record.
 NOT_RUN = (
     "TaskUnschedulableError",

@@ -119,7 +119,8 @@ def _merge_metrics(rows: list[MetricSample], limit: int) -> tuple[list[MetricSam
             total.value = row.value if row.metric_type == "gauge" else total.value + float(row.value)
             total.updated_at = row.updated_at
     kept = list(merged.values())
-    # Truncate in a fixed order, so that every query omits the same series. Histograms are kept or omitted whole.
+    # Sort before truncating, so that every query omits the same series. The rows of one histogram sort together, and
+    # are either all kept or all omitted.
     if len(kept) > limit:
         kept.sort(key=_series_order)
         first_omitted = _series_order(kept[limit])

@@ -8,8 +8,8 @@ from zmesh._wire.ids import PeerID
 Writer = tuple[PeerID, int, str]  # (worker, stream, prefix of its lines)
 
 ERASED = "\r\x1b[K"  # clears the current line. Source: ECMA-48, "erase in line"
-# The maximum number of unfinished progress bars that are tracked. A bar that is no longer tracked may be displayed as
-# an empty line.
+# The maximum number of unfinished progress bars whose text is remembered. If a forgotten bar finishes without another
+# update, its final line is displayed empty.
 BARS_MAX = 1024
 
 
@@ -29,7 +29,7 @@ class Screen:
         if writer != self.last:
             begin, text = self.end() + prefix, text.lstrip("\r") or "\n"
         text = text.replace("\r\n", "\n")
-        if text.endswith("\r"):  # otherwise a progress bar's next update would overwrite the prefix
+        if text.endswith("\r"):  # end the line, or a progress bar's next update would overwrite the prefix
             text = f"{text[:-1]}\n"
         self.last = None if text.endswith("\n") else writer
         return begin + text[:-1].replace("\n", f"\n{prefix}").replace("\r", f"\r{prefix}") + text[-1:]

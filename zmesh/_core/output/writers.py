@@ -10,8 +10,8 @@ from itertools import chain, repeat
 
 from zmesh._wire.ids import PeerID
 
-# The maximum number of tracked workers. The same limit applies to notified clients. If a worker or client is evicted,
-# output may be delayed, but it is never lost.
+# The maximum number of workers whose output is tracked, and of clients whose last notification is remembered. Beyond
+# it, old entries are dropped. Output may then be displayed after the result, but it is never lost.
 KNOWN_MAX = 1024
 
 

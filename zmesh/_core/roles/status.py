@@ -178,7 +178,8 @@ class NodeStatus:
         backlog = [({f"{BUNDLE}@{group.hex()}": 1}, overflow, b"") for group, overflow in groups.items()]
         largest_first = sorted(others, key=lambda key: -others[key])
         backlog += [(dict(needs), min(others[needs, job], COUNT_MAX), job) for needs, job in largest_first]
-        guests = list(self._host.guests().values())  # the autoscaler also starts hosts for remote clients' work
+        # Include the work of the guest nodes that this node relays, so that the autoscaler starts hosts for it too.
+        guests = list(self._host.guests().values())
         stalled = self._stalled([entry for load in guests for entry in load.get("stalled", ())])
         optional = {
             "stalled": stalled,
@@ -204,7 +205,7 @@ class NodeStatus:
     def _work(self, others: list[list[Any]]) -> list[list[Any]]:
         """Return [needs, tasks, seconds] for the resource shapes with the most queued work.
 
-        The totals cover this node's queues and the remote clients' queues, which are passed in `others`.
+        The totals cover this node's queues and those in `others`, which come from the guest nodes that it relays.
         """
         own = [queued for queued in self._matchmaking.own() if queued.tasks and not group_of(queued.shape)]
         sums: dict[ShapeKey, QueuedWork] = {}
@@ -218,7 +219,7 @@ class NodeStatus:
     def _stalled(self, others: list[list[Any]]) -> list[list[Any]]:
         """Return [needs, seconds, actors] for the queues that have been stalled the longest.
 
-        This covers this node's queues and the remote clients' queues, which are passed in `others`.
+        This covers this node's queues and those in `others`, which come from the guest nodes that it relays.
         """
         own = [
             queue

@@ -39,7 +39,8 @@ from zmesh._wire.messages.waiting import (
 # How long to wait for the reply to a query. A live peer can also time out, if its user code holds the GIL.
 REPLY_TIMEOUT_S = 1.0
 INPUTS_MAX = 1000  # the maximum number of dependencies to examine when looking for a running task
-NODES_MAX = 8  # the maximum number of nodes to query about one wait; not applied to placement groups
+# The maximum number of nodes to ask about one wait, except for a placement group, where all nodes are asked.
+NODES_MAX = 8
 CHAIN_MAX = 16  # the longest chain of forwarded queries
 
 
@@ -153,7 +154,7 @@ class Reasons:
         Actor calls are ignored, because only the actor knows whether a call has started.
         """
         todo: list[Entry] = [task]
-        for entry in todo:  # the list grows during iteration
+        for entry in todo:  # a breadth-first search: dependencies are appended to `todo` during the loop
             maker = self._tasks.producer_of(entry)
             if maker is not None and maker.state == LEASED and type(maker) is not MethodCall:
                 return True
@@ -167,7 +168,8 @@ class Reasons:
         while True:
             task = self._tasks.producer_of(entry)
             if entry is not first and type(task) is MethodCall and task.state == QUEUED:
-                task = task.actor.creation  # the chain may continue through the arguments of the constructor
+                # A queued call may be waiting for its actor, whose constructor may in turn be waiting for arguments.
+                task = task.actor.creation
             if task is None or task.state != WAITING or task.inputs is None:
                 break
             pending = next((dep for dep in task.inputs.deps if dep.status == PENDING), None)
@@ -208,7 +210,7 @@ class Reasons:
         bundles = self._groups.bundles(group)
         if not bundles or text.endswith(GAVE_UP):
             then(Reason(text, STUCK, group), now)
-        else:  # the largest bundle is the most likely one to lack resources
+        else:  # ask who holds the resources of the largest bundle, the most likely one to lack them
 
             def surveyed(reason: Reason, at: float) -> None:
                 is_known = text.endswith(HELD_BY_GROUPS) or (text.endswith(NOT_FREE) and not reason.cause)
@@ -391,7 +393,7 @@ class _Survey:
             total for total in victim.totals if group or all(amount_of(n, total) >= a for n, a in self._needs.items())
         ]
         self._sample = f"on {NODES_MAX} of {len(fit)} nodes, " if len(fit) > NODES_MAX and not group else ""
-        if not group:  # a client does not know where a group's bundles are, so a sample could miss them all
+        if not group:  # for a group, ask all nodes: a client does not know which of them hold the bundles
             fit = fit[:NODES_MAX]
         self._totals = [victim.groups[group]] if group else fit
         self._rows: list[Row] = []

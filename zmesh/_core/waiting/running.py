@@ -40,8 +40,8 @@ class RunningReasons:
 
         def reply(reason: Reason, at: float) -> None:
             del at
-            # Report a running call as RUNS unless it is deadlocked, because this process issues its own warning about
-            # whatever blocks the call.
+            # If the queried call is the one running, report it as making progress (RUNS) unless it is deadlocked. This
+            # process warns the user itself about whatever blocks that call, so the requester should not warn too.
             how = (
                 reason.how
                 if reason.how in (DEADLOCK, DEADLOCK_REPORTED_ELSEWHERE)

@@ -67,7 +67,8 @@ class Stalls:
                 times[:] = started_at, due_at
                 self._inspect(waiter, now)
             next_s = min(next_s, due_at)
-        if next_s < inf:  # the interval doubles, so a wait of several hours causes few wake-ups
+        # A wait is next inspected when its duration has doubled, so even a wait of hours causes few wake-ups.
+        if next_s < inf:
             self._timer = self._timers.set(next_s, self._check_waits)
 
     def _inspect(self, waiter: Any, now: float) -> None:
