@@ -468,7 +468,8 @@ class Thief:
     ) -> None:
         self.peer = peer
         self.is_remote = is_remote  # whether the worker is on another host
-        self.accepts_renamed = False  # see messages.Steal
+        # Whether the worker understands the short form of a renamed function spec; see messages.Work.
+        self.accepts_renamed = False
         self.epoch = epoch
         self.queue = queue
         self.credit_s = credit_s
@@ -577,7 +578,7 @@ class TaskQueue:
         self.head_s = 0.0  # when the task `head` was first seen at the front of the queue
         # When the first unbatched task was sent; used to estimate the run time until the first result arrives.
         self.first_s: float | None = None
-        # The function spec of the last task queued; requests for workers take their job from it.
+        # The function spec of the most recently queued task. Requests for workers are made on behalf of its job.
         self.spec: Spec | None = None
 
 

@@ -288,7 +288,7 @@ class Autoscaler:
         stalls = [item for status in statuses if status.is_active for item in status.stalls]
         groups = self._note_groups(statuses, now)
         for pool in led_pools:
-            # This node is taking over, and the previous leader may already have run the start commands.
+            # If this node is taking over, the previous leader may already have run the start commands.
             if pool.keepers[0] != self._node:
                 self._begun |= {(pool.name, host.number): ORDERED for host in _hosts(pool) if host.state == ORDERED}
             preferred = [item for item in self.known.values() if item.name < pool.name and self._can_grow(item)]

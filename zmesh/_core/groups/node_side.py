@@ -32,8 +32,8 @@ from zmesh._wire.messages.groups import (
     WatchGroup,
 )
 
-# For this long after being assigned to a client, a worker does not count as idle, because its first task may be in
-# flight.
+# A worker does not count as idle until this many seconds after it was assigned to a client, because its first task may
+# still be on its way.
 FRESH_S = 0.02
 LEAVE_S = 2.0  # a worker that is still in a removed bundle after this time is killed, even if it is idle
 EVICT_S = 0.05  # how often workers in removed bundles are checked again, since an idle worker may have started a task

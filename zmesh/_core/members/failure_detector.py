@@ -44,7 +44,7 @@ class Suspicion:
     seq: int  # the last sequence number that the first accuser received from the suspect
     since_s: float
     accusers: dict[NodeID, bool] = field(default_factory=dict)
-    refused: bool = False  # some node found the suspect's port closed
+    refused: bool = False  # whether any node has found the suspect's port closed
     timer: int = 0
 
 

@@ -534,7 +534,7 @@ class Membership:
         if message.accused >= 0:
             self._refute(message.accused, now)
         member = self.members.get(sender)
-        # This node considers the sender dead, so prompt it to announce that it is alive.
+        # If this node considers the sender dead, prompt the sender to announce that it is alive.
         if member is not None and member.row.state == DEAD:
             self._sender.send_to(sender, Ping(self._cluster, self.me.node, sender, 0, member.row.inc))
         if message.number:

@@ -134,7 +134,7 @@ class Reconciliation:
         """Compare a holder's reported counts with this node's. Repair repeated mismatches, and record new ones."""
         if not self._alive(holder):
             return
-        reported = summed(objects)  # a holder that runs an earlier release may repeat an ID
+        reported = summed(objects)  # add up duplicates: a holder that runs an earlier release may list an object twice
         counted = self._counts(holder)
         before = self._mismatches.pop(holder, {})
         mismatches: dict[ObjectID, Mismatch] = {}

@@ -259,7 +259,8 @@ class TaskLeases:
             return
         charged = thief.leased.get(message.seq) if message.owner == self._references.me else None
         if type(charged) is Creation and message.over and charged.outputs:
-            self._victim.returned(thief, charged)  # the actor exited cleanly; only its last message is lost
+            # The actor has exited normally, but the message that says so was lost with the worker.
+            self._victim.returned(thief, charged)
             self._tasks.resolve(charged, INLINE, None)
             charged = None
         elif message.over and charged is not None and charged.spec.max_retries:

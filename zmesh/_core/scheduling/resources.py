@@ -107,7 +107,7 @@ class Resources:
     """The resource accounting of one node."""
 
     def __init__(self, total: Shape) -> None:
-        self.total = dict(total)  # excludes the resource names of bundles
+        self.total = dict(total)  # unlike `available`, this has no entries for placement group bundles
         self.available = dict(total)
         self.held: Shape = {}  # the part of the total that is reserved for bundles
         self.bundles: dict[tuple[bytes, int], Bundle] = {}

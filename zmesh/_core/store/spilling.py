@@ -39,7 +39,7 @@ UNMAP_TIMEOUT_S = 0.3
 # initial delay applies while a request is waiting for space.
 BUSY_S = 0.25
 BUSY_MAX_S = 60.0
-DISK_RETRY_S = 0.5  # the pause in writing after a disk error
+DISK_RETRY_S = 0.5  # after a disk error, no segment is written to disk for this many seconds
 POLL_INTERVAL_S = 0.05
 # The disk counts as hung if a write takes longer than DISK_HANGS_S + size / SLOW_DISK_BYTES_PER_S.
 DISK_HANGS_S, SLOW_DISK_BYTES_PER_S = 25.0, 2e6

@@ -92,7 +92,7 @@ class Running:
         if len(record) == TASK_FIELDS:
             self.seq, self.attempt, spec_index, self.depth, self.args = record
             self.deps = ()
-        else:  # a newer release may append fields
+        else:  # the record has dependencies; ignore any further fields, which a newer release may append
             self.seq, self.attempt, spec_index, self.depth, self.args, self.deps = record[:6]
         self.victim = victim
         self.spec = specs[spec_index]

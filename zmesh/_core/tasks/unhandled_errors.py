@@ -64,7 +64,7 @@ class UnhandledErrors:
         """Handle the release of a failed object's last reference, reporting the error if it was never retrieved."""
         task = self._task_of(entry)
         if task is not None and not held(task):
-            # The object was shared with another process, which may have retrieved the error.
+            # Do not report the error if the object was shared, because another process may have retrieved it.
             if task.share is not None and task.share.promoted:
                 self._tasks.pop(task.seq, None)
             self._report(_dead_actor(task) or task.seq)
