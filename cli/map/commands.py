@@ -33,8 +33,8 @@ def run_commands(words: Sequence[str], settings: Settings, submitter: Submitter)
     options = RunOptions(
         slots=submitter.slots,
         queue_ahead=not (plan.template.needs_slot or settings.delay or settings.jobs or settings.halt != "never"),
-        # Batch jobs only if they all run on this host. If a remote host died, there would be no way to know which jobs
-        # of its batch had started.
+        # Send several jobs to a worker at once only if all jobs run on this host. If a remote host died, there would be
+        # no way to know which jobs of its batch had started.
         batches=settings.halt == "never" and not one_by_one and not submitter.live and submitter.on_origin,
         keep_order=settings.keep_order,
         live=submitter.live,

@@ -6,7 +6,8 @@ import re
 
 from zmesh.exceptions import ConfigError
 
-FAILED_MAX = 101  # the highest failure count used as an exit code; shells reserve the codes above 125
+# The exit code is the number of failed jobs, up to this limit, as in GNU parallel. Shells reserve the codes above 125.
+FAILED_MAX = 101
 # A percentage in --halt applies only after this many jobs have finished, because a smaller sample is not meaningful.
 PERCENT_MIN_JOBS = 3
 _SYNTAX = r"(now|soon),(fail|success|done)=(\d+)(%?)"

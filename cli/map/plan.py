@@ -24,7 +24,7 @@ from .settings import Settings
 
 T = TypeVar("T")
 
-_BLOCK_ARGUMENTS = [""]  # jobs of --pipe and --pipepart have one empty argument
+_BLOCK_ARGUMENTS = [""]  # the argument list for --pipe and --pipepart jobs, which get their data on standard input
 _ESCAPES = {"n": "\n", "t": "\t", "0": "\0", "r": "\r", "\\": "\\"}
 
 
@@ -235,7 +235,8 @@ class Plan:
         if not os.path.isfile(path):
             raise ConfigError(f"--pipepart {path}: not a regular file; use --pipe to read it from standard input")
         size = parse_bytes(self._settings.block.removeprefix("-"))
-        if size and self._settings.block.startswith("-"):  # a negative --block is the number of blocks per job slot
+        # --block -N means N blocks for each concurrent job, so compute the size from the file's.
+        if size and self._settings.block.startswith("-"):
             size = stat.st_size // (size * self._slots) + 1
         with open(path, "rb") as file:
             header, _ = self._take_header(file)

@@ -131,7 +131,7 @@ def run(
 def _encode(text: str) -> bytes:
     try:
         return text.encode(errors="surrogateescape")
-    except UnicodeEncodeError:  # JSON may contain a lone surrogate
+    except UnicodeEncodeError:  # parsed JSON may contain a lone surrogate that "surrogateescape" cannot encode
         return text.encode(errors="surrogatepass")
 
 
@@ -177,7 +177,9 @@ def _local_modules() -> list[str]:
 def run_lines(words: Sequence[str], settings: Settings) -> int:
     """Run --py or --call."""
     out, _ = streams()
-    sys.stdout = sys.stderr  # keep the output of imports and workers out of the results
+    # Send anything else that is printed, such as the output of imports and workers, to stderr, so that it does not mix
+    # with the results.
+    sys.stdout = sys.stderr
     command, sources = split_command_line(words)
     if command:
         raise ConfigError(
@@ -195,8 +197,8 @@ def run_lines(words: Sequence[str], settings: Settings) -> int:
     inputs = read_inputs(sources, settings)
     if settings.shuf:
         inputs.records = iter(shuffled(inputs.records))
-    # Send local modules as `py_modules`. Earlier jobs may have created the working directory on a remote host, in which
-    # case the directory exists but does not contain the modules.
+    # Send local modules explicitly, as `py_modules`. A remote host normally gets a copy of the working directory only
+    # if it lacks that directory, but earlier jobs may have created it there without the modules.
     modules = _local_modules() if len(zmesh.nodes()) > 1 else []
     cpus = zmesh.cluster_resources().get("CPU", 0)
     slots = parse_slots(settings.jobs, cpus)

@@ -82,7 +82,8 @@ class TableResults:
     """--results FILE.csv or FILE.tsv: one row per job."""
 
     def __init__(self, path: str, names: Sequence[str], mode: str) -> None:
-        self._file = open(path, mode, newline="", errors="surrogateescape")  # noqa: SIM115  # closed at exit
+        # The file stays open until the process exits.
+        self._file = open(path, mode, newline="", errors="surrogateescape")  # noqa: SIM115
         self._separator = "\t" if path.endswith(".tsv") else ","
         self._names = names
         self._has_header = self._file.seekable() and self._file.tell() > 0
@@ -119,7 +120,7 @@ class JsonResults:
     """
 
     def __init__(self, path: str, mode: str) -> None:
-        self._file = open(path, mode)  # noqa: SIM115  # closed at exit
+        self._file = open(path, mode)  # noqa: SIM115  # The file stays open until the process exits.
 
     def add(self, entry: Entry, arguments: Sequence[str], out: Data, err: Data) -> None:
         """Write the line of a job."""

@@ -35,14 +35,16 @@ if TYPE_CHECKING:
     from .results import Results
     from .submit import Submit
 
-HELD_JOBS = 100_000  # with -k, no new job starts while this many jobs are waiting for their output to be shown
+# With -k, finished jobs wait until the output of all earlier jobs has been shown. No new job starts while HELD_JOBS
+# jobs are waiting, or while their output takes up HELD_BYTES.
+HELD_JOBS = 100_000
 HELD_BYTES = 32 << 20
 # A percentage in --timeout applies only after this many jobs have finished, so that the median is meaningful.
 MEDIAN_MIN_JOBS = 3
 BATCH_S = 0.05  # target duration of a batch
 BATCH_MAX = 100  # the maximum number of jobs in a batch
 INPUT_POLL_S = 0.02  # the interval between checks for input while jobs are running
-KILLED = 9  # SIGKILL, logged for a job whose worker or host died
+KILLED = 9  # the signal number (SIGKILL) that is logged for a job whose worker or host died
 LOST = -1  # the exit code of a job whose host died
 
 
@@ -65,12 +67,14 @@ class Job:
 
     def __init__(self, number: int, arguments: list[str], task: Task, *, sent: int = 0, tag: str = "") -> None:
         self.number, self.arguments, self.task, self.tag = number, arguments, task, tag
-        self.sent = sent  # bytes of standard input
-        self.command = task.command  # `{%}` is replaced by the job slot number when the job is submitted
+        self.sent = sent  # the number of bytes that the job receives on standard input, for the job log
+        # The command as it runs; `{%}` is replaced by the job slot number when the job is submitted.
+        self.command = task.command
         self.shown_tag = b""  # the prefix of each output line, with `{%}` replaced by the job slot number
         self.attempts_left = 1  # includes the current attempt; 0 or less means no limit
         self.outcome: Outcome | None = None
-        self.out: LineWriter | None = None  # set only if output is shown while the job runs
+        # Writes the job's output line by line; None unless output is shown while the job runs.
+        self.out: LineWriter | None = None
         self.err: LineWriter | None = None
 
 
@@ -99,7 +103,7 @@ class RunOptions:
     whole_lines: bool = True  # show only complete lines of live output
     close_lines: bool = False  # terminate an incomplete last line of a job's live output
     attempts: int = 1  # the maximum number of times to run a failing job; 0 means no limit
-    timeout: float | None = None  # seconds
+    timeout: float | None = None  # the time limit of each job in seconds, or None for no limit
     timeout_factor: float | None = None  # the timeout as a multiple of the jobs' median run time
     delay: float = 0.0  # seconds to wait after starting each job
     rerun_lost: bool = True  # rerun a job elsewhere if its host dies

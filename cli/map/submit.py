@@ -30,7 +30,7 @@ SHELLS = ("ash", "bash", "csh", "dash", "fish", "ksh", "ksh93", "mksh", "rbash",
 AHEAD_MAX = 64  # a job blocks and releases its CPU once this many chunks of its live output are unread
 NAME_MAX = 40  # a command is truncated to this many characters when it is used as a task name
 
-# Starts a batch, and returns the generator of its results.
+# The type of a function that starts a batch of jobs and returns the generator of their results.
 Submit = Callable[[Sequence[Task]], "zmesh.ObjectRefGenerator"]
 
 
@@ -45,7 +45,8 @@ class Submitter:
         self.live = (settings.line_buffer or settings.ungroup) and not must_store
         self.journal = BatchJournal()
         self._dead: set[str] = set()  # the IDs of the --on nodes that have died
-        # Disable back-pressure with -k. Otherwise each job would block until all earlier jobs had finished.
+        # Limit how far a job's live output may run ahead of the reader, except with -k. Output is then read in job
+        # order, so each job would block until all earlier jobs had finished.
         has_backpressure = self.live and not settings.keep_order
         exported = {name for names in settings.env for name in names.split(",")}
         exported |= {f"BASH_FUNC_{name}%%" for name in exported}  # the names under which `export -f` stores functions
@@ -169,7 +170,8 @@ def capture_environment(directory: str | None = None, **attributes: Any) -> JobE
     return JobEnvironment(
         node=zmesh.get_runtime_context().get_node_id(),
         directory=directory,
-        # Skip an environment variable with an empty name, which `env =x` can create.
+        # Skip an environment variable with an empty name, which `env =x` can create but which cannot be passed on to a
+        # job.
         environment={name: value for name, value in os.environb.items() if name},
         inherited=InheritedState.of_this_process(),
         shell=os.environ.get("PARALLEL_SHELL") or _calling_shell() or os.environ.get("SHELL") or "/bin/sh",

@@ -1,7 +1,8 @@
 """Keeps counters monotonic between scrapes. Prometheus treats a decrease as a restart and shows a false peak.
 
 The values that nodes report can decrease: nodes merge rare functions into "others", the counters of a killed driver
-disappear, and a node that is restarted begins at zero. Nodes are identified by their label here.
+disappear, and a node that is restarted begins at zero. This module identifies a node by its Prometheus `node` label,
+which stays the same when the node restarts and gets a new ID.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -10,7 +11,8 @@ from typing import Any
 # The maximum number of functions that get their own Prometheus label value. The rest are summed under OTHERS.
 FUNCTIONS_MAX = 50
 OTHERS = "others"
-# If a node has more metric series than this, the series that the node no longer reports are dropped.
+# A series that a node no longer reports is normally still exported with its last value. Once the node has more series
+# than this, such series are dropped.
 SERIES_MAX = 20_000
 
 
@@ -24,7 +26,8 @@ class Counters:
         self._earlier: dict[str, dict[str, dict[str, float]]] = {}
         # The last counter values, by node, counter and function label.
         self._functions: dict[str, dict[str, dict[str, float]]] = {}
-        self._series: dict[str, dict[Any, tuple[Mapping[str, float], dict[str, float]]]] = {}  # see `of_series`
+        # For each node and user-defined series, the values last reported and the values last exported.
+        self._series: dict[str, dict[Any, tuple[Mapping[str, float], dict[str, float]]]] = {}
 
     def keep_only(self, nodes: Collection[str]) -> None:
         """Forget the nodes that are no longer members."""
@@ -89,7 +92,8 @@ class Counters:
                 if not is_complete:
                     continue
                 growth = {part: max(0.0, change) for part, change in growth.items()}
-            # If no count has ever decreased, export the reported values: adding increments causes rounding errors.
+            # If no count has ever decreased, export the reported values unchanged. Adding up the increments would give
+            # the same result, but with rounding errors.
             elif returned == reported:
                 current[key] = parts, dict(parts)
                 continue

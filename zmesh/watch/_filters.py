@@ -39,7 +39,8 @@ def check_filters(
         if key not in known:
             raise ConfigError(f"unknown filter key {name!r}: use one of {', '.join(known)}")
         if name == "is_alive" and str(value).lower() in ("true", "false"):
-            # Several states count as alive, so `passes` computes the boolean from the row's state.
+            # Keep Ray's key instead of translating it to "state". Several states count as alive, so `passes` derives
+            # the boolean from the row's state.
             key = name
         checked.append((key, relation, value))
     return checked

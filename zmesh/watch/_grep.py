@@ -12,7 +12,8 @@ import sys
 from zmesh.exceptions import ConfigError
 
 CPU_LIMIT_S = 2.0  # CPU time limit for one search
-_OPERATORS = frozenset("*+?{(")  # without repetition and groups, a pattern cannot backtrack far
+# A pattern without these characters has no repetition or groups, so it is fast enough to run in this process.
+_OPERATORS = frozenset("*+?{(")
 _CHILD = """
 import json, re, signal, sys
 pattern, lines, limit = json.load(sys.stdin)

@@ -26,7 +26,8 @@ def search_rows(rows: Sequence[Row]) -> list[SearchRow]:
                 },
             )
             if "state" in tags:
-                search[tags["state"]] = int(value)  # type: ignore[literal-required]  # zmesh.tune defines the keys
+                # zmesh.tune sets the "state" tag to one of the row's keys, such as "running".
+                search[tags["state"]] = int(value)  # type: ignore[literal-required]
             else:
                 search["metric"], search["mode"], search["best"] = tags["metric"], tags["mode"], value
     return sorted(searches.values(), key=lambda search: (not search["running"], search["name"]))
@@ -74,5 +75,6 @@ def operator_rows(rows: Sequence[Row]) -> list[OperatorRow]:
         if row.name == "zmesh_data_tasks":
             name, state = row.tags["operator"], row.tags["state"]
             operator = operators.setdefault(name, {"name": name, "done": 0, "running": 0, "waiting": 0})
-            operator[state] += int(row.value)  # type: ignore[literal-required]  # zmesh.data defines the keys
+            # zmesh.data sets the "state" tag to one of the row's keys, such as "running".
+            operator[state] += int(row.value)  # type: ignore[literal-required]
     return sorted(operators.values(), key=lambda operator: (not operator["running"], operator["name"]))

@@ -48,7 +48,9 @@ def read_lines(
                 break
             before = chunks[-1].printed_at
         all_lines += lines[:tail]
-    all_lines.reverse()  # the stable sort then keeps lines with equal timestamps in order
+    # The lines were read newest first. Reverse them, so that the stable sort keeps lines with equal timestamps in the
+    # order in which they were printed.
+    all_lines.reverse()
     all_lines.sort(key=lambda line: line["time_s"])
     return all_lines[-tail:], silent
 

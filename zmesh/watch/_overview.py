@@ -28,10 +28,11 @@ SPENT_S = 60.0  # the CPU time breakdown covers this many seconds
 LANES_S = 30.0
 RATE_S = 5.0  # the task completion rate is averaged over this many seconds
 LANES_MAX, RUNS_MAX = 64, 20_000
-# CPU time that went unused while tasks were waiting is reported only if it exceeds this many core-seconds. A smaller
-# amount is normal, because workers take a moment to start.
+# The overview reports CPU time that went unused while tasks were waiting, but only above this many core-seconds. A
+# smaller amount is normal, because workers take a moment to start.
 STARVED_MIN_S = 0.5
-# This phrase occurs in the wait reason of a task that is queued only behind other calls of the same function.
+# The reason that a task's owner gives for a wait contains this phrase if the task is queued only behind other calls of
+# the same function.
 BEHIND = "run other calls of it"
 WAITS_MAX, FAILURES_MAX, FUNCTIONS_MAX = 50, 20, 50
 
@@ -161,7 +162,8 @@ def function_rows(rows: Sequence[Row], cpus: float) -> list[FunctionRow]:
         else:
             row["waiting" if group.state == "WAITING" else "queued"] += group.count
     for row in by_name.values():
-        # Owners report running tasks as SENT, so the running tasks were also counted as queued above.
+        # The process that submitted a task knows only that it was sent to a worker (SENT), not that it has started. The
+        # loop above therefore also counted the running tasks as queued.
         row["queued"] = max(0, row["queued"] - row["running"])
         remaining = row["queued"] + row["waiting"]
         if row["mean_s"] and (remaining or row["running"]):

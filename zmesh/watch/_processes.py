@@ -51,8 +51,8 @@ def actor_rows(rows: Sequence[Row], names: Mapping[str, str]) -> list[ActorRow]:
             oldest_by_worker[task.worker] = task
     actors: list[ActorRow] = []
     for row in of_type(ActorInfo, rows):
-        # If no node reported the actor's worker, take the node from the worker's ID. As the job ID, use the owner's ID,
-        # which is part of the actor's ID.
+        # If no node has reported the actor's worker, derive its identity from IDs. A worker's ID begins with its node's
+        # ID, and an actor's ID begins with its owner's ID, which stands in for the job's.
         process = workers.get(row.worker, ProcessIdentity(row.worker[:8], pid=0, peer=b"", job=row.actor[:16]))
         call = oldest_by_worker.get(row.worker)
         actors.append(
@@ -86,7 +86,8 @@ def job_rows(rows: Sequence[Row], names: Mapping[str, str]) -> list[JobRow]:
                 jobs[job["id"]] = job
     for job in jobs.values():
         del job["rank"]
-        job |= {key: redact(job[key]) for key in ("name", "command", "why", "tail")}  # zmesh 0.2 sends them unredacted
+        # Remove credentials here, because nodes that run zmesh 0.2 send these fields without doing so.
+        job |= {key: redact(job[key]) for key in ("name", "command", "why", "tail")}
         times = {key: job[key] or None for key in ("started_s", "ended_s")}
         listed.append({**job, **times, "node_name": names.get(job["node"], "")})  # type: ignore[typeddict-item]
     for driver in of_type(DriverInfo, rows):

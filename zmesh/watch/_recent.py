@@ -27,14 +27,17 @@ class RecentRuns:
         """
         for cached in self._workers.values():
             for key in [key for key, run in cached.runs.items() if run[OUTCOME_OFFSET] == RUNS]:
-                del cached.runs[key]  # if the task is still running, the new rows contain it again
+                # Forget the runs that were still in progress. The new rows list each of them again, as running or as
+                # finished.
+                del cached.runs[key]
         for row in rows:
             cached = self._workers.setdefault(row.process, _CachedWorker(row, {}))
             cached.header.clock = row.clock
             cached.header.functions = cached.header.functions | row.functions
             for offset in range(0, len(row.data), RUN_BYTES):
                 run = row.data[offset : offset + RUN_BYTES]
-                # A record of merged short runs may have grown. Reinsert it, to keep the runs ordered by end time.
+                # A record that combines many short runs may have grown since it was cached, and then ends later. Remove
+                # and reinsert it, to keep the records ordered by end time.
                 cached.runs.pop(run[:_KEY_BYTES], None)
                 cached.runs[run[:_KEY_BYTES]] = run
         self.since = now

@@ -41,14 +41,15 @@ def task_rows(rows: Sequence[Row], names: Mapping[str, str]) -> list[TaskRow]:
     workers = {row.process.peer: row.process for row in rows if isinstance(row, WorkerRuns | WorkerInfo)}
     tasks = [task for row in of_type(WorkerRuns, rows) for task in run_rows(row, names)]
     by_attempt = {(task["task_id"], task["attempt"]): task for task in tasks}
-    # An actor's own report of a call takes precedence over the caller's.
+    # Both an actor and its caller may report the same call. Handle the actor's report (RUNNING) first, so that it takes
+    # precedence.
     for row in sorted(of_type(PendingTask, rows), key=lambda row: row.state != "RUNNING"):
         task = _pending_row(row, names, workers)
         known = by_attempt.get((task["task_id"], task["attempt"]))
         if known is None:
             tasks.append(task)
             by_attempt[task["task_id"], task["attempt"]] = task
-        else:  # the worker has reported the task too, so add what only the owner knows
+        else:  # the task already has a row, so add only what the process that submitted it knows
             known["submitted_s"], known["made_at"] = task["submitted_s"], task["made_at"]
             known["parent_id"], known["actor_id"] = task["parent_id"], known["actor_id"] or task["actor_id"]
     tasks += [
@@ -60,7 +61,8 @@ def task_rows(rows: Sequence[Row], names: Mapping[str, str]) -> list[TaskRow]:
             task["submitted_s"] = submitted.get((owner, seq)) or None
         started = task["started_s"]
         if task["submitted_s"] is not None and started is not None:
-            # The submission time is accurate only to 50 ms, so it could fall after the start.
+            # The submission time is accurate only to 50 ms, so it could appear to be later than the start. Prevent
+            # that.
             task["submitted_s"] = min(task["submitted_s"], started)
         task["made_at"] = task["made_at"] or call_sites.get((owner, task["function"]), "")
     tasks.sort(
@@ -114,7 +116,9 @@ def _pending_row(row: PendingTask, names: Mapping[str, str], workers: Mapping[by
     is_running = row.state == "RUNNING"
     host = row.worker[:8].hex() if is_running else ""
     pid = workers[row.worker].pid if is_running and row.worker in workers else 0
-    job = workers[owner].job if owner in workers else owner  # a driver's PeerID is its job's ID
+    # A task that a worker submitted belongs to that worker's job. Otherwise the owner is a driver, whose PeerID is the
+    # job's ID.
+    job = workers[owner].job if owner in workers else owner
     return {
         "task_id": task_id(owner, seq),
         "attempt": row.attempt,

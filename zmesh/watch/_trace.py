@@ -35,7 +35,8 @@ def chrome_trace(tasks: Iterable[TaskRow], names: Mapping[str, str], *, now: flo
         rows = ends.setdefault((hosts[task["node"]], task["pid"]), [])
         lane = next((number for number, last in enumerate(rows) if last <= start), len(rows))
         rows[lane : lane + 1] = [end]
-        # Give each row of a worker its own thread ID. Linux PIDs do not exceed 2^22, so the IDs cannot collide.
+        # Give each row of a worker its own thread ID, by adding a multiple of 2^22 to the worker's PID. Linux PIDs are
+        # below 2^22, so the IDs cannot collide.
         thread = task["pid"] + lane * (1 << 22)
         args = {"task_id": task["task_id"], "state": task["state"], "attempt": task["attempt"], "count": task["count"]}
         if task["error_type"]:

@@ -109,7 +109,9 @@ def _add_task_counters(
     functions: list[Any] = function_rows(of_type(FunctionStats, rows), 1.0)
     for outcome, key in OUTCOMES.items():
         for name, value in labelled(key, {row["function"]: row[key] for row in functions}).items():
-            if value or outcome in ("succeeded", "failed"):  # export zeros, so that an alert sees the first increase
+            # Export these two outcomes even at zero. Prometheus cannot detect the first increase of a series that did
+            # not exist before.
+            if value or outcome in ("succeeded", "failed"):
                 text = "Finished task runs by outcome."
                 registry.add("zmesh_tasks_total", "counter", text, value, function=name, outcome=outcome, node=node)
     for name, value in labelled("seconds", {row["function"]: row["total_s"] for row in functions}).items():
@@ -293,7 +295,8 @@ def _labels(kind: str, name: str, tags: dict[str, str], node: str) -> dict[str, 
 
     A label whose name is reserved or already taken gets a prefix, so that no tag is lost.
     """
-    if name.startswith("zmesh_"):  # zmesh's libraries put the node ID in the "node" tag; export the name instead
+    # For the metrics of zmesh's own libraries, the "node" tag holds the node's ID. Replace it with the node's name.
+    if name.startswith("zmesh_"):
         return tags | {"node": node}
 
     def unused(label: str, prefix: str) -> str:

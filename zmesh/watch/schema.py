@@ -7,7 +7,8 @@ The command line, the dashboard and `zmesh.util.state` all use these dicts, so t
 from typing import Any, Literal, NotRequired, Protocol, TypedDict
 
 State = Literal["WAITING", "QUEUED", "RUNNING", "FINISHED", "FAILED", "CANCELLED"]
-FINISHED, FAILED, CANCELLED, DIED = 0, 1, 2, 3  # outcomes of a run, as listed in `Now.lanes`
+# The codes for the outcome of a task run, as used in the timelines of `Now.lanes`.
+FINISHED, FAILED, CANCELLED, DIED = 0, 1, 2, 3
 
 
 class TaskRow(TypedDict):
@@ -27,7 +28,7 @@ class TaskRow(TypedDict):
     submitted_s: float | None  # None if the submission time is no longer known
     started_s: float | None
     ended_s: float | None
-    waits_for: str  # why a runnable task has not started; otherwise ""
+    waits_for: str  # why a task that could run has not started yet; "" for other tasks
     error_type: str
     error: str  # the traceback, "" if there is none
     arguments: str  # types and sizes of a failed run's arguments: "rows: list of 3"
@@ -40,7 +41,7 @@ class NextRow(TypedDict):
 
     function: str
     count: int
-    task_id: str  # one of these tasks
+    task_id: str  # the ID of one of these tasks, as an example
 
 
 class FailureRow(TypedDict):
@@ -52,7 +53,7 @@ class FailureRow(TypedDict):
     count: int
     first_s: float
     last_s: float
-    nodes: list[str]  # NodeIDs
+    nodes: list[str]  # the IDs of the nodes on which the failures occurred
     node_names: list[str]
     error: str  # the traceback of the latest failure
     task_id: str  # the task that failed most recently
@@ -61,10 +62,10 @@ class FailureRow(TypedDict):
 class WorkerRow(TypedDict):
     """One worker process."""
 
-    node: str  # NodeID
+    node: str  # the ID of the worker's node
     node_name: str
     pid: int
-    state: str  # as in `zmesh.status()`
+    state: str  # the worker's state, with the same values as in `zmesh.status()`
     function: str  # the current or most recent function
     task_id: str  # the current task; "" if the worker is idle
     since_s: float | None  # when the current task started
@@ -79,7 +80,7 @@ class ActorRow(TypedDict):
     class_name: str
     name: str
     state: str  # PENDING_CREATION, ALIVE, RESTARTING or DEAD
-    node: str  # NodeID
+    node: str  # the ID of the actor's node
     node_name: str
     pid: int
     job: str
@@ -87,13 +88,13 @@ class ActorRow(TypedDict):
     calls: int  # the number of unfinished calls from the actor's owner
     runs: str  # the method that has been running longest
     since_s: float | None
-    why: str  # the cause of death
+    why: str  # the cause of death, if the actor is dead
 
 
 class HostRow(TypedDict):
     """One member of the mesh."""
 
-    node: str  # NodeID
+    node: str  # the ID of the member's node
     name: str
     state: str
     address: str
@@ -102,9 +103,9 @@ class HostRow(TypedDict):
     since_s: float | None  # when the host's node started
     idle_s: float | None  # how long the host has been idle; None while it is busy
     last_words: str  # why the member's statistics are missing; "" if it responded
-    problem: str  # why the host gets less work than its resources allow
+    problem: str  # why the host currently gets less work than its resources allow; "" if nothing is wrong
     cpus: float
-    cpus_busy: float  # reserved CPUs
+    cpus_busy: float  # the number of CPUs that tasks and actors have reserved
     memory: int
     memory_used: int
     store: int
@@ -121,7 +122,7 @@ class LogLine(TypedDict):
     """One line of a task's output."""
 
     time_s: float
-    node: str  # NodeID
+    node: str  # the ID of the node on which the line was printed
     node_name: str
     pid: int
     job: str
@@ -137,7 +138,7 @@ class JobRow(TypedDict):
     name: str
     command: str
     state: Literal["PENDING", "RUNNING", "SUCCEEDED", "FAILED", "STOPPED"]
-    node: str  # NodeID
+    node: str  # the ID of the node on which the driver or job runs
     node_name: str
     attempt: int
     submitted_s: float | None
@@ -168,7 +169,7 @@ class SearchRow(TypedDict):
     running: int
     planned: int | None  # the total number of trials; None if the search runs until a limit is reached
     metric: str  # "" if the search has no objective
-    mode: str  # min or max
+    mode: str  # "min" or "max": whether the search minimizes or maximizes the metric
     best: float | None
 
 
@@ -188,9 +189,9 @@ class OperatorRow(TypedDict):
     """One dataset operator of a connected driver."""
 
     name: str
-    done: int  # finished tasks
+    done: int  # the number of the operator's tasks that have finished
     running: int
-    waiting: int  # blocks that no task is processing yet
+    waiting: int  # the number of input blocks that no task is processing yet
 
 
 class Part(TypedDict):
@@ -198,8 +199,8 @@ class Part(TypedDict):
 
     kind: Literal["function", "copy", "starved", "idle"]
     seconds: float
-    name: NotRequired[str]  # the function's name
-    why: NotRequired[str]  # the reason, for "starved"
+    name: NotRequired[str]  # the function's name, if `kind` is "function"
+    why: NotRequired[str]  # why the tasks were waiting, if `kind` is "starved"
 
 
 class Wait(TypedDict):
@@ -237,9 +238,9 @@ class Now(TypedDict):
     cursor: str
     time_s: float
     version: str
-    nodes: dict[str, int]  # {"alive": 3, "total": 3}
-    cpus: dict[str, float]  # {"busy": 5.5, "total": 8.0}
-    memory: dict[str, int]  # {"used": bytes, "total": bytes}
+    nodes: dict[str, int]  # the numbers of live members and of all members, e.g. {"alive": 3, "total": 3}
+    cpus: dict[str, float]  # the numbers of reserved CPUs and of all CPUs, e.g. {"busy": 5.5, "total": 8.0}
+    memory: dict[str, int]  # the memory of all hosts in bytes, under the keys "used" and "total"
     # "per_s" is the number of tasks finished per second. "done", "failed", "running", "queued" and "waiting" are task
     # counts.
     tasks: dict[str, float]

@@ -59,13 +59,16 @@ from zmesh.watch.schema import Family, NextRow, Now, TaskRow
 
 MEMBERS_TTL_S = 1.0  # how long the member list is cached
 SUBMISSIONS_MAX = 1000  # a query asks owners for the submission times of at most this many tasks
-OVERLAP_S = 0.5  # consecutive queries overlap by this much, because a run may be recorded during a query
+# Each overview query also fetches this much of the period that the previous query covered, because a run may have been
+# recorded while that query was in progress.
+OVERLAP_S = 0.5
 # Output that arrives up to this long after a task has ended is attributed to that task, because a busy node may read
 # output late. Some lines of the next task may be included as a result, which is better than losing lines.
 LATE_S = 0.2
 ROWS_MAX = 100_000  # the maximum number of rows fetched for a filter that nodes cannot apply themselves
 TRACE_MAX = 200_000  # the maximum number of task runs in a timeline; also the row limit of most other queries
-ACTOR_ID_SUFFIX = bytes((0, 0, 0, 1))  # an actor's ID is its creation task's ID followed by this
+# An actor's ID consists of the ID of the task that created it, followed by these bytes.
+ACTOR_ID_SUFFIX = bytes((0, 0, 0, 1))
 SHORT_MAX = 10_000  # the maximum number of task runs searched to expand a short ID
 
 
@@ -158,7 +161,8 @@ class Watch:
             )
             peers = [run.owner for row in of_type(WorkerRuns, result.rows) for run in iter_runs(row.data)]
             for row in of_type(ProcessRow, result.rows):
-                peers += [row.process.peer, row.process.job]  # a short ID may refer to a task that a worker submitted
+                # A task's short ID names the process that submitted it, which may be a worker as well as a driver.
+                peers += [row.process.peer, row.process.job]
             return [peer.hex() for peer in peers]
 
         return expand_id(text, programs)
@@ -179,7 +183,8 @@ class Watch:
         """
         cursor_s = _parse_cursor(cursor)
         what = _kinds(FunctionStats, FailureGroup, WorkerRuns, PendingGroup, HostInfo, DebugSession)
-        with self._overview_lock:  # one query at a time, because each fetches only the runs that are not cached yet
+        # Allow only one query at a time, because each fetches just the runs that earlier queries have not cached.
+        with self._overview_lock:
             now = time()
             oldest = now - _overview.SPENT_S
             since = max(oldest, self._recent.since - OVERLAP_S)
@@ -292,7 +297,8 @@ class Watch:
                     "why": [why],
                 }
         for actor in self.actors(limit=10_000)["rows"]:
-            if actor["actor_id"][:48] == what[:48]:  # the ID of the actor's creation task matches too
+            # Compare only the first 48 digits, so that the ID of the task that created the actor matches too.
+            if actor["actor_id"][:48] == what[:48]:
                 return {
                     "id": actor["actor_id"],
                     "kind": "actor",
@@ -476,7 +482,8 @@ class Watch:
         result = self._observer.query(self._live_nodes(), _kinds(WorkerRuns), filters=filters, limit=1)
         for row in of_type(WorkerRuns, result.rows):
             node, pid = row.process.node, row.process.pid
-            # An actor's output is tagged with its class name.
+            # An actor's output is tagged with its class name. Take that name from any recorded method, which is named
+            # "Class.method".
             name = next(iter(row.functions.values())).rpartition(".")[0]
             return {"node": node.hex(), "pid": pid, "function": name, "started_s": None, "ended_s": None}
         raise ConfigError(f"no actor {actor!r} has run in this mesh: `zmesh actors` lists the actors")

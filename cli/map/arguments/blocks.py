@@ -21,7 +21,7 @@ class RecordFormat:
 
     end: bytes = b"\n"
     start: bytes = b""
-    lines: int = 1  # the number of delimited items that form one record
+    lines: int = 1  # with -L, this many consecutive lines (or other delimited items) form one record
 
     def last_boundary(self, block: bytearray, end: int) -> int:
         """Return the end of the last complete record within the first `end` bytes, or 0 if there is none."""
@@ -40,7 +40,8 @@ class RecordFormat:
             (self.start if index else b"") + piece + (self.end if index < last else b"")
             for index, piece in enumerate(pieces)
         ]
-        return records[1:] if last and not records[0] else records  # drop the empty record before a leading `start`
+        # If the data begins with a `start` marker, splitting yields an empty first record. Drop it.
+        return records[1:] if last and not records[0] else records
 
     def without_separators(self, block: bytes) -> bytes:
         """Return a block with its record separators removed.
@@ -59,7 +60,8 @@ def take_header(file: Any, pattern: re.Pattern[bytes]) -> tuple[bytes, BinaryIO]
     while chunk := file.read1(max(SCAN_BYTES, len(text))):
         text += chunk
         match = pattern.match(text)
-        if match and b"\n" in text[match.end() :]:  # otherwise the header may continue on the next line
+        # Stop reading once a whole line follows the match. Until then, more data could still extend the header.
+        if match and b"\n" in text[match.end() :]:
             break
     header = match[0] if (match := pattern.match(text)) else b""
     return header, io.BufferedReader(_PrefixedStream(text[len(header) :], file))
@@ -130,7 +132,9 @@ def by_count(file: Any, count: int, records: RecordFormat) -> Iterator[bytes]:
     items_per_block, separator = count * records.lines, records.end + records.start
     while chunk := file.read1(SCAN_BYTES):
         rest += chunk
-        if separator in rest[-len(chunk) - len(separator) :]:  # search only the new data, as a record may be long
+        # Search only the new data for a separator. Searching everything again would take quadratic time for a long
+        # record.
+        if separator in rest[-len(chunk) - len(separator) :]:
             *complete, last = records.split(bytes(rest))
             pending += complete
             rest = bytearray(last)

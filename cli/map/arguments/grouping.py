@@ -24,7 +24,8 @@ class Command(NamedTuple):
 class Grouping:
     """Settings that determine how many input records form one job."""
 
-    # The number of records per job (-n, -N, -L). With 0, each job consumes one record but receives no arguments.
+    # The number of records per job (-n, -N, -L), or None if no such flag was given. With 0, each job consumes one
+    # record but receives no arguments.
     records_max: int | None = None
     # -X, -m, --xargs: pass as many records as fit on a command line.
     fill: bool = False
@@ -60,7 +61,8 @@ def _filled(records: Iterator[Record], grouping: Grouping, template: Template) -
             batch, length = [], fixed
         batch.append(record)
         length += added
-        if len(batch) == records_max and grouping.spread == 1:  # yield now, without waiting for more input
+        if len(batch) == records_max and grouping.spread == 1:
+            # The group is complete, so yield it now instead of blocking until the next record arrives.
             yield batch
             batch, length = [], fixed
     per_job = min(records_max, -(-len(batch) // grouping.spread)) or 1

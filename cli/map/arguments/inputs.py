@@ -16,7 +16,8 @@ from zmesh.exceptions import ConfigError
 
 SEPARATORS = (":::", "::::", ":::+", "::::+")
 READ_BYTES = 1 << 16
-COMPRESSED = rb"\x1f\x8b\x08|BZh[1-9]1AY&SY|\xfd7zXZ\0|\x28\xb5\x2f\xfd|\x04\x22\x4d\x18|PK\x03\x04"  # magic numbers
+# Matches the first bytes of a gzip, bzip2, xz, zstd, lz4 or zip file.
+COMPRESSED = rb"\x1f\x8b\x08|BZh[1-9]1AY&SY|\xfd7zXZ\0|\x28\xb5\x2f\xfd|\x04\x22\x4d\x18|PK\x03\x04"
 BLANKS = " \t\n\v\f\r"
 TRIMMED: dict[str, Callable[[str], str]] = {  # the trimming function for each value of --trim
     "l": lambda text: text.lstrip(BLANKS),

@@ -8,7 +8,8 @@ from typing import Literal, NamedTuple
 
 from zmesh.exceptions import ConfigError
 
-# Internal markers. Decoded input cannot contain them, because "surrogateescape" uses only U+DC80 to U+DCFF.
+# Characters that serve as markers inside a command template. They are surrogates that decoded input cannot contain,
+# because "surrogateescape" produces only U+DC80 to U+DCFF.
 SLOT = "\udc00"  # stands for the job slot number, {%}, until the job is submitted
 _BREAK = "\udc01"  # with -q, marks the preceding space as a word separator; all other spaces are quoted
 _BLANK = "\udc02"  # stands for a space within a placeholder, such as {first name}
@@ -89,7 +90,8 @@ class Template:
             )
         self._positions = {name: index for index, name in enumerate(names, 1)}
         selectors = "|".join([r"-?\d+", *map(re.escape, names)])
-        # -I disables {1}, but not {1.} and the other transformations.
+        # If -I has replaced the `{}` marker, a plain {1} is no longer a placeholder. {1.} and the other transformations
+        # still are.
         untransformed = selectors if marker == "{}" else "|".join(["#", *map(re.escape, names)])
         pattern = re.compile(rf"({re.escape(marker)}|\{{(?:[#%]|(?:{selectors})?(?:/\.|//|/|\.)|{untransformed})\}})")
         self._marker = marker

@@ -39,7 +39,8 @@ def _read(name: str) -> FileCopy:
 
 def write(name: str, copy: FileCopy) -> None:
     """Write a file atomically, creating its directory if needed. Readers of the old file are not affected."""
-    if _stamp(name) == copy.stamp:  # the file is already here, on a file system that both hosts share
+    if _stamp(name) == copy.stamp:
+        # The destination is the original file itself, on a file system that both hosts share.
         return
     if os.path.isdir(name):
         raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), name)
@@ -85,7 +86,8 @@ def staged_files(task: Task, job_env: JobEnvironment) -> Iterator[Callable[[], d
             }
         finally:
             for name in {*task.made} - {*task.files} if task.cleanup else ():
-                with contextlib.suppress(FileNotFoundError, IsADirectoryError):  # keep directories for other jobs
+                # A directory is not deleted, because other jobs may still use it.
+                with contextlib.suppress(FileNotFoundError, IsADirectoryError):
                     os.unlink(name)
 
 

@@ -33,7 +33,8 @@ class InheritedState(NamedTuple):
         """Capture the state of the current process."""
         descriptors = {}
         for number in _system.open_descriptors():
-            with contextlib.suppress(OSError):  # the listing includes its own descriptor, which is now closed
+            # The list includes the descriptor that was used to read it, which is closed by now.
+            with contextlib.suppress(OSError):
                 flags = fcntl.fcntl(number, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
                 # Skip regular files opened for writing without O_APPEND. Each job would reopen the file with its own
                 # offset, and overwrite what the others write.

@@ -73,13 +73,14 @@ def wrap_function(function: Callable[[Any], Any], *, as_json: bool, is_batch: bo
                 import asyncio
 
                 result = asyncio.run(result)
-            tolist = getattr(result, "tolist", None)  # NumPy arrays and similar types
+            tolist = getattr(result, "tolist", None)  # convert NumPy arrays and similar types to plain Python values
             result = result if tolist is None else tolist()
             is_multiline = isinstance(result, multiline_types)
             texts = [f"{to_text(text)}\n" for text in (result if is_multiline else [result]) if text is not None]
             return _taken(printed) + "".join(texts), ""
         except (Exception, SystemExit) as error:
-            if isinstance(error, SystemExit) and not error.code:  # a script's main() may end with sys.exit(0)
+            if isinstance(error, SystemExit) and not error.code:
+                # This is not a failure, because a script's main() may end with sys.exit(0).
                 return _taken(printed), ""
             return _taken(printed), f"{reprlib.repr(item)}: {type(error).__name__}: {error}"
         finally:
@@ -117,6 +118,6 @@ def _taken(printed: io.StringIO) -> str:
 
 def _plain(value: Any) -> Any:
     """Convert a value that the JSON encoder does not support."""
-    if hasattr(value, "tolist"):  # NumPy arrays and similar types
+    if hasattr(value, "tolist"):  # NumPy arrays, NumPy scalars and similar types convert themselves
         return value.tolist()
     return list(value) if isinstance(value, set | frozenset) else str(value)

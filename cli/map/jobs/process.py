@@ -14,8 +14,8 @@ from .task import INSIDE, PART_BYTES, TIMED_OUT, Data, FileCopy, FileRange, JobE
 
 POLL_MS_MAX = 2**31 - 1
 TERM_GRACE_S = 0.2  # the delay between SIGTERM and SIGKILL
-# The descriptor number of the pipe that detects when `>(...)` processes finish; see Process. The number is chosen to
-# avoid conflicts with shells, which use lower descriptors and descriptor 255.
+# The descriptor number under which a job inherits the pipe that shows when its `>(...)` processes have finished; see
+# Process. The number avoids conflicts with shells, which use lower descriptors and descriptor 255.
 COMPLETION_FD = 199
 LOAD_POLL_S = 1.0  # the interval between checks of the load and free memory
 
@@ -179,7 +179,7 @@ def _kill(pid: int) -> None:
 
 def _count_readable(fds: list[int], seconds: float) -> int:
     """Wait until a descriptor is readable or the timeout expires. Return the number of readable descriptors."""
-    poll = select.poll()  # `select.select` rejects descriptors above 1023
+    poll = select.poll()  # use poll, because `select.select` rejects descriptors above 1023
     for fd in fds:
         poll.register(fd, select.POLLIN)
     return len(poll.poll(seconds * 1000))

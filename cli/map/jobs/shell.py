@@ -11,8 +11,8 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-# Ask the shell for a program's path and environment only once this many jobs have used the program, because the query
-# takes longer than a short job. A worker's first job is not counted.
+# Ask the shell for a program's path and environment only once this many jobs have used the program, because asking
+# takes longer than a short job does. A worker's first job is not counted.
 QUERY_AFTER_JOBS = 2
 PROGRAMS_MAX = 1000  # the maximum number of programs whose lookup is cached
 _PLAIN = r"[A-Za-z0-9_.+/-][A-Za-z0-9_.+/,:@%=-]*|'[^'\\]*'"  # matches a word that no shell would expand
@@ -87,11 +87,11 @@ class Shell:
         if name in _ALSO_PROGRAMS and kind == f"{name} is a shell builtin":
             paths = (os.path.join(directory, name) for directory in os.fsdecode(exported.get(b"PATH", b"")).split(":"))
             path = next((candidate for candidate in paths if os.access(candidate, os.X_OK)), "")
-        if "/" not in path or "\n" in kind:  # a keyword, builtin or function of the shell
+        if "/" not in path or "\n" in kind:  # the name is a keyword, builtin or function, which only the shell can run
             return None
-        if not exported:  # this system's `env` does not support -0
+        if not exported:  # the environment could not be read, because this system's `env` does not support -0
             return None
-        if b"_" in exported:  # bash sets `$_` to the path of the program that it runs
+        if b"_" in exported:  # bash would set `$_` to the path of the program that it runs, so do the same
             exported[b"_"] = os.fsencode(path)
         return Program(path, exported)
 

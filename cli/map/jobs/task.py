@@ -23,7 +23,7 @@ from .inherited import InheritedState
 if TYPE_CHECKING:
     from .shell import Shell
 
-INLINE_BYTES = 1 << 16  # job output above this size goes to the object store instead of being sent inline
+INLINE_BYTES = 1 << 16  # job output above this size goes to the object store instead of being sent in a message
 PART_BYTES = 1 << 20
 # This environment variable tells a nested `zmesh map` that the outer job has reserved a CPU.
 INSIDE = b"ZMESH_MAP"
@@ -34,13 +34,14 @@ _LENGTH_BYTES = 4
 _FULL = struct.Struct("d")  # format of the Unix timestamp at which the temporary directory was last full
 
 Data = bytes | list[Any]  # inline bytes, or the ObjectRefs of consecutive chunks
-FileStamp = tuple[int, int, int]  # (inode, size, mtime in ns); equal on hosts that share the file
+# A file's (inode, size, modification time in ns). Two hosts see the same values if they share the file.
+FileStamp = tuple[int, int, int]
 
 
 class FileRange(NamedTuple):
     """A byte range of a file. The worker reads the range directly if the file exists on the worker's host."""
 
-    path: str  # absolute
+    path: str  # the file's absolute path
     begin: int
     length: int
     file_size: int
@@ -68,7 +69,7 @@ class Task(NamedTuple):
     command: str
     number: int = 0
     slot: int = 0
-    timeout: float | None = None  # seconds
+    timeout: float | None = None  # the job's time limit in seconds, or None for no limit
     given: Data | FileRange | None = None  # the job's standard input
     files: Mapping[str, FileCopy] = {}  # input files to write on a remote host before the job starts
     made: tuple[str, ...] = ()  # output files to return from a remote host
@@ -83,17 +84,17 @@ class Outcome(NamedTuple):
     code: int  # the exit code; 0 if the job was killed by a signal
     signal: int  # the signal that killed the job, or 0
     host: str  # the host name, or ":" for the node on which `zmesh map` runs
-    began: float  # Unix timestamp
+    began: float  # when the job started, as a Unix timestamp
     seconds: float
-    written: int = 0  # bytes on standard output
+    written: int = 0  # the number of bytes that the job wrote to standard output
     out: Data = b""
     err: Data = b""
     files: Mapping[str, FileCopy | None] = {}  # output files by name; None if the job did not create the file
 
 
 OutputChunk = tuple[int, bytes]  # live output: (STDOUT or STDERR, data)
-# A worker yields the outcomes of finished jobs, a chunk of live output, or an integer n. The integer asks the driver to
-# requeue the last n jobs of the batch, which have not started.
+# What a worker yields: the outcomes of finished jobs, a chunk of live output, or an integer n. The integer asks the
+# `zmesh map` process to requeue the last n jobs of the batch, which have not started.
 WorkerReport = list[Outcome] | OutputChunk | int
 
 
@@ -142,13 +143,14 @@ class JobEnvironment:
     nice: int | None = None
     load: float | None = None  # no job starts while the host's load is above this value
     memory_free: int = 0  # no job starts while the host's free memory is below this number of bytes
-    ended: str = ""  # path of the BatchJournal
+    ended: str = ""  # the path of the BatchJournal, in which workers record the jobs that have ended
     # The maximum size of a chunk of live output. A full chunk of the default size is sent through the object store.
     piece_bytes: int = INLINE_BYTES
     holds_cpu: bool = True  # whether each job reserves a CPU
 
     def __init__(self, **attributes: Any) -> None:
-        vars(self).update(attributes)  # this class is not a dataclass, to keep the module's import fast
+        # This class sets its attributes by hand, because defining a dataclass would slow down the import.
+        vars(self).update(attributes)
 
     @functools.cached_property
     def on_origin(self) -> bool:
@@ -181,7 +183,8 @@ class JobEnvironment:
     def record_disk_full(self) -> None:
         """Notify other jobs that the temporary directory is full. Works only on the host that runs `zmesh map`."""
         if self.ended and self.on_origin:
-            os.pwrite(self._ended, _FULL.pack(time.time()), 0)  # offset 0 belongs to no job slot, as slots start at 1
+            # The journal's first region is free for this purpose, because job slots are numbered from 1.
+            os.pwrite(self._ended, _FULL.pack(time.time()), 0)
 
     def was_full_since(self, began: float) -> bool:
         """Return whether a job found the scratch directory full after the Unix timestamp `began`."""

@@ -33,7 +33,7 @@ def run(job_env: JobEnvironment, tasks: Sequence[Task]) -> Iterator[list[Outcome
 
     The generator may also yield an integer n, which asks the driver to requeue the last n jobs of the batch.
     """
-    if not tasks:  # an empty batch only starts the worker
+    if not tasks:  # the driver submits an empty batch just to get a worker started
         return
     # A remote host runs only the first job of a batch and requeues the rest. Otherwise, if the host died, the driver
     # could not tell which jobs had started.
@@ -68,8 +68,9 @@ def run(job_env: JobEnvironment, tasks: Sequence[Task]) -> Iterator[list[Outcome
                 if is_slow or len(tasks) == 1:
                     break
                 next_offset = job_env.record_outcome(task.slot, unreported[-1], journal_offset)
-                # If the result could not be written to the BatchJournal, requeue the remaining jobs. Otherwise a later
-                # worker crash would be attributed to the wrong job.
+                # If the outcome could not be written to the BatchJournal, report it now and requeue the remaining jobs.
+                # Otherwise, if the worker crashed during a later job, the driver would blame this one, because it is
+                # the first job without a recorded outcome.
                 if next_offset is None:
                     yield len(tasks) - count
                     break

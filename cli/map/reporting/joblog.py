@@ -20,10 +20,10 @@ class Entry(NamedTuple):
 
     number: int
     host: str
-    began: float  # Unix timestamp
+    began: float  # when the job started, as a Unix timestamp
     seconds: float
-    sent: int  # bytes of standard input
-    received: int  # bytes of standard output
+    sent: int  # the number of bytes that the job received on standard input
+    received: int  # the number of bytes that the job wrote to standard output
     code: int
     signal: int
     command: str
@@ -52,7 +52,8 @@ class JobLog:
         try:
             if append and os.path.isfile(path):
                 _drop_torn_line(path)
-            self._file = open(path, "a" if append else "w", errors="surrogateescape")  # noqa: SIM115  # closed at exit
+            # The file stays open until the process exits.
+            self._file = open(path, "a" if append else "w", errors="surrogateescape")  # noqa: SIM115
         except OSError as error:
             raise ConfigError(f"--joblog {path}: {error.strerror}") from None
         if not self._file.seekable() or self._file.tell() == 0:  # a pipe, such as `>(...)`, always needs the header

@@ -30,8 +30,8 @@ class Progress:
             return
         width = status_line.width()
         if self._shares_terminal and not self._shown_at:
-            # If a job's output has left the cursor in the middle of a line, these spaces wrap to a new line. Otherwise
-            # the cursor stays on the same line.
+            # Move to a fresh line only if necessary. If a job's output has left the cursor in the middle of a line,
+            # these spaces wrap to a new line. Otherwise the cursor stays on the same line.
             sys.stderr.write(" " * (width + 1))
         self._shown_at = now
         line = describe(done, failed, self._total, now - self._started_at, width)

@@ -39,7 +39,8 @@ class Commands:
         output = -1
         process: processes.Child | None = None
         try:
-            # Capture the output in a file, because the command's background processes would keep a pipe open.
+            # Capture the output in a file rather than a pipe. A background process that the command leaves behind would
+            # keep a pipe open, so reading it would never reach end-of-file.
             output = _system.memory_file("zmesh-command")
             process = processes.start_command(text, output)
             pidfd = _system.watch_process(process.pid)

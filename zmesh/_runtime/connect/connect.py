@@ -14,7 +14,9 @@ if TYPE_CHECKING:
     from zmesh._runtime.session.session import Session
 
 SCHEMES = ("zmesh://", "ray://")
-GIVE_UP_S = 60.0  # a remote client's node exits if it reaches no mesh member for this long
+# A program that connects to a remote mesh gets a small node of its own. That node exits if it reaches no member of the
+# mesh for this long.
+GIVE_UP_S = 60.0
 
 
 def parse_remote_address(name: str | None) -> tuple[str, int] | None:

@@ -78,7 +78,8 @@ class DriverSession(Session):
         me = local_peer(node_id, os.urandom(TOKEN_BYTES))
         self._kind = kind
         self._protocol = rundir.protocol_of(record)
-        relay: str = record.get("relay", "")  # for a remote client: ID of the first member it connected to
+        # If the program is connected to a remote mesh, this is the ID of the first member that it reached.
+        relay: str = record.get("relay", "")
         self._observed_node = relay if kind == "observer" else ""
         self._node = node
         self._keyring: str | None = record.get("keyring")  # path of the key file, or None if the node is not in a mesh
@@ -87,7 +88,8 @@ class DriverSession(Session):
             raise NotRunningError(f"the node (pid {record['pid']}) ended while this program connected to it: try again")
         core = trace.follow(ClientCore(me, trace.effects("program"), Timers(), describe_status), "program")
         core.monitoring.process.metrics = _metrics
-        time_slices.shorten()  # call this before ZeroMQ starts its I/O thread, which inherits the setting
+        # Request short CPU time slices before ZeroMQ starts its I/O thread, so that the thread inherits the setting.
+        time_slices.shorten()
         sockets = ClientSockets(node_peer(node_id), run_dir.socket_of)
         sockets.open(me)
         handlers: dict[type[Any], Callable[[Any], None]] = {
@@ -105,7 +107,8 @@ class DriverSession(Session):
         super().__init__(
             core,
             Reactor(core, sockets, handlers, self._pidfd, lambda: NODE_DIED_MESSAGE + run_dir.log_tail()),
-            # Connect to the object store lazily, so that an unresponsive node is detected by the timeout in `greet`.
+            # Do not connect to the object store yet. If the node is unresponsive, connecting would block for longer
+            # than the timeout in `greet`, which is meant to report that.
             Store(run_dir.segments_socket(), me, lazy=True),
             me,
             {
@@ -122,7 +125,10 @@ class DriverSession(Session):
         )
 
     def _dial_node(self, effect: fx.DialNode) -> None:
-        """Create the DirectSockets object on first use. That object handles this and all later DialNode effects."""
+        """Open the driver's first direct connection to a remote node.
+
+        This creates the DirectSockets object, which then replaces this method as the handler of DialNode effects.
+        """
         if self._keyring is not None:
             from zmesh._runtime.network.direct_sockets import DirectSockets
 

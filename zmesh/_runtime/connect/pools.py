@@ -1,4 +1,4 @@
-"""Sends requests to the leader of an autoscaling pool. Other members redirect to the leader."""
+"""Sends requests to the member that manages an autoscaling pool (its leader). Other members redirect to it."""
 
 import contextlib
 from typing import TYPE_CHECKING, Any
@@ -14,7 +14,8 @@ if TYPE_CHECKING:
 
 TIMEOUT_S = 10.0
 LEADER_TIMEOUT_S = 3.0  # when pools are listed, a leader that does not reply within this time is treated as dead
-REDIRECTS_MAX = 8  # a request is redirected more than once only while the pool's leader is changing
+# Limits how often a request follows a redirection; more than one is needed only while the leader changes.
+REDIRECTS_MAX = 8
 
 
 def change(name: str, settings: dict[str, Any]) -> Pool:

@@ -77,8 +77,8 @@ def _wait_until(session: Session, deadline: float, begin: Callable[[], Sequence[
             pending.pop()
         return not pending or session.lost  # if the node has died, the pending objects will never finish
 
-    # Use a custom condition. An ordinary wait on an actor's creation task returns when the actor is ready for calls,
-    # not when it exits.
+    # Wait with a custom condition. An ordinary wait would not do for an actor's creation task, because it returns when
+    # the actor is ready for calls, not when the actor exits.
     session.wait_for(Waiter(1, condition=is_done), deadline)
     return [entry for entry in pending if entry.status == PENDING]
 

@@ -16,7 +16,9 @@ from zmesh.exceptions import ConfigError
 Address = tuple[str, int]  # (host, port)
 
 AUTO = "auto"
-_ANYWHERE = ("198.51.100.1", 9)  # a documentation address (RFC 5737), so it is reached by the default route
+# Any address outside the local networks, used to look up the default route. This one is reserved for documentation (RFC
+# 5737), and no packet is sent to it.
+_ANYWHERE = ("198.51.100.1", 9)
 
 
 def resolve(settings: dict[str, Any]) -> dict[str, Any]:
@@ -36,7 +38,9 @@ def resolve(settings: dict[str, Any]) -> dict[str, Any]:
     if ":" in host and host not in machine.WILDCARDS and settings.get("advertise"):
         name, advertised_port = machine.parse_address(settings["advertise"], port)
         ips = _numeric(name, port)
-        if _is_dual(ips):  # the name has IPv4 and IPv6 addresses, and other members would connect to the IPv4 one
+        if _is_dual(ips):
+            # This node listens on IPv6 only, but other members would resolve the name to its IPv4 address. Advertise
+            # the IPv6 address instead of the name.
             settings = settings | {"advertise": machine.format_address(ips[-1], advertised_port)}
     return settings | {"host": host, "port": port, "join": seed_addresses, "alone": bool(join) and not seed_addresses}
 
@@ -55,7 +59,8 @@ def own(join: list[Address]) -> str:
         if _is_dual(ips):
             ips = [next((ip for ip in ips if not machine.why_unreachable(ip, port)), ips[0]), *ips]
         for host in ips:
-            # Skip a loopback address on which no node listens. Debian maps the local host name to 127.0.1.1.
+            # Skip a loopback address unless a node really listens there. Debian maps a host's own name to 127.0.1.1,
+            # and other hosts could not reach this node at such an address.
             is_self = machine.is_loopback(host) and machine.is_free(host, port)
             if not is_self and (source := _source(host, port)):
                 return source
@@ -86,8 +91,8 @@ def seeds(join: list[Address], host: str, port: int) -> list[Address]:
         others = ips = _numeric(name, seed_port)
         if seed_port == port:
             others = [ip for ip in ips if not _listens_on(host, ip)]
-            # This host's name may resolve to any of its interfaces, so also skip local addresses on which no node
-            # listens.
+            # A shared `--join` list may name this host itself, and the name may resolve to any of its interfaces. So
+            # also skip the local addresses on which no other node listens.
             if not _is_numeric(name) and name != "localhost":
                 others = [ip for ip in others if not machine.is_free(ip, port)]
         seed_addresses += [(name, seed_port)] if len(ips) == len(others) <= 1 else [(ip, seed_port) for ip in others]

@@ -12,7 +12,8 @@ import resource
 from zmesh import _system
 from zmesh.exceptions import ConfigError
 
-# The descriptor reserve is the open-file limit divided by RESERVE_SHARE. RESERVE_MAX is the reserve's maximum size.
+# A node keeps 1/RESERVE_SHARE of its open-file limit free for incoming connections, but at most RESERVE_MAX
+# descriptors.
 RESERVE_SHARE, RESERVE_MAX = 4, 8192
 # The minimum size of the reserve, capped at half of the open-file limit. A connection flood can use up 100 descriptors
 # before the node reacts.

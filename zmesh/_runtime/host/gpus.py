@@ -17,7 +17,8 @@ from zmesh import _system
 
 CUDA = "CUDA_VISIBLE_DEVICES"
 HIP = "HIP_VISIBLE_DEVICES"  # on AMD GPUs, this takes precedence over CUDA_VISIBLE_DEVICES
-# This variable is applied first. The HIP and CUDA variables index into the resulting list of devices.
+# The ROCm runtime filters the devices by this variable first. The indexes in the HIP and CUDA variables then refer to
+# the filtered list.
 ROCR = "ROCR_VISIBLE_DEVICES"
 VARIABLES = (CUDA, HIP, ROCR)
 NVIDIA_GPUS = _system.NVIDIA_GPUS
@@ -69,7 +70,8 @@ def visible() -> list[str]:
 def select(devices: Sequence[str]) -> None:
     """Restrict this process and its future children to a subset of the devices that `visible` returned."""
     os.environ[CUDA] = ",".join(devices)
-    if HIP in os.environ or ROCR in os.environ:  # if either is set, torch ignores CUDA_VISIBLE_DEVICES
+    # On AMD GPUs, torch ignores CUDA_VISIBLE_DEVICES if either of these variables is set.
+    if HIP in os.environ or ROCR in os.environ:
         os.environ[HIP] = os.environ[CUDA]
 
 

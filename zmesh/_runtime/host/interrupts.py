@@ -11,7 +11,8 @@ import threading
 from time import sleep
 from types import FrameType
 
-# Without this delay, free-threaded Python would get the signal again before its handler has returned.
+# How long to wait before sending a deferred signal again. Without a delay, free-threaded Python would receive the
+# signal again before its handler has returned.
 RESEND_DELAY_S = 0.001
 
 # The bytecode instruction that looks up `__enter__` just before it is called. Before Python 3.14, a single instruction

@@ -20,8 +20,8 @@ from zmesh.exceptions import ConfigError
 if TYPE_CHECKING:
     import socket  # imported lazily, because most programs use a running node
 
-# A node also uses the next two ports. All three are below the ephemeral range (ip_local_port_range), so outgoing
-# connections never occupy them.
+# The default base port. A node also uses the next two ports. All three are below the ephemeral range
+# (ip_local_port_range), so outgoing connections never occupy them.
 DEFAULT_PORT = 27700
 PORTS = range(DEFAULT_PORT, DEFAULT_PORT + 1000, 10)  # tried in turn if no port was given
 CONNECT_TIMEOUT_S = 2.0  # a host that has not responded within this time counts as unreachable
@@ -135,7 +135,9 @@ def listen_address(settings: dict[str, Any]) -> tuple[str, int]:
     host, port = settings.get("host") or "127.0.0.1", settings.get("port")
     if port is None:
         port = next((port for port in PORTS if _try_claim(host, port)), None)
-        if port is None:  # other users may have reserved every candidate port without listening on it
+        if port is None:
+            # Every candidate is reserved, perhaps by other users who do not listen on it. Take any port that is
+            # actually free.
             port = next((port for port in PORTS if is_free(host, port)), DEFAULT_PORT)
     if not isinstance(port, int) or not 1 <= port <= 65533:
         raise ConfigError(f"--port must be from 1 to 65533, as the node also uses the next two ports, not {port!r}")
@@ -300,7 +302,7 @@ def _usable(path: str) -> bool:
     """Return whether this user can write files to a directory. The directory is created if it does not exist."""
     try:
         os.makedirs(path, 0o700, exist_ok=True)
-        # Create a real file, because permission bits do not show where root can write.
+        # Test by creating a file, because for root the permission bits do not show whether a directory is writable.
         os.close(_system.unnamed_file(path))
     except OSError:
         return False

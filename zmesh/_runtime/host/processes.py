@@ -19,9 +19,10 @@ from zmesh._base.urls import redact
 from zmesh._runtime.host import rundir
 from zmesh.exceptions import ConfigError, NotRunningError
 
-START_TIMEOUT_S = 60.0  # generous for busy hosts; a node that fails to start reports its error immediately
+# How long to wait for a new node; generous, because a node that fails reports its error at once anyway.
+START_TIMEOUT_S = 60.0
 JOIN_TIMEOUT_S = 10.0
-JOIN_BUSY_S = 80.0  # extra time to join if a member has accepted the node's connection
+JOIN_BUSY_S = 80.0  # extra time to join the mesh if a member has accepted the node's connection but is slow to reply
 COMMAND_BYTES_MAX = 1024
 CLOCK_STEP_S = 0.01
 NOW_TIMEOUT_S = 5.0
@@ -46,7 +47,7 @@ if TYPE_CHECKING:
 
 Child: TypeAlias = "subprocess.Popen[bytes]"
 
-# The modules to preload in workers. They belong to the zmesh libraries that this program has imported.
+# The modules that a private node preloads in its workers. zmesh's libraries add theirs when this program imports them.
 libraries: list[str] = []
 
 
@@ -87,7 +88,7 @@ class WallClock:
 
 def command_of(pid: int) -> str:
     """Return the command line of a process, or "" if the process has exited."""
-    # Redact credentials first, because a truncated URL might no longer be recognized.
+    # Redact credentials before truncating, because a truncated URL might no longer be recognized as containing any.
     return redact(_system.command_of(pid, 2 * COMMAND_BYTES_MAX))[:COMMAND_BYTES_MAX]
 
 
@@ -172,17 +173,18 @@ def start_node(
     # Preload libraries only in a private node, because a shared node also serves jobs that do not need them.
     config["libraries"] = libraries if private else []
     path_variables = {key: absolute_path(os.environ[key]) for key in PATH_VARIABLES if os.environ.get(key)}
-    # The node must import the same zmesh as this process, even if zmesh's directory is no longer on sys.path. An
-    # editable install needs no path entry. Adding an entry would let other packages in the repository, such as `tests`,
-    # shadow the user's packages.
+    # The node must import the same zmesh as this process, so add zmesh's directory in case it is no longer on sys.path.
+    # An editable install is the exception. It needs no path entry, and adding its repository would let the other
+    # packages there, such as `tests`, shadow the user's packages.
     is_editable = any("__editable___zmesh" in str(getattr(finder, "__module__", "")) for finder in sys.meta_path)
     path = import_path() + ([] if is_editable else [os.path.dirname(os.path.dirname(zmesh.__file__))])
     ready_read, ready_write = _pipe()
     try:
         # Python runs without -S, because workers must import editable installs, and without -E, because they need
-        # PYTHONHASHSEED. A private node stays in its driver's Unix session: Linux divides CPU time between sessions
-        # first (autogroup, see sched(7)), so with separate sessions, replies could be delayed by other processes in the
-        # driver's session. A separate process group protects the node from Ctrl-C.
+        # PYTHONHASHSEED.
+        # A private node stays in its driver's Unix session. Linux divides CPU time between sessions first (autogroup,
+        # see sched(7)), so in a separate session the node's replies could be delayed by other processes of the driver's
+        # session. The node does get its own process group, so that Ctrl-C does not reach it.
         process = subprocess.Popen(
             [sys.executable, "-P", "-c", _BOOT.format(path=path, ready=ready_write)],
             stdin=subprocess.PIPE,

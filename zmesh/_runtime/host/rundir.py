@@ -318,7 +318,7 @@ def is_address(text: str) -> bool:
     """Return whether a string is an address (it has a colon or is an IP address) rather than a node name."""
     if ":" in text or not text or text.strip("0123456789."):
         return ":" in text
-    import socket  # imported lazily, because few names consist only of digits
+    import socket  # imported lazily, because it is slow to import and is needed only for names made of digits and dots
 
     try:
         return bool(socket.inet_pton(socket.AF_INET, text))
@@ -378,7 +378,7 @@ def mismatch(record: dict[str, Any], who: str) -> str:
 def describe_missing(name: str) -> str:
     """Return the error message for a node that is not running.
 
-    If the previous node with this name was killed, the message says so.
+    If the previous node with this name was killed or crashed, the message says so and points to its log.
     """
     text = f"no node named {name!r} of this user is running on this host"
     path = os.path.join(base(), name)

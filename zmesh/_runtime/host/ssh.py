@@ -17,7 +17,8 @@ _OPTIONS = ("-o", "BatchMode=yes", "-o", "ConnectTimeout=15")
 # Markers around the script's output separate it from anything that the shell's startup files print.
 _MARK = "--zmesh-script--"
 _BEGIN = f"printf %s {_MARK}; printf %s {_MARK} >&2; trap 'printf %s {_MARK}; printf %s {_MARK} >&2' EXIT\n"
-# Try the local path of `zmesh` first: with a shared home directory, the remote host has the same Python environment.
+# A shell snippet that sets `$zmesh` to the zmesh command on the remote host. It first tries the path that the command
+# has on this host, because hosts with a shared home directory have the same Python environment.
 _FIND = """zmesh={here}; [ -x "$zmesh" ] || zmesh=$(command -v zmesh) || {{
 echo 'zmesh was not found: install it there, so that `ssh HOST zmesh` finds it' >&2; exit 127; }}
 """
@@ -42,7 +43,8 @@ def run_on_all(hosts: list[str], script: str, stdin: str, timeout_s: float) -> I
         timeout_s: the timeout per host. When it expires, ssh is killed, but remote processes may keep running.
     """
     here = shlex.quote(os.path.join(os.path.dirname(sys.executable), "zmesh"))
-    command = f"sh -c {shlex.quote(_BEGIN + _FIND.format(here=here) + script)}"  # the login shell may not be POSIX
+    # Run the script with `sh`, because the user's login shell may not be a POSIX shell.
+    command = f"sh -c {shlex.quote(_BEGIN + _FIND.format(here=here) + script)}"
 
     def run(host: str) -> ScriptResult:
         try:

@@ -24,7 +24,8 @@ def listen(run_dir: RunDir) -> None:
     # Omit the C stack that Python 3.14 adds. A crash error includes only the last 4 KiB of stderr, so the C stack would
     # displace the Python stack.
     options = {"c_stack": False} if sys.version_info >= (3, 14) else {}
-    faulthandler.enable(2, all_threads=False, **options)  # in each forked process, descriptor 2 is its own stderr
+    # Pass descriptor 2 rather than sys.stderr, so that each forked process writes to its own stderr.
+    faulthandler.enable(2, all_threads=False, **options)
 
 
 def processes_of(node: int) -> list[tuple[int, str]]:

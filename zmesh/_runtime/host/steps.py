@@ -8,11 +8,11 @@ from collections.abc import Callable
 
 from zmesh import _system
 
-# The chunk size. A signal makes the kernel undo and restart an allocation, so a single large allocation would never
-# finish under a profiler's timer signal.
+# The size of one chunk. When a signal interrupts an allocation, the kernel undoes and restarts it. A single large
+# allocation would therefore never finish while a profiler sends timer signals.
 STEP_BYTES = 4 << 20
 THREAD_BYTES = 16 << 20  # use at most one thread per this many bytes; with less work, a thread does not pay off
-THREADS_MAX = 4  # more threads are no faster on a single memory controller
+THREADS_MAX = 4  # more threads would be no faster, because the memory bandwidth is then the limit
 
 
 def in_steps(work: Callable[[int, int], object], size: int) -> None:

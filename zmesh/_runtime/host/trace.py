@@ -54,7 +54,8 @@ def effects(role: str) -> list[Any]:
 def follow(core: Core, role: str) -> Core:
     """Return the state machine `core`. If tracing is enabled, first patch it to log each received message."""
     if _enabled:
-        receive = core.receive  # type: ignore[attr-defined]  # all cores have it
+        # `Core` is an unbounded type variable, but every state machine has a `receive` method.
+        receive = core.receive  # type: ignore[attr-defined]
 
         def traced_receive(peer: bytes, message: Any, now: float) -> None:
             _write(f"{role} {os.getpid()} < {peer.hex()[-8:]}  {_text(message)}")
@@ -79,7 +80,8 @@ class _Effects(list[Any]):
         for effect in effects:
             self.append(effect)
 
-    def __iadd__(self, effects: Any) -> Any:  # type: ignore[misc]  # as a list does
+    # Like `list.__iadd__`, this method modifies the list in place and returns it.
+    def __iadd__(self, effects: Any) -> Any:  # type: ignore[misc]
         self.extend(effects)
         return self
 

@@ -41,7 +41,8 @@ _log = logging.getLogger("zmesh.local")
 class LocalLinks(ClientSockets):
     """An in-memory message queue that replaces the sockets of the driver or a worker."""
 
-    def __init__(self, me: PeerID, mesh: "LocalMesh") -> None:  # without super().__init__(), which opens sockets
+    # This does not call `super().__init__()`, because none of the base class's socket state is used.
+    def __init__(self, me: PeerID, mesh: "LocalMesh") -> None:
         self.inbox: deque[tuple[PeerID, bytes]] = deque()
         self.changed = False
         self._me = me
@@ -146,12 +147,13 @@ class LocalMesh:
 
     def __init__(self, program: "LocalSession", cpus: float) -> None:
         self._program = program
-        self.lock = threading.RLock()  # guards all state machines; not held while user code runs
+        # Guards the state machines of the node, the driver and all workers; not held while user code runs.
+        self.lock = threading.RLock()
         self.entered: list[LocalWorker] = []  # workers whose user code is on the call stack, innermost last
         # Callbacks that must run without the lock, such as those that complete futures.
         self.later: deque[Callable[[], None]] = deque()
         self._workers: dict[PeerID, LocalWorker] = {}
-        self.may_wait = True  # False during shutdown
+        self.may_wait = True  # whether a wait may block when nothing can run; False during shutdown
         self._boxes = BlackBoxes(Limits().workers_max)
         effects: list[fx.Effect] = []
         timers = Timers()

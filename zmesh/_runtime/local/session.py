@@ -75,7 +75,9 @@ class LocalReactor(Reactor):
                 prepare()
         mesh = self.sockets.mesh
         if not mesh.entered:
-            mesh.run()  # also run work that the driver is not waiting for, such as an actor's shutdown
+            # Before waiting, also run the work that this wait does not depend on, such as an actor's shutdown. No other
+            # thread would run it.
+            mesh.run()
         progress_s = monotonic()
         while True:
             self.check_usable()

@@ -72,7 +72,8 @@ class LocalWorker(Worker):
             task = self.task = core.next(now)
             return None if task is None else lambda: self._run_step(task, lambda: self._run(task))
         actor = self.actor
-        # Only an actor has further steps here. A plain task that has started is still on the call stack.
+        # The worker already has a task. If that task created an actor, the actor may have a call to run. Otherwise the
+        # task is still executing further up the call stack, and there is nothing to start.
         step = actor.take(now) if isinstance(actor, LocalActor) else None
         return None if step is None else lambda: self._run_step(*step)
 
@@ -267,7 +268,8 @@ class LocalLoop(ActorLoop):
     def step(self) -> Outcome:
         """Run the event loop until it has nothing ready to run."""
         self._serving = True
-        self._next_timer_s = 0.0  # `_sleep` replaces this with the next timer's deadline
+        # Makes the loop due again at once, unless `_sleep` stores the deadline of its next timer.
+        self._next_timer_s = 0.0
         try:
             self._loop.run_forever()
         except SystemExit as error:  # raised by a callback or a background asyncio task, outside any actor call

@@ -14,7 +14,8 @@ from zmesh._wire.messages import INLINE
 from zmesh._wire.messages.monitoring import Query, QueryReply
 from zmesh._wire.rows import Row, unpack_rows
 
-# A query's row limit is divided among the subtrees of nodes, but no subtree's share is reduced below this.
+# A query is sent to several nodes, each of which forwards it to a subtree of other nodes. The query's row limit is
+# divided among the subtrees, but no subtree's share is reduced below this.
 SUBTREE_LIMIT_MIN = 1000
 SLACK_S = 0.5  # added to the nodes' query timeout, to allow for network latency
 

@@ -59,7 +59,8 @@ class DashboardProcess:
         try:
             process = processes.start_dashboard(self._settings, 2, [self._listener.fileno()])
             assert process.stdout is not None
-            process.stdout.close()  # the node does not wait for the dashboard to start; errors go to the log
+            # The node does not read the address that the dashboard prints; errors go to the node's log.
+            process.stdout.close()
             pidfd = _system.watch_process(process.pid)
         except OSError as error:  # the system is out of processes, memory or descriptors
             if process is not None:

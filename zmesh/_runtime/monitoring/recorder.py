@@ -49,9 +49,10 @@ from zmesh._wire.runs import CANCELLED as CANCELLED_RUN
 from zmesh._wire.runs import ENDED_AT, ENDED_OFFSET, FAILED, FINISHED, RUN, RUN_BYTES
 from zmesh._wire.series import SERIES_BYTES, TABLE_BYTES, read_series
 
-SHORT_S = 0.001  # consecutive runs of one function are merged if each is shorter than this
+SHORT_S = 0.001  # consecutive runs of one function are recorded as one entry if each is shorter than this
 BURST_S = 0.1  # the longest time span that one entry of merged runs may cover
-# Merging starts only after this many consecutive runs, so that a short series of calls is listed call by call.
+# Short runs of a function are merged into one entry only after this many consecutive runs of it, so that a short series
+# of calls is still listed call by call.
 STREAK = 16
 DURATIONS_S = (0.001, 0.01, 0.1, 0.5, 1.0, 5.0, 15.0, 60.0, 300.0, 900.0, 1800.0, 3600.0)  # bounds of the histogram
 
@@ -62,7 +63,9 @@ FAILURES_MAX, FAILURE_BYTES = 16, 4096
 TEXTS_BYTES, TEXT_BYTES_MAX = 64 * 1024, 4000
 
 _HEAD_BYTES = 256
-_WRITTEN, _COUNTED, _CHANGES, _NAMES, _TEXTS = range(5)  # indexes of 8-byte cells in the header
+# The indexes of the header's 8-byte cells. They count the run entries written, the entries already added to the
+# counters, the updates of the counters (a sequence lock), the function names, and the bytes of tracebacks written.
+_WRITTEN, _COUNTED, _CHANGES, _NAMES, _TEXTS = range(5)
 # Byte offsets in the header. The job ID is at _JOB. The owner and sequence number of the actor's creation task are at
 # _ACTOR. The 13 histogram buckets start at _HISTOGRAM.
 _JOB, _ACTOR, _HISTOGRAM = 48, 64, 96
@@ -76,7 +79,7 @@ _FAILURES_AT = _RUNS_AT + RUNS_MAX * RUN_BYTES
 _TEXTS_AT = _FAILURES_AT + FAILURES_MAX * FAILURE_BYTES
 _SERIES_AT = _TEXTS_AT + TEXTS_BYTES
 RECORDER_BYTES = -(-(_SERIES_AT + TABLE_BYTES) // mmap.PAGESIZE) * mmap.PAGESIZE  # mappings are page-aligned
-_SERIES_READ = 16  # metric series fetched by one read
+_SERIES_READ = 16  # the number of metric series that are fetched by one read of the recorder's memory
 _LENGTH = struct.Struct("=I")
 _FIRST_READ_RUNS = 128  # run records in the first read; usually enough for all runs since the previous query
 _READ_TRIES = 100
@@ -175,9 +178,10 @@ class Recorder:
             if spec is merging and took < SHORT_S and now < merge_until and status not in _UNSUCCESSFUL:
                 count += 1
                 busy += took
-                times[cell] = now  # Run.ended_at
-                times[cell + 1] = busy  # Run.busy_s
-                numbers[cell + 2] = count  # Run.calls; also writes 0 to the adjacent 32-bit Run.error_position
+                times[cell] = now  # update the ring entry in place: this cell is Run.ended_at
+                times[cell + 1] = busy  # this cell is Run.busy_s
+                # This cell holds Run.calls and the 32-bit Run.error_position, which is thereby set to 0.
+                numbers[cell + 2] = count
                 return
             if status == LOST:  # an argument could not be fetched, so the task never started
                 return
@@ -215,7 +219,9 @@ class Recorder:
             numbers[_CHANGES] += 1
             numbers[cell] += count
             if outcome:
-                numbers[cell + outcome] += 1  # the fields of _COUNTER are in the order of the outcomes
+                # The failed, cancelled and died counters follow the run count in _COUNTER, in the order of the outcome
+                # codes.
+                numbers[cell + outcome] += 1
             times[cell + 4] += busy
             if mean > times[cell + 5]:
                 times[cell + 5] = mean

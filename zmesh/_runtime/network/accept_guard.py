@@ -22,7 +22,8 @@ from zmesh._runtime.network.monitors import open_monitor, read_event
 def guard(port: Any) -> None:
     """Protect a socket from connection floods for its lifetime. Call this before binding the socket to a TCP port."""
     events = open_monitor(port, zmq.EVENT_ACCEPTED | zmq.EVENT_ACCEPT_FAILED | zmq.EVENT_MONITOR_STOPPED)
-    # By this age, a connection has either been authenticated or been closed by libzmq.
+    # A connection that is older than this has either been authenticated or been closed by libzmq, so only younger
+    # connections can belong to a flood.
     recent_s = port.handshake_ivl / 1000 + 1
     # Monitor in a separate thread, because a flood can exhaust the descriptors while the event loop is busy.
     threading.Thread(target=_watch, args=(events, recent_s), name="zmesh-accept", daemon=True).start()

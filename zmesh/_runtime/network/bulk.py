@@ -28,7 +28,8 @@ from zmesh._runtime.network.local_sockets import new_context
 from zmesh._runtime.store.extents import Extent
 from zmesh._wire.ids import NodeID, ObjectID
 
-CHECK_INTERVAL_S = 1.0  # time between checks for overdue chunks and idle mappings
+# Time between checks for requested chunks that are overdue, and for memory mappings that are no longer used.
+CHECK_INTERVAL_S = 1.0
 # The maximum number of I/O threads, and of parallel connections (lanes) to one node. Several connections are faster
 # because libzmq encrypts each connection in a single thread.
 LANES_MAX = 8

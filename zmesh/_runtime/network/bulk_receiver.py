@@ -83,7 +83,7 @@ class BulkReceiver:
         self._owner = owner
         self._to_loop = to_loop
         self._addresses: dict[NodeID, Address] = {}
-        self._key_ids: dict[NodeID, str] = {}  # the ID of each member's server key
+        self._key_ids: dict[NodeID, str] = {}  # the ID of the mesh key that each member uses for its listening sockets
         # The nodes that are reached through the control sockets. On a member, these are the nodes of remote clients. On
         # a remote client's node, they are all the members.
         self._tunnelled: dict[NodeID, bool] = {}
@@ -99,7 +99,9 @@ class BulkReceiver:
         """Record or update how to reach a member."""
         if tunnelled:
             self._tunnelled[node] = True
-            if node in self._addresses:  # a remote client may have switched relays, so repeat pending requests
+            # A remote client's node reaches the mesh through one member, and may have switched to another. Requests in
+            # flight would be lost, so repeat them.
+            if node in self._addresses:
                 self._receiver.reconnected(node, monotonic())
         same_key = self._key_ids.get(node, key_id) == key_id
         self._addresses[node], self._key_ids[node] = address, key_id
@@ -218,7 +220,7 @@ class BulkReceiver:
                 self._receiver.node_gone(ask.node, monotonic())
                 return
             link = self._dial(ask.node, ask.lane, address)
-        if link is None:  # this process is out of descriptors
+        if link is None:  # this process is out of descriptors, so send the request through the control sockets instead
             self._tunnel(ask.node, request)
             return
         if not link.connected and ask.repeated and ask.node not in self._blocked:

@@ -20,8 +20,8 @@ from zmesh._wire.ids import ObjectID
 KEEP_MAPPED_S = 30.0  # a served object stays mapped for this time after the last request
 SERVED_MAPS_MAX = 256  # the maximum number of served objects that stay mapped
 DESTINATIONS_MAX = 4096  # maximum number of segments that stay mapped so that later fetches can reuse them
-# An object cannot be spilled for this long after another host requested a chunk of it. The time is short because such
-# objects could otherwise fill the store, leaving no room to restore other requested objects from disk.
+# An object cannot be spilled for this long after another host has requested a chunk of it. The time is kept short
+# because a store that is full of such objects has no room to restore other requested objects from disk.
 IN_USE_S = 0.1
 
 
@@ -37,7 +37,8 @@ class Mapped:
     parked: list[ChunkRequest] = field(default_factory=list)  # requests for chunks that have not arrived yet
     compress: bool = False
     served: int = 0  # number of chunks sent
-    # Whether the object was produced on this host. If so, this node knows every node that fetches the object.
+    # Whether the object was produced on this host. If so, every node that fetches the object asks here first, so this
+    # node can redirect requests to the nodes that already have a copy.
     original: bool = False
     # The final location of a single-chunk object. The data is first received into `view`, a temporary buffer.
     extent: Extent | None = None

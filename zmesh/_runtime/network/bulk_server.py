@@ -22,10 +22,12 @@ from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID
 
 SAMPLE_BYTES = 32 * 1024
 SAMPLE_EVERY = 16  # compressibility is sampled once in this many chunks
-# Compress chunks if a sample shrinks to less than this fraction of its size. The time spent on lz4 compression roughly
-# equals the time saved on encryption.
+# Chunks are compressed if a sample shrinks to less than this fraction of its size. At this ratio, the time spent on lz4
+# compression roughly equals the time saved by encrypting less data.
 COMPRESS_BELOW = 0.6
-TUNNEL_ID = b"\x04"  # replaces the ROUTING_ID prefix for a node whose requests arrive through the control sockets
+# Marks the reply address of a node whose requests arrive through the control sockets, in place of the ROUTING_ID
+# prefix. Replies to such a node take the same route.
+TUNNEL_ID = b"\x04"
 STORE_FULL_MESSAGE = (
     "it is on the disk of a host whose store is full, so it cannot be read. Raise --store-memory on that host"
 )

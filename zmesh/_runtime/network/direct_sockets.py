@@ -165,7 +165,7 @@ class DirectSockets:
         if dialled.failures < FAILURES_MAX:
             return
         if dialled.attempt >= KEYS_MAX and effect.node not in self._core.open:
-            self._hang_up(effect.node)  # give up: every key has failed, and this link has never been used
+            self._hang_up(effect.node)  # give up, because every key has failed and no messages depend on this link yet
         else:
             self._connect(effect, dialled.attempt + 1)
 

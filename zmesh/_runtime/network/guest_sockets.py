@@ -41,7 +41,8 @@ from zmesh._runtime.network.monitors import read_event
 from zmesh._runtime.network.tcp import CONNECT_MS, endpoint, process_events, receive, send
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID
 
-RELAY_TIMEOUT_S = 3.0  # how long to wait for a member's response before trying the next member
+# How long a remote client waits for a member to agree to relay its messages, before trying the next member.
+RELAY_TIMEOUT_S = 3.0
 PAUSE_S = 0.5  # pause before starting over, once every member has been tried as a relay
 CLOSE_LINGER_MS = 200  # how long a closing socket may take to send its queued messages
 NO_RELAY = bytes(NODE_ID_BYTES)
@@ -258,7 +259,8 @@ class GuestSockets:
                 uplink.connected = False
                 self._lose_relay("the connection was closed")
                 self._timers.cancel(self._timer)
-                # libzmq tries to reconnect until this timer fires.
+                # libzmq now tries to reconnect by itself. If it has not succeeded when this timer fires, try another
+                # member.
                 self._timer = self._timers.set(monotonic() + RELAY_TIMEOUT_S, self._on_timeout)
             elif not uplink.connected:
                 self.problem = "no node is listening there" if event == zmq.EVENT_CLOSED else OTHER_KEY

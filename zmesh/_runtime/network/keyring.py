@@ -47,7 +47,8 @@ class Secret:
     """Bytes that never appear in a repr, a pickle or a traceback."""
 
     __slots__ = ("_value",)
-    __hash__ = None  # type: ignore[assignment]  # a dict would not compare secrets in constant time
+    # Secrets are unhashable, because looking one up in a dict or set would not take constant time.
+    __hash__ = None  # type: ignore[assignment]
 
     def __init__(self, value: bytes) -> None:
         self._value = value

@@ -15,8 +15,9 @@ from zmesh._wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, NodeID
 _PARCEL, _ACK, GOSSIP = b"P", b"A", b"W"
 _ENVELOPE = b"L"
 BULK = b"B"  # an object transfer message that is sent through the control sockets; see bulk_frames.py
-# Fields: message type, link epoch, sequence number, acknowledgement number and a flag. The flag is `more` in a data
-# frame and `missing` in an acknowledgement.
+# The fields are: message type, link epoch, sequence number, acknowledgement number and a flag. In a data frame, the
+# flag (`more`) means that further fragments of the message follow. In an acknowledgement, the flag (`missing`) means
+# that the receiver has noticed a gap.
 _HEADER = struct.Struct(">cIQQ?")
 
 
@@ -64,7 +65,7 @@ def read_parcel(frames: list[bytes]) -> Parcel | None:
 class LinkHandlers:
     """The callbacks for received messages and connection events. They run in the loop thread."""
 
-    # Called with (link, sequenced data frame); the link is a NodeID or the name of a direct link.
+    # Called with (link, data frame). The link is the sender's NodeID, or the name of a driver's direct connection.
     parcel: Callable[[bytes, Parcel], None]
     ack: Callable[[bytes, int, int, bool], None]  # called with (link, epoch, ack, missing) for an acknowledgement
     gossip: Callable[[NodeID, bytes], None]  # called with (sender, frame) for a membership message
@@ -79,8 +80,8 @@ class LinkHandlers:
 def dispatch(handlers: LinkHandlers, me: NodeID, link: bytes, frames: list[bytes]) -> None:
     """Parse a message from another host, and pass it to the handler for its type."""
     if (parcel := read_parcel(frames)) is not None:
-        # The sender is verified here only for links between nodes. For a driver's direct link,
-        # _core/links/direct_links.py verifies it.
+        # Check that a node sends only on behalf of its own processes. If the link is a driver's direct connection, its
+        # name is not a NodeID, and _core/links/direct_links.py checks the sender instead.
         _, _, _, _, source, to, _ = parcel
         if (len(link) == NODE_ID_BYTES and source[:NODE_ID_BYTES] != link) or to[:NODE_ID_BYTES] != me:
             handlers.invalid(f"a parcel from {source.hex()} for {to.hex()} by way of {link.hex()}")

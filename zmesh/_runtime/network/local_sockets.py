@@ -14,7 +14,9 @@ Source: pitfalls and settings in docs/internals/network.md.
 import contextlib
 import select
 from collections.abc import Callable, Container
-from select import poll as native_poll  # bound early: gevent's poll would switch greenlets under the reactor's lock
+
+# Bind `poll` before gevent can patch it. gevent's version would switch greenlets while the reactor's lock is held.
+from select import poll as native_poll
 from typing import Any
 
 import zmq
@@ -88,7 +90,8 @@ class ClientSockets:
         self._context: Any = None
         self.changed = True  # whether the set of sockets has changed since the last call to `descriptors`
         self._poll: select.poll | None = None  # polls all sockets; reset to None when the set of sockets changes
-        self._by_fd: dict[int, tuple[PeerID, Any]] = {}  # (peer, socket) by descriptor; the ROUTER's peer is b""
+        # (peer, socket) by descriptor; the ROUTER socket serves many peers, so its peer is b"".
+        self._by_fd: dict[int, tuple[PeerID, Any]] = {}
         # Sockets that must be read before the next poll, because using them may have consumed their edge-triggered
         # event. The entries have the same form as in `_by_fd`.
         self._touched: dict[int, tuple[PeerID, Any]] = {}
@@ -312,7 +315,8 @@ class ClientSockets:
             self._seen.clear()
             for peer, socket in list(self._by_fd.values()):
                 self._drain(peer, socket, deliver)
-        # Reading a socket registered with `adopt` may have consumed another socket's poll event.
+        # Reading a socket that was registered with `adopt` may have consumed another socket's poll event, so read those
+        # sockets again.
         self.drain_touched(deliver)
 
     def _poll_many(self) -> bool:

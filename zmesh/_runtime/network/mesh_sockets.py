@@ -64,7 +64,8 @@ NO_HANDSHAKE = "it accepted the connection, but did not complete the handshake: 
 NO_DESCRIPTORS = "cannot connect to other hosts, because too many files are open: raise `ulimit -n`"
 RESUBSCRIBE_S = 1.0  # time between retries of subscriptions that failed for lack of a file descriptor
 BLOCKED_S = 15.0  # a member's gossip port is reported as unreachable after being disconnected for this long
-REJECTIONS_MAX = 3  # after this many consecutive failed handshakes, the key is assumed wrong
+# After this many consecutive failed handshakes with a node, its key is assumed to differ from this node's.
+REJECTIONS_MAX = 3
 # Maximum number of membership messages queued while a connection is down. Older messages can be dropped, because gossip
 # is repeated.
 PENDING_GOSSIP_MAX = 4
@@ -79,7 +80,8 @@ GUEST_ID = b"\x02"  # routing ID prefix of a remote client's node, which accepts
 # Routing ID prefix of a driver's direct link. The prefix and the link's token together form the link's name.
 DIRECT_LINK_ID = LINK_NAME
 _KINDS = (ROUTING_ID, GUEST_ID, DIRECT_LINK_ID)
-FORWARDED_FRAMES_MAX = 5  # enough frames for two routing headers and a forwarded object chunk message
+# The most frames that a valid forwarded message can have: two routing headers and an object chunk message.
+FORWARDED_FRAMES_MAX = 5
 # The maximum number of connections to addresses whose NodeID is unknown. At the limit, opening a new connection closes
 # the oldest connection.
 SEEDS_MAX = 64
@@ -181,8 +183,8 @@ class MeshSockets:
         self._me = me
         self._host, self._port = host, port
         self._keys = {key.id: key for key in keys}
-        self._key = keys[0]  # the server key of this node
-        self._key_ids: dict[NodeID, str] = {}  # the ID of each member's server key
+        self._key = keys[0]  # the mesh key that this node's listening sockets use
+        self._key_ids: dict[NodeID, str] = {}  # the ID of the mesh key that each member's listening sockets use
         self._handlers = handlers
         # Returns a member that can forward messages to an unreachable node; see _core/links/detours.py.
         self.relay_for: Callable[[NodeID], NodeID] = lambda node: b""
@@ -394,7 +396,8 @@ class MeshSockets:
             self.send(node, GOSSIP, frame)
             return
         dialled = self._connection_to(node) if node in self._addresses else None
-        if dialled is None:  # the destination is a `--join` address, or a node that is not a member
+        if dialled is None:
+            # The destination is a `--join` address or a node that is not a member, so connect by address.
             kind = first_release.SEED_ID if node and node == self._first_release_node else ROUTING_ID
             dialled = self._seeds.get(address)
             # Reconnect if the routing ID prefix differs: the previous node at this address may have run another
@@ -453,7 +456,8 @@ class MeshSockets:
     def _send_over_link(self, link: bytes, frames: tuple[bytes, ...]) -> bool:
         if len(link) == NODE_ID_BYTES:
             return self.send(link, *frames)
-        return self._reply(link, frames)  # this is a direct link, which a driver has opened to this node
+        # The link is a driver's direct connection to this node, so reply through the listening socket.
+        return self._reply(link, frames)
 
     def _send(self, dialled: Dialled, frames: tuple[bytes, ...]) -> bool:
         """Send a message. Return False, having sent nothing, if the socket is disconnected or its queue is full."""
@@ -518,7 +522,8 @@ class MeshSockets:
         kind, node = sender[:1], sender[1:]
         if kind != DIRECT_LINK_ID and len(node) == NODE_ID_BYTES + DIAL_BYTES:
             node = node[:NODE_ID_BYTES]
-        # Treat a join request from zmesh's first release as ordinary gossip, so that its sender receives a refusal.
+        # zmesh's first release uses another routing ID prefix for join requests. Treat such a request as ordinary
+        # gossip, so that its sender receives a refusal that explains the version mismatch.
         if kind == first_release.SEED_ID and rest[:1] == [GOSSIP]:
             kind, self._first_release_node = ROUTING_ID, node
         if kind == GUEST_ID and (refusal := first_release.refusal_of(sender, rest, self._me)) is not None:
@@ -548,7 +553,9 @@ class MeshSockets:
             inner = None if from_guest or len(frames) > FORWARDED_FRAMES_MAX else read_envelope(frames[1])
             if inner is None:
                 dispatch(self._handlers, self._me, source, frames[1:])
-            else:  # a remote client's message was rerouted around a failed connection
+            else:
+                # Two routing headers mean that a remote client's message was also rerouted around a failed connection.
+                # Remove the outer header and handle the rest.
                 self._on_envelope(ROUTING_ID + source, *inner, frames[1:])
         elif to in self._addresses and not from_guest:
             self._send_directly(to, tuple(frames))

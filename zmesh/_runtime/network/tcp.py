@@ -19,11 +19,12 @@ HANDSHAKE_MS = 10_000  # timeout for a connection's handshake, which can take se
 UNACKNOWLEDGED_MS = 10_000
 KEEPALIVE_IDLE_S = 30  # an idle connection gets a keepalive probe after this time
 KEEPALIVE_S = 10  # a connection is dead if a keepalive probe is not answered within this time
-# The reconnect interval; we add up to 100 % jitter, because libzmq adds none if a maximum interval is set.
+# The initial and the maximum interval between reconnection attempts. `tune` adds random jitter to both, because libzmq
+# adds none when a maximum interval is set.
 RECONNECT_MS = 100
 RECONNECT_MAX_MS = 2000
-# BACKLOG is the listen backlog, which is reduced if accepting that many connections could exhaust the descriptors.
-# BACKLOG_MIN is the lower limit of the reduced backlog.
+# The maximum and minimum length of the listen backlog. Under a low open-file limit, the backlog is shortened so that
+# accepting all the queued connections cannot exhaust the descriptors.
 BACKLOG, BACKLOG_MIN = 1024, 16
 REBIND_S = 2.0
 DONTWAIT = int(zmq.DONTWAIT)
@@ -115,9 +116,9 @@ def tune(socket: Any, host: str, bytes_max: int) -> Any:
     socket.maxmsgsize = bytes_max
     socket.handshake_ivl = HANDSHAKE_MS
     socket.tcp_maxrt = UNACKNOWLEDGED_MS
-    # Use TCP keepalive instead of ZeroMQ's heartbeats: if a connection breaks while libzmq has paused reading from it,
-    # the next heartbeat aborts the process. Source: stream_engine_base.cpp of libzmq 4.3.5, timer_event;
-    # zeromq/libzmq#4841.
+    # Detect dead connections with TCP keepalive instead of ZeroMQ's heartbeats. With heartbeats, libzmq aborts the
+    # process if a connection breaks while libzmq has paused reading from it. Source: stream_engine_base.cpp of libzmq
+    # 4.3.5, timer_event; zeromq/libzmq#4841.
     socket.reconnect_ivl = RECONNECT_MS + random.randrange(RECONNECT_MS)
     socket.reconnect_ivl_max = RECONNECT_MAX_MS + random.randrange(RECONNECT_MS)
     socket.tcp_keepalive = 1

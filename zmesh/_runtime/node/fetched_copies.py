@@ -24,9 +24,12 @@ from zmesh._runtime.store.slabs import segment_size
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID, node_peer
 from zmesh._wire.messages.store import FULL
 
-SPARE_BYTES_SHARE = 4  # segments of dropped object copies are kept for reuse, up to a quarter of the store
-# Unfinished transfers may use only half of the store, because they cannot be spilled. If unfinished transfers filled
-# the stores of two hosts, neither host could restore the spilled objects that the other host is fetching.
+# The segments of dropped object copies are kept for reuse, as long as they fill at most 1/SPARE_BYTES_SHARE of the
+# store.
+SPARE_BYTES_SHARE = 4
+# Unfinished transfers may use at most 1/INCOMING_SHARE of the store, because they cannot be spilled. If unfinished
+# transfers filled the stores of two hosts, neither host could restore the spilled objects that the other is fetching,
+# and both would wait forever.
 INCOMING_SHARE = 2
 
 

@@ -1,6 +1,7 @@
 """Keeps a 34 kB history of the host's load.
 
-There is one sample per second for the last five minutes, and one sample per minute for the last day.
+It has one sample per second for the last five minutes, one per ten seconds for the last hour, and one per minute for
+the last day.
 """
 
 from array import array

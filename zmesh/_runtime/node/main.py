@@ -53,15 +53,17 @@ if TYPE_CHECKING:
     from zmesh._runtime.monitoring.dashboard import DashboardProcess
     from zmesh._runtime.node.mesh import Mesh
 
-# The default time limit for a graceful shutdown. END_S is subtracted first. The node has half of the remaining time to
-# finish other hosts' tasks. In the other half, members copy the objects that are stored only on this node.
+# The default time limit for a graceful shutdown. The last END_S of it are reserved for announcing the departure and
+# exiting. In the first half of the remaining time, the node finishes other hosts' tasks. In the second half, members
+# copy the objects that are stored only on this node.
 LEAVE_S = 62.0
-GOODBYE_S = 1.1  # time to announce this node's departure three times
+GOODBYE_S = 1.1  # how long a leaving node keeps running, so that it can announce its departure three times
 END_S = GOODBYE_S + 0.9
 # After a remote client has exited, its workers on other hosts have this long to drop their refs.
 WORKERS_END_S = 0.5
-DELIVERY_S = 0.1  # time for messages in flight to arrive
-GUEST_GOODBYE_S = 0.03  # time for a remote client's node to announce its departure once, to its relay
+DELIVERY_S = 0.1  # how long a leaving node pauses so that messages in flight can arrive
+# How long a remote client's node keeps running to announce its departure once, to the member that relays for it.
+GUEST_GOODBYE_S = 0.03
 TRIM_INTERVAL_S = 0.1  # the node asks drivers and workers to free their cached segments at most this often
 DIRECTORY_CHECK_INTERVAL_S = 2.0
 RESOLVE_INTERVAL_S = 2.0
@@ -95,7 +97,8 @@ class Node:
         # Imported here, after the forkserver was forked: workers must not inherit a ZeroMQ context.
         from zmesh._runtime.network.local_sockets import NodeSocket
 
-        self._mesh: Mesh | None = None  # stays None for a private node, unless it belongs to a remote client
+        # The connections to other hosts; a private node has none, unless it connects a remote client.
+        self._mesh: Mesh | None = None
         self.node_id = node_id
         self._me = node_peer(self.node_id)
         self.record = {"pid": os.getpid(), "node": self.node_id.hex(), "private": bool(driver), "version": __version__}
@@ -245,7 +248,8 @@ class Node:
             fx.DropSegments: lambda effect: self._segments.drop(effect.segments),
             fx.DropUnused: self._drop_unused,
             fx.Warn: lambda effect: log_line(f"zmesh node: {effect.text}"),
-            # Ignore the request if the node is draining, because `_stop` would cut the graceful shutdown short.
+            # If the node is already draining, ignore a request to leave. A second `_stop` would cut the graceful
+            # shutdown short.
             fx.LeaveNow: lambda effect: None if self.core.remote_work.draining else self._stop(),
             fx.RunCommand: lambda effect: run_for_pool(effect, self._commands, self.core.pools, log_line),
             **self._workers.handlers,
@@ -417,8 +421,8 @@ class Node:
             activity = f"other hosts copy the objects that only it stores, for up to {phase_s:g} s"
             self._run_dir.write_leave_report({"doing": activity})
         directory.push_inline_values()
-        # Small values are sent before stored objects migrate off this draining node, so that the replies to the
-        # migration requests also confirm that the small values have arrived.
+        # The small values were sent above, before the migration of stored objects starts here. Messages to a member
+        # arrive in order, so its reply to a migration request also confirms that the small values have arrived.
         replicas.leave(self._held_objects())
         self.core.evacuation.leave()
         self._serve_until(lambda: self.core.evacuation.done and replicas.complete and not pools.stopping(), phase_s)

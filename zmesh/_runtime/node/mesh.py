@@ -43,12 +43,12 @@ from zmesh.exceptions import ConfigError, RemoteProtocolError, UnknownWordError
 STATES = ("alive", "suspect", "dead", "leaving", "left")
 KEYRING_CHECK_INTERVAL_S = 2.0
 PROBE_S = 0.5
-# Delay before the server key is chosen again after a membership change. Choosing scans all members, so changes within
-# this time are batched.
+# After a membership change, the node waits this long before it chooses again which mesh key to listen with. Choosing
+# scans all members, so the changes within this time are handled together.
 KEY_CHOICE_S = 0.05
-KEY_NOTICE_S = 0.3  # time between the announcement of this node's next key and its first use
+KEY_NOTICE_S = 0.3  # time between announcing which mesh key this node will listen with next, and switching to that key
 KEY_SWITCH_S = 30.0  # after this node switches keys, all other members are assumed to switch within this time
-LOAD_S = 0.5  # the maximum age of the load figures that heartbeats carry
+LOAD_S = 0.5  # how often the load figures in this node's heartbeats are refreshed
 
 
 class Mesh:
@@ -98,7 +98,7 @@ class Mesh:
         self._keyring_checked_s = 0.0
         self._keyring_mtime = _mtime(keyring.path)
         self._keys = keys = _curve_keys_of(keyring)
-        self._key = keys[0]  # this node's server key
+        self._key = keys[0]  # the mesh key that this node's listening sockets use
         self._key_timer = 0
         self._switching_until_s = 0.0
         self._context = new_context(io_threads=1)
@@ -411,7 +411,9 @@ class Mesh:
         # During a key rotation, a refused connection is no evidence that a member has died: all members switch keys at
         # about the same time, and briefly close their ports to do so.
         now = monotonic()
-        self._check_keyring(now)  # the disconnected member may have noticed a new key before this node did
+        # The member may have disconnected to switch to a new key that this node has not noticed yet, so reread the key
+        # file now.
+        self._check_keyring(now)
         switching = self._key.id != self._keys[0].id or now < self._switching_until_s
         self.membership.link_down(node, refused and not switching, now)
 

@@ -72,12 +72,14 @@ _OUTCOMES_BY_STATE = {
     "QUEUED": bytes([RUNS]),
     "WAITING": bytes([RUNS]),
 }
-# Placeholder function index for a running or interrupted task. The worker has not recorded such a run, so the node
-# builds it from the worker's shared-memory status record.
+# Stands in for the function index of a running or interrupted task. A worker records a run only when it ends, so the
+# node builds the entry for such a task from the worker's shared-memory status record.
 _UNRECORDED_FUNCTION = 0xFFFF
 # Maps the reason for killing a worker to the name of the exception that `get` raises.
 _ERRORS = {"oom": "OutOfMemoryError", "timeout": "TaskTimeoutError"}
-_INTENDED_KILLS = ("cancel", "group", "over")  # a worker that is killed for these reasons does not count as failed
+# Reasons for killing a worker that do not count as failures: its task was cancelled, its placement group was removed,
+# or its job ended.
+_INTENDED_KILLS = ("cancel", "group", "over")
 
 
 @dataclass(slots=True)

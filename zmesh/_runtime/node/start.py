@@ -1,9 +1,9 @@
 """Starts a node process: imports the modules shared with workers, forks the fork server, then imports the rest.
 
-A driver waits for these steps each time it starts a private node. After the fork, the node and the forkserver import
-their own modules in parallel. If the driver uses a library with long-lived processes, memory matters more than start-up
-time. Everything is then imported before the fork, because a later import would trigger copy-on-write of most shared
-pages.
+A driver waits for these steps each time it starts a private node. To save time, the node and the forkserver normally
+import their own modules in parallel, after the fork. If the driver uses a zmesh library with long-lived processes,
+memory matters more than start-up time. Everything is then imported before the fork, because a later import would write
+to most of the pages that the processes share, and so force each process to copy them.
 """
 
 import contextlib
@@ -45,8 +45,8 @@ def main(ready: int) -> None:
     """
     os.umask(0o077)
     time_slices.shorten()  # workers inherit the short time slices
-    # Clear the marker that identifies processes started by a task. This node has inherited the marker if the node's
-    # driver was started by a task.
+    # Processes that a task starts carry a marker, so that they can be killed when the task's worker exits. This node
+    # has inherited the marker if its driver was started by a task. Clear it.
     _system.mark_descendants(0)
     _leave_terminal()
     # Duplicate stderr before `_start` redirects it to the log. The waiting driver reads the original stderr.

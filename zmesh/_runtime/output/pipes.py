@@ -16,10 +16,11 @@ from zmesh._core.timers import Timers
 from zmesh._runtime.host.poller import Poller
 from zmesh._wire.ids import PeerID
 
-# The capacity of a pipe. A single read empties the pipe, so a worker's in-band marker (see worker_streams.py) is never
-# split, and is never read later than the text that precedes it.
+# The capacity of a pipe. Reading this many bytes empties the pipe in one call. The markers that a worker writes between
+# the output of two functions (see worker_streams.py) are thus never split, and are read together with the text that
+# precedes them.
 PIPE_BYTES = 16 * os.sysconf("SC_PAGESIZE")
-STALLED_AFTER_S = 1.0  # a driver that takes longer to print one message counts as stalled
+STALLED_AFTER_S = 1.0  # a driver that has not printed a message within this time is considered to have stopped printing
 BATCH_DELAY_S = 0.005  # the pause after a small read, so that many lines are sent in one message
 
 
@@ -31,7 +32,7 @@ class _Stream:
     number: int  # 1: stdout, 2: stderr
     fd: int
     log: LogStream = field(default_factory=LogStream)
-    is_acknowledged: bool = True  # the driver has printed all text that was sent
+    is_acknowledged: bool = True  # whether the driver has printed all the text that was sent to it from this pipe
     sent_s: float = 0.0  # when text was last sent
     watched: bool = False
     at_eof: bool = False  # all writers have closed the pipe
@@ -92,7 +93,8 @@ class Outputs:
     def _read(self, stream: _Stream) -> None:
         """Read a pipe and forward its text, labelled with the name of the function that the worker is running.
 
-        The name must be looked up before the read; see LogStream.feed.
+        The name must be looked up before reading. Looked up afterwards, it could belong to a function that started
+        after the text was written. See LogStream.feed.
         """
         name = self._function(stream.worker)
         try:

@@ -32,8 +32,9 @@ class Printer:
     def __init__(self, shown: Callable[[fx.Show], None]) -> None:
         self._shown = shown
         self._queue: queue.SimpleQueue[fx.Show | None] = queue.SimpleQueue()
-        self._screens: dict[Any, Screen] = {}  # by destination
-        self.begun = False  # the last line of a stream is unfinished
+        # The state of the last line of each terminal or file that output is printed to.
+        self._screens: dict[Any, Screen] = {}
+        self.begun = False  # whether the task output on stdout or stderr currently ends in the middle of a line
         self._change = threading.Condition()
         self._pending = 0
         self.printed = 0  # number of output messages printed
@@ -78,8 +79,8 @@ class Printer:
     def _run(self) -> None:
         while (effect := self._queue.get()) is not None and not self._is_closed:
             stream = sys.stdout if effect.stream == 1 else sys.stderr
-            # The text is dropped if the driver has closed its stdout, or the process that reads the driver's output has
-            # exited.
+            # Drop the text if it cannot be written: the driver may have closed its stdout, or the process that reads
+            # the driver's output may have exited.
             with contextlib.suppress(OSError, ValueError):
                 self._show(stream, effect)
             self.begun = any(screen.last for screen in self._screens.values())
@@ -174,5 +175,5 @@ def _writable_bytes(fd: int) -> int:
         return sys.maxsize
     if not stat.S_ISFIFO(mode):
         return select.PIPE_BUF
-    # Count unread bytes twice: a write may begin a new page, so the pipe's pages may be only half full.
+    # Subtract twice the unread bytes, because the kernel stores a pipe's data in pages that may each be only half full.
     return max(select.PIPE_BUF, _system.pipe_capacity(fd) - 2 * _system.unread_bytes(fd))

@@ -11,7 +11,8 @@ from typing import Any
 
 from zmesh._runtime.program.files import is_installed
 
-# These modules generate an ID on import. Workers may share that ID, because it only labels logs or telemetry.
+# These modules generate a random ID when they are imported, so all workers forked afterwards share that ID. This is
+# harmless, because the ID only labels logs or telemetry.
 HARMLESS_IDS = ("opentelemetry.", "transformers.utils.hub")
 
 _unseeded: list[Any] = []  # random number generators that imported modules created without a seed
@@ -49,7 +50,8 @@ def watching_imports() -> Iterator[list[str]]:
         drawn, caller = urandom(size), sys._getframe(1)
         # A module may keep a reference to this wrapper and call it after it has been uninstalled.
         if os.urandom is noting_urandom:
-            # NumPy seeds its generators with `SystemRandom.getrandbits(128)`.
+            # NumPy seeds a new generator with `SystemRandom.getrandbits(128)`. Remember the seed, so that the generator
+            # can be found later. Any other random bytes are assumed to be an ID.
             if size == 16 and caller.f_code is random.SystemRandom.getrandbits.__code__:
                 entropies.add(int.from_bytes(drawn))
             else:

@@ -73,9 +73,12 @@ def _describe(handler: logging.Handler) -> list[Any]:
     for name in ("stderr", "stdout"):
         if stream is not None and stream in (getattr(sys, name), getattr(sys, f"__{name}__")):
             return [name, *settings]
-    # pytest's handler for os.devnull would keep Python from printing warnings and errors in the worker.
+    # Skip a handler that writes to os.devnull, as pytest installs. If a worker had that handler, `logging` would no
+    # longer fall back to printing warnings and errors on stderr.
     if isinstance(handler, logging.FileHandler) and handler.baseFilename != os.devnull:
-        if stream is not None:  # append, so that the driver and its workers do not overwrite each other
+        if stream is not None:
+            # Switch the driver's file to append mode, so that the driver and its workers do not overwrite each other's
+            # lines.
             fcntl.fcntl(stream, fcntl.F_SETFL, fcntl.fcntl(stream, fcntl.F_GETFL) | os.O_APPEND)
         return [handler.baseFilename, *settings]
     return []
@@ -124,7 +127,8 @@ class _ProgramHandler(logging.StreamHandler[Any]):
             if self._file is None:
                 super().emit(record)
             else:
-                self._file.setFormatter(self)  # type: ignore[arg-type]  # it has `format`
+                # This handler serves as the formatter, which works because a formatter needs only a `format` method.
+                self._file.setFormatter(self)  # type: ignore[arg-type]
                 self._file.emit(record)
 
     def format(self, record: logging.LogRecord) -> str:

@@ -1,8 +1,9 @@
 """Detects whether the driver's directory, as seen on this host, is on a shared file system or is an outdated copy.
 
-A shared directory must be used in place, because tasks write their results there. Its files may have changed since the
-driver zipped them, so a difference alone does not show that a directory is a copy. The directory counts as shared if it
-has the same inode number as the driver's, and every differing file changed after the newest file that was zipped.
+A shared directory must be used in place, because tasks write their results there. Its files may have been edited since
+the driver zipped them, so a difference alone does not prove that the directory is an outdated copy. The directory
+counts as shared if it has the same inode number as the driver's, and every file that differs was changed later than all
+the files that were zipped.
 """
 
 import os

@@ -25,9 +25,9 @@ from zmesh._runtime.program.files import ProgramFiles, is_installed
 # milliseconds, which does not justify a preloading process.
 HEAVY_MODULES = 50
 MODULES_MAX = 64  # the most heavy packages that a driver reports for one function
-# Threads that forked workers do not need. The first deletes polars' spill files. The second releases memory freed by
-# Arrow, which pandas and scikit-learn import; in a forked process, jemalloc releases that memory during ordinary
-# allocator calls.
+# Background threads that do not make forking unsafe, because forked workers can do without them. The first deletes
+# polars' spill files. The second belongs to Arrow's allocator (pandas and scikit-learn import Arrow) and releases freed
+# memory; without the thread, the allocator does this during its ordinary calls.
 DISPENSABLE_THREADS = ("polars-ooc-clea", "jemalloc_bg_thd")
 
 

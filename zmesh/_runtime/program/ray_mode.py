@@ -14,12 +14,13 @@ from typing import Any
 _PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 _SUFFIX = "/as_ray/site"
 STAND_IN = _PACKAGE + _SUFFIX
-# Name prefix of a directory that precedes the `ray` stand-in on the import path, in order to override the version
-# number that the stand-in reports.
+# The name prefix of a directory that holds only package metadata for `ray`. It precedes the `ray` stand-in on the
+# import path, in order to override the Ray version that the stand-in reports.
 METADATA_PREFIX = "ray-metadata-"
 _COMMANDS = _PACKAGE + "/as_ray/bin"
 
-_semantics: bool | None = None  # if None, Ray's semantics apply whenever `import ray` gives zmesh
+# The `ray_semantics` option of `init`; if None, it is on whenever `import ray` gives zmesh.
+_semantics: bool | None = None
 _thread_state = _local()
 
 

@@ -14,10 +14,10 @@ from zmesh._runtime.host.processes import PATH_VARIABLES
 
 # These environment variables are not inherited: each worker sets them for the CPUs and GPUs of its task.
 _PER_WORKER = (b"CUDA_VISIBLE_DEVICES", b"HIP_VISIBLE_DEVICES", b"ROCR_VISIBLE_DEVICES", b"OMP_NUM_THREADS")
-# Environment variables whose paths are valid only on the driver's host.
 _NODE_PATHS = tuple(map(os.fsencode, PATH_VARIABLES))  # a node makes these paths absolute in its own environment
+# These environment variables hold paths that are valid only on the driver's host, so other hosts do not inherit them.
 _PER_HOST = (b"HOME", b"LD_LIBRARY_PATH", b"PATH", *_NODE_PATHS)
-_JAX_X64 = b"JAX_ENABLE_X64"  # without it, JAX unpickles 64-bit arrays as 32-bit
+_JAX_X64 = b"JAX_ENABLE_X64"  # unless this variable is set in a worker, JAX unpickles 64-bit arrays as 32-bit
 _WARNING = 30  # the default level of the root logger
 
 # The driver's initial environment variables that are missing or different in its node's environment.
@@ -76,7 +76,8 @@ def compare_with(pid: int) -> None:
 
 def logging_state() -> dict[str, Any]:
     """Return the driver's logging configuration. See `loggers.state`."""
-    if "logging" not in sys.modules:  # logging cannot be configured yet, and importing it would slow down startup
+    # If `logging` was never imported, it has its defaults, and importing it now would slow down startup.
+    if "logging" not in sys.modules:
         return {"": [_WARNING, True, []]}
     from zmesh._runtime.program import loggers
 

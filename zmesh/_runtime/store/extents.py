@@ -91,8 +91,8 @@ class Extents:
         slot_bytes = 1 << max(16, (size - 1).bit_length())
         arenas = self._arenas.setdefault(slot_bytes, [])
         arena = next((arena for arena in arenas if arena.free), None)
-        # Make the new arena as large as all existing ones of this slot size together, so that few files are needed.
         if arena is None:
+            # Make the new arena as large as all existing ones of this slot size together, so that few files are needed.
             total = sum(arena.size for arena in arenas)
             arena = self._new_arena(slot_bytes, max(ARENA_BYTES_MIN, 4 * slot_bytes, total) // slot_bytes)
             arenas.append(arena)

@@ -148,8 +148,8 @@ class SpillDisk:
             if self._current_fd is not None:
                 with contextlib.suppress(OSError):
                     os.ftruncate(self._current_fd, self._end)
-            # The file has reached the size limit, but the segment may fit in a new file.
             if problem.errno == errno.EFBIG and self._end:
+                # The file has reached the size limit, but the segment may fit in a new file.
                 self._current_fd, self._end = None, 0
                 self._write(extent, nbytes, done)
                 return

@@ -83,9 +83,9 @@ class CapturedGlobals:
 
     def add_callable(self, function: Any) -> None:
         """Track the callable itself, which may be a partial, a bound method or an object with state."""
-        # A wrapper that one of zmesh's libraries put around the user's function. It never changes, so track the
-        # function inside it.
         if type(function).__module__.startswith("zmesh."):
+            # One of zmesh's libraries has wrapped the user's function. The wrapper never changes, so track the function
+            # inside it.
             function = getattr(function, "__wrapped__", None)
         self.add_value(getattr(function, "__qualname__", type(function).__qualname__), function)
 
@@ -143,9 +143,9 @@ class CapturedGlobals:
             value = namespace.get(name, _UNDEFINED)
             self._bindings[id(namespace), name] = namespace, name, value
             self.add_value(name, value)
-            # The value is one of the user's modules. Reloading a module keeps the module object but replaces its
-            # `__spec__`, so watch that too.
             if _file_of(name, value):
+                # The value is one of the user's modules. Reloading a module keeps the module object but replaces its
+                # `__spec__`, so watch that too.
                 self._bindings[id(vars(value)), "__spec__"] = vars(value), "__spec__", value.__spec__
 
     def add_value(self, name: str, value: Any) -> None:
@@ -174,8 +174,9 @@ class CapturedGlobals:
         for snapshot in self._snapshots:
             if snapshot.name in self._changed:
                 snapshot.compare_always()
-        # Nothing is watched, so the pickle stays valid until `_cell` expires, for example when a notebook cell starts.
         if not (self._bindings or self._readings or self._snapshots):
+            # Nothing is watched, so the pickle stays valid until `_cell` expires, for example when a notebook cell
+            # starts.
             self.since = self._cell
 
     def outdated(self, exactly: bool = False) -> bool:

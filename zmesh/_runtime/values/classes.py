@@ -140,8 +140,9 @@ def create_class(metaclass: Any, name: str, bases: tuple[Any, ...], namespace: d
         return cls
 
     try:
-        # Use the normal class creation protocol, in which a base such as NamedTuple may choose another metaclass.
         if importable is metaclass:
+            # The metaclass is importable, so use the normal class creation protocol, in which a base such as NamedTuple
+            # may choose another metaclass.
             with _without_hooks(types.resolve_bases(bases)):
                 return types.new_class(name, bases, {"metaclass": metaclass}, lambda body: body.update(namespace))
         return types.new_class(name, bases, {"metaclass": create})

@@ -95,7 +95,7 @@ def attributes_of(error: BaseException) -> dict[str, Any]:
 def restore(error: BaseException, attributes: dict[str, Any]) -> None:
     """Set the attributes that `attributes_of` returned."""
     for name, value in attributes.items():
-        # A read-only attribute cannot be set here, but `__new__` has already set it.
+        # Ignore read-only attributes, which `__new__` has already set.
         with contextlib.suppress(AttributeError, TypeError):
             # Bypass the class's own `__setattr__`, which raises if it is a frozen dataclass.
             object.__setattr__(error, name, value)

@@ -53,8 +53,7 @@ if TYPE_CHECKING:
             # What happens to the actor when its host leaves the mesh: whether it moves to another host or runs until it
             # finishes.
             "drain": NotRequired[str],
-            # how often a detached actor had been restarted by its earlier owners, before this creation task was
-            # submitted
+            # How often a detached actor had been restarted before its current owner submitted this creation task.
             "earlier_attempts": NotRequired[int],
         },
     )

@@ -16,7 +16,7 @@ from zmesh._runtime.worker.forkserver import kill_descendants
 
 EXIT_TIMEOUT_S = 30  # the process is killed if its exit handlers take longer than this
 # How long to wait for non-daemon threads. This must be less than the time after which the node kills a worker that was
-# told to exit (END_S).
+# told to exit (END_S in _core/records.py).
 JOIN_TIMEOUT_S = 3.0
 
 _fflush = ctypes.CDLL(None).fflush
