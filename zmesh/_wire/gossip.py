@@ -8,6 +8,7 @@ and interpreted in _core/members/membership.py. docs/internals/gossip.md explain
 
 import dataclasses
 from collections.abc import Callable
+from enum import IntEnum
 from typing import Annotated, Any
 
 from zmesh._wire.codec import Codec
@@ -18,7 +19,19 @@ from zmesh._wire.versions import PROTOCOL_MAJOR
 GOSSIP_MAJOR = PROTOCOL_MAJOR  # nodes with another major version are rejected
 GOSSIP_MINOR = 0  # the minor protocol version; only displayed, because older minor versions ignore what newer ones add
 
-ALIVE, SUSPECT, DEAD, LEAVING, LEFT = 0, 1, 2, 3, 4
+
+class MemberState(IntEnum):
+    """The state of a member. Status reports contain its name in lower case."""
+
+    ALIVE = 0
+    SUSPECT = 1
+    DEAD = 2
+    LEAVING = 3
+    LEFT = 4
+
+
+_MEMBER_STATES = tuple(MemberState)  # by value; indexing is much faster than calling the class
+ALIVE, SUSPECT, DEAD, LEAVING, LEFT = _MEMBER_STATES
 
 # The largest incarnation number. A member that is wrongly suspected of being dead increments its number, and the result
 # must still fit in 32 bits.
@@ -54,7 +67,7 @@ class Row:
 
     node: NodeID
     inc: int
-    state: int
+    state: MemberState
     name: str
     host: str
     port: int
@@ -79,13 +92,13 @@ class Row:
         relay: bytes = self.meta.get("relay", b"")
         return relay
 
-    def at(self, inc: int, state: int) -> "Row":
+    def at(self, inc: int, state: MemberState) -> "Row":
         """Return a copy of this row with the given incarnation number and state."""
         return Row(self.node, inc, state, self.name, self.host, self.port, self.meta)
 
     def packed(self) -> tuple[Any, ...]:
         """Return this row in its wire format."""
-        return self.node, self.inc, self.state, self.name, self.host, self.port, self.meta
+        return self.node, self.inc, int(self.state), self.name, self.host, self.port, self.meta
 
 
 Seq = Annotated[int, range(_SEQ_MAX + 1)]
@@ -304,8 +317,11 @@ def parse_row(raw: Any, bytes_max: int, known: Callable[[NodeID], Row | None] = 
     # Ignore extra trailing fields, which a newer minor version may add.
     if not _sequence(raw) or len(raw) < 7:
         return None
-    node, inc, state, name, host, port, meta = raw[:7]
-    good = _id(node) and _count(inc, INC_MAX) and _count(state, LEFT) and type(name) is str and len(name) <= TEXT_MAX
+    node, inc, code, name, host, port, meta = raw[:7]
+    if not _count(code, len(_MEMBER_STATES) - 1):
+        return None
+    state = _MEMBER_STATES[code]
+    good = _id(node) and _count(inc, INC_MAX) and type(name) is str and len(name) <= TEXT_MAX
     last = known(node) if good else None
     if last is not None and (name, host, port, meta) == (last.name, last.host, last.port, last.meta):
         return last.at(inc, state)

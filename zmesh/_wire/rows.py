@@ -39,7 +39,7 @@ class Run(NamedTuple):
     error_position: int = 0
     function: int = 0  # the index of the function's name in the worker's name table
     attempt: int = 0
-    outcome: int = 0
+    outcome: int = 0  # a RunOutcome
     is_task: int = 0  # 1 if the run is known to be an ordinary task, even if its worker later hosts an actor
     spare_short: int = 0
 
@@ -74,6 +74,9 @@ TaskKey = tuple[PeerID, Size]  # (owner, seq)
 # A WAITING task's arguments are not ready. A SENT task has been sent to a worker, and may be running. Only an actor
 # reports RUNNING, for the calls that it is executing. Validation accepts any string.
 PendingState = Annotated[Literal["WAITING", "QUEUED", "SENT", "RUNNING"], str]
+ActorStateName = Annotated[Literal["PENDING_CREATION", "ALIVE", "RESTARTING", "DEAD"], str]  # as in Ray's state API
+# "asks" while pdb waits for input, "over" once the session has ended, and otherwise "runs".
+DebugState = Annotated[Literal["runs", "asks", "over"], str]
 
 
 class Row:
@@ -250,7 +253,7 @@ class PendingGroup(Row):
     # separated by a space.
     needs: str
     reason: str
-    wait_kind: Count  # whether the awaited work is running, stuck or deadlocked; see messages/waiting.py
+    wait_kind: Count  # a WaitKind
     since: Time
     owner: PeerID
     seq: Size
@@ -299,7 +302,7 @@ class ActorInfo(Row):
     actor: ObjectID
     class_name: str
     name: str
-    state: str
+    state: ActorStateName
     worker: PeerID | Empty
     restarts: Count
     pending_calls: Count
@@ -358,7 +361,7 @@ class DebugSession(ProcessRow):
     function: str
     location: str  # file:line
     since: Time
-    state: str  # "asks" while pdb waits for input, "over" once the session has ended, and otherwise "runs"
+    state: DebugState
     output: str
     output_end: Size  # the number of characters that pdb has printed in total
 

@@ -9,14 +9,26 @@ name in the run log's name table.
 """
 
 import struct
+from enum import IntEnum
 
 RUN = struct.Struct("=16sQdddIIHHBBH")
 RUN_BYTES = RUN.size
 ENDED_AT = struct.Struct("=d")  # the end time of a run
 ENDED_OFFSET, FUNCTION_OFFSET, OUTCOME_OFFSET = 32, 56, 60
 
-# Outcomes. RUNS means still running: such a run has no end time, and is never stored in a worker's run log.
-FINISHED, FAILED, CANCELLED, DIED, RUNS = 0, 1, 2, 3, 4
+
+class RunOutcome(IntEnum):
+    """How a run ended. A decoded record contains it as a plain integer."""
+
+    FINISHED = 0
+    FAILED = 1
+    CANCELLED = 2
+    DIED = 3
+    RUNS = 4  # still running: such a run has no end time, and is never stored in a worker's run log
+
+
+# Plain integers, because workers record every task; see the aliases of Status in schema.py.
+FINISHED, FAILED, CANCELLED, DIED, RUNS = map(int, RunOutcome)
 
 # The limit on the length of a function's name; it leaves a few bytes unused in the run log's name field.
 NAME_BYTES_MAX = 112

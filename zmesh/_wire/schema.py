@@ -16,6 +16,7 @@ slow down every task.
 """
 
 from collections.abc import Callable
+from enum import IntEnum
 from types import FunctionType, UnionType
 from typing import Annotated, Any, Literal, TypeVar, Union, dataclass_transform, get_args, get_origin
 
@@ -140,13 +141,28 @@ Shape = Annotated[dict[str, int], is_shape]  # amounts of resources by name, in 
 Failure = tuple[str, str, dict[str, Any]]  # a system error: (class in zmesh.exceptions, message, attributes)
 Outcome = tuple[int, Any]  # (status, value)
 
-# The status of an object determines the form of its value. Like all codes in messages, statuses are plain integers
-# rather than an enum, so that they can be copied between messages and object records without a conversion per task.
-PENDING = 0  # the value is None
-INLINE = 1  # the value is bytes from _runtime/values/serialization.py
-STORED = 2  # the value is a Location
-FAILED = 3  # the value is the user's exception, serialized
-ERROR = 4  # the value is a Failure
+
+class Status(IntEnum):
+    """The status of an object, or of a task's result. It determines the form of the value that accompanies it."""
+
+    PENDING = 0  # the value is None
+    INLINE = 1  # the value is bytes from _runtime/values/serialization.py
+    STORED = 2  # the value is a Location
+    FAILED = 3  # the value is the user's exception, serialized
+    ERROR = 4  # the value is a Failure
+    # The remaining statuses occur only in Done.results; see messages/tasks.py.
+    CANCELLED = 5  # the task was interrupted; the value is None
+    RETRYABLE = 6  # like FAILED, but the task's options allow a retry
+    MANY = 7  # the value contains a ReturnValue for each of several results
+    ITEM = 8  # the value is a StreamItem; the task continues
+    END = 9  # a stream has finished; the value is its number of items
+    LOST = 10  # the value contains a LostArgument for each argument that could not be fetched
+
+
+# The engine uses these aliases, which are plain integers because every task compares and packs them. CPython has a fast
+# path for comparing exact integers, and a comparison with an enum member takes up to twice as long. Statuses that are
+# decoded from a message are plain integers too, so compare with == rather than `is`. Their order has no meaning.
+PENDING, INLINE, STORED, FAILED, ERROR, CANCELLED, RETRYABLE, MANY, ITEM, END, LOST = map(int, Status)
 FAILURE_STATUSES = frozenset((FAILED, ERROR))
 
 

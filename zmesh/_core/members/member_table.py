@@ -15,12 +15,12 @@ from dataclasses import field
 from typing import Any
 
 from zmesh._base.dataclass import dataclass
-from zmesh._wire.gossip import BUCKETS, DEAD, FINGERPRINT_BYTES, LEFT, Row
+from zmesh._wire.gossip import ALIVE, BUCKETS, DEAD, FINGERPRINT_BYTES, LEAVING, LEFT, SUSPECT, Row
 from zmesh._wire.ids import NodeID
 
 _WORD = 2**64 - 1
-_RANK = (0, 2, 3, 1, 4)  # precedence of ALIVE, SUSPECT, DEAD, LEAVING, LEFT at the same incarnation
 _DRAWS = 16  # how many random members `pick` tries before scanning the whole table; many of them may be dead
+_RANK = {ALIVE: 0, LEAVING: 1, SUSPECT: 2, DEAD: 3, LEFT: 4}  # precedence at the same incarnation
 
 
 def _canonical(value: Any) -> str:

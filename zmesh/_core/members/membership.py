@@ -46,6 +46,7 @@ from zmesh._wire.gossip import (
     Heartbeat,
     Join,
     JoinRefused,
+    MemberState,
     News,
     Ping,
     Pong,
@@ -284,7 +285,7 @@ class Membership:
         if seconds > self._limits.lag_s:
             self.detector.lagged(now)
 
-    def _renew(self, inc: int, state: int, now: float, meta: dict[str, Any]) -> None:
+    def _renew(self, inc: int, state: MemberState, now: float, meta: dict[str, Any]) -> None:
         """Give this node's member table row a new incarnation number, and gossip the row to all members."""
         me = self.me
         self.members.set_me(Row(me.node, min(inc, INC_MAX), state, me.name, me.host, me.port, meta))

@@ -21,9 +21,11 @@ from zmesh._core.timers import Timers
 from zmesh._core.waiting.reasons import Reason
 from zmesh._wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, ObjectID, PeerID, split_object_id
 from zmesh._wire.messages.monitoring import Query, QueryReply
+from zmesh._wire.messages.waiting import WaitKind
 from zmesh._wire.rows import (
     ActorInfo,
     ActorReport,
+    ActorStateName,
     CallSite,
     DebugSession,
     Dependents,
@@ -189,7 +191,9 @@ class ClientReports:
         for row in self._grouped(waiting, "WAITING", "its arguments"):
             waits["arguments", row.function] = _Wait(next(task for task in waiting if task.seq == row.seq), [row])
         for call in self._running():
-            row = PendingGroup(call.spec.name, "RUNNING", 1, "", "", 0, call.started, call.victim, call.seq, 0.0)
+            row = PendingGroup(
+                call.spec.name, "RUNNING", 1, "", "", WaitKind.RUNS, call.started, call.victim, call.seq, 0.0
+            )
             waits.setdefault(("running", call.spec.name), _Wait(None, [])).rows.append(row)
         return waits
 
@@ -231,7 +235,7 @@ class ClientReports:
                 count,
                 needs,
                 reason="",
-                wait_kind=0,
+                wait_kind=WaitKind.RUNS,
                 since=self._parts.times.of(firsts[spec].seq),
                 owner=self.me,
                 seq=firsts[spec].seq,
@@ -337,6 +341,7 @@ class ClientReports:
         creation = actor.creation
         assert creation is not None
         cause = ""
+        state: ActorStateName
         if actor.failure is not None or creation.state == RESOLVED:
             state = "DEAD"
             if actor.failure is not None:

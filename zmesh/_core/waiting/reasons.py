@@ -48,7 +48,7 @@ CHAIN_MAX = 16  # the longest chain of forwarded queries
 class Reason:
     """Why a result is not ready.
 
-    `how` is the kind of wait; see _wire/messages/waiting.py. Reasons with the same `cause` produce only one warning.
+    `how` is the value of a WaitKind. Reasons with the same `cause` produce only one warning.
     """
 
     text: str

@@ -14,7 +14,7 @@ from typing import Any
 
 from zmesh._core.tasks.execution import Running
 from zmesh._wire.ids import NODE_ID_BYTES, PeerID
-from zmesh._wire.rows import DebugSession, ProcessIdentity, Row
+from zmesh._wire.rows import DebugSession, DebugState, ProcessIdentity, Row
 
 OUTPUT_MAX = 256 * 1024  # characters of pdb output kept per debugging session
 SESSIONS_MAX = 64
@@ -163,7 +163,7 @@ class Debugger:
                 continue
             start = max(0, int(filters.get("seen", 0)) - session.dropped) if number == selected else len(session.output)
             text, end = session.output[start:], session.dropped + len(session.output)
-            state = "over" if session.has_ended else "asks" if session.awaits_input else "runs"
+            state: DebugState = "over" if session.has_ended else "asks" if session.awaits_input else "runs"
             rows.append(
                 DebugSession(identity, number, session.function, session.location, session.since, state, text, end)
             )

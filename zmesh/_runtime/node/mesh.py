@@ -40,7 +40,6 @@ from zmesh._wire.messages.nodes import IT_LEFT
 from zmesh._wire.versions import FIRST_VERSION, PROTOCOL_MAJOR, different_release
 from zmesh.exceptions import ConfigError, RemoteProtocolError, UnknownWordError
 
-STATES = ("alive", "suspect", "dead", "leaving", "left")
 KEYRING_CHECK_INTERVAL_S = 2.0
 PROBE_S = 0.5
 # After a membership change, the node waits this long before it chooses again which mesh key to listen with. Choosing
@@ -434,7 +433,7 @@ class Mesh:
             {
                 "node": row.node.hex(),
                 "name": row.name,
-                "state": STATES[row.state],
+                "state": row.state.name.lower(),
                 "address": machine.format_address(row.host, row.port),
                 "total": natural(row.meta.get("total", {})),
                 "labels": labels(row.meta.get("total", {})),

@@ -6,15 +6,24 @@ from operator import itemgetter
 from typing import Annotated, Any, Final
 
 from zmesh._wire.ids import ObjectID, PeerID
-from zmesh._wire.schema import RESOLVED, Count, Segment, Shape, are_ids, by_status, is_resolved, message, validator_for
+from zmesh._wire.schema import (
+    CANCELLED,
+    END,
+    ITEM,
+    LOST,
+    MANY,
+    RESOLVED,
+    RETRYABLE,
+    Count,
+    Segment,
+    Shape,
+    are_ids,
+    by_status,
+    is_resolved,
+    message,
+    validator_for,
+)
 
-# Statuses that occur only in Done.results, in addition to those in schema.py.
-CANCELLED = 5  # the task was interrupted; the value is None
-RETRYABLE = 6  # like FAILED, but the task's options allow a retry
-MANY = 7  # the value contains a ReturnValue for each of several results
-ITEM = 8  # the value is a StreamItem; the task continues
-END = 9  # a stream has finished; the value is its number of items
-LOST = 10  # the value contains a LostArgument for each argument that could not be fetched
 ABANDONED = -1  # a special value of Consumed.count: the stream's reader is gone
 
 # Identifies an object that a worker still uses. It is the ObjectID if a node counts the object's references. If only

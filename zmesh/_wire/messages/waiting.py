@@ -1,15 +1,22 @@
 """Explanations of why a task or call is waiting."""
 
+from enum import IntEnum
 from typing import Annotated, Any
 
 from zmesh._wire.ids import ObjectID, PeerID
 from zmesh._wire.schema import Count, Empty, Shape, message
 
-# The values of Because.how, which say whether the awaited work is making progress.
-RUNS = 0  # the work is in progress
-STUCK = 1  # the work cannot finish soon
-DEADLOCK = 2  # the process that started the query reports the deadlock to the user
-DEADLOCK_REPORTED_ELSEWHERE = 3  # another process in the cycle reports the deadlock
+
+class WaitKind(IntEnum):
+    """Whether awaited work is making progress. Messages contain it as a plain integer."""
+
+    RUNS = 0  # the work is in progress
+    STUCK = 1  # the work cannot finish soon
+    DEADLOCK = 2  # the process that started the query reports the deadlock to the user
+    DEADLOCK_REPORTED_ELSEWHERE = 3  # another process in the cycle reports the deadlock
+
+
+RUNS, STUCK, DEADLOCK, DEADLOCK_REPORTED_ELSEWHERE = WaitKind
 
 
 @message(4)
@@ -69,11 +76,7 @@ class AskWhy:
 
 @message(108)
 class Because:
-    """Client to client: the reply to AskWhy, as text.
-
-    `how` is 0 if the work is running, 1 if it is stuck, 2 for a deadlock, and 3 for a deadlock that another process
-    reports.
-    """
+    """Client to client: the reply to AskWhy, as text. `how` is a WaitKind."""
 
     request: int
     text: str
