@@ -15,6 +15,7 @@ from typing import Any
 
 from zmesh._base.dataclass import dataclass
 from zmesh._options import init as init_settings
+from zmesh._wire.messages.nodes import ACTIVE_STATES
 from zmesh.exceptions import AlreadyRunningError, ConfigError, GetTimeoutError, NodeDiedError, NotRunningError
 
 STOP_TIMEOUT_S = 65.0  # 30 s for other hosts' tasks, 30 s to copy objects to other hosts, and time to exit
@@ -320,7 +321,7 @@ def ask_all(name: str, timeout: float) -> list[tuple[dict[str, Any], dict[str, A
         found: list[tuple[dict[str, Any], dict[str, Any] | None]] = []
         for member in own["members"]:
             reply: dict[str, Any] | None = own if member["node"] == own["node"] else None
-            if reply is None and member["state"] in ("alive", "suspect"):
+            if reply is None and member["state"] in ACTIVE_STATES:
                 with contextlib.suppress(GetTimeoutError):
                     reply = session.status(timeout, member["node"])
             found.append((member, reply))

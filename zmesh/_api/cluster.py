@@ -8,6 +8,7 @@ from zmesh._options.limits import HEAD_LABEL, HEAD_RESOURCE, is_address_resource
 from zmesh._runtime.host.machine import python_minor
 from zmesh._runtime.program import ray_mode
 from zmesh._wire.constraints import NODE, UNIT, is_constraint
+from zmesh._wire.messages.nodes import LIVE_STATES
 from zmesh.exceptions import TaskUnschedulableError
 
 
@@ -166,7 +167,7 @@ def host_of(address: str) -> str:
 
 
 def _is_alive(member: dict[str, Any]) -> bool:
-    return member["state"] in ("alive", "suspect", "leaving")
+    return member["state"] in LIVE_STATES
 
 
 def _members() -> list[dict[str, Any]]:

@@ -8,6 +8,7 @@ from zmesh._core.autoscaling.policy import Member, Stall, Work
 from zmesh._wire.constraints import CONSTRAINT_PLENTY, LABEL
 from zmesh._wire.ids import NodeID
 from zmesh._wire.messages import UNIT, Shape
+from zmesh._wire.messages.nodes import ACTIVE_STATES, LIVE_STATES
 
 # A pending placement group: (group ID, strategy, [(bundle resources, number of unplaced bundles)]).
 ReportedGroup = tuple[str, str, Sequence[tuple[Shape, int]]]
@@ -38,12 +39,12 @@ class MemberStatus:
     @property
     def is_active(self) -> bool:
         """Whether the member is alive and not about to leave."""
-        return self.state in ("alive", "suspect")
+        return self.state in ACTIVE_STATES
 
     @property
     def is_alive(self) -> bool:
         """Whether the member is still running, even if it is about to leave."""
-        return self.is_active or self.state == "leaving"
+        return self.state in LIVE_STATES
 
     @property
     def has_left(self) -> bool:

@@ -12,6 +12,7 @@ from zmesh._wire.constraints import is_label
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, is_durable
 from zmesh._wire.messages import PENDING, UNIT, Shape
 from zmesh._wire.messages.actors import GROUPS, NAME_FIND
+from zmesh._wire.messages.nodes import ACTIVE_STATES
 from zmesh.exceptions import ConfigError, MeshError
 
 if TYPE_CHECKING:
@@ -86,7 +87,7 @@ class Groups:
         status = self._session.status()
         node, key = holder[:NODE_ID_BYTES].hex(), holder[NODE_ID_BYTES:].hex()
         if node != status["node"]:
-            alive = [member["node"] for member in status["members"] if member["state"] in ("alive", "suspect")]
+            alive = [member["node"] for member in status["members"] if member["state"] in ACTIVE_STATES]
             status = self._session.status(node=node) if node in alive else {}
         rows = status.get("placement_groups", {}).items()
         return next((row for group, row in rows if group.endswith(key) and row["state"] != "REMOVED"), None)

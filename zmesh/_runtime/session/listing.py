@@ -9,6 +9,7 @@ from typing import Any
 from zmesh._core.effects import Send
 from zmesh._runtime.session.session import Session
 from zmesh._wire.ids import node_peer
+from zmesh._wire.messages.nodes import ACTIVE_STATES
 from zmesh._wire.messages.objects import ListObjects
 from zmesh.exceptions import GetTimeoutError
 
@@ -20,7 +21,7 @@ def list_objects(session: Session) -> list[dict[str, Any]]:
     status = session.status()
     if "store" not in status:
         return []  # local mode has no shared memory
-    members = [member for member in status["members"] if member["state"] in ("alive", "suspect")]
+    members = [member for member in status["members"] if member["state"] in ACTIVE_STATES]
     nodes = [member["node"] for member in members] or [status["node"]]
     rows: list[dict[str, Any]] = []
     copies: dict[str, int] = {}

@@ -8,6 +8,10 @@ from zmesh._wire.messages.monitoring import is_metric_row
 from zmesh._wire.schema import COUNT_MAX, Count, Empty, Shape, message
 from zmesh._wire.versions import PROTOCOL_MAJOR as PROTOCOL_MAJOR
 
+# Groups of member states, by the names that status reports use; see MemberState in _wire/gossip.py.
+ACTIVE_STATES = frozenset(("alive", "suspect"))  # members that take new work
+LIVE_STATES = ACTIVE_STATES | {"leaving"}  # members that are still running
+
 IT_LEFT = "it left"  # the reason that is reported for a member that shut down gracefully
 
 # The values of Kill.reason and WorkerDied.reason.
