@@ -82,7 +82,7 @@ def test_map_runs_a_command_for_each_line_and_keeps_their_order(node: None) -> N
     assert result.returncode == 0
 
 
-def test_map_takes_arguments_after_three_colons_and_counts_failures(node: None) -> None:
+def test_map_accepts_inline_arguments_and_exits_with_the_number_of_failed_jobs(node: None) -> None:
     result = zmesh("map", "exit {}", ":::", "0", "1", "0", "7")
     assert result.returncode == 2
     assert zmesh("map", "true", ":::").returncode == 0
@@ -188,7 +188,7 @@ def test_an_unresponsive_node_is_reported() -> None:
         (["--memory-limit", "1"], "memory_limit must be at least 16,777,216 bytes"),
     ],
 )
-def test_up_explains_invalid_settings(words: list[str], text: str) -> None:
+def test_up_command_explains_invalid_settings(words: list[str], text: str) -> None:
     up = zmesh("up", *words)
     assert up.returncode == 2
     assert text in up.stderr
@@ -237,7 +237,7 @@ def _is_sleep(pid: str) -> bool:
         return False
 
 
-def test_status_shows_a_node_that_is_started_with_up_and_stopped_with_down() -> None:
+def test_up_status_and_down_commands_manage_the_node_lifecycle() -> None:
     assert "no node named" in zmesh("status").stderr
     up = zmesh("up", "--num-cpus", "3", "--resources", '{"disk": 2}')
     assert up.returncode == 0
@@ -475,7 +475,7 @@ def test_a_node_starts_even_if_standard_streams_are_closed(closed: str) -> None:
     assert zmesh("down").returncode == 0
 
 
-def test_stack_shows_a_worker_that_holds_the_gil(tmp_path: pathlib.Path) -> None:
+def test_stack_command_shows_a_worker_that_holds_the_gil(tmp_path: pathlib.Path) -> None:
     script = tmp_path / "program.py"
     script.write_text(
         "import zmesh, pathlib\n@zmesh.remote\ndef busy():\n    pathlib.Path('begun').touch()\n"
@@ -531,7 +531,7 @@ def test_map_accepts_arguments_that_are_not_utf8(node: None, monkeypatch: pytest
     assert result.stdout == b"a\xff\ta\xff\n", result.stderr
 
 
-def test_stack_reports_that_no_node_is_running() -> None:
+def test_stack_command_reports_that_no_node_is_running() -> None:
     assert zmesh("stack").stdout == "you have no running nodes on this host\n"
     result = zmesh("stack", "--node", "x")
     assert result.returncode == 1

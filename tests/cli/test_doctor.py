@@ -120,7 +120,7 @@ def test_a_node_starts_without_the_home_environment_variable():
     assert subprocess.check_output([sys.executable, "-c", program], env=environment, timeout=60) == b"2\n"
 
 
-def test_a_missing_home_directory_gives_advice(tmp_path, monkeypatch):
+def test_missing_home_directory_error_suggests_env_vars_to_set(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for name in ("HOME", "XDG_CACHE_HOME"):
         monkeypatch.delenv(name, raising=False)

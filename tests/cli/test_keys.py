@@ -59,7 +59,7 @@ def test_key_command_errors_print_one_line_and_exit_with_code_2(run: Run) -> Non
     assert run("import", "--force", stdin=other).returncode == 0
 
 
-def test_rotate_creates_a_new_key_and_finish_completes_the_rotation(run: Run) -> None:
+def test_key_rotation_creates_a_new_key_and_retires_the_old_one_when_finished(run: Run) -> None:
     first = run("create").stdout.split()[1]
     rotated = run("rotate")
     assert first in rotated.stdout

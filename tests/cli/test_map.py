@@ -75,7 +75,7 @@ def test_the_py_flag_evaluates_python_code_for_each_input_line(words: list[str],
     assert (result.stdout, result.stderr, result.returncode) == (out, "", 0)
 
 
-def test_a_worker_has_the_job_modules_preloaded_but_not_click() -> None:
+def test_worker_preloads_the_job_modules_but_not_the_click_library() -> None:
     """The fork server preloads the modules that run jobs, but not the command-line parser."""
     result = zmesh("map", "--py", "['zmesh_cli.map.jobs.shell' in sys.modules, 'click' in sys.modules]", text="x\n")
     assert result.stdout == "[True, False]\n"
@@ -107,11 +107,11 @@ def test_a_partial_write_is_reported_as_an_error_even_with_unbuffered_output(tmp
     assert (result.stderr, result.returncode) == (b"zmesh: write error: File too large\n", 1)
 
 
-def test_the_header_names_the_columns() -> None:
+def test_header_option_names_the_input_columns() -> None:
     assert zmesh("map", "--header", ":", "-C", ",", "--py", "x['b'] * 2", text="a,b\n1,2\n").stdout == "22\n"
 
 
-def test_pipepart_repeats_the_header_in_each_block(tmp_path: Path) -> None:
+def test_pipepart_option_repeats_the_header_in_each_block(tmp_path: Path) -> None:
     (tmp_path / "table").write_text("h\n" + "".join(f"{number}\n" for number in range(1, 7)))
     words = ["--pipepart", "--header", ":", "-a", "table", "--block", "4", "tr '\\n' ' '; echo"]
     assert zmesh("map", "-k", *words, cwd=tmp_path).stdout == "h 1 2 3 \nh 4 5 6 \n"
@@ -429,7 +429,7 @@ def test_the_return_flag_works_with_the_pipe_flag(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("other")
-def test_the_trc_flag_transfers_files_for_every_argument_of_a_job(tmp_path: Path) -> None:
+def test_transfer_return_cleanup_flag_handles_the_files_of_every_job_argument(tmp_path: Path) -> None:
     (tmp_path / "out").mkdir()
     for name in "ab":
         (tmp_path / name).write_text(name)
@@ -454,7 +454,7 @@ def test_jobs_move_to_the_remaining_selected_hosts_if_one_dies(other: int) -> No
     assert (result.stdout.split(), result.returncode) == ([*map(str, range(20))], 0)
 
 
-def test_exec_finishes_on_the_other_hosts_if_one_dies(other: int, tmp_path: Path) -> None:
+def test_exec_command_finishes_on_the_other_hosts_if_one_host_dies(other: int, tmp_path: Path) -> None:
     """On the other node, the command kills that node. On this one, it runs until the death has been reported."""
     is_on_other = (
         f'p=$$; while [ $p -gt 1 -a $p != {other} ]; do p=$(cut -d" " -f4 /proc/$p/stat); done; [ $p = {other} ]'
@@ -850,7 +850,7 @@ def test_the_progress_display_fits_the_line_width() -> None:
 
 
 @pytest.mark.parametrize("results", ["out", "out/1/{}/"])
-def test_an_argument_of_two_dots_cannot_escape_the_results_directory(tmp_path, results):
+def test_parent_directory_argument_cannot_escape_the_results_directory(tmp_path, results):
     zmesh("map", "--results", results, "printf %s", ":::", "..", "\\..", cwd=tmp_path)
     saved = {str(path.parent.relative_to(tmp_path)): path.read_text() for path in tmp_path.rglob("stdout")}
     assert saved == {r"out/1/\..": "..", r"out/1/\\..": r"\.."}

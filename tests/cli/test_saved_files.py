@@ -103,7 +103,7 @@ def test_map_input_with_a_custom_delimiter_is_decoded_for_python_code(saved):
 
 
 @pytest.mark.parametrize("delimiter", [b"\n", b"\0"])
-def test_python_can_open_files_whose_names_are_not_utf8(saved, delimiter):
+def test_map_input_preserves_file_names_that_are_not_utf8_for_python_code(saved, delimiter):
     name = saved(b"", os.fsdecode(b"caf\xe9"))
     assert arguments(saved(os.fsencode(name) + delimiter), decoded=True, delimiter=delimiter) == [name]
 

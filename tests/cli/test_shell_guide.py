@@ -70,7 +70,7 @@ def test_example_pipelines_are_found_in_the_guide() -> None:
 
 
 @pytest.mark.parametrize(("command", "output"), COMMANDS, ids=[command[:40] for command, _ in COMMANDS])
-def test_a_pipeline_prints_what_the_guide_says(workdir: Path, command: str, output: str) -> None:
+def test_shell_guide_pipeline_produces_the_documented_output(workdir: Path, command: str, output: str) -> None:
     result = subprocess.run(["bash", "-c", command], cwd=workdir, capture_output=True, text=True, timeout=60)
     assert result.stdout == output, result.stderr
 

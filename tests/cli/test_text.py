@@ -71,7 +71,7 @@ def test_a_line_is_truncated_by_display_width() -> None:
     assert cut("abcdef", 5) == "abcde"
 
 
-def test_top_leaves_the_bottom_right_cell_empty_to_avoid_scrolling(
+def test_top_command_leaves_the_bottom_right_cell_empty_to_avoid_scrolling(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(os, "get_terminal_size", lambda: os.terminal_size((80, 24)))

@@ -73,7 +73,7 @@ def test_tasks_of_a_finished_driver_are_still_listed() -> None:
     assert "1 failed" in zmesh("top").stdout.splitlines()[0]
 
 
-def test_timeline_writes_a_trace_to_the_output_path(tmp_path: Any) -> None:
+def test_timeline_command_writes_a_trace_to_the_output_path(tmp_path: Any) -> None:
     result = zmesh("timeline", "-o", str(tmp_path / "trace.json"), "--last", "1h")
     assert result.stdout.startswith(f"{tmp_path}/trace.json has 3 runs")
     trace = json.loads((tmp_path / "trace.json").read_text())

@@ -66,7 +66,7 @@ def mock(respond):
 
 @pytest.mark.parametrize(("title", "service"), [("# AWS", aws), ("# Google", google), ("# Azure", azure)])
 @pytest.mark.parametrize("state", ["quiet", "others", "notice", "broken"])
-def test_a_preemption_notice_script_succeeds_only_when_this_host_is_reclaimed(title, service, state):
+def test_preemption_check_script_exits_with_zero_only_if_the_host_is_being_preempted(title, service, state):
     with mock(lambda request: (500, "TRUE") if state == "broken" else service(request, state)) as address:
         script, count = re.subn(
             r"http://[^/]+", f"http://{address}", recipes.block("operations/clusters.md", "sh", title)

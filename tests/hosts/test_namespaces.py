@@ -164,7 +164,7 @@ def test_filling_the_disk_of_one_host_does_not_affect_other_hosts() -> None:
         assert hosts.run(0, write).returncode == 0
 
 
-def test_each_host_has_a_clock_of_its_own(hosts: Hosts) -> None:
+def test_each_simulated_host_has_its_own_monotonic_clock(hosts: Hosts) -> None:
     if reason := why_no_clocks():
         pytest.skip(reason)
     now = [float(hosts.run(i, [sys.executable, "-c", "import time; print(time.monotonic())"]).stdout) for i in range(3)]
@@ -361,7 +361,7 @@ def test_simulated_hosts_are_cleaned_up_if_they_fail_to_start(monkeypatch: pytes
     assert set(leftovers(f"zmt-{os.getpid()}")) == before
 
 
-def test_sweep_removes_the_leftovers_of_a_killed_test() -> None:
+def test_cleanup_removes_the_namespaces_and_processes_of_a_killed_test() -> None:
     script = """
 import sys, time
 from tests.hosts.namespaces import Hosts

@@ -22,7 +22,7 @@ def three() -> Iterator[Cluster]:
         yield cluster
 
 
-def test_a_partitioned_mesh_serves_on_both_sides_and_the_later_version_wins(three: Cluster) -> None:
+def test_serve_runs_on_both_sides_of_a_partition_and_the_newer_deployment_wins_after_healing(three: Cluster) -> None:
     deploy(three, 0, "first", 2)
     assert [fetch(three, host) for host in range(3)] == ["first"] * 3
     three.hosts.partition([0], [1, 2])

@@ -36,7 +36,7 @@ def command(*arguments: str) -> "subprocess.CompletedProcess[str]":
 
 @pytest.mark.slow
 @pytest.mark.skipif(SSHD is None, reason="there is no sshd")
-def test_up_forms_a_mesh_and_a_second_run_adds_the_missing_hosts(three: pathlib.Path) -> None:
+def test_up_command_forms_a_mesh_and_adds_missing_hosts_when_rerun(three: pathlib.Path) -> None:
     first = command("up", "--hosts", "a,nowhere.invalid,b", "--num-cpus", "1", "--store-memory", "100M")
     assert first.returncode == 1, "one host does not exist"
     assert "nowhere.invalid: ssh: Could not resolve hostname" in first.stderr

@@ -111,7 +111,7 @@ def test_without_retries_no_actor_call_starts_twice_when_workers_are_killed(seed
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_call_reported_as_not_run_never_started(seed: int) -> None:
+def test_only_calls_that_never_started_are_reported_as_not_run(seed: int) -> None:
     """Such a call is safe to retry elsewhere. Only calls whose results were in flight are uncertain."""
     sim = Simulation(seed)
     driver = sim.driver("d")

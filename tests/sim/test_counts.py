@@ -169,7 +169,7 @@ def three_hosts(seed: int) -> tuple[Simulation, Life, Process, Entry]:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_ref_extracted_from_a_borrowed_argument_is_held_until_the_owners_node_counts_it(seed: int) -> None:
+def test_nested_ref_keeps_its_object_alive_until_the_new_borrower_is_registered(seed: int) -> None:
     """The caller releases the argument on a second host, which releases the nested ref on a third."""
     sim, life, driver, box = three_hosts(seed)
     sim.lags = {(other(2), NODE): 0.1}
@@ -183,7 +183,7 @@ def test_ref_extracted_from_a_borrowed_argument_is_held_until_the_owners_node_co
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_ref_returned_by_a_worker_that_dies_is_held_by_the_receiver(seed: int) -> None:
+def test_returned_ref_stays_valid_after_the_worker_that_returned_it_dies(seed: int) -> None:
     """The home node learns of the death from the worker's node, long before the driver's message arrives."""
     sim, life, driver, box = three_hosts(seed)
     (oid,) = msgpack.unpackb(box.value)

@@ -140,7 +140,7 @@ def test_detached_actor_creation_is_atomic_if_the_creator_is_killed_at_a_random_
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_actor_fails_if_its_argument_is_never_produced(seed: int) -> None:
+def test_detached_actor_fails_if_its_creator_dies_before_producing_its_argument(seed: int) -> None:
     sim = Simulation(seed)
     creator, user = sim.driver("maker"), sim.driver("user")
     slow = sim.submit(creator, sim.spec(creator), program("work", seconds=3.0))
@@ -175,7 +175,7 @@ def test_exactly_one_concurrent_creation_of_a_name_succeeds(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_constructor_arguments_must_be_available_at_creation(seed: int) -> None:
+def test_detached_actor_fails_only_if_its_argument_is_lost_before_creation(seed: int) -> None:
     sim = Simulation(seed, hosts=2)
     remote, creator = list(sim.hosts.values())[1], sim.driver("maker")
     other = sim.driver("other", remote.id)
@@ -203,7 +203,7 @@ def test_constructor_arguments_must_be_available_at_creation(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_actor_survives_the_death_of_any_node_but_its_own(seed: int) -> None:
+def test_detached_actor_survives_the_death_of_any_node_except_its_creating_node(seed: int) -> None:
     sim = Simulation(seed, hosts=3)
     _, second, third = sim.hosts.values()
     creator, user = sim.driver("maker", second.id), sim.driver("user")
@@ -317,7 +317,7 @@ def test_actor_restarts_after_the_host_that_stored_its_argument_dies(seed: int, 
 
 
 @pytest.mark.parametrize("seed", range(1, 20, 2))
-def test_argument_that_is_pending_at_creation_is_copied_once_ready(seed: int) -> None:
+def test_detached_actor_keeps_a_copy_of_an_argument_that_becomes_ready_after_creation(seed: int) -> None:
     sim = Simulation(seed, hosts=3)
     creator, user = sim.driver("maker"), sim.driver("user", other(2))
     argument = far_argument(sim, creator, seed, seconds=1.0)
@@ -358,7 +358,7 @@ def test_creation_fails_if_an_argument_does_not_fit_in_the_store(seed: int) -> N
 
 
 @pytest.mark.parametrize("seed", range(1, 8, 2))
-def test_late_argument_that_does_not_fit_in_the_store_causes_a_warning(seed: int) -> None:
+def test_pending_constructor_argument_that_turns_out_too_large_for_the_store_causes_a_warning(seed: int) -> None:
     sim = Simulation(seed, hosts=2)
     sim.warnings = []
     creator = sim.driver("maker")
@@ -384,7 +384,7 @@ def use(sim: Simulation, user: Process, node: bytes) -> Task | None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_actor_on_a_node_wrongly_declared_dead_responds_after_a_lookup_by_name(seed: int) -> None:
+def test_actor_on_a_node_wrongly_declared_dead_is_callable_again_after_lookup_by_name(seed: int) -> None:
     """The caller keeps its old handle until it has the new one, as real programs do."""
     sim = Simulation(seed, hosts=2)
     sim.warnings = []

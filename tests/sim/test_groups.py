@@ -248,7 +248,7 @@ def test_infeasible_group_is_placed_when_a_node_joins(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_name_is_taken_until_its_group_is_removed(seed: int) -> None:
+def test_placement_group_name_is_reserved_until_the_group_is_removed(seed: int) -> None:
     sim = Simulation(seed)
     driver = sim.driver("d")
     first, second = Group(sim, driver, [1], name="x"), Group(sim, driver, [1], name="x")

@@ -181,6 +181,6 @@ def tasks_on_as_many_hosts(n):
         tasks_on_as_many_hosts,
     ],
 )
-def test_cost_grows_at_most_like_n_log_n(path):
+def test_cpu_cost_of_core_operations_grows_at_most_as_n_log_n(path):
     small, large = count_lines(path(N)), count_lines(path(10 * N))
     assert large / small <= 10 * math.log(10 * N) / math.log(N), (small, large)

@@ -59,7 +59,7 @@ def test_remote_workers_are_released_when_the_queue_is_empty(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_driver_that_dies_leaves_nothing_on_other_hosts(seed: int) -> None:
+def test_driver_death_frees_its_workers_and_objects_on_other_hosts(seed: int) -> None:
     sim = Simulation(seed, hosts=2)
     driver = sim.driver("d")
     spec = sim.spec(driver)
@@ -283,7 +283,7 @@ def test_draining_node_returns_unstarted_tasks_and_finishes_the_rest(seed: int) 
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_soft_affinity_to_a_missing_node_falls_back(seed: int) -> None:
+def test_soft_affinity_to_a_missing_node_falls_back_to_any_node(seed: int) -> None:
     sim = Simulation(seed, hosts=2)
     driver = sim.driver("d")
     shape = {"CPU": m.UNIT}
@@ -389,7 +389,7 @@ def test_driver_without_direct_links_routes_through_its_node(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_direct_link_of_a_dead_driver_is_forgotten(seed: int) -> None:
+def test_node_discards_the_direct_link_of_a_dead_driver(seed: int) -> None:
     sim = Simulation(seed, hosts=2, cpus=1)
     driver = sim.driver("d")
     spec = sim.spec(driver)

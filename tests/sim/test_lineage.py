@@ -264,7 +264,7 @@ def replicate(sim: Simulation, owner: Process, copies_wanted: int) -> tuple[Entr
 
 @pytest.mark.parametrize("cuts", [0.0, 0.2])
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_replica_is_read_when_the_host_of_the_owner_is_gone(seed: int, cuts: float) -> None:
+def test_replica_keeps_an_object_readable_after_the_host_of_its_owner_dies(seed: int, cuts: float) -> None:
     sim = Simulation(seed, hosts=5, cpus=1)
     sim.cuts = cuts
     owner = sim.driver("o", other(1))

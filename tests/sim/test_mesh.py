@@ -47,7 +47,7 @@ def known_by_all(mesh: Mesh, node: Node) -> bool:
 
 
 @pytest.mark.parametrize("size", [2, 3, 10, 40])
-def test_nodes_that_join_know_each_other(size: int) -> None:
+def test_all_joining_nodes_discover_each_other(size: int) -> None:
     mesh = joined(1, size)
     assert all(node.joined for node in mesh.nodes)
     assert all(len(node.up) == size - 1 for node in mesh.nodes)
@@ -69,7 +69,7 @@ def test_joining_node_opens_no_unnecessary_gossip_subscriptions(size):
     assert newcomer.subscribed == len(newcomer.core.view)
 
 
-def test_nodes_that_join_together_get_about_as_many_subscribers_as_the_others():
+def test_nodes_that_join_together_get_a_fair_share_of_gossip_subscribers():
     mesh = ready(2, 50)
     for _ in range(50):
         mesh.add([mesh.nodes[3]])
@@ -100,7 +100,7 @@ def test_a_node_that_dies_after_joining_is_declared_dead(size, closed_port, most
 
 
 @pytest.mark.parametrize("size", [1, 3, 40])
-def test_remote_client_is_known_to_all_nodes_and_survives_the_death_of_its_relay(size: int) -> None:
+def test_remote_client_is_known_to_all_nodes_and_survives_the_death_of_its_relay_node(size: int) -> None:
     mesh = ready(4, size + 1)
     relay = mesh.nodes[1]
     guests = [mesh.guest(relay), mesh.guest(mesh.nodes[0])]
@@ -208,7 +208,7 @@ def test_failure_detection_stays_accurate_when_a_nodes_gossip_port_is_closed(see
     assert mesh.false_deaths() == []
 
 
-def test_dead_member_counts_as_replaced_once_its_address_is_reused() -> None:
+def test_dead_member_is_marked_as_replaced_once_a_new_node_reuses_its_address() -> None:
     mesh = Mesh(5)
     first, old = mesh.full(2)
     mesh.crash(old, closed_port=True)
@@ -234,7 +234,7 @@ def test_node_restarts_repeatedly_at_the_same_address() -> None:
         mesh.until(mesh.agree, 10)
 
 
-def test_others_join_after_the_seed_died() -> None:
+def test_nodes_can_join_after_the_seed_node_has_died() -> None:
     mesh = joined(10, 4)
     mesh.crash(mesh.nodes[0], closed_port=True)
     mesh.add([mesh.nodes[0], mesh.nodes[2]])
@@ -320,7 +320,7 @@ QUIET_LOAD = {"available": {"CPU": 2.0}, "workers": 0, "busy": 0, "store": (0, 1
 WORK = {"work": (({"CPU": 1}, 3, 1.5),)}
 
 
-def test_minor_changes_of_loads_reach_all_members_at_a_low_rate():
+def test_minor_load_changes_are_gossiped_to_all_members_at_a_low_rate():
     assert seconds_until_all_know({"workers": 3, "store": (1000, 1 << 30), "busy": 2, **WORK}, QUIET_LOAD) > 100
 
 
@@ -339,7 +339,7 @@ def test_load_changes_that_affect_scheduling_reach_all_members_promptly(change, 
 
 
 @pytest.mark.parametrize("loss", [0.0, 0.1])
-def test_free_resource_reports_reach_members_that_do_not_subscribe_to_the_sender(loss):
+def test_free_resources_are_gossiped_to_members_that_do_not_subscribe_to_the_sender_directly(loss):
     mesh = ready(15, 40)
     mesh.loss = loss
     for cpus in (0.0, 2.0):
@@ -354,7 +354,7 @@ def test_load_report_with_a_pending_placement_group_reaches_all_members():
     mesh.until(lambda: all_know(mesh, load), 15.0)
 
 
-def test_member_metadata_at_the_nesting_limit_is_gossiped_to_all():
+def test_maximally_nested_member_metadata_is_gossiped_to_all_members():
     mesh = ready(15, 20)
     mesh.add([mesh.nodes[0]], nested=[[[[1]]]])
     mesh.until(mesh.agree, 2.0)
@@ -371,7 +371,7 @@ def test_a_member_that_stalls_after_changing_its_key_is_not_declared_dead():
     assert not mesh.false_deaths()
 
 
-def test_new_node_learns_the_load_of_idle_members_and_gossip_then_subsides():
+def test_new_node_learns_the_load_of_idle_members_and_gossip_traffic_then_drops():
     mesh = ready(15, 40)
     set_loads(mesh, free(2.0))
     mesh.run(15)
@@ -397,7 +397,7 @@ def test_node_that_leaves_is_removed_promptly_and_permanently() -> None:
     assert mesh.agree()
 
 
-def test_same_seed_gives_the_same_trace() -> None:
+def test_simulation_is_deterministic_for_a_given_random_seed() -> None:
     def story() -> list[str]:
         mesh = joined(17, 12, loss=0.1)
         mesh.crash(mesh.nodes[3])
@@ -548,7 +548,7 @@ def test_metadata_change_reaches_all_members_and_oversized_load_report_is_trunca
         assert all(o.core.members[node.name].load == expected for o in others)
 
 
-def test_event_loop_lag_worsens_the_failure_detectors_health_score_only_temporarily() -> None:
+def test_failure_detector_recovers_its_health_score_after_event_loop_lag() -> None:
     mesh = ready(26, 3)
     node = mesh.nodes[0].core
     for _ in range(20):
@@ -560,7 +560,7 @@ def test_event_loop_lag_worsens_the_failure_detectors_health_score_only_temporar
     assert not node.is_suspect(mesh.nodes[1].name)
 
 
-def test_suspected_node_is_reported_alive_by_members_that_can_reach_it() -> None:
+def test_node_is_not_declared_dead_while_other_members_can_still_reach_it() -> None:
     """Two nodes cannot reach each other in either direction, and a third vouches for them."""
     mesh = ready(27, 6)
     blind, victim = mesh.nodes[0], mesh.nodes[1]
@@ -598,7 +598,7 @@ def test_nodes_that_keep_stalling_are_rarely_suspected_and_never_declared_dead()
 
 
 @pytest.mark.parametrize(("lag_s", "dies"), [(0.0, True), (0.5, False)])
-def test_members_with_event_loop_lag_wait_longer_for_a_silent_node(lag_s, dies):
+def test_lagging_members_wait_longer_before_declaring_a_silent_node_dead(lag_s, dies):
     mesh = ready(29, 20)
     for second in range(60):
         if second == 10:
@@ -627,7 +627,7 @@ def as_received(message):
     return gossip.GOSSIP_CODEC.decode(gossip.GOSSIP_CODEC.encode(message))
 
 
-def test_suspicion_is_renewed_by_a_newer_report_but_not_by_a_late_duplicate():
+def test_cleared_node_is_suspected_again_after_a_new_report_but_not_after_a_duplicate():
     mesh = ready(31, 40)
     judge = mesh.nodes[0].core
     suspect, accuser = [node for node in mesh.nodes[1:] if node.name not in judge.view][:2]
@@ -645,7 +645,7 @@ def test_suspicion_is_renewed_by_a_newer_report_but_not_by_a_late_duplicate():
     assert hear(accusation(5))
 
 
-def test_duplicate_join_requests_get_the_member_table_once():
+def test_member_table_is_sent_only_once_for_duplicate_join_requests():
     mesh = ready(32, 4)
     seed, new = mesh.nodes[0], mesh.add()
     for _ in range(4):

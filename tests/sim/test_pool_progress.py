@@ -44,7 +44,7 @@ def test_lost_pool_state_update_is_resent_to_the_follower(monkeypatch):
     assert cloud.until(lambda: bool(cloud.started), 3.0)
 
 
-def test_extra_fields_of_a_gossiped_bundle_are_ignored():
+def test_autoscaler_ignores_unknown_fields_in_gossiped_bundles():
     cloud = Cloud(0)
     cloud.ask("seed0", **POOL)
     cloud.groups = [("group", "PACK", [({"CPU": UNIT}, 1, "extra")])]

@@ -45,7 +45,7 @@ def test_pool_does_not_scale_up_for_a_short_burst_of_tasks() -> None:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_pool_leader_may_die_or_leave_at_any_moment(seed: int) -> None:
+def test_pool_finishes_its_work_if_its_leader_dies_or_leaves_at_any_moment(seed: int) -> None:
     cloud = Cloud(seed, 4)
     cloud.ask("seed1", **POOL)
     cloud.tasks = [200.0] * 60
@@ -86,7 +86,7 @@ def test_hosts_started_by_failing_commands_are_not_leaked(seed: int) -> None:
     all_is_well(cloud)
 
 
-def test_a_pool_is_changed_and_removed_from_any_node() -> None:
+def test_pool_can_be_updated_and_removed_from_any_node() -> None:
     cloud = Cloud(3)
     cloud.ask("seed0", **POOL | {"least": 3})
     assert cloud.until(lambda: len(cloud.running) == 3, 5.0)
@@ -124,7 +124,7 @@ def test_last_node_able_to_manage_a_pool_stops_the_pools_hosts_before_leaving(se
     all_is_well(cloud)
 
 
-def test_pool_hosts_leave_the_mesh_after_all_nodes_able_to_manage_the_pool_die() -> None:
+def test_autoscaled_hosts_shut_down_if_every_node_that_can_manage_their_pool_dies() -> None:
     cloud = Cloud(1)
     cloud.ask("seed0", **POOL, least=3)
     cloud.run(60.0)

@@ -82,14 +82,14 @@ def test_each_scaling_scenario_completes_on_forty_nodes(scenario, seed):
 @pytest.mark.slow
 @pytest.mark.parametrize("scenario", SCENARIOS)
 @pytest.mark.parametrize("hosts", [200])
-def test_messages_per_node_grow_like_the_logarithm_of_the_mesh(scenario, hosts):
+def test_messages_per_node_grow_logarithmically_with_mesh_size(scenario, hosts):
     # Use several seeds: at any size, one retransmission adds half a second of gossip to a three-second run.
     small, large = (sum(messages_per_node(scenario, seed, size) for seed in range(3)) for size in (SMALL, hosts))
     assert large / small <= math.log(hosts) / math.log(SMALL)
 
 
 @pytest.mark.slow
-def test_announcement_of_excess_demand_expires_if_its_withdrawal_is_lost(monkeypatch):
+def test_gossiped_demand_expires_even_if_its_cancellation_message_is_lost(monkeypatch):
     news = Loads.news
     monkeypatch.setattr(Loads, "news", lambda self, *rumour: rumour[2]["backlog"] and news(self, *rumour))
     monkeypatch.setattr(Loads, "catch_up", lambda *_: None)
@@ -150,7 +150,7 @@ def test_nested_tasks_count_towards_their_jobs_fair_share():
     assert all(15 <= sim.running()[driver.peer] <= 16 for driver in (nested, flat)), "one may be between two tasks"
 
 
-def test_task_waiting_for_a_busy_worker_starts_on_whichever_worker_is_free_first():
+def test_queued_task_starts_on_whichever_worker_becomes_free_first():
     sim = LargeMesh(0, 8, cpus=2)
     driver, _ = sim.start(0, 15, 1000.0)
     sim.wait(1.0)
@@ -221,4 +221,4 @@ if __name__ == "__main__":
     size = int(sys.argv[1])
     for one in SCENARIOS:
         print(one.__name__, *(round(messages_per_node(one, 0, hosts)) for hosts in (SMALL, size)), flush=True)
-        test_messages_per_node_grow_like_the_logarithm_of_the_mesh(one, size)
+        test_messages_per_node_grow_logarithmically_with_mesh_size(one, size)

@@ -448,7 +448,7 @@ def trace_of(seed: int) -> str:
     return "\n".join(sim.trace)
 
 
-def test_the_same_seed_gives_the_same_trace_under_any_hash_seed() -> None:
+def test_simulation_is_deterministic_regardless_of_the_python_hash_seed() -> None:
     code = "from tests.sim.test_scenarios import trace_of; print(trace_of(5))"
     traces = [
         subprocess.run(

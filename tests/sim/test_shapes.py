@@ -25,7 +25,7 @@ def is_done(tasks):
 
 @pytest.mark.parametrize("hosts", [1, 3])
 @pytest.mark.parametrize("step", [1, -1])
-def test_many_distinct_resource_shapes_run_promptly_with_few_requests_to_the_node(hosts, step):
+def test_many_distinct_resource_requests_are_scheduled_promptly_with_bounded_node_state(hosts, step):
     mesh, seen = Mesh(0, {}, hosts), []
     tasks = [submit(mesh, 9000 + step * number) for number in range(300)]
     mesh.run_until(lambda: seen.append(len(mesh.hosts[NODE].core.matchmaking.demands)) or is_done(tasks), 2)
@@ -37,7 +37,7 @@ def test_many_distinct_resource_shapes_run_promptly_with_few_requests_to_the_nod
     assert not mesh.program.core.victim.queues
 
 
-def test_a_task_that_fits_does_not_wait_behind_many_that_do_not():
+def test_schedulable_task_is_not_blocked_by_many_queued_tasks_that_do_not_fit():
     mesh = Mesh(0, {}, 1)
     submit(mesh, m.UNIT, seconds=100, priority=1)
     mesh.run(1)
@@ -55,7 +55,7 @@ def test_priorities_are_respected_across_many_resource_shapes():
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_each_of_the_smallest_waiting_resource_shapes_is_eventually_requested(seed, monkeypatch):
+def test_every_minimal_pending_resource_request_is_eventually_sent_to_the_node(seed, monkeypatch):
     monkeypatch.setattr(waiting_shapes, "WINDOW_MAX", 4)
     rng, timers, shown = random.Random(seed), Timers(), set()
     waiting = waiting_shapes.WaitingShapes(timers, lambda queue, now: None)
@@ -84,7 +84,7 @@ def test_two_ready_tasks_go_to_two_idle_workers():
 
 
 @pytest.mark.parametrize("lag_s", [0.01, 0.05])
-def test_workers_make_progress_if_messages_take_longer_than_a_time_slice(lag_s):
+def test_tasks_finish_even_if_message_latency_exceeds_the_scheduling_time_slice(lag_s):
     mesh = Mesh(0, {}, 1)
     mesh.lags[NODE, NODE] = lag_s
     tasks = [submit(mesh, 9000 + number) for number in range(60)]

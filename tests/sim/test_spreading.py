@@ -112,7 +112,7 @@ def test_actors_are_spread_while_workers_are_still_assigned_to_the_driver(seed: 
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_full_host_is_skipped(seed: int) -> None:
+def test_spread_scheduling_skips_a_full_host(seed: int) -> None:
     sim, driver = mesh(seed, 3)
     full = driver.core.new_spec(driver.peer, "g", {"CPU": m.UNIT, f"node:{other(1).hex()}": 1})
     held = [sim.submit(driver, full, program("hang")) for _ in range(2)]
@@ -129,7 +129,7 @@ def test_full_host_is_skipped(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_task_goes_to_the_first_host_with_capacity_if_all_are_full(seed: int) -> None:
+def test_spread_task_runs_on_the_first_host_to_free_capacity_if_all_hosts_are_full(seed: int) -> None:
     sim, driver = mesh(seed, 3)
     plain = sim.spec(driver)
     busy = [sim.submit(driver, plain, program("work", seconds=2.0 + index)) for index in range(6)]

@@ -33,7 +33,7 @@ def test_stream_yields_each_item_once_despite_worker_and_host_deaths(seed: int, 
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_consumer_on_a_third_host_reads_items_that_the_owner_passes_on(seed: int) -> None:
+def test_stream_items_can_be_passed_to_a_task_on_a_third_host(seed: int) -> None:
     """The generator belongs to a program; a task on a third host reads its items by reference."""
     sim = Simulation(seed, hosts=3, cpus=1)
     driver = sim.driver("d")
@@ -129,7 +129,7 @@ def test_items_lost_with_their_host_are_restored_by_the_retry(seed: int, cuts: f
     check_objects_freed(sim, [(driver, task), (borrower, lent)])
 
 
-def test_lost_items_of_a_stream_without_retries_fail() -> None:
+def test_lost_stream_items_become_errors_if_retries_are_disabled() -> None:
     sim = Simulation(1, hosts=2, cpus=1)
     driver = sim.driver("d")
     spec = on(driver, other(1), num_returns=-1, max_retries=0)

@@ -183,7 +183,7 @@ def test_warning_names_the_unresponsive_host_of_a_pending_transfer(sim: Simulati
     assert f"bytes of an object are stored on node {there.id.hex()}, which has not responded" in reported
 
 
-def test_waiting_for_a_bundle_causes_a_warning_whichever_node_holds_it():
+def test_waiting_for_a_bundle_causes_a_warning_regardless_of_which_node_holds_the_bundle():
     sim = Simulation(0, hosts=10, cpus=1)
     sim.warnings = []
     driver, rival = sim.driver("d"), sim.driver("e")

@@ -98,7 +98,7 @@ def test_the_series_limit_drops_entire_metrics_regardless_of_their_update_time()
         lambda: Counter("refused").inc(float("inf")),
     ],
 )
-def test_values_that_would_corrupt_a_series_are_refused(record):
+def test_nan_infinite_and_negative_metric_values_are_rejected(record):
     with pytest.raises(ValueError, match=r"(?i)nan|inf|-1"):
         record()
 
@@ -177,7 +177,7 @@ def test_histograms_with_the_same_name_but_different_boundaries_are_not_merged(t
     assert "zmesh_bounds" not in text
 
 
-def test_a_gauge_with_the_name_of_a_histograms_series_is_renamed(caplog):
+def test_gauge_is_renamed_if_its_name_collides_with_a_histogram_series(caplog):
     rows = [MetricSample("gauge", "lat_count", "", "", {}, 99.0, 0.0)]
     rows += [MetricSample("histogram", "lat", "", part, {}, 1.0, 0.0) for part in ("+Inf", "sum")]
     scraped = scrape(rows, Counters())

@@ -72,7 +72,7 @@ def overview_of(*rows: Row) -> Any:
     return overview(rows, [], MEMBERS, version="1", now=NOW, since=NOW - 30)
 
 
-def test_the_cpu_time_breakdown_adds_up_and_shows_idle_time_with_pending_tasks_separately() -> None:
+def test_cpu_time_breakdown_adds_up_and_separates_starvation_from_idle_time() -> None:
     """One of 4 cores ran f for 30 s, of which 10 s are over a minute ago; 100 calls have waited for 20 s."""
     now = overview_of(worker(1, (1, 70.0, 40.0, FINISHED)), waits(100, since=20.0))
     parts = {part["kind"]: part["seconds"] for part in now["spent"]["parts"]}
@@ -277,7 +277,7 @@ def test_filters_accept_ray_compatible_keys_and_invalid_filters_are_explained() 
             check_filters(wrong, keys)
 
 
-def test_is_alive_filter_selects_rows_by_their_state():
+def test_liveness_filter_selects_rows_by_their_state():
     def selected(relation, value):
         filters = check_filters([("is_alive", relation, value)], ["state"])
         return [state for state in ("idle", "ALIVE", "DEAD", "left") if passes({"state": state}, filters)]

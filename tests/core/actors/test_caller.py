@@ -63,7 +63,7 @@ def test_actor_cannot_get_a_handle_to_itself_after_all_handles_are_dropped(drive
         assert driver.take_sent(a.ActorShared, W)[0].error == "no handle to it remains"
 
 
-def test_first_calls_are_sent_singly_and_later_ones_in_batches(driver: Driver) -> None:
+def test_first_actor_calls_are_sent_individually_and_later_calls_in_batches(driver: Driver) -> None:
     handle = driver.actor()
     calls = [driver.call(handle) for _ in range(SENT_MAX + 100)]
     assert [len(c.calls) for c in driver.take_sent(a.Call, W)] == [1] * SENT_SINGLY_MAX
@@ -84,7 +84,7 @@ def test_concurrent_actor_receives_all_calls_whose_arguments_are_ready(driver: D
     assert driver.core.reasons.of(first) == "A.m waits for 1 of its arguments"
 
 
-def test_burst_of_calls_to_a_concurrent_actor_is_batched_until_the_timer_fires(driver: Driver) -> None:
+def test_burst_of_calls_to_a_concurrent_actor_is_batched_without_waiting_for_results(driver: Driver) -> None:
     handle = driver.actor(ordered=False)
     for _ in range(SENT_SINGLY_MAX + 300):
         driver.call(handle)
@@ -122,7 +122,7 @@ def test_buffered_calls_to_a_killed_actor_fail_without_being_sent(driver: Driver
     assert driver.take_sent(a.Call) == []
 
 
-def test_a_large_batch_travels_in_several_messages(driver: Driver) -> None:
+def test_large_batch_of_actor_calls_is_split_into_several_messages(driver: Driver) -> None:
     handle = driver.create()
     spec = driver.core.new_spec(D, "A.m", {}, options={"method": "m"})
     for _ in range(12):
@@ -246,7 +246,7 @@ def test_ctrl_c_cancels_calls_but_keeps_actors_alive(driver: Driver) -> None:
     assert handle.actor.failure is queued.actor.failure is None
 
 
-def test_an_actor_is_killed_whatever_state_it_is_in(driver: Driver) -> None:
+def test_kill_stops_a_queued_starting_or_running_actor(driver: Driver) -> None:
     queued = driver.create()
     driver.core.unresolved.kill(queued.actor, 0.0, no_restart=True)
     assert "killed" in driver.call(queued).value[1]
@@ -274,7 +274,7 @@ def test_driver_requests_no_further_worker_once_its_actor_is_created(driver: Dri
     assert [said.workers for said in driver.take_sent(m.Demand)] == [1, 0]
 
 
-def test_actor_that_starts_despite_a_kill_is_killed_again(driver: Driver) -> None:
+def test_actor_is_killed_again_if_its_constructor_finishes_after_the_first_kill(driver: Driver) -> None:
     """The first Kill arrived before the worker started the creation task, and Cancel after the constructor ended."""
     handle = driver.create()
     driver.receive(W, m.Steal(1, CPU, 0.005))
@@ -306,7 +306,7 @@ def test_shared_actor_killed_before_submission_is_never_created(driver: Driver) 
     driver.core.check()
 
 
-def test_actor_whose_handles_are_dropped_before_submission_stops_once_created(driver: Driver) -> None:
+def test_actor_exits_after_creation_if_its_handles_were_dropped_before_submission(driver: Driver) -> None:
     spec = driver.core.new_spec(D, "A", CPU, num_returns=-1, options={"max_calls": 1})
     handle = driver.core.submission.new_actor(spec, b"x", None, 0, name="A", ordered=True)
     driver.core.nested.promote([handle])
@@ -442,7 +442,7 @@ def test_borrower_tracks_an_actor_through_restart_and_death(driver: Driver) -> N
     driver.receive(NODE, a.ActorState(actor_id(OTHER, 8), 1, W))  # an actor that is no longer tracked
 
 
-def test_caller_queries_again_if_the_actor_dies_or_moves_while_connecting(driver: Driver) -> None:
+def test_caller_looks_up_the_actor_again_if_the_actor_dies_or_moves_during_connection(driver: Driver) -> None:
     handle, oid = driver.borrow(), actor_id(OTHER, 7)
     call = driver.call(handle)
     driver.receive(NODE, a.ActorState(oid, 1, W))
@@ -476,7 +476,7 @@ def test_caller_queries_the_location_again_after_a_partial_partition(driver: Dri
     assert call.attempt == 0
 
 
-def test_borrowers_calls_in_flight_fail_when_the_actor_restarts(driver: Driver) -> None:
+def test_in_flight_calls_through_a_borrowed_handle_fail_when_the_actor_restarts(driver: Driver) -> None:
     handle = driver.borrow()
     call = driver.call(handle)
     driver.receive(NODE, a.ActorState(actor_id(OTHER, 7), 1, W))
@@ -546,7 +546,7 @@ def test_actor_calls_fail_when_the_local_node_is_lost(driver: Driver) -> None:
     assert driver.call(driver.create()).value[0] in ("NodeDiedError", "ActorDiedError")
 
 
-def test_actor_that_exited_normally_is_not_restarted_if_its_last_message_is_lost(driver: Driver) -> None:
+def test_normal_actor_exit_causes_no_restart_even_if_the_exit_message_is_lost(driver: Driver) -> None:
     handle = driver.actor(restarts=5)
     driver.died(W, handle.actor.creation, over=True)
     assert "exited normally" in driver.call(handle).value[1]
@@ -638,7 +638,7 @@ def test_unknown_concurrency_group_is_an_error() -> None:
     assert server.effects[0].message.results[0][3][0] == "ConfigError"
 
 
-def test_each_call_reports_a_lost_argument_with_the_location_from_which_the_fetch_failed() -> None:
+def test_lost_argument_is_reported_with_its_old_location_even_if_a_newer_one_is_known() -> None:
     """An earlier call tried the old location. Reporting the new one would cause a needless second reconstruction."""
     pulls = Pulls(NODE, [])
     arguments, calls = (
@@ -650,7 +650,7 @@ def test_each_call_reports_a_lost_argument_with_the_location_from_which_the_fetc
     assert [arguments.lost(D, call) for call in calls] == [[((7, 0), 1, FAR_WORKER)]] * 2
 
 
-def test_a_dead_caller_is_dropped_with_its_calls_and_its_results() -> None:
+def test_actor_discards_the_queued_calls_and_results_of_a_dead_caller() -> None:
     server = Server()
     server.called(1, 2)
     server.called(3, peer=W2)
@@ -679,7 +679,7 @@ def test_remote_caller_can_call_again_after_a_temporary_disconnection() -> None:
     assert server.next().seq == 2
 
 
-def test_cancel_drops_a_queued_call_and_interrupts_one_that_runs() -> None:
+def test_cancel_drops_a_queued_call_and_interrupts_a_running_call() -> None:
     server = Server()
     server.called(1, 2)
     server.next()
@@ -785,7 +785,7 @@ class Home:
         return messages
 
 
-def test_actor_state_query_is_answered_as_soon_as_a_newer_state_exists() -> None:
+def test_actor_state_subscribers_get_a_reply_as_soon_as_the_state_changes() -> None:
     home = Home()
     home.core.query(D, home.oid, -1)
     assert [(to, s.version) for to, s in home.told()] == [(D, 0)]
@@ -839,7 +839,7 @@ def test_kill_request_is_forwarded_to_the_actors_owner() -> None:
 
 
 @pytest.mark.parametrize("answered", [False, True])
-def test_calls_queued_behind_the_last_started_call_are_reported_as_not_run(driver: Driver, answered: bool) -> None:
+def test_actor_death_reports_calls_that_never_started_as_not_run(driver: Driver, answered: bool) -> None:
     handle = driver.actor()
     calls = [driver.call(handle) for _ in range(4)]
     if answered:

@@ -11,7 +11,7 @@ from zmesh._wire.messages.nodes import HostLeaves, StateSaved
 
 
 @pytest.mark.parametrize("announced_first", [False, True])
-def test_moving_actor_returns_remote_calls_and_still_serves_local_ones(announced_first):
+def test_draining_actor_rejects_remote_calls_but_still_serves_local_calls(announced_first):
     server = Server()
     state = LastState(server.core, [])
     server.called(1, 2, peer=FAR_WORKER)
@@ -33,7 +33,7 @@ def test_moving_actor_returns_remote_calls_and_still_serves_local_ones(announced
     assert served == [(FAR_WORKER, 1), (D, 3), (D, 5)]
 
 
-def test_state_is_saved_again_after_the_last_remote_call_before_the_host_may_leave():
+def test_draining_actor_saves_its_state_again_after_its_last_remote_call():
     server, replies = Server(), []
     state = LastState(server.core, replies)
     state.can_save()
@@ -53,7 +53,7 @@ def test_state_is_saved_again_after_the_last_remote_call_before_the_host_may_lea
     assert replies == [Send(NODE, StateSaved())]
 
 
-def test_returned_calls_are_resent_in_order_without_retries_unless_cancelled():
+def test_calls_rejected_by_a_draining_actor_are_resent_in_order_without_using_a_retry():
     driver = Driver()
     handle = driver.actor(restarts=1)
     running, first, cancelled, second = (driver.call(handle) for _ in range(4))
@@ -70,7 +70,7 @@ def test_returned_calls_are_resent_in_order_without_retries_unless_cancelled():
     assert resent == [first.seq, second.seq, third.seq]
 
 
-def test_departing_owner_waits_only_for_actors_on_other_hosts():
+def test_owner_on_a_draining_host_waits_only_for_remote_actors_to_save_their_state():
     driver = Driver()
     local, remote = driver.actor(), driver.create()
     driver.made(remote, FAR_WORKER)
@@ -83,7 +83,7 @@ def test_departing_owner_waits_only_for_actors_on_other_hosts():
     assert not driver.core.actors.draining
 
 
-def test_ending_job_stops_a_busy_actor_only_when_interrupted():
+def test_job_shutdown_stops_a_busy_actor_only_if_the_job_was_interrupted():
     driver = Driver()
     busy, idle = driver.actor(), driver.create()
     driver.made(idle, W2)

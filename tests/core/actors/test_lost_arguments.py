@@ -75,7 +75,7 @@ def test_full_store_is_not_reported_as_a_lost_argument() -> None:
     assert server.next().seq == 1
 
 
-def test_concurrent_actor_returns_only_the_call_with_the_lost_argument() -> None:
+def test_concurrent_actor_rejects_only_the_call_whose_argument_is_lost() -> None:
     server = Server(io=1)
     server.called(1, deps=[(m.STORED, PLACE, (9, 0))])
     server.called(2)
@@ -154,7 +154,7 @@ def test_unrecoverable_argument_fails_the_call_and_unblocks_later_ones(driver: D
     assert sent(driver) == [(1, [behind.seq])]
 
 
-def test_count_of_lost_arguments_is_cleared_when_the_actors_worker_dies(driver: Driver, stored: Entry) -> None:
+def test_caller_clears_its_lost_argument_counters_when_the_actor_process_dies(driver: Driver, stored: Entry) -> None:
     handle = driver.actor(restarts=1)
     call = driver.call(handle, inputs=Inputs(deps=[stored]))
     sent(driver)

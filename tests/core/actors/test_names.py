@@ -241,7 +241,7 @@ def test_every_request_is_answered_while_nodes_die_and_join(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_name_stays_taken_while_responsibility_for_it_moves_to_another_node(seed: int) -> None:
+def test_name_stays_reserved_while_its_registration_moves_to_another_node(seed: int) -> None:
     net = Net(4, seed)
     owner = net.living[0]
     first = net.take(owner, "a")
@@ -301,7 +301,7 @@ def test_name_is_freed_if_its_node_dies_during_registration(seed: int) -> None:
     assert net.find("a") == [()] * 3
 
 
-def test_late_name_reply_is_ignored_but_a_name_registered_for_a_dead_actor_is_released() -> None:
+def test_stale_name_reply_is_ignored_and_the_name_of_a_dead_actor_is_released() -> None:
     net = Net(2)
     node, home = sorted(net.living, key=lambda node: net.names[node].home(("ns", "a")) == node)
     net.names[node].answered(m.NameReply(99, ()))

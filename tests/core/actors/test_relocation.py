@@ -50,7 +50,7 @@ def test_pending_call_is_delivered_after_the_actor_moves(driver):
     assert call.value == b"r"
 
 
-def test_idle_actor_is_looked_up_only_by_its_next_call(driver):
+def test_new_location_of_an_idle_actor_is_not_looked_up_until_the_next_call(driver):
     driver.lose_owner()
     assert driver.lookups == []
     driver.call(driver.handle)
@@ -58,12 +58,12 @@ def test_idle_actor_is_looked_up_only_by_its_next_call(driver):
     assert driver.lookups == [driver.target]
 
 
-def test_unchanged_id_causes_no_query(driver):
+def test_actor_is_not_queried_if_its_id_is_unchanged_after_failover(driver):
     driver.core.actors.set_current_id(OLD)
     assert driver.did(Send) == []
 
 
-def test_running_actor_stays_callable_without_its_owner(driver):
+def test_running_detached_actor_stays_callable_after_its_owner_dies(driver):
     driver.receive(node_peer(FAR), a.ActorState(OLD, 1, W, ()))
     driver.receive(NODE, Followed(W))
     driver.lose_owner()
@@ -71,7 +71,7 @@ def test_running_actor_stays_callable_without_its_owner(driver):
     assert (len(driver.take_sent(a.Call, W)), driver.lookups) == (1, [])
 
 
-def test_call_fails_if_the_process_cannot_look_actors_up(driver):
+def test_call_fails_after_owner_death_if_actor_lookup_is_unavailable(driver):
     driver.core.actors.relocate = None
     call = driver.call(driver.handle)
     driver.lose_owner()
@@ -80,7 +80,7 @@ def test_call_fails_if_the_process_cannot_look_actors_up(driver):
 
 
 @pytest.mark.parametrize(("why", "status"), [("", m.PENDING), ("it was deleted", m.ERROR)])
-def test_membership_change_repeats_a_failed_lookup_unless_the_failure_was_final(driver, why, status):
+def test_failed_actor_lookup_is_retried_after_a_membership_change_unless_the_error_is_permanent(driver, why, status):
     call = driver.call(driver.handle)
     driver.lose_owner()
     driver.core.actors.give_up(driver.target, why, 0)
@@ -93,20 +93,20 @@ def test_membership_change_repeats_a_failed_lookup_unless_the_failure_was_final(
     ("reason", "status", "lookups"),
     [(UNKNOWN, m.PENDING, 1), (OWNER_EXITED, m.PENDING, 1), (SUPERSEDED, m.PENDING, 1), ("killed", m.ERROR, 0)],
 )
-def test_cause_of_death_decides_whether_the_actor_is_looked_up(driver, reason, status, lookups):
+def test_dead_actor_is_looked_up_again_only_for_recoverable_causes_of_death(driver, reason, status, lookups):
     call = driver.call(driver.handle)
     failure = m.ERROR, ("ActorDiedError", f"actor A is dead: {reason}", {})
     driver.receive(node_peer(FAR), a.ActorState(OLD, a.ACTOR_DEAD, b"", failure))
     assert (call.status, len(driver.lookups)) == (status, lookups)
 
 
-def test_actor_with_a_failed_constructor_argument_is_not_looked_up(driver):
+def test_actor_whose_constructor_argument_failed_is_not_looked_up_again(driver):
     call = driver.call(driver.handle)
     driver.receive(node_peer(FAR), a.ActorState(OLD, a.ACTOR_DEAD, b"", (m.FAILED, b"error")))
     assert (call.status, call.value, driver.lookups) == (m.FAILED, b"error", [])
 
 
-def test_superseded_actor_is_killed_and_its_calls_report_the_cause():
+def test_actor_replaced_by_a_newer_instance_is_killed_and_its_calls_report_the_cause():
     driver = Driver()
     handle = driver.actor(restarts=3)
     driver.core.actors.kill(handle.actor, 0, no_restart=True, superseded=True)
@@ -114,7 +114,7 @@ def test_superseded_actor_is_killed_and_its_calls_report_the_cause():
     assert driver.call(handle).value[1] == f"actor A ({handle.actor.oid.hex()}) is dead: {SUPERSEDED}"
 
 
-def test_directory_describes_each_stage_of_an_actors_life():
+def test_actor_directory_reports_pending_alive_restarting_and_dead_states():
     directory = ActorDirectory([], gone=lambda oid: None, held=lambda oid: True)
     stages = [directory.describe(NEW)]
     for version, peer in [(0, b""), (1, W), (2, b""), (a.ACTOR_DEAD, b"")]:

@@ -86,7 +86,7 @@ def test_pool_starts_the_hosts_that_a_pending_placement_group_needs(
     assert review(after, [SEED], [], 101, groups=[group]) == after, "they are on their way"
 
 
-def test_idle_host_with_the_least_stored_data_leaves_first() -> None:
+def test_idle_host_with_the_least_stored_data_is_scaled_down_first() -> None:
     members = [
         SEED,
         *(Member(b"%08d" % index, f"p-{index}", True, CPU, 400.0, store_bytes=9 - index) for index in (1, 2, 3)),
@@ -116,7 +116,7 @@ def test_dead_host_is_replaced_at_once_but_stopped_only_after_a_grace_period() -
     assert states(review(pool, [SEED, dead._replace(dead_s=601.0)], [], 2000)) == [STOPPING, ORDERED]
 
 
-def test_each_listed_machine_is_assigned_to_one_host_at_a_time() -> None:
+def test_pool_with_a_fixed_machine_list_starts_at_most_one_host_per_machine() -> None:
     pool = dataclasses.replace(POOL, least=3, most=3, places=["a", "b"])
     after = review(pool, [SEED], [], 100)
     assert [Host(*row).machine for row in after.hosts] == ["a", "b"]

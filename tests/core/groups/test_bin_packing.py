@@ -82,7 +82,7 @@ def test_a_thousand_bundles_are_placed() -> None:
     assert len(placement) == 1000
 
 
-def test_step_limit_does_not_limit_the_number_of_bundles():
+def test_placement_succeeds_with_more_bundles_than_the_search_step_limit():
     placement, _ = plan("PACK", many(packing.STEPS_MAX + 1), cpus(4000, 4000), [])
     assert len(placement) == packing.STEPS_MAX + 1
 

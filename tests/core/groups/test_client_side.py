@@ -116,7 +116,7 @@ def test_removal_fails_pending_and_later_tasks_of_the_group(client: Client) -> N
     assert again.value[0] == "TaskPlacementGroupRemovedError"
 
 
-def test_an_infeasible_group_may_become_feasible(client: Client) -> None:
+def test_pending_waits_succeed_if_an_infeasible_group_becomes_feasible_within_the_grace_period(client: Client) -> None:
     entry, task = client.ready(), client.task()
     client.state("INFEASIBLE")
     assert entry.value[0] == "PlacementGroupUnschedulableError"
@@ -179,5 +179,5 @@ def test_client_tolerates_invalid_or_unrequested_placement_group_updates(client:
 
 
 @pytest.mark.parametrize("name", ["CPU@zz", "CPU@00", "CPU@", "CPU@00:1"])
-def test_resource_name_with_a_malformed_group_id_has_no_group(name: str) -> None:
+def test_resource_name_with_a_malformed_group_id_is_not_treated_as_a_bundle_resource(name: str) -> None:
     assert group_of({name: 1}) == b""

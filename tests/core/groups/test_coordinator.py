@@ -244,7 +244,7 @@ def test_groups_are_removed_when_their_driver_exits() -> None:
     assert (net.state(), net.held) == ("REMOVED", [0, 0, 0])
 
 
-def test_dead_subscriber_gets_no_updates_and_removing_an_unknown_group_succeeds() -> None:
+def test_subscriber_on_a_dead_node_gets_no_group_updates() -> None:
     net = Net()
     net.create(CPU)
     net.send(NODES[1] + b"nobody..", g.WatchGroup(GROUP), to=NODES[0])
@@ -279,7 +279,7 @@ def replies(net: Net) -> list[g.GroupReply]:
     return [sent for to, sent in net.to_clients if to == DRIVER and isinstance(sent, g.GroupReply)]
 
 
-def test_a_name_is_unique_in_the_mesh_until_its_group_is_gone() -> None:
+def test_placement_group_name_is_unique_in_the_mesh_until_the_group_is_removed() -> None:
     net = Net()
     assert net.create(CPU, name="x") == ""
     other = NODES[1] + b"group..."

@@ -8,7 +8,7 @@ from zmesh._wire.ids import DURABLE_MARK
 GROUP = FAR + DURABLE_MARK + b"group"
 
 
-def test_wait_survives_the_loss_of_the_coordinator():
+def test_waiting_for_a_placement_group_survives_coordinator_failover():
     driver, ready, lookups = Driver(), Entry(99), []
     groups = driver.core.groups
     groups.relocate = lookups.append
@@ -21,7 +21,7 @@ def test_wait_survives_the_loss_of_the_coordinator():
     assert ready.value == b"ready"
 
 
-def test_group_presumed_removed_accepts_tasks_again_after_it_is_found():
+def test_placement_group_accepts_tasks_again_after_its_new_coordinator_is_found():
     driver = Driver()
     spec = driver.core.new_spec(D, "f", {f"CPU@{GROUP.hex()}:0": m.UNIT})
     driver.receive(NODE, m.NodeGone(FAR, "it crashed"))
@@ -35,7 +35,7 @@ def test_group_presumed_removed_accepts_tasks_again_after_it_is_found():
     assert task.status == m.PENDING
 
 
-def test_removal_is_sent_to_the_new_coordinator():
+def test_group_removal_is_sent_to_the_new_coordinator_after_failover():
     driver = Driver()
     driver.core.groups.relocated(GROUP, N)
     ticket = driver.core.groups.remove(GROUP)

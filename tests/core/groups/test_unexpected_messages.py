@@ -5,7 +5,7 @@ from zmesh._wire.ids import node_peer
 from zmesh._wire.messages.groups import ReleaseBundles, Reserved
 
 
-def test_extra_fields_of_a_gossiped_bundle_are_ignored():
+def test_coordinator_ignores_unknown_fields_in_gossiped_bundles():
     net = Net()
     net.create(CPU)
     coordinator = net.cores[NODES[0]].groups.coordinator

@@ -63,7 +63,7 @@ def parcel(effect: fx.Post) -> Any:
     return (effect.epoch, effect.seq, effect.ack, effect.more, effect.source, effect.to, effect.frame)
 
 
-def test_driver_connects_to_the_offered_address_and_then_switches_routes() -> None:
+def test_driver_connects_to_the_offered_address_before_switching_to_the_direct_link() -> None:
     driver, offer = Driver(), Node().offer()
     driver.half.offered(node_peer(REMOTE), offer, 0.0)
     assert driver.take() == [fx.DialNode(REMOTE, ADDRESS, offer.token)]
@@ -76,7 +76,7 @@ def test_driver_connects_to_the_offered_address_and_then_switches_routes() -> No
     driver.half.check()
 
 
-def test_node_offers_each_driver_one_direct_link_and_only_if_the_node_has_a_listening_address() -> None:
+def test_only_a_listening_node_offers_a_direct_link_and_only_once_per_driver() -> None:
     node = Node()
     node.offer()
     node.half.offer(DRIVER)
@@ -86,7 +86,7 @@ def test_node_offers_each_driver_one_direct_link_and_only_if_the_node_has_a_list
     assert nowhere.take() == []
 
 
-def test_node_confirms_a_route_switch_on_the_old_route_and_then_sends_directly() -> None:
+def test_node_confirms_the_switch_to_a_direct_link_over_the_indirect_route() -> None:
     node = Node()
     offer = node.offer()
     node.half.switch(DRIVER, Switch(offer.token), 0.0)
@@ -98,7 +98,7 @@ def test_node_confirms_a_route_switch_on_the_old_route_and_then_sends_directly()
     node.half.check()
 
 
-def test_node_buffers_direct_messages_until_the_driver_announces_its_route_switch() -> None:
+def test_node_buffers_direct_link_messages_until_the_driver_announces_the_switch() -> None:
     driver, node = Driver(), Node()
     offer = node.offer()
     driver.half.offered(node_peer(REMOTE), offer, 0.0)
@@ -112,7 +112,7 @@ def test_node_buffers_direct_messages_until_the_driver_announces_its_route_switc
     assert fx.Relay(DRIVER, WORKER, b"work") in node.take()
 
 
-def test_driver_buffers_direct_messages_until_the_node_confirms_the_route_switch() -> None:
+def test_driver_buffers_direct_link_messages_until_the_node_confirms_the_switch() -> None:
     driver, node = Driver(), Node()
     offer = node.offer()
     driver.half.offered(node_peer(REMOTE), offer, 0.0)
@@ -128,7 +128,7 @@ def test_driver_buffers_direct_messages_until_the_node_confirms_the_route_switch
     assert driver.take() == [fx.Relay(WORKER, DRIVER, b"done")]
 
 
-def test_both_sides_fall_back_to_the_old_route_while_disconnected() -> None:
+def test_messages_fall_back_to_the_indirect_route_while_the_direct_link_is_down() -> None:
     driver, node, offer = opened()
     driver.half.send(WORKER, b"work", 0.0)
     (post,) = driver.take()
@@ -219,7 +219,7 @@ def test_driver_ignores_direct_messages_with_a_source_on_another_host() -> None:
     assert driver.take() == []
 
 
-def test_direct_link_ignores_frames_with_another_epoch() -> None:
+def test_direct_link_ignores_frames_from_another_connection_epoch() -> None:
     """A higher epoch would reset the underlying reliable link without notifying anyone."""
     driver, node, offer = opened()
     name = LINK_NAME + offer.token
@@ -233,7 +233,7 @@ def test_direct_link_ignores_frames_with_another_epoch() -> None:
 
 
 @pytest.mark.parametrize(("size", "kept"), [(0, direct_links.HELD_MAX), (1024 * 1024, 9)])
-def test_messages_buffered_before_a_route_switch_are_bounded_and_deduplicated(size: int, kept: int) -> None:
+def test_messages_buffered_during_direct_link_setup_are_bounded_and_deduplicated(size: int, kept: int) -> None:
     driver, node = Driver(), Node()
     offer = node.offer()
     driver.half.offered(node_peer(REMOTE), offer, 0.0)

@@ -94,7 +94,7 @@ def frames(count: int) -> list[bytes]:
     return [b"%d" % index for index in range(count)]
 
 
-def test_frames_from_an_unknown_node_are_delivered_once_it_is_known() -> None:
+def test_frames_from_a_joining_node_are_delivered_once_the_receiver_discovers_it() -> None:
     """A joining node may send before the receiver has learned of it."""
     pair = Pair()
     known: list[bytes] = []
@@ -203,14 +203,14 @@ def test_late_acknowledgements_on_some_links_raise_the_retransmission_timeout_of
     assert resends[5:] == [0] * 15
 
 
-def test_the_timeout_shrinks_again_when_acknowledgements_are_prompt():
+def test_retransmission_timeout_shrinks_again_when_acknowledgements_are_prompt():
     side = Side()
     for number, delay_s in enumerate([60.0] * 10 + [0.02] * 30):
         resends_until_acknowledged(side, B, 100.0 * number, delay_s)
     assert resends_until_acknowledged(side, B, 10_000.0, 0.6) == 1
 
 
-def test_a_large_frame_travels_in_fragments() -> None:
+def test_large_frame_is_split_into_fragments_and_reassembled() -> None:
     pair = Pair(loss=0.2)
     large = random.Random(1).randbytes(3 * links.FRAGMENT_BYTES + 17)
     for frame in (b"before", large, b"", b"after"):
@@ -267,7 +267,7 @@ def test_link_recovers_after_both_sides_declare_each_other_dead() -> None:
     assert pair.sides[B].ended == 0
 
 
-def test_messages_of_an_old_link_are_ignored() -> None:
+def test_messages_sent_before_a_link_reset_are_ignored() -> None:
     pair = Pair()
     side = pair.sides[B]
     side.links.died(A)
@@ -296,7 +296,7 @@ def test_frames_lost_at_the_end_of_a_burst_are_all_retransmitted_promptly(lost: 
     assert pair.posted < 3 * len(frames)
 
 
-def test_node_that_returns_after_its_link_was_forgotten_gets_a_new_epoch() -> None:
+def test_link_is_reset_if_a_node_rejoins_after_its_link_state_was_evicted() -> None:
     pair = Pair()
     pair.send(b"old")
     pair.send(b"old back", back=True)
@@ -319,7 +319,7 @@ def test_node_that_returns_after_its_link_was_forgotten_gets_a_new_epoch() -> No
     assert pair.sides[A].got == [b"old back", b"new back"]
 
 
-def test_direct_links_start_at_epoch_zero_even_after_other_links_were_discarded() -> None:
+def test_direct_link_starts_with_a_fresh_sequence_even_after_other_links_were_evicted() -> None:
     pair = Pair()
     side = pair.sides[B]
     for number in range(links.CLOSED_MAX + 1):

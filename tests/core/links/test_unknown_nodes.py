@@ -45,7 +45,7 @@ def test_frames_for_an_unknown_node_are_forwarded_in_order_once_it_is_known() ->
     desk.unknown_nodes.check()
 
 
-def test_each_sender_is_told_once_that_an_unknown_node_is_gone_after_the_timeout() -> None:
+def test_each_sender_is_notified_once_if_the_destination_node_is_not_discovered_in_time() -> None:
     desk = Desk()
     for source in (D, R, D):
         desk.send(b"frame", source)
@@ -55,7 +55,7 @@ def test_each_sender_is_told_once_that_an_unknown_node_is_gone_after_the_timeout
     assert desk.sent == []
 
 
-def test_dead_node_or_full_buffer_is_reported_immediately(monkeypatch: Any) -> None:
+def test_sender_is_notified_immediately_if_the_destination_is_dead_or_the_buffer_is_full(monkeypatch: Any) -> None:
     desk = Desk()
     monkeypatch.setattr(unknown_nodes, "FRAMES_MAX", 2)
     desk.send(b"late", node=DEAD)

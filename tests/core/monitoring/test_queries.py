@@ -120,7 +120,7 @@ def test_unresponsive_nodes_are_reported_and_other_replies_are_merged() -> None:
     assert sum(row.runs for row in of_type(FunctionStats, unpack_rows(reply.rows))) == sum(range(1, 101)) - 41 - 78
 
 
-def test_client_that_timed_out_is_reported_and_skipped() -> None:
+def test_monitoring_queries_report_and_skip_a_client_that_timed_out_earlier() -> None:
     """Otherwise a suspended program would delay each query by a second, and receive them all when it resumes."""
     node, client = b"the node", b"client 16 bytes."
     effects: list[Any] = []
@@ -205,7 +205,7 @@ def test_valid_and_unknown_filters_are_accepted() -> None:
     assert not query_node_with_one_client(filters, []).silent
 
 
-def test_rows_that_only_nodes_report_are_dropped_from_a_client_reply() -> None:
+def test_node_level_statistics_in_a_client_reply_are_discarded() -> None:
     sample = MetricSample("gauge", "depth", "", "", {}, 1.0, 0.0)
     assert unpack_rows(query_node_with_one_client({}, [FunctionStats("f"), sample]).rows) == [sample]
 

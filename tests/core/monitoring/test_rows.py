@@ -39,7 +39,7 @@ def packed(records: list[Run]) -> bytes:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_row_selection_prefers_failures_and_then_the_newest_runs(seed: int) -> None:
+def test_truncated_task_history_keeps_failures_first_and_then_the_newest_runs(seed: int) -> None:
     rng = random.Random(seed)
     records, limit = runs(rng, rng.randrange(200)), rng.randrange(1, 60)
     function = rng.choice((None, records[0].function if records else 3))
@@ -89,7 +89,7 @@ def test_submission_times_of_a_million_tasks_are_approximated_in_bounded_memory(
     assert times.of(1) == 0.0
 
 
-def test_equivalent_rows_are_summed_and_keep_the_most_relevant_details() -> None:
+def test_merging_rows_with_the_same_key_sums_counts_and_keeps_the_most_relevant_details() -> None:
     def failure(last: float, node: bytes, text: str) -> Row:
         return FailureGroup("f", "ValueError", "f.py:1", 2, last - 1, last, [node], text, b"w" * 16, 1)
 

@@ -29,7 +29,7 @@ def test_failed_runs_are_kept_first_and_then_the_newest(limit, kept):
     assert pick(b"".join(runs), limit) == (b"".join(runs[seq] for seq in kept), 4 - limit)
 
 
-def test_only_old_submission_times_lose_precision():
+def test_only_old_submission_times_lose_precision_at_the_size_limit():
     times = SubmissionTimes()
     for seq in range(STEPS_MAX + 1):
         times.note(seq, seq)

@@ -110,7 +110,7 @@ def test_refs_are_released_when_workers_on_two_hosts_that_borrow_from_each_other
     assert node.released == [W, D]
 
 
-def test_refs_of_a_dead_remote_client_are_released_when_its_node_confirms(node: Node) -> None:
+def test_refs_of_a_dead_remote_client_are_kept_until_its_node_confirms_the_release(node: Node) -> None:
     node.all.remote_client_died(FAR_CLIENT, {W: 1})
     assert node.take_sent() == []
     node.all.handled(W, FAR_CLIENT)
@@ -136,7 +136,7 @@ def test_death_acknowledgements_are_neither_awaited_from_nor_sent_to_a_dead_node
     assert node.take_sent() == []
 
 
-def test_node_consults_all_members_before_releasing_refs_held_on_a_dead_node(node: Node) -> None:
+def test_refs_held_on_a_dead_node_are_released_only_after_all_members_acknowledge_the_death(node: Node) -> None:
     node.lose(F, {FAR_CLIENT: {W: 1}, FAR_WORKER: {}}, FAR_CLIENT)
     assert node.released == [FAR_WORKER], "nothing is counted for it"
     assert node.take_sent() == [(G, PeersDied([FAR_CLIENT]))]
@@ -158,7 +158,7 @@ def test_two_nodes_that_request_death_acknowledgements_from_each_other_do_not_de
     assert node.released == []
 
 
-def test_clients_death_is_not_acknowledged_until_the_clients_node_is_declared_dead(node: Node) -> None:
+def test_death_of_a_remote_client_is_not_acknowledged_before_its_node_is_declared_dead(node: Node) -> None:
     node.all.request(FAR_CLIENT, G, back=False)
     assert node.take_sent() == []
     node.lose(F, {FAR_CLIENT: {W: 1}})
@@ -167,7 +167,7 @@ def test_clients_death_is_not_acknowledged_until_the_clients_node_is_declared_de
     assert node.take_sent() == [(G, DeathHandled(FAR_CLIENT))]
 
 
-def test_clients_death_is_acknowledged_as_soon_as_its_refs_are_released(node: Node) -> None:
+def test_client_death_is_acknowledged_as_soon_as_its_refs_are_released(node: Node) -> None:
     node.all.request(FAR_CLIENT, G, back=False)
     node.all.released(FAR_CLIENT)
     assert node.take_sent() == [(G, DeathHandled(FAR_CLIENT))]
@@ -182,7 +182,7 @@ def test_refs_of_a_dead_client_are_not_released_early_when_its_node_dies_too(nod
     assert node.released == [FAR_CLIENT]
 
 
-def test_requests_to_acknowledge_deaths_are_withdrawn_when_the_presumed_dead_node_returns(node: Node) -> None:
+def test_pending_death_acknowledgements_are_cancelled_when_a_node_presumed_dead_rejoins(node: Node) -> None:
     node.all.remote_client_died(G + b"client..", {W: 1})
     node.lose(F, {FAR_CLIENT: {W: 1}}, FAR_CLIENT, FAR_WORKER)
     node.take_sent()

@@ -93,7 +93,7 @@ def harness() -> Harness:
 OID = object_id(A, 1)
 
 
-def test_value_of_a_shared_object_is_sent_to_each_client_that_requests_it(harness: Harness) -> None:
+def test_node_sends_the_value_of_a_registered_object_to_a_client_that_fetches_it(harness: Harness) -> None:
     harness.directory.promote(A, 7, [(OID, INLINE, b"v", [])])
     harness.directory.fetch(B, [OID])
     assert harness.take_sent() == [(A, Ack(7)), (B, Fetched([(OID, INLINE, b"v")]))]
@@ -111,7 +111,7 @@ def test_inline_values_are_sent_to_remote_holders_before_the_node_exits(harness:
     assert harness.take_sent() == [(far, Fetched([(small, INLINE, b"v")]))]
 
 
-def test_pending_object_is_sent_when_it_resolves(harness: Harness) -> None:
+def test_fetch_of_a_pending_object_is_answered_when_the_object_becomes_ready(harness: Harness) -> None:
     harness.directory.promote(A, 7, [(OID, PENDING, None, [])])
     harness.directory.fetch(B, [OID])
     assert harness.take_sent() == [(A, Ack(7))]
@@ -232,7 +232,7 @@ def test_segment_of_an_unreferenced_result_is_freed_on_arrival(harness: Harness)
     assert harness.take_sent() == [(B, RecycleSegments([5]))]
 
 
-def test_a_client_that_waits_for_an_object_is_told_when_it_is_freed(harness: Harness) -> None:
+def test_client_waiting_for_an_object_gets_an_error_if_the_object_is_freed(harness: Harness) -> None:
     harness.directory.promote(A, 0, [(OID, PENDING, None, [])])
     harness.directory.fetch(B, [OID])
     harness.directory.release(A, [(OID, 1, True)])
@@ -284,7 +284,7 @@ def lose(harness: Harness) -> bytes:
     return oid
 
 
-def test_segment_reported_missing_is_not_freed_until_the_owner_supplies_a_new_value(harness: Harness) -> None:
+def test_segment_of_a_lost_object_is_kept_until_the_owner_supplies_a_new_value(harness: Harness) -> None:
     oid = lose(harness)
     assert harness.directory.segments_in_use() == [7], "somebody may still read it there"
     harness.directory.resolve([(oid, INLINE, b"small", [])])
@@ -310,7 +310,7 @@ def test_node_asks_the_owner_once_about_a_lost_object_and_sends_the_new_location
     assert harness.take_sent() == [(C, Fetched([(oid, STORED, ELSEWHERE)]))], "it asked for the old place"
 
 
-def test_data_wrongly_reported_missing_is_not_freed(harness: Harness) -> None:
+def test_object_wrongly_reported_as_lost_keeps_its_data(harness: Harness) -> None:
     oid = lose(harness)
     harness.take_sent()
     harness.directory.resolve([(oid, STORED, AWAY, [])])

@@ -26,13 +26,13 @@ def retried(driver):
     return task
 
 
-def test_segment_of_a_late_result_is_freed_while_the_retry_runs(driver, retried):
+def test_stored_result_of_an_earlier_attempt_is_freed_while_the_retry_runs(driver, retried):
     driver.receive(W, m.Done([(retried.seq, 0, m.STORED, (7, 100, W))], [], []))
     assert retried.state is LEASED
     assert driver.take_sent(NODE) == [m.FreeSegments([(W, 7, True)])]
 
 
-def test_references_in_a_late_result_are_acknowledged_while_the_retry_runs(driver, retried):
+def test_refs_in_the_result_of_an_earlier_attempt_are_acknowledged_while_the_retry_runs(driver, retried):
     driver.receive(W, m.Done([(retried.seq, 0, m.INLINE, b"r", [object_id(W, 3)])], [], []))
     assert retried.state is LEASED
     (hold,) = driver.take_sent(NODE)

@@ -26,13 +26,13 @@ class Host:
         self.replicas = Replicas(self.effects, copies=self.copies, members=[FAR], directory=directory)
 
 
-def test_inline_value_is_handed_over_in_a_message():
+def test_draining_node_sends_an_inline_value_to_another_node_in_a_message():
     host = Host(VALUE)
     host.replicas.leave([OID])
     assert (host.effects, host.replicas.complete) == ([Send(MEMBER, SmallReplica(OID, VALUE))], True)
 
 
-def test_inherited_inline_value_answers_current_and_later_searches():
+def test_node_serves_an_inline_value_that_it_took_over_from_a_draining_node():
     host = Host()
     host.replicas.seek(D, [OID])
     host.effects.clear()
@@ -46,7 +46,7 @@ def test_inherited_inline_value_answers_current_and_later_searches():
 
 
 @pytest.mark.parametrize(("error", "counts"), [("", (1, 0)), ("the store is full", (0, 1))])
-def test_remote_data_is_fetched_before_it_is_handed_over(error, counts):
+def test_draining_node_fetches_remote_data_before_replicating_it_to_another_node(error, counts):
     host = Host()
     host.replicas.leave([OID])
     host.copies.keep.assert_called_once_with(OID, *REMOTE)
@@ -58,7 +58,7 @@ def test_remote_data_is_fetched_before_it_is_handed_over(error, counts):
     assert (host.replicas.count_copied(), host.replicas.complete) == (counts, True)
 
 
-def test_object_freed_during_the_fetch_is_not_handed_over():
+def test_draining_node_skips_an_object_that_is_freed_while_being_fetched():
     host = Host()
     host.replicas.leave([OID])
     host.replicas.freed(OID)

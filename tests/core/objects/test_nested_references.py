@@ -26,7 +26,7 @@ def borrowed(driver: Driver, oid: bytes = BOX) -> Entry:
     return entry
 
 
-def test_borrowed_value_is_held_until_extracted_references_are_registered(driver: Driver) -> None:
+def test_outer_object_stays_referenced_until_the_refs_extracted_from_it_are_registered(driver: Driver) -> None:
     references = driver.core.references
     box = borrowed(driver)
     inner, new = driver.core.nested.borrow_inside(INNER)
@@ -46,7 +46,7 @@ def test_borrowed_value_is_held_until_extracted_references_are_registered(driver
     assert driver.core.borrowed.nothing
 
 
-def test_owner_borrows_its_own_released_object_after_finding_its_ref_in_a_borrowed_value(driver: Driver) -> None:
+def test_owner_becomes_a_borrower_of_its_own_released_object_by_deserializing_a_nested_ref(driver: Driver) -> None:
     references = driver.core.references
     own = driver.core.references.put(m.INLINE, b"v", [])
     driver.core.nested.promote([own])
@@ -62,7 +62,7 @@ def test_owner_borrows_its_own_released_object_after_finding_its_ref_in_a_borrow
     assert driver.take_sent(NODE)[0].holders == [(oid, D)]
 
 
-def test_node_loss_ends_pending_borrower_registrations(driver: Driver) -> None:
+def test_node_death_aborts_pending_borrower_registrations(driver: Driver) -> None:
     box = borrowed(driver)
     driver.core.nested.claim_inside(box, [driver.core.nested.borrow_inside(INNER)[0]])
     found, ticket = driver.core.nested.claim_by_id(object_id(FAR + b"driver..", 3))
@@ -79,7 +79,7 @@ def test_node_loss_ends_pending_borrower_registrations(driver: Driver) -> None:
     assert waiting.status == m.ERROR
 
 
-def test_node_is_registered_as_holder_of_remote_nested_references(driver: Driver) -> None:
+def test_node_is_registered_as_a_borrower_of_remote_refs_nested_in_its_objects(driver: Driver) -> None:
     inner = borrowed(driver, INNER)
     box = driver.core.references.put(m.INLINE, b"box", [inner])
     driver.core.nested.promote([box])
@@ -110,7 +110,7 @@ def test_client_sends_refcount_checksums_periodically_and_full_counts_on_request
     assert driver.take_sent(HOME) == [AllHolds([(BOX, 1)])]
 
 
-def test_pending_refs_fail_and_no_release_is_sent_when_the_node_reports_their_objects_as_freed(driver: Driver) -> None:
+def test_pending_refs_fail_if_the_node_reports_that_their_objects_were_already_freed(driver: Driver) -> None:
     references = driver.core.references
     pending, known = borrowed(driver), borrowed(driver, INNER)
     references.fetched([(INNER, m.INLINE, b"v")])
@@ -151,7 +151,7 @@ def test_arguments_are_held_until_references_kept_by_the_worker_are_registered(d
     ]
 
 
-def test_task_arguments_are_released_when_the_node_that_counts_a_nested_ref_dies(driver: Driver) -> None:
+def test_task_arguments_are_released_if_the_owner_node_of_a_nested_ref_dies(driver: Driver) -> None:
     box = borrowed(driver)
     box.status, box.value = m.INLINE, b"box"
     task = driver.submit(inputs=Inputs([box]))
@@ -175,7 +175,7 @@ def test_worker_death_is_acknowledged_after_its_returned_references_are_register
     assert m.DeathHandled(W) in driver.take_sent(NODE)
 
 
-def test_worker_death_is_acknowledged_if_the_node_that_counts_a_returned_ref_dies(driver: Driver) -> None:
+def test_worker_death_is_acknowledged_if_the_owner_node_of_a_returned_ref_dies(driver: Driver) -> None:
     task = driver.submit()
     driver.steal()
     driver.done(task, inside=[INNER])
@@ -202,7 +202,7 @@ def test_actor_registers_as_a_borrower_once_all_callers_that_passed_the_ref_are_
     assert actor.take_sent() == [m.Release([(INNER, 1, True)])]
 
 
-def test_actor_reports_keeping_a_ref_to_only_one_of_two_callers_that_passed_it() -> None:
+def test_only_one_of_two_callers_is_asked_to_register_the_actor_as_a_borrower() -> None:
     actor, other = Worker(), FAR + b"other..."
     actor.core.references.borrow(INNER, caller=D)
     actor.core.references.borrow(INNER, caller=other)
@@ -210,7 +210,7 @@ def test_actor_reports_keeping_a_ref_to_only_one_of_two_callers_that_passed_it()
     assert actor.core.borrowed.keys_for(D) == []
 
 
-def test_worker_registers_references_from_the_task_of_a_dead_owner() -> None:
+def test_worker_registers_itself_as_a_borrower_when_the_owner_of_its_task_dies() -> None:
     worker = Worker()
     worker.attach()
     worker.take_sent()
@@ -221,7 +221,7 @@ def test_worker_registers_references_from_the_task_of_a_dead_owner() -> None:
     assert worker.take_sent(HOME) == [HoldAtLeast(1, [(INNER, 1)])]
 
 
-def test_actor_registers_itself_as_a_borrower_if_the_caller_responsible_for_the_registration_dies() -> None:
+def test_actor_registers_itself_as_a_borrower_if_its_caller_dies_before_doing_so() -> None:
     """The caller may have died before it registered the actor as a holder."""
     actor = Worker()
     entry = actor.core.references.borrow(INNER, caller=D)
@@ -234,7 +234,7 @@ def test_actor_registers_itself_as_a_borrower_if_the_caller_responsible_for_the_
     assert actor.core.borrowed._reported == {}
 
 
-def test_caller_death_is_acknowledged_after_its_arguments_are_unpacked() -> None:
+def test_actor_acknowledges_a_caller_death_only_after_deserializing_the_arguments() -> None:
     actor = Worker()
     actor.core.server.open({"": 1})
     actor.receive(D, Call([[0, D, "A.m", 1, {}, b"", b""]], [[1, 0, 0, 0, b"x"]]))
@@ -247,7 +247,7 @@ def test_caller_death_is_acknowledged_after_its_arguments_are_unpacked() -> None
     assert actor.take_sent() == [HoldAtLeast(1, [(INNER, 1)])]
 
 
-def test_caller_death_is_acknowledged_after_a_call_fails_to_unpack_its_arguments() -> None:
+def test_actor_acknowledges_a_caller_death_even_if_argument_deserialization_fails() -> None:
     actor = Worker()
     actor.core.server.open({"": 1})
     actor.receive(D, Call([[0, D, "A.m", 1, {}, b"", b""]], [[1, 0, 0, 0, b"x"]]))

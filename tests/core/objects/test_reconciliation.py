@@ -93,7 +93,7 @@ def test_refcount_errors_on_sequential_ids_do_not_cancel_out_in_the_checksum() -
     assert total
 
 
-def test_lost_refcount_is_repaired_after_two_checks(harness: Harness) -> None:
+def test_missing_refcount_is_repaired_after_two_reconciliation_rounds(harness: Harness) -> None:
     harness.count(X, A)
     harness.send(A, x=1, y=1)
     assert not harness.counts[Y].get(A)
@@ -106,7 +106,7 @@ def test_lost_refcount_is_repaired_after_two_checks(harness: Harness) -> None:
     assert harness.reconciliation.repaired == 1
 
 
-def test_excess_refcount_is_lowered_after_two_checks(harness: Harness) -> None:
+def test_excess_refcount_is_lowered_after_two_reconciliation_rounds(harness: Harness) -> None:
     harness.count(X, A, 3)
     harness.send(A, x=1)
     assert harness.counts[X][A] == 3
@@ -127,7 +127,7 @@ def test_negative_refcount_is_dropped_if_its_increment_never_arrives(harness: Ha
 
 
 @pytest.mark.parametrize("change", [1, -1])
-def test_refcount_that_changed_between_checks_is_not_repaired(harness: Harness, change: int) -> None:
+def test_refcount_that_changed_between_reconciliation_rounds_is_not_repaired(harness: Harness, change: int) -> None:
     """A Hold overtakes the first report and a Release precedes the second, so both show the same mismatch."""
     harness.count(X, A, 2)
     harness.send(A, x=1)
@@ -141,7 +141,7 @@ def test_refcount_that_changed_between_checks_is_not_repaired(harness: Harness, 
     assert harness.counts[X][A] == 1
 
 
-def test_refcount_reports_in_quick_succession_count_as_one_check(harness: Harness) -> None:
+def test_refcount_reports_in_quick_succession_count_as_one_reconciliation_round(harness: Harness) -> None:
     harness.send(A, x=1)
     harness.pass_time(CONFIRM_AFTER_S / 2)
     harness.send(A, x=1)
@@ -164,7 +164,7 @@ def test_refcount_is_repaired_again_if_a_delayed_increment_arrives_after_a_repai
     assert harness.counts[X][A] == 1
 
 
-def test_holder_of_a_freed_object_is_notified_after_two_checks(harness: Harness) -> None:
+def test_holder_of_a_freed_object_is_notified_after_two_reconciliation_rounds(harness: Harness) -> None:
     assert harness.send(A, far=1) == []
     harness.pass_time()
     assert harness.send(A, far=1) == [Uncounted([FAR])]
@@ -195,7 +195,7 @@ def test_dead_reference_holders_get_no_reconciliation_messages(harness: Harness)
     assert harness.timers.next_deadline() is None, "there is nobody to look after"
 
 
-def test_refcount_reconciliation_skips_holders_that_are_objects_rather_than_processes(harness: Harness) -> None:
+def test_refcount_reconciliation_skips_references_held_by_containing_objects(harness: Harness) -> None:
     harness.reconciliation.changed(X, Y, 1)
     harness.pass_time()
     harness.pass_time()
@@ -244,7 +244,7 @@ def test_refcount_reports_to_a_lost_node_are_paused() -> None:
     assert told == [0] * SKIPPED_REPORTS + [1]
 
 
-def test_record_of_a_dead_node_expires_even_if_the_client_holds_no_refs() -> None:
+def test_refcount_reporter_forgets_a_dead_node_even_if_the_client_holds_no_refs() -> None:
     timers = Timers()
     holder = HoldReporter([], timers, list)
     holder.home_gone(M)
@@ -283,7 +283,7 @@ def test_refcount_report_sums_multiple_counts_for_the_same_object():
     assert effects == [Send(HOME, AllHolds([(X, 3), (Y, 1)]))]
 
 
-def test_repeated_id_in_a_report_does_not_lower_its_count(harness):
+def test_duplicate_object_id_in_a_refcount_report_does_not_lower_the_refcount(harness):
     harness.count(X, A, 3)
     for now in (0.0, CONFIRM_AFTER_S):
         harness.reconciliation.compare(A, [(X, 2), (X, 1)], now)

@@ -76,7 +76,7 @@ def test_owner_is_notified_when_all_replicas_exist(host: Host) -> None:
     assert host.take_sent() == [], "late words of what is freed"
 
 
-def test_failed_replica_is_requested_from_another_member(host: Host) -> None:
+def test_failed_replication_is_retried_on_another_node(host: Host) -> None:
     host.replicas.replicate(D, 5, MINE, 2)
     tried = []
     for _ in host.members:
@@ -87,7 +87,7 @@ def test_failed_replica_is_requested_from_another_member(host: Host) -> None:
     assert host.take_sent() == [(D, ReplicaCount(5, 1, "no room"))]
 
 
-def test_departing_node_replicates_objects_that_others_hold(host: Host) -> None:
+def test_draining_node_replicates_objects_that_still_have_borrowers(host: Host) -> None:
     host.replicas.leave([MINE, THEIRS])  # the second has no known location
     [(first, word)] = host.take_sent()
     assert word == KeepReplica(MINE, PLACE)
@@ -137,14 +137,14 @@ def test_failed_replication_is_reported_to_the_owners_node(host: Host) -> None:
     assert len(host.copies) == 0
 
 
-def test_replica_tracking_ignores_a_copy_that_was_not_requested_as_a_replica(host: Host) -> None:
+def test_ordinary_object_copy_is_not_tracked_as_a_replica(host: Host) -> None:
     host.copies.keep(MINE, *PLACE)
     host.copies.fetched(MINE, HERE, "", 0.0)
     assert host.refused == [MINE]
 
 
 @pytest.mark.parametrize(("later", "can_spill"), [(ORPHAN_S, True), (1.0, False)])
-def test_replica_outlives_the_owners_node_for_a_grace_period_if_spilling_is_possible(
+def test_replica_is_kept_for_a_grace_period_after_the_owner_node_dies_unless_space_runs_out(
     host: Host, later: float, can_spill: bool
 ) -> None:
     host.replicas.keep(THEIRS, (7, 1000, HOME + b"driver.."))
@@ -210,7 +210,7 @@ def test_replica_lookup_and_placement_rank_nodes_in_the_same_order(host: Host) -
     assert [to for to, _ in host.take_sent()] == asked[:2]
 
 
-def test_error_messages_count_towards_the_memory_limit_of_small_replicas(host, monkeypatch):
+def test_stored_errors_count_towards_the_memory_limit_for_inline_replicas(host, monkeypatch):
     monkeypatch.setattr("zmesh._core.objects.replicas.SMALL_BYTES_MAX", 15_000)
     for oid in (MINE, THEIRS):
         host.replicas._keep_small(oid, (ERROR, ("WorkerCrashedError", "x" * 10_000, {})))

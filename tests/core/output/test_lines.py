@@ -17,13 +17,13 @@ def test_output_of_another_function_starts_a_new_line() -> None:
     assert stream.feed(b"hello\n", "other") == [("dots", b"..\n"), ("other", b"hello\n")]
 
 
-def test_function_change_marker_splits_output_between_the_previous_and_the_next_function() -> None:
+def test_output_is_attributed_to_the_right_function_when_the_worker_switches_functions() -> None:
     stream = LogStream()
     data = b"of f" + mark("f", "g") + mark("g", "h") + b"of h\n"
     assert stream.feed(data, "h") == [("f", b"of f\n"), ("h", b"of h\n")]
 
 
-def test_partial_line_is_shown_once() -> None:
+def test_partial_line_is_not_repeated_when_its_remainder_arrives() -> None:
     stream = LogStream()
     stream.feed(b"no newline", "f")
     assert stream.rest() == [("f", b"no newline")]
@@ -51,7 +51,7 @@ def test_overlong_line_is_split_at_a_character_boundary() -> None:
     assert "".join(text.decode().rstrip("\n") for _, text in shown) == "x" + "ä" * (LINE_BYTES_MAX // 2 + 1)
 
 
-def test_tail_is_the_latest_output_without_markers() -> None:
+def test_log_tail_returns_the_latest_output_without_internal_markers() -> None:
     stream = LogStream()
     stream.feed(b"early\n" * 2000 + b"Traceback\nboom", "f")
     assert stream.tail().endswith("early\nTraceback\nboom")

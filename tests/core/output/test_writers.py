@@ -7,7 +7,7 @@ from zmesh._core.output.writers import KNOWN_MAX, Writers
 ME, OTHER, A, B = b"me", b"other", b"a", b"b"
 
 
-def test_each_task_owner_is_notified_of_new_output_once_per_write() -> None:
+def test_each_task_owner_is_notified_once_when_a_worker_writes_new_output() -> None:
     writers = Writers(ME)
     assert writers.news_for(A) == {}
     writers.note()
@@ -22,7 +22,7 @@ def test_each_task_owner_is_notified_of_new_output_once_per_write() -> None:
 
 @pytest.mark.parametrize("flushes", [False, True])
 @pytest.mark.parametrize("count", [2, 3, 10])
-def test_output_notification_passes_through_a_cycle_of_actors_only_once(count, flushes):
+def test_new_output_notification_does_not_loop_forever_in_a_cycle_of_actors(count, flushes):
     ring = [Writers(b"%d" % number) for number in range(count)]
     ring[0].note()
     messages = 0
@@ -36,7 +36,7 @@ def test_output_notification_passes_through_a_cycle_of_actors_only_once(count, f
     assert messages == count
 
 
-def test_worker_is_flushed_again_only_if_its_output_version_is_newer_or_unknown():
+def test_worker_output_is_not_flushed_again_unless_it_may_have_changed():
     writers = Writers(ME)
     writers.add([A, B, OTHER], [2, 2, 2])
     writers.take()
@@ -46,7 +46,7 @@ def test_worker_is_flushed_again_only_if_its_output_version_is_newer_or_unknown(
     assert writers.take() == [B, OTHER]
 
 
-def test_collecting_the_workers_with_new_output_clears_the_unseen_flag() -> None:
+def test_pending_output_flag_is_cleared_once_the_workers_to_flush_are_collected() -> None:
     writers = Writers(ME)
     writers.add([A, B], [1, 1])
     assert writers.unseen
@@ -54,7 +54,7 @@ def test_collecting_the_workers_with_new_output_clears_the_unseen_flag() -> None
     assert not writers.unseen
 
 
-def test_tables_of_workers_with_new_output_are_bounded() -> None:
+def test_number_of_workers_tracked_for_output_flushing_is_bounded() -> None:
     writers = Writers(ME)
     for number in range(KNOWN_MAX + 1):
         writers.add([number.to_bytes(2, "big")], [1])

@@ -24,7 +24,7 @@ def timed_out_worker(*, has_child):
     return worker
 
 
-def test_task_without_queued_children_reclaims_its_cpu_immediately():
+def test_task_without_queued_children_reacquires_its_cpu_as_soon_as_its_wait_times_out():
     assert transitions(timed_out_worker(has_child=False)) == [m.Unblocked()]
 
 
@@ -39,7 +39,7 @@ def test_cpu_stays_released_while_a_task_polls_for_a_queued_child():
     assert transitions(worker) == [m.Unblocked()]
 
 
-def test_polling_ends_when_the_task_finishes():
+def test_polling_task_is_reported_as_unblocked_when_it_finishes():
     worker = timed_out_worker(has_child=True)
     worker.core.finished(m.INLINE, b"r", [], 1, worker.now)
     assert transitions(worker) == [m.Unblocked()]

@@ -45,7 +45,7 @@ def test_late_failure_of_an_earlier_attempt_is_ignored_but_late_success_is_accep
     assert task.value == b"late"
 
 
-def test_late_success_is_ignored_while_the_retry_runs(driver: Driver) -> None:
+def test_late_success_of_an_earlier_attempt_is_ignored_while_the_retry_runs(driver: Driver) -> None:
     task = driver.submit()
     driver.steal()
     driver.receive(NODE, died(W, task))
@@ -99,7 +99,7 @@ def test_finished_task_with_a_lost_result_reruns_without_using_a_retry(driver: D
     assert (task.status, task.attempt) == (m.PENDING, 0)
 
 
-def test_without_retries_a_lost_result_is_an_error(driver: Driver) -> None:
+def test_result_lost_with_its_worker_is_an_error_if_retries_are_disabled(driver: Driver) -> None:
     task = driver.submit(driver.core.new_spec(D, "g", CPU, max_retries=0))
     driver.steal()
     driver.receive(NODE, died(W, task, over=True))
@@ -164,7 +164,7 @@ def test_dependent_task_waits_for_its_inputs_and_inherits_their_failure(driver: 
     assert driver.submit(inputs=Inputs([bad])).status == m.FAILED
 
 
-def test_arguments_are_sent_with_the_task_and_freed_once_the_worker_drops_its_array_views(driver: Driver) -> None:
+def test_task_arguments_stay_pinned_until_the_worker_drops_its_array_views(driver: Driver) -> None:
     stored = driver.core.references.put(m.STORED, (5, 100, D), [])
     inline = driver.core.references.put(m.INLINE, b"v", [])
     task = driver.submit(inputs=Inputs([stored, inline]))
@@ -190,7 +190,7 @@ def test_segment_is_not_reused_after_its_reader_dies(driver: Driver) -> None:
     assert m.FreeSegments([(D, 5, False)]) in driver.take_sent(NODE)
 
 
-def test_large_arguments_are_sent_by_location(driver: Driver) -> None:
+def test_large_arguments_are_passed_through_the_object_store(driver: Driver) -> None:
     large = driver.core.references.put(m.STORED, (5, 100, D), [])
     large.refs = 0
     task = driver.submit(inputs=Inputs(held=[large]), args=(5, 100, D, large.seq))
@@ -274,7 +274,7 @@ def test_abandoned_stream_frees_unread_and_future_items(driver: Driver) -> None:
     assert driver.take_sent(NODE) == [m.FreeSegments([(W, 8, True)])]
 
 
-def test_owner_holds_nested_references_before_the_worker_releases_them(driver: Driver) -> None:
+def test_owner_registers_refs_nested_in_a_result_before_the_worker_releases_them(driver: Driver) -> None:
     task = driver.submit()
     driver.steal()
     oid = object_id(W, 3)
@@ -363,7 +363,7 @@ def test_unbatchable_task_is_not_queued_behind_an_argument_transfer(driver: Driv
     driver.core.check()
 
 
-def test_timeout_is_cancelled_when_a_worker_returns_the_task(driver: Driver) -> None:
+def test_task_timeout_is_cancelled_when_the_worker_returns_the_task_unstarted(driver: Driver) -> None:
     task = driver.submit(driver.core.new_spec(D, "g", CPU, timeout_s=1.0))
     driver.steal()
     driver.receive(W, m.GiveBack([(task.seq, 0), (77, 0)]))
@@ -408,7 +408,7 @@ def test_request_for_workers_is_resent_after_a_node_leaves(driver: Driver) -> No
     assert [message.workers for message in driver.take_sent(NODE) if isinstance(message, m.Demand)] == [0, 1]
 
 
-def test_when_the_node_is_lost_everything_fails_and_nothing_hangs(driver: Driver) -> None:
+def test_all_pending_work_fails_without_hanging_when_the_local_node_dies(driver: Driver) -> None:
     leased = driver.submit(driver.core.new_spec(D, "g", CPU, max_retries=0))
     driver.steal()
     queued, waiting = driver.submit(), driver.submit(inputs=Inputs([leased]))
@@ -445,7 +445,7 @@ def test_logs_are_shown_with_name_and_pid(driver: Driver) -> None:
     assert driver.take_sent(NODE) == [Shown(W, 2)]
 
 
-def test_output_written_before_a_result_is_flushed_at_the_writers_node(driver: Driver) -> None:
+def test_driver_asks_the_node_of_a_worker_to_flush_output_written_before_a_result(driver: Driver) -> None:
     far = b"far-node" + W[8:]
     driver.receive(W, Wrote([W, far]))
     assert driver.core.writers.unseen
@@ -461,7 +461,7 @@ def test_a_message_for_another_kind_of_process_is_dropped_with_a_warning(driver:
     assert len(driver.did(Warn)) == 1
 
 
-def test_requests_to_trim_and_recycle_segments_are_forwarded_to_the_store(driver: Driver) -> None:
+def test_client_forwards_memory_reclamation_requests_from_the_node_to_its_store(driver: Driver) -> None:
     driver.receive(NODE, m.Trim())
     driver.receive(NODE, m.RecycleSegments([4]))
     assert driver.did(Recycle) == [Recycle([]), Recycle([4])]
@@ -499,7 +499,7 @@ def test_object_is_registered_with_its_node_only_once_and_together_with_its_nest
     assert refs.borrow(refs.oid(inner)) is inner
 
 
-def test_result_behind_a_shared_ref_is_sent_to_the_node_even_after_the_owner_drops_its_ref(driver: Driver) -> None:
+def test_result_of_a_borrowed_ref_reaches_the_node_even_if_the_owner_dropped_its_own_ref(driver: Driver) -> None:
     task = driver.submit()
     driver.core.nested.promote([task])
     driver.core.references.drop(task)
@@ -524,7 +524,7 @@ def test_borrowed_argument_is_fetched_once_and_its_task_waits_for_it(driver: Dri
     driver.take_sent()
 
 
-def test_reference_retained_by_a_worker_is_counted_at_the_node(driver: Driver) -> None:
+def test_worker_that_retains_a_ref_is_registered_as_a_borrower(driver: Driver) -> None:
     task = driver.submit()
     driver.steal()
     driver.receive(W, m.Done([(task.seq, 0, m.INLINE, b"r")], [], [object_id(W2, 9)]))
@@ -600,7 +600,7 @@ def test_worker_drops_a_function_only_when_nothing_refers_to_it_any_more(worker:
     assert [spec.name for spec in worker.core.thief.take_forgotten()] == ["f"]
 
 
-def test_tasks_queued_behind_a_long_task_are_returned(worker: Worker) -> None:
+def test_worker_returns_tasks_queued_behind_a_long_task_to_their_owner(worker: Worker) -> None:
     worker.work(3)
     worker.core.next(worker.now)
     due = worker.core.thief.stalled(worker.now + 0.001)
@@ -634,7 +634,7 @@ def test_blocked_task_returns_queued_tasks_and_releases_its_cpu_until_it_resumes
     assert worker.core.timers.next_deadline() is None
 
 
-def test_worker_being_reclaimed_returns_queued_tasks_and_finishes_the_running_task_before_it_is_free(
+def test_preempted_worker_returns_its_queued_tasks_and_finishes_its_running_task(
     worker: Worker,
 ) -> None:
     worker.work(3)
@@ -700,7 +700,7 @@ def test_generator_pauses_until_its_reader_catches_up(worker: Worker) -> None:
     assert worker.core.thief.running.may_yield()
 
 
-def test_max_calls_exits_the_worker_after_its_results_are_sent(worker: Worker) -> None:
+def test_worker_that_reaches_max_calls_exits_after_sending_its_results(worker: Worker) -> None:
     worker.work(3, options={"max_calls": 2})
     worker.run()
     worker.run()
@@ -909,7 +909,7 @@ def test_worker_releases_the_refs_in_a_result_if_the_receiving_client_has_died(w
     assert worker.did(Exit)
 
 
-def test_client_with_a_new_peer_id_keeps_no_trace_of_the_old_id() -> None:
+def test_changing_the_peer_id_of_a_client_replaces_every_copy_of_the_old_id() -> None:
     """The fork server creates one core that all workers inherit."""
     core = WorkerCore(W, [], Timers(), describe, lambda attach: None)
     core.rename(W2)

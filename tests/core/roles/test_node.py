@@ -35,7 +35,7 @@ def attached(host: Host, count: int = 1) -> list[bytes]:
     return workers
 
 
-def test_first_request_for_workers_forks_one_and_assigns_it_once_it_registers(host: Host) -> None:
+def test_node_forks_a_worker_on_demand_and_assigns_it_once_it_registers(host: Host) -> None:
     host.demand(1)
     (worker,) = host.start_workers()
     welcome, attach = host.take_sent(worker)
@@ -69,7 +69,7 @@ def test_job_config_is_sent_to_a_worker_only_with_its_first_assignment(host: Hos
     assert attach.epoch > detach.epoch
 
 
-def test_worker_free_message_from_an_earlier_assignment_is_ignored(host: Host) -> None:
+def test_stale_idle_notification_from_an_earlier_worker_assignment_is_ignored(host: Host) -> None:
     (worker,) = attached(host)
     host.core.receive(worker, m.WorkerFree(99), host.now)
     assert host.core.status.all()["workers"][0]["state"] == "attached"
@@ -85,7 +85,7 @@ def test_handshake_is_refused_if_the_client_kind_or_worker_id_or_protocol_versio
     assert host.take_sent() == [], "who was not greeted is not heard"
 
 
-def test_a_message_that_is_not_for_a_node_is_dropped_with_a_warning(host: Host) -> None:
+def test_node_drops_a_message_type_meant_for_workers_with_a_warning(host: Host) -> None:
     host.core.receive(DRIVER, m.Work([], []), 0.0)
     assert [type(effect) for effect in host.effects] == [Warn]
 
@@ -233,7 +233,7 @@ def test_infeasible_resource_request_is_rejected_immediately(host: Host) -> None
     assert "CPU 3" in reply.text
 
 
-def test_a_brief_status_has_the_resources_and_no_tables(host):
+def test_brief_status_includes_resources_but_omits_detailed_tables(host):
     attached(host)
     host.core.receive(DRIVER, m.StatusRequest(4, brief=True), 0.0)
     (reply,) = host.take_sent(DRIVER)
@@ -254,7 +254,7 @@ def test_status_reports_resource_availability_and_demand_as_well_as_store_usage(
     assert host.core.segments_in_use() == []
 
 
-def test_a_worker_without_a_process_has_no_pid(host: Host) -> None:
+def test_status_shows_no_pid_for_a_worker_that_is_still_starting(host: Host) -> None:
     """`os.kill(0, ...)` would end the program that kills all workers of this list."""
     host.demand(1)
     assert [(worker["state"], worker["pid"]) for worker in host.core.status.all()["workers"]] == [("starting", None)]
@@ -276,7 +276,7 @@ def test_idle_worker_is_asked_to_stop_and_stays_usable_if_it_refuses(host: Host)
     assert [type(message) for message in host.take_sent(worker)] == [m.Attach]
 
 
-def test_a_worker_whose_job_is_over_cannot_refuse_to_stop(host: Host) -> None:
+def test_worker_of_a_finished_job_cannot_refuse_to_stop(host: Host) -> None:
     """Otherwise Stop and WorkerFree would alternate forever, thousands of times per second."""
     (worker,) = attached(host)
     host.core.client_ended(DRIVER, host.now)
@@ -329,7 +329,7 @@ def test_node_reclaims_a_surplus_worker_only_after_its_running_task_finishes(hos
     assert host.timers.next_deadline() is None
 
 
-def test_workers_that_cannot_start_are_not_forked_for_ever() -> None:
+def test_node_backs_off_from_forking_after_repeated_worker_startup_failures() -> None:
     host = Host()
     host.driver()
     host.demand(1)
@@ -406,7 +406,7 @@ def test_dead_borrower_need_not_acknowledge_a_workers_death(host: Host) -> None:
     assert host.core.status.all()["objects"] == 0
 
 
-def test_request_for_workers_from_a_remote_node_is_dropped(host: Host) -> None:
+def test_node_drops_a_worker_request_that_comes_from_a_node_instead_of_a_client(host: Host) -> None:
     far = node_peer(b"f" * 8)
     host.core.member_up(b"f" * 8, CPU, host.now)
     host.effects.clear()

@@ -36,7 +36,7 @@ def reply_as_node(driver, why=""):
     driver.receive(NODE, Booked(query.request, [], why))
 
 
-def test_task_that_fits_no_node_is_stuck(driver):
+def test_task_too_large_for_every_node_is_reported_as_stuck(driver):
     task = submit(driver, {"CPU": 9 * m.UNIT})
     assert explain(driver, task) == [("f waits for CPU 9, which no node has", STUCK)]
     driver.receive(NODE, m.Infeasible(task.spec.shape, "the largest node has 1 CPU"))
@@ -59,7 +59,7 @@ def test_call_waits_first_for_the_actors_resources_and_then_for_its_constructor(
     assert explain(driver, call) == [("A.m waits for its actor: A.__init__ has not returned yet", STUCK)]
 
 
-def test_owner_explains_a_borrowed_actor_that_has_not_started(driver):
+def test_wait_reason_for_a_pending_borrowed_actor_is_requested_from_its_owner(driver):
     reasons = explain(driver, driver.call(driver.borrow()))
     (query,) = driver.take_sent(AskWhy, OTHER)
     assert (query.object, query.path) == (actor_id(OTHER, 7), [D])
@@ -67,14 +67,14 @@ def test_owner_explains_a_borrowed_actor_that_has_not_started(driver):
     assert reasons == [("A.m waits for its actor: it needs a GPU", STUCK)]
 
 
-def test_node_explains_an_unresponsive_owner(driver):
+def test_wait_reason_for_an_unresponsive_owner_is_requested_from_its_node(driver):
     reasons = explain(driver, driver.core.references.borrow(FOREIGN))
     driver.pass_time(REPLY_TIMEOUT_S)
     reply_as_node(driver, "it is suspended")
     assert reasons == [("the object belongs to another process: has not responded for 1 s: it is suspended", STUCK)]
 
 
-def test_queries_stop_at_the_maximum_chain_length(driver):
+def test_wait_reason_queries_follow_a_dependency_chain_only_up_to_a_limit(driver):
     call, entry, path = driver.call(driver.actor()), driver.core.references.borrow(FOREIGN), (OTHER,) * CHAIN_MAX
     assert explain(driver, call, path) == [("A.m waits for a long chain of actors", RUNS)]
     text = "the object belongs to another process: waits for a long chain of processes"
@@ -89,7 +89,7 @@ def test_owner_reports_a_finished_object_as_ready(driver):
     assert driver.take_sent(Because, W) == [Because(5, "it is ready", RUNS)]
 
 
-def test_task_is_stuck_if_the_placement_of_its_group_was_abandoned(driver):
+def test_task_is_reported_as_stuck_if_the_placement_search_for_its_group_gave_up(driver):
     task = submit(driver, {f"CPU@{GROUP.hex()}:0": m.UNIT})
     driver.receive(NODE, m.GroupState(GROUP, "PENDING", GAVE_UP, [CPU]))
     text = f"f waits for its placement group: placement group {GROUP.hex()} is PENDING: {GAVE_UP}"
@@ -98,7 +98,7 @@ def test_task_is_stuck_if_the_placement_of_its_group_was_abandoned(driver):
 
 @pytest.mark.parametrize("cause", [HELD_BY_GROUPS, NOT_FREE])
 @pytest.mark.parametrize(("why", "suffix"), [("", ""), ("memory is low", ": memory is low")])
-def test_pending_group_is_explained_by_its_coordinator_and_the_nodes(driver, cause, why, suffix):
+def test_wait_reason_for_a_pending_group_combines_coordinator_and_node_replies(driver, cause, why, suffix):
     ready = Entry(99)
     driver.core.groups.await_ready(GROUP, ready, b"", 0)
     driver.receive(NODE, m.GroupState(GROUP, "PENDING", cause, [CPU]))

@@ -49,7 +49,7 @@ def test_job_reuses_a_worker_for_the_same_gpu():
     assert (attach.victim, attach.gpus) == (DRIVER, [0])
 
 
-def test_a_worker_with_one_gpu_is_never_given_two():
+def test_worker_started_with_one_gpu_is_not_reused_for_a_two_gpu_task():
     host, worker = host_with_gpu_worker(gpus=2)
     host.demand(1, TWO)
     release(host, worker)

@@ -18,7 +18,7 @@ def test_idle_workers_are_killed_largest_first_and_small_ones_are_spared():
     assert workers[1].detail == "was killed by its node because it held 300 MB without running a task"
 
 
-def test_file_descriptor_shortage_outlasts_a_memory_shortage():
+def test_file_descriptor_shortage_is_still_reported_after_memory_pressure_ends():
     monitor = MemoryMonitor()
     monitor.sample(0.9)
     assert monitor.limit_files("too many files") == ""

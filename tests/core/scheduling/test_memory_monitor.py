@@ -96,7 +96,7 @@ def killed(host: Host) -> list[bytes]:
     return [effect.peer for effect in host.effects if isinstance(effect, KillProcess)]
 
 
-def test_the_newest_task_is_killed_and_its_owner_is_told_why() -> None:
+def test_oom_killer_picks_the_newest_task_and_reports_the_reason_to_its_owner() -> None:
     host = Host(cpus=4)
     peers = running(host, 3)
     host.core.job_workers.memory(0.95, inspect_worker, 10.0)
@@ -125,7 +125,7 @@ def test_task_that_exceeds_its_memory_request_is_killed_first() -> None:
     assert killed(host) == small != large
 
 
-def test_only_the_first_worker_may_start_under_memory_pressure() -> None:
+def test_node_starts_only_one_worker_under_memory_pressure() -> None:
     host = Host(cpus=4)
     host.driver()
     host.core.job_workers.memory(0.85, inspect_worker, 0.0)

@@ -26,7 +26,7 @@ class Thief(Host):
         return {effect.to[:8]: effect.message.free for effect in sent if isinstance(effect.message, m.FreeResources)}
 
 
-def test_node_offers_resources_to_a_limited_number_of_busy_nodes_at_a_time():
+def test_node_offers_resources_to_a_limited_number_of_overloaded_nodes_at_a_time():
     thief = Thief()
     for victim in VICTIMS:
         thief.receive_backlog(victim, CPU)

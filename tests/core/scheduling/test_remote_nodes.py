@@ -6,7 +6,7 @@ from zmesh._wire.constraints import NODE
 ME, OTHER, GONE = (bytes([number]) * 8 for number in (1, 2, 3))
 
 
-def test_node_affinity_error_says_not_a_member_only_if_the_node_is_unknown() -> None:
+def test_node_affinity_error_blames_membership_only_if_the_node_is_unknown() -> None:
     nodes = RemoteNodes(ME, [])
     nodes.up(OTHER, {f"{NODE}{OTHER.hex()}": 1})
     for node in (ME, OTHER):

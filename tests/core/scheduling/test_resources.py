@@ -178,7 +178,7 @@ def test_bundles_are_reserved_atomically() -> None:
     assert not resources.bundles
 
 
-def test_reducing_an_allocation_frees_resources_in_both_bundle_and_group() -> None:
+def test_shrinking_an_allocation_frees_both_indexed_and_wildcard_bundle_resources() -> None:
     resources = Resources({"CPU": 2 * UNIT})
     assert resources.hold(GROUP, {0: {"CPU": UNIT}, 1: {"CPU": UNIT}})
     for index in range(2):

@@ -48,7 +48,7 @@ def test_two_clients_share_one_local_copy_of_a_remote_object() -> None:
     assert len(harness.copies) == 1
 
 
-def test_copy_is_retried_while_the_store_is_full() -> None:
+def test_fetching_a_remote_object_is_retried_while_the_store_is_full() -> None:
     harness = Harness()
     harness.copies.pull(A, [(OID, *PLACE)], 0.0)
     for tries in range(FULL_TRIES - 1):
@@ -62,7 +62,7 @@ def test_copy_is_retried_while_the_store_is_full() -> None:
     assert reply.objects[0][2][0] == "StoreFullError"
 
 
-def test_dropped_copy_is_not_retried() -> None:
+def test_fetch_is_not_retried_once_the_object_is_no_longer_needed() -> None:
     harness = Harness()
     harness.copies.pull(A, [(OID, *PLACE)], 0.0)
     harness.copies.fetched(OID, None, "all is in use", 0.0, full=True)
@@ -172,7 +172,7 @@ def test_process_pulls_a_remote_object_once_and_releases_it_after_the_last_use()
     assert effects[1:] == [Send(node, ReleaseCopies([(OID, True)]))]
 
 
-def test_a_process_whose_node_is_gone_gets_an_error_at_once() -> None:
+def test_pending_and_new_fetches_fail_immediately_after_the_local_node_dies() -> None:
     pulls = Pulls(HERE + bytes(8), [])
     pending = pulls.want(OID, PLACE)
     assert pending.status == PENDING

@@ -70,7 +70,7 @@ def host() -> Host:
     return Host()
 
 
-def test_node_confirms_evacuation_once_all_its_clients_have_confirmed(host: Host) -> None:
+def test_node_confirms_a_drain_only_after_all_its_clients_have_copied_their_objects(host: Host) -> None:
     host.receive(GOING, m.Leaving(LEAVER))
     assert host.take_sent(D) == host.take_sent(E) == [m.Leaving(LEAVER)]
     host.receive(GOING, m.Leaving(LEAVER))
@@ -90,7 +90,7 @@ def test_evacuation_does_not_wait_for_a_dead_client(host: Host) -> None:
     assert host.take_sent(GOING) == [m.Evacuated(LEAVER, 1, 0)]
 
 
-def test_owners_node_copies_shared_objects_from_a_departing_node(host: Host) -> None:
+def test_owner_node_copies_shared_objects_from_a_draining_node(host: Host) -> None:
     oid, inline = host.promote(1), host.promote(2, m.INLINE, b"x")
     elsewhere = host.promote(3, value=(9, 1000, FAR))
     host.receive(GOING, m.Leaving(LEAVER))
@@ -137,7 +137,7 @@ def test_object_freed_during_evacuation_counts_as_neither_moved_nor_lost(host: H
     assert host.did(DropCopies) == [DropCopies([oid], clean=True)]
 
 
-def test_object_shared_after_the_departure_notice_is_copied_at_once(host: Host) -> None:
+def test_object_registered_after_a_drain_starts_is_copied_immediately(host: Host) -> None:
     host.receive(GOING, m.Leaving(LEAVER))
     host.answers()
     oid = object_id(D, 1)
@@ -157,7 +157,7 @@ def test_object_shared_after_the_departure_notice_is_copied_at_once(host: Host) 
     assert host.did(DropCopies) == [], "its owner's host keeps it, as it is all there is"
 
 
-def test_evacuation_waits_for_an_object_that_resolves_meanwhile(host: Host) -> None:
+def test_evacuation_waits_for_an_object_that_becomes_ready_during_the_drain(host: Host) -> None:
     oid = host.promote(1, m.PENDING, None)
     host.receive(GOING, m.Leaving(LEAVER))
     host.receive(D, m.Resolve([(oid, m.STORED, PLACE, [])]))
@@ -167,7 +167,7 @@ def test_evacuation_waits_for_an_object_that_resolves_meanwhile(host: Host) -> N
     assert host.take_sent(GOING)[-1] == m.Evacuated(LEAVER, 1, 0)
 
 
-def test_uncopied_objects_are_lost_if_the_departing_node_dies(host: Host) -> None:
+def test_objects_not_yet_copied_are_lost_if_the_draining_node_dies(host: Host) -> None:
     here, away = host.promote(1), host.promote(2)
     host.receive(GOING, m.Leaving(LEAVER))
     host.fetched(here)
@@ -186,7 +186,7 @@ def test_uncopied_objects_are_lost_if_the_departing_node_dies(host: Host) -> Non
     assert host.take_sent(E)[-1].objects[0][1] == m.ERROR
 
 
-def test_departing_node_waits_for_all_live_members(host: Host) -> None:
+def test_draining_node_waits_for_all_live_members_to_finish_copying(host: Host) -> None:
     evacuation = host.core.evacuation
     assert not evacuation.done
     host.receive(GOING, m.Evacuated(US, 1, 0))  # we did not ask
@@ -203,7 +203,7 @@ def test_departing_node_waits_for_all_live_members(host: Host) -> None:
     assert len(evacuation.report(0).notes) == 1
 
 
-def test_departing_node_reports_its_remotely_held_objects_as_lost(host: Host) -> None:
+def test_draining_node_reports_its_objects_that_have_remote_borrowers_as_lost(host: Host) -> None:
     inner = host.promote(1, m.INLINE, b"inner")
     outer = host.promote(2, m.INLINE, b"outer", inside=[inner])
     host.promote(3, m.INLINE, b"mine")
@@ -215,7 +215,7 @@ def test_departing_node_reports_its_remotely_held_objects_as_lost(host: Host) ->
     assert "will be lost with the programs on this node" in told.notes[0]
 
 
-def test_departure_notice_is_accepted_only_from_a_node(host: Host) -> None:
+def test_drain_notice_is_accepted_only_from_a_node(host: Host) -> None:
     host.receive(D, m.Leaving(LEAVER))
     assert isinstance(host.effects[-1], Warn)
     assert host.take_sent(E) == []
@@ -255,7 +255,7 @@ def owner() -> Owner:
     return Owner()
 
 
-def test_client_copies_and_keeps_its_results_from_a_departing_node(owner: Owner) -> None:
+def test_client_copies_its_task_results_from_a_draining_node(owner: Owner) -> None:
     task, shared = owner.result(7), owner.result(9)
     owner.core.nested.promote([shared])
     owner.take_sent()
@@ -294,7 +294,7 @@ def test_evacuation_completes_if_a_result_is_dropped_meanwhile(owner: Owner) -> 
     assert m.ReleaseCopies([(owner.oid(task), True)]) in told
 
 
-def test_result_that_arrives_after_the_departure_notice_is_copied_at_once(owner: Owner) -> None:
+def test_result_that_arrives_after_a_drain_starts_is_copied_immediately(owner: Owner) -> None:
     owner.receive(NODE, m.Leaving(LEAVER))
     owner.take_sent()
     task = owner.result(7)
@@ -312,7 +312,7 @@ def test_client_reports_the_loss_if_its_own_node_dies_during_evacuation(owner: O
     assert owner.take_sent()[-1].lost == 1
 
 
-def test_two_members_may_leave_at_once(host: Host) -> None:
+def test_objects_are_evacuated_from_two_draining_nodes_concurrently(host: Host) -> None:
     here, there = host.promote(1), host.promote(2, value=(9, 1000, FAR))
     host.receive(GOING, m.Leaving(LEAVER))
     host.receive(node_peer(THIRD), m.Leaving(THIRD))

@@ -67,7 +67,7 @@ def test_clear_drops_all_segments() -> None:
     assert rig.spare_segments.keep(4, 100, 0.0)
 
 
-def test_drop_callback_may_reenter_clear() -> None:
+def test_clearing_the_segment_cache_is_reentrant() -> None:
     dropped: list[int] = []
 
     def drop(segment: int) -> None:

@@ -81,14 +81,14 @@ def one_on_disk() -> Harness:
     return harness
 
 
-def test_request_that_fits_is_granted_at_once() -> None:
+def test_allocation_that_fits_is_granted_immediately() -> None:
     harness = Harness()
     assert harness.ask("one", 100) == 0
     assert harness.replies == [("one", "", "")]
     assert not harness.store.wants_trim
 
 
-def test_full_store_refuses_at_once_if_spilling_is_disabled() -> None:
+def test_full_store_refuses_an_allocation_immediately_if_spilling_is_disabled() -> None:
     harness = Harness(disk_bytes_max=0)
     harness.put(1, 60)
     harness.ask("big", 60)
@@ -168,7 +168,7 @@ def test_unmap_requests_for_a_busy_segment_back_off() -> None:
     assert 8 <= len(asked) <= 12
 
 
-def test_unmap_requests_do_not_back_off_while_a_request_waits() -> None:
+def test_unmap_requests_do_not_back_off_while_an_allocation_is_waiting() -> None:
     harness = Harness()
     harness.put(1, 40)
     harness.put(2, 40)
@@ -256,7 +256,7 @@ def test_full_store_first_refuses_space_to_processes_that_already_have_segments_
     assert harness.replies[1:] == [("has nothing", "", "")]
 
 
-def test_overdue_requests_are_refused_one_at_a_time() -> None:
+def test_timed_out_allocation_requests_are_refused_one_at_a_time() -> None:
     harness = full()
     for name in ("one", "two", "three"):
         harness.ask(name, 60, peer=b"")
@@ -277,7 +277,7 @@ def test_no_request_for_space_is_refused_while_a_spill_is_in_progress() -> None:
     assert [order for order in harness.take_orders() if isinstance(order, WriteOut)] == [WriteOut(1, 40)]
 
 
-def test_requests_are_granted_in_arrival_order() -> None:
+def test_allocation_requests_are_granted_in_arrival_order() -> None:
     harness = full()
     harness.ask("big", 90)
     small = harness.ask("small", 10)
@@ -353,7 +353,7 @@ def test_restore_waits_for_space_like_other_requests() -> None:
     assert harness.take_orders() == [Evict(2), ReadBack(1, 40)]
 
 
-def test_segment_read_without_a_mapping_stays_in_memory_for_the_next_read() -> None:
+def test_restored_segment_stays_in_memory_briefly_even_if_no_process_maps_it() -> None:
     harness = one_on_disk()
     harness.store.drop(2, 0.0)
     harness.store.drop(3, 0.0)

@@ -162,7 +162,7 @@ def test_broadcast_routes_around_dead_receivers(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_chunks_that_get_lost_are_asked_for_again(seed: int) -> None:
+def test_lost_chunks_are_requested_again(seed: int) -> None:
     net = Net(3, 10, lose=0.2, seed=seed)
     for name in net.names:
         net.start(name)
@@ -232,7 +232,7 @@ HOME = b"home...."
 MOVED = HOME + bytes(20)  # produced on S, with another home node
 
 
-def test_transfer_falls_back_to_the_owners_node() -> None:
+def test_transfer_falls_back_to_the_owner_node_if_its_source_dies() -> None:
     effects: list[Any] = []
     members = {S: True, HOME: True}
     receiver = Receiver(effects, reachable=members.__contains__)
@@ -249,7 +249,7 @@ def test_transfer_falls_back_to_the_owners_node() -> None:
     assert effects[-1] == Finished(MOVED, object_transfer.GONE)
 
 
-def test_full_store_at_the_source_is_reported_unless_the_owners_node_has_a_copy() -> None:
+def test_transfer_fails_on_a_full_source_store_unless_the_owner_node_has_a_copy() -> None:
     effects: list[Any] = []
     receiver = Receiver(effects, reachable=lambda node: True)
     for home_has_it in (False, True):

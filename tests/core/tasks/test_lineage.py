@@ -232,7 +232,7 @@ def test_one_rerun_restores_all_results_lost_with_the_same_node(owner: Owner) ->
     assert not owner.core.lineage
 
 
-def test_reconstructing_one_return_value_also_updates_the_location_of_another_that_is_borrowed(owner: Owner) -> None:
+def test_reconstructing_one_return_value_also_restores_a_borrowed_sibling_return_value(owner: Owner) -> None:
     _, outputs = pair(owner)
     first, second = outputs
     oid = owner.oid(second)
@@ -382,7 +382,7 @@ def test_reconstruction_reuses_an_input_that_the_owner_dropped_but_a_borrower_st
     assert second.value[2] == NEAR
 
 
-def test_owner_answers_an_outdated_report_of_a_lost_object_with_its_current_location(owner: Owner) -> None:
+def test_owner_answers_a_stale_object_loss_report_with_the_current_location(owner: Owner) -> None:
     task = owner.result()
     owner.core.nested.promote([task])
     owner.take_sent(NODE)
@@ -448,7 +448,7 @@ def lost(owner: Owner, task: Entry) -> str:
     return owner.failure(task)
 
 
-def test_a_task_without_retries_is_not_run_again(owner: Owner) -> None:
+def test_task_with_retries_disabled_is_not_rerun_for_reconstruction(owner: Owner) -> None:
     once = owner.result(spec=owner.core.new_spec(D, "once", CPU, max_retries=0))
     task = owner.result(once)
     oid = owner.oid(once)
@@ -538,7 +538,7 @@ def test_reconstruction_error_names_a_freed_input_that_was_created_by_put(owner:
     assert f"f needs object {owner.oid(nested).hex()}" in owner.failure(other)
 
 
-def test_error_explains_that_a_single_host_keeps_no_lineage(owner: Owner) -> None:
+def test_object_lost_error_explains_that_lineage_is_not_recorded_in_a_single_host_mesh(owner: Owner) -> None:
     owner.receive(NODE, m.MembersChanged([CPU]))
     task = owner.result()
     assert not owner.core.lineage
@@ -631,7 +631,7 @@ def test_shared_input_is_reconstructed_once(owner: Owner) -> None:
 # The lineage size limit.
 
 
-def test_lineage_over_its_limit_evicts_large_records_and_the_error_says_so(
+def test_lineage_over_its_size_limit_evicts_large_entries_and_the_error_reports_the_eviction(
     owner: Owner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lineage, "LINEAGE_BYTES_MAX", 10_000)

@@ -38,13 +38,13 @@ class Pair:
 
 
 @pytest.mark.parametrize(("accepts_renamed", "copies"), [(True, 1), (False, 3)])
-def test_tasks_keep_their_names_and_share_code_if_the_worker_supports_it(accepts_renamed, copies):
+def test_differently_named_tasks_share_one_serialized_function_if_the_worker_supports_it(accepts_renamed, copies):
     pair = Pair(accepts_renamed)
     assert [pair.run("a"), pair.run(), pair.run("b")] == [("a", b"code"), ("base", b"code"), ("b", b"code")]
     assert sum(b"code" in record for record in pair.records) == copies
 
 
-def test_evicting_an_unused_name_keeps_the_function_loaded():
+def test_evicting_an_unused_task_name_does_not_unload_its_function():
     pair = Pair()
     pair.run("a")
     pair.run("b")

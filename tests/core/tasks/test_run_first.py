@@ -17,14 +17,14 @@ def worker():
     return worker
 
 
-def test_worker_being_reassigned_runs_its_first_task_if_it_arrives_in_time(worker):
+def test_preempted_worker_still_runs_its_first_task_if_the_task_arrives_in_time(worker):
     worker.pass_time(0.9 * RUN_FIRST_S)
     worker.work(2)
     assert worker.take_sent(D) == [m.GiveBack([(2, 0)])]
     assert worker.core.next(worker.now).seq == 1
 
 
-def test_worker_being_reassigned_returns_its_first_task_if_it_arrives_late(worker):
+def test_preempted_worker_returns_its_first_task_if_the_task_arrives_late(worker):
     worker.pass_time(1.1 * RUN_FIRST_S)
     worker.work(2)
     assert worker.take_sent(D) == [m.GiveBack([(2, 0), (1, 0)])]

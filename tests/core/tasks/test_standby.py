@@ -30,12 +30,12 @@ def driver():
     return driver
 
 
-def test_full_host_runs_one_new_task_for_each_finished_task(driver):
+def test_saturated_host_starts_one_new_task_for_each_finished_task(driver):
     driver.receive(W, m.Done([(driver.tasks[0].seq, 0, m.INLINE, b"r")], [], []))
     assert recipients(driver) == [W]
 
 
-def test_worker_on_another_host_gets_tasks_and_does_not_free_the_full_host(driver):
+def test_blocked_task_on_another_host_does_not_activate_a_local_standby_worker(driver):
     driver.receive(REMOTE, m.Steal(1, CPU, 0.005))
     driver.receive(REMOTE, m.Blocked())
     assert recipients(driver) == [REMOTE]
@@ -48,14 +48,14 @@ def test_each_blocked_task_activates_one_standby_worker(driver):
     assert recipients(driver) == [SPARE]
 
 
-def test_departing_worker_is_replaced_when_its_task_finishes(driver):
+def test_standby_worker_replaces_a_departing_worker_once_its_task_finishes(driver):
     driver.receive(W, m.Unsteal(1))
     assert recipients(driver) == []
     driver.receive(W, m.Done([(driver.tasks[0].seq, 0, m.INLINE, b"r")], [], []))
     assert recipients(driver) == [SPARE2]
 
 
-def test_dead_worker_is_replaced(driver):
+def test_standby_worker_replaces_a_dead_worker(driver):
     driver.receive(NODE, died(W, driver.tasks[0], over=True))
     driver.pass_time(DRAIN_S)
     assert recipients(driver) == [SPARE2]
@@ -69,7 +69,7 @@ def test_standby_worker_that_left_is_never_activated(driver):
 
 
 @pytest.mark.parametrize("resumed_s", [0, 2])
-def test_standby_ends_a_fixed_time_after_the_last_task_resumed(driver, resumed_s):
+def test_standby_workers_get_tasks_again_a_fixed_time_after_the_last_task_unblocks(driver, resumed_s):
     driver.pass_time(resumed_s)
     driver.receive(W, m.Unblocked())
     driver.pass_time(CROWDED_S - 0.5)

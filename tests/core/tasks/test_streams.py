@@ -47,7 +47,7 @@ def again(driver: Driver, task: Task, peer: bytes) -> None:
     driver.take_sent()
 
 
-def test_retried_generator_receives_the_readers_position(driver: Driver) -> None:
+def test_retried_generator_is_told_how_many_items_were_already_consumed(driver: Driver) -> None:
     task = begin(driver, options={"backpressure": 1})
     for index in range(3):
         assert item(driver, task, index) == []
@@ -160,7 +160,7 @@ def test_items_lost_with_their_node_are_recovered_from_the_retry(driver: Driver)
     assert await_items(driver, task) == [(0, False), (1, False)]
 
 
-def test_unavailable_item_on_a_live_node_times_out(driver: Driver) -> None:
+def test_waiting_for_a_missing_stream_item_times_out_if_its_node_is_still_alive(driver: Driver) -> None:
     task = far_stream(driver)
     heard = await_items(driver, task)
     assert heard == []

@@ -24,7 +24,7 @@ def get(refs):
     return zmesh.get(refs, timeout=HANGS_S)
 
 
-def test_an_attribute_does_not_hide_a_method(any_mesh):
+def test_instance_attribute_does_not_shadow_an_actor_method_of_the_same_name(any_mesh):
     class Base:
         def predict(self):
             return "method"

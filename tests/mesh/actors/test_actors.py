@@ -273,7 +273,7 @@ def test_exit_actor_raises_outside_an_actor(mesh: None) -> None:
         zmesh.actor.exit_actor()
 
 
-def test_terminate_waits_for_earlier_calls(mesh: None) -> None:
+def test_graceful_actor_termination_waits_for_earlier_calls(mesh: None) -> None:
     counter = Counter.remote()
     calls = [counter.nap.remote(0.05), counter.add.remote()]
     end = counter.__ray_terminate__.remote()

@@ -205,7 +205,7 @@ def test_the_event_loop_runs_in_the_main_thread_and_is_available_in_init(actor: 
     assert get(actor.plain.remote()) == "MainThread"
 
 
-def test_calls_that_wait_for_each_other_all_run(actor: Any) -> None:
+def test_hundreds_of_async_calls_can_wait_for_a_later_call_without_deadlock(actor: Any) -> None:
     waiting = [actor.wait.remote() for _ in range(300)]
     get(actor.let_in.remote())
     assert get(waiting) == ["in"] * 300
@@ -248,7 +248,7 @@ def test_an_async_actor_can_await_a_ref_and_stream_results(actor: Any) -> None:
     assert [get(item) for item in actor.count.remote(100)] == list(range(100))
 
 
-def test_refs_of_all_kinds_are_awaited(actor: Any) -> None:
+def test_async_actor_can_await_small_large_and_failed_results(actor: Any) -> None:
     @zmesh.remote
     def nothing() -> Any:
         return next(iter(()))
@@ -263,7 +263,7 @@ def test_refs_of_all_kinds_are_awaited(actor: Any) -> None:
     assert "StopIteration" in get(actor.await_kinds.remote(nothing))[2], "asyncio refuses it"
 
 
-def test_small_values_are_awaited_without_a_thread(actor: Any) -> None:
+def test_awaiting_small_results_starts_no_helper_thread(actor: Any) -> None:
     @zmesh.remote
     class Caller:
         async def call(self, other: Any) -> list[str]:
@@ -329,7 +329,7 @@ def test_a_busy_event_loop_polls_for_calls_regularly(actor: Any) -> None:
     assert get(actor.polls_while_spinning.remote(100 * POLL_INTERVAL_S)) >= 50
 
 
-def test_a_ref_that_was_awaited_leaves_no_garbage(actor: Any) -> None:
+def test_awaiting_a_ref_creates_no_reference_cycles(actor: Any) -> None:
     """A reference cycle would keep the value in the store until the next garbage collection."""
     get(actor.garbage_of_awaits.remote(1))
     assert get(actor.garbage_of_awaits.remote(100)) < 100

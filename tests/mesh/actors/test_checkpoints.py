@@ -51,7 +51,7 @@ def test_a_killed_actor_resumes_from_its_last_checkpoint(tmp_path: pathlib.Path)
             del counter
 
 
-def test_only_a_named_actor_resumes_from_its_checkpoint_under_a_later_driver(tmp_path: pathlib.Path) -> None:
+def test_only_a_named_actor_resumes_from_its_checkpoint_in_a_later_job(tmp_path: pathlib.Path) -> None:
     store = Store(tmp_path)
     remote = zmesh.remote(checkpoint=store)(Counter)
     for program in range(1, 3):
@@ -85,7 +85,7 @@ class UnreliableStore(Store):
 
 
 @pytest.mark.slow
-def test_a_restart_waits_for_unavailable_checkpoint_storage_but_a_first_start_fails(tmp_path):
+def test_checkpoint_storage_outage_delays_a_restart_but_fails_the_first_start(tmp_path):
     store = UnreliableStore(tmp_path)
     remote = zmesh.remote(checkpoint=store, checkpoint_s=0.05, max_restarts=1, max_task_retries=-1)(Counter)
     with zmesh.init("local", num_cpus=1):

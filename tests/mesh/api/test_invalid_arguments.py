@@ -124,7 +124,7 @@ def test_actor_and_placement_group_options_that_cannot_be_encoded_are_rejected()
         zmesh.put(1, replicas=10**20)
 
 
-def test_a_count_must_be_a_positive_32_bit_integer() -> None:
+def test_size_and_count_arguments_must_be_positive_32_bit_integers() -> None:
     for call, name in (
         (lambda count: list(zmesh.util.as_completed([], chunk_size=count)), "chunk_size"),
         (lambda count: list(zmesh.util.map_unordered(same, [], backpressure_size=count)), "backpressure_size"),
@@ -147,7 +147,7 @@ def test_an_empty_zmesh_node_environment_variable_is_ignored(monkeypatch: pytest
     zmesh.init("local", num_cpus=1)
 
 
-def test_init_auto_uses_the_zmesh_node_environment_variable(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_init_with_address_auto_uses_the_node_name_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZMESH_NODE", "gone")
     zmesh.shutdown()
     with pytest.raises(NotRunningError, match="'gone'"):

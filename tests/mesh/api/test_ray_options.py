@@ -103,7 +103,7 @@ def test_a_label_selector_supports_set_membership_and_negation(selector: Any) ->
     assert zmesh.get(Inspector.options(label_selector=selector).remote().variables.remote()) == ("job", "job")
 
 
-def test_every_form_of_unmatched_selector_is_unschedulable() -> None:
+def test_task_is_unschedulable_if_no_node_matches_its_selector_for_every_operator() -> None:
     refs = [variables_of_task.options(label_selector={"zone": text}).remote() for text in ("in(b,c)", "!a", "!in(a,b)")]
     refs.append(
         variables_of_task.options(

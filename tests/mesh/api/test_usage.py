@@ -161,7 +161,7 @@ def test_remote_rejects_non_callables_and_targets_that_are_already_remote(target
         (lambda ref: stream.remote(), "ObjectRefGenerator. Iterate over it"),
     ],
 )
-def test_get_of_a_non_ref_names_its_type_and_suggests_a_fix(wrong: Callable[[Any], Any], text: str) -> None:
+def test_passing_a_non_ref_to_get_reports_its_type_and_suggests_a_fix(wrong: Callable[[Any], Any], text: str) -> None:
     with pytest.raises(ArgumentError, match=text):
         zmesh.get(wrong(two.remote(1)))
 

@@ -42,7 +42,9 @@ def hosts(node: lifecycle.RunningNode) -> list[str]:
 
 
 @pytest.mark.slow
-def test_an_infeasible_task_gets_a_host_even_if_the_leader_is_killed(nodes: Nodes, tmp_path: pathlib.Path) -> None:
+def test_autoscaler_starts_a_host_for_an_infeasible_task_even_if_its_leader_is_killed(
+    nodes: Nodes, tmp_path: pathlib.Path
+) -> None:
     first, second, third = nodes.start(), nodes.start(), nodes.start()
     nodes.await_members(first, 3)
     applied = pools.apply(POOL | {"start": f"touch {tmp_path}/begun; {POOL['start']}"}, first.name)

@@ -25,7 +25,7 @@ def until_notice(begun: str) -> float:
 
 
 @pytest.mark.slow
-def test_the_leave_when_option_and_zmesh_down_drain_a_host_and_notify_its_tasks(
+def test_preemption_notice_and_down_command_both_drain_a_host_and_notify_its_tasks(
     nodes: Nodes, tmp_path: pathlib.Path
 ) -> None:
     first, notice = nodes.start(), tmp_path / "notice"
@@ -112,7 +112,7 @@ def test_a_drain_finishes_running_actor_calls_and_moves_queued_calls_without_ret
 
 
 @pytest.mark.slow
-def test_refs_that_tasks_returned_survive_one_drain_after_another(nodes):
+def test_refs_returned_by_tasks_survive_consecutive_node_drains(nodes):
     @zmesh.remote
     def create():
         late = zmesh.remote(lambda: time.sleep(2) or bytes(200_000))

@@ -36,7 +36,7 @@ def ones(count: int) -> Any:
     return numpy.ones(count), zmesh.get_runtime_context().get_node_id()
 
 
-def test_a_backlog_is_spread_over_all_nodes(three: list[lifecycle.RunningNode]) -> None:
+def test_queued_tasks_are_spread_over_all_nodes(three: list[lifecycle.RunningNode]) -> None:
     done = Counter({node.id: 0 for node in three})
     until(lambda: done.update(zmesh.get([where.remote(0.05) for _ in range(30)])) or min(done.values()) >= 8)  # type: ignore[func-returns-value]
 
@@ -147,7 +147,7 @@ def _await_health(node: lifecycle.RunningNode, members: int) -> None:
         assert time.monotonic() < deadline, done.stdout + done.stderr
 
 
-def test_every_node_shows_the_same_mesh(three: list[lifecycle.RunningNode], mesh_of_three: Nodes) -> None:
+def test_every_node_reports_the_same_member_list(three: list[lifecycle.RunningNode], mesh_of_three: Nodes) -> None:
     for node in three:
         members = mesh_of_three.await_members(node, 3)
         assert sorted(member["name"] for member in members) == ["n0", "n1", "n2"]
@@ -510,7 +510,7 @@ def test_results_on_a_drained_node_stay_available_to_owner_and_borrower(nodes: N
 
 
 @pytest.mark.slow
-def test_a_drained_node_hands_over_its_reference_counts(nodes: Nodes) -> None:
+def test_objects_owned_by_tasks_on_a_drained_node_stay_readable(nodes: Nodes) -> None:
     a, b = nodes.start(), nodes.start()
     nodes.await_members(a, 2)
     zmesh.init(a.name)

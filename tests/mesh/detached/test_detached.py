@@ -197,7 +197,7 @@ for name in ("kept", "maker"):
     until(lambda: is_idle(node))
 
 
-def test_an_actor_dies_with_its_owner_process_and_can_be_recreated(
+def test_detached_actor_dies_with_its_owner_process_and_can_be_recreated(
     node: lifecycle.RunningNode, programs: Programs
 ) -> None:
     zmesh.init(node.name)
@@ -290,7 +290,7 @@ def private() -> Iterator[None]:
     zmesh.shutdown()
 
 
-def test_a_detached_lifetime_on_a_node_that_exits_with_its_driver_warns_once(
+def test_detached_lifetime_warns_once_if_the_node_will_exit_with_the_driver(
     private: None, caplog: pytest.LogCaptureFixture
 ) -> None:
     @zmesh.remote(num_cpus=0)

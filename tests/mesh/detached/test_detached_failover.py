@@ -40,7 +40,7 @@ def kill(nodes, node, left):
     nodes.await_members(nodes.all[0], left)
 
 
-def test_an_actor_moves_with_its_arguments_and_files_and_a_drain_does_not_count_as_a_restart(nodes, programs, tmp_path):
+def test_failover_preserves_actor_arguments_and_files_and_a_drain_uses_no_restart(nodes, programs, tmp_path):
     client, first = nodes.start(num_cpus=0), nodes.start()
     (tmp_path / "files").mkdir()
     (tmp_path / "files/data").write_text("text")
@@ -105,7 +105,7 @@ Counter.options(name="inside", lifetime="detached", placement_group=group, place
     until(lambda: zmesh.available_resources().get("CPU") == 2)
 
 
-def test_handles_work_after_the_callers_node_was_considered_dead(nodes, programs):
+def test_actor_handles_work_again_after_the_calling_node_was_wrongly_declared_dead(nodes, programs):
     server, laptop = nodes.start(), nodes.start(num_cpus=0)
     code = "for n in 0, 1: Counter.options(name=str(n), lifetime='detached', max_restarts=n).remote()"
     programs.run(server, code)

@@ -65,7 +65,7 @@ def test_an_unknown_setting_is_rejected_by_a_second_init(mesh: None) -> None:
     assert zmesh.init(include_dashboard=False)["private"]
 
 
-def test_pdb_set_trace_in_a_worker_suggests_breakpoint(mesh: None) -> None:
+def test_calling_pdb_in_a_worker_suggests_using_breakpoint_instead(mesh: None) -> None:
     with pytest.raises(TaskError, match=r"use breakpoint\(\) and `zmesh debug`"):
         zmesh.get(zmesh.remote(lambda: pdb.set_trace()).remote())
 
@@ -81,7 +81,7 @@ def test_a_conflicting_init_reports_where_auto_init_happened() -> None:
         zmesh.shutdown()
 
 
-def test_the_mesh_test_helper_reports_where_an_already_running_session_was_started() -> None:
+def test_mesh_context_manager_reports_where_an_already_running_session_was_started() -> None:
     """A test that forgets its fixture makes a later, unrelated test fail."""
     zmesh.put(1)
     try:
@@ -180,7 +180,7 @@ def test_daemon_threads_print_nothing_at_exit() -> None:
         (None, None),
     ],
 )
-def test_an_address_may_omit_the_port_but_cannot_be_a_bare_name(
+def test_remote_address_may_omit_the_port_but_is_not_confused_with_a_node_name(
     text: str | None, address: tuple[str, int] | None
 ) -> None:
     assert parse_remote_address(text) == address
@@ -215,7 +215,7 @@ zmesh.put(1)
 """
 
 
-def test_is_initialized_works_while_zmesh_is_importing_its_modules() -> None:
+def test_initialization_state_can_be_queried_while_zmesh_is_still_importing() -> None:
     subprocess.run([sys.executable, "-c", MEANWHILE], timeout=60, check=True)
 
 
@@ -248,7 +248,7 @@ def test_status_finds_a_node_private_to_one_driver(tmp_path: pathlib.Path) -> No
     assert "2 programs run here, each with a node of its own: --node takes p-" in done.stdout, done.stderr
 
 
-def test_the_mesh_test_helper_can_decorate_a_coroutine() -> None:
+def test_mesh_context_manager_can_decorate_a_coroutine() -> None:
     @zmesh.testing.mesh(namespace="its own")
     async def case() -> str:
         ref = zmesh.put(1)

@@ -97,14 +97,14 @@ with zmesh.testing.mesh():
     assert "half is 10.5" in done.stdout
 
 
-def test_an_error_has_the_frames_of_its_task() -> None:
+def test_traceback_of_a_task_error_includes_the_task_frames() -> None:
     def halve(number: int) -> float:
         return number / 0
 
     with pytest.raises(ZeroDivisionError) as raised:
         zmesh.get(zmesh.remote(halve).remote(21))
     frames = [(entry.name, entry.frame.f_locals.get("number")) for entry in raised.traceback]
-    assert frames == [("test_an_error_has_the_frames_of_its_task", None), ("halve", 21)]
+    assert frames == [("test_traceback_of_a_task_error_includes_the_task_frames", None), ("halve", 21)]
 
 
 def test_init_and_shutdown_inside_a_test_mesh_leave_that_mesh_running(mesh: Any) -> None:
@@ -115,7 +115,7 @@ def test_init_and_shutdown_inside_a_test_mesh_leave_that_mesh_running(mesh: Any)
     assert zmesh.get(ref) == 2
 
 
-def test_the_mesh_test_helper_cannot_be_nested() -> None:
+def test_mesh_context_manager_cannot_be_nested() -> None:
     with pytest.raises(LocalProtocolError), zmesh.testing.mesh(num_cpus=3):
         pass
 
@@ -130,7 +130,7 @@ def test_a_task_runs_once_its_pending_argument_is_ready() -> None:
     assert zmesh.get(after, timeout=GET_S) == "inside"
 
 
-def test_a_wait_that_can_never_finish_raises(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wait_that_would_deadlock_raises_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zmesh._runtime.local.session.STUCK_S", 0.01)
     monkeypatch.setattr(threading, "active_count", lambda: 1)  # ignore threads left by other tests
     gate = Gate.remote()
@@ -274,7 +274,7 @@ def test_local_mode_can_retry_or_cancel_calls_and_kill_actors() -> None:
         zmesh.get(waits_too, timeout=GET_S)
 
 
-def test_pytest_fail_in_a_task_reaches_the_test() -> None:
+def test_pytest_failure_inside_a_task_propagates_to_the_test() -> None:
     @zmesh.remote
     def give_up() -> None:
         pytest.fail("inside")

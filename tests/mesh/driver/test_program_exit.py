@@ -54,7 +54,7 @@ polite = Polite.remote()
     assert [line.partition(") ")[2] for line in done.stdout.splitlines()] == ["finalizer", "exit handler"]
 
 
-def test_a_nested_actor_flushes_its_file(tmp_path: pathlib.Path) -> None:
+def test_actor_created_by_another_actor_flushes_its_file_at_exit(tmp_path: pathlib.Path) -> None:
     """It exits gracefully because its owner does."""
     run_program(
         tmp_path,
@@ -152,7 +152,7 @@ def test_a_running_method_finishes_when_the_driver_raises(tmp_path: pathlib.Path
 
 @pytest.mark.slow
 @pytest.mark.parametrize("where", ["zmesh.get(running)", "time.sleep(60)"])
-def test_ctrl_c_interrupts_a_method_which_may_clean_up(tmp_path: pathlib.Path, where: str) -> None:
+def test_ctrl_c_interrupts_an_actor_method_and_lets_it_clean_up(tmp_path: pathlib.Path, where: str) -> None:
     """The driver may be waiting for the call or doing something else."""
     interrupt = "import signal, threading\nkey = lambda: os.kill(os.getpid(), signal.SIGINT)"
     done = run_program(

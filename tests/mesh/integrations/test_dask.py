@@ -154,7 +154,7 @@ def test_a_dask_graph_key_may_differ_from_the_key_of_its_task_object():
     assert get(graph, "d") == 1
 
 
-def test_assert_eq_of_dask_accepts_persisted_chunks():
+def test_dask_array_assertion_helper_works_with_the_zmesh_scheduler():
     from dask.array.utils import assert_eq
 
     assert assert_eq(an_array(), an_array().compute(scheduler="sync"), scheduler=get)

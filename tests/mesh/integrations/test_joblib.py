@@ -52,7 +52,7 @@ def test_results_are_returned_as_a_list_or_a_generator() -> None:
     assert sorted(unordered) == expected
 
 
-def test_register_ray_provides_the_ray_backend() -> None:
+def test_joblib_backend_can_be_registered_under_the_name_ray() -> None:
     from zmesh.util.joblib import register_ray
 
     register_ray()
@@ -60,7 +60,7 @@ def test_register_ray_provides_the_ray_backend() -> None:
         assert os.getpid() not in joblib.Parallel()(joblib.delayed(os.getpid)() for _ in range(4))
 
 
-def test_n_jobs_defaults_to_all_cpus() -> None:
+def test_joblib_uses_all_cluster_cpus_by_default() -> None:
     with joblib.parallel_config(backend="zmesh"):
         assert joblib.effective_n_jobs() == 2
         assert joblib.effective_n_jobs(-2) == 1

@@ -47,7 +47,7 @@ def wait_until_warned(caplog: pytest.LogCaptureFixture, wait: Callable[[], Any])
 
 
 @pytest.mark.slow
-def test_every_kind_of_stalled_wait_reports_which_actors_hold_the_cpus(caplog: pytest.LogCaptureFixture) -> None:
+def test_stalled_get_wait_and_await_all_report_which_actors_hold_the_cpus(caplog: pytest.LogCaptureFixture) -> None:
     holder = Holder.remote()
     zmesh.get(holder.there.remote())
     refs = [short.remote(number) for number in range(3)]

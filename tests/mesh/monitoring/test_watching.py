@@ -171,7 +171,7 @@ def total(name: str) -> float:
 
 
 @pytest.mark.parametrize("how", ["exit", "signal"])
-def test_increments_before_a_worker_crash_are_counted_once(how: str) -> None:
+def test_counter_increments_before_a_worker_crash_are_counted_once(how: str) -> None:
     @zmesh.remote(max_retries=0, runtime_env={"env_vars": {"NEW_WORKER": "1"}})
     def crash(amount: int) -> None:
         Counter(f"before_{how}").inc(amount)
@@ -262,7 +262,7 @@ def test_a_process_that_holds_the_gil_is_listed_and_shows_its_stack() -> None:
     assert "in hold_the_gil" in text
 
 
-def test_list_jobs_includes_the_current_driver() -> None:
+def test_job_list_includes_the_current_driver() -> None:
     (job,) = list_jobs()
     assert job["id"] == zmesh.get_runtime_context().get_job_id()
     assert job["state"] == "RUNNING"

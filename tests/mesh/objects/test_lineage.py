@@ -247,7 +247,7 @@ def test_reconstruction_survives_a_second_host_failure(nodes: Nodes, log: str) -
     assert [float(array.sum()) for array in zmesh.get(ends, timeout=60)] == expected
 
 
-def test_a_replica_is_read_when_the_host_that_put_the_object_is_gone(nodes: Nodes) -> None:
+def test_replica_keeps_an_object_readable_after_the_host_of_its_owner_dies(nodes: Nodes) -> None:
     hosts = [nodes.start() for _ in range(3)]
     for node in hosts:
         nodes.await_members(node, 3)

@@ -105,7 +105,7 @@ def test_a_node_closes_the_pidfds_of_disconnected_clients(nodes: Nodes) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 3])
-def test_killed_drivers_workers_actors_and_nodes_leak_nothing(
+def test_killing_drivers_workers_actors_and_nodes_leaks_nothing(
     count: int, tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("XDG_RUNTIME_DIR", "XDG_CONFIG_HOME"):

@@ -81,7 +81,9 @@ def node_descriptors() -> list[str]:
 
 
 @pytest.mark.parametrize("compression", ["none", "lz4"])
-def test_puts_of_three_times_the_store_capacity_are_spilled_and_restored(start: Any, compression: str) -> None:
+def test_put_objects_totalling_three_times_the_store_capacity_are_spilled_and_restored(
+    start: Any, compression: str
+) -> None:
     directory = start(spill_compression=compression)
     refs = [put(number) for number in range(100)]
     assert store()["used"] <= STORE_BYTES
@@ -95,7 +97,7 @@ def test_puts_of_three_times_the_store_capacity_are_spilled_and_restored(start: 
 
 
 @pytest.mark.slow
-def test_results_of_three_times_the_store_capacity_are_spilled_and_restored(start: Any) -> None:
+def test_task_results_totalling_three_times_the_store_capacity_are_spilled_and_restored(start: Any) -> None:
     start()
     refs = [array.remote(number) for number in range(100)]
     zmesh.wait(refs, num_returns=100, timeout=60)

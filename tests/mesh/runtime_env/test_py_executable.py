@@ -41,7 +41,7 @@ def test_tasks_and_their_children_see_only_the_packages_of_their_py_executable(t
 
 
 @pytest.mark.slow
-def test_a_py_executable_wrapper_runs_in_the_working_dir_and_its_child_exits_with_the_actor(tmp_path):
+def test_py_executable_wrapper_script_runs_in_the_working_dir_and_does_not_outlive_the_actor(tmp_path):
     (tmp_path / "launch").write_text(f'SEEN="$FIRST $UV_EXTRA" {sys.executable} "$@"\nexit $?\n')
     environment = {"working_dir": tmp_path, "py_executable": "FIRST=a sh launch", "env_vars": {"UV_EXTRA": "b"}}
     actor = zmesh.remote(runtime_env=environment)(dict).remote()

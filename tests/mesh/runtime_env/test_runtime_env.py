@@ -147,7 +147,9 @@ def test_a_py_modules_entry_can_be_a_directory_or_a_file_or_a_module(
         zmesh.get(imports.remote("pack_of_env"))
 
 
-def test_a_serialized_remote_function_carries_its_working_dir(start: Callable[..., None], tree: pathlib.Path) -> None:
+def test_serialized_remote_function_includes_its_working_dir_package(
+    start: Callable[..., None], tree: pathlib.Path
+) -> None:
     """A task that submits the function must not read the directory again, since it may run on another host."""
     start()
     own = reads.options(runtime_env={"working_dir": str(tree)})
@@ -311,7 +313,7 @@ def test_runtime_env_packages_of_a_remote_client_survive_failover(
 
 
 @pytest.mark.slow
-def test_the_runtime_env_package_of_a_killed_driver_remains_only_in_the_cache(
+def test_runtime_env_package_of_a_killed_driver_is_freed_from_the_store_but_stays_cached(
     nodes: Nodes, tree: pathlib.Path, tmp_path: pathlib.Path, cache: pathlib.Path
 ) -> None:
     import subprocess

@@ -49,7 +49,7 @@ def hashed():
     return hash("key")
 
 
-def test_the_hash_seed_applies_only_to_the_task_or_actor_and_its_children(mesh, seeded):
+def test_hash_seed_in_a_runtime_env_applies_only_to_its_task_or_actor_and_their_children(mesh, seeded):
     plain = zmesh.get(call.remote(hashed))
     assert in_task(hashed, SEED) == seeded != plain
     assert in_task(lambda: zmesh.get(call.remote(hashed)), SEED) == seeded
@@ -104,7 +104,7 @@ def test_a_task_with_custom_env_vars_respects_max_retries_when_its_worker_crashe
     assert (caught.value.exit_code, caught.value.attempts) == (3, 2)
 
 
-def test_env_vars_that_prevent_python_from_starting_raise(mesh):
+def test_env_vars_that_prevent_python_from_starting_raise_an_error(mesh):
     with pytest.raises(RuntimeEnvError, match="PYTHONHASHSEED must be"):
         in_task(hashed, {"PYTHONHASHSEED": "many"})
     with pytest.raises(ConfigError, match="PYTHONPATH must total at most"):

@@ -37,7 +37,7 @@ def test_tasks_run_concurrently_in_a_bundle_with_a_selector(tmp_path):
         assert zmesh.get([meet.remote("a", "b"), meet.remote("b", "a")], timeout=60) == ["a", "b"]
 
 
-def test_the_node_id_label_of_ray_selects_a_node():
+def test_ray_node_id_label_selects_a_node():
     with zmesh.init("local", num_cpus=2):
         node = zmesh.get_runtime_context().get_node_id()
         selector, task = {"ray.io/node-id": node}, zmesh.remote(lambda: zmesh.get_runtime_context().get_node_id())

@@ -139,7 +139,7 @@ def test_training_workers_of_non_torch_frameworks_see_only_their_own_gpu(names):
     assert ranks(train.DataParallelTrainer) == [([name], name) for name in names]
 
 
-def test_torch_ranks_see_the_gpus_of_their_host_except_mig_devices(names):
+def test_torch_ranks_see_all_gpus_of_their_host_but_only_their_own_mig_device(names):
     assert ranks(WithoutTorch) == [([name] if "MIG" in name else names, name) for name in names]
 
 

@@ -292,7 +292,7 @@ def spread_over(hosts: list[lifecycle.RunningNode], group: PlacementGroup) -> li
 
 
 @pytest.mark.slow
-def test_bundles_and_their_tasks_are_placed_by_the_strategy(nodes: Nodes) -> None:
+def test_placement_strategy_determines_the_nodes_of_bundles_and_their_tasks(nodes: Nodes) -> None:
     hosts = [nodes.start(num_cpus=2, labels={"zone": str(index)}) for index in range(3)]
     for node in hosts:
         nodes.await_members(node, 3)

@@ -133,7 +133,7 @@ def test_fifty_levels_of_nested_tasks_run_on_one_cpu(runtime: pathlib.Path) -> N
     assert zmesh.get(nest.remote(50), timeout=60) == 50
 
 
-def test_a_task_waits_for_children_sequentially_on_one_cpu(runtime: pathlib.Path) -> None:
+def test_parent_task_can_wait_for_one_child_after_another_on_a_single_cpu(runtime: pathlib.Path) -> None:
     """This would deadlock if the worker that took the released CPU stayed reserved for the driver."""
     zmesh.init("local", num_cpus=1)
 

@@ -42,7 +42,7 @@ def test_async_as_completed_yields_in_completion_order(tmp_path: pathlib.Path) -
     assert asyncio.run(main()) == [2, 1, 0]
 
 
-def test_a_timeout_in_async_iteration_over_refs_reports_the_number_of_refs(tmp_path: pathlib.Path) -> None:
+def test_async_iteration_timeout_reports_how_many_refs_are_unfinished(tmp_path: pathlib.Path) -> None:
     async def main() -> None:
         late = [after.remote(tmp_path / "never", 0)]
         async for _ in zmesh.as_completed([zmesh.put(1), *late], timeout=0.05):

@@ -48,7 +48,9 @@ def test_earlier_results_are_yielded_and_the_error_names_the_failed_item(many: A
     assert (error.function, "return 1 / (value - BAD)" in error.traceback_text) == ("invert", True)
 
 
-def test_earlier_results_are_yielded_whatever_order_chunks_finish_in(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_results_before_a_failed_item_are_yielded_regardless_of_chunk_completion_order(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     ends = iter([2, 0, 0])  # the last of three chunks, which fails, then the first, then the second
 
     def wait(refs: list[Any]) -> tuple[list[Any], list[Any]]:

@@ -39,13 +39,13 @@ count = zmesh.remote(logged_count)
 
 
 @pytest.mark.parametrize("backpressure", [-1, 1, 3])
-def test_a_retried_stream_gives_each_item_once(mesh: None, log: pathlib.Path, backpressure: int) -> None:
+def test_retried_stream_yields_each_item_once(mesh: None, log: pathlib.Path, backpressure: int) -> None:
     stream = count.options(generator_backpressure=backpressure).remote(str(log), 8, 0.0, 5)
     assert read_remaining(stream) == list(range(8))
     assert len(dict.fromkeys(log.read_text().split())) == 3  # two attempts, and "closed"
 
 
-def test_a_retried_stream_of_an_actor_gives_each_item_once(mesh: None, log: pathlib.Path) -> None:
+def test_retried_actor_stream_yields_each_item_once(mesh: None, log: pathlib.Path) -> None:
     counter = StreamingCounter.options(max_restarts=1, max_task_retries=1).remote()
     stream = counter.count.options(generator_backpressure=1).remote(str(log), 8, 0.0, 5)
     assert read_remaining(stream) == list(range(8))
@@ -101,7 +101,7 @@ def test_an_actor_stays_usable_after_its_stream_is_abandoned(
     assert "closed" in log.read_text()
 
 
-def test_a_generator_paused_for_its_reader_can_be_cancelled(mesh: None, log: pathlib.Path) -> None:
+def test_generator_paused_by_backpressure_can_be_cancelled(mesh: None, log: pathlib.Path) -> None:
     stream = count.options(generator_backpressure=1).remote(str(log), 10)
     assert zmesh.get(next(stream)) == 0
     zmesh.cancel(stream)

@@ -40,7 +40,7 @@ def test_stop_iteration_in_a_task_becomes_a_runtime_error_for_every_caller():
             caller()
 
 
-def test_an_executor_raises_stop_iteration_as_a_process_pool_does():
+def test_executor_propagates_stop_iteration_like_process_pool_executor():
     with zmesh.Executor(1) as executor, pytest.raises(StopIteration):
         executor.submit(next, iter(())).result()
 
@@ -103,7 +103,7 @@ def test_a_cancellation_is_a_task_error_only_if_the_task_had_started(kind, tmp_p
     assert isinstance(caught.value.cause, TaskCancelledError)
 
 
-def test_a_task_errors_class_can_be_instantiated_with_a_new_message():
+def test_task_error_class_can_be_instantiated_with_a_new_message():
     with pytest.raises(ValueError, match="invalid literal") as caught:
         zmesh.get(zmesh.remote(lambda: int("x")).remote())
     assert str(type(caught.value)("with context")) == "with context"

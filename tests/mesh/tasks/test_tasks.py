@@ -186,7 +186,7 @@ class OwnError(ValueError):
         return OwnError, (self.code,)
 
 
-def test_an_exception_keeps_its_class_is_a_task_error_and_propagates(mesh: Any) -> None:
+def test_task_exception_propagates_as_both_its_original_class_and_task_error(mesh: Any) -> None:
     @zmesh.remote
     def fail() -> None:
         raise OwnError(7)
@@ -296,7 +296,9 @@ def test_cancel_stops_queued_running_and_uninterruptible_tasks(mesh: Any) -> Non
     assert zmesh.get(same.remote(1)) == 1
 
 
-def test_get_respects_its_timeout_and_raises_the_earliest_error(mesh: Any, tmp_path: pathlib.Path) -> None:
+def test_get_respects_its_timeout_and_raises_an_error_without_waiting_for_other_refs(
+    mesh: Any, tmp_path: pathlib.Path
+) -> None:
     slow = zmesh.remote(until).remote((tmp_path / "end").exists)
     with pytest.raises(GetTimeoutError, match="until"):
         zmesh.get(slow, timeout=0.05)
@@ -308,9 +310,7 @@ def test_get_respects_its_timeout_and_raises_the_earliest_error(mesh: Any, tmp_p
     assert zmesh.get(slow)
 
 
-def test_waiting_and_iterating_in_completion_order_both_return_ready_refs_first(
-    mesh: Any, tmp_path: pathlib.Path
-) -> None:
+def test_wait_and_as_completed_return_ready_refs_first(mesh: Any, tmp_path: pathlib.Path) -> None:
     @zmesh.remote
     def late(go: pathlib.Path) -> str:
         until(go.exists)
@@ -446,7 +446,7 @@ def test_an_array_is_not_overwritten_while_its_reader_is_suspended(
     assert zmesh.get(result) == (1_500_000.0, 1_500_000.0)
 
 
-def test_shared_memory_is_anonymous(mesh: Any) -> None:
+def test_object_store_leaves_no_files_in_dev_shm(mesh: Any) -> None:
     zmesh.put(np.zeros(1_000_000))
     assert not [name for name in os.listdir("/dev/shm") if "zmesh" in name]
 

@@ -145,7 +145,7 @@ def test_a_wait_loop_validates_its_arguments() -> None:
         zmesh.wait(rest)
 
 
-def test_the_not_ready_list_behaves_like_a_plain_list() -> None:
+def test_list_of_unready_refs_returned_by_wait_behaves_like_a_plain_list() -> None:
     _, rest = start_wait_loop(ended(4))
     assert isinstance(rest, list)
     assert rest == [*rest]

@@ -31,7 +31,7 @@ def test_sigint_stops_a_subprocess_that_a_task_started(mesh):
     assert zmesh.get(interrupt.remote()) == -signal.SIGINT
 
 
-def test_sigint_raises_keyboard_interrupt_in_a_fork_of_a_task(mesh):
+def test_sigint_raises_keyboard_interrupt_in_a_process_forked_by_a_task(mesh):
     def child():
         try:
             signal.raise_signal(signal.SIGINT)
@@ -65,7 +65,7 @@ def test_a_task_with_its_own_signal_handlers_can_be_cancelled(mesh, tmp_path):
 
 
 @pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="OpenBLAS starts no more threads than there are cores")
-def test_blas_has_as_many_threads_as_each_task_has_cpus(mesh):
+def test_blas_thread_count_matches_the_cpus_of_each_task(mesh):
     pytest.importorskip("threadpoolctl")
 
     @zmesh.remote

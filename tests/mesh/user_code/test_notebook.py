@@ -90,7 +90,7 @@ def test_an_unchanged_function_is_not_sent_again(printed: list[Any]) -> None:
     assert printed[2] is True
 
 
-def test_the_error_of_a_task_shows_the_line_of_its_cell(printed: list[Any]) -> None:
+def test_task_traceback_shows_the_source_line_from_the_notebook_cell(printed: list[Any]) -> None:
     assert printed[3] is True
 
 

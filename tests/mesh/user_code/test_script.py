@@ -47,13 +47,13 @@ def test_a_pickle_written_by_an_actor_loads_in_the_driver_and_the_actor(report: 
     assert report["checkpoint"] == [True, True]
 
 
-def test_tasks_start_processes_that_find_the_functions_of_the_script(report: Any) -> None:
+def test_subprocesses_of_a_task_can_use_functions_defined_in_the_driver_script(report: Any) -> None:
     expected = [0, 2, 4, 0, 2, 4, "Data(a=3, b=[])"]
     assert report["fork"] == [expected, expected]
     assert report["spawn"] == expected
 
 
-def test_a_class_returned_by_a_task_is_the_drivers_original_class_unchanged(report: Any) -> None:
+def test_class_returned_by_a_task_is_identical_to_the_original_in_the_driver(report: Any) -> None:
     assert report["class that came back"] == [True, 1, True]
 
 

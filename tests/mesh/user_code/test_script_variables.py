@@ -50,7 +50,7 @@ def test_an_executor_shares_globals_between_calls_as_process_pool_executor_does(
     agree("pools", first, count)
 
 
-def test_executor_calls_do_not_share_changes_to_their_callable(run):
+def test_mutations_of_a_callable_do_not_persist_between_executor_calls(run):
     run("""
         import functools
 
@@ -208,7 +208,7 @@ def test_a_tune_trial_starts_with_the_variables_and_classes_of_the_script(run):
     """)
 
 
-def test_global_random_generators_are_per_worker(run):
+def test_global_random_generators_are_independent_in_each_worker(run):
     run("""
         import functools, random as module
         from random import Random, gauss, random
@@ -236,7 +236,7 @@ def test_global_random_generators_are_per_worker(run):
     """)
 
 
-def test_classes_behave_as_in_the_script(run):
+def test_enums_and_other_script_classes_work_in_workers(run):
     pytest.importorskip("pydantic")
     run(
         """
@@ -580,7 +580,7 @@ def test_workers_reload_a_module_that_the_script_has_imported_again(run):
     """)
 
 
-def test_workers_see_changed_enum_members_and_shadowed_builtins_and_new_virtual_subclasses(run):
+def test_workers_see_changes_to_enum_members_builtins_and_abc_registrations(run):
     run("""
         import abc, collections.abc, enum
 
@@ -636,7 +636,7 @@ def test_pydantic_forward_references_resolve_in_workers_and_validators_see_curre
 
 
 @pytest.mark.slow
-def test_a_module_that_calls_its_own_task_when_imported_is_refused(run):
+def test_module_that_submits_its_own_task_at_import_time_raises_an_error(run):
     run(
         """
         zmesh.init(num_cpus=1)

@@ -58,7 +58,7 @@ def test_map_unordered_yields_in_completion_order() -> None:
     assert list(actors.map_unordered(lambda actor, x: actor.slow.remote(x), [0.4, 0.01, 0.02])) == [0.01, 0.02, 0.4]
 
 
-def test_get_next_returns_one_result_at_a_time_until_none_is_left() -> None:
+def test_actor_pool_returns_results_one_at_a_time_until_exhausted() -> None:
     actors = pool(1)
     actors.submit(lambda actor, x: actor.square.remote(x), 3)
     actors.submit(lambda actor, x: actor.square.remote(x), 4)
@@ -78,7 +78,7 @@ def test_actor_pool_map_yields_earlier_results_before_raising_the_error_of_a_fai
         next(results)
 
 
-def test_a_get_next_timeout_keeps_the_call_pending_unless_ignore_if_timedout_is_set() -> None:
+def test_actor_pool_timeout_keeps_the_call_pending_unless_timeouts_are_ignored() -> None:
     actors = pool(1)
     actors.submit(lambda actor, x: actor.slow.remote(x), 0.5)
     with pytest.raises(GetTimeoutError):
@@ -123,7 +123,7 @@ def test_a_queue_is_first_in_first_out_and_bounded() -> None:
     queue.shutdown()
 
 
-def test_batch_operations_are_atomic() -> None:
+def test_queue_batch_operations_are_atomic() -> None:
     queue = Queue(maxsize=4)
     queue.put_nowait_batch([1, 2, 3])
     with pytest.raises(Full):
@@ -135,7 +135,7 @@ def test_batch_operations_are_atomic() -> None:
     queue.shutdown(force=True)
 
 
-def test_a_blocked_get_receives_the_next_item() -> None:
+def test_blocked_queue_get_receives_the_next_item() -> None:
     queue = Queue()
     values: list[Any] = []
     thread = threading.Thread(target=lambda: values.append(queue.get(timeout=60)))
@@ -225,7 +225,7 @@ def test_actor_pool_map_discards_earlier_submissions_in_any_state(tmp_path):
     assert list(results) == [[3, 1], [2, 2]]
 
 
-def test_a_failed_submit_keeps_the_actor_in_the_pool_and_map_on_an_empty_pool_raises():
+def test_failed_submit_keeps_the_actor_in_the_pool_and_mapping_over_an_empty_pool_raises():
     pool = ActorPool([Divider.remote()])
     with pytest.raises(AttributeError):
         pool.submit(lambda actor, value: actor.missing.remote(value), 1)

@@ -123,7 +123,9 @@ def test_map_yields_results_and_errors_in_input_order(pool: zmesh.Executor) -> N
             pool.map(double, [1], **wrong)
 
 
-def test_map_uses_a_patched_submit(pool: zmesh.Executor, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_executor_map_calls_submit_even_if_it_is_monkeypatched(
+    pool: zmesh.Executor, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """tqdm patches `submit` to observe the futures."""
     submit = pool.submit
     seen: list[futures.Future[int]] = []
@@ -204,7 +206,7 @@ def test_shutdown_can_cancel_pending_calls(tmp_path: pathlib.Path) -> None:
     assert [future.cancelled() for future in submitted] == [False, *[True] * 19]
 
 
-def test_kill_workers_fails_running_calls_and_cancels_pending_ones(tmp_path: pathlib.Path) -> None:
+def test_killing_executor_workers_fails_running_calls_and_cancels_pending_calls(tmp_path: pathlib.Path) -> None:
     executor = zmesh.Executor(max_workers=1)
     running, waiting = executor.submit(wait_for, tmp_path / "never"), executor.submit(double, 1)
     until(running.running)

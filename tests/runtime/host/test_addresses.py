@@ -46,13 +46,13 @@ def test_a_node_excludes_its_own_ip_address_and_port_from_its_seeds(host, join):
     assert addresses.seeds([(join, 26980)], host, 26990) == [(join, 26980)]
 
 
-def test_a_node_that_joins_only_itself_starts_a_new_mesh() -> None:
+def test_node_whose_only_seed_is_itself_starts_a_new_mesh() -> None:
     settings = addresses.resolve({"host": "127.0.0.1", "port": 26990, "join": [["me", 26990]]})
     assert (settings["join"], settings["alone"]) == ([], True)
     assert not addresses.resolve({"host": "127.0.0.1", "port": 26990})["alone"]
 
 
-def test_auto_resolves_to_the_address_by_which_members_reach_this_host(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_auto_host_option_resolves_to_the_address_that_other_members_can_reach(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server(("127.0.0.1", 0)) as member:
         assert addresses.own([("127.0.0.1", member.getsockname()[1])]) == "127.0.0.1"
     routes = {"10.1.0.1": "", "10.1.0.2": "10.1.0.7", "198.51.100.1": "192.168.1.7"}

@@ -63,13 +63,13 @@ def test_smallest_limit_in_the_cgroup_v1_hierarchy_applies(layout, level):
 
 
 @pytest.mark.parametrize(("path", "level"), [("/docker/a", ""), ("/docker/a/job", "/job"), ("/../other", "")])
-def test_a_container_may_see_only_its_own_cgroup(layout, path, level):
+def test_limits_are_detected_in_a_container_that_sees_only_its_own_cgroup(layout, path, level):
     layout(IN_V1.format(path=path), V1, v1_limits(level, 300_000, GIB), root="/docker/a")
     assert offered() == (3, 1)
 
 
 @pytest.mark.parametrize("text", ["max", "", "nonsense", "900000 0", str(100 * GIB)])
-def test_without_a_valid_limit_the_resources_of_the_machine_apply(layout, text):
+def test_machine_resources_are_used_if_the_cgroup_limit_is_missing_or_invalid(layout, text):
     layout("0::/\n", V2, {"v2/cpu.max": text, "v2/memory.max": text})
     assert offered() == (8, 24)
 

@@ -58,7 +58,7 @@ def test_a_reader_can_remove_another_ready_descriptor() -> None:
     second.close()
 
 
-def test_poller_reads_only_the_new_descriptors_after_its_set_is_replaced() -> None:
+def test_poller_reads_only_the_new_descriptors_after_they_are_replaced() -> None:
     poller, pipes = Poller(), [Pipe() for _ in range(3)]
     seen: list[int] = []
     poller.replace({pipe.fd: pipe for pipe in pipes[:2]}, seen.append)
@@ -69,7 +69,7 @@ def test_poller_reads_only_the_new_descriptors_after_its_set_is_replaced() -> No
         pipe.close()
 
 
-def test_replacing_the_polled_set_does_not_remove_a_reader_that_reused_a_closed_descriptors_number() -> None:
+def test_replacing_polled_descriptors_keeps_a_reader_that_reuses_a_closed_descriptor_number() -> None:
     # A library closes a socket of the set. Before the next `replace`, the pipe of a new process reuses its number.
     poller, gone, stays = Poller(), Pipe(), Pipe()
     seen: list[int] = []
@@ -85,7 +85,7 @@ def test_replacing_the_polled_set_does_not_remove_a_reader_that_reused_a_closed_
     stays.close()
 
 
-def test_replacing_the_polled_set_registers_a_new_socket_that_reuses_a_descriptor_number():
+def test_replacing_polled_descriptors_registers_a_new_socket_that_reuses_a_descriptor_number():
     poller, gone, seen = Poller(), Pipe(), []
     poller.replace({gone.fd: gone}, seen.append)
     gone.close()

@@ -381,7 +381,7 @@ def test_subprocesses_of_tasks_are_killed_when_the_node_is_killed(node: StandIn,
     assert until(lambda: gone(child))
 
 
-def test_subprocesses_of_tasks_are_killed_when_a_node_with_unread_reports_is_killed(
+def test_task_subprocesses_are_killed_when_a_node_dies_with_unread_worker_exit_notifications(
     node: StandIn, tmp_path: pathlib.Path
 ) -> None:
     brief = node.spawn(2, "import time; time.sleep(60)")
@@ -393,7 +393,7 @@ def test_subprocesses_of_tasks_are_killed_when_a_node_with_unread_reports_is_kil
     assert until(lambda: gone(child))
 
 
-def test_close_stops_the_forkserver_and_all_its_descendants(node: StandIn, tmp_path: pathlib.Path) -> None:
+def test_closing_the_forkserver_stops_all_its_descendants(node: StandIn, tmp_path: pathlib.Path) -> None:
     worker, child = spawn_with_child(node, tmp_path, "['sleep', '60']", "child.wait()")
     node.send("close")
     node.receive("closed")
@@ -559,7 +559,7 @@ def test_a_node_that_is_not_ready_in_time_is_killed(home: pathlib.Path, monkeypa
 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
-def test_interrupting_the_start_leaves_no_node(home: pathlib.Path) -> None:
+def test_interrupting_node_startup_leaves_no_process_behind(home: pathlib.Path) -> None:
     pid_file = home / "pid"
 
     def interrupt(number: int, frame: Any) -> None:
@@ -606,14 +606,14 @@ def test_workers_can_import_what_the_driver_finds_by_an_import_hook(home: pathli
     stop(node)
 
 
-def test_stop_kills_a_node_that_does_not_end(home: pathlib.Path) -> None:
+def test_node_that_ignores_a_stop_request_is_killed(home: pathlib.Path) -> None:
     node = processes.start_node({"do": "stubborn"}, private=False, name="mule")
     processes.stop_node(node.record, 0.1)
     assert gone(node.pid)
     processes.reap(node.pid)
 
 
-def test_stop_reports_what_the_node_is_waiting_for(home: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stopping_a_node_reports_what_it_is_waiting_for(home: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(processes, "PROGRESS_INTERVAL_S", 0.02)
     monkeypatch.setattr(processes, "NOW_TIMEOUT_S", 0.1)
     node = processes.start_node({"do": "stubborn"}, private=False, name="mule")
@@ -633,7 +633,7 @@ def test_stop_reports_what_the_node_is_waiting_for(home: pathlib.Path, monkeypat
     processes.reap(node.pid)
 
 
-def test_stop_reports_an_unexplained_slow_shutdown_only_after_a_delay(
+def test_slow_shutdown_without_a_known_cause_is_reported_only_after_a_delay(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     progress: list[str] = []
@@ -646,7 +646,7 @@ def test_stop_reports_an_unexplained_slow_shutdown_only_after_a_delay(
     assert progress == ["it gave no reason"]
 
 
-def test_stop_does_not_signal_a_process_that_has_reused_the_pid(home: pathlib.Path) -> None:
+def test_stopping_a_node_does_not_signal_an_unrelated_process_that_reused_its_pid(home: pathlib.Path) -> None:
     """The recorded node died long ago, and an unrelated process has its pid."""
     stranger = subprocess.Popen(["sleep", "60"])
     run_dir = rundir.RunDir.create("old")
@@ -672,7 +672,7 @@ def test_open_pidfd_returns_none_for_a_process_that_has_exited() -> None:
     assert processes.open_pidfd(child.pid) is None
 
 
-def test_wait_exit_returns_whether_the_process_has_exited() -> None:
+def test_waiting_on_a_pidfd_returns_whether_the_process_has_exited() -> None:
     child = subprocess.Popen(["sleep", "60"])
     pidfd = processes.open_pidfd(child.pid)
     assert pidfd is not None
@@ -683,7 +683,7 @@ def test_wait_exit_returns_whether_the_process_has_exited() -> None:
     child.wait()
 
 
-def test_describe_status_names_the_exit_code_or_signal() -> None:
+def test_exit_status_description_names_the_exit_code_or_signal() -> None:
     assert describe_status(3 << 8) == (3, None, "exited with code 3")
     assert describe_status(signal.SIGSEGV) == (None, "SIGSEGV", "was killed by SIGSEGV")
     assert describe_status(63) == (None, "signal 63", "was killed by signal 63")

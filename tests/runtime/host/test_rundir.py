@@ -184,7 +184,7 @@ def test_cleanup_removes_only_the_directories_of_dead_driver_owned_nodes() -> No
     new.remove()
 
 
-def test_list_running_returns_all_live_nodes() -> None:
+def test_listing_running_nodes_excludes_dead_nodes() -> None:
     nodes = [RunDir.create("a"), RunDir.create("b"), RunDir.create(None)]
     for node in nodes:
         node.write_record(record())
@@ -241,7 +241,7 @@ def test_driver_owned_nodes_work_if_the_base_directory_is_unusable(
     new.remove()
 
 
-def test_tmp_cleaners_cannot_lock_the_directory_of_a_live_node() -> None:
+def test_run_directory_of_a_live_node_is_locked_against_systemd_tmpfiles_cleanup() -> None:
     """systemd-tmpfiles skips a directory on which it cannot get an exclusive lock."""
     node = RunDir.create("default")
     fd = os.open(node.path, os.O_RDONLY)

@@ -11,7 +11,7 @@ class ContinuingPdb:
         self.session.resume(stops_again=False)
 
 
-def test_ended_sessions_are_evicted_only_beyond_the_limit(monkeypatch):
+def test_finished_debugger_sessions_are_evicted_only_above_the_session_limit(monkeypatch):
     monkeypatch.delenv("PYTHONBREAKPOINT", raising=False)
     monkeypatch.setattr("pdb.Pdb", ContinuingPdb)
     debugger = Debugger()

@@ -19,7 +19,7 @@ def recorders():
 
 
 @pytest.mark.parametrize(("since", "count"), [(104.0, 1), (106.0, 0)])
-def test_since_filter_applies_to_an_interrupted_task_run(recorders, since, count):
+def test_start_time_filter_applies_to_a_task_interrupted_by_worker_death(recorders, since, count):
     boxes = Mock(recorders=recorders)
     boxes.read.return_value = Mock(finished=False, owner=OWNER, seq=1, attempt=0, job=OWNER, start_s=1.0)
     boxes.label.return_value.function = "f"

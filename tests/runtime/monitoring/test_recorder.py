@@ -26,7 +26,7 @@ def recorders() -> Recorders:
     return recorders
 
 
-def test_short_runs_of_one_function_are_merged_after_the_first_few(recorders: Recorders) -> None:
+def test_consecutive_short_tasks_of_one_function_are_merged_into_one_history_entry(recorders: Recorders) -> None:
     record, function, now = recorders.writer(1).record, spec("f"), 10.0
     for seq in range(5000):
         record(run(function, seq, now), INLINE, None, now + 10e-6)
@@ -145,7 +145,7 @@ def test_reader_never_sees_a_partially_written_run(recorders: Recorders) -> None
         os.waitpid(child, 0)
 
 
-def test_unused_recorder_slot_takes_no_memory(recorders: Recorders) -> None:
+def test_task_history_buffers_use_no_memory_until_written(recorders: Recorders) -> None:
     recorders.begin(4000)
     recorders.writer(4000).record(run(spec("f"), 1, 1.0), INLINE, None, 1.5)
     assert os.fstat(recorders._fd).st_blocks * 512 < 100_000

@@ -48,7 +48,7 @@ def test_transferred_object_arrives_intact(sides: list[Side], data: bytes) -> No
     assert b.bytes_of() == data
 
 
-def test_transfers_to_and_from_a_remote_client_are_tunnelled(sides: list[Side]) -> None:
+def test_object_transfers_work_in_both_directions_with_a_remote_client_that_cannot_listen(sides: list[Side]) -> None:
     host, data = sides[0], secrets.token_bytes(3 * CHUNK_BYTES + 5)
     guest = Side(b"g", new_keys(), listens=False)
     sides.append(guest)
@@ -156,7 +156,7 @@ def test_transfer_survives_repeated_connection_resets(sides: list[Side]) -> None
 
 
 @pytest.mark.parametrize("nbytes", [1000, 16 * CHUNK_BYTES])
-def test_third_receiver_gets_the_object_although_the_source_serves_only_two(sides: list[Side], nbytes: int) -> None:
+def test_broadcast_reaches_more_receivers_than_the_source_serves_directly(sides: list[Side], nbytes: int) -> None:
     a, *others = sides
     data = secrets.token_bytes(nbytes)
     a.offer(data)

@@ -91,7 +91,7 @@ def test_descriptor_closed_after_a_poll_reported_it_is_skipped(driver: Driver) -
     assert not driver.sockets.touched
 
 
-def test_socket_is_read_again_after_its_zmq_monitor_may_have_consumed_its_readiness_event(driver: Driver) -> None:
+def test_socket_is_read_again_if_its_zmq_monitor_consumed_the_readiness_event(driver: Driver) -> None:
     """A monitor is drained after its socket and consumes that socket's edge, so the socket must be read again."""
     reads: list[str] = []
 

@@ -170,7 +170,7 @@ def test_keyring_is_exported_and_imported_as_one_line(path: str, tmp_path: pathl
             Keyring.from_text(path, bad)
 
 
-def test_rotation_keeps_the_old_key_until_it_is_finished(path: str) -> None:
+def test_old_key_is_accepted_until_the_rotation_is_finished(path: str) -> None:
     first = Keyring.create(path)
     second = first.rotated()
     assert [key.id for key in second.keys][1:] == [first.keys[0].id]

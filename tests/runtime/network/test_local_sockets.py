@@ -59,7 +59,7 @@ def test_accepting_side_reuses_the_inbound_connection(pair: Pair) -> None:
     assert pair.receive(A, 20) == [(B, b"%d" % i) for i in range(20)]
 
 
-def test_peers_that_dial_each_other_each_use_their_own_connection(pair: Pair) -> None:
+def test_peers_that_connect_to_each_other_simultaneously_each_use_their_own_connection(pair: Pair) -> None:
     a, b = pair.sides[A], pair.sides[B]
     a.connect(B)
     b.connect(A)

@@ -185,7 +185,7 @@ def test_retired_key_is_rejected_on_an_existing_connection(peers: Any) -> None:
     assert b.events_of("gossip") == [("gossip", A, b"before")]
 
 
-def test_a_node_changes_its_key_on_the_same_ports(peers: Any) -> None:
+def test_key_rotation_does_not_change_the_ports_of_a_node(peers: Any) -> None:
     old, new = new_keys("old"), new_keys("new")
     a, b = peers(A, old, [old, new]), peers(B, old, [old, new])
     a.sockets.add_member(B, b.address, b.key.id)
@@ -315,7 +315,7 @@ def test_malformed_message_from_a_member_is_dropped(peers: Any, frames: list[byt
     context.term()
 
 
-def test_remote_client_using_another_nodes_id_is_ignored(peers: Any) -> None:
+def test_messages_from_a_remote_client_with_a_spoofed_node_id_are_ignored(peers: Any) -> None:
     keys = new_keys()
     b = peers(B, keys)
     context = new_context()
@@ -392,7 +392,7 @@ def test_an_old_libzmq_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
         check_library()
 
 
-def test_new_connection_takes_over_a_routing_id(peers: Any) -> None:
+def test_new_connection_with_the_same_zmq_routing_id_replaces_the_old_connection(peers: Any) -> None:
     """This requires the mesh's key. Parcels are numbered, so none is delivered twice; see reliable_link.py."""
     keys = new_keys()
     b = peers(B, keys)
@@ -500,7 +500,7 @@ def test_members_reconnect_if_the_old_key_is_retired_before_they_announce_the_ne
 
 
 @pytest.mark.parametrize("keeps_old_key", [False, True])
-def test_member_is_reachable_once_the_key_that_it_announced_arrives(peers, keeps_old_key):
+def test_member_with_a_new_key_becomes_reachable_once_that_key_is_installed_locally(peers, keeps_old_key):
     old, new = new_keys("old"), new_keys("new")
     a, b = peers(A, old), peers(B, new)
     a.sockets.add_member(B, b.address, new.id)
@@ -513,7 +513,7 @@ def test_member_is_reachable_once_the_key_that_it_announced_arrives(peers, keeps
     until(lambda: b.sockets.publish(b"heartbeat") or a.events_of("gossip"), a, b)
 
 
-def test_redialling_a_seed_keeps_the_prefix_of_the_routing_id(peers):
+def test_reconnecting_to_a_seed_keeps_the_zmq_routing_id_prefix(peers):
     a, b = peers(A, new_keys()), peers(B, new_keys())
     a.sockets._dial_again(a.sockets._dial_seed(b.address, first_release.SEED_ID))
     assert a.sockets._seeds[b.address].socket.routing_id.startswith(first_release.SEED_ID)

@@ -22,12 +22,12 @@ with zmq.Context() as context:
 """
 
 
-def test_a_signal_does_not_stop_a_monitor_from_opening():
+def test_opening_a_zmq_socket_monitor_tolerates_signals():
     done = subprocess.run([sys.executable, "-c", UNDER_SIGNALS], capture_output=True, text=True, timeout=60)
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_monitor_address_does_not_collide_with_that_of_a_reused_descriptor():
+def test_zmq_monitor_address_is_unique_even_if_a_file_descriptor_is_reused():
     with zmq.Context() as context, context.socket(zmq.DEALER) as socket, context.socket(zmq.PAIR) as earlier:
         earlier.bind(f"inproc://monitor.s-{socket.FD}")  # the address that pyzmq would choose
         with open_monitor(socket, zmq.EVENT_LISTENING) as monitor:

@@ -51,7 +51,7 @@ def sides():
     b.close()
 
 
-def test_object_transfer_is_tunnelled_when_file_descriptors_run_out(sides, monkeypatch):
+def test_object_transfer_falls_back_to_the_control_connection_when_file_descriptors_run_out(sides, monkeypatch):
     a, b = sides
     exhaust_descriptors(monkeypatch)
     b.add_member(a)

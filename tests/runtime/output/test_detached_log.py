@@ -5,7 +5,7 @@ import pathlib
 from zmesh._runtime.output.detached_log import DetachedLog
 
 
-def test_the_log_keeps_the_last_lines_in_two_files(tmp_path: pathlib.Path) -> None:
+def test_log_rotation_keeps_the_latest_lines_in_two_files(tmp_path: pathlib.Path) -> None:
     log = DetachedLog(str(tmp_path), bytes_max=100)
     for index in range(50):
         log.write(f"line {index}\n")

@@ -98,7 +98,7 @@ def test_the_reply_to_a_flush_follows_all_earlier_output(node: Node) -> None:
     assert (node.sent, node.effects) == ([(1, "f", b"three")], [REPLY] * 3)
 
 
-def test_output_is_labelled_with_the_current_function_unless_a_marker_overrides_it(node: Node) -> None:
+def test_output_is_attributed_to_the_function_that_was_running_when_it_was_written(node: Node) -> None:
     os.write(node.stdout, b"of f\n" + mark("f", "g") + b"of g\n")
     node.function = "h"
     assert node.poll() == [(1, "f", b"of f\n"), (1, "g", b"of g\n")]

@@ -66,7 +66,7 @@ def test_only_loaded_modules_are_packaged_from_a_home_or_world_writable_director
     assert names(archives.files_beside(str(project), loaded)) == ["helper.py"]
 
 
-def test_local_worker_uses_any_directory_of_its_driver(project: pathlib.Path) -> None:
+def test_local_worker_uses_the_driver_directory_even_if_it_is_world_writable(project: pathlib.Path) -> None:
     project.chmod(0o777)
     ours = ProgramFiles()
     ours.take_over(job_config() | {"cwd": str(project), "sys_path": [str(project)]})

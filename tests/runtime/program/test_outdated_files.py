@@ -30,7 +30,7 @@ def test_a_directory_shared_with_the_driver_is_not_considered_outdated_after_lat
     assert outdated(project, package, theirs) == []
 
 
-def test_a_copy_is_outdated_if_a_file_differs_or_is_missing(project, tmp_path):
+def test_copied_directory_is_outdated_if_a_file_differs_or_is_missing(project, tmp_path):
     copy, theirs = shutil.copytree(project, tmp_path / "copy", copy_function=shutil.copy), fingerprint(project, NAMES)
     assert outdated(copy, project, theirs) == []
     (copy / "model.py").write_text("other")
@@ -38,7 +38,7 @@ def test_a_copy_is_outdated_if_a_file_differs_or_is_missing(project, tmp_path):
     assert outdated(copy, project, theirs) == NAMES
 
 
-def test_cloned_disk_without_the_latest_edit_is_outdated_despite_an_equal_inode(project, tmp_path):
+def test_stale_directory_on_a_cloned_disk_is_detected_despite_an_identical_inode(project, tmp_path):
     clone, model = shutil.copytree(project, tmp_path / "clone"), project / "model.py"
     until(lambda: model.write_text("newer") and model.stat().st_ctime_ns > (clone / "model.py").stat().st_ctime_ns)
     theirs = fingerprint(project, NAMES)._replace(inode=clone.stat().st_ino)

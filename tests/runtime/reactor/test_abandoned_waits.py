@@ -19,7 +19,7 @@ from zmesh.exceptions import GetTimeoutError
         (lambda session, entry: next(session.completed([entry], 0)), GetTimeoutError),
     ],
 )
-def test_object_is_no_longer_awaited_after_a_timeout_or_interrupt(wait, error):
+def test_wait_removes_its_listener_after_a_timeout_or_interrupt(wait, error):
     entry = Mock(status=PENDING, waiter=None)
 
     def wait_for(waiter, deadline, prepare=lambda: None):

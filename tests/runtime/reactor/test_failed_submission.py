@@ -9,7 +9,7 @@ from zmesh._runtime.session.actors import Actors
 from zmesh._runtime.session.tasks import Tasks
 
 
-def test_failed_task_submission_clears_the_reactors_lock_holder():
+def test_failed_task_submission_does_not_leave_the_event_loop_lock_marked_as_held():
     tasks = Mock(_reactor=Mock(lock=threading.Lock()))
     tasks._core.submission.submit.side_effect = MemoryError
     tasks._session.values.pack_call.return_value = b"", None
@@ -18,7 +18,7 @@ def test_failed_task_submission_clears_the_reactors_lock_holder():
     assert tasks._reactor.holder == 0
 
 
-def test_failed_actor_call_clears_the_reactors_lock_holder():
+def test_failed_actor_call_does_not_leave_the_event_loop_lock_marked_as_held():
     session = Mock(reactor=Mock(lock=threading.Lock()))
     session.core.actors.find.side_effect = MemoryError
     actors = Mock(_session=session, pack=Mock(return_value=(b"", None)))

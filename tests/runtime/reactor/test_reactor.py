@@ -65,7 +65,7 @@ def test_ctrl_c_still_works_after_an_exception_under_the_reactor_lock(mesh: Any)
         signal.raise_signal(signal.SIGINT)
 
 
-def test_result_read_by_an_earlier_poll_is_seen_without_sleeping(mesh: Any) -> None:
+def test_get_with_zero_timeout_returns_a_result_that_was_already_received(mesh: Any) -> None:
     reactor = mesh.reactor
     ref = same.remote(1)
     with reactor.lock:
@@ -114,7 +114,7 @@ def test_polling_thread_that_times_out_hands_polling_to_another_waiting_thread(
     assert sorted(map(str, results)) == ["True", "awake"]
 
 
-def test_background_callback_is_rescheduled_for_the_time_that_it_returns(mesh: Any) -> None:
+def test_background_callback_runs_again_at_the_deadline_that_it_returns(mesh: Any) -> None:
     """A task that had just started at the first call may run for long, with no message to wake any thread."""
     calls: list[float] = []
 
@@ -149,7 +149,7 @@ def loop_fd() -> Iterator[int]:
     os.close(fd)
 
 
-def test_event_loop_traffic_does_not_enable_busy_waiting(mesh: Any, loop_fd: int) -> None:
+def test_unrelated_event_loop_activity_does_not_enable_busy_waiting(mesh: Any, loop_fd: int) -> None:
     """Spinning pays off only if the mesh replies soon, which traffic from a server's clients does not indicate."""
     mesh.reactor.spinning.waited(0.0)
     os.eventfd_write(loop_fd, 1)

@@ -36,7 +36,7 @@ def test_busy_waiting_is_disabled_while_the_machine_is_overloaded() -> None:
     assert machine.spinning.seconds(1.0 + COUNT_INTERVAL_S) == SPIN_S
 
 
-def test_running_threads_are_counted_periodically_and_only_before_busy_waiting() -> None:
+def test_system_load_is_sampled_periodically_and_only_before_busy_waiting() -> None:
     machine = Machine(running=2)
     for trip in range(100):
         machine.spinning.seconds(1.0 + trip * COUNT_INTERVAL_S / 99.5)

@@ -3,7 +3,7 @@
 from zmesh._core.timers import Timers
 
 
-def test_earliest_deadline_is_updated_when_a_timer_is_set_or_is_cancelled_or_fires() -> None:
+def test_earliest_deadline_is_updated_as_timers_are_set_cancelled_and_fired() -> None:
     timers = Timers()
     tokens = [timers.set(deadline, lambda now: None) for deadline in (3.0, 1.0, 2.0)]
     seen = [timers.soonest_s]

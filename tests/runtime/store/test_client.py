@@ -113,7 +113,7 @@ def mapped_segments(pid: str = "self") -> int:
     return Path(f"/proc/{pid}/maps").read_text().count("memfd:zmesh (deleted)")
 
 
-def test_size_classes_are_quarters_of_powers_of_two() -> None:
+def test_allocation_size_is_rounded_up_by_at_most_25_percent() -> None:
     kib = 1024
     assert [class_bytes(n) // kib for n in (0, 1, 64 * kib, 64 * kib + 1, 81 * kib, 100 * kib, 127 * kib)] == [
         *(64, 64, 64, 80, 96, 112, 128)
@@ -151,7 +151,7 @@ def test_the_descriptor_a_reader_gets_is_read_only(node: Node, alice: Store) -> 
     channel.close()
 
 
-def test_a_segment_cannot_shrink_under_its_readers(node: Node, alice: Store) -> None:
+def test_segment_cannot_be_truncated_while_it_may_be_read(node: Node, alice: Store) -> None:
     segment, _ = put(alice, np.arange(100_000))
     extents: list[Any] = []
     node.call(lambda: node.server.open(segment, b"", extents.append))
@@ -230,7 +230,7 @@ def test_check_for_modified_pages_is_skipped_if_no_page_fault_occurred(
     assert bool(checks) is expects_check
 
 
-def test_reading_works_where_private_memory_is_limited(alice: Store) -> None:
+def test_reading_falls_back_to_a_read_only_mapping_when_private_memory_is_limited(alice: Store) -> None:
     """Simulates vm.overcommit_memory=2, with a limit just above what the process already uses."""
     location = put(alice, np.ones(1_000_000))
     limit = resource.getrlimit(resource.RLIMIT_DATA)
@@ -261,7 +261,7 @@ def test_later_puts_do_not_overwrite_an_array_that_a_reader_holds(alice: Store, 
     assert (array == 7).all()
 
 
-def test_segment_recycled_twice_is_allocated_once(alice: Store) -> None:
+def test_segment_freed_twice_is_reused_only_once(alice: Store) -> None:
     slab = alice.allocate(100_000)
     alice.recycle(slab.segment)
     alice.recycle(slab.segment)
@@ -281,7 +281,7 @@ def test_discarded_segment_stays_readable_and_is_never_rewritten(node: Node, ali
     assert location.segment in node.server.segments_of(ALICE)
 
 
-def test_view_is_unpinned_once_when_its_last_array_is_deleted(alice: Store, bob: Store) -> None:
+def test_object_is_unpinned_once_when_the_last_array_that_views_it_is_deleted(alice: Store, bob: Store) -> None:
     location = put(alice, [np.arange(50_000), np.arange(60_000)])
     for reader in (alice, bob):
         unpinned: list[int] = []
@@ -372,7 +372,7 @@ def test_mappings_in_use_are_kept_even_above_the_limit(
     assert mapped_segments() == before + 2
 
 
-def test_trim_unmaps_segments_without_views(alice: Store, bob: Store) -> None:
+def test_trimming_the_store_unmaps_segments_that_no_array_uses(alice: Store, bob: Store) -> None:
     locations = [put(alice, np.arange(100_000)) for _ in range(3)]
     arrays = [get(bob, location) for location in locations]
     before = mapped_segments()
@@ -385,7 +385,7 @@ def test_trim_unmaps_segments_without_views(alice: Store, bob: Store) -> None:
 
 
 @pytest.mark.slow
-def test_trim_releases_free_segments(node: Node, alice: Store) -> None:
+def test_trimming_the_store_releases_free_segments(node: Node, alice: Store) -> None:
     kept = alice.allocate(MIB)
     for slab in [alice.allocate(MIB) for _ in range(3)]:
         alice.recycle(slab.segment)
@@ -530,7 +530,7 @@ def test_the_segments_of_a_client_outlive_it_until_they_are_dropped(node: Node, 
     assert node.server.segments_of(ALICE) == []
 
 
-def test_a_node_can_have_segments_of_its_own(node: Node, bob: Store) -> None:
+def test_node_process_can_allocate_its_own_segments(node: Node, bob: Store) -> None:
     results: list[Any] = []
     node.call(lambda: node.server.create(MIB, b"node", lambda *result: results.append(result)))
     ((segment, _),) = results
@@ -591,7 +591,7 @@ def test_a_malformed_request_ends_that_connection_only(node: Node, alice: Store,
     alice.allocate(MIB)
 
 
-def test_request_before_hello_disconnects_the_client(node: Node) -> None:
+def test_request_before_the_handshake_disconnects_the_client(node: Node) -> None:
     with raw_client(node) as client:
         client.send(msgpack.packb([1, "open", 1]))
         assert client.recv(100) == b""
@@ -666,7 +666,7 @@ def test_process_of_another_user_is_disconnected(node: Node, monkeypatch: pytest
         Store(node.path, BOB)
 
 
-def test_lazy_store_connects_at_its_first_request(node: Node, alice: Store) -> None:
+def test_lazy_store_client_connects_on_its_first_request(node: Node, alice: Store) -> None:
     location = put(alice, np.full(100_000, 7))
     lazy = Store(node.path, BOB, lazy=True)
     lazy.trim()
@@ -676,7 +676,7 @@ def test_lazy_store_connects_at_its_first_request(node: Node, alice: Store) -> N
     lazy.close()
 
 
-def test_lazy_store_reports_a_dead_node_at_its_first_request(node: Node) -> None:
+def test_lazy_store_client_reports_a_dead_node_on_its_first_request(node: Node) -> None:
     node.stop()
     lazy = Store(node.path, BOB, lazy=True)
     with pytest.raises(NodeDiedError, match="the node of this program has died"):
@@ -684,7 +684,7 @@ def test_lazy_store_reports_a_dead_node_at_its_first_request(node: Node) -> None
     lazy.close()
 
 
-def test_closed_lazy_store_does_not_connect(node: Node) -> None:
+def test_closed_lazy_store_client_does_not_connect(node: Node) -> None:
     lazy = Store(node.path, BOB, lazy=True)
     lazy.close()
     with pytest.raises(NodeDiedError, match="closed"):
@@ -867,7 +867,7 @@ def test_store_leaks_nothing_when_all_its_processes_are_killed(tmp_path: Path) -
     os.close(writer)
 
 
-def test_threads_share_a_store(alice: Store, bob: Store) -> None:
+def test_store_client_is_thread_safe(alice: Store, bob: Store) -> None:
     errors: list[BaseException] = []
 
     def work(number: int) -> None:

@@ -48,6 +48,6 @@ def test_reply_encoding_is_stable(reply, fields, decode):
     assert protocol.encode_reply(7, decode(fields)) == data
 
 
-def test_hello_reply_is_decoded_even_with_missing_or_extra_fields():
+def test_handshake_reply_is_decoded_even_with_missing_or_extra_fields():
     assert protocol.decode_hello_reply([1000]) == protocol.HelloReply(1000, 0)
     assert protocol.decode_hello_reply([1000, 100, "new"]) == protocol.HelloReply(1000, 100)

@@ -247,7 +247,9 @@ def test_read_raises_object_lost_if_the_segment_is_freed_while_being_restored(
     until(lambda: not node.state(locations[0]))
 
 
-def test_disconnect_before_hello_does_not_cancel_other_pending_requests(node: SpillingNode, alice: Store) -> None:
+def test_disconnect_before_the_handshake_does_not_cancel_other_pending_requests(
+    node: SpillingNode, alice: Store
+) -> None:
     locations = put_many(alice, 40)
     held = [get(alice, location) for location in locations[-12:]]
     results: list[Any] = []
@@ -281,7 +283,7 @@ def test_client_that_disconnects_while_waiting_for_space_leaves_no_segment(node:
     assert node.server.segments_of(b"carol") == []
 
 
-def test_producer_may_die_while_an_unmap_request_is_pending(tmp_path: Path) -> None:
+def test_store_frees_the_segments_of_a_process_that_dies_during_an_unmap_request(tmp_path: Path) -> None:
     disk, requests = SpillDisk(str(tmp_path)), []
     server = SegmentServer(
         str(tmp_path / "s"),

@@ -58,7 +58,7 @@ def test_reducer_added_to_copyreg_later_still_applies(monkeypatch, path):
     assert ROUND_TRIPS[path](Locked(7)).number == 7
 
 
-def test_snapshots_and_memo_keys_use_registered_reducers(monkeypatch):
+def test_change_detection_and_memoization_keys_use_registered_reducers(monkeypatch):
     digests = pytest.importorskip("zmesh._memo.digests")
     with monkeypatch.context() as patch:
         patch.setitem(copyreg.dispatch_table, Locked, reduce_locked)

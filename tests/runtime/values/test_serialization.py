@@ -110,7 +110,7 @@ def test_arrays_of_every_size_arrive_writable_and_aligned(through: Any, size: in
     assert array.flags.aligned
 
 
-def test_readers_of_a_message_do_not_see_each_others_changes() -> None:
+def test_deserializing_the_same_bytes_twice_gives_independent_arrays() -> None:
     blob = to_inline(pack(np.arange(3)))
     mine, other = unpack_inline(blob), unpack_inline(blob)
     mine[0] = 7
@@ -126,7 +126,7 @@ def test_buffers_in_a_segment_start_at_multiples_of_64() -> None:
     assert [array.ctypes.data % 64 for array in arrays] == [0, 0]
 
 
-def test_arrays_from_a_segment_are_views_of_it() -> None:
+def test_arrays_are_deserialized_from_shared_memory_without_copying() -> None:
     packed = pack(np.zeros(100))
     memory = np.zeros(serialization.segment_bytes(packed), np.uint8)
     serialization.write_segment(packed, memoryview(memory))
@@ -157,7 +157,7 @@ def test_invalid_serialized_bytes_are_rejected(blob: bytes) -> None:
         serialization.unpack_segment(memoryview(blob))
 
 
-def test_a_truncated_container_is_refused() -> None:
+def test_truncated_serialized_value_is_rejected() -> None:
     blob = to_inline(pack(np.arange(100)))
     for length in range(0, len(blob), 7):
         with pytest.raises((SerializationError, pickle.UnpicklingError)):
@@ -257,7 +257,7 @@ def test_script_definitions_are_pickled_by_value() -> None:
     assert serialization.loads(bytes.fromhex(function))(3) == 6
 
 
-def test_variables_in_a_pandas_query_are_captured() -> None:
+def test_variables_referenced_in_a_pandas_query_string_are_captured() -> None:
     """Names in other strings are not captured: they are often columns, and the variable may be a large table."""
     script = """
         import sys
@@ -371,7 +371,7 @@ def test_an_error_names_the_global_that_a_function_uses() -> None:
         serialization.dumps_function(function)
 
 
-def test_search_for_unpicklable_part_stops_in_an_infinite_value() -> None:
+def test_search_for_the_unpicklable_attribute_terminates_on_an_infinitely_nested_value() -> None:
     class Endless:
         @property
         def __dict__(self) -> Any:  # type: ignore[override]
@@ -398,7 +398,7 @@ def test_deeply_nested_value_raises_a_clear_error() -> None:
         pack(deep, "args")
 
 
-def test_changes_to_console_variables_are_detected() -> None:
+def test_changes_to_variables_of_an_interactive_console_are_detected() -> None:
     """Consoles, doctest and web notebooks run code with exec(), in globals that belong to no module."""
     space: dict[str, Any] = {"limit": 1, "found": [1]}
     exec("def read(): return limit, found", space)

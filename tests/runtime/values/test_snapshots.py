@@ -84,7 +84,7 @@ def test_snapshot_detects_an_in_place_change(kind: str) -> None:
 
 
 @pytest.mark.parametrize("value", [1, "a", (1, ("a", None)), len, types, Plain, random.random, np.random.mtrand._rand])
-def test_immutable_values_and_global_generators_need_no_snapshot(value):
+def test_immutable_values_and_global_random_generators_need_no_change_detection(value):
     assert is_constant(value)
 
 
@@ -114,7 +114,7 @@ def test_value_too_large_for_change_detection_causes_a_warning(slow_clock, caplo
     assert "zmesh.put" in message
 
 
-def test_compare_always_makes_a_snapshot_detect_changes_even_if_comparison_is_slow(slow_clock, caplog):
+def test_forced_comparison_detects_changes_even_if_comparing_is_slow(slow_clock, caplog):
     table = np.zeros(3)
     snapshot = Snapshot("table", table)
     snapshot.compare_always()

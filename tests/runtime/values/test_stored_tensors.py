@@ -5,7 +5,7 @@ import pytest
 from zmesh import stored
 
 
-def test_tensor_slice_stored_alongside_a_function_is_saved_in_torch_format_without_its_base_tensor():
+def test_tensor_slice_stored_with_a_function_uses_the_torch_format_and_omits_its_base_tensor():
     torch = pytest.importorskip("torch")
     base = torch.arange(1_000_000)
     packed = stored.pack((base[:3], lambda: 1), "value")

@@ -374,7 +374,7 @@ def test_malformed_blob_still_unpacks_as_an_error(blob: bytes) -> None:
 
 
 @pytest.mark.parametrize("error", [WorkerDiedError("died", exit_code=3), OwnMeshError("own", signal_name="SIGSEGV")])
-def test_mesh_error_is_not_wrapped(error: WorkerDiedError) -> None:
+def test_zmesh_system_error_is_not_wrapped_in_a_task_error(error: WorkerDiedError) -> None:
     result = round_trip(error)
     assert type(result) is type(error)
     assert not isinstance(result, TaskError)
@@ -478,7 +478,7 @@ class ExhaustedError(StopIteration):
 
 
 @pytest.mark.parametrize("error", [StopIteration(5), ExhaustedError(5)], ids=repr)
-def test_stop_iteration_becomes_a_runtime_error_that_names_it(error):
+def test_stop_iteration_from_a_task_is_converted_to_a_runtime_error(error):
     result = round_trip(error)
     for received in (result, pickle.loads(pickle.dumps(result)), round_trip(result)):
         assert isinstance(received, RuntimeError)

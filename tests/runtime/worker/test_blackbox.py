@@ -115,7 +115,7 @@ def test_status_record_is_invalidated_before_the_next_task_is_written(monkeypatc
     assert seen == [None]
 
 
-def test_an_actor_also_records_the_last_call_that_it_started() -> None:
+def test_status_record_of_an_actor_includes_its_last_started_call() -> None:
     boxes = BlackBoxes(2)
     boxes.start_writer(1)(OWNER, 3, 0, JOB, 0.0)
     begin = boxes.call_writer(1)

@@ -22,7 +22,7 @@ class States(list[Any]):
         self.append(state)
 
 
-def test_every_call_is_checkpointed_once_the_host_is_leaving() -> None:
+def test_actor_is_checkpointed_after_every_call_while_its_host_is_draining() -> None:
     counter, states = Counter(), States()
     checkpoints = Checkpoints(counter, states, "counter", 3600.0, is_persistent=True, is_sequential=True)
     checkpoints.call_finished()

@@ -208,7 +208,7 @@ def test_environment_variables_select_the_cache_directory(monkeypatch: pytest.Mo
 
 
 @pytest.mark.usefixtures("process")
-def test_entering_a_runtime_env_sets_the_env_vars_and_the_working_directory_and_the_import_path(
+def test_entering_a_runtime_env_sets_env_vars_working_directory_and_import_path(
     root: pathlib.Path, tmp_path: pathlib.Path
 ) -> None:
     (tmp_path / "wd").mkdir()

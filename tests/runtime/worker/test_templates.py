@@ -100,7 +100,7 @@ def test_actors_share_the_modules_that_their_class_needs(package, lifetime):
     assert len(imported()) == 1
 
 
-def test_each_worker_has_random_numbers_of_its_own(package: Package) -> None:
+def test_each_forked_worker_gets_its_own_numpy_random_state(package: Package) -> None:
     zmesh.init(num_cpus=3, preload=["numpy"])
 
     def draw() -> tuple[float, bool]:
@@ -171,7 +171,7 @@ def test_unseeded_random_generators_in_preloaded_modules_differ_in_each_worker(p
 
 
 @pytest.mark.parametrize("draw", ["uuid.uuid4()", "secrets.token_hex()"])
-def test_a_package_that_generates_a_random_id_is_imported_by_each_worker(package, draw):
+def test_package_that_generates_a_random_id_at_import_time_is_not_preloaded(package, draw):
     package("zids", f"import secrets, uuid\nID = {draw}")
     zmesh.init(num_cpus=3, preload=["zids"])
     assert len({identifier for _, identifier in together(lambda: __import__("zids").ID)}) == 3
