@@ -7,13 +7,14 @@ whose `.remote()` sends a call to the actor.
 import functools
 import inspect
 import os
+from collections.abc import Iterable
 from dataclasses import replace
 from types import GenericAlias
 from typing import TYPE_CHECKING, Annotated, Any, Concatenate, Generic, NoReturn, ParamSpec, TypeVar, Unpack, overload
 
 from zmesh._api.actor_description import BUILT_IN_METHODS, OPTIONS_ATTRIBUTE, Description, check_group, describe
 from zmesh._api.registration import register_actor_class, register_method
-from zmesh._base.ray_variants import has_ray_variant
+from zmesh._base.ray_variants import has_ray_attributes, has_ray_variant
 from zmesh._base.tracebacks import USER_FACING_ERRORS, shorten, shortened
 from zmesh._options import actors as actor_options
 from zmesh._options import arguments as signatures
@@ -94,6 +95,7 @@ def method(*args: Any, **given: Any) -> Any:
     return mark
 
 
+@has_ray_attributes("__ray_actor_class__", "_remote")
 class ActorClass(Generic[C]):
     """A class whose instances are actors, as returned by `@zmesh.remote`. Thread-safe.
 
@@ -147,6 +149,10 @@ class ActorClass(Generic[C]):
                 f"then call actor.{name}.remote()"
             )
         return getattr(self._cls, name)
+
+    @has_ray_variant
+    def __dir__(self) -> Iterable[str]:
+        return super().__dir__()
 
     def __mro_entries__(self, bases: tuple[Any, ...]) -> NoReturn:
         """Raise TypeError: an actor class cannot be subclassed."""
@@ -414,6 +420,7 @@ def _borrow(oid: bytes, description: Description) -> ActorHandle:
     return ActorHandle(current.values.borrow(oid), current, description)
 
 
+@has_ray_attributes("_remote")
 class ActorMethod:
     """A method of an actor, which is called with `.remote()`. Thread-safe."""
 

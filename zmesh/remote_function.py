@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar, Unpack, overload
 
 from zmesh._api.registration import register_function
+from zmesh._base.ray_variants import has_ray_attributes
 from zmesh._base.tracebacks import USER_FACING_ERRORS, shorten
 from zmesh._options import actors as actor_options
 from zmesh._options import arguments as signatures
@@ -28,6 +29,7 @@ T = TypeVar("T")
 C = TypeVar("C")
 
 
+@has_ray_attributes("_remote")
 class RemoteFunction(Generic[P, T]):
     """A function whose calls run as tasks in worker processes. Thread-safe.
 

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from zmesh._api import cluster
 from zmesh._api import functions as api
+from zmesh._base.ray_variants import has_ray_attributes
 from zmesh._runtime.host import gpus
 from zmesh._wire.constraints import UNIT, is_constraint
 from zmesh.exceptions import LocalProtocolError
@@ -17,6 +18,17 @@ if TYPE_CHECKING:
     from zmesh.actor import ActorHandle
 
 
+@has_ray_attributes(
+    "actor_id",
+    "gcs_address",
+    "get",
+    "get_session_name",
+    "get_task_function_name",
+    "job_id",
+    "node_id",
+    "task_id",
+    "worker",
+)
 class RuntimeContext:
     """Information about the current task and its process, as of each method call. Thread-safe."""
 

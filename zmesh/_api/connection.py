@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from zmesh._base.log import Log
+from zmesh._base.ray_variants import has_ray_attributes
 from zmesh._base.tracebacks import (
     call_site,
     hide_frames_at_prompt,
@@ -34,6 +35,7 @@ _is_for_jobs = False  # a job client has started the session, so `init` may repl
 _is_pinned = False  # `init` and `shutdown` do nothing; see `keep`
 
 
+@has_ray_attributes("dashboard_url", "disconnect")
 class Context:
     """The return value of `init`.
 

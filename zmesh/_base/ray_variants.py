@@ -1,6 +1,6 @@
-"""Lets a method declare that it behaves differently when zmesh stands in for Ray.
+"""Lets a class declare what differs when zmesh stands in for Ray: the behaviour of a method, or extra attributes.
 
-The stand-in registers its variants here instead of replacing methods. They are listed in `zmesh/as_ray/_table.py`.
+The stand-in registers its implementations here, and never changes a class. They are listed in `zmesh/as_ray/_table.py`.
 """
 
 import functools
@@ -8,8 +8,9 @@ from collections.abc import Callable
 from typing import Any, TypeVar, cast
 
 Method = TypeVar("Method", bound=Callable[..., Any])
+Class = TypeVar("Class", bound=type[Any])
 
-VARIANTS: dict[str, Callable[..., Any]] = {}  # by qualified name; empty until the stand-in's `ray` is imported
+VARIANTS: dict[str, Any] = {}  # by qualified name; empty until the stand-in's `ray` is imported
 
 
 def has_ray_variant(method: Method) -> Method:
@@ -25,3 +26,41 @@ def has_ray_variant(method: Method) -> Method:
 def native(method: Method) -> Method:
     """Return zmesh's own implementation of a decorated method, for its variant to call."""
     return cast(Method, vars(method)["__wrapped__"])
+
+
+class _RayAttribute:
+    """An attribute that exists only once the stand-in has registered its value.
+
+    A `__getattr__` method could not provide attributes of the class itself, and would slow down every attribute access
+    on Python 3.11.
+    """
+
+    def __init__(self, cls: type[Any], name: str) -> None:
+        self._name, self._key = name, f"{cls.__qualname__}.{name}"
+
+    def __get__(self, instance: object, owner: type[Any]) -> Any:
+        if self._key not in VARIANTS:
+            subject = f"type object {owner.__name__!r}" if instance is None else f"{owner.__name__!r} object"
+            raise AttributeError(f"{subject} has no attribute {self._name!r}")
+        value = VARIANTS[self._key]
+        return value.__get__(instance, owner) if hasattr(type(value), "__get__") else value
+
+
+def has_ray_attributes(*names: str) -> Callable[[Class], Class]:
+    """Decorate a class that has these further attributes under the stand-in.
+
+    Without the stand-in, reading one raises AttributeError, and `dir` of an instance omits it.
+    """
+
+    def declare(cls: Class) -> Class:
+        all_names = cls.__dir__
+
+        def existing_names(instance: Any) -> list[str]:
+            return [name for name in all_names(instance) if name not in names or hasattr(type(instance), name)]
+
+        for name in names:
+            setattr(cls, name, _RayAttribute(cls, name))
+        cls.__dir__ = existing_names
+        return cls
+
+    return declare

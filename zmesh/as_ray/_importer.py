@@ -102,21 +102,13 @@ class Finder:
         return View(spec.name)
 
     def exec_module(self, module: ModuleType) -> None:
-        """Import the modules behind a view, so that a missing extra fails the import, and add its attributes."""
+        """Import the modules behind a view, so that a missing extra fails the import, and register variants."""
         for home in _homes(module.__name__):
             importlib.import_module(home)
         for target, attributes in ATTRIBUTES.get(module.__name__, {}).items():
+            cls = pkgutil.resolve_name(target)
             for name, source in attributes.items():
-                _extend(pkgutil.resolve_name(target), name, pkgutil.resolve_name(source))
-
-
-def _extend(cls: type[Any], name: str, value: Any) -> None:
-    """Add an attribute that only Ray has, or register the variant of a method. Nothing in the class is replaced."""
-    if name not in vars(cls):
-        setattr(cls, name, value)
-    elif vars(cls)[name] is not value:  # otherwise an earlier import has added it
-        function: Any = value.fget if isinstance(value, property) else value
-        VARIANTS[f"{cls.__qualname__}.{name}"] = function
+                VARIANTS[f"{cls.__qualname__}.{name}"] = pkgutil.resolve_name(source)
 
 
 def install() -> None:

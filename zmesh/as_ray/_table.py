@@ -231,8 +231,8 @@ _DATASET_METHODS = (
 )
 _REMOTE = {"_remote": f"{_CORE}:remote_with_options"}
 
-# {Ray's module: {zmesh's class: {attribute: value}}}, applied when the module is imported. An attribute that the
-# class lacks is added. A method that it defines is never replaced: it must be decorated with `has_ray_variant`.
+# {Ray's module: {zmesh's class: {attribute: value}}}, registered when the module is imported. The class must declare
+# each: a method or getter that it defines with `has_ray_variant`, and any other attribute with `has_ray_attributes`.
 ATTRIBUTES: dict[str, dict[str, dict[str, str]]] = {
     "ray": {
         "zmesh:ObjectRef": {
@@ -277,7 +277,7 @@ ATTRIBUTES: dict[str, dict[str, dict[str, str]]] = {
     "ray.tune": {
         "zmesh.tune:ExperimentAnalysis": {"get_best_trial": f"{_TUNE}:get_best_trial"},
         "zmesh.tune:ResultGrid": {"_experiment_analysis": f"{_TUNE}:ANALYSIS"},
-        "zmesh.tune:Trainable": {"trial_id": f"{_TUNE}:TRAINABLE_ID", "trial_name": f"{_TUNE}:TRAINABLE_NAME"},
+        "zmesh.tune:Trainable": {"trial_id": f"{_TUNE}:trainable_id", "trial_name": f"{_TUNE}:trainable_name"},
         "zmesh.tune:Tuner": {"__init__": f"{_TUNE}:tuner_init"},
     },
 }

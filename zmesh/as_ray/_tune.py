@@ -172,8 +172,15 @@ def current_session() -> object:
     return reporting.current
 
 
-TRAINABLE_ID = property(lambda trainable: reporting.get_context().get_trial_id() or "default")
-TRAINABLE_NAME = property(lambda trainable: reporting.get_context().get_trial_name() or "default")
+def trainable_id(trainable: object) -> str:
+    """Return the ID of the current trial, or "default" outside a trial."""
+    return reporting.get_context().get_trial_id() or "default"
+
+
+def trainable_name(trainable: object) -> str:
+    """Return the name of the current trial, or "default" outside a trial."""
+    return reporting.get_context().get_trial_name() or "default"
+
 
 _tuner_init = native(Tuner.__init__)
 

@@ -6,6 +6,7 @@ import random
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar
 
+from zmesh._base.ray_variants import has_ray_attributes
 from zmesh.data._engine.counts import check_number, parse_optional_count
 
 _SETTINGS = ("execution_options", "target_max_block_size", "enable_progress_bars", "max_errored_blocks")
@@ -47,6 +48,7 @@ class ExecutionOptions:
     preserve_order: bool = True
 
 
+@has_ray_attributes("retried_io_errors")
 class DataContext:
     """The dataset settings of this process. A dataset reads them each time it executes.
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn, Unpack, overload
 
 from zmesh._api import functions as api
 from zmesh._base.extras import require
-from zmesh._base.ray_variants import has_ray_variant
+from zmesh._base.ray_variants import has_ray_attributes, has_ray_variant
 from zmesh._base.tracebacks import shortened
 from zmesh._base.validation import check_integer
 from zmesh.data import _write
@@ -104,6 +104,16 @@ _ALTERNATIVES = {  # {unsupported method of Ray or pandas: what to use instead}
 }
 
 
+@has_ray_attributes(
+    "get_internal_block_refs",
+    "iter_internal_ref_bundles",
+    "mix",
+    "shuffle_batches",
+    "streaming_train_test_split",
+    "summary",
+    "write_lance",
+    "write_orc",
+)
 class Dataset:
     """A distributed collection of rows with the same columns, stored in blocks on the hosts of the mesh.
 

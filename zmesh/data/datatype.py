@@ -7,6 +7,8 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
+from zmesh._base.ray_variants import has_ray_attributes
+
 _OF_PYTHON = {int: pa.int64(), float: pa.float64(), str: pa.string(), bool: pa.bool_(), bytes: pa.binary()}
 _UNITS = {"timestamp": "us", "duration": "us", "time32": "s", "time64": "us", "date32": None, "date64": None}
 
@@ -20,6 +22,7 @@ def _predicate(*kinds: str) -> Callable[["DataType"], bool]:
     return lambda self: any(getattr(pa.types, f"is_{kind}")(self._kind) for kind in kinds)
 
 
+@has_ray_attributes("is_tensor_type", "tensor", "variable_shaped_tensor")
 class DataType:
     """A column type, created as `DataType.int64()`, or from a type of Arrow, NumPy or Python, as in `DataType(int)`.
 

@@ -7,6 +7,7 @@ from math import inf
 from operator import ge
 from typing import TYPE_CHECKING, Any, cast
 
+from zmesh._base.ray_variants import has_ray_attributes
 from zmesh._base.urls import join, redact, split_query
 from zmesh._runs import results
 from zmesh._runs.metrics import flat, lookup, score
@@ -54,6 +55,7 @@ class Result(results.Result):
 SCOPES = {"last": 1, "last-5-avg": 5, "last-10-avg": 10, "avg": 0, "all": 0}  # {scope: how many reports; 0: all}
 
 
+@has_ray_attributes("_experiment_analysis")
 class ResultGrid:
     """The results of all trials that have reported or finished, in order of creation.
 

@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator, Generator, Iterator
 from types import GenericAlias
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from zmesh._base.ray_variants import has_ray_variant
+from zmesh._base.ray_variants import has_ray_attributes, has_ray_variant
 from zmesh._base.tracebacks import USER_FACING_ERRORS, shorten, shortened
 from zmesh._options.limits import STREAMING
 from zmesh._runtime.session import active
@@ -24,6 +24,7 @@ class ActorExit(SystemExit):  # asyncio tasks let a SystemExit propagate out of 
     """Raised by `zmesh.actor.exit_actor()` to stop the actor. User code must not catch it."""
 
 
+@has_ray_attributes("_on_completed")
 class ObjectRef(Generic[T]):
     """A reference to an object that exists or will exist. `zmesh.get(ref)` returns its value. Thread-safe.
 
