@@ -71,6 +71,10 @@ def test_last_retry_waits_for_a_busy_host_rather_than_run_on_a_broken_host(numbe
     run_seed(number)
 
 
+def test_task_that_returns_from_another_host_stays_away_from_the_host_that_could_not_load_it():
+    run_seed(4690)
+
+
 if __name__ == "__main__":
     failures = 0
     for number in range(int(sys.argv[1]), int(sys.argv[2]) + 1):

@@ -241,7 +241,10 @@ class HostFailures:
         def expire(now: float) -> None:
             spec, retry.timer = retry.task.spec, 0
             history = self._histories.get(spec.function_name)
-            if history is None or retry.task.state is not QUEUED:
+            if history is None or retry.task.state is RESOLVED:
+                return
+            if retry.task.state is not QUEUED:
+                self._wait_again_if_requeued(retry, streak, is_last, now)
                 return
             is_doomed = streak.tasks >= FAILURES_TO_AVOID and self._runs_elsewhere(spec, history, now)
             if is_last and now < since + LAST_WAIT_MAX_S and (is_doomed or all(map(self._is_broken, retry.hosts))):
@@ -255,6 +258,22 @@ class HostFailures:
             self._victim.serve(now)
 
         retry.timer = self._timers.set(since + (LAST_WAIT_S if is_last else RETRY_WAIT_S), expire)
+
+    def _wait_again_if_requeued(self, retry: Retry, streak: Streak, is_last: bool, now: float) -> None:
+        """Keep a task that has left the queue away from the hosts on which it has failed.
+
+        The task can return to the queue without another failure, for example if its worker gives it back. It then gets
+        a new wait, since it has not spent the first one waiting for a host.
+        """
+
+        def check(then: float) -> None:
+            retry.timer = 0
+            if retry.task.state is QUEUED:
+                self._wait_for_another_host(retry, streak, is_last, then)
+            elif retry.task.state is not RESOLVED:
+                self._wait_again_if_requeued(retry, streak, is_last, then)
+
+        retry.timer = self._timers.set(now + RETRY_WAIT_S, check)
 
     def _avoid(self, spec: Spec, history: History, host: NodeID, now: float) -> None:
         streak = history.streaks[host]
