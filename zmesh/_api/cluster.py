@@ -7,7 +7,8 @@ from zmesh._base.tracebacks import shortened
 from zmesh._options.limits import HEAD_LABEL, HEAD_RESOURCE, is_address_resource
 from zmesh._runtime.host.machine import python_minor
 from zmesh._runtime.program import ray_mode
-from zmesh._wire.constraints import NODE, UNIT, is_constraint
+from zmesh._wire.constraints import NODE
+from zmesh._wire.constraints import amounts_of as amounts_of
 from zmesh._wire.messages.nodes import LIVE_STATES
 from zmesh.exceptions import TaskUnschedulableError
 
@@ -137,11 +138,6 @@ def resolve_addresses(shapes: list[dict[str, int]]) -> list[dict[str, int]]:
         dict((f"{NODE}{node_ids[name]}", 1) if name in node_ids else (name, amount) for name, amount in shape.items())
         for shape in shapes
     ]
-
-
-def amounts_of(shape: dict[str, int]) -> dict[str, float]:
-    """Convert a resource request from fixed-point amounts, and omit its placement constraints."""
-    return {name: amount / UNIT for name, amount in shape.items() if not is_constraint(name)}
 
 
 def compatible_node_ids() -> list[str]:

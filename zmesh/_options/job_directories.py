@@ -23,6 +23,8 @@ def of_this_job() -> str | None:
 
 def hold(path: str) -> bool:
     """Keep the job directory that contains `path` until this process exits. Return whether this user has one there."""
+    # The directory is recognized by its name, because `path` can be the working directory of any driver, such as a
+    # subdirectory in which a job's script has started one. Finding a marker file would slow down every worker.
     match = LOGS_PREFIX in path and re.match(rf".*/{LOGS_PREFIX}[^/]+/[^/]+{FILES_SUFFIX}(?=/|$)", path)
     if not match:
         return False

@@ -30,3 +30,8 @@ def is_constraint(name: str) -> bool:
 def is_label(name: str) -> bool:
     """Whether a name in a resource request is a constraint on labels."""
     return name.startswith((LABEL, LABEL_SELECTOR))
+
+
+def amounts_of(shape: dict[str, int]) -> dict[str, float]:
+    """Convert a resource request from fixed-point amounts, and omit its constraints."""
+    return {name: amount / UNIT for name, amount in shape.items() if not is_constraint(name)}

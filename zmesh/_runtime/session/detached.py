@@ -30,7 +30,7 @@ from zmesh._runtime.session import active
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import serialization
 from zmesh._runtime.values.errors import build_error
-from zmesh._wire.constraints import ENVIRONMENT, NODE, SPREAD, UNIT, is_constraint
+from zmesh._wire.constraints import ENVIRONMENT, NODE, SPREAD, amounts_of
 from zmesh._wire.ids import DETACHED_MARK, DURABLE_MARK, NodeID
 from zmesh._wire.messages import PENDING, STORED, Shape
 from zmesh._wire.messages.actors import NAME_FIND, Outlive
@@ -87,7 +87,7 @@ def suitable_hosts(shapes: Sequence[Shape], totals: Sequence[Shape]) -> tuple[li
             host_of(total) for total in totals if total and all(amount_of(n, total) >= a for n, a in shape.items())
         ]
         if hosts:
-            return hosts, {name: amount / UNIT for name, amount in shape.items() if not is_constraint(name)}
+            return hosts, amounts_of(shape)
     return [], {}
 
 
