@@ -117,18 +117,26 @@ class JobSubmissionClient:
             address = os.environ.get("RAY_API_SERVER_ADDRESS")
         self._address = self._node = address or "auto"
         self._metadata = dict(metadata or {})
-        if self._address.startswith(("http://", "https://")):
+        is_url = self._address.startswith(("http://", "https://"))
+        if is_url:
             self._node = internal.find_ray_node(address)
         if api.is_initialized() and self._address not in ("auto", "local"):
-            self._check_mesh()
+            self._check_mesh(must_respond=is_url)
         internal.init_for_any_python(self._node)
 
-    def _check_mesh(self) -> None:
-        """Raise ConfigError if the address belongs to another mesh, because jobs use this program's connection."""
+    def _check_mesh(self, *, must_respond: bool) -> None:
+        """Raise ConfigError if the address belongs to another mesh, because jobs use this program's connection.
+
+        Args:
+            must_respond: Whether to raise the error of a node that does not respond, instead of warning. Only URLs are
+                this strict, because released versions ignore any other address in a program that is connected.
+        """
         address = redact(self._address)
         try:
             node = lifecycle.status(internal.find_ray_node(self._node))["node"]
         except MeshError as error:
+            if must_respond:
+                raise
             logging.getLogger("zmesh").warning("jobs go to this program's mesh instead of %s: %s", address, error)
             return
         if node not in cluster.python_versions():

@@ -1,11 +1,14 @@
 """Ray's addresses and arguments work without the stand-in."""
 
+from unittest.mock import Mock
+
 import pytest
 
 import zmesh
 from tests.ports import free_ports
 from zmesh import lifecycle
-from zmesh.exceptions import ConfigError
+from zmesh._api import internal
+from zmesh.exceptions import ConfigError, NotRunningError
 from zmesh.job_submission import JobSubmissionClient
 
 
@@ -26,3 +29,13 @@ def test_a_url_stands_for_the_node_of_its_host(caplog):
     finally:
         zmesh.shutdown()
         lifecycle.stop("submission", now=True)
+
+
+def test_a_connected_program_gets_an_error_for_an_unresponsive_url_and_a_warning_for_a_name(monkeypatch, caplog):
+    monkeypatch.setattr(internal, "find_ray_node", lambda address: "other")
+    monkeypatch.setattr(lifecycle, "status", Mock(side_effect=NotRunningError("it does not respond")))
+    with zmesh.init(local=True):
+        with pytest.raises(NotRunningError, match="does not respond"):
+            JobSubmissionClient("http://127.0.0.1:8265")
+        JobSubmissionClient("other")
+    assert "jobs go to this program's mesh instead of other: it does not respond" in caplog.text
