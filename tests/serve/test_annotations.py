@@ -40,3 +40,14 @@ def test_routes_of_a_script_with_postponed_annotations():
     assert users == dict.fromkeys(users, '"bob"')
     assert body == '{"size":10}'
     assert {"Model", "Record", "Row"} <= set(json.loads(schema)["components"]["schemas"])
+
+
+@pytest.mark.slow
+def test_a_dependency_in_a_factory_either_runs_or_fails_the_deployment():
+    pytest.importorskip("fastapi", reason="in the extra `libraries`")
+    script = Path(__file__).with_name("factory_script.py")
+    output = subprocess.check_output([sys.executable, script], text=True, timeout=240)
+    outcomes = json.loads(output.splitlines()[-1])
+    assert [outcomes[name] for name in ("global_names", "method", "mere_hints")] == [401] * 3
+    for name, parameter in ("local_names", "user"), ("unpicklable", "user"), ("nested", "token"):
+        assert f"cannot evaluate the annotation of the parameter {parameter!r} of {name}." in str(outcomes[name])

@@ -23,7 +23,7 @@ from zmesh.serve._controller.bootstrap import AppSpec
 from zmesh.serve._routing import event_loop, inline
 from zmesh.serve._system_actors import find_listener, this_host
 from zmesh.serve.config import DeploymentOptions, HTTPOptions, _is_same_value, _removes_setting
-from zmesh.serve.deployment import DeploymentPlan
+from zmesh.serve.deployment import DeploymentPlan, has_app_factory
 from zmesh.serve.exceptions import RayServeException
 
 _log = logging.getLogger("zmesh.serve")
@@ -69,7 +69,8 @@ def run_in_replicas(
         require_http_packages()
     listener = get_or_create_listener(None)
     known = api.get(listener.lookup.remote(name, prefix, [*replaced]))
-    with internal.sending_annotations("fastapi" in sys.modules):  # FastAPI evaluates them in each replica
+    # FastAPI evaluates annotations in each replica. A factory may import it only there.
+    with internal.sending_annotations("fastapi" in sys.modules or any(has_app_factory(plan.target) for plan in plans)):
         packed = [internal.serialize((one.target, one.args, one.kwargs), one.options.name) for one in plans]
     needed = [internal.heavy_modules([plan.target, *_referenced_globals(plan.target)]) for plan in plans]
     deployments = [(*one, names) for one, names in zip(packed, needed, strict=True)]

@@ -236,6 +236,12 @@ def is_asgi(target: Any) -> bool:
     return len(needed) == 3 and needed[0].name == "scope"
 
 
+def has_app_factory(target: Any) -> bool:
+    """Return whether the target is an ingress whose ASGI app is created in each replica."""
+    app = getattr(target, INGRESS, None)
+    return app is not None and not is_asgi(app)
+
+
 def _register_app_reducers() -> None:
     """Make Starlette and FastAPI apps picklable, which is needed for apps defined in the main script.
 

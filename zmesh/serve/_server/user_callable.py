@@ -14,6 +14,7 @@ from zmesh.serve._server.response_encoding import (
     TEXT,
     encode_body,
 )
+from zmesh.serve._server.route_annotations import check_annotations
 from zmesh.serve.deployment import INGRESS, is_asgi
 
 _END = object()
@@ -53,6 +54,8 @@ class UserCallable:
                 )
             self.object = target
             self.asgi = target if is_asgi(target) else None
+        if self.asgi is not None and not inline:
+            check_annotations(self.asgi)
 
     def function(self, method: str) -> tuple[Callable[..., Any], bool]:
         """Return a method of the object, and whether it is async.
