@@ -76,7 +76,11 @@ class AskWhy:
 
 @message(108)
 class Because:
-    """Client to client: the reply to AskWhy, as text. `how` is a WaitKind."""
+    """Client to client: the reply to AskWhy, as text.
+
+    `how` is 0 if the work is running, 1 if it is stuck, 2 for a deadlock, and 3 for a deadlock that another process
+    reports.
+    """
 
     request: int
     text: str
